@@ -39,6 +39,7 @@ from discovery.telemetry import Metrics
 
 from .blocking_queries import BlockingQueries
 from .datacenters import ForwardToDatacenter
+from .long_reads import LongReadLimit
 from .store_reads import STORE_READS, LongRead, StoreRead
 from .writes import WriteExecutor
 
@@ -104,6 +105,7 @@ class Dispatcher:
         self._local_handlers: dict[str, Callable[[Any], Awaitable[Any]]] = {}
         self._leader_handlers: dict[str, Callable[[Any], Awaitable[Any]]] = {}
         self._stale_methods = set(STORE_READS)
+        self._long_reads = LongReadLimit()
 
     def add_endpoint(
         self,
@@ -313,9 +315,19 @@ class Dispatcher:
             await self._replica.finish_entry()
             return read.query(store, request)
 
-        result = await self._blocking_queries.run_long(query, request.min_query_index, request.max_query_time / 1e9, confirm)
-        watch = store.watches.watch(result.topics)
-        value = read.convert(await join_in_steps(result.value))
+        async def query_within_limit() -> QueryResult[Chunks[Any]]:
+            async with self._long_reads:
+                return await query()
+
+        if request.min_query_index:
+            # The result is dropped: thousands of reads may wait for the limit, and each result holds a view of the store.
+            await self._blocking_queries.run_long(
+                query_within_limit, request.min_query_index, request.max_query_time / 1e9, confirm
+            )
+        async with self._long_reads:
+            result = await query()
+            watch = store.watches.watch(result.topics)
+            value = read.convert(await join_in_steps(result.value))
         return QueryResult(result.index, value, result.topics), watch
 
     async def _call_handler(self, method: Method[Any, Reply], request: Any) -> Reply:

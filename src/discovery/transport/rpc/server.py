@@ -9,19 +9,20 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import aclosing
 from contextvars import Context, ContextVar, copy_context
 from typing import Any, Final, Protocol
 
 from discovery.model.errors import DiscoveryError
 from discovery.model.methods import Method
-from discovery.tasks import client_address, get_scheduler, release_in_steps, run_in_steps
+from discovery.tasks import client_address, get_scheduler, run_in_steps
 from discovery.telemetry import fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.transport.connection import Connection
 from discovery.wire import bounded_decode, go_msgpack, msgpack_rpc, yamux
 
+from .backlog import Backlog, caller_backlog
 from .buffers import RpcBuffers
-from .long_messages import encode_in_parts
 from .multiplex import KEEP_ALIVE_SECONDS, MultiplexedConnection
 
 log = logging.getLogger(__name__)
@@ -37,9 +38,6 @@ REQUEST_TIMEOUT_SECONDS: Final = 60.0
 
 _CANCELLED_PER_ITERATION: Final = 50
 
-_MAX_UNSENT_BYTES: Final = 4 << 20
-"""Size of the queued replies of a connection from which further ones are not encoded yet."""
-
 _SMALL_BUFFER_BYTES: Final = 4096
 """Size up to which a buffer is not counted, so that usual calls cost nothing."""
 
@@ -50,11 +48,9 @@ caller: Final[ContextVar[Connection | None]] = ContextVar("caller", default=None
 class ReplyOutput(Protocol):
     """Stream that transfers the reply of a call."""
 
-    def has_space(self) -> bool:
-        """Return whether the client has read most of the previous replies."""
-
-    async def wait_for_space(self) -> None:
-        """Wait until the client has read most of the previous replies."""
+    @property
+    def backlog(self) -> Backlog:
+        """Unread replies of the connection."""
 
     def write(self, data: bytes) -> None:
         """Send a part of the reply."""
@@ -120,20 +116,10 @@ class RpcServer:
         part_count = 0
         try:
             reply = await self._dispatch(method, request)
-            scheduler = get_scheduler()
-            while not output.has_space() or not scheduler.has_time():
-                # The same event may have ended the wait of many calls, for example the confirmation of the leader.
-                await output.wait_for_space()
-                await scheduler.wait()
-                if output.has_space():
-                    break
-            async for part in encode_in_parts(reply):
-                if part_count:
-                    await output.wait_for_space()
-                output.write(part if part_count else msgpack_rpc.encode_reply(header.seq, name, part))
-                part_count += 1
-            if part_count > 1:
-                await release_in_steps(reply)
+            async with aclosing(output.backlog.encode(reply)) as parts:
+                async for part in parts:
+                    output.write(part if part_count else msgpack_rpc.encode_reply(header.seq, name, part))
+                    part_count += 1
         except DiscoveryError as error:
             output.write(msgpack_rpc.encode_error_reply(header.seq, name, str(error)))
         except Exception as error:
@@ -159,42 +145,6 @@ class RpcServer:
         return f"rpc: can't find {'method' if service in self._services else 'service'} {name}"
 
 
-class _Backlog:
-    """Calls of one connection that wait before they encode their replies, because the client reads too slowly.
-
-    `get_unsent_bytes` returns the size of the queued replies.
-    """
-
-    def __init__(self, get_unsent_bytes: Callable[[], int]) -> None:
-        self._get_unsent_bytes = get_unsent_bytes
-        self._waiting: deque[asyncio.Future[None]] = deque()
-        self._is_resuming = False
-
-    def has_space(self) -> bool:
-        return self._get_unsent_bytes() < _MAX_UNSENT_BYTES
-
-    async def wait_for_space(self) -> None:
-        if self._waiting or not self.has_space():
-            resumed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-            self._waiting.append(resumed)
-            await resumed
-
-    def on_progress(self) -> None:
-        """Resume the next call if the client has read enough. The others follow after its reply is queued."""
-        if self._waiting and not self._is_resuming and self._get_unsent_bytes() < _MAX_UNSENT_BYTES:
-            self._is_resuming = True
-            self._resume_next()
-
-    def _resume_next(self) -> None:
-        """Resume one call in each event loop iteration, while there is space."""
-        while self._waiting and self._waiting[0].done():
-            self._waiting.popleft()
-        self._is_resuming = bool(self._waiting) and self._get_unsent_bytes() < _MAX_UNSENT_BYTES
-        if self._is_resuming:
-            self._waiting.popleft().set_result(None)
-            asyncio.get_running_loop().call_soon(self._resume_next)
-
-
 class _CallQueue:
     """Calls of one stream, executed in order. While calls wait, the client may not send more data than its window allows.
 
@@ -203,15 +153,15 @@ class _CallQueue:
     """
 
     __slots__ = (
-        "_backlog", "_buffered_bytes", "_close_stream", "_connection", "_context", "_ended", "_extend_window", "_parser",
-        "_queue", "_queued_bytes", "_request_timer", "_send", "_server", "_task", "_unconsumed_bytes", "drained",
+        "_buffered_bytes", "_close_stream", "_connection", "_context", "_ended", "_extend_window", "_parser",
+        "_queue", "_queued_bytes", "_request_timer", "_send", "_server", "_task", "_unconsumed_bytes", "backlog", "drained",
     )  # fmt: skip
 
     def __init__(
         self,
         server: RpcServer,
         connection: Connection,
-        backlog: _Backlog,
+        backlog: Backlog,
         context: Context,
         *,
         send: Callable[[bytes], None],
@@ -220,7 +170,7 @@ class _CallQueue:
     ) -> None:
         self._server = server
         self._connection = connection
-        self._backlog = backlog
+        self.backlog = backlog
         self._context = context
         self._send = send
         self._extend_window = extend_window
@@ -322,6 +272,7 @@ class _CallQueue:
     async def _execute_queue(self) -> None:
         stays_open = True
         caller.set(self._connection)
+        caller_backlog.set(self.backlog)
         try:
             while self._queue and stays_open:
                 stays_open = await self._execute_next()
@@ -350,12 +301,6 @@ class _CallQueue:
             await self.drained.wait()
         return stays_open
 
-    def has_space(self) -> bool:
-        return self._backlog.has_space()
-
-    async def wait_for_space(self) -> None:
-        await self._backlog.wait_for_space()
-
     def write(self, data: bytes) -> None:
         self.drained.clear()
         self._send(data)
@@ -373,7 +318,7 @@ class _MultiplexedCalls(MultiplexedConnection):
         super().__init__(yamux.Session(client=False, max_streams=MAX_STREAMS), keep_alive=keep_alive)
         self._server = server
         self._calls: dict[int, _CallQueue] = {}
-        self._backlog = _Backlog(lambda: self.session.unsent_bytes)
+        self._backlog = Backlog(self, server.buffers, lambda: self.session.unsent_bytes)
         self._unused_streams: set[int] = set()
         """Streams without data. They need no queue yet, so that opening many streams costs little."""
 
@@ -410,11 +355,10 @@ class _MultiplexedCalls(MultiplexedConnection):
             calls.drained.set()
 
     def output_written(self) -> None:
-        self._server.buffers.set_replies(self, self.session.unsent_bytes)
         self._backlog.on_progress()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._server.buffers.set_replies(self, 0)
+        self._backlog.close()
         # Free the unsent replies now: this object may exist until the next garbage collection.
         self.session = yamux.Session(client=False)
         queues = list(self._calls.values())
@@ -464,7 +408,7 @@ class _SingleStreamCalls(Connection):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
-        self._backlog = _Backlog(self.transport.get_write_buffer_size)
+        self._backlog = Backlog(self, self._server.buffers, self.transport.get_write_buffer_size)
         context = copy_context()
         context.run(client_address.set, self.peer_host)
         self._calls = _CallQueue(
@@ -484,6 +428,7 @@ class _SingleStreamCalls(Connection):
             self.transport.pause_reading()
 
     def connection_lost(self, exc: Exception | None) -> None:
+        self._backlog.close()
         self._calls.cancel()
         super().connection_lost(exc)
 
@@ -494,7 +439,9 @@ class _SingleStreamCalls(Connection):
 
     def _write(self, data: bytes) -> None:
         self.transport.write(data)
-        if not self.congested:
+        if self.congested:
+            self._backlog.on_progress()
+        else:
             self._calls.drained.set()
 
     def _extend_window(self, count: int) -> None:

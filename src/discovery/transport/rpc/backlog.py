@@ -1,0 +1,124 @@
+"""Replies of one RPC connection that the client has not read yet.
+
+A client can request long replies on thousands of streams and read none of them. So a reply is encoded only as fast as the client
+reads, and the rows that wait for this count as memory of the connection (`RpcBuffers`).
+"""
+
+import asyncio
+from collections import deque
+from collections.abc import AsyncGenerator, Callable
+from contextvars import ContextVar
+from typing import Final
+
+from discovery.tasks import get_scheduler, release_in_steps
+from discovery.transport.connection import Connection
+
+from .buffers import RpcBuffers
+from .long_messages import encode_in_parts
+
+_MAX_UNSENT_BYTES: Final = 4 << 20
+"""Size of the encoded replies from which further ones are not encoded yet."""
+_MAX_WAITING_BYTES: Final = 16 << 20
+"""Size of the replies that wait to be encoded from which no further long list is read from the store."""
+_ROW_BYTES: Final = 32
+"""Estimated memory for one row of a reply that is not encoded yet. The row shares most of its data with the store."""
+
+caller_backlog: Final[ContextVar["Backlog | None"]] = ContextVar("caller_backlog", default=None)
+"""Backlog of the connection whose call is being executed. None: the request is from this agent."""
+
+
+class Backlog:
+    """Unread replies of `connection`. `get_unsent_bytes` returns the size of those that are encoded."""
+
+    def __init__(self, connection: Connection, buffers: RpcBuffers, get_unsent_bytes: Callable[[], int]) -> None:
+        self._connection: Connection | None = connection
+        self._buffers = buffers
+        self._get_unsent_bytes = get_unsent_bytes
+        self._waiting: deque[asyncio.Future[None]] = deque()
+        self._waiting_bytes = 0
+        self._is_resuming = False
+        self.accepts_long_reply = asyncio.Event()
+        """Set while few rows wait to be encoded."""
+        self.accepts_long_reply.set()
+
+    async def encode(self, reply: object) -> AsyncGenerator[bytes, None]:
+        """Yield the encoded reply in parts, each when the client has read most of the previous ones."""
+        size = _count_rows(reply) * _ROW_BYTES
+        self._add_waiting(size)
+        try:
+            await self._wait_for_time_and_space()
+            part_count = 0
+            async for part in encode_in_parts(reply):
+                if part_count:
+                    self._add_waiting(len(part))
+                    try:
+                        await self._wait_for_space()
+                    finally:
+                        self._add_waiting(-len(part))
+                yield part
+                part_count += 1
+            if part_count > 1:
+                await release_in_steps(reply)
+        finally:
+            self._add_waiting(-size)
+
+    def on_progress(self) -> None:
+        """Resume the next call if the client has read enough. The others follow after its reply is queued."""
+        self._report_size()
+        if self._waiting and not self._is_resuming and self._has_space():
+            self._resume_next()
+
+    def close(self) -> None:
+        """Stop counting the replies, because the connection is closed."""
+        if self._connection is not None:
+            self._buffers.set_replies(self._connection, 0)
+            self._connection = None
+
+    def _add_waiting(self, change: int) -> None:
+        if not change:
+            return
+        self._waiting_bytes += change
+        if self._waiting_bytes < _MAX_WAITING_BYTES:
+            self.accepts_long_reply.set()
+        else:
+            self.accepts_long_reply.clear()
+
+    def _report_size(self) -> None:
+        """Record the memory of the replies. Waiting rows count only while the client is behind, and not the server."""
+        if self._connection is not None:
+            waiting_bytes = 0 if self._has_space() else self._waiting_bytes
+            self._buffers.set_replies(self._connection, self._get_unsent_bytes() + waiting_bytes)
+
+    def _has_space(self) -> bool:
+        return self._get_unsent_bytes() < _MAX_UNSENT_BYTES
+
+    async def _wait_for_time_and_space(self) -> None:
+        scheduler = get_scheduler()
+        while not self._has_space() or not scheduler.has_time():
+            # The same event may have ended the wait of many calls, for example the confirmation of the leader.
+            await self._wait_for_space()
+            await scheduler.wait()
+            if self._has_space():
+                return
+
+    async def _wait_for_space(self) -> None:
+        if self._waiting or not self._has_space():
+            resumed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+            self._waiting.append(resumed)
+            self._report_size()
+            await resumed
+
+    def _resume_next(self) -> None:
+        """Resume one call in each event loop iteration, while there is space."""
+        while self._waiting and self._waiting[0].done():
+            self._waiting.popleft()
+        self._is_resuming = bool(self._waiting) and self._has_space()
+        if self._is_resuming:
+            self._waiting.popleft().set_result(None)
+            asyncio.get_running_loop().call_soon(self._resume_next)
+
+
+def _count_rows(reply: object) -> int:
+    """Return the number of items in the lists and maps of a Struct."""
+    values = [getattr(reply, name) for name in getattr(reply, "__struct_fields__", ())]
+    return sum(len(value) for value in values if type(value) in (list, dict))

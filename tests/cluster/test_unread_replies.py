@@ -1,0 +1,52 @@
+"""Clients of the server port that request long lists and never read them need a limited amount of real memory."""
+
+import asyncio
+import re
+import socket
+from contextlib import ExitStack
+from pathlib import Path
+
+from discovery.model.requests import KeyRequest
+from discovery.transport.connection_types import RPC_MULTIPLEXED
+from discovery.wire import go_msgpack, msgpack_rpc, yamux
+
+from .agents import SERVER_PORT, Agent, Cluster, running
+from .bulk_writes import write_many
+
+KEYS = 50_000
+STREAMS = 250
+CONNECTIONS = 4
+
+
+def read_peak_megabytes(agent: Agent) -> int:
+    assert agent.process is not None
+    return int(re.findall(r"VmHWM:\s*(\d+)", Path(f"/proc/{agent.process.pid}/status").read_text())[0]) >> 10
+
+
+def encode_listings() -> bytes:
+    """Return the start of a connection that lists all keys on each of its streams."""
+    session = yamux.Session(client=True)
+    request = go_msgpack.encode(KeyRequest(datacenter="dc1", key="many/"))
+    for _ in range(STREAMS):
+        session.send(session.open_stream(), msgpack_rpc.encode_request(1, "KVS.List", request))
+    return bytes([RPC_MULTIPLEXED]) + session.data_to_send()
+
+
+def test_unread_lists_need_limited_memory(tmp_path: Path) -> None:
+    """All these lists together would need 400 MB before they are encoded."""
+    with running(Cluster(tmp_path, 1)) as cluster, ExitStack() as stack:
+        (server,) = cluster.servers
+        asyncio.run(write_many(server.address, KEYS))
+        before = read_peak_megabytes(server)
+        connections = [stack.enter_context(socket.create_connection((server.address, SERVER_PORT))) for _ in range(CONNECTIONS)]
+        for connection in connections:
+            connection.sendall(encode_listings())
+        for connection in connections:
+            received = b""
+            while b"many/" not in received:
+                data = connection.recv(4096)
+                assert data, server.log()
+                received += data
+        # This read waits for all earlier ones that the server is willing to start.
+        assert len(server.http("GET", "/v1/kv/many/?keys", timeout=120)) == KEYS
+        assert read_peak_megabytes(server) - before < 128
