@@ -16,6 +16,7 @@ from discovery.http.options import HttpOptions, Listener
 from discovery.model import methods
 from discovery.model.requests import ChangesReply, QueryMeta
 from tests.http.conftest import ApiHarness, Client, encode_request
+from tests.server.rig import wait_until
 from tests.transport.certificates import Authority
 
 GET = encode_request("GET", "/v1/kv/a")
@@ -246,6 +247,22 @@ async def test_long_response_is_released_when_its_client_disconnects(api: ApiHar
                 await asyncio.sleep(0.01)
     finally:
         gc.enable()
+
+
+async def test_client_that_does_not_read_is_disconnected(
+    api: ApiHarness, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def save_snapshot(**_options: object) -> tuple[bytes, QueryMeta]:
+        return bytes(64 << 20), QueryMeta()
+
+    monkeypatch.setattr(api.delegate, "save_snapshot", save_snapshot)
+    monkeypatch.setattr(connection_module, "WRITE_TIMEOUT_SECONDS", 0.1)
+    caplog.set_level(logging.INFO)
+    client = await api.connect()
+    client.send(encode_request("GET", "/v1/snapshot"))
+    await wait_until(lambda: "the client does not read its response" in caplog.text, "the end of the connection")
+    with pytest.raises((asyncio.IncompleteReadError, ConnectionResetError)):
+        await client.receive()
 
 
 async def test_stream_ends_with_its_client(api: ApiHarness) -> None:

@@ -46,6 +46,8 @@ FIRST_REQUEST_TIMEOUT_SECONDS: Final = 60.0
 """Time in which a client must begin to send its first request."""
 IDLE_TIMEOUT_SECONDS: Final = 3630.0
 """Time after which a connection without further requests is closed. It is longer than that of usual proxies."""
+WRITE_TIMEOUT_SECONDS: Final = 60.0
+"""Time after which a connection is closed if its client reads nothing of a response."""
 _REFUSAL_TIMEOUT_SECONDS: Final = 5.0
 """Time that a refused client has to send its request, and then to read the response and to disconnect."""
 _MAX_BUFFERED_BYTES: Final = 64 * 1024
@@ -141,6 +143,7 @@ class Connection(asyncio.Protocol):
         "_task",
         "_transport",
         "_unread",
+        "_write_timer",
         "_writing_paused",
     )
 
@@ -166,6 +169,7 @@ class Connection(asyncio.Protocol):
         self._body_paused = False
         """Whether aiohttp cannot take more of the body."""
         self._writing_paused = False
+        self._write_timer: asyncio.TimerHandle | None = None
         self._drain_waiter: asyncio.Future[None] | None = None
 
         self._request: HttpRequest | None = None
@@ -204,7 +208,7 @@ class Connection(asyncio.Protocol):
         self._shared.connections.discard(self)
         if self._remote and self._is_admitted:
             self._shared.limit.release(self._remote)
-        for timer in (self._idle_timer, self._arrival_timer):
+        for timer in (self._idle_timer, self._arrival_timer, self._write_timer):
             if timer is not None:
                 timer.cancel()
         self._accepts_requests = False
@@ -603,13 +607,25 @@ class Connection(asyncio.Protocol):
             # error, all of them would remain in memory until the next collection of old objects.
             self._drain_waiter = None
 
+    def _check_write_progress(self, previous_bytes: int | None) -> None:
+        """Abort the connection if the client has read nothing since `previous_bytes` were unsent. None: the first check."""
+        unsent_bytes = self._transport.get_write_buffer_size()
+        if unsent_bytes == previous_bytes:
+            _log.info("closing HTTP connection, the client does not read its response", extra=fields(client=self._remote))
+            self._transport.abort()
+        else:
+            self._write_timer = self._loop.call_later(WRITE_TIMEOUT_SECONDS, self._check_write_progress, unsent_bytes)
+
     def pause_writing(self) -> None:
         self._writing_paused = True
+        self._check_write_progress(None)
         if self._aiohttp is not None:
             self._aiohttp.pause_writing()
 
     def resume_writing(self) -> None:
         self._writing_paused = False
+        if self._write_timer is not None:
+            self._write_timer.cancel()
         if self._drain_waiter is not None and not self._drain_waiter.done():
             self._drain_waiter.set_result(None)
         if self._aiohttp is not None:
