@@ -20,6 +20,7 @@ from discovery.model.methods import Method, Reply, Request
 from discovery.model.records import DirEntry, HealthCheck, NodeService
 from discovery.model.server_members import ALIVE, FAILED, LEFT
 from discovery.raft.core import Options
+from discovery.server.replication.raft_node import open_storage
 from discovery.server.replication.snapshots import SnapshotPolicy
 from discovery.server.server import Gossip, Server, ServerOptions
 from discovery.telemetry import Metrics
@@ -124,13 +125,15 @@ class Node:
             raft=RAFT,
             **self.cluster.options,
         )
+        log = logging.getLogger(f"test.{self.name}")
         self.server = Server(
             options,
+            open_storage(options.directory, options.node_id, log),
             gossip=self.cluster.pool.gossip(),
             metrics=self.metrics,
             tls=None,
             rng=random.Random(f"{self.cluster.seed}/{self.name}"),
-            log=logging.getLogger(f"test.{self.name}"),
+            log=log,
             failed=self.failures.append,
         )
         await self.server.start()

@@ -23,9 +23,10 @@ from discovery.http.server import HttpServer
 from discovery.local.services import LocalState
 from discovery.local.sync import Syncer
 from discovery.model.errors import DiscoveryError, RequestFailed
-from discovery.model.identifiers import join_host_port
+from discovery.model.identifiers import ServerId, join_host_port
 from discovery.model.redaction import Redactor
 from discovery.model.server_members import ALIVE, find_servers
+from discovery.server.replication.raft_node import open_storage
 from discovery.tasks import BackgroundTasks
 from discovery.telemetry import Logs, Metrics, fields
 
@@ -81,7 +82,7 @@ class Agent:
         Raises `StartFailed`, `IdentityError`, `KeyringError` and `ConfigError`.
         """
         try:
-            self._create_parts()
+            await self._create_parts()
         except BaseException:
             await self._cleanup.aclose()
             raise
@@ -91,7 +92,7 @@ class Agent:
             await self.stop()
             raise
 
-    def _create_parts(self) -> None:
+    async def _create_parts(self) -> None:
         options = self._options
         data_dir = self._open_data_dir()
         self._certificates = Certificates(read_certificates(self._loaded))
@@ -103,7 +104,7 @@ class Agent:
         self._gossip = GossipPools(
             options, self.node_id, data_dir, metrics=self.metrics, rng=self._rng, tasks=self._tasks, finish=self.finish
         )
-        self._mode = self._create_mode(data_dir)
+        self._mode = await self._create_mode(data_dir)
         self._local = LocalState(
             settings.local_settings(options, self._certificates.checks(), self._tokens.slots),
             self._mode.delegate,
@@ -183,7 +184,7 @@ class Agent:
         self._cleanup.callback(memory_limit.stop)
         return metrics
 
-    def _create_mode(self, data_dir: Path | None) -> AgentMode:
+    async def _create_mode(self, data_dir: Path | None) -> AgentMode:
         options, tls, metrics, rng = self._options, self._certificates.rpc, self.metrics, self._rng
         if options.server:
             directory = data_dir / "raft" if data_dir is not None else self._create_temporary_dir()
@@ -191,6 +192,7 @@ class Agent:
                 options,
                 self.node_id,
                 directory,
+                await asyncio.to_thread(open_storage, directory, ServerId(self.node_id), _log),
                 self._gossip,
                 access=self._access,
                 tls=tls,

@@ -14,6 +14,7 @@ from discovery.model.identifiers import join_host_port
 from discovery.model.methods import Method, Reply, Request
 from discovery.model.server_members import Member
 from discovery.server.endpoints.datacenters import WanPool
+from discovery.server.replication.raft_node import Storage
 from discovery.server.request_limits import LimitedDelegate
 from discovery.server.server import Gossip, Server
 from discovery.telemetry import Metrics
@@ -27,7 +28,7 @@ from .gossip import GossipPools
 class ServerMode:
     """Implementation of `AgentMode` for servers.
 
-    `directory` holds the Raft log and the snapshots. `on_failure` is called if the server cannot continue.
+    `storage` was opened in `directory`. `on_failure` is called if the server cannot continue.
     """
 
     def __init__(
@@ -35,6 +36,7 @@ class ServerMode:
         options: Options,
         node_id: str,
         directory: Path,
+        storage: Storage,
         gossip: GossipPools,
         *,
         access: AccessOptions,
@@ -47,6 +49,7 @@ class ServerMode:
         self._gossip = gossip
         self._server = Server(
             settings.server_options(options, node_id, directory, access),
+            storage,
             gossip=Gossip(
                 members=gossip.members,
                 fire=gossip.fire_event,

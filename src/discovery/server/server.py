@@ -18,7 +18,6 @@ from discovery.model.methods import METHODS, Method, Reply, Request
 from discovery.model.rate_limit import ClientRateLimit
 from discovery.model.requests import BootstrapReply, BootstrapRequest, Empty, QueryMeta, RaftRemovePeerRequest
 from discovery.model.server_members import ALIVE, FAILED, Member, ServerMember, find_servers, parse_server
-from discovery.state.store import StateStore
 from discovery.tasks import BackgroundTasks
 from discovery.telemetry import Metrics, fields
 from discovery.transport import connection_types
@@ -70,7 +69,7 @@ from .leader.new_servers import NewServers
 from .leader.reconcile import Reconciler
 from .options import Gossip, ServerOptions
 from .replication.bootstrap import Bootstrap
-from .replication.raft_node import RaftNode
+from .replication.raft_node import RaftNode, Storage
 from .replication.snapshots import SnapshotPolicy
 from .request_limits import RequestLimits, wait_for_client
 from .snapshot_archive import SnapshotArchive
@@ -95,6 +94,7 @@ class Server:
     def __init__(
         self,
         options: ServerOptions,
+        storage: Storage,
         *,
         gossip: Gossip,
         metrics: Metrics,
@@ -103,7 +103,6 @@ class Server:
         log: logging.Logger,
         failed: Callable[[BaseException], None],
     ) -> None:
-        """Recover the state from the disk. Raises `StorageError`, `InvalidPeersFile` and `OSError`."""
         self._options = options
         self._gossip = gossip
         self._metrics = metrics
@@ -120,8 +119,8 @@ class Server:
         wan_name = f"{options.node_name}.{options.datacenter}"
         self._datacenters = Datacenters(options.datacenter, wan_name, gossip.wan, self._forwarder)
 
-        self.store = StateStore()
-        self.raft_node = self._create_raft_node()
+        self.store = storage.store
+        self.raft_node = self._create_raft_node(storage)
         self.replica = self.raft_node.replica
         self._bootstrap = self._create_bootstrap()
         self.identities = ServerIdentityResolver(
@@ -206,7 +205,7 @@ class Server:
 
     # --- Components ---
 
-    def _create_raft_node(self) -> RaftNode:
+    def _create_raft_node(self, storage: Storage) -> RaftNode:
         options = self._options
         return RaftNode(
             server_id=options.node_id,
@@ -216,7 +215,7 @@ class Server:
             options=options.raft,
             snapshot_policy=options.snapshots,
             space_reserve=options.space_reserve,
-            store=self.store,
+            storage=storage,
             dialer=self._dialer,
             hello_timeout=options.rpc_handshake_timeout,
             rng=self._rng,

@@ -6,6 +6,7 @@ import random
 import secrets
 import time
 from pathlib import Path
+from typing import NamedTuple
 
 from discovery.model.identifiers import Address, ServerId
 from discovery.raft.core import Options as RaftOptions
@@ -29,8 +30,17 @@ from .snapshot_sender import SnapshotSender
 from .snapshots import SnapshotPolicy, Snapshots
 
 
+class Storage(NamedTuple):
+    """Open log and snapshots of a server, and the state in its newest snapshot."""
+
+    log_store: LogStore
+    snapshot_files: SnapshotStore
+    recovered: RecoveredState
+    store: StateStore
+
+
 class RaftNode:
-    """Replicates the state in `store`. Call `start`; at the end call `stop`, then `close`.
+    """Replicates the state in `storage`. Call `start`; at the end call `stop`, then `close`.
 
     `address` is the address of this server for the other servers. `directory` contains the log and the snapshots.
     """
@@ -45,16 +55,15 @@ class RaftNode:
         options: RaftOptions,
         snapshot_policy: SnapshotPolicy,
         space_reserve: SpaceReserve,
-        store: StateStore,
+        storage: Storage,
         dialer: Dialer,
         hello_timeout: float,
         rng: random.Random,
         metrics: Metrics,
         log: logging.Logger,
     ) -> None:
-        """Recover the state from `directory`. Raises `StorageError`, `InvalidPeersFile` and `OSError`."""
         loop = asyncio.get_running_loop()
-        self.log_store, snapshot_files, recovered = _open_storage(directory, server_id, store, log)
+        self.log_store, snapshot_files, recovered, store = storage
         raft = Raft(
             server_id=server_id,
             options=options,
@@ -132,10 +141,12 @@ class RaftNode:
         self.log_store.close()
 
 
-def _open_storage(
-    directory: Path, server_id: ServerId, store: StateStore, log: logging.Logger
-) -> tuple[LogStore, SnapshotStore, RecoveredState]:
-    """Open the log and the snapshots, apply a `peers.json`, and load the newest snapshot into `store`."""
+def open_storage(directory: Path, server_id: ServerId, log: logging.Logger) -> Storage:
+    """Open the log and the snapshots, apply a `peers.json`, and load the newest snapshot.
+
+    Call this in a thread: it takes seconds with much data. Raises `StorageError`, `InvalidPeersFile` and `OSError`.
+    """
+    store = StateStore()
     log_store = LogStore(directory / LOG_FILE)
     try:
         log_store.claim(server_id)
@@ -146,4 +157,4 @@ def _open_storage(
     except BaseException:
         log_store.close()
         raise
-    return log_store, snapshot_files, recovered
+    return Storage(log_store, snapshot_files, recovered, store)
