@@ -140,6 +140,17 @@ async def test_follower_with_full_disk_continues_and_recovers(tmp_path: Path) ->
         assert await full.get("new", allow_stale=True) == b"1"
 
 
+async def test_full_disk_notifies_the_watches_of_a_follower(tmp_path: Path) -> None:
+    """Its blocking queries would otherwise wait until their timeout, and miss all changes until then."""
+    async with start_on_small_disks(tmp_path, 3) as cluster:
+        leader, full = await cluster.leader(), (await cluster.followers())[0]
+        store, notified = full.server.store, asyncio.Event()
+        store.watches.watch(store.kv_get("watched").topics).on_fire(notified.set)
+        fill_disk(full.directory.parent)
+        await write_until(leader, lambda: is_full(full))
+        assert notified.is_set()
+
+
 async def test_leader_with_full_disk_transfers_leadership(tmp_path: Path) -> None:
     async with start_on_small_disks(tmp_path, 3) as cluster:
         old = await cluster.leader()

@@ -728,7 +728,7 @@ class Replica:
         self._leading_reported = False
         self._fail_waiting(OutcomeUnknown(), self._is_committed)
         if self.space.is_full:
-            self._store.watches.fire_all()
+            self._fire_all_watches()
         self.hooks.leadership_lost()
 
     def _is_committed(self, index: int, term: int) -> bool:
@@ -786,7 +786,7 @@ class Replica:
         if self._stopped:
             return
         self.space.on_full()
-        self._store.watches.fire_all()
+        self._fire_all_watches()
         self._fail_waiting(OutcomeUnknown(f"{self.space.describe()}; the write may still take effect"))
         if self.is_leader:
             try:
@@ -795,6 +795,11 @@ class Replica:
                 # There is no other voter. If the transfer fails later, Raft ends the leadership itself.
                 pass
         self._schedule()
+
+    def _fire_all_watches(self) -> None:
+        """End all blocking queries and invalidate all cached responses, because the state no longer follows the log."""
+        for _ in self._store.watches.fire_all():
+            pass
 
     def _on_disk_writable(self) -> None:
         if not self._stopped:
