@@ -46,7 +46,8 @@ class Options:
     """Time for which a new commit index waits for an append that can carry it. Not scaled by `raft_multiplier`."""
     raft_multiplier: int = 1
     max_inflight_messages: int = 64
-    max_inflight_bytes: int = 8 << 20
+    max_inflight_bytes: int = 2 << 20
+    """Maximum size of the unacknowledged entries for one follower. Both sides may have to process all of them at once."""
     max_message_bytes: int = 1 << 20
     """Maximum size of the entries in one append. A larger entry is sent alone."""
     max_uncommitted_bytes: int = 64 << 20

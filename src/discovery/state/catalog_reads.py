@@ -218,6 +218,16 @@ class CatalogReads:
             lambda rows: [row for row in list_instances(rows) if fold(row.service.service) == folded], service_topic(folded)
         )
 
+    def large_service_nodes(self, name: str) -> QueryResult[Chunks[ServiceNode]]:
+        """Return all instances of a service with thousands of them, without their health."""
+        folded, view = fold(name), self._catalog.node_rows.view()
+        chunks = (
+            [build_service_node(rows.node, service)] if fold(service.service) == folded else []
+            for rows in view.rows()
+            for service in rows.services
+        )
+        return self._topics.read(chunks, service_topic(folded))
+
     def service_dump(self, kind: str | None, *, with_times: bool = False) -> QueryResult[Chunks[CheckServiceNode]]:
         """Return all instances with their health. `kind` selects one kind of service; None selects all.
 

@@ -1,6 +1,7 @@
 """All tables of the replicated state, and their conversion to and from a snapshot."""
 
 from collections.abc import Callable, Iterator, Mapping
+from itertools import chain
 from typing import Any, Final
 
 from .acl import AccessControl
@@ -16,7 +17,7 @@ from .kv import KVStore
 from .prepared_queries import PreparedQueries
 from .session import Sessions, SessionTable
 from .snapshot import IndexRow, InvalidSnapshot, RestoreRow, ServiceRow, Snapshot, SnapshotReader, TopicRow, iterate_sorted
-from .tables import Changes, Steps, Topics
+from .tables import Changes, Steps, Topics, release_dict
 from .watches import PREFIX
 
 _ALL_KEYS: Final = (PREFIX, "")
@@ -59,12 +60,15 @@ class Database:
 
         Views that were taken before remain valid.
         """
+        yield from self.catalog.node_rows.release()
         for ordered in (self.kv.ordered, self.kv.graveyard.keys.ordered, self.kv.graveyard.trees.ordered):
             while ordered.remove_some_under(""):
                 yield
         for table in (self.catalog.services, self.catalog.checks, self.catalog.status_times, self.catalog.nodes):
             yield from table.release()
-        yield from self.catalog.node_rows.release()
+        yield from self.catalog.summaries.release()
+        for entries in (self.catalog.health_cache, self.catalog.services.tag_counts, self.topics.indexes, self.topics.tombstones):
+            yield from release_dict(entries)
 
     def capture(self, index: int, restore: list[RestoreRow]) -> Snapshot:
         """Return a snapshot of all tables at state index `index`. `restore` has the received chunks of an unfinished restore."""
@@ -72,8 +76,7 @@ class Database:
         key_tombstones, tree_tombstones = self.kv.graveyard.keys.ordered.view(), self.kv.graveyard.trees.ordered.view()
         topics, topic_tombstones = self.topics.indexes.copy(), self.topics.tombstones.copy()
         topics[_ALL_KEYS] = self.kv.latest_index
-        services = self.catalog.services.rows.copy()
-        checks, status_times = self.catalog.checks.rows.copy(), self.catalog.status_times.rows.copy()
+        node_rows = self.catalog.node_rows.view()
         tables: dict[str, dict[Any, Any]] = {
             "nodes": self.catalog.nodes.rows.copy(),
             "sessions": self.sessions.table.rows.copy(),
@@ -95,8 +98,10 @@ class Database:
                 "kv": entries.rows,
                 "key_tombstones": lambda: (IndexRow(*item) for item in key_tombstones.items()),
                 "tree_tombstones": lambda: (IndexRow(*item) for item in tree_tombstones.items()),
-                "services": lambda: (ServiceRow(key[0], services[key]) for key in iterate_sorted(services)),
-                "checks": lambda: (with_status_time(checks[key], status_times.get(key)) for key in iterate_sorted(checks)),
+                "services": lambda: (ServiceRow(name, row) for name, rows in node_rows.items() for row in rows.services),
+                "checks": lambda: chain.from_iterable(
+                    map(with_status_time, rows.checks, rows.status_times) for rows in node_rows.rows()
+                ),
                 "restore": lambda: restore,
                 **{name: _sorted_rows(rows) for name, rows in tables.items()},
             },

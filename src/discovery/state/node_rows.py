@@ -60,6 +60,7 @@ class NodeRowsCache:
 
     def release(self) -> Steps[None]:
         """Remove the records of a catalog that was replaced. Views that were taken before remain valid."""
+        self._outdated.clear()
         while self._records.remove_some_under(""):
             yield
 

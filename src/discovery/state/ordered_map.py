@@ -31,7 +31,7 @@ class View(Generic[R]):
         self._rows = rows
         self._runs = runs
         self._last_keys = [run[-1] for run in runs]
-        self.saved: dict[str, R | None] = {}
+        self.saved: LargeDict[R | None] = LargeDict()
         """Old rows of the keys that changed since the view was taken. None: the key is new."""
 
     def __len__(self) -> int:
@@ -48,9 +48,9 @@ class View(Generic[R]):
         for run in self._runs:
             # The map may change in another thread. It saves a row before it changes it, so the rows must be read first.
             rows = self._rows.get_all(run)
-            saved = self.saved
-            if saved:
-                rows = [saved.get(key, row) for key, row in zip(run, rows, strict=True)]
+            saved = self.saved.parts
+            if any(saved):
+                rows = [saved[hash(key) >> HASH_SHIFT].get(key, row) for key, row in zip(run, rows, strict=True)]
             yield cast(list[R], rows)
 
     def key_chunks(self) -> Iterator[list[str]]:
@@ -142,7 +142,7 @@ class OrderedMap(Generic[R]):
         for reference in self._views:
             view = reference()
             if view is not None:
-                view.saved.setdefault(key, row)
+                view.saved.parts[hash(key) >> HASH_SHIFT].setdefault(key, row)
             else:
                 self._views = [reference for reference in self._views if reference() is not None]
 

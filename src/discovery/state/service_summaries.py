@@ -20,7 +20,7 @@ from discovery.model.records import (
 
 from .catalog_tables import CheckTable, Key, NodeTable, ServiceTable
 from .lookup import fold
-from .tables import Steps
+from .tables import Steps, release_dict
 
 
 class ServiceSummaries:
@@ -94,6 +94,11 @@ class ServiceSummaries:
         del counts[status]
         if not counts:
             del self._check_counts[name]
+
+    def release(self) -> Steps[None]:
+        """Remove the summaries of a catalog that was replaced."""
+        for entries in (self._check_counts, self._tags, self._built):
+            yield from release_dict(entries)
 
     # --- Reads --------------------------------------------------------------------------------------------------------
 

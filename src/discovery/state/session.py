@@ -118,6 +118,7 @@ class Sessions:
         self._topics.delete(session_topic(session_id))
         for callback in self._on_destroy:
             yield from callback(session)
+        yield
 
     def destroy_on_node(self, node: str) -> Steps[None]:
         """Destroy all sessions of a removed node. `node` is folded."""

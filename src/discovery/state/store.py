@@ -477,7 +477,7 @@ class StateStore:
     # --- Snapshots ----------------------------------------------------------------------------------------------------
 
     def capture(self) -> Snapshot:
-        """Return a snapshot of the current state. This is fast; another thread may encode the snapshot later."""
+        """Return a snapshot of the current state. This is fast after `prepare_catalog_reads`. A thread may encode it."""
         restore = self._restore
         rows = [RestoreRow(restore.restore_id, chunk) for chunk in restore.chunks] if restore is not None else []
         return self._database.capture(self.index, rows)
@@ -534,6 +534,9 @@ class StateStore:
         if index is not None:
             self.index = max(self.index, index)
             yield from self._replace_database(restore.loader.database)
+            while restore.chunks:
+                restore.chunks.pop()
+                yield
 
 
 def _notify_and_release(notifications: Iterator[None], replaced: Database) -> Steps[None]:

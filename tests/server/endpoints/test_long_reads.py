@@ -110,6 +110,7 @@ async def test_blocking_query_for_a_long_list_returns_the_next_change(tmp_path: 
             (methods.INTERNAL_SERVICE_DUMP, r.ServiceDumpRequest(), lambda: leader.register("n2", "web")),
             (methods.INTERNAL_SERVICE_SUMMARIES, r.QueryOptions(), lambda: leader.register("n3", "web")),
             (methods.HEALTH_SERVICE_NODES, r.ServiceSpecificRequest(service_name="web"), lambda: leader.register("n4", "web")),
+            (methods.CATALOG_SERVICE_NODES, r.ServiceSpecificRequest(service_name="web"), lambda: leader.register("n5", "web")),
         ]
         for method, request, change in cases:
             before = await leader.call(method, request)
@@ -120,3 +121,4 @@ async def test_blocking_query_for_a_long_list_returns_the_next_change(tmp_path: 
             after = await asyncio.wait_for(waiting, 10)
             assert after.index > before.index
             assert after == await leader.call(method, request)
+        assert after.service_nodes == leader.server.store.service_nodes("web").value

@@ -141,7 +141,7 @@ def _prepare_services(store: StateStore, q: r.DCSpecificRequest) -> Steps[None]:
 
 
 def _is_large_service(store: StateStore, q: r.ServiceSpecificRequest) -> bool:
-    is_plain = not (q.connect or q.ingress or q.tag_filter or q.node_meta_filters)
+    is_plain = not (q.connect or q.ingress or q.tag_filter or q.node_meta_filters or q.service_address)
     return is_plain and store.service_is_large(q.service_name)
 
 
@@ -152,7 +152,12 @@ STORE_READS: Final[dict[str, StoreRead]] = {
     methods.CATALOG_LIST_SERVICES: StoreRead(
         r.IndexedServices, "services", long=LongRead(_services, _prepare_services, convert=lambda items: items[0])
     ),
-    methods.CATALOG_SERVICE_NODES: StoreRead(r.IndexedServiceNodes, "service_nodes", _service_nodes),
+    methods.CATALOG_SERVICE_NODES: StoreRead(
+        r.IndexedServiceNodes,
+        "service_nodes",
+        _service_nodes,
+        _catalog_read(lambda reads, q: reads.large_service_nodes(q.service_name), _is_large_service),
+    ),
     methods.CATALOG_NODE_SERVICES: StoreRead(r.IndexedNodeServices, "node_services", _node_services),
     methods.CATALOG_NODE_SERVICE_LIST: StoreRead(r.IndexedNodeServiceList, "node_services", _node_service_list),
     methods.HEALTH_CHECKS_IN_STATE: StoreRead(

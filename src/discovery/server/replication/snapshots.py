@@ -97,13 +97,19 @@ class Snapshots:
     async def take(self) -> None:
         """Take a snapshot and compact the log. If this fails, log the error and leave log and older snapshots unchanged."""
         async with self._lock:
-            await self._replica.finish_entry()
+            await self._prepare_capture()
             if self._installing or self._replica.applied_index == 0 or self._replica.apply_failure:
                 return
             try:
                 await self._take()
             except OSError as error:
                 self._log.error("failed to take a snapshot, the log is not compacted", extra=fields(error=error))
+
+    async def _prepare_capture(self) -> None:
+        """Do the slow part of a capture in steps. The caller must then capture the state without another `await`."""
+        await self._replica.finish_entry()
+        await run_in_steps(self._store.prepare_catalog_reads())
+        await self._replica.finish_entry()
 
     async def _take(self) -> None:
         clock = time.monotonic
@@ -124,7 +130,7 @@ class Snapshots:
 
     async def capture(self) -> tuple[SnapshotMeta, StateIndex, Iterator[bytes]]:
         """Return the metadata, the state index and the encoded chunks of the current state. Raises `RequestFailed`."""
-        await self._replica.finish_entry()
+        await self._prepare_capture()
         if self._installing:
             raise RequestFailed("a snapshot is being installed")
         return self._replica.describe_snapshot(), StateIndex(self._store.index), self._store.capture().chunks()
