@@ -20,13 +20,10 @@ PORT = 8500
 START_TIMEOUT_SECONDS = 30.0
 CONFIG = "enable_script_checks = true performance { raft_multiplier = 1 }"
 MASTER_TOKEN = "e95b599e-166e-7d80-08ad-aee76e7ddf19"
-ACL_CONFIG = f'acl {{ enabled = true tokens {{ master = "{MASTER_TOKEN}" }} }}'
+ACL_CONFIG = f'acl {{ enabled = true tokens {{ initial_management = "{MASTER_TOKEN}" }} }}'
 EXPECTED_FAILURES = {
     "test_agent_service_register_kind_proxy_locality": "the field `Locality` is from 1.16; 1.8.7 refuses unknown fields too",
     "test_agent_metrics": "without metrics for Prometheus, 1.8.7 returns 415 too; later releases return 200 without data",
-    "test_acl_policy_delete": "the test needs 404 for an unknown policy, as in 1.12; clients of 1.8.7 get 403 `ACL not found`",
-    "test_acl_token_create": "the test needs the secrets in `acl/tokens`, as in 1.11; 1.8.7 does not reveal them in lists",
-    "test_acl_token_list": "the test needs the secrets in `acl/tokens`, as in 1.11; 1.8.7 does not reveal them in lists",
     "test_catalog_gateway_services": "1.8.7 returns null too; later releases return []",
     "TestAsyncioConsul::test_agent_services": "1.8.7 does not return the datacenter in agent/services either",
 }

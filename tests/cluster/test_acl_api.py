@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -158,3 +159,18 @@ def test_old_endpoints_create_tokens_with_rules(server: Agent) -> None:
     assert call(server, "GET", f"acl/info/{secret}")[1][0]["Name"] == "old"
     assert call(server, "PUT", f"acl/destroy/{secret}") == (200, True)
     assert call(server, "GET", f"acl/info/{secret}") == (200, [])
+
+
+def test_newer_api_lists_secrets_only_for_acl_write(server: Agent, tmp_path: Path) -> None:
+    flags = (f"-retry-join={server.address}", f"-hcl={SETTINGS}", '-hcl=http_config { api_version = "2.1" }')
+    client = Agent(tmp_path, "c1", *flags)
+    try:
+        client.start().ready()
+        call(client, "PUT", "acl/policy", {"Name": "auditor", "Rules": 'acl = "read"'})
+        reader = call(client, "PUT", "acl/token", {"Policies": [{"Name": "auditor"}]})[1]["SecretID"]
+        assert {MANAGEMENT, reader} <= {token["SecretID"] for token in call(client, "GET", "acl/tokens")[1]}
+        assert {token["SecretID"] for token in call(client, "GET", "acl/tokens", token=reader)[1]} == {"<hidden>"}
+        assert not any("SecretID" in token for token in call(server, "GET", "acl/tokens")[1])
+        assert [call(agent, "GET", f"acl/policy/{UNKNOWN}")[0] for agent in (client, server)] == [404, 403]
+    finally:
+        client.kill()

@@ -81,3 +81,16 @@ def test_settings_for_other_datacenters_have_an_effect() -> None:
 )
 def test_invalid_setting_is_refused(text: str, message: str) -> None:
     assert read_error(f"acl {{ {text} }}").startswith(message)
+
+
+@pytest.mark.parametrize(
+    ("text", "version"),
+    [
+        ('acl { tokens { master = "m" } }', "1.8"),
+        ('acl { tokens { initial_management = "m" } }', "2.1"),
+        ('acl { tokens { agent_recovery = "r" } } http_config { api_version = "1.8" }', "1.8"),
+        ('http_config { api_version = "2.1" }', "2.1"),
+    ],
+)
+def test_api_version_follows_the_names_of_the_tokens(text: str, version: str) -> None:
+    assert load_fragments(BASE, text).options.http_config.api_version == version

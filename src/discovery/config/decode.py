@@ -25,6 +25,8 @@ class Setting:
     value: object
     location: str
     """`file:line:column`, or the flag."""
+    alias: str = ""
+    """Path under which the key was set, if it is one of `schema.KEY_ALIASES`."""
 
 
 Settings: TypeAlias = dict[str, Setting]
@@ -153,7 +155,7 @@ class _Decoder:
         if isinstance(value, list):
             value = earlier_items + value
         location = previous.location if previous else self._document.location(entry.offset)
-        self.decoded.settings[key.path] = Setting(value, location)
+        self.decoded.settings[key.path] = Setting(value, location, alias=path if path != key.path else "")
 
     def _add_unknown_key(self, parent: str, entry: Entry, known: Iterable[str], all_paths: Iterable[str] = ()) -> None:
         label = f"{parent}.{entry.key}" if parent else entry.key

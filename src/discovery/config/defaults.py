@@ -69,6 +69,7 @@ def apply_defaults(settings: Settings, errors: ErrorCollector, resolver: Address
         alt_domain=_normalize_domain(raw.alt_domain) if raw.alt_domain else "",
         ports=_normalize_ports(raw.ports, errors),
         connect=msgspec.structs.replace(raw.connect, enabled=_is_connect_enabled(raw, settings, dev=dev)),
+        http_config=msgspec.structs.replace(raw.http_config, api_version=_find_api_version(raw, settings)),
         autopilot=msgspec.structs.replace(raw.autopilot, min_quorum=_find_min_quorum(raw, settings)),
     )
     return _resolve_hosts(_resolve_addresses(complete_tls(options, settings), errors, resolver), resolver)
@@ -77,6 +78,12 @@ def apply_defaults(settings: Settings, errors: ErrorCollector, resolver: Address
 def _is_connect_enabled(raw: Options, settings: Settings, *, dev: bool) -> bool:
     """Certificates for client agents need the certificate authority."""
     return raw.auto_encrypt.allow_tls or (raw.connect.enabled if "connect.enabled" in settings else dev)
+
+
+def _find_api_version(raw: Options, settings: Settings) -> str:
+    """Return the release whose API the clients expect. Files with the token names of 1.11 and later never ran on 1.8."""
+    has_newer_names = any(setting.alias.startswith("acl.tokens.") for setting in settings.values())
+    return "2.1" if has_newer_names and "http_config.api_version" not in settings else raw.http_config.api_version
 
 
 def _apply_settings(section: S, settings: Settings, prefix: str) -> S:

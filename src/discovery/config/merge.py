@@ -38,7 +38,11 @@ def merge(sources: Iterable[Settings]) -> Settings:
     for settings in sources:
         for key, setting in settings.items():
             before = result.get(key)
-            result[key] = setting if before is None else Setting(_combine(key, before.value, setting.value), setting.location)
+            result[key] = (
+                setting
+                if before is None
+                else Setting(_combine(key, before.value, setting.value), setting.location, setting.alias)
+            )
     return result
 
 

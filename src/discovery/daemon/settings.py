@@ -202,6 +202,7 @@ def http_options(options: Options) -> HttpOptions:
     return HttpOptions(
         response_headers=options.http_config.response_headers,
         allow_write_http_from=options.http_config.allow_write_http_from,
+        has_newer_api=options.http_config.api_version != "1.8",
         allowed_origins=options.http_config.allowed_origins,
         block_endpoints=options.http_config.block_endpoints,
         max_connections_per_client=options.limits.http_max_conns_per_client,

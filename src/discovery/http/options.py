@@ -17,6 +17,8 @@ class HttpOptions(msgspec.Struct, frozen=True, kw_only=True):
     """Networks (CIDR) whose clients may write, that is, use methods other than GET, HEAD and OPTIONS. Empty: all clients."""
     allowed_origins: tuple[str, ...] = ()
     """Origins whose web pages may write, such as `https://ui.example.com`, or `*`. Pages of this agent always may."""
+    has_newer_api: bool = False
+    """Whether the responses are those of Consul 2.1 where they contradict those of 1.8."""
     block_endpoints: tuple[str, ...] = ()
     """Path prefixes for which the API returns 403."""
     max_connections_per_client: int = 200

@@ -102,9 +102,10 @@ class AclToken(Record, frozen=True, kw_only=True):
 
 
 class AclTokenStub(Record, frozen=True, kw_only=True):
-    """Token in a list, without its secret."""
+    """Token in a list. It has a secret only if the request asks for it."""
 
     accessor_id: str = always(str)
+    secret_id: str = ""
     description: str = always(str)
     policies: list[AclLink] | None = None
     roles: list[AclLink] | None = None
@@ -242,6 +243,7 @@ class TokenListRequest(QueryOptions, frozen=True, kw_only=True):
     role: str = always(str)
     auth_method: str = always(str)
     service_name: str = ""
+    include_secrets: bool = False
 
 
 class TokenListResponse(QueryMeta, frozen=True, kw_only=True):

@@ -275,10 +275,13 @@ class AccessControl:
         """Return a role as clients see it, with the present names of its policies."""
         return replace(role, policies=_links([link.id for link in role.policies or ()], self.policies))
 
-    def list_tokens(self, matches: Callable[[TokenRow], bool]) -> QueryResult[Chunks[AclTokenStub]]:
-        """Return the tokens that match, in the order of their accessors."""
+    def list_tokens(self, matches: Callable[[TokenRow], bool], secret: str | None = "") -> QueryResult[Chunks[AclTokenStub]]:
+        """Return the tokens that match, in the order of their accessors. `secret` replaces their secrets, unless it is None."""
         chunks = sort_in_chunks(self.tokens.rows, matches)
-        stubs = ([AclTokenStub(**self._token_fields(row)) for row in chunk] for chunk in chunks)
+        stubs = (
+            [AclTokenStub(secret_id=row.secret if secret is None else secret, **self._token_fields(row)) for row in chunk]
+            for chunk in chunks
+        )
         return self._topics.read(stubs, TOKENS, POLICIES, ROLES)
 
     # --- Snapshots ----------------------------------------------------------------------------------------------------

@@ -7,10 +7,10 @@ from msgspec.structs import replace
 
 from discovery.acl.identities import TEMPLATES
 from discovery.http.openapi.operation import COMMON, READ, documented
-from discovery.http.request.context import RequestContext
+from discovery.http.request.context import RequestContext, raw_query_reply
 from discovery.http.request.json_body import Decoder
 from discovery.http.response.errors import bad_request
-from discovery.http.response.reply import Reply
+from discovery.http.response.reply import ERROR_TEXT, Reply
 from discovery.model import acl as a
 from discovery.model import methods
 from discovery.model.errors import InvalidRequest
@@ -51,7 +51,11 @@ async def read_policy_by_name(context: RequestContext) -> Reply:
 
 async def _read_policy(context: RequestContext, request: a.PolicyReadRequest) -> Reply:
     reply = await context.call(methods.ACL_POLICY_READ, request)
-    return unknown_reply(reply) if reply.policy is None else await context.query_reply(reply.policy, reply)
+    if reply.policy is not None:
+        return await context.query_reply(reply.policy, reply)
+    if context.api.options.has_newer_api:
+        return raw_query_reply(b"Requested policy does not exist: ACL not found", ERROR_TEXT, reply, status=404)
+    return unknown_reply(reply)
 
 
 @documented("Creates a policy.", params=COMMON, body=a.AclPolicy, reply=a.AclPolicy)

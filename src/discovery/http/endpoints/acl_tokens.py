@@ -66,7 +66,7 @@ async def read(context: RequestContext) -> Reply:
 
 
 @documented(
-    "Lists the tokens, without their secrets.",
+    "Lists the tokens.",
     params=(*READ, "policy", "role", "authmethod", "servicename"),
     reply=list[a.AclTokenStub],
 )
@@ -80,6 +80,7 @@ async def list_all(context: RequestContext) -> Reply:
         role=params.get("role"),
         auth_method=params.get("authmethod"),
         service_name=params.get("servicename"),
+        include_secrets=context.api.options.has_newer_api,
         **context.query_options(),
     )
     reply = await context.call(methods.ACL_TOKEN_LIST, request)

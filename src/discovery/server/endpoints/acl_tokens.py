@@ -18,6 +18,7 @@ from discovery.server.access.remote_tokens import RemoteTokens
 from discovery.server.access.resolver import is_expired, list_sources
 from discovery.server.access.tokens import create_token, update_token
 from discovery.state.acl import ANONYMOUS_SECRET, TOKENS
+from discovery.state.chunks import Chunks
 from discovery.state.lookup import fold, is_uuid, require_uuid
 from discovery.tasks import join_in_steps
 
@@ -122,7 +123,13 @@ class TokenEndpoints:
                 and not is_expired(row, now)
             )
 
-        result = await service.query(request, lambda _: service.acl.list_tokens(matches))
+        def read(identity: Identity | None) -> QueryResult[Chunks[a.AclTokenStub]]:
+            if not request.include_secrets:
+                return service.acl.list_tokens(matches)
+            can_see_secrets = identity is not None and identity.authorizer.allows(ACL, WRITE)
+            return service.acl.list_tokens(matches, None if can_see_secrets else HIDDEN)
+
+        result = await service.query(request, read)
         tokens = await join_in_steps(result.value)
         return build_reply(service.replica, a.TokenListResponse, request, result.index, tokens=tokens)
 
