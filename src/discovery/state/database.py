@@ -105,6 +105,7 @@ class Database:
                 "restore": lambda: restore,
                 **{name: _sorted_rows(rows) for name, rows in tables.items()},
             },
+            views=(entries, key_tombstones, tree_tombstones, node_rows),
         )
 
 

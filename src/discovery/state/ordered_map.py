@@ -13,6 +13,7 @@ from itertools import chain
 from typing import Final, Generic, TypeVar, cast
 
 from .large_dict import HASH_SHIFT, LargeDict
+from .tables import release_dict
 
 R = TypeVar("R")
 
@@ -52,6 +53,14 @@ class View(Generic[R]):
             if any(saved):
                 rows = [saved[hash(key) >> HASH_SHIFT].get(key, row) for key, row in zip(run, rows, strict=True)]
             yield cast(list[R], rows)
+
+    def release(self) -> Iterator[None]:
+        """Empty the view in steps. It may be the last owner of a million deleted rows, and to free them at once takes long."""
+        while self._runs:
+            self._runs.pop()
+            yield
+        for part in self.saved.parts:
+            yield from release_dict(part)
 
     def key_chunks(self) -> Iterator[list[str]]:
         """Yield the keys in lists of moderate length."""

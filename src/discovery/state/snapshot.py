@@ -33,6 +33,9 @@ from discovery.model.records import (
     Session,
 )
 
+from .ordered_map import View
+from .tables import Steps
+
 FORMAT: Final = 1
 
 _FRAME: Final = struct.Struct(">IB")
@@ -135,11 +138,20 @@ Rows = Callable[[], Iterable[Any]]
 
 
 class Snapshot:
-    """Immutable copy of the state. `sections` has a function for each section name that returns the rows in order."""
+    """Immutable copy of the state. `sections` has a function for each section name that returns the rows in order.
 
-    def __init__(self, index: int, sections: Mapping[str, Rows]) -> None:
+    These functions read from `views`.
+    """
+
+    def __init__(self, index: int, sections: Mapping[str, Rows], views: Iterable[View[Any]] = ()) -> None:
         self.index = index
         self._sections = sections
+        self._views = views
+
+    def release(self) -> Steps[None]:
+        """Free the rows in steps that the store has dropped meanwhile. The snapshot cannot be encoded afterwards."""
+        for view in self._views:
+            yield from view.release()
 
     def chunks(self) -> Iterator[bytes]:
         """Yield the encoded snapshot. May run in another thread while the store changes."""

@@ -127,6 +127,7 @@ class Snapshots:
             "snapshot taken",
             extra=fields(index=finished.index, bytes=finished.size, seconds=seconds, capture_seconds=capture_seconds),
         )
+        await run_in_steps(view.release())
 
     async def capture(self) -> tuple[SnapshotMeta, StateIndex, Iterator[bytes]]:
         """Return the metadata, the state index and the encoded chunks of the current state. Raises `RequestFailed`."""
