@@ -15,12 +15,13 @@ from tests.transport.certificates import Authority
 from .agents import SERVER_PORT, Agent, until
 from .raft_attacks import encode_frame
 
-HTTPS_PORT = 8501
+HTTPS_PORT, GRPC_TLS_PORT = 8501, 8503
 SERVER_NAME, CLIENT_NAME = "server.dc1.consul", "client.dc1.consul"
 REQUESTS = {
     "rpc": (SERVER_PORT, bytes([RPC]) + msgpack_rpc.encode_request(1, "Status.Ping", b"\x80")),
     "snapshot": (SERVER_PORT, bytes([SNAPSHOT]) + go_msgpack.encode(SnapshotRequest(datacenter="dc1"))),
     "https": (HTTPS_PORT, b"GET /v1/status/leader HTTP/1.1\r\nHost: a\r\n\r\n"),
+    "grpc": (GRPC_TLS_PORT, b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"),
 }
 """Port and request of each protocol that responds."""
 
@@ -52,7 +53,7 @@ def server_and_callers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cal
             context.load_cert_chain(*pair)
     verify = "verify_incoming = true verify_outgoing = true verify_server_hostname = true"
     files = f'ca_file = "{authority.file}" cert_file = "{own[0]}" key_file = "{own[1]}"'
-    settings = f"tls {{ defaults {{ {files} {verify} }} }}"
+    settings = f"tls {{ defaults {{ {files} {verify} }} }} ports {{ grpc_tls = {GRPC_TLS_PORT} }}"
     agent = Agent(folder, "s", "-server", "-bootstrap", f"-https-port={HTTPS_PORT}", f"-hcl={settings}")
     try:
         yield agent.start().ready(), callers
@@ -88,7 +89,7 @@ def test_only_certificates_of_the_authority_give_access(protocol: str, caller: s
     agent, callers = server_and_callers
     port, request = REQUESTS[protocol]
     response = exchange(agent, port, callers[caller], request)
-    if protocol == "https" and caller == "plain":
+    if protocol in ("https", "grpc") and caller == "plain":
         assert response.startswith(b"HTTP/1.0 400 Bad Request")
     else:
         assert bool(response) == (caller in TRUSTED)

@@ -20,9 +20,7 @@ def test_missing_protection_is_refused_with_key_place_and_remedy(text: str, mess
 
 
 def test_all_missing_protection_is_named_at_once() -> None:
-    message = read_error(
-        'default_intention_policy = "deny" auto_config { enabled = true } tls { grpc { verify_incoming = true } }'
-    )
+    message = read_error('default_intention_policy = "deny" auto_config { enabled = true authorization { enabled = true } }')
     assert message.startswith("3 errors occurred:\n")
 
 

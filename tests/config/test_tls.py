@@ -4,7 +4,7 @@ import pytest
 
 from discovery.config.options import InternalRpcTls, TlsInterface
 
-from .helpers import load_fragments, load_options, read_error
+from .helpers import BASE, load_fragments, load_options, read_error
 
 
 def interfaces(text: str) -> tuple[InternalRpcTls, TlsInterface]:
@@ -96,3 +96,20 @@ def test_tls_settings_raise_no_warning() -> None:
         f"tls {{ https {{ {FILES} verify_outgoing = true }} internal_rpc {{ {FILES} }} }} tls_prefer_server_cipher_suites = true"
     )
     assert load_fragments('data_dir = "/d" bind_addr = "127.0.0.1" node_name = "n"', text).warnings == ()
+
+
+@pytest.mark.parametrize(
+    ("text", "ports", "verifies"),
+    [
+        ("", (8502, -1), False),
+        ('cert_file = "c" key_file = "k" ca_file = "a" verify_incoming = true', (8502, -1), False),
+        ('cert_file = "c" key_file = "k" ports { https = 8501 }', (-1, 8502), False),
+        ("tls { grpc { verify_incoming = true } }", (-1, 8502), True),
+        ("tls { defaults { verify_incoming = true } }", (-1, 8502), True),
+        ("tls { defaults { verify_incoming = true } } ports { grpc_tls = 8503 }", (8502, 8503), True),
+    ],
+)
+def test_only_grpc_port_uses_tls_if_the_settings_ask_for_it(text: str, ports: tuple[int, int], verifies: bool) -> None:
+    options = load_fragments(BASE, "ports { grpc = 8502 }", text).options
+    assert (options.ports.grpc, options.ports.grpc_tls) == ports
+    assert options.tls.grpc.verify_incoming == verifies

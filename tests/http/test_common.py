@@ -12,9 +12,10 @@ from pathlib import Path
 import pytest
 
 from discovery import tasks
-from discovery.http.options import HttpOptions, Listener
+from discovery.http.options import HttpOptions
 from discovery.http.response.long_json import encode_json
 from discovery.http.response.reply import accepts_gzip, to_json
+from discovery.listeners.options import Listener
 from discovery.model import methods
 from discovery.model.errors import NoLeader, NoPathToDatacenter, NoServers, OutcomeUnknown, RemoteError, RequestFailed
 from discovery.model.records import DirEntry, Node

@@ -15,7 +15,7 @@ from .error_collector import ErrorCollector
 from .interfaces import InterfaceAddress
 from .options import ListenAddresses, Options, Ports, Section
 from .schema import known_keys
-from .tls import complete_tls
+from .tls import complete_tls, protect_grpc_port
 
 S = TypeVar("S", bound=Section)
 
@@ -72,7 +72,8 @@ def apply_defaults(settings: Settings, errors: ErrorCollector, resolver: Address
         http_config=msgspec.structs.replace(raw.http_config, api_version=_find_api_version(raw, settings)),
         autopilot=msgspec.structs.replace(raw.autopilot, min_quorum=_find_min_quorum(raw, settings)),
     )
-    return _resolve_hosts(_resolve_addresses(complete_tls(options, settings), errors, resolver), resolver)
+    options = _resolve_addresses(complete_tls(options, settings), errors, resolver)
+    return _resolve_hosts(protect_grpc_port(options, settings), resolver)
 
 
 def _is_connect_enabled(raw: Options, settings: Settings, *, dev: bool) -> bool:
@@ -146,6 +147,8 @@ def _resolve_addresses(options: Options, errors: ErrorCollector, resolver: Addre
             dns=resolver.resolve_addresses("addresses.dns", client) or client,
             http=resolver.resolve_addresses("addresses.http", client, unix=True) or client,
             https=resolver.resolve_addresses("addresses.https", client, unix=True) or client,
+            grpc=resolver.resolve_addresses("addresses.grpc", client, unix=True) or client,
+            grpc_tls=resolver.resolve_addresses("addresses.grpc_tls", client, unix=True) or client,
         ),
     )
     return msgspec.structs.replace(result, tagged_addresses=_build_tagged_addresses(result, errors))

@@ -129,6 +129,8 @@ def read_services(path: Path) -> list[dict[str, object]]:
 
 _DERIVED_FROM: Final[Mapping[str, tuple[str, ...]]] = {
     "addresses.dns": ("client_addr",),
+    "addresses.grpc": ("client_addr",),
+    "addresses.grpc_tls": ("client_addr",),
     "addresses.http": ("client_addr",),
     "addresses.https": ("client_addr",),
     "advertise_addr": ("bind_addr",),

@@ -48,11 +48,13 @@ class Ports(Section, frozen=True, kw_only=True):
 
 
 class ListenAddresses(Section, frozen=True, kw_only=True):
-    """Addresses of the client interfaces. HTTP may also use `unix://path`. Loaded options contain `client_addr` by default."""
+    """Addresses of the client interfaces. All except DNS may use `unix://path`. The default is `client_addr`."""
 
     dns: Addresses = ()
     http: Addresses = ()
     https: Addresses = ()
+    grpc: Addresses = ()
+    grpc_tls: Addresses = ()
 
 
 class UnixSockets(Section, frozen=True, kw_only=True):
@@ -85,9 +87,15 @@ class InternalRpcTls(TlsInterface, frozen=True, kw_only=True):
     verify_server_hostname: bool = False
 
 
+class GrpcTls(TlsInterface, frozen=True, kw_only=True):
+    use_auto_cert: bool = False
+    """Whether the port uses the certificate from `auto_encrypt` if there is no `cert_file`."""
+
+
 class Tls(Section, frozen=True, kw_only=True):
     internal_rpc: InternalRpcTls = InternalRpcTls()
     https: TlsInterface = TlsInterface()
+    grpc: GrpcTls = GrpcTls()
 
 
 class Soa(Section, frozen=True, kw_only=True):

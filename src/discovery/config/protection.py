@@ -26,12 +26,10 @@ _AUTO_CONFIG: Final = _Missing(
 _INTENTIONS: Final = _Missing(
     reason="connections without an intention are always allowed", remedy='Remove it, or set it to "allow".'
 )
-_GRPC: Final = _Missing(reason="there is no gRPC port", remedy="Remove it.")
 
 _BY_KEY: Final[Mapping[str, _Missing]] = {
     "auto_config.": _AUTO_CONFIG,
     "default_intention_policy": _INTENTIONS,
-    "tls.grpc.": _GRPC,
 }
 """Missing protection by key. A dot at the end stands for a whole section. `schema` lists the keys with the effect `REFUSED`."""
 

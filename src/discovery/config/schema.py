@@ -81,7 +81,6 @@ _NO_EFFECT_YET: Final[Mapping[ValueType, str]] = {
         performance.grpc_keepalive_interval performance.grpc_keepalive_timeout
         raft_logstore.verification.interval
     """,
-    ValueType.ADDRESSES: "addresses.grpc addresses.grpc_tls",
     ValueType.HOSTS: "primary_gateways",
     ValueType.TEXTS: """
         experiments telemetry.dogstatsd_tags
@@ -94,15 +93,8 @@ _NO_EFFECT_YET: Final[Mapping[ValueType, str]] = {
 }
 
 _REFUSED: Final[Mapping[ValueType, str]] = {
-    ValueType.BOOL: """
-        auto_config.enabled auto_config.authorization.enabled
-        tls.grpc.verify_incoming tls.grpc.use_auto_cert
-    """,
-    ValueType.TEXT: """
-        default_intention_policy
-        tls.grpc.ca_file tls.grpc.ca_path tls.grpc.cert_file tls.grpc.key_file tls.grpc.tls_min_version
-        tls.grpc.tls_cipher_suites
-    """,
+    ValueType.BOOL: "auto_config.enabled auto_config.authorization.enabled",
+    ValueType.TEXT: "default_intention_policy",
 }
 _OPTIONS_WITHOUT_EFFECT_YET: Final = frozenset(
     [
@@ -110,8 +102,6 @@ _OPTIONS_WITHOUT_EFFECT_YET: Final = frozenset(
         "autopilot.upgrade_version_tag",
         "enable_debug",
         "limits.rpc_client_timeout",
-        "ports.grpc",
-        "ports.grpc_tls",
         "server_name",
         "ui",
         "ui_content_path",
@@ -140,6 +130,7 @@ _FIXED: Final[Mapping[ValueType, str]] = {
     ValueType.INT: "segment_limit sync_coordinate_rate_target",
     ValueType.TEXT: """
         segment ae_interval check_reap_interval check_deregister_interval_min sync_coordinate_interval_min acl.disabled_ttl
+        version
     """,
     ValueType.OBJECT: "snapshot_agent",
 }
@@ -200,7 +191,7 @@ _RELOADABLE: Final = (
     "dns_config.", "recursors", "limits.rpc_rate", "limits.rpc_max_burst", "limits.http_max_conns_per_client",
     "limits.rpc_max_conns_per_client", "limits.rpc_client_timeout", "config_entries.bootstrap", "ca_file", "ca_path", "cert_file",
     "key_file", "verify_incoming", "verify_incoming_rpc", "verify_incoming_https", "verify_outgoing", "verify_server_hostname",
-    "tls_min_version", "tls_cipher_suites", "tls.internal_rpc.", "tls.https.", "raft_snapshot_threshold",
+    "tls_min_version", "tls_cipher_suites", "tls.internal_rpc.", "tls.https.", "tls.grpc.", "raft_snapshot_threshold",
     "raft_snapshot_interval", "raft_trailing_logs",
 )  # fmt: skip
 """Keys that a reload applies. A dot at the end stands for a whole section."""

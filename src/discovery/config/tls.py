@@ -11,7 +11,7 @@ import msgspec
 
 from .decode import Settings
 from .error_collector import ErrorCollector
-from .options import InternalRpcTls, Options, Tls, TlsInterface
+from .options import GrpcTls, InternalRpcTls, Options, Tls, TlsInterface
 
 _VERSIONS: Final = ("tls10", "tls11", "tls12", "tls13")
 _VERSION_ALIASES: Final = {f"TLSv1_{minor}": f"tls1{minor}" for minor in range(4)}
@@ -37,7 +37,34 @@ def complete_tls(options: Options, settings: Settings) -> Options:
     https = TlsInterface(
         **_complete_interface(https, defaults, settings, "tls.https", verify_incoming=defaults.verify_incoming_https)
     )
-    return msgspec.structs.replace(defaults, tls=Tls(internal_rpc=rpc, https=https))
+    return msgspec.structs.replace(defaults, tls=Tls(internal_rpc=rpc, https=https, grpc=_complete_grpc(defaults, settings)))
+
+
+def _complete_grpc(defaults: Options, settings: Settings) -> GrpcTls:
+    """Return the settings of gRPC. `tls.defaults.verify_incoming` applies, but not the flat key: Envoy has no certificate."""
+    own = defaults.tls.grpc
+    is_inherited = defaults.verify_incoming and bool(settings["verify_incoming"].alias)
+    defaults = msgspec.structs.replace(defaults, verify_incoming=is_inherited)
+    return GrpcTls(
+        **_complete_interface(own, defaults, settings, "tls.grpc", verify_incoming=False), use_auto_cert=own.use_auto_cert
+    )
+
+
+def protect_grpc_port(options: Options, settings: Settings) -> Options:
+    """Turn `ports.grpc` into the TLS port if it is the only one and the settings ask for TLS.
+
+    Files from before Consul 1.14 have no `ports.grpc_tls`. Their only gRPC port uses TLS with `tls.grpc`, or together with HTTPS.
+    """
+    ports, addresses, grpc = options.ports, options.addresses, options.tls.grpc
+    has_own_settings = any(key.startswith("tls.grpc.") and setting.value for key, setting in settings.items())
+    wants_tls = has_own_settings or grpc.verify_incoming or (ports.https > 0 and bool(grpc.cert_file))
+    if ports.grpc <= 0 or "ports.grpc_tls" in settings or not wants_tls:
+        return options
+    return msgspec.structs.replace(
+        options,
+        ports=msgspec.structs.replace(ports, grpc=-1, grpc_tls=ports.grpc),
+        addresses=msgspec.structs.replace(addresses, grpc_tls=addresses.grpc),
+    )
 
 
 def _complete_interface(
@@ -72,6 +99,6 @@ def validate_tls(options: Options, errors: ErrorCollector) -> None:
 
 def _list_values(options: Options) -> Iterator[tuple[str, str, str]]:
     yield "", options.tls_min_version, options.tls_cipher_suites
-    for name in ("internal_rpc", "https"):
+    for name in ("internal_rpc", "https", "grpc"):
         interface: TlsInterface = getattr(options.tls, name)
         yield f"tls.{name}.", interface.tls_min_version, interface.tls_cipher_suites

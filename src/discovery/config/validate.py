@@ -351,7 +351,7 @@ def _validate_ports(options: Options, errors: ErrorCollector) -> None:
 def _list_listeners(options: Options) -> Iterator[tuple[str, str, tuple[str, ...]]]:
     """Yield the label, the address and the related keys of each listener."""
     ports, addresses = options.ports, options.addresses
-    for label, name in (("DNS", "dns"), ("HTTP", "http"), ("HTTPS", "https")):
+    for label, name in (("DNS", "dns"), ("HTTP", "http"), ("HTTPS", "https"), ("gRPC", "grpc"), ("gRPC-TLS", "grpc_tls")):
         port = getattr(ports, name)
         for address in getattr(addresses, name) if port > 0 else ():
             location = address.removeprefix(UNIX_PREFIX) if address.startswith(UNIX_PREFIX) else join_host_port(address, port)

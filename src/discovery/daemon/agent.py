@@ -1,7 +1,7 @@
 """Running agent: creates all parts, connects them, and starts, reloads and stops them.
 
-The parts start in this order: the mode (server or client), the gossip pools, the agent's own services and checks, and the DNS
-and HTTP listeners. They stop in reverse order.
+The parts start in this order: the mode (server or client), the gossip pools, the agent's own services and checks, and the DNS,
+gRPC and HTTP listeners. They stop in reverse order.
 """
 
 import asyncio
@@ -19,7 +19,9 @@ from discovery.config.load import LoadedConfig, Sources, find_keys_requiring_res
 from discovery.config.options import Options
 from discovery.config.tree import ConfigError
 from discovery.dns.server import DnsServer
+from discovery.grpc.server import GrpcServer
 from discovery.http.server import HttpServer
+from discovery.listeners.options import Listener
 from discovery.local.services import LocalState
 from discovery.local.sync import Syncer
 from discovery.model.errors import DiscoveryError, RequestFailed
@@ -30,7 +32,7 @@ from discovery.server.replication.raft_node import open_storage
 from discovery.tasks import BackgroundTasks
 from discovery.telemetry import Logs, Metrics, fields
 
-from . import settings
+from . import open_files, settings
 from .agent_tokens import AgentIdentities, AgentTokens
 from .audit import open_audit_files
 from .auto_encrypt import CertificateRequester, needs_certificate, trust_issued_certificates
@@ -278,9 +280,13 @@ class Agent:
         with opening(f"DNS on {_format_addresses(dns_addresses)}"):
             await self._dns.start(dns_addresses)
         self._cleanup.push_async_callback(self._dns.stop)
+        grpc = GrpcServer(max_connections=open_files.get_limit() // 8)
+        grpc_listeners = settings.grpc_listeners(self._options, self._certificates.grpc)
+        with opening(f"gRPC on {_format_listeners(grpc_listeners)}"):
+            await grpc.start(grpc_listeners)
+        self._cleanup.callback(grpc.stop)
         http_listeners = settings.http_listeners(self._options, self._certificates.https)
-        http_addresses = [(listener.host or listener.unix_path, listener.port) for listener in http_listeners]
-        with opening(f"HTTP on {_format_addresses(http_addresses)}"):
+        with opening(f"HTTP on {_format_listeners(http_listeners)}"):
             await self._http.start(http_listeners)
         self._cleanup.push_async_callback(self._http.stop)
 
@@ -407,6 +413,10 @@ class Agent:
         finally:
             self._syncer.resume()
             self._syncer.request_full_sync(stagger=False)
+
+
+def _format_listeners(listeners: Iterable[Listener]) -> str:
+    return _format_addresses((listener.host or listener.unix_path, listener.port) for listener in listeners)
 
 
 def _format_addresses(addresses: Iterable[tuple[str, int]]) -> str:

@@ -1,4 +1,4 @@
-"""TLS contexts of the agent: for the server port, HTTPS, outgoing connections and checks.
+"""TLS contexts of the agent: for the server port, HTTPS, gRPC, outgoing connections and checks.
 
 They have one owner, so that a reload reads and checks all files first, and then replaces either all contexts or none.
 """
@@ -37,10 +37,8 @@ class Contexts(msgspec.Struct, frozen=True):
     """TLS contexts created from one configuration."""
 
     rpc: TlsContexts
-    https: ssl.SSLContext | None
-    """None if there is no certificate."""
-    https_awaits_certificate: bool
-    """Whether a server issues the certificate of `https`."""
+    https: TlsContexts
+    grpc: TlsContexts
     checks: CheckContexts
     files: FileVersions
     """Versions of all files from before they were read."""
@@ -89,8 +87,9 @@ class Certificates:
         if rpc.outgoing is not None and not rpc.options.cert_file:
             load_issued_certificate(rpc.outgoing, issued.certificate, issued.key)
             rpc.outgoing.check_hostname = issued.check_names or rpc.options.verify_server_hostname
-        if contexts.https is not None and contexts.https_awaits_certificate:
-            load_issued_certificate(contexts.https, issued.certificate, issued.key)
+        for interface in (contexts.https, contexts.grpc):
+            if interface.incoming is not None and interface.options.awaits_certificate:
+                load_issued_certificate(interface.incoming, issued.certificate, issued.key)
 
     @property
     def files(self) -> FileVersions:
@@ -99,8 +98,14 @@ class Certificates:
 
     def https(self) -> ssl.SSLContext | None:
         """Return the context for the next HTTPS connection, or None without a certificate."""
-        contexts = self._contexts
-        return None if contexts.https_awaits_certificate and self._issued is None else contexts.https
+        return self._get_incoming(self._contexts.https)
+
+    def grpc(self) -> ssl.SSLContext | None:
+        """Return the context for the next gRPC connection with TLS, or None without a certificate."""
+        return self._get_incoming(self._contexts.grpc)
+
+    def _get_incoming(self, interface: TlsContexts) -> ssl.SSLContext | None:
+        return None if interface.options.awaits_certificate and self._issued is None else interface.incoming
 
     def checks(self) -> CheckContexts:
         """Return the contexts for the next run of a check."""
@@ -110,12 +115,12 @@ class Certificates:
 def read_certificates(loaded: LoadedConfig) -> Contexts:
     """Read and check all certificates, keys and authorities of a configuration. Raises `ConfigError`."""
     options = loaded.options
-    rpc, https = rpc_options(options), https_options(options)
-    files = read_file_versions(_list_files(rpc, https))
+    rpc, https, grpc = rpc_options(options), https_options(options), grpc_options(options)
+    files = read_file_versions(_list_files(rpc, https, grpc))
     return Contexts(
         rpc=_read(rpc, "tls.internal_rpc", loaded),
-        https=_read(https, "tls.https", loaded).incoming,
-        https_awaits_certificate=https.awaits_certificate,
+        https=_read(https, "tls.https", loaded),
+        grpc=_read(grpc, "tls.grpc", loaded),
         checks=_read_for_checks(options, loaded),
         files=files,
     )
@@ -181,12 +186,22 @@ def rpc_options(options: Options) -> TlsOptions:
 
 
 def https_options(options: Options) -> TlsOptions:
-    """Return the TLS settings of HTTPS. Without a certificate every connection fails, so that `verify_incoming` is not needed."""
-    https = options.tls.https
-    is_issued = options.auto_encrypt.tls and not https.cert_file
+    """Return the TLS settings of HTTPS."""
+    return _listener_options(options, options.tls.https, uses_issued=True)
+
+
+def grpc_options(options: Options) -> TlsOptions:
+    """Return the TLS settings of gRPC. Its clients require that the handshake selects HTTP/2."""
+    grpc = options.tls.grpc
+    return msgspec.structs.replace(_listener_options(options, grpc, uses_issued=grpc.use_auto_cert), alpn_protocols=("h2",))
+
+
+def _listener_options(options: Options, interface: TlsInterface, *, uses_issued: bool) -> TlsOptions:
+    """Return the settings of a client interface. Without a certificate every connection fails, whatever `verify_incoming` is."""
+    is_issued = uses_issued and options.auto_encrypt.tls and not interface.cert_file
     return msgspec.structs.replace(
-        _interface_options(options, https),
-        verify_incoming=https.verify_incoming and (is_issued or bool(https.cert_file)),
+        _interface_options(options, interface),
+        verify_incoming=interface.verify_incoming and (is_issued or bool(interface.cert_file)),
         awaits_certificate=is_issued,
     )
 

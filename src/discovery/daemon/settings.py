@@ -13,7 +13,8 @@ from discovery.config.options import Options
 from discovery.connect.settings import to_api_names
 from discovery.dns.options import DnsOptions, SoaOptions
 from discovery.gossip.timing import LAN, LOCAL, WAN, Timing
-from discovery.http.options import HttpOptions, Listener
+from discovery.http.options import HttpOptions
+from discovery.listeners.options import Listener
 from discovery.local.checks.tls import TlsContexts as CheckContexts
 from discovery.local.diff import NodeIdentity
 from discovery.local.settings import Settings as LocalSettings
@@ -39,7 +40,7 @@ _DEV_COORDINATE_UPDATE_PERIOD: Final = 0.1
 _UNIX: Final = "unix://"
 _MAX_DNS_SOCKETS: Final = 1024
 
-HttpsContext = Callable[[], ssl.SSLContext | None]
+GetTlsContext = Callable[[], ssl.SSLContext | None]
 
 
 def _nanoseconds(seconds: float) -> int:
@@ -221,7 +222,7 @@ def http_options(options: Options) -> HttpOptions:
     )
 
 
-def http_listeners(options: Options, https: HttpsContext) -> list[Listener]:
+def http_listeners(options: Options, https: GetTlsContext) -> list[Listener]:
     """Return the HTTP and HTTPS listeners. `https` returns the TLS context of each new connection."""
     listeners = _listeners(options, options.addresses.http, options.ports.http, None)
     if options.ports.https > 0:
@@ -229,7 +230,14 @@ def http_listeners(options: Options, https: HttpsContext) -> list[Listener]:
     return listeners
 
 
-def _listeners(options: Options, addresses: Sequence[str], port: int, context: HttpsContext | None) -> list[Listener]:
+def grpc_listeners(options: Options, tls: GetTlsContext) -> list[Listener]:
+    """Return the gRPC listeners with and without TLS. `tls` returns the TLS context of each new connection."""
+    ports, addresses = options.ports, options.addresses
+    kinds = ((addresses.grpc, ports.grpc, None), (addresses.grpc_tls, ports.grpc_tls, tls))
+    return [listener for hosts, port, context in kinds if port > 0 for listener in _listeners(options, hosts, port, context)]
+
+
+def _listeners(options: Options, addresses: Sequence[str], port: int, context: GetTlsContext | None) -> list[Listener]:
     files = options.unix_sockets
     common = Listener(
         unix_user=files.user,

@@ -1,8 +1,6 @@
 """Options of the HTTP API that an operator can configure."""
 
 import random
-import ssl
-from collections.abc import Callable
 
 import msgspec
 
@@ -52,20 +50,3 @@ class HttpOptions(msgspec.Struct, frozen=True, kw_only=True):
         """
         wait_ns = min(requested_ns, self.max_query_time) if requested_ns > 0 else self.default_query_time
         return (wait_ns + random.uniform(0, wait_ns / 16)) / 1e9
-
-
-class Listener(msgspec.Struct, frozen=True, kw_only=True):
-    """Address of a listener: `host` and `port` (0: any free port), or the path of a Unix socket. `tls_context` enables HTTPS."""
-
-    host: str = ""
-    port: int = 0
-    unix_path: str = ""
-    unix_user: str = ""
-    """Name or number of the owner of the socket file. Empty: the user of the process."""
-    unix_group: str = ""
-    """Name or number of the group of the socket file. Empty: the group of the process."""
-    unix_mode: int | None = None
-    tls_context: Callable[[], ssl.SSLContext | None] | None = None
-    """Returns the context for the next connection, or None without a certificate. Then every connection fails."""
-    handshake_timeout: float = 5.0
-    """Time in seconds that a client has for the TLS handshake."""

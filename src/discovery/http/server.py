@@ -1,12 +1,8 @@
 """HTTP server: listens, finds and calls the handler of each request, and encodes its reply."""
 
-import asyncio
 import ipaddress
-import os
-import socket
 import time
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
 from typing import Final
 from urllib.parse import quote
 
@@ -25,6 +21,8 @@ from discovery.http.request.http_request import HttpRequest
 from discovery.http.request.query_string import BAD_ESCAPE
 from discovery.http.response.errors import error_reply, internal_error_reply, text_reply
 from discovery.http.response.reply import Reply, compress_in_thread, date_header, encode_response, header, is_compressed_in_thread
+from discovery.listeners.listener_set import ListenerSet
+from discovery.listeners.options import Listener
 from discovery.model.agent import AgentControl, LocalServices
 from discovery.model.delegate import Delegate
 from discovery.model.errors import DiscoveryError
@@ -33,14 +31,11 @@ from discovery.tasks import release_in_steps
 
 from .audit import AuditLog
 from .browser_requests import BrowserRequests
-from .options import HttpOptions, Listener
+from .options import HttpOptions
 from .request_metrics import Metrics, RequestMetrics
 from .routes import Route, Router, clean_path, decode_path, needs_cleaning, split_target
-from .socket_file import bind_socket_file
-from .tls_listener import TlsListener
 
 _SAFE_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS"})
-_BACKLOG: Final = 1024
 _STOP_TIMEOUT_SECONDS: Final = 1.0
 """Time that requests in progress have to finish when the server stops."""
 _UNQUOTED: Final = "/$&+,:;=@!*'()~"
@@ -83,8 +78,7 @@ class HttpServer:
             else None,
         )
         self._connections: ConnectionFactory | None = None
-        self._listeners: list[asyncio.Server | TlsListener] = []
-        self._socket_files: list[str] = []
+        self._listeners = ListenerSet("HTTPS")
         self._configure(options)
 
     # --- Start, stop and configuration -------------------------------------------------------------------------------
@@ -96,8 +90,7 @@ class HttpServer:
                 self._respond, self._fast_path, self._connection_limit, self._create_rate_limit()
             )
         try:
-            for listener in listeners:
-                self._listeners.append(await self._listen(self._connections, listener))
+            await self._listeners.open(listeners, self._connections)
         except OSError:
             await self.stop()
             raise
@@ -108,18 +101,12 @@ class HttpServer:
 
     async def stop(self) -> None:
         """Close the listeners, wait briefly for requests in progress, and close all connections."""
-        for listener in self._listeners:
-            listener.close()
-        self._listeners.clear()
+        self._listeners.close()
         if self._connections is not None:
             await self._connections.shutdown(_STOP_TIMEOUT_SECONDS)
             self._connections = None
         self._api.leaf_certificates.close()
         self._api.cache.close()
-        for path in self._socket_files:
-            with suppress(FileNotFoundError):
-                os.unlink(path)
-        self._socket_files.clear()
 
     def reconfigure(self, options: HttpOptions) -> None:
         """Use `options` for all further requests, including those on open connections."""
@@ -128,8 +115,7 @@ class HttpServer:
     @property
     def addresses(self) -> list[tuple[str, int]]:
         """IP address and port of each TCP listener."""
-        names = [sock.getsockname() for listener in self._listeners for sock in listener.sockets]
-        return [(name[0], name[1]) for name in names if isinstance(name, tuple)]
+        return self._listeners.addresses
 
     @property
     def fastpath_hits(self) -> int:
@@ -140,21 +126,6 @@ class HttpServer:
     def blocking_queries(self) -> int:
         """Number of blocking queries that wait for a cached response to change."""
         return self._fast_path.blocking_queries
-
-    async def _listen(self, connections: ConnectionFactory, listener: Listener) -> asyncio.Server | TlsListener:
-        loop = asyncio.get_running_loop()
-        if listener.unix_path:
-            bound = bind_socket_file(listener)
-            self._socket_files.append(listener.unix_path)
-        elif listener.tls_context is None:
-            return await loop.create_server(connections, listener.host, listener.port, backlog=_BACKLOG)
-        else:
-            family = socket.AF_INET6 if ":" in listener.host else socket.AF_INET
-            bound = socket.create_server((listener.host, listener.port), family=family, backlog=_BACKLOG)
-        if listener.tls_context is None:
-            return await loop.create_unix_server(connections, sock=bound, backlog=_BACKLOG)
-        bound.listen(_BACKLOG)
-        return TlsListener(bound, connections, listener.tls_context, listener.handshake_timeout)
 
     def _configure(self, options: HttpOptions) -> None:
         self._api.options = options

@@ -51,6 +51,7 @@ class TlsOptions(msgspec.Struct, frozen=True, kw_only=True):
     """Whether other servers check the certificate of this agent for Raft connections."""
     min_version: str = "tls12"
     cipher_suites: str = ""
+    alpn_protocols: tuple[str, ...] = ()
     datacenter: str = "dc1"
     domain: str = "consul"
     issues_certificates: bool = False
@@ -85,6 +86,8 @@ def read_contexts(options: TlsOptions) -> TlsContexts:
         raise InvalidTls("verify_incoming", "verify_incoming is set without cert_file and key_file, set both")
     incoming, outgoing = _create_context(ssl.PROTOCOL_TLS_SERVER, options), None
     incoming.sslobject_class = AlertingSession
+    if options.alpn_protocols:
+        incoming.set_alpn_protocols(options.alpn_protocols)
     if options.verify_incoming:
         incoming.verify_mode = ssl.CERT_REQUIRED
     if options.verify_outgoing or options.verify_server_hostname:

@@ -12,7 +12,8 @@ import pytest
 
 from discovery.http.connection import connection as connection_module
 from discovery.http.connection.parser import ChunkedBody
-from discovery.http.options import HttpOptions, Listener
+from discovery.http.options import HttpOptions
+from discovery.listeners.options import Listener
 from discovery.model import methods
 from discovery.model.requests import ChangesReply, QueryMeta
 from tests.http.conftest import ApiHarness, Client, encode_request

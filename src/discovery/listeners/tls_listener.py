@@ -1,4 +1,4 @@
-"""Listener for HTTPS. Each new connection uses the current certificate, which a reload can replace."""
+"""Listener with TLS. Each new connection uses the current certificate, which a reload can replace."""
 
 import asyncio
 import logging
@@ -27,7 +27,7 @@ class TlsListener:
     """Accepts connections on `listening` and passes them to protocols created by `factory`.
 
     `context` returns the current TLS context, or None if there is no certificate. Then every connection fails. `timeout` is the
-    time in seconds that a client has for the handshake.
+    time in seconds that a client has for the handshake. `name` names the port in the log.
     """
 
     def __init__(
@@ -36,12 +36,14 @@ class TlsListener:
         factory: Callable[[], asyncio.BaseProtocol],
         context: Callable[[], ssl.SSLContext | None],
         timeout: float,
+        name: str,
     ) -> None:
         listening.setblocking(False)
         self.sockets: Sequence[socket.socket] = (listening,)
         self._factory = factory
         self._context = context
         self._timeout = timeout
+        self._name = name
         self._tasks: set[asyncio.Task[None]] = set()
         self._spawn(self._accept(listening))
 
@@ -64,7 +66,7 @@ class TlsListener:
             try:
                 connection, address = await loop.sock_accept(listening)
             except OSError as error:
-                _log.warning("HTTPS connections cannot be accepted, trying again", error=error)
+                _log.warning("connections cannot be accepted, trying again", port=self._name, error=error)
                 await asyncio.sleep(_PAUSE_AFTER_ERROR)
                 continue
             self._spawn(self._handle(connection, address[0] if isinstance(address, tuple) else "socket file"))
@@ -78,13 +80,13 @@ class TlsListener:
                     await self._start_tls(connection, client)
                     established = True
                 elif first is not None:
-                    _log.warning("refused plain HTTP on the HTTPS port", client=client)
+                    _log.warning("refused connection without TLS", port=self._name, client=client)
                     connection.recv(_MAX_DISCARDED_BYTES)
                     connection.send(_PLAIN_HTTP)
         except HandshakeRefused as refusal:
-            _log.warning("refused HTTPS connection", client=client, reason=refusal, setting=refusal.setting)
+            _log.warning("refused TLS connection", port=self._name, client=client, reason=refusal, setting=refusal.setting)
         except OSError as error:
-            _log.warning("TLS handshake failed on the HTTPS port", client=client, error=error or type(error).__name__)
+            _log.warning("TLS handshake failed", port=self._name, client=client, error=error or type(error).__name__)
         finally:
             if not established:
                 connection.close()
@@ -92,7 +94,11 @@ class TlsListener:
     async def _start_tls(self, connection: socket.socket, client: str) -> None:
         context = self._context()
         if context is None:
-            _log.warning("refused HTTPS connection, this agent has no certificate; set cert_file and key_file", client=client)
+            _log.warning(
+                "refused TLS connection, this agent has no certificate; set cert_file and key_file",
+                port=self._name,
+                client=client,
+            )
         await accept_tls(connection, self._factory, context or _WITHOUT_CERTIFICATE)
 
 

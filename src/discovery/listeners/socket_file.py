@@ -1,4 +1,4 @@
-"""Unix sockets of the HTTP API."""
+"""Socket files with an owner and a mode."""
 
 import errno
 import grp

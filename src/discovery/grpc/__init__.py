@@ -1,0 +1,1 @@
+"""gRPC interface of the agent. It serves the standard health service."""
