@@ -18,8 +18,9 @@ from aiohttp.base_protocol import BaseProtocol
 from aiohttp.http_exceptions import HttpProcessingError
 from aiohttp.http_parser import HttpRequestParser
 
-from discovery.http.options import HttpOptions, Listener
+from discovery.http.options import HttpOptions
 from discovery.http.server import HttpServer
+from discovery.listeners.options import Listener
 from discovery.model import methods
 from discovery.model.errors import RequestFailed
 from tests.fuzz.target import Target
