@@ -3,7 +3,7 @@
 import asyncio
 import time
 from collections import deque
-from collections.abc import AsyncIterator, Coroutine, Generator, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Iterable, Sequence
 from contextvars import ContextVar
 from typing import Any, Final, TypeVar
 from weakref import WeakKeyDictionary
@@ -35,6 +35,10 @@ class BackgroundTasks:
         task = asyncio.get_running_loop().create_task(work)
         self.add(task)
         return task
+
+    def spawn_with_callback(self, work: Coroutine[Any, Any, Any], on_outcome: Callable[[Any], object]) -> None:
+        """Run `work` like `spawn`, and pass its result or its exception to `on_outcome`, unless it is cancelled."""
+        self.spawn(work).add_done_callback(lambda task: task.cancelled() or on_outcome(task.exception() or task.result()))
 
     def add(self, task: asyncio.Task[Any]) -> None:
         """Adopt a task that is already running."""

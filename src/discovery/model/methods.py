@@ -19,22 +19,32 @@ class Method(str, Generic[Request, Reply]):
     """Name of an RPC method, as it is sent, together with its types.
 
     `reply_type` is a Struct, or a built-in type for methods that return one value. `write`: the method goes through the log.
-    `bulk`: one request may contain thousands of objects.
+    `bulk`: one request may contain thousands of objects. `batched`: a write with a short reply, which agents forward together
+    with others.
     """
 
     request_type: type[Request]
     reply_type: type[Reply]
     write: bool
     bulk: bool
+    batched: bool
 
     def __new__(
-        cls, name: str, request_type: type[Request], reply_type: type[Reply], *, write: bool = False, bulk: bool = False
+        cls,
+        name: str,
+        request_type: type[Request],
+        reply_type: type[Reply],
+        *,
+        write: bool = False,
+        bulk: bool = False,
+        batched: bool = False,
     ) -> "Method[Request, Reply]":
         method = super().__new__(cls, name)
         method.request_type = request_type
         method.reply_type = reply_type
         method.write = write
         method.bulk = bulk
+        method.batched = batched
         return method
 
 
@@ -45,11 +55,13 @@ STATUS_RAFT_STATS: Final = Method("Status.RaftStats", r.Empty, r.RaftStatsReply)
 STATUS_BOOTSTRAP: Final = Method("Status.Bootstrap", r.BootstrapRequest, r.BootstrapReply)
 STATUS_LEAVE: Final = Method("Status.Leave", r.RaftRemovePeerRequest, r.Empty, write=True)
 """Removal of the calling server from the Raft configuration. Only the leader executes it."""
-CATALOG_REGISTER: Final = Method("Catalog.Register", r.RegisterRequest, r.Empty, write=True)
+STATUS_READ_INDEX: Final = Method("Status.ReadIndex", r.Empty, int)
+"""Raft index that a follower must apply before it executes consistent reads. Only the leader returns it."""
+CATALOG_REGISTER: Final = Method("Catalog.Register", r.RegisterRequest, r.Empty, write=True, batched=True)
 CATALOG_REGISTER_MANY: Final = Method(
     "Catalog.RegisterMany", r.RegisterManyRequest, r.RegisterManyResponse, write=True, bulk=True
 )
-CATALOG_DEREGISTER: Final = Method("Catalog.Deregister", r.DeregisterRequest, r.Empty, write=True)
+CATALOG_DEREGISTER: Final = Method("Catalog.Deregister", r.DeregisterRequest, r.Empty, write=True, batched=True)
 CATALOG_LIST_DATACENTERS: Final = Method("Catalog.ListDatacenters", r.QueryOptions, list[str])
 CATALOG_LIST_NODES: Final = Method("Catalog.ListNodes", r.DCSpecificRequest, r.IndexedNodes)
 CATALOG_LIST_SERVICES: Final = Method("Catalog.ListServices", r.DCSpecificRequest, r.IndexedServices)
@@ -69,11 +81,11 @@ INTERNAL_ACCESS_DECISIONS: Final = Method("Internal.AccessDecisions", AccessDeci
 INTERNAL_TOKEN_USE: Final = Method("Internal.TokenUse", TokenUseRequest, TokenUse)
 INTERNAL_EVENT_FIRE: Final = Method("Internal.EventFire", r.EventFireRequest, r.QueryMeta)
 INTERNAL_KEYRING_OPERATION: Final = Method("Internal.KeyringOperation", r.KeyringRequest, r.KeyringResponses)
-KVS_APPLY: Final = Method("KVS.Apply", r.KVSRequest, bool, write=True)
+KVS_APPLY: Final = Method("KVS.Apply", r.KVSRequest, bool, write=True, batched=True)
 KVS_GET: Final = Method("KVS.Get", r.KeyRequest, r.IndexedDirEntries)
 KVS_LIST: Final = Method("KVS.List", r.KeyRequest, r.IndexedDirEntries)
 KVS_LIST_KEYS: Final = Method("KVS.ListKeys", r.KeyListRequest, r.IndexedKeyList)
-SESSION_APPLY: Final = Method("Session.Apply", r.SessionRequest, str, write=True)
+SESSION_APPLY: Final = Method("Session.Apply", r.SessionRequest, str, write=True, batched=True)
 SESSION_GET: Final = Method("Session.Get", r.SessionSpecificRequest, r.IndexedSessions)
 SESSION_LIST: Final = Method("Session.List", r.DCSpecificRequest, r.IndexedSessions)
 SESSION_NODE_SESSIONS: Final = Method("Session.NodeSessions", r.NodeSpecificRequest, r.IndexedSessions)

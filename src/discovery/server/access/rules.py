@@ -83,6 +83,7 @@ RULES: Final[dict[str, Rule]] = {
     methods.STATUS_PEERS: OPEN,
     methods.STATUS_RAFT_STATS: OPEN,
     methods.STATUS_BOOTSTRAP: Rule(servers_only=True),
+    methods.STATUS_READ_INDEX: Rule(servers_only=True),
     methods.STATUS_LEAVE: Rule(servers_only=True),
     methods.CATALOG_REGISTER: Rule(find_refusals=catalog_writes.check_registration),
     methods.CATALOG_REGISTER_MANY: Rule(find_refusals=catalog_writes.find_refused_registrations),

@@ -74,7 +74,10 @@ class RpcPool:
         Raises `RpcError` if the server returns an error, and `NoReply` if there is no reply within `timeout` seconds. If the call
         times out or is cancelled, the server cancels it too.
         """
-        body = go_msgpack.encode(request)
+        return await self.call_encoded(address, method, go_msgpack.encode(request), timeout)
+
+    async def call_encoded(self, address: str, method: Method[Request, Reply], body: bytes, timeout: float | None) -> Reply:
+        """Call a method like `call`, with a request that is already encoded."""
         connection = self._connections.get(address)
         try:
             async with asyncio.timeout(timeout):

@@ -7,6 +7,7 @@ hold time). See `datacenters` for requests to other datacenters.
 
 import asyncio
 import random
+import time
 from collections.abc import Awaitable, Sequence
 from typing import Any, Final, TypeVar
 
@@ -25,7 +26,9 @@ from discovery.model.errors import (
 )
 from discovery.model.methods import Method, Reply, Request
 from discovery.model.records import Record
+from discovery.tasks import BackgroundTasks
 
+from .batches import BatchClient, OnOutcome
 from .client import NoReply, RpcError, RpcPool
 
 T = TypeVar("T")
@@ -40,6 +43,7 @@ _MIN_WAIT_SECONDS: Final = 0.001
 LOOKUP_ATTEMPT_SECONDS: Final = 0.4
 """Time after which a lookup is also sent to the next server."""
 
+_CALL_ERRORS: Final = (RpcError, NoReply)
 _NOT_FOUND_TEXTS: Final = ("Query not found", "Intention not found")
 _REFUSALS: Final = ("Permission denied", "ACL not found")
 
@@ -80,7 +84,22 @@ class ServerList:
         self._rng.shuffle(self._addresses)
 
 
-class Forwarder:
+class _Sender:
+    """Sends requests to the servers of `datacenter`, the writes in batches."""
+
+    def __init__(self, pool: RpcPool, *, datacenter: str) -> None:
+        self._pool = pool
+        self._datacenter = datacenter
+        self._batches = BatchClient(pool, _CALL_TIMEOUT_SECONDS)
+
+    def _send(self, address: str, method: Method[Any, Reply], request: Any) -> Awaitable[Reply]:
+        # A write to a different datacenter would delay the replies to all others in its batch.
+        if method.batched and request.datacenter == self._datacenter:
+            return self._batches.call(address, method, request)
+        return self._pool.call(address, method, request, timeout=compute_timeout(request))
+
+
+class Forwarder(_Sender):
     """Executes the requests of a client agent on the servers. `hold_time` is in seconds.
 
     It tries each server once without delay, and then all again with pauses until the hold time is over. If the server of a
@@ -88,11 +107,11 @@ class Forwarder:
     """
 
     def __init__(self, pool: RpcPool, servers: ServerList, rng: random.Random, *, datacenter: str, hold_time: float) -> None:
-        self._pool = pool
+        super().__init__(pool, datacenter=datacenter)
         self._servers = servers
         self._rng = rng
-        self._datacenter = datacenter
         self._hold_time = hold_time
+        self._tasks = BackgroundTasks()
 
     def on_server_failed(self, address: str) -> None:
         """Fail the calls to a server that gossip reports as failed, so that they are retried on other servers at once."""
@@ -100,8 +119,33 @@ class Forwarder:
         self._pool.disconnect(address)
 
     async def call(self, method: Method[Request, Reply], request: Request) -> Reply:
+        return await self._call_within(self._hold_time, method, request)
+
+    def start(self, method: Method[Request, Any], request: Request, on_outcome: OnOutcome) -> None:
+        """Execute a batched write to the local datacenter like `call`, but without a task. Raises `NoServers`."""
+        address = self._servers.first()
+        if address is None:
+            raise NoServers
+        deadline = time.monotonic() + self._hold_time
+
+        def finish(outcome: object) -> None:
+            if isinstance(outcome, _CALL_ERRORS):
+                outcome = _convert_failure(outcome, method)
+            if not isinstance(outcome, _Retry):
+                on_outcome(outcome)
+                return
+            self._servers.demote(address)
+            remaining = deadline - time.monotonic()
+            if outcome.pause and remaining <= 0:
+                on_outcome(outcome.error)
+            else:
+                self._tasks.spawn_with_callback(self._call_within(remaining, method, request), on_outcome)
+
+        self._batches.start(address, method, request, finish)
+
+    async def _call_within(self, hold_time: float, method: Method[Request, Reply], request: Request) -> Reply:
         loop = asyncio.get_running_loop()
-        deadline = loop.time() + self._hold_time
+        deadline = loop.time() + hold_time
         request = _set_datacenter(request, self._datacenter)
         tried: set[str] = set()
         while True:
@@ -156,36 +200,46 @@ class Forwarder:
 
     async def _call(self, address: str, method: Method[Request, Reply], request: Request) -> Reply:
         try:
-            return await self._pool.call(address, method, request, timeout=compute_timeout(request))
-        except RpcError as error:
-            parsed = parse_error(error.text)
-            if isinstance(parsed, NoLeader):
-                raise _Retry(RemoteError(error.text), pause=True) from None
-            raise parsed from None
-        except NoReply as error:
-            if method.write and error.sent:
-                raise OutcomeUnknown(f"rpc error making call: {error}") from None
-            raise _Retry(RequestFailed(f"rpc error getting client: {error}"), pause=False) from None
+            return await self._send(address, method, request)
+        except _CALL_ERRORS as error:
+            raise _convert_failure(error, method) from None
 
 
-class LeaderForwarder:
+def _convert_failure(error: RpcError | NoReply, method: Method[Any, Any]) -> "DiscoveryError | _Retry":
+    """Return the error for the caller, or `_Retry` if the request may be sent again."""
+    if isinstance(error, RpcError):
+        parsed = parse_error(error.text)
+        return _Retry(RemoteError(error.text), pause=True) if isinstance(parsed, NoLeader) else parsed
+    if method.write and error.sent:
+        return OutcomeUnknown(f"rpc error making call: {error}")
+    return _Retry(RequestFailed(f"rpc error getting client: {error}"), pause=False)
+
+
+class LeaderForwarder(_Sender):
     """Forwards the requests of a follower to the leader."""
-
-    def __init__(self, pool: RpcPool, *, datacenter: str) -> None:
-        self._pool = pool
-        self._datacenter = datacenter
 
     async def call(self, address: str, method: Method[Request, Reply], request: Request) -> Reply:
         """Execute a method on the leader at `ip:port`. Raises `DiscoveryError`."""
-        request = _set_datacenter(request, self._datacenter)
         try:
-            return await self._pool.call(address, method, request, timeout=compute_timeout(request))
-        except RpcError as error:
-            raise parse_error(error.text) from None
-        except NoReply as error:
-            if method.write and error.sent:
-                raise OutcomeUnknown(f"rpc error making call: {error}") from None
-            raise NoLeader(f"the leader at {address} cannot be reached: {error}") from None
+            return await self._send(address, method, _set_datacenter(request, self._datacenter))
+        except _CALL_ERRORS as error:
+            raise _convert_leader_failure(error, method) from None
+
+    def start(self, address: str, method: Method[Request, Any], request: Request, on_outcome: OnOutcome) -> None:
+        """Execute a batched write to the local datacenter like `call`, but without a task."""
+
+        def finish(outcome: object) -> None:
+            on_outcome(_convert_leader_failure(outcome, method) if isinstance(outcome, _CALL_ERRORS) else outcome)
+
+        self._batches.start(address, method, request, finish)
+
+
+def _convert_leader_failure(error: RpcError | NoReply, method: Method[Any, Any]) -> DiscoveryError:
+    """Return the error for the caller. It is `NoLeader` if the request may be sent again."""
+    converted = _convert_failure(error, method)
+    if not isinstance(converted, _Retry):
+        return converted
+    return NoLeader(f"the leader at {error.address} cannot be reached: {error}" if isinstance(error, NoReply) else "")
 
 
 class _Retry(Exception):
