@@ -6,6 +6,7 @@ of records), and `?pretty` indents by four spaces and ends with a newline.
 
 import asyncio
 import functools
+import struct
 import time
 import zlib
 from collections.abc import Mapping, Sequence
@@ -25,9 +26,14 @@ JSON: Final = b"Content-Type: application/json\r\n"
 ERROR_TEXT: Final = b"Content-Type: text/plain; charset=utf-8\r\n"
 NO_TYPE: Final = b""
 
-_GZIP_ENCODING: Final = b"Content-Encoding: gzip\r\n"
+GZIP_ENCODING: Final = b"Content-Encoding: gzip\r\n"
 _GZIP_LEVEL: Final = 1
 _GZIP_WBITS: Final = 31
+_GZIP_HEADER: Final = b"\x1f\x8b\x08\x00\x00\x00\x00\x00\x00\xff"
+_MAX_STORED_BYTES: Final = 1024
+"""Size up to which a response fits into one packet anyway. Starting a compressor takes longer than the rest of such a request."""
+_LESS, _GREATER, _AMPERSAND = b"<>&"
+"""Characters that Go escapes. A search for a number is several times faster than that for a byte string."""
 _LONG_BODY_BYTES: Final = 4 << 20
 """Size from which a body is neither copied nor cached."""
 _MIN_THREAD_BYTES: Final = 256 * 1024
@@ -75,7 +81,7 @@ _encoder: Final = msgspec.json.Encoder(enc_hook=_encode_other_type, order="deter
 def to_json(value: Any, *, pretty: bool = False) -> bytes:
     """Encode `value` as Go would."""
     data = _encoder.encode(value)
-    if b"<" in data or b">" in data or b"&" in data:
+    if _LESS in data or _GREATER in data or _AMPERSAND in data:
         data = data.replace(b"<", b"\\u003c").replace(b">", b"\\u003e").replace(b"&", b"\\u0026")
     return msgspec.json.format(data, indent=4) + b"\n" if pretty else data
 
@@ -114,14 +120,12 @@ def accepts_gzip(accept_encoding: str) -> bool:
     return False
 
 
-@functools.lru_cache(maxsize=256)
-def _gzip_small(body: bytes) -> bytes:
-    return zlib.compress(body, _GZIP_LEVEL, _GZIP_WBITS)
-
-
 def gzip(body: bytes) -> bytes:
-    """Compress `body`. Small results are cached, because small bodies repeat (`true`, error texts)."""
-    return _gzip_small(body) if len(body) < 64 else zlib.compress(body, _GZIP_LEVEL, _GZIP_WBITS)
+    """Return `body` in the gzip format. A short one is stored without compression (RFC 1951, section 3.2.4, and RFC 1952)."""
+    size = len(body)
+    if size > _MAX_STORED_BYTES:
+        return zlib.compress(body, _GZIP_LEVEL, _GZIP_WBITS)
+    return _GZIP_HEADER + struct.pack("<?HH", True, size, size ^ 0xFFFF) + body + struct.pack("<II", zlib.crc32(body), size)
 
 
 def is_compressed_in_thread(reply: Reply) -> bool:
@@ -131,7 +135,7 @@ def is_compressed_in_thread(reply: Reply) -> bool:
 
 async def compress_in_thread(reply: Reply) -> None:
     reply.set_body(await asyncio.to_thread(_gzip_parts, reply.parts or (reply.body,)))
-    reply.headers += _GZIP_ENCODING
+    reply.headers += GZIP_ENCODING
     reply.compressible = False
 
 
@@ -153,7 +157,7 @@ def encode_response(
     headers = reply.headers
     if compress and body:
         body = gzip(body)
-        headers += _GZIP_ENCODING
+        headers += GZIP_ENCODING
     length = b"Content-Length: %d\r\n\r\n" % (len(body) or sum(map(len, reply.parts)))
     parts = (reply.content_type, common_headers, headers, connection_header, length, body if with_body else b"")
     return _status_line(reply.status), b"".join(parts)
