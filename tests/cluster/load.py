@@ -5,6 +5,7 @@ import http.client
 import itertools
 import json
 import random
+import socket
 import threading
 import time
 from collections.abc import Sequence
@@ -70,7 +71,7 @@ class Load:
             if kind == "cas":
                 operation.expected = known[key][0]
             try:
-                self._execute(agent, operation, known)
+                self._execute(agent, operation, known, rng.choice(("", "?consistent")))
                 operation.returned = time.monotonic_ns()
             except ConnectionRefusedError:
                 # The request was not sent, so it is not part of the history.
@@ -84,9 +85,9 @@ class Load:
                     self.history.append(operation)
             time.sleep(PAUSE if operation.known else 5 * PAUSE)
 
-    def _execute(self, agent: Agent, operation: Operation, known: dict[str, tuple[str | None, int]]) -> None:
+    def _execute(self, agent: Agent, operation: Operation, known: dict[str, tuple[str | None, int]], consistency: str) -> None:
         if operation.kind == "read":
-            status, body = _exchange(agent, "GET", f"/v1/kv/{operation.key}?consistent")
+            status, body = _exchange(agent, "GET", f"/v1/kv/{operation.key}{consistency}")
             if status == 404:
                 operation.result, operation.index = None, 0
                 known[operation.key] = (None, 0)
@@ -102,15 +103,14 @@ class Load:
         operation.result = body.strip() == b"true"
 
 
-def _exchange(agent: Agent, method: str, path: str, body: bytes | None = None) -> tuple[int, bytes]:
+def _exchange(agent: Agent, method: str, path: str, body: bytes = b"") -> tuple[int, bytes]:
     """Send a request and return the status and the body. Raises `HTTPException` for any status except 200 and 404."""
-    connection = http.client.HTTPConnection(agent.address, HTTP_PORT, timeout=TIMEOUT)
-    try:
-        connection.request(method, path, body)
-        response = connection.getresponse()
-        data = response.read()
-    finally:
-        connection.close()
+    with socket.create_connection((agent.address, HTTP_PORT), TIMEOUT) as connection:
+        # Only a request that arrives in one piece takes the short path. `http.client` would send the body separately.
+        connection.sendall(f"{method} {path} HTTP/1.1\r\nHost: a\r\nContent-Length: {len(body)}\r\n\r\n".encode() + body)
+        with http.client.HTTPResponse(connection) as response:
+            response.begin()
+            data = response.read()
     if response.status not in (200, 404):
         raise http.client.HTTPException(f"{response.status} {data[:80]!r}")
     return response.status, data

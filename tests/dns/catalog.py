@@ -138,7 +138,7 @@ class FakeCatalog:
     def leader_contact(self) -> LeaderContact | None:
         return None
 
-    async def confirm_leadership(self) -> bool:
+    async def confirm_consistency(self) -> bool:
         return False
 
     async def call(self, method: str, request: Any) -> Any:

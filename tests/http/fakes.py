@@ -96,7 +96,7 @@ class FakeDelegate:
     def leader_contact(self) -> LeaderContact | None:
         return self.contact
 
-    async def confirm_leadership(self) -> bool:
+    async def confirm_consistency(self) -> bool:
         self.confirmations += 1
         await asyncio.sleep(0.01)
         self.on_confirm()

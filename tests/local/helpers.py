@@ -161,7 +161,7 @@ class Catalog:
     def leader_contact(self) -> LeaderContact | None:
         return None
 
-    async def confirm_leadership(self) -> bool:
+    async def confirm_consistency(self) -> bool:
         return False
 
     async def save_snapshot(self, *, datacenter: str, token: str, stale: bool) -> tuple[bytes, QueryMeta]:

@@ -135,6 +135,7 @@ class Agent:
             settings.http_options(options),
             identities=AgentIdentities(self._mode.identities, self._tokens.slots, options.node_name),
             access=self._access,
+            direct_keys=self._mode.direct_keys,
             write_audit_event=self._open_audit_log(),
         )
         self._dns = DnsServer(

@@ -2,7 +2,8 @@
 
 import asyncio
 import random
-from collections.abc import AsyncIterable, Awaitable, Callable, Iterable, Mapping
+import time
+from collections.abc import AsyncIterable, Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Final
 
 from discovery.acl.permissions import ACL, Access
@@ -10,11 +11,11 @@ from discovery.acl.settings import AccessOptions
 from discovery.config.options import Options
 from discovery.model import methods
 from discovery.model.acl import Permissions, PermissionsRequest
-from discovery.model.delegate import Delegate, WatchedReply
+from discovery.model.delegate import Delegate, DirectKeys, OnWritten, WatchedReply
 from discovery.model.errors import DiscoveryError, NoServers, RateExceeded
 from discovery.model.methods import Method, Reply, Request
 from discovery.model.rate_limit import TokenBucket
-from discovery.model.requests import QueryMeta
+from discovery.model.requests import KVSRequest, QueryMeta
 from discovery.model.server_members import ALIVE, CONFIRMATION_TIME, FAILED, Member, ServerMember, find_servers, parse_server
 from discovery.telemetry import Metrics
 from discovery.transport.dialer import Dialer
@@ -56,7 +57,7 @@ class ClientMode:
         self._rng = rng
         self._on_new_server = on_new_server
         limits = options.limits
-        self._rate_limit = TokenBucket(limits.rpc_rate, limits.rpc_max_burst, asyncio.get_running_loop().time())
+        self._rate_limit = TokenBucket(limits.rpc_rate, limits.rpc_max_burst, time.monotonic())
         self._dialer = Dialer(tls)
         self._pool = RpcPool(self._dialer)
         self._servers = ServerList(rng)
@@ -79,6 +80,10 @@ class ClientMode:
 
     @property
     def client_delegate(self) -> Delegate:
+        return self
+
+    @property
+    def direct_keys(self) -> DirectKeys:
         return self
 
     @property
@@ -188,16 +193,36 @@ class ClientMode:
         method: Method[Request, Reply],
         request: Request,
     ) -> Reply:
-        metrics = self._metrics
-        metrics.client_rpc.inc()
-        if not self._rate_limit.try_acquire(asyncio.get_running_loop().time()):
-            metrics.client_rpc_exceeded.inc()
-            raise RateExceeded
+        self._count_request()
         try:
             return await forward(method, request)
         except DiscoveryError:
-            metrics.client_rpc_failed.inc()
+            self._metrics.client_rpc_failed.inc()
             raise
+
+    def _count_request(self) -> None:
+        """Count a request to a server. Raises `RateExceeded`."""
+        self._metrics.client_rpc.inc()
+        if not self._rate_limit.try_acquire(time.monotonic()):
+            self._metrics.client_rpc_exceeded.inc()
+            raise RateExceeded
+
+    def read_keys(self, keys: Sequence[str], token: str, *, stale: bool) -> tuple[()]:
+        """Decline: a client has no data."""
+        return ()
+
+    def start_write(self, request: KVSRequest, on_written: OnWritten) -> bool:
+        if request.datacenter != self._datacenter or not self._servers:
+            return False
+
+        def finish(outcome: bool | Exception) -> None:
+            if isinstance(outcome, Exception):
+                self._metrics.client_rpc_failed.inc()
+            on_written(outcome)
+
+        self._count_request()
+        self._forwarder.start(methods.KVS_APPLY, request, finish)
+        return True
 
     async def call_watched(self, method: Method[Request, Reply], request: Request) -> WatchedReply[Reply]:
         return WatchedReply(await self.call(method, request))
@@ -211,7 +236,7 @@ class ClientMode:
     def leader_contact(self) -> None:
         """Return None: a client has no contact to the leader of its own."""
 
-    async def confirm_leadership(self) -> bool:
+    async def confirm_consistency(self) -> bool:
         return False
 
     async def save_snapshot(self, *, datacenter: str, token: str, stale: bool) -> tuple[bytes, QueryMeta]:

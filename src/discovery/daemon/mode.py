@@ -8,7 +8,7 @@ from typing import Protocol
 
 from discovery.acl.resolver import Identities
 from discovery.config.options import Options
-from discovery.model.delegate import Delegate, WatchedReply
+from discovery.model.delegate import Delegate, DirectKeys, WatchedReply
 from discovery.model.methods import Method, Reply, Request
 from discovery.model.server_members import Member
 
@@ -26,6 +26,10 @@ class AgentMode(Protocol):
 
     async def look_up(self, method: Method[Request, Reply], request: Request) -> WatchedReply[Reply]:
         """Execute a read like `delegate`, but do not wait for servers that cannot be reached. Raises `DiscoveryError`."""
+
+    @property
+    def direct_keys(self) -> DirectKeys | None:
+        """Faster access to single keys for the clients of the HTTP API. None: all requests must use `client_delegate`."""
 
     @property
     def identities(self) -> Identities:

@@ -9,7 +9,7 @@ from pathlib import Path
 from discovery.acl.resolver import Identities
 from discovery.acl.settings import AccessOptions
 from discovery.config.options import Options
-from discovery.model.delegate import Delegate, WatchedReply
+from discovery.model.delegate import Delegate, DirectKeys, WatchedReply
 from discovery.model.identifiers import join_host_port
 from discovery.model.methods import Method, Reply, Request
 from discovery.model.server_members import Member
@@ -84,6 +84,10 @@ class ServerMode:
     @property
     def client_delegate(self) -> Delegate:
         return self._server if self._server.limits is None else LimitedDelegate(self._server, self._server.limits)
+
+    @property
+    def direct_keys(self) -> DirectKeys | None:
+        return self._server.direct_keys if self._server.limits is None else None
 
     @property
     def identities(self) -> Identities:

@@ -12,6 +12,7 @@ from discovery.acl.resolver import UNRESTRICTED, Identities
 from discovery.acl.settings import AccessOptions
 from discovery.http.connection.connection import ConnectionFactory, EncodedResponse, Response
 from discovery.http.connection.connection_limit import ConnectionLimit
+from discovery.http.connection.key_requests import KeyRequests
 from discovery.http.fastpath.cached_queries import FastPath
 from discovery.http.fastpath.permissions import RequestPermissions
 from discovery.http.fastpath.response_cache import CachedResponse, ResponseCache
@@ -24,7 +25,7 @@ from discovery.http.response.reply import Reply, compress_in_thread, date_header
 from discovery.listeners.listener_set import ListenerSet
 from discovery.listeners.options import Listener
 from discovery.model.agent import AgentControl, LocalServices
-from discovery.model.delegate import Delegate
+from discovery.model.delegate import Delegate, DirectKeys
 from discovery.model.errors import DiscoveryError
 from discovery.model.rate_limit import ClientRateLimit
 from discovery.tasks import release_in_steps
@@ -58,6 +59,7 @@ class HttpServer:
         *,
         identities: Identities = UNRESTRICTED,
         access: AccessOptions | None = None,
+        direct_keys: DirectKeys | None = None,
         write_audit_event: Callable[[str], None] | None = None,
     ) -> None:
         """Create the server. With `write_audit_event`, each request causes a call of it, and no response is cached."""
@@ -65,12 +67,13 @@ class HttpServer:
         self._router = Router()
         tokens = self._api.access.tokens
         self._audit = AuditLog(self._api.identities, lambda: tokens.default, write_audit_event) if write_audit_event else None
+        self._direct_keys = direct_keys if self._audit is None else None
         self._request_metrics = RequestMetrics(metrics)
         self._connection_limit = ConnectionLimit(options.max_connections_per_client, metrics.client_http_exceeded)
         self._fast_path = FastPath(
             cache=self._new_cache(options),
             holds_lease=delegate.holds_lease,
-            confirm_leadership=delegate.confirm_leadership,
+            confirm_consistency=delegate.confirm_consistency,
             leader_contact=delegate.leader_contact,
             wait_seconds=lambda requested_ns: self._api.options.wait_seconds(requested_ns),
             permissions=RequestPermissions(self._api.identities, self._api.access.tokens)
@@ -89,6 +92,7 @@ class HttpServer:
             self._connections = ConnectionFactory(
                 self._respond, self._fast_path, self._connection_limit, self._create_rate_limit()
             )
+            self._renew_key_requests()
         try:
             await self._listeners.open(listeners, self._connections)
         except OSError:
@@ -149,6 +153,14 @@ class HttpServer:
             policy = "allow" if self._api.access.allow_by_default else "deny"
             headers.append(header("X-Consul-Default-ACL-Policy", policy))
         self._common_headers = b"".join(headers)
+        self._renew_key_requests()
+
+    def _renew_key_requests(self) -> None:
+        """Replace the short path for keys, whose templates depend on the configuration."""
+        if self._connections is not None and self._direct_keys is not None:
+            self._connections.key_requests = KeyRequests(
+                self._api, self._direct_keys, self._request_metrics, self._common_headers
+            )
 
     def _new_cache(self, options: HttpOptions) -> ResponseCache:
         max_entries = options.response_cache_entries if self._audit is None else 0

@@ -3,13 +3,14 @@
 A server implements it on its own store, a client agent by forwarding to a server. Callers do not know which one they use.
 """
 
-from collections.abc import AsyncIterable, Callable
+from collections.abc import AsyncIterable, Callable, Sequence
 from typing import Generic, Protocol, TypeVar
 
 import msgspec
 
 from .methods import Method, Reply, Request
-from .requests import QueryMeta
+from .records import DirEntry
+from .requests import KVSRequest, QueryMeta
 
 ReplyT = TypeVar("ReplyT")
 
@@ -49,6 +50,23 @@ class LeaderContact(msgspec.Struct, frozen=True, gc=False):
     age: int
 
 
+OnWritten = Callable[[bool | Exception], None]
+"""Function that receives the reply of `KVS.Apply`, or its error."""
+
+
+class DirectKeys(Protocol):
+    """Access to single keys that needs no task. If a method declines, it has done nothing, and the caller uses `Delegate`."""
+
+    def read_keys(self, keys: Sequence[str], token: str, *, stale: bool) -> Sequence[DirEntry | None]:
+        """Return the entry of each key, or None if there is none that the token may read. An empty result: declined.
+
+        A stale read is allowed only while `Delegate.leader_contact` returns a contact.
+        """
+
+    def start_write(self, request: KVSRequest, on_written: OnWritten) -> bool:
+        """Start a write, and call `on_written` in a later loop iteration. False: declined. Raises `DiscoveryError`."""
+
+
 class Delegate(Protocol):
     """Executes RPC methods (`model.methods`) for this agent."""
 
@@ -70,8 +88,8 @@ class Delegate(Protocol):
     def leader_contact(self) -> LeaderContact | None:
         """Return the contact to the leader that a cached response to a stale read has to state. None: it must not be served."""
 
-    async def confirm_leadership(self) -> bool:
-        """Return whether a quorum confirms, after this call, that this server leads.
+    async def confirm_consistency(self) -> bool:
+        """Wait for a quorum to confirm that this server has all writes that ended before this call. Return whether it has.
 
         A cached response may then serve a consistent read, if its watch has not fired when this returns.
         """

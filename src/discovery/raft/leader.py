@@ -94,7 +94,7 @@ class Leader:
         """
         if self._timeout_now_sent or self._log.applied < self._noop_index:
             return False
-        return self._is_only_voter() or now < self._rounds.lease_start + self._timings.lease_timeout
+        return now < self._rounds.lease_start + self._timings.lease_timeout or self._is_only_voter()
 
     def deadline(self) -> float:
         return min(self._heartbeat_due, self._transfer_deadline, self._commit_notice_due)

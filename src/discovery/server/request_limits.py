@@ -88,8 +88,8 @@ class LimitedDelegate:
     def leader_contact(self) -> LeaderContact | None:
         return self._server.leader_contact()
 
-    async def confirm_leadership(self) -> bool:
-        return await self._server.confirm_leadership()
+    async def confirm_consistency(self) -> bool:
+        return await self._server.confirm_consistency()
 
     async def save_snapshot(self, *, datacenter: str, token: str, stale: bool) -> tuple[bytes, QueryMeta]:
         return await self._server.save_snapshot(datacenter=datacenter, token=token, stale=stale)

@@ -11,12 +11,12 @@ from typing import Any, Final
 from discovery.acl.decision_log import DecisionLog
 from discovery.model import methods
 from discovery.model.connect import AgentCertificate, CaSignRequest
-from discovery.model.delegate import LeaderContact, WatchedReply
+from discovery.model.delegate import LeaderContact, OnWritten, WatchedReply
 from discovery.model.errors import DiscoveryError, NoLeader
 from discovery.model.identifiers import Address, ServerId, join_host_port
 from discovery.model.methods import METHODS, Method, Reply, Request
 from discovery.model.rate_limit import ClientRateLimit
-from discovery.model.requests import BootstrapReply, BootstrapRequest, Empty, QueryMeta, RaftRemovePeerRequest
+from discovery.model.requests import BootstrapReply, BootstrapRequest, Empty, KVSRequest, QueryMeta, RaftRemovePeerRequest
 from discovery.model.server_members import ALIVE, FAILED, Member, ServerMember, find_servers, parse_server
 from discovery.tasks import BackgroundTasks
 from discovery.telemetry import Metrics, fields
@@ -24,6 +24,7 @@ from discovery.transport import connection_types
 from discovery.transport.connection import Connection
 from discovery.transport.dialer import Dialer
 from discovery.transport.listener import Listener
+from discovery.transport.rpc.batches import BATCH, BatchServer
 from discovery.transport.rpc.client import RpcPool
 from discovery.transport.rpc.datacenters import DatacenterForwarder
 from discovery.transport.rpc.forwarder import LeaderForwarder
@@ -45,9 +46,11 @@ from .endpoints.acl_tokens import TokenEndpoints
 from .endpoints.blocking_queries import BlockingQueries
 from .endpoints.connect_ca import ConnectCaEndpoints
 from .endpoints.datacenters import Datacenters
+from .endpoints.direct_keys import ServerKeys
 from .endpoints.dispatch import Dispatcher
 from .endpoints.event import EventEndpoint
 from .endpoints.event_stream import EventStreamEndpoint
+from .endpoints.follower_reads import FollowerReads
 from .endpoints.intentions import IntentionEndpoints
 from .endpoints.keyrings import KeyringEndpoint
 from .endpoints.lock_delays import LockDelays
@@ -183,6 +186,7 @@ class Server:
             replica=self.replica, datacenters=self._datacenters, update_period=options.coordinate_update_period
         )
         self.dispatcher = self._create_dispatcher()
+        self.direct_keys = self._create_direct_keys()
         self._connect_ca_endpoints = ConnectCaEndpoints(
             self._connect_ca,
             store=self.store,
@@ -316,12 +320,27 @@ class Server:
             writes=writes,
             blocking_queries=self.blocking_queries,
             leader_link=self._leader_link,
+            follower_reads=FollowerReads(
+                self.replica, lambda leader: self._leader_link.call(leader, methods.STATUS_READ_INDEX, Empty()), self._tasks
+            ),
             forward_to_datacenter=self._datacenters.call,
             hold_time=self._options.rpc_hold_time,
             no_leader_reason=self._no_leader_reason,
             rng=self._rng,
             metrics=self._metrics,
             guard=self._guard,
+        )
+
+    def _create_direct_keys(self) -> ServerKeys:
+        return ServerKeys(
+            datacenter=self._options.datacenter,
+            replica=self.replica,
+            store=self.store,
+            validator=self._validator,
+            guard=self._guard,
+            leader_link=self._leader_link,
+            retry=lambda request, on_written: self._tasks.spawn_with_callback(self.call(methods.KVS_APPLY, request), on_written),
+            metrics=self._metrics,
         )
 
     def _add_endpoints(self) -> None:
@@ -397,7 +416,8 @@ class Server:
         )
 
     def _create_listener(self, tls: Tls | None) -> Listener:
-        rpc = RpcServer(self._execute_remote_request, METHODS)
+        batches = BatchServer(self._execute_remote_request, {methods.KVS_APPLY: self._start_remote_write}, self._tasks)
+        rpc = RpcServer(batches.dispatch, {**METHODS, BATCH: BATCH})
         protocols = {
             connection_types.RPC: rpc.accept_single_stream,
             connection_types.RPC_MULTIPLEXED: rpc.accept_multiplexed,
@@ -511,8 +531,8 @@ class Server:
     def leader_contact(self) -> LeaderContact | None:
         return self.dispatcher.leader_contact()
 
-    async def confirm_leadership(self) -> bool:
-        return await self.dispatcher.confirm_leadership()
+    async def confirm_consistency(self) -> bool:
+        return await self.dispatcher.confirm_consistency()
 
     async def save_snapshot(self, *, datacenter: str, token: str, stale: bool) -> tuple[bytes, QueryMeta]:
         return await self._archive.save(datacenter=datacenter, token=token, stale=stale)
@@ -532,6 +552,13 @@ class Server:
         except DiscoveryError:
             self._metrics.rpc_request_error.inc()
             raise
+
+    def _start_remote_write(self, request: KVSRequest, on_written: OnWritten) -> bool:
+        """Start a write of a batch without a task, unless a limit may have to refuse or delay it."""
+        if self.limits is not None or self._client_limit is not None or not self.direct_keys.start_write(request, on_written):
+            return False
+        self._metrics.rpc_request.inc()
+        return True
 
     async def _wait_for_client(self, limit: ClientRateLimit) -> None:
         """Let the present request wait if its agent is above the limit. Other servers forward the requests of many clients."""

@@ -276,6 +276,9 @@ class StateStore:
     def kv_get(self, key: str) -> QueryResult[DirEntry | None]:
         return self._database.kv.get(key)
 
+    def kv_get_all(self, keys: Sequence[str]) -> list[DirEntry | None]:
+        return self._database.kv.rows.get_all(keys)
+
     def kv_list(self, prefix: str) -> QueryResult[list[DirEntry]]:
         return self._database.kv.list_under(prefix)
 

@@ -65,6 +65,14 @@ class Counter:
         if amount > self._high:
             self._high = amount
 
+    def inc_many(self, amount: float, count: int) -> None:
+        """Record `count` events with the same amount."""
+        if count:
+            self.inc(amount)
+            self._count += count - 1
+            self._total += amount * (count - 1)
+            self._squares += amount * amount * (count - 1)
+
     @property
     def count(self) -> int:
         return self._past_count + self._count
@@ -96,6 +104,10 @@ class Sample(Counter):
     def observe(self, value: float) -> None:
         self.inc(value)
         self._recent.append(value)
+
+    def observe_many(self, value: float, count: int) -> None:
+        self.inc_many(value, count)
+        self._recent.extend([value] * count)
 
     def end_window(self) -> None:
         if not self._count:

@@ -101,7 +101,7 @@ async def understood_by_connection(pieces: list[bytes]) -> tuple[list[Understood
     fast_path = FastPath(
         cache=ResponseCache(max_entries=0, max_bytes=0),
         holds_lease=delegate.holds_lease,
-        confirm_leadership=delegate.confirm_leadership,
+        confirm_consistency=delegate.confirm_consistency,
         leader_contact=delegate.leader_contact,
         wait_seconds=lambda _requested: 1.0,
     )

@@ -1,9 +1,10 @@
 """HTTP connection: receives requests, and answers them from the cache, with a handler, or with the help of aiohttp.
 
 All requests pass through this module, which enforces the limits and deadlines and refuses malformed requests. It processes one
-request at a time; what arrives meanwhile is buffered. There are three ways to a response:
+request at a time; what arrives meanwhile is buffered. There are four ways to a response:
 
 - The fast path sends cached responses to repeated queries (`fastpath/cached_queries.py`).
+- The short path reads and writes single keys (`key_requests.py`).
 - All other requests are passed to the handlers as soon as they are complete.
 - Requests with a long body, and those whose route says that it streams, are handed to aiohttp (`aiohttp_bridge.py`), which can
   receive bodies and send responses in parts.
@@ -34,6 +35,7 @@ from discovery.telemetry import fields
 
 from .aiohttp_bridge import AiohttpBridge, SentResponse, create_server, encode_part, encode_start
 from .connection_limit import ConnectionLimit
+from .key_requests import KeyRequests
 from .parser import MAX_HEAD_BYTES, ChunkedBody, MalformedRequest, RequestParser, SizedBody
 
 _log = logging.getLogger(__name__)
@@ -95,11 +97,14 @@ class ConnectionFactory:
         self.fast_path = fast_path
         self.limit = limit
         self.rate_limit = rate_limit
+        self.key_requests: KeyRequests | None = None
         self.parser = RequestParser()
         self.tasks = BackgroundTasks()
         self.aiohttp = create_server(IDLE_TIMEOUT_SECONDS)
         self.connections: set[Connection] = set()
         self.is_stopping = False
+        self.all_closed = asyncio.Event()
+        """Set when the last connection has ended during the shutdown."""
 
     def __call__(self) -> "Connection":
         return Connection(self) if self.rate_limit is None else ThrottledConnection(self, self.rate_limit)
@@ -110,6 +115,9 @@ class ConnectionFactory:
         for connection in list(self.connections):
             connection.close_if_idle()
             connection.hand_over_task()
+        if self.connections:
+            # Requests on the short path have no task. Their connections close after the response.
+            self.tasks.spawn(self.all_closed.wait())
         await asyncio.gather(self.aiohttp.shutdown(timeout), self.tasks.wait(timeout))
         await self.tasks.cancel_all()
         for connection in list(self.connections):
@@ -206,6 +214,8 @@ class Connection(asyncio.Protocol):
 
     def connection_lost(self, exc: BaseException | None) -> None:
         self._shared.connections.discard(self)
+        if self._shared.is_stopping and not self._shared.connections:
+            self._shared.all_closed.set()
         if self._remote and self._is_admitted:
             self._shared.limit.release(self._remote)
         for timer in (self._idle_timer, self._arrival_timer, self._write_timer):
@@ -280,11 +290,19 @@ class Connection(asyncio.Protocol):
             return
         if self._unread:
             data = self._unread + data
-        elif self._request is None and not self._writing_paused and data.startswith(b"GET "):
-            fast_path = self._fast_path
-            cached = fast_path.cache.get(data) if fast_path.permissions is None else fast_path.find_repeated(data)
-            if cached is not None and (response := fast_path.encode(cached)) is not None:
-                self.send_cached(cached, response)
+        elif self._request is None and not self._writing_paused:
+            key_requests = self._shared.key_requests
+            if data.startswith(b"GET "):
+                fast_path = self._fast_path
+                cached = fast_path.cache.get(data) if fast_path.permissions is None else fast_path.find_repeated(data)
+                if cached is not None and (response := fast_path.encode(cached)) is not None:
+                    self.send_cached(cached, response)
+                    return
+                if key_requests is not None:
+                    self._request = key_requests.start_read(data, self)
+            elif key_requests is not None:
+                self._request = key_requests.start_write(data, self)
+            if self._request is not None:
                 return
         self._process(data)
 
@@ -464,6 +482,16 @@ class Connection(asyncio.Protocol):
             self._is_answered = True
         return True
 
+    def restart_request(self, data: bytes) -> None:
+        self._request = None
+        if self._accepts_requests:
+            self._process(data + self._unread)
+
+    def send_response(self, response: bytes) -> None:
+        if not self._transport.is_closing():
+            self._transport.write(response)
+        self._end_request()
+
     def _end_request(self) -> None:
         """Continue with the next request."""
         self._request = None
@@ -547,9 +575,9 @@ class Connection(asyncio.Protocol):
         return True
 
     async def _respond_consistently(self, request: HttpRequest, cache_key: str) -> None:
-        """Send the cached response if it is still valid after a quorum has confirmed that this server leads."""
+        """Send the cached response if it is still valid after a quorum has confirmed that the store is current."""
         try:
-            confirmed = await self._fast_path.confirm_leadership()
+            confirmed = await self._fast_path.confirm_consistency()
         except BaseException:
             self.close()
             raise
@@ -564,8 +592,7 @@ class Connection(asyncio.Protocol):
         """Send `response`, which was encoded from `cached`, for the request in progress."""
         self._blocking_query = None
         self._fast_path.count_hit(cached)
-        self.write(response)
-        self._end_request()
+        self.send_response(response)
 
     def _cache(self, key: str, cached: CachedResponse) -> None:
         """Cache the response of a handler, and send it to the blocking queries that wait for it."""

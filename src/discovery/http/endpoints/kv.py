@@ -13,8 +13,8 @@ from discovery.model.errors import InvalidRequest, RequestFailed
 from discovery.model.records import DirEntry
 from discovery.model.requests import IndexedDirEntries, IndexedKeyList, KeyListRequest, KeyRequest, KVSRequest
 
-_RAW_TYPE: Final = b"Content-Type: text/plain\r\n"
-_RAW_HEADERS: Final = b"X-Content-Type-Options: nosniff\r\nContent-Security-Policy: sandbox\r\n"
+RAW_TYPE: Final = b"Content-Type: text/plain\r\n"
+RAW_HEADERS: Final = b"X-Content-Type-Options: nosniff\r\nContent-Security-Policy: sandbox\r\n"
 _TOO_LARGE: Final = (
     "Request body({size} bytes) too large, max size: {limit} bytes. "
     "See https://www.consul.io/docs/agent/options.html#kv_max_value_size."
@@ -52,7 +52,7 @@ def _entry_reply(context: RequestContext, reply: IndexedDirEntries, cache_policy
     if not reply.entries:
         return raw_query_reply(b"", NO_TYPE, reply, status=404, cache_policy=cache_policy)
     if "raw" in context.params:
-        return raw_query_reply(reply.entries[0].value or b"", _RAW_TYPE, reply, headers=_RAW_HEADERS, cache_policy=cache_policy)
+        return raw_query_reply(reply.entries[0].value or b"", RAW_TYPE, reply, headers=RAW_HEADERS, cache_policy=cache_policy)
     return raw_query_reply(to_json(reply.entries, pretty=context.pretty), JSON, reply, cache_policy=cache_policy)
 
 

@@ -4,7 +4,7 @@ Clients often repeat the same GET. The encoded response is cached together with 
 watch has not fired, and this server holds the leader's lease, the cached response equals a new one and is sent at once. The other
 kinds of queries:
 
-- Consistent reads do not need the lease. Instead, a quorum confirms for each of them that this server leads.
+- Consistent reads do not need the lease. Instead, a quorum confirms for each of them that the store is current.
 - Stale reads do not need the lease either. Their response states the time since the last contact to the leader.
 - A blocking query with the index of the cached response waits for the watch, together with all others for the same response.
   After a change, one of them takes the normal path, and all receive its response.
@@ -49,7 +49,7 @@ class FastPath(msgspec.Struct):
 
     cache: ResponseCache
     holds_lease: Callable[[], bool]
-    confirm_leadership: Callable[[], Awaitable[bool]]
+    confirm_consistency: Callable[[], Awaitable[bool]]
     leader_contact: Callable[[], LeaderContact | None]
     wait_seconds: Callable[[int], float]
     permissions: RequestPermissions | None = None

@@ -16,7 +16,7 @@ _NANOSECONDS_PER_MILLISECOND: Final = 10**6
 class CachePolicy(msgspec.Struct, frozen=True, gc=False):
     """Conditions for serving a cached response. It is valid until `watch` fires. In addition, by consistency mode:
 
-    - `consistent`: a quorum must confirm, for each request, that this server leads.
+    - `consistent`: a quorum must confirm, for each request, that the store of this server is current.
     - `stale`: the last contact to the leader must be at most `max_stale` nanoseconds ago (0: no limit).
     - default: this server must hold the leader's lease.
     """

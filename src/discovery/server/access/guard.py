@@ -3,15 +3,18 @@
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from discovery.acl.identity import IdentityResolver, PermissionDenied
+from discovery.acl.identity import PermissionDenied
 from discovery.acl.permissions import Access
+from discovery.acl.resolver import Identities
 from discovery.model.delegate import WatchedReply
+from discovery.model.errors import DiscoveryError
 from discovery.model.methods import Method
-from discovery.model.records import CheckServiceNode
+from discovery.model.records import CheckServiceNode, DirEntry
 from discovery.state.store import StateStore
 
 from .call import Call, Rule, select
 from .catalog_reads import sees_instance
+from .keys import sees_key
 from .revocation import end_when_revoked
 from .rules import MANAGEMENT, RULES
 
@@ -25,7 +28,7 @@ class Guard:
 
     def __init__(
         self,
-        resolver: IdentityResolver,
+        resolver: Identities,
         store: StateStore,
         *,
         finish_entry: Callable[[], Awaitable[None]],
@@ -67,6 +70,31 @@ class Guard:
         if rule.filter is None:
             return watched
         return WatchedReply(await rule.filter(call, watched.reply), watched.watch)
+
+    def check_now(self, method: Method[Any, Any], request: Any) -> bool:
+        """Check a request whose rule consists of `check` alone. No entry may be half applied. Raises `PermissionDenied`.
+
+        Return False if `execute` has to decide, because another datacenter may know the token.
+        """
+        call = self._identify_now(request.token, request)
+        if call is not None:
+            RULES[method].check(call)
+        return call is not None
+
+    def hide_entries(self, entries: list[DirEntry | None], token: str) -> list[DirEntry | None]:
+        """Replace the entries that a token may not read by None. No log entry may be half applied."""
+        call = self._identify_now(token)
+        keys = {entry.key for entry in entries if entry is not None}
+        hidden = keys if call is None else {key for key in keys if not sees_key(call, key)}
+        return [None if entry is None or entry.key in hidden else entry for entry in entries] if hidden else entries
+
+    def _identify_now(self, token: str, request: Any = None) -> Call | None:
+        """Return None if this server cannot use the token. `execute` then finds it elsewhere, or reports the error."""
+        try:
+            identity = self._resolver.find(token)
+        except DiscoveryError:
+            return None
+        return Call(identity, request, self._store, self._finish_entry, self._requires_key_list)
 
     async def _check(self, rule: Rule, request: Any) -> Call:
         call = await self._identify(getattr(request, "token", ""), request)

@@ -13,7 +13,8 @@ Consistency modes of reads:
 - stale: any server replies at once from its own state.
 - default: the leader replies from its state while it holds the lease. Without a lease, a quorum must confirm its leadership
   first. A deposed leader thus returns no old data, as long as the clocks are as accurate as the lease assumes.
-- consistent: the leader replies after a quorum has confirmed its leadership (ReadIndex).
+- consistent: the leader replies after a quorum has confirmed its leadership (ReadIndex). A follower replies itself after it has
+  caught up with such a confirmation (`follower_reads`), except to blocking queries.
 """
 
 import asyncio
@@ -39,6 +40,7 @@ from discovery.telemetry import Metrics
 
 from .blocking_queries import BlockingQueries
 from .datacenters import ForwardToDatacenter
+from .follower_reads import FollowerReads
 from .long_reads import LongReadLimit
 from .store_reads import STORE_READS, LongRead, StoreRead
 from .writes import WriteExecutor
@@ -74,6 +76,7 @@ class Dispatcher:
         writes: WriteExecutor,
         blocking_queries: BlockingQueries,
         leader_link: LeaderLink,
+        follower_reads: FollowerReads,
         forward_to_datacenter: ForwardToDatacenter,
         hold_time: float,
         no_leader_reason: Callable[[], str],
@@ -87,6 +90,7 @@ class Dispatcher:
         self._writes = writes
         self._blocking_queries = blocking_queries
         self._leader_link = leader_link
+        self._follower_reads = follower_reads
         self._forward_to_datacenter = forward_to_datacenter
         self._hold_time = hold_time
         self._no_leader_reason = no_leader_reason
@@ -145,6 +149,8 @@ class Dispatcher:
             except NoLeader:
                 # Leadership was lost before the request was executed. The next leader can execute it.
                 pass
+        elif _is_follower_read(method, request) and await self._follower_reads.catch_up():
+            return await self._execute(self._read, method, request, "consistent")
         return await self._execute_on_next_leader(method, request)
 
     def read_now(self, method: Method[Request, Reply], request: Any, *, watched: bool) -> WatchedReply[Reply] | None:
@@ -179,9 +185,9 @@ class Dispatcher:
             return None
         return LeaderContact(replica.known_leader, int(replica.last_contact() * 1e9))
 
-    async def confirm_leadership(self) -> bool:
+    async def confirm_consistency(self) -> bool:
         if not self._replica.leader_ready:
-            return False
+            return await self._follower_reads.catch_up()
         try:
             await self._confirm_leadership()
         except NoLeader:
@@ -349,11 +355,16 @@ class Dispatcher:
             not_found.of(service).inc()
 
     def _reply(self, read: StoreRead, result: QueryResult[Any], consistency_level: str) -> Any:
-        replica = self._replica
+        replica, is_confirmed = self._replica, consistency_level == "consistent"
         return read.reply_type(
             index=result.index or 1,
-            last_contact=int(replica.last_contact() * 1e9),
-            known_leader=replica.known_leader,
+            last_contact=0 if is_confirmed else int(replica.last_contact() * 1e9),
+            known_leader=is_confirmed or replica.known_leader,
             consistency_level=consistency_level,
             **{read.field: result.value},
         )
+
+
+def _is_follower_read(method: str, request: Any) -> bool:
+    """Return whether a follower executes this consistent read itself."""
+    return method in STORE_READS and request.require_consistent and not request.min_query_index

@@ -12,6 +12,7 @@ class StatusEndpoints:
         self._replica = replica
 
     def add_to(self, dispatcher: Dispatcher) -> None:
+        dispatcher.add_endpoint(methods.STATUS_READ_INDEX, self._confirm_read_index, any_server=True)
         dispatcher.add_endpoint(methods.STATUS_PING, self._ping, any_server=True)
         dispatcher.add_endpoint(methods.STATUS_LEADER, self._get_leader, any_server=True)
         dispatcher.add_endpoint(methods.STATUS_PEERS, self._list_peers, any_server=True)
@@ -31,3 +32,8 @@ class StatusEndpoints:
         return RaftStatsReply(
             last_contact=stats["last_contact"], last_term=int(stats["last_log_term"]), last_index=int(stats["last_log_index"])
         )
+
+    async def _confirm_read_index(self, _request: object) -> int:
+        """Return an index that covers all writes that ended before this call. Raises `NoLeader` unless this server leads."""
+        await self._replica.read_barrier()
+        return self._replica.applied_index

@@ -32,6 +32,12 @@ class ReadBarriers:
             self._next = self._loop.create_future()
         return self._next
 
+    def add_confirmed(self, index: int) -> Barrier:
+        """Return a barrier for an index that the leader has confirmed to this follower."""
+        barrier: Barrier = self._loop.create_future()
+        self._confirmed.append((index, barrier))
+        return barrier
+
     def start_round(self, raft: Raft) -> None:
         """Start a round of heartbeats for the reads that joined since the last call."""
         barrier, self._next = self._next, None
@@ -61,7 +67,7 @@ class ReadBarriers:
             return
         remaining = []
         for needed, barrier in self._confirmed:
-            if needed > index:
+            if needed > index and not barrier.done():
                 remaining.append((needed, barrier))
             elif not barrier.done():
                 barrier.set_result(None)

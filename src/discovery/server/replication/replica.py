@@ -270,7 +270,7 @@ class Replica:
         return self._raft.term == 0 and self._raft.last_index == 0
 
     def has_valid_lease(self) -> bool:
-        return self._raft.has_valid_lease(time.monotonic())
+        return not self._stopped and self._raft.has_valid_lease(time.monotonic())
 
     def last_contact(self) -> float:
         """Return the seconds since the last message from the leader. 0 on the leader itself.
@@ -326,6 +326,11 @@ class Replica:
         barrier = self._barriers.join()
         self._schedule()
         return asyncio.shield(barrier)
+
+    async def wait_until_applied(self, index: int) -> None:
+        """Wait until the entry at `index` is applied. Raises `NoLeader` if the replica stops or installs a snapshot."""
+        if self._raft.applied_index < index:
+            await self._barriers.add_confirmed(index)
 
     @property
     def is_applying(self) -> bool:

@@ -1,0 +1,65 @@
+"""Reads and writes of single keys without a task obey the same rules as all others."""
+
+import asyncio
+import time
+from pathlib import Path
+
+import pytest
+
+from discovery.acl.identity import PermissionDenied
+from discovery.model.errors import OutcomeUnknown
+from discovery.model.records import DirEntry
+from discovery.model.requests import KVSRequest
+from tests.server.access.tokens import start_protected_cluster
+from tests.server.rig import Node, start_cluster
+
+
+def write(node: Node, key: str, token: str = "") -> asyncio.Future[bool | Exception]:
+    outcome = asyncio.get_running_loop().create_future()
+    request = KVSRequest(datacenter="dc1", token=token, op="set", dir_ent=DirEntry(key=key, value=b"v"))
+    assert node.server.direct_keys.start_write(request, outcome.set_result)
+    return outcome
+
+
+async def test_isolated_leader_declines_default_reads_and_fails_writes(tmp_path: Path) -> None:
+    async with start_cluster(tmp_path, 3) as cluster:
+        old = await cluster.leader()
+        keys = old.server.direct_keys
+        assert await write(old, "a") is True
+        assert any(keys.read_keys(["a"], "", stale=False))
+        with old.isolated():
+            lost = write(old, "b")
+            await cluster.leader(other_than=old)
+            assert not any(keys.read_keys(["a"], "", stale=False))
+            assert any(keys.read_keys(["a"], "", stale=True))
+            assert isinstance(await lost, OutcomeUnknown)
+
+
+async def test_direct_writes_continue_at_the_next_leader(tmp_path: Path) -> None:
+    async with start_cluster(tmp_path, 3) as cluster:
+        old = await cluster.wait_for_reconciliation()
+        old.server.replica._raft.transfer_leadership(None, time.monotonic())
+        writes = [write(node, f"{node.name}/{number}") for node in cluster.nodes for number in range(5)]
+        assert await asyncio.gather(*writes) == [True] * 15
+        assert len((await cluster.leader(other_than=old)).server.store.kv_list("").value) == 15
+
+
+async def test_each_write_of_a_batch_needs_its_own_permission(tmp_path: Path) -> None:
+    async with start_protected_cluster(tmp_path, 3) as (cluster, tokens):
+        leader, follower = await cluster.leader(), (await cluster.followers())[0]
+        await tokens.grant("writer", "key:write:a")
+        allowed, denied, unknown = await asyncio.gather(
+            write(follower, "a", "writer"), write(follower, "b", "writer"), write(follower, "c", "other")
+        )
+        assert allowed is True
+        assert "Permission denied" in str(denied)
+        assert "ACL not found" in str(unknown)
+        assert [entry.key for entry in leader.server.store.kv_list("").value] == ["a"]
+
+        keys = leader.server.direct_keys
+        assert any(keys.read_keys(["a"], "writer", stale=False))
+        assert not any(keys.read_keys(["a"], "", stale=False))
+        with pytest.raises(PermissionDenied):
+            write(leader, "a")
+        await tokens.revoke("writer")
+        assert not any(keys.read_keys(["a"], "writer", stale=False))

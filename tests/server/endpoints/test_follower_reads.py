@@ -1,0 +1,54 @@
+"""Consistent reads at followers (Raft thesis, section 6.4)."""
+
+import asyncio
+from pathlib import Path
+from unittest import mock
+
+import pytest
+
+from discovery.server.endpoints import follower_reads
+from discovery.tasks import BackgroundTasks
+from tests.server.rig import start_cluster
+
+
+async def test_follower_asks_once_and_reads_its_own_store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(follower_reads, "_TIMEOUT_SECONDS", 10.0)
+    async with start_cluster(tmp_path, 3) as cluster:
+        leader, follower = await cluster.wait_for_reconciliation(), (await cluster.followers())[0]
+        calls, queries = leader.metrics.rpc_request.count, leader.metrics.rpc_query.count
+        for number in range(10):
+            await leader.put("a", value := b"%d" % number)
+            assert await asyncio.gather(*(follower.get("a", require_consistent=True) for _ in range(50))) == [value] * 50
+        assert (leader.metrics.rpc_request.count - calls, leader.metrics.rpc_query.count - queries) == (10, 0)
+
+
+async def test_follower_that_is_behind_forwards_the_read(tmp_path: Path) -> None:
+    async with start_cluster(tmp_path, 3) as cluster:
+        leader, follower = await cluster.wait_for_reconciliation(), (await cluster.followers())[0]
+        with mock.patch.object(follower.server.replica, "_apply"):
+            await leader.put("a", b"new")
+            assert await follower.get("a", require_consistent=True) == b"new"
+            assert await follower.get("a", allow_stale=True) is None
+
+
+async def test_read_does_not_share_a_request_that_was_sent_earlier(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The reply to that request may lack a write that ended before the read arrived."""
+    monkeypatch.setattr(follower_reads, "_TIMEOUT_SECONDS", 10.0)
+    requests: asyncio.Queue[asyncio.Future[int]] = asyncio.Queue()
+
+    def request_index(_address: str) -> asyncio.Future[int]:
+        requests.put_nowait(reply := asyncio.get_running_loop().create_future())
+        return reply
+
+    async with start_cluster(tmp_path, 3) as cluster, asyncio.timeout(30):
+        await cluster.wait_for_replication()
+        reads = follower_reads.FollowerReads((await cluster.followers())[0].server.replica, request_index, BackgroundTasks())
+        early = asyncio.create_task(reads.catch_up())
+        first = await requests.get()
+        late = asyncio.create_task(reads.catch_up())
+        first.set_result(1)
+        assert await early
+        second = await requests.get()
+        assert not late.done()
+        second.set_result(1)
+        assert await late
