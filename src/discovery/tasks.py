@@ -3,7 +3,7 @@
 import asyncio
 import time
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Coroutine, Generator, Iterable, Sequence, Sized
 from contextvars import ContextVar
 from typing import Any, Final, TypeVar
 from weakref import WeakKeyDictionary
@@ -35,10 +35,6 @@ class BackgroundTasks:
         task = asyncio.get_running_loop().create_task(work)
         self.add(task)
         return task
-
-    def spawn_with_callback(self, work: Coroutine[Any, Any, Any], on_outcome: Callable[[Any], object]) -> None:
-        """Run `work` like `spawn`, and pass its result or its exception to `on_outcome`, unless it is cancelled."""
-        self.spawn(work).add_done_callback(lambda task: task.cancelled() or on_outcome(task.exception() or task.result()))
 
     def add(self, task: asyncio.Task[Any]) -> None:
         """Adopt a task that is already running."""
@@ -150,6 +146,22 @@ class Pauses:
         if time.monotonic() - self._resumed_at >= MAX_WORK_SECONDS:
             await get_scheduler().wait()
             self._resumed_at = time.monotonic()
+
+
+async def wait_while_growing(items: Sized, limit: int) -> None:
+    """Let the event loop read the requests that have arrived, until an iteration adds none to `items`, or up to `limit`."""
+    count = 0
+    while count < len(items) < limit:
+        count = len(items)
+        await asyncio.sleep(0)
+
+
+async def replace_outcomes(outcomes: list[Any], calls: dict[int, Awaitable[Any]]) -> list[Any]:
+    """Run the calls concurrently, put the result or exception of each at its position in `outcomes`, and return these."""
+    if calls:
+        for position, outcome in zip(calls, await asyncio.gather(*calls.values(), return_exceptions=True), strict=True):
+            outcomes[position] = outcome
+    return outcomes
 
 
 async def run_in_steps(steps: Generator[object, None, T]) -> T:

@@ -4,6 +4,7 @@ import asyncio
 import random
 import time
 from collections.abc import AsyncIterable, Awaitable, Callable, Iterable, Mapping, Sequence
+from itertools import takewhile
 from typing import Final
 
 from discovery.acl.permissions import ACL, Access
@@ -11,7 +12,7 @@ from discovery.acl.settings import AccessOptions
 from discovery.config.options import Options
 from discovery.model import methods
 from discovery.model.acl import Permissions, PermissionsRequest
-from discovery.model.delegate import Delegate, DirectKeys, OnWritten, WatchedReply
+from discovery.model.delegate import Delegate, DirectKeys, WatchedReply
 from discovery.model.errors import DiscoveryError, NoServers, RateExceeded
 from discovery.model.methods import Method, Reply, Request
 from discovery.model.rate_limit import TokenBucket
@@ -193,36 +194,29 @@ class ClientMode:
         method: Method[Request, Reply],
         request: Request,
     ) -> Reply:
-        self._count_request()
+        self._metrics.client_rpc.inc()
+        if not self._rate_limit.try_acquire(time.monotonic()):
+            self._metrics.client_rpc_exceeded.inc()
+            raise RateExceeded
         try:
             return await forward(method, request)
         except DiscoveryError:
             self._metrics.client_rpc_failed.inc()
             raise
 
-    def _count_request(self) -> None:
-        """Count a request to a server. Raises `RateExceeded`."""
-        self._metrics.client_rpc.inc()
-        if not self._rate_limit.try_acquire(time.monotonic()):
-            self._metrics.client_rpc_exceeded.inc()
-            raise RateExceeded
-
     def read_keys(self, keys: Sequence[str], token: str, *, stale: bool) -> tuple[()]:
-        """Decline: a client has no data."""
+        """Return nothing: a client has no data."""
         return ()
 
-    def start_write(self, request: KVSRequest, on_written: OnWritten) -> bool:
-        if request.datacenter != self._datacenter or not self._servers:
-            return False
-
-        def finish(outcome: bool | Exception) -> None:
-            if isinstance(outcome, Exception):
-                self._metrics.client_rpc_failed.inc()
-            on_written(outcome)
-
-        self._count_request()
-        self._forwarder.start(methods.KVS_APPLY, request, finish)
-        return True
+    async def write_keys(self, requests: Sequence[KVSRequest]) -> list[bool | Exception]:
+        now, metrics = time.monotonic(), self._metrics
+        admitted = list(takewhile(lambda _: self._rate_limit.try_acquire(now), requests))
+        refusals = [RateExceeded() for _ in requests[len(admitted) :]]
+        metrics.client_rpc.inc_many(1.0, len(requests))
+        metrics.client_rpc_exceeded.inc_many(1.0, len(refusals))
+        outcomes = await self._forwarder.call_many(methods.KVS_APPLY, admitted) if admitted else []
+        metrics.client_rpc_failed.inc_many(1.0, sum(isinstance(outcome, Exception) for outcome in outcomes))
+        return outcomes + refusals
 
     async def call_watched(self, method: Method[Request, Reply], request: Request) -> WatchedReply[Reply]:
         return WatchedReply(await self.call(method, request))

@@ -159,7 +159,7 @@ class HttpServer:
         """Replace the short path for keys, whose templates depend on the configuration."""
         if self._connections is not None and self._direct_keys is not None:
             self._connections.key_requests = KeyRequests(
-                self._api, self._direct_keys, self._request_metrics, self._common_headers
+                self._api, self._direct_keys, self._request_metrics, self._common_headers, self._connections.tasks
             )
 
     def _new_cache(self, options: HttpOptions) -> ResponseCache:

@@ -50,21 +50,17 @@ class LeaderContact(msgspec.Struct, frozen=True, gc=False):
     age: int
 
 
-OnWritten = Callable[[bool | Exception], None]
-"""Function that receives the reply of `KVS.Apply`, or its error."""
-
-
 class DirectKeys(Protocol):
-    """Access to single keys that needs no task. If a method declines, it has done nothing, and the caller uses `Delegate`."""
+    """Access to the keys of several requests at once, which costs much less than a call of `Delegate` for each."""
 
     def read_keys(self, keys: Sequence[str], token: str, *, stale: bool) -> Sequence[DirEntry | None]:
-        """Return the entry of each key, or None if there is none that the token may read. An empty result: declined.
+        """Return the entry of each key, or None if there is none that the token may read. An empty result: use `Delegate`.
 
         A stale read is allowed only while `Delegate.leader_contact` returns a contact.
         """
 
-    def start_write(self, request: KVSRequest, on_written: OnWritten) -> bool:
-        """Start a write, and call `on_written` in a later loop iteration. False: declined. Raises `DiscoveryError`."""
+    async def write_keys(self, requests: Sequence[KVSRequest]) -> list[bool | Exception]:
+        """Execute independent writes to the local datacenter. Return the reply of `KVS.Apply` or the error for each."""
 
 
 class Delegate(Protocol):

@@ -4,19 +4,19 @@ import asyncio
 import logging
 import random
 import time
-from collections.abc import AsyncIterable, Callable
+from collections.abc import AsyncIterable, Callable, Sequence
 from ipaddress import ip_address
 from typing import Any, Final
 
 from discovery.acl.decision_log import DecisionLog
 from discovery.model import methods
 from discovery.model.connect import AgentCertificate, CaSignRequest
-from discovery.model.delegate import LeaderContact, OnWritten, WatchedReply
+from discovery.model.delegate import LeaderContact, WatchedReply
 from discovery.model.errors import DiscoveryError, NoLeader
 from discovery.model.identifiers import Address, ServerId, join_host_port
 from discovery.model.methods import METHODS, Method, Reply, Request
 from discovery.model.rate_limit import ClientRateLimit
-from discovery.model.requests import BootstrapReply, BootstrapRequest, Empty, KVSRequest, QueryMeta, RaftRemovePeerRequest
+from discovery.model.requests import BootstrapReply, BootstrapRequest, Empty, QueryMeta, RaftRemovePeerRequest
 from discovery.model.server_members import ALIVE, FAILED, Member, ServerMember, find_servers, parse_server
 from discovery.tasks import BackgroundTasks
 from discovery.telemetry import Metrics, fields
@@ -333,13 +333,12 @@ class Server:
 
     def _create_direct_keys(self) -> ServerKeys:
         return ServerKeys(
-            datacenter=self._options.datacenter,
             replica=self.replica,
             store=self.store,
             validator=self._validator,
             guard=self._guard,
             leader_link=self._leader_link,
-            retry=lambda request, on_written: self._tasks.spawn_with_callback(self.call(methods.KVS_APPLY, request), on_written),
+            dispatcher=self.dispatcher,
             metrics=self._metrics,
         )
 
@@ -416,7 +415,7 @@ class Server:
         )
 
     def _create_listener(self, tls: Tls | None) -> Listener:
-        batches = BatchServer(self._execute_remote_request, {methods.KVS_APPLY: self._start_remote_write}, self._tasks)
+        batches = BatchServer(self._execute_remote_request, self._execute_remote_batch)
         rpc = RpcServer(batches.dispatch, {**METHODS, BATCH: BATCH})
         protocols = {
             connection_types.RPC: rpc.accept_single_stream,
@@ -553,12 +552,16 @@ class Server:
             self._metrics.rpc_request_error.inc()
             raise
 
-    def _start_remote_write(self, request: KVSRequest, on_written: OnWritten) -> bool:
-        """Start a write of a batch without a task, unless a limit may have to refuse or delay it."""
-        if self.limits is not None or self._client_limit is not None or not self.direct_keys.start_write(request, on_written):
-            return False
-        self._metrics.rpc_request.inc()
-        return True
+    async def _execute_remote_batch(self, method: Method[Any, Any], requests: Sequence[Any]) -> Sequence[object]:
+        """Execute the writes of a batch, and return the reply or the exception of each."""
+        is_limited = self.limits is not None or self._client_limit is not None
+        if method is not methods.KVS_APPLY or is_limited or {each.datacenter for each in requests} != {self._options.datacenter}:
+            calls = [self._execute_remote_request(method, each) for each in requests]
+            return list(await asyncio.gather(*calls, return_exceptions=True))
+        self._metrics.rpc_request.inc_many(1.0, len(requests))
+        outcomes = await self.direct_keys.write_keys(requests)
+        self._metrics.rpc_request_error.inc_many(1.0, len(outcomes) - outcomes.count(True) - outcomes.count(False))
+        return outcomes
 
     async def _wait_for_client(self, limit: ClientRateLimit) -> None:
         """Let the present request wait if its agent is above the limit. Other servers forward the requests of many clients."""

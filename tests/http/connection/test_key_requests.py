@@ -126,15 +126,16 @@ async def test_short_values_are_valid_gzip(paths: Paths, size: int) -> None:
 @pytest.mark.parametrize("stops", [False, True])
 async def test_write_in_progress_is_answered_first(paths: Paths, stops: bool) -> None:
     """Neither the next request of the connection nor the end of the server may overtake the response."""
-    paths.keys.start_write = mock.Mock(return_value=True)
+    outcomes = asyncio.get_running_loop().create_future()
+    paths.keys.write_keys = mock.Mock(return_value=outcomes)
     client, other = await connect(paths.short), await connect(paths.normal)
     client.send(encode_request("PUT", "/v1/kv/x", b"v"))
-    await wait_until(lambda: paths.keys.start_write.called, "the write")
+    await wait_until(lambda: paths.keys.write_keys.called, "the write")
     client.send(encode_request("GET", "/v1/kv/a?raw"))
     following = asyncio.create_task(paths.short.stop() if stops else asyncio.sleep(0))
     for _ in range(10):
         await other.request("GET", "/v1/kv/a")
-    paths.keys.start_write.call_args.args[1](True)
+    outcomes.set_result([True])
     assert (await client.receive()).text == "true"
     assert stops or (await client.receive()).text == "1"
     await following

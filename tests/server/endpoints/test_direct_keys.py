@@ -1,10 +1,8 @@
-"""Reads and writes of single keys without a task obey the same rules as all others."""
+"""Reads and writes of several keys at once obey the same rules as all others."""
 
 import asyncio
 import time
 from pathlib import Path
-
-import pytest
 
 from discovery.acl.identity import PermissionDenied
 from discovery.model.errors import OutcomeUnknown
@@ -14,11 +12,9 @@ from tests.server.access.tokens import start_protected_cluster
 from tests.server.rig import Node, start_cluster
 
 
-def write(node: Node, key: str, token: str = "") -> asyncio.Future[bool | Exception]:
-    outcome = asyncio.get_running_loop().create_future()
+async def write(node: Node, key: str, token: str = "") -> bool | Exception:
     request = KVSRequest(datacenter="dc1", token=token, op="set", dir_ent=DirEntry(key=key, value=b"v"))
-    assert node.server.direct_keys.start_write(request, outcome.set_result)
-    return outcome
+    return (await node.server.direct_keys.write_keys([request]))[0]
 
 
 async def test_isolated_leader_declines_default_reads_and_fails_writes(tmp_path: Path) -> None:
@@ -28,7 +24,7 @@ async def test_isolated_leader_declines_default_reads_and_fails_writes(tmp_path:
         assert await write(old, "a") is True
         assert any(keys.read_keys(["a"], "", stale=False))
         with old.isolated():
-            lost = write(old, "b")
+            lost = asyncio.create_task(write(old, "b"))
             await cluster.leader(other_than=old)
             assert not any(keys.read_keys(["a"], "", stale=False))
             assert any(keys.read_keys(["a"], "", stale=True))
@@ -59,7 +55,6 @@ async def test_each_write_of_a_batch_needs_its_own_permission(tmp_path: Path) ->
         keys = leader.server.direct_keys
         assert any(keys.read_keys(["a"], "writer", stale=False))
         assert not any(keys.read_keys(["a"], "", stale=False))
-        with pytest.raises(PermissionDenied):
-            write(leader, "a")
+        assert isinstance(await write(leader, "a"), PermissionDenied)
         await tokens.revoke("writer")
         assert not any(keys.read_keys(["a"], "writer", stale=False))

@@ -1,7 +1,7 @@
 """Writes in batches, between our client and our server over TCP."""
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from typing import Any
 
@@ -11,13 +11,11 @@ from discovery.model.errors import RequestFailed
 from discovery.model.methods import KVS_APPLY, KVS_LIST, METHODS, Method
 from discovery.model.records import DirEntry
 from discovery.model.requests import KVSRequest
-from discovery.tasks import BackgroundTasks
 from discovery.transport.connection_types import RPC_MULTIPLEXED
 from discovery.transport.listener import Listener
 from discovery.transport.rpc.batches import BATCH, MAX_BYTES, MAX_WRITES, BatchClient, BatchRequest, BatchServer
 from discovery.transport.rpc.client import NoReply, RpcError, RpcPool
 from discovery.transport.rpc.server import RpcServer
-from discovery.wire import go_msgpack
 
 from .helpers import open_pool, start_listener
 
@@ -31,12 +29,15 @@ class Peers:
         self.pool = pool
         self.calls: list[int] = []
         self.values: list[bytes | None] = []
-        self._client = BatchClient(pool, 10)
-        self._server = BatchServer(self._execute, {}, BackgroundTasks())
+        self.client = BatchClient(pool, 10)
+        self._server = BatchServer(self._execute, self._execute_many)
 
     async def dispatch(self, method: Method[Any, Any], request: Any) -> object:
         self.calls.append(len(request.bodies) if method is BATCH else 1)
         return await self._server.dispatch(method, request)
+
+    async def _execute_many(self, method: str, requests: Sequence[KVSRequest]) -> Sequence[object]:
+        return await asyncio.gather(*(self._execute(method, request) for request in requests), return_exceptions=True)
 
     async def _execute(self, _method: str, request: KVSRequest) -> bool:
         value = request.dir_ent.value
@@ -48,7 +49,7 @@ class Peers:
         return value != b"false"
 
     async def write(self, *values: bytes) -> list[Any]:
-        calls = (self._client.call(self.address, KVS_APPLY, KVSRequest(dir_ent=DirEntry(value=value))) for value in values)
+        calls = (self.client.call(self.address, KVS_APPLY, KVSRequest(dir_ent=DirEntry(value=value))) for value in values)
         return await asyncio.gather(*calls, return_exceptions=True)
 
 
@@ -105,6 +106,14 @@ async def test_invalid_batch_executes_nothing(method: str, count: int, size: int
 
 async def test_malformed_write_fails_alone() -> None:
     async with connect() as peers:
-        bodies = [b"\xc1", b"\x91" * 5000, b"", go_msgpack.encode(KVSRequest())]
-        reply = await peers.pool.call(peers.address, BATCH, BatchRequest(KVS_APPLY, bodies))
-        assert list(map(bool, reply.errors)) == [True, True, True, False]
+        malformed, valid = await peers.client.call_many(peers.address, KVS_APPLY, [{"Op": 1}, KVSRequest()])
+        assert str(malformed).startswith("codec.decoder")
+        assert valid is True
+        assert peers.values == [None]
+
+
+async def test_callers_that_share_batches_get_their_own_outcomes() -> None:
+    groups = [[number % step == 0 for number in range(100)] for step in (2, 3, 5)]
+    requests = [[KVSRequest(dir_ent=DirEntry(value=b"v" if succeeds else b"false")) for succeeds in group] for group in groups]
+    async with connect() as peers:
+        assert await asyncio.gather(*(peers.client.call_many(peers.address, KVS_APPLY, each) for each in requests)) == groups

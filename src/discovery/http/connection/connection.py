@@ -103,8 +103,6 @@ class ConnectionFactory:
         self.aiohttp = create_server(IDLE_TIMEOUT_SECONDS)
         self.connections: set[Connection] = set()
         self.is_stopping = False
-        self.all_closed = asyncio.Event()
-        """Set when the last connection has ended during the shutdown."""
 
     def __call__(self) -> "Connection":
         return Connection(self) if self.rate_limit is None else ThrottledConnection(self, self.rate_limit)
@@ -115,9 +113,6 @@ class ConnectionFactory:
         for connection in list(self.connections):
             connection.close_if_idle()
             connection.hand_over_task()
-        if self.connections:
-            # Requests on the short path have no task. Their connections close after the response.
-            self.tasks.spawn(self.all_closed.wait())
         await asyncio.gather(self.aiohttp.shutdown(timeout), self.tasks.wait(timeout))
         await self.tasks.cancel_all()
         for connection in list(self.connections):
@@ -214,8 +209,6 @@ class Connection(asyncio.Protocol):
 
     def connection_lost(self, exc: BaseException | None) -> None:
         self._shared.connections.discard(self)
-        if self._shared.is_stopping and not self._shared.connections:
-            self._shared.all_closed.set()
         if self._remote and self._is_admitted:
             self._shared.limit.release(self._remote)
         for timer in (self._idle_timer, self._arrival_timer, self._write_timer):

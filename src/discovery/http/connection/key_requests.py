@@ -4,13 +4,13 @@ The requests of a client differ only in key and value. The rest of such a reques
 all other requests, and cached as a template. This is safe for keys that consist of characters without a meaning in HTTP and URLs.
 All other requests take the normal path, which returns the same bytes. `docs/benchmarks.md` compares the alternatives.
 
-The reads of one event loop iteration are answered together, so that they share the checks of the lease and the token.
+Requests that arrive together are executed together. Reads then share the checks of lease and token, and writes one task.
 """
 
 import asyncio
 import re
+from collections import Counter
 from collections.abc import Sequence
-from functools import partial
 from itertools import zip_longest
 from time import perf_counter
 from typing import Final, Protocol
@@ -28,6 +28,7 @@ from discovery.model.delegate import DirectKeys, LeaderContact
 from discovery.model.errors import DiscoveryError
 from discovery.model.records import DirEntry
 from discovery.model.requests import KVSRequest
+from discovery.tasks import BackgroundTasks, wait_while_growing
 from discovery.telemetry import Sample
 
 from .parser import MalformedRequest, RequestParser
@@ -42,8 +43,8 @@ _AFTER_PATH: Final = re.compile(rb"(?:\?(?:(?:stale|raw|dc|token)(?:=[\w-]*+)?&?
 _END_OF_HEAD: Final = b"\r\n\r\n"
 _MAX_HEAD_BYTES: Final = 2048
 _MAX_TEMPLATES: Final = 1024
-_MAX_WAITING_READS: Final = 128
-"""Number of reads that are answered without a pause."""
+_MAX_GROUP: Final = 128
+"""Number of requests that are executed together, and answered without a pause."""
 _MAX_READ_BYTES: Final = 4096
 """Size of a value from which it is faster to cache its response than to encode it again."""
 _AT_LEADER: Final = LeaderContact(known=True, age=0)
@@ -77,10 +78,16 @@ class _Template(msgspec.Struct):
     waiting: list[tuple[KeyClient, str, bytes]] = []
 
 
+_Write = tuple[KeyClient, _Template, KVSRequest]
+
+
 class KeyRequests:
     """Short path for one configuration of the HTTP server. `common_headers` are those of all responses."""
 
-    def __init__(self, api: ApiServices, keys: DirectKeys, metrics: RequestMetrics, common_headers: bytes) -> None:
+    def __init__(
+        self, api: ApiServices, keys: DirectKeys, metrics: RequestMetrics, common_headers: bytes, tasks: BackgroundTasks
+    ) -> None:
+        self._tasks = tasks
         self._api = api
         self._keys = keys
         self._metrics = metrics
@@ -93,6 +100,7 @@ class KeyRequests:
         """Templates by what follows the path. None: such requests take the normal path."""
         self._writes: dict[bytes, _Template | None] = {}
         """The same by the head without its path."""
+        self._waiting_writes: list[_Write] = []
 
     # --- Reads -------------------------------------------------------------------------------------------------------
 
@@ -115,7 +123,7 @@ class KeyRequests:
 
     def _answer_reads(self, template: _Template) -> None:
         started = perf_counter()
-        reads, template.waiting = template.waiting[:_MAX_WAITING_READS], template.waiting[_MAX_WAITING_READS:]
+        reads, template.waiting = template.waiting[:_MAX_GROUP], template.waiting[_MAX_GROUP:]
         if template.waiting:
             self._loop.call_soon(self._answer_reads, template)
         clients, keys, requests = zip(*reads, strict=True)
@@ -154,7 +162,7 @@ class KeyRequests:
         if match is None or not end_of_head or len(head) > _MAX_HEAD_BYTES:
             return None
         method, key, rest = match.groups()
-        template = self._find_template(self._writes, method + rest, head, rest)
+        template = self._writes.get(method + rest) or self._find_template(self._writes, method + rest, head, rest)
         if template is None or len(value) != template.request.head.content_length:
             return None
         request = KVSRequest(
@@ -163,23 +171,37 @@ class KeyRequests:
             op="set" if method == b"PUT" else "delete",
             dir_ent=DirEntry(0, key.decode(), 0, value or None, "", 0, 0),
         )
-        on_written = partial(self._on_written, template, client, perf_counter())
-        try:
-            return template.request if self._keys.start_write(request, on_written) else None
-        except DiscoveryError as error:
-            self._loop.call_soon(on_written, error)
-            return template.request
+        if not 0 < len(self._waiting_writes) < _MAX_GROUP:
+            self._waiting_writes = []
+            self._tasks.spawn(self._execute_writes(self._waiting_writes))
+        self._waiting_writes.append((client, template, request))
+        return template.request
 
-    def _on_written(self, template: _Template, client: KeyClient, started: float, outcome: bool | Exception) -> None:
-        """Send the response to a write. Consul servers reply false to successful unconditional writes."""
-        template.sample.observe(perf_counter() - started)
-        if isinstance(outcome, bool):
-            status_line, rest = _OK, template.response
-        elif isinstance(outcome, DiscoveryError):
-            status_line, rest = self._encode(template.request, error_reply(outcome, with_meta=False))
+    async def _execute_writes(self, writes: list[_Write]) -> None:
+        started = perf_counter()
+        await wait_while_growing(writes, _MAX_GROUP)
+        if self._waiting_writes is writes:
+            self._waiting_writes = []
+        clients, templates, requests = zip(*writes, strict=True)
+        try:
+            outcomes = await self._keys.write_keys(requests)
+        except Exception as error:
+            outcomes = [error] * len(requests)
+        for sample, count in Counter([template.sample for template in templates]).items():
+            sample.observe_many(perf_counter() - started, count)
+        start = _OK + date_header()
+        for client, template, outcome in zip(clients, templates, outcomes, strict=True):
+            # Consul servers reply false to successful unconditional writes.
+            client.send_response(
+                start + template.response if isinstance(outcome, bool) else self._encode_error(template.request, outcome)
+            )
+
+    def _encode_error(self, request: HttpRequest, error: Exception) -> bytes:
+        if isinstance(error, DiscoveryError):
+            reply = error_reply(error, with_meta=False)
         else:
-            status_line, rest = self._encode(template.request, internal_error_reply(outcome, template.request.method, _ROUTE))
-        client.send_response(status_line + date_header() + rest)
+            reply = internal_error_reply(error, request.method, _ROUTE)
+        return date_header().join(self._encode(request, reply))
 
     def _encode(self, request: HttpRequest, reply: Reply) -> tuple[bytes, bytes]:
         return encode_response(reply, self._common_headers, b"", compress=request.head.accepts_gzip)

@@ -1,15 +1,14 @@
 """Batches: writes that wait at the same moment travel to a server in one RPC call.
 
-A call costs both agents several times as much as the write in it. A batch is sent in the next event loop iteration, however few
-writes it has. The server executes each of them like a call of its own, with its own token, limits, reply and error.
+A call costs both agents several times as much as the write in it. A batch is sent as soon as an event loop iteration adds no
+write to it, however few it has. The server executes each like a call of its own, with its own token, limits, reply and error.
 
 Consul's servers do not know the method for batches. After they have refused it, they get single calls.
 """
 
 import asyncio
 import logging
-from collections.abc import Callable, Hashable, Mapping, Sequence
-from functools import partial
+from collections.abc import Awaitable, Callable, Hashable, Sequence
 from typing import Any, Final, cast
 from weakref import WeakValueDictionary
 
@@ -17,7 +16,7 @@ from discovery.model.errors import DiscoveryError, RequestFailed
 from discovery.model.methods import METHODS, Method
 from discovery.model.naming import always, new_list
 from discovery.model.records import Record
-from discovery.tasks import BackgroundTasks, client_address, run_in_steps
+from discovery.tasks import BackgroundTasks, client_address, run_in_steps, wait_while_growing
 from discovery.telemetry import fields
 from discovery.wire import bounded_decode, go_msgpack
 
@@ -34,11 +33,10 @@ _MAX_BATCHES_PER_CLIENT: Final = 256
 _REFUSAL_SECONDS: Final = 600.0
 """Time for which a server that does not know batches gets none. It may be replaced or upgraded."""
 _UNKNOWN_METHOD: Final = "rpc: can't find "
+_MALFORMED: Final = "batch with a malformed write: "
 
-OnOutcome = Callable[[Any], None]
-"""Function that receives the reply of a call, or its exception."""
-Start = Callable[[Any, OnOutcome], bool]
-"""Function that starts a request without a task. It returns False if it cannot, and may raise `DiscoveryError`."""
+DispatchMany = Callable[[Method[Any, Any], Sequence[Any]], Awaitable[Sequence[object]]]
+"""Function that executes requests for one method concurrently. It returns the outcome of each: its reply or its exception."""
 
 
 class BatchRequest(Record, frozen=True):
@@ -62,13 +60,12 @@ BATCH: Final = Method("Internal.Batch", BatchRequest, BatchReply, write=True)
 
 
 class _Batch:
-    """Writes that have not been sent yet."""
+    """Encoded writes for one call, and the task that returns their outcomes."""
 
-    __slots__ = ("bodies", "callbacks", "size")
+    outcomes: asyncio.Task[Sequence[object]]
 
     def __init__(self) -> None:
         self.bodies: list[bytes] = []
-        self.callbacks: list[OnOutcome] = []
         self.size = 0
 
 
@@ -85,37 +82,42 @@ class BatchClient:
 
     async def call(self, address: str, method: Method[Any, Any], request: object) -> Any:
         """Execute a write like `RpcPool.call`. It continues if the caller is cancelled."""
-        future = asyncio.get_running_loop().create_future()
-        self.start(address, method, request, lambda outcome: None if future.done() else future.set_result(outcome))
-        outcome = await future
+        (outcome,) = await self.call_many(address, method, (request,))
         if isinstance(outcome, Exception):
             raise outcome
         return outcome
 
-    def start(self, address: str, method: Method[Any, Any], request: object, on_outcome: OnOutcome) -> None:
-        """Queue a write. `on_outcome` later receives its reply, an `RpcError` or a `NoReply`."""
-        body = go_msgpack.encode(request)
-        batch = self._open.get((address, method))
-        if batch is None or batch.size + len(body) > MAX_BYTES or len(batch.bodies) == MAX_WRITES:
-            batch = self._open[address, method] = _Batch()
-            self._tasks.spawn(self._send(address, method, batch))
-        batch.bodies.append(body)
-        batch.callbacks.append(on_outcome)
-        batch.size += len(body)
+    async def call_many(self, address: str, method: Method[Any, Any], requests: Sequence[object]) -> list[Any]:
+        """Execute one or more writes. Return the outcome of each: its reply, an `RpcError` or a `NoReply`."""
+        batch = self._open.get((address, method)) or self._open_batch(address, method)
+        batches, start = [batch], len(batch.bodies)
+        for body in map(go_msgpack.encode, requests):
+            if batch.bodies and (batch.size + len(body) > MAX_BYTES or len(batch.bodies) == MAX_WRITES):
+                batch = self._open_batch(address, method)
+                batches.append(batch)
+            batch.bodies.append(body)
+            batch.size += len(body)
+        outcomes: list[Any] = []
+        for batch in batches:
+            outcomes += await asyncio.shield(batch.outcomes)
+        return outcomes[start : start + len(requests)]
 
-    async def _send(self, address: str, method: Method[Any, Any], batch: _Batch) -> None:
+    def _open_batch(self, address: str, method: Method[Any, Any]) -> _Batch:
+        batch = self._open[address, method] = _Batch()
+        batch.outcomes = self._tasks.spawn(self._send(address, method, batch))
+        return batch
+
+    async def _send(self, address: str, method: Method[Any, Any], batch: _Batch) -> Sequence[object]:
+        await wait_while_growing(batch.bodies, MAX_WRITES)
         if self._open.get((address, method)) is batch:
             del self._open[address, method]
-        outcomes = await self._send_together(address, method, batch.bodies) if len(batch.bodies) > 1 else None
-        if outcomes is None:
-            for body, on_outcome in zip(batch.bodies, batch.callbacks, strict=True):
-                self._tasks.spawn_with_callback(self._pool.call_encoded(address, method, body, self._timeout), on_outcome)
-            return
-        for outcome, on_outcome in zip(outcomes, batch.callbacks, strict=True):
-            on_outcome(outcome)
+        if len(batch.bodies) > 1 and (outcomes := await self._send_together(address, method, batch.bodies)) is not None:
+            return outcomes
+        calls = [self._pool.call_encoded(address, method, body, self._timeout) for body in batch.bodies]
+        return list(await asyncio.gather(*calls, return_exceptions=True))
 
     async def _send_together(self, address: str, method: Method[Any, Any], bodies: list[bytes]) -> Sequence[object] | None:
-        """Return the outcome of each write. None: the server does not know batches, and has executed nothing."""
+        """Return the outcome of each write. None: the server has executed nothing, and needs single calls."""
         now = asyncio.get_running_loop().time()
         if now < self._refused_until.get(address, now):
             return None
@@ -125,10 +127,9 @@ class BatchClient:
         except NoReply as error:
             return [error] * len(bodies)
         except RpcError as error:
-            if not error.text.startswith(_UNKNOWN_METHOD):
-                return [error] * len(bodies)
-        self._refused_until[address] = now + _REFUSAL_SECONDS
-        return None
+            if error.text.startswith(_UNKNOWN_METHOD):
+                self._refused_until[address] = now + _REFUSAL_SECONDS
+            return None if error.text.startswith((_UNKNOWN_METHOD, _MALFORMED)) else [error] * len(bodies)
 
 
 def _decode_outcomes(reply: BatchReply, method: Method[Any, Any], count: int) -> list[object]:
@@ -145,34 +146,12 @@ def _decode_outcomes(reply: BatchReply, method: Method[Any, Any], count: int) ->
 # --- Server ----------------------------------------------------------------------------------------------------------
 
 
-class _Outcomes:
-    """Reply to a batch of `count` writes, while they are executed."""
-
-    def __init__(self, method: str, count: int) -> None:
-        self._method = method
-        self._missing = count
-        self.reply = BatchReply([b""] * count, [""] * count)
-        self.complete = asyncio.Event()
-
-    def set(self, position: int, outcome: object) -> None:
-        if isinstance(outcome, Exception):
-            if not isinstance(outcome, DiscoveryError | go_msgpack.DecodeError):
-                log.error("RPC method failed with an internal error", exc_info=outcome, extra=fields(method=self._method))
-            self.reply.errors[position] = str(outcome) or type(outcome).__name__
-        else:
-            self.reply.bodies[position] = go_msgpack.encode(outcome)
-        self._missing -= 1
-        if not self._missing:
-            self.complete.set()
-
-
 class BatchServer:
-    """Adds batches to the methods that `dispatch` executes. `starters` has a faster way for some methods."""
+    """Adds batches, which `dispatch_many` executes, to the methods of `dispatch`."""
 
-    def __init__(self, dispatch: Dispatch, starters: Mapping[str, Start], tasks: BackgroundTasks) -> None:
+    def __init__(self, dispatch: Dispatch, dispatch_many: DispatchMany) -> None:
         self._dispatch = dispatch
-        self._starters = starters
-        self._tasks = tasks
+        self._dispatch_many = dispatch_many
         self._slots: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
 
     async def dispatch(self, method: Method[Any, Any], request: Any) -> object:
@@ -181,24 +160,32 @@ class BatchServer:
             return await self._dispatch(method, request)
         method = _check_batch(request)
         async with self._slots.setdefault(client_address.get(), asyncio.Semaphore(_MAX_BATCHES_PER_CLIENT)):
-            return await self._execute_batch(method, request.bodies)
+            requests = await _decode_requests(method, request.bodies)
+            outcomes = await self._dispatch_many(method, requests)
+        errors = [_describe_error(outcome, method) if isinstance(outcome, Exception) else "" for outcome in outcomes]
+        return BatchReply(
+            [b"" if error else go_msgpack.encode(each) for each, error in zip(outcomes, errors, strict=True)], errors
+        )
 
-    async def _execute_batch(self, method: Method[Any, Any], bodies: list[bytes]) -> BatchReply:
-        outcomes = _Outcomes(method, len(bodies))
-        decode, start = go_msgpack.make_decoder(cast(Hashable, method.request_type)), self._starters.get(method)
-        for position, body in enumerate(bodies):
-            on_outcome = partial(outcomes.set, position)
-            try:
-                if bounded_decode.is_simple(body):
-                    request = decode(body)
-                else:
-                    request = await run_in_steps(bounded_decode.decode_in_steps(body, method.request_type))
-                if start is None or not start(request, on_outcome):
-                    self._tasks.spawn_with_callback(self.dispatch(method, request), on_outcome)
-            except (DiscoveryError, go_msgpack.DecodeError) as error:
-                on_outcome(error)
-        await outcomes.complete.wait()
-        return outcomes.reply
+
+async def _decode_requests(method: Method[Any, Any], bodies: list[bytes]) -> list[Any]:
+    """Decode the writes within the limits of single calls. Raises `RequestFailed`."""
+    decode = go_msgpack.make_decoder(cast(Hashable, method.request_type))
+    try:
+        return [
+            decode(body)
+            if bounded_decode.is_simple(body)
+            else await run_in_steps(bounded_decode.decode_in_steps(body, method.request_type))
+            for body in bodies
+        ]
+    except go_msgpack.DecodeError as error:
+        raise RequestFailed(f"{_MALFORMED}{error}") from None
+
+
+def _describe_error(error: Exception, method: str) -> str:
+    if not isinstance(error, DiscoveryError):
+        log.error("RPC method failed with an internal error", exc_info=error, extra=fields(method=method))
+    return str(error) or type(error).__name__
 
 
 def _check_batch(request: BatchRequest) -> Method[Any, Any]:

@@ -26,9 +26,9 @@ from discovery.model.errors import (
 )
 from discovery.model.methods import Method, Reply, Request
 from discovery.model.records import Record
-from discovery.tasks import BackgroundTasks
+from discovery.tasks import replace_outcomes
 
-from .batches import BatchClient, OnOutcome
+from .batches import BatchClient
 from .client import NoReply, RpcError, RpcPool
 
 T = TypeVar("T")
@@ -111,7 +111,6 @@ class Forwarder(_Sender):
         self._servers = servers
         self._rng = rng
         self._hold_time = hold_time
-        self._tasks = BackgroundTasks()
 
     def on_server_failed(self, address: str) -> None:
         """Fail the calls to a server that gossip reports as failed, so that they are retried on other servers at once."""
@@ -121,27 +120,23 @@ class Forwarder(_Sender):
     async def call(self, method: Method[Request, Reply], request: Request) -> Reply:
         return await self._call_within(self._hold_time, method, request)
 
-    def start(self, method: Method[Request, Any], request: Request, on_outcome: OnOutcome) -> None:
-        """Execute a batched write to the local datacenter like `call`, but without a task. Raises `NoServers`."""
+    async def call_many(self, method: Method[Request, Any], requests: Sequence[Request]) -> list[Any]:
+        """Execute batched writes to the local datacenter like `call`. Return the reply or the exception of each."""
         address = self._servers.first()
         if address is None:
-            raise NoServers
+            return [NoServers()] * len(requests)
         deadline = time.monotonic() + self._hold_time
+        outcomes = await self._batches.call_many(address, method, requests)
 
-        def finish(outcome: object) -> None:
-            if isinstance(outcome, _CALL_ERRORS):
-                outcome = _convert_failure(outcome, method)
-            if not isinstance(outcome, _Retry):
-                on_outcome(outcome)
-                return
+        async def handle_failure(error: RpcError | NoReply, request: Request) -> Any:
+            failure, remaining = _convert_failure(error, method), deadline - time.monotonic()
+            if not isinstance(failure, _Retry):
+                return failure
             self._servers.demote(address)
-            remaining = deadline - time.monotonic()
-            if outcome.pause and remaining <= 0:
-                on_outcome(outcome.error)
-            else:
-                self._tasks.spawn_with_callback(self._call_within(remaining, method, request), on_outcome)
+            return failure.error if failure.pause and remaining <= 0 else await self._call_within(remaining, method, request)
 
-        self._batches.start(address, method, request, finish)
+        failed = [position for position, outcome in enumerate(outcomes) if isinstance(outcome, _CALL_ERRORS)]
+        return await replace_outcomes(outcomes, {each: handle_failure(outcomes[each], requests[each]) for each in failed})
 
     async def _call_within(self, hold_time: float, method: Method[Request, Reply], request: Request) -> Reply:
         loop = asyncio.get_running_loop()
@@ -225,13 +220,10 @@ class LeaderForwarder(_Sender):
         except _CALL_ERRORS as error:
             raise _convert_leader_failure(error, method) from None
 
-    def start(self, address: str, method: Method[Request, Any], request: Request, on_outcome: OnOutcome) -> None:
-        """Execute a batched write to the local datacenter like `call`, but without a task."""
-
-        def finish(outcome: object) -> None:
-            on_outcome(_convert_leader_failure(outcome, method) if isinstance(outcome, _CALL_ERRORS) else outcome)
-
-        self._batches.start(address, method, request, finish)
+    async def call_many(self, address: str, method: Method[Request, Any], requests: Sequence[Request]) -> list[Any]:
+        """Execute batched writes to the local datacenter like `call`. Return the reply or the exception of each."""
+        outcomes = await self._batches.call_many(address, method, requests)
+        return [_convert_leader_failure(each, method) if isinstance(each, _CALL_ERRORS) else each for each in outcomes]
 
 
 def _convert_leader_failure(error: RpcError | NoReply, method: Method[Any, Any]) -> DiscoveryError:
