@@ -26,7 +26,7 @@ from typing import Any, Final, TypeVar
 import uvloop
 
 from discovery.cli.main import main
-from discovery.http.connection.connection import Response
+from discovery.http.connection.connection import EncodedResponse, Response
 from discovery.http.request.http_request import HttpRequest
 from discovery.http.server import HttpServer
 
@@ -132,7 +132,7 @@ def _label_requests() -> None:
     """Store the request in the context of its task, which all callbacks of the task share."""
     respond = HttpServer._respond
 
-    def labelled_respond(server: HttpServer, request: HttpRequest) -> Response | Awaitable[Response] | None:
+    def labelled_respond(server: HttpServer, request: HttpRequest) -> EncodedResponse | Awaitable[Response] | None:
         _request.set(f"{request.method} {request.target[:80]}")
         return respond(server, request)
 

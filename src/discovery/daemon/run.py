@@ -14,10 +14,12 @@ from discovery import __version__
 from discovery.config.load import LoadedConfig, Sources
 from discovery.config.options import Options
 from discovery.config.tree import ConfigError
+from discovery.lazy_imports import load_module
 from discovery.model.errors import DiscoveryError
 from discovery.model.redaction import Redactor
 from discovery.tasks import BackgroundTasks
 from discovery.telemetry import Logs, fields
+from discovery.telemetry.metrics import PROMETHEUS_MODULE
 
 from . import open_files, settings, startup_signals
 from .agent import Agent
@@ -117,6 +119,7 @@ class _Process:
 
     async def _dump_metrics(self) -> None:
         await self._started.wait()
+        await load_module(PROMETHEUS_MODULE)
         sys.stderr.write(self._agent.metrics.as_prometheus().decode())
         sys.stderr.flush()
 

@@ -8,13 +8,14 @@ bytes are the additional authenticated data. Packets have none.
 import random
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import Final
-
-from cryptography.exceptions import InvalidTag
-from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+from typing import TYPE_CHECKING, Final
 
 from .codec import compress_message
 from .messages import Kind
+
+if TYPE_CHECKING:
+    from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
 
 ENCRYPTION_OVERHEAD: Final = 29
 """Bytes that version 1 adds to a packet."""
@@ -64,6 +65,9 @@ class Keyring:
 
     def add(self, key: bytes) -> None:
         """Install a key, so that messages encrypted with it are accepted."""
+        # Only agents with encryption need the library. They add their first key while they start.
+        from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
         check_key(key)
         self._ciphers.setdefault(key, AESGCM(key))
 
@@ -97,6 +101,8 @@ class Keyring:
         return _remove_padding(plaintext) if version == _VERSION_PADDED else plaintext
 
     def _try_keys(self, nonce: bytes, ciphertext: bytes, additional: bytes) -> bytes:
+        from cryptography.exceptions import InvalidTag
+
         for cipher in self._ciphers.values():
             try:
                 return cipher.decrypt(nonce, ciphertext, additional)

@@ -1,10 +1,49 @@
 """Listeners of the gRPC interface, and the limit for their connections."""
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from typing import Final
 
+from discovery.lazy_imports import is_loaded, load_module
 from discovery.listeners.listener_set import ListenerSet
 from discovery.listeners.options import Listener
+from discovery.listeners.waiting_protocol import WaitingProtocol
+from discovery.tasks import BackgroundTasks
+
+_CONNECTION_MODULE: Final = f"{__package__}.connection"
+
+
+class _EarlyConnection(WaitingProtocol):
+    """Connection that arrives before HTTP/2 is loaded. It continues with the protocol that `create` returns."""
+
+    def __init__(
+        self, create: Callable[[], asyncio.Protocol], transports: set[asyncio.Transport], tasks: BackgroundTasks
+    ) -> None:
+        super().__init__()
+        self._create = create
+        self._transports = transports
+        self._tasks = tasks
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        super().connection_made(transport)
+        self._transports.add(self._transport)
+        self._tasks.spawn(self._hand_over())
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._transports.discard(self._transport)
+
+    async def _hand_over(self) -> None:
+        try:
+            await load_module(_CONNECTION_MODULE)
+        except BaseException:
+            self._transport.abort()
+            raise
+        if self._transport in self._transports and not self._transport.is_closing():
+            self._transports.remove(self._transport)
+            protocol = self._create()
+            self._transport.set_protocol(protocol)
+            protocol.connection_made(self._transport)
+            self.replay(protocol)
 
 
 class GrpcServer:
@@ -14,6 +53,8 @@ class GrpcServer:
         self._max_connections = max_connections
         self._listeners = ListenerSet("gRPC TLS")
         self._transports: set[asyncio.Transport] = set()
+        self._early_transports: set[asyncio.Transport] = set()
+        self._tasks = BackgroundTasks()
 
     async def start(self, listeners: Sequence[Listener]) -> None:
         """Open the listeners. Raises `OSError`."""
@@ -22,11 +63,13 @@ class GrpcServer:
     def stop(self) -> None:
         """Close the listeners and all connections."""
         self._listeners.close()
-        for transport in list(self._transports):
+        for transport in self._transports | self._early_transports:
             transport.abort()
 
     def _accept(self) -> asyncio.Protocol:
         # HTTP/2 is loaded with the first connection, so that an open port does not delay the start.
+        if not is_loaded(_CONNECTION_MODULE):
+            return _EarlyConnection(self._accept, self._early_transports, self._tasks)
         from .connection import GrpcConnection
 
         return GrpcConnection(self._transports, self._max_connections)

@@ -1,12 +1,12 @@
 """HTTP server: listens, finds and calls the handler of each request, and encodes its reply."""
 
+from __future__ import annotations
+
 import ipaddress
 import time
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Final
+from typing import TYPE_CHECKING, Final
 from urllib.parse import quote
-
-from aiohttp.web import StreamResponse
 
 from discovery.acl.resolver import UNRESTRICTED, Identities
 from discovery.acl.settings import AccessOptions
@@ -35,6 +35,10 @@ from .browser_requests import BrowserRequests
 from .options import HttpOptions
 from .request_metrics import Metrics, RequestMetrics
 from .routes import Route, Router, clean_path, decode_path, needs_cleaning, split_target
+
+if TYPE_CHECKING:
+    from aiohttp.web import StreamResponse
+
 
 _SAFE_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS"})
 _STOP_TIMEOUT_SECONDS: Final = 1.0
@@ -168,7 +172,7 @@ class HttpServer:
 
     # --- Requests ----------------------------------------------------------------------------------------------------
 
-    def _respond(self, request: HttpRequest) -> Response | Awaitable[Response] | None:
+    def _respond(self, request: HttpRequest) -> EncodedResponse | Awaitable[Response] | None:
         """Answer `request` at once if its handler can. Otherwise return the future response.
 
         Return None if the handler needs aiohttp, which `request` lacks.

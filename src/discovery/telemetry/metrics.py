@@ -17,12 +17,10 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
 import msgspec
-from prometheus_client import CollectorRegistry, GCCollector, PlatformCollector, ProcessCollector, generate_latest
-from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
-from prometheus_client.registry import Collector
 
 from .instruments import MILLISECONDS, PLAIN, QUANTILES, WINDOW, Counter, Family, Gauge, Histogram, Instrument, Sample, go_float
 
+PROMETHEUS_MODULE: Final = f"{__package__}.prometheus"
 _COMMIT_BUCKETS: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
 _UNFIT: Final = re.compile(r"[ .\-=/]")
 
@@ -68,11 +66,6 @@ class Metrics:
         self._declare_listeners()
         self._declare_store()
         self._declare_agent(version)
-        self._registry = CollectorRegistry()
-        self._registry.register(_AlertSeries(self))
-        ProcessCollector(registry=self._registry)
-        PlatformCollector(registry=self._registry)
-        GCCollector(registry=self._registry)
 
     def start(self, loop: asyncio.AbstractEventLoop) -> None:
         """Start the first window."""
@@ -292,14 +285,17 @@ class Metrics:
         """Return all series in the Prometheus text format, version 0.0.4.
 
         Consul's counters lack the suffix `_total`, which the client library always writes, so this method formats them itself.
+        On the event loop, load `PROMETHEUS_MODULE` first.
         """
+        from .prometheus import encode_series
+
         lines: list[str] = []
         for series in self._allowed_series():
             name = _UNFIT.sub("_", self._full_name(series))
             lines.append(f"# HELP {name} {series.help}\n# TYPE {name} {series.kind}\n")
             for labels, instrument in series.each():
                 lines += _sample_lines(name, labels, instrument)
-        return "".join(lines).encode() + generate_latest(self._registry)
+        return "".join(lines).encode() + encode_series(self)
 
     def as_json(self) -> dict[str, object]:
         """Return the body of `agent/metrics`: current gauges, and the other series for the last complete window."""
@@ -331,34 +327,6 @@ class Metrics:
     def _full_name(self, series: _Series) -> str:
         host = f"{self._host}." if self._host and series.kind == "gauge" else ""
         return f"{self._prefix}.{host}{series.name}"
-
-
-class _AlertSeries(Collector):
-    """Series with the names that alerting rules for Raft use."""
-
-    def __init__(self, metrics: Metrics) -> None:
-        self._metrics = metrics
-
-    def collect(self) -> Iterator[Metric]:
-        metrics = self._metrics
-        elections, commits = metrics.raft_leader_elections, metrics.raft_commit_duration
-        yield CounterMetricFamily("raft_leader_elections", "Elections that this server won", value=elections.total)
-        yield GaugeMetricFamily(
-            "raft_leader_last_contact_seconds",
-            "Seconds since the last message from a leader; 0 on the leader",
-            value=metrics.raft_leader_last_contact.value,
-        )
-        yield HistogramMetricFamily(
-            "raft_commit_duration_seconds",
-            "Seconds from proposal to commit",
-            buckets=commits.buckets(),
-            sum_value=commits.total,
-        )
-        yield GaugeMetricFamily(
-            "raft_replication_append_entries_rpc_duration_seconds",
-            "Mean seconds until followers replied to AppendEntries, over the last window; 0 if none was sent",
-            value=metrics.raft_replication_append_entries_rpc.recent_mean(),
-        )
 
 
 def _sample_lines(name: str, labels: dict[str, str], instrument: Instrument) -> Iterator[str]:

@@ -8,14 +8,20 @@ aiohttp does not parse the client's headers. It gets a new head that only descri
 parsers cannot disagree about where a request ends.
 """
 
+from __future__ import annotations
+
 import asyncio
 from collections.abc import Iterable
-from typing import Any, Final, Protocol
-
-from aiohttp.abc import AbstractStreamWriter
-from aiohttp.web import BaseRequest, Server, StreamResponse
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from discovery.http.request.http_request import HttpRequest
+from discovery.lazy_imports import load_module
+from discovery.listeners.waiting_protocol import WaitingProtocol
+from discovery.tasks import BackgroundTasks
+
+if TYPE_CHECKING:
+    from aiohttp.web import BaseRequest, Server
+
 
 _LAST_CHUNK: Final = b"0\r\n\r\n"
 
@@ -23,8 +29,8 @@ _LAST_CHUNK: Final = b"0\r\n\r\n"
 class BridgedConnection(Protocol):
     """Connection that hands requests to aiohttp."""
 
-    async def respond_through_aiohttp(self, aiohttp_request: BaseRequest) -> StreamResponse:
-        """Process the request that was handed to aiohttp."""
+    async def respond_through_aiohttp(self, aiohttp_request: BaseRequest) -> bool:
+        """Process the request that was handed to aiohttp. Return whether the connection remains open."""
 
     def on_aiohttp_close(self) -> None:
         """Close the connection, or only release the protocol if it processes no request."""
@@ -35,16 +41,56 @@ class BridgedConnection(Protocol):
         """Stop or continue to receive the body of the request."""
 
 
+class LazyServer:
+    """Protocol factory of aiohttp. The first request creates it, because importing aiohttp would delay the start."""
+
+    def __init__(self, idle_timeout: float, tasks: BackgroundTasks) -> None:
+        self._idle_timeout = idle_timeout
+        self.tasks = tasks
+        self.loaded: Server | None = None
+
+    async def load(self) -> Server:
+        await load_module(f"{__package__}.aiohttp_server")
+        from .aiohttp_server import create_server
+
+        if self.loaded is None:
+            self.loaded = create_server(_respond, self._idle_timeout)
+        return self.loaded
+
+    async def shutdown(self, timeout: float) -> None:
+        if self.loaded is not None:
+            await self.loaded.shutdown(timeout)
+
+
 class AiohttpBridge(asyncio.Transport):
     """Protocol of aiohttp on a connection, and its transport."""
 
-    def __init__(self, server: Server, connection: BridgedConnection, transport: asyncio.Transport) -> None:
+    def __init__(self, server: LazyServer, connection: BridgedConnection, transport: asyncio.Transport) -> None:
         super().__init__()
         self.connection = connection
         self._transport = transport
         self._is_closing = False
+        self._protocol: asyncio.Protocol
+        if server.loaded is not None:
+            self._connect(server.loaded)
+        else:
+            self._protocol = waiting = WaitingProtocol()
+            waiting.connection_made(self)
+            server.tasks.spawn(self._connect_later(server, waiting))
+
+    def _connect(self, server: Server) -> None:
         self._protocol = server()
         self._protocol.connection_made(self)
+
+    async def _connect_later(self, server: LazyServer, waiting: WaitingProtocol) -> None:
+        try:
+            loaded = await server.load()
+        except BaseException:
+            self.close()
+            raise
+        if not self.is_closing():
+            self._connect(loaded)
+            waiting.replay(self._protocol)
 
     # --- Called by the connection --------------------------------------------------------------------------------------
 
@@ -91,30 +137,7 @@ class AiohttpBridge(asyncio.Transport):
         self.connection.pause_body(False)
 
 
-class SentResponse(StreamResponse):
-    """Response that the connection has already sent."""
-
-    def __init__(self, *, keep_alive: bool) -> None:
-        super().__init__()
-        self._keeps_alive = keep_alive
-
-    @property
-    def keep_alive(self) -> bool:
-        return self._keeps_alive
-
-    async def prepare(self, request: BaseRequest) -> AbstractStreamWriter | None:
-        return None
-
-    async def write_eof(self, data: bytes = b"") -> None:
-        pass
-
-
-def create_server(idle_timeout: float) -> Server:
-    """Return the protocol factory. Its protocols pass each request to the connection that handed it over."""
-    return Server(_respond, handler_cancellation=True, access_log=None, auto_decompress=False, keepalive_timeout=idle_timeout)
-
-
-async def _respond(request: BaseRequest) -> StreamResponse:
+async def _respond(request: BaseRequest) -> bool:
     transport = request.transport
     if not isinstance(transport, AiohttpBridge):
         raise ConnectionResetError("the client has disconnected")

@@ -19,10 +19,9 @@ import re
 import socket
 from collections.abc import Awaitable, Callable, Sequence
 from http import HTTPStatus
-from typing import Final, cast
+from typing import TYPE_CHECKING, Final, TypeAlias, cast
 
 import msgspec
-from aiohttp.web import BaseRequest, StreamResponse
 
 from discovery.http.fastpath.cached_queries import BlockingQuery, FastPath, parse_query
 from discovery.http.fastpath.response_cache import CachedResponse, Subscribers
@@ -33,10 +32,14 @@ from discovery.model.rate_limit import ClientRateLimit
 from discovery.tasks import BackgroundTasks, Pauses
 from discovery.telemetry import fields
 
-from .aiohttp_bridge import AiohttpBridge, SentResponse, create_server, encode_part, encode_start
+from .aiohttp_bridge import AiohttpBridge, LazyServer, encode_part, encode_start
 from .connection_limit import ConnectionLimit
 from .key_requests import KeyRequests
 from .parser import MAX_HEAD_BYTES, ChunkedBody, MalformedRequest, RequestParser, SizedBody
+
+if TYPE_CHECKING:
+    from aiohttp.web import BaseRequest, StreamResponse
+
 
 _log = logging.getLogger(__name__)
 
@@ -76,7 +79,7 @@ class EncodedResponse(msgspec.Struct, gc=False):
     cached: CachedResponse | None = None
 
 
-Response = EncodedResponse | StreamResponse
+Response: TypeAlias = "EncodedResponse | StreamResponse"
 
 
 class ConnectionFactory:
@@ -88,7 +91,7 @@ class ConnectionFactory:
 
     def __init__(
         self,
-        respond: Callable[[HttpRequest], Response | Awaitable[Response] | None],
+        respond: Callable[[HttpRequest], EncodedResponse | Awaitable[Response] | None],
         fast_path: FastPath,
         limit: ConnectionLimit,
         rate_limit: ClientRateLimit | None = None,
@@ -100,7 +103,7 @@ class ConnectionFactory:
         self.key_requests: KeyRequests | None = None
         self.parser = RequestParser()
         self.tasks = BackgroundTasks()
-        self.aiohttp = create_server(IDLE_TIMEOUT_SECONDS)
+        self.aiohttp = LazyServer(IDLE_TIMEOUT_SECONDS, self.tasks)
         self.connections: set[Connection] = set()
         self.is_stopping = False
 
@@ -439,11 +442,11 @@ class Connection(asyncio.Protocol):
             self._cache(request.cache_key, response.cached)
         self.write(response.data)
 
-    async def _respond(self, request: HttpRequest, pending: Response | Awaitable[Response] | None) -> bool:
+    async def _respond(self, request: HttpRequest, pending: EncodedResponse | Awaitable[Response] | None) -> bool:
         """Wait for the response to `request`, and send it. Return whether the connection remains open."""
         try:
             assert pending is not None, "aiohttp processes the request already"
-            response = pending if isinstance(pending, EncodedResponse | StreamResponse) else await pending
+            response = pending if isinstance(pending, EncodedResponse) else await pending
             if not isinstance(response, EncodedResponse):
                 await response.write_eof()
             else:
@@ -506,12 +509,12 @@ class Connection(asyncio.Protocol):
         self._aiohttp.feed(encode_start(request, has_complete_body=self._body is None))
         request.body = b""
 
-    async def respond_through_aiohttp(self, aiohttp_request: BaseRequest) -> StreamResponse:
-        """Process the request in progress. Its body is that of `aiohttp_request`."""
+    async def respond_through_aiohttp(self, aiohttp_request: "BaseRequest") -> bool:
+        """Process the request in progress. Its body is that of `aiohttp_request`. Return whether the connection remains open."""
         request = self._request
         assert request is not None
         request.aiohttp = aiohttp_request
-        return SentResponse(keep_alive=await self._respond(request, self._shared.respond(request)))
+        return await self._respond(request, self._shared.respond(request))
 
     def on_aiohttp_close(self) -> None:
         """Close the connection, or only release aiohttp if it processes no request."""

@@ -1,14 +1,15 @@
 """`/v1/agent/`: the agent that processes the request, its services and its checks."""
 
+from __future__ import annotations
+
 import asyncio
 import logging
 import os
 import platform
 import time
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
-from aiohttp.web import StreamResponse
 
 from discovery import __version__
 from discovery.acl.permissions import NODE, SERVICE
@@ -20,6 +21,7 @@ from discovery.http.request.json_body import PROXY_RULES, Decoder, FieldRules
 from discovery.http.request.query_string import blocking_options, parse_wait
 from discovery.http.response.errors import bad_request, text_reply
 from discovery.http.response.reply import Reply, header
+from discovery.lazy_imports import load_module
 from discovery.model.agent import AgentService, MemberInfo
 from discovery.model.definitions import CheckSpec, ServiceSpec
 from discovery.model.errors import InvalidRequest, NotFound, RequestFailed
@@ -27,8 +29,13 @@ from discovery.model.go_text import parse_bool
 from discovery.model.naming import always
 from discovery.model.records import CRITICAL, PASSING, WARNING, Coordinate, HealthCheck, Record
 from discovery.telemetry import parse_level
+from discovery.telemetry.metrics import PROMETHEUS_MODULE
 
 from .access import AGENT_READ, READ_SERVICE, filtered_header, permit_owners, readable, readable_checks
+
+if TYPE_CHECKING:
+    from aiohttp.web import StreamResponse
+
 
 _CHECK_SNAKE_CASE: Final = (
     "script_args", "deregister_critical_service_after", "docker_container_id", "tls_skip_verify", "service_id",
@@ -133,6 +140,7 @@ async def read_metrics(context: RequestContext) -> Reply:
         return context.json_reply(context.api.metrics.as_json())
     if not context.api.options.prometheus:
         return text_reply(415, "Prometheus is not enabled since its retention time is not positive")
+    await load_module(PROMETHEUS_MODULE)
     return Reply(200, context.api.metrics.as_prometheus(), _PROMETHEUS_TYPE)
 
 

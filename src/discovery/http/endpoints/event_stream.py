@@ -9,12 +9,13 @@ since then, it sends the event `reset`, and the client must read the complete st
 Source of the format: HTML standard, "Server-sent events".
 """
 
+from __future__ import annotations
+
 import asyncio
 from collections.abc import Iterator
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
-from aiohttp.web import StreamResponse
 
 from discovery.acl.identity import is_refusal
 from discovery.http.openapi.operation import COMMON, CONSISTENCY, documented
@@ -24,6 +25,10 @@ from discovery.http.response.reply import to_json
 from discovery.model import methods
 from discovery.model.errors import DiscoveryError, InvalidRequest, RequestFailed
 from discovery.model.requests import Change, ChangesReply, ChangesRequest
+
+if TYPE_CHECKING:
+    from aiohttp.web import StreamResponse
+
 
 KINDS: Final = ("key", "node", "service", "check")
 _KEEPALIVE_INTERVAL_NS: Final = 15 * 10**9

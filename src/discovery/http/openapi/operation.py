@@ -1,15 +1,18 @@
 """Decorator that documents an API handler. `/v1/openapi.json` is generated from this documentation."""
 
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
-from aiohttp.web import StreamResponse
 
 from discovery.http.request.context import RequestContext
 from discovery.http.response.reply import Reply
 
-Handler = Callable[[RequestContext], Reply | Awaitable[Reply | StreamResponse]]
+if TYPE_CHECKING:
+    from aiohttp.web import StreamResponse
+
+
+Handler = Callable[[RequestContext], Reply | Awaitable["Reply | StreamResponse"]]
 """Function that processes a request. It returns its reply at once if it need not wait."""
 H = TypeVar("H", bound=Handler)
 

@@ -1,12 +1,12 @@
 """Context of one API request: its parameters and body, calls to the cluster, and the kinds of replies."""
 
+from __future__ import annotations
+
 import asyncio
 import random
 from collections.abc import AsyncIterator, Awaitable, Mapping
-from typing import Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from aiohttp import StreamReader
-from aiohttp.web import StreamResponse
 from msgspec.structs import replace
 
 from discovery.acl.identity import Identity
@@ -32,6 +32,11 @@ from .json_body import DecodeError, Decoder, UnknownField, run_decoder
 from .leaf_certificates import LeafCertificates
 from .query_string import NO_PARAMS, Params, blocking_options, consistency_options
 from .read_cache import ReadCache
+
+if TYPE_CHECKING:
+    from aiohttp import StreamReader
+    from aiohttp.web import StreamResponse
+
 
 T = TypeVar("T")
 QueryT = TypeVar("QueryT", bound=QueryOptions)
@@ -176,14 +181,15 @@ class RequestContext:
     async def iterate_body(self, limit: int) -> AsyncIterator[bytes]:
         """Yield the body in chunks. Raises `TooLarge`, and `InvalidRequest` if the client sends nothing for 30 s."""
         self._accept_body(limit, _TOO_LARGE)
-        content = self.request.content
+        content, size = self.request.content, 0
         while not content.at_eof():
             try:
                 async with asyncio.timeout(_BODY_TIMEOUT_SECONDS):
                     chunk = await content.readany()
             except TimeoutError:
                 raise InvalidRequest(f"the request body is incomplete: no data for {_BODY_TIMEOUT_SECONDS:g} s") from None
-            if content.total_bytes > limit:
+            size += len(chunk)
+            if size > limit:
                 raise TooLarge(_TOO_LARGE.format(limit=limit))
             if chunk:
                 yield chunk
@@ -295,6 +301,9 @@ class RequestContext:
 
     async def start_stream(self, content_type: str, headers: Mapping[str, str]) -> StreamResponse:
         """Send the head of a response without a fixed length, and return the response to write to."""
+        # The connection has loaded aiohttp for this request.
+        from aiohttp.web import StreamResponse
+
         configured = self.api.options.response_headers
         response = StreamResponse(headers={**configured, **headers, **({"Content-Type": content_type} if content_type else {})})
         response.enable_chunked_encoding()
@@ -331,10 +340,11 @@ async def _read_content(content: StreamReader, limit: int) -> bytes | None:
     """Return all of `content`, or None if it exceeds `limit` bytes."""
     body = await content.readany()
     if not content.at_eof():
-        parts = [body]
+        parts, size = [body], len(body)
         while not content.at_eof():
             parts.append(await content.readany())
-            if content.total_bytes > limit:
+            size += len(parts[-1])
+            if size > limit:
                 return None
         body = b"".join(parts)
     return body if len(body) <= limit else None

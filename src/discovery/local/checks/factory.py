@@ -9,6 +9,7 @@ from typing import Final
 import msgspec
 
 from discovery.acl.settings import TokenSlots
+from discovery.lazy_imports import load_module
 from discovery.model.definitions import CheckSpec
 from discovery.model.delegate import Delegate
 from discovery.model.duration import Duration
@@ -23,7 +24,7 @@ from .h2ping import H2PingProbe
 from .http import HttpClient, HttpProbe
 from .os_service import OsServiceProbe
 from .periodic import Periodic, Schedule
-from .result import Probe, Publish, Result, Spawn
+from .result import Probe, Publish, Result, Spawn, critical
 from .script import ScriptProbe
 from .tcp import TcpProbe
 from .tls import TlsContexts
@@ -32,6 +33,8 @@ from .udp import UdpProbe
 
 _TIMEOUT: Final = Duration.from_seconds(10)
 _SCRIPT_TIMEOUT: Final = Duration.from_seconds(30)
+_LAZY_MODULES: Final = {"http": "aiohttp", "docker": "aiohttp", "grpc": f"{__package__}.http2", "h2ping": f"{__package__}.http2"}
+"""Modules that probes import when they run, by check type."""
 
 
 class CheckEnvironment(msgspec.Struct):
@@ -71,6 +74,21 @@ class _TlsProbe:
         return await self._probe.run()
 
 
+class _LoadingProbe:
+    """Probe that needs a module which is slow to import. The import does not count towards its timeout."""
+
+    def __init__(self, module: str, probe: Probe) -> None:
+        self._module = module
+        self._probe = probe
+
+    async def run(self) -> Result:
+        try:
+            await load_module(self._module)
+        except (ImportError, OSError) as error:
+            return critical(f"the agent cannot load {self._module}: {error}")
+        return await self._probe.run()
+
+
 def create_runner(spec: CheckSpec, output: str, publish: Publish, environment: CheckEnvironment) -> Runner:
     """Return the runner for `spec`. `output` is the last known output of the check."""
     check_type = get_check_type(spec)
@@ -80,6 +98,8 @@ def create_runner(spec: CheckSpec, output: str, publish: Publish, environment: C
     if check_type == "alias":
         return _create_alias(spec, limit, publish, environment)
     probe = _create_probe(check_type, spec, limit, environment)
+    if check_type in _LAZY_MODULES:
+        probe = _LoadingProbe(_LAZY_MODULES[check_type], probe)
     schedule = Schedule(spec.interval.seconds, spec.initial_delay.seconds)
     damping = Damping(spec, asyncio.get_running_loop().time)
     return Periodic(probe, schedule, damping.filter, publish, environment.rng, environment.spawn)

@@ -1,11 +1,12 @@
 """HTTP checks: status 2xx is passing, 429 is a warning, and everything else is critical."""
 
+from __future__ import annotations
+
 import asyncio
 import ssl as tls
-from typing import Final
+from typing import TYPE_CHECKING, Final
 from urllib.parse import urlsplit
 
-import aiohttp
 from multidict import CIMultiDict
 
 from discovery.model.definitions import CheckSpec
@@ -13,6 +14,10 @@ from discovery.model.redaction import hide_credentials
 
 from .open_connection import dial_error
 from .result import Result, Tail, critical, passing, warning
+
+if TYPE_CHECKING:
+    import aiohttp
+
 
 _HEADERS: Final = {
     "User-Agent": "Consul Health Check",
@@ -31,6 +36,8 @@ class HttpClient:
         self._session: aiohttp.ClientSession | None = None
 
     def session(self) -> aiohttp.ClientSession:
+        import aiohttp
+
         if self._session is None:
             # No limit is needed: the runs of a check do not overlap, so there are never more connections than checks.
             connector = aiohttp.TCPConnector(limit=0, force_close=True)
@@ -58,6 +65,8 @@ class HttpProbe:
         self._displayed_url = hide_credentials(spec.http)
 
     async def run(self) -> Result:
+        import aiohttp
+
         scheme = urlsplit(self._spec.http).scheme
         if scheme not in ("http", "https"):
             return self._failed(f'unsupported protocol scheme "{scheme}"')
@@ -70,6 +79,8 @@ class HttpProbe:
             return self._failed(_error_text(error))
 
     async def _request(self) -> Result:
+        import aiohttp
+
         body = Tail(self._limit)
         async with self._client.session().request(
             self._method,
@@ -103,6 +114,8 @@ def _request_headers(spec: CheckSpec) -> CIMultiDict[str]:
 
 
 def _error_text(error: Exception) -> str:
+    import aiohttp
+
     if isinstance(error, aiohttp.ClientConnectorDNSError):
         return f"dial tcp: lookup {error.host}: no such host"
     if isinstance(error, aiohttp.ClientConnectorCertificateError):

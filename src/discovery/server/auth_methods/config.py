@@ -1,13 +1,12 @@
 """Settings of auth methods, and the checks when one is written. The names and error texts are Consul's."""
 
-import asyncio
 import re
 from collections.abc import Callable
-from importlib import import_module
 from typing import Final, TypeVar
 
 import msgspec
 
+from discovery.lazy_imports import load_module
 from discovery.model.acl import AuthMethod
 from discovery.model.duration import Duration, InvalidDuration, decode_duration
 from discovery.model.errors import RequestFailed
@@ -75,7 +74,7 @@ class KubernetesConfig(
 
 async def load_libraries() -> None:
     """Import the libraries for cryptography and HTTP in a thread. Most agents never need them."""
-    await asyncio.to_thread(import_module, f"{__package__}.signing_keys")
+    await load_module(f"{__package__}.signing_keys")
 
 
 async def check_method(method: AuthMethod) -> None:
