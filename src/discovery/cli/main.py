@@ -4,6 +4,8 @@ This module imports only what the interpreter has already loaded. An agent can t
 take long.
 """
 
+import atexit
+import gc
 import io
 import os
 import signal
@@ -13,8 +15,17 @@ from collections.abc import Sequence
 from discovery.daemon import startup_signals
 
 
+def _avoid_collections() -> None:
+    """Spare the process the garbage collections during its imports and at its exit, which find almost nothing."""
+    # An agent creates fewer objects than this before it sets its own thresholds.
+    gc.set_threshold(200_000)
+    atexit.register(gc.freeze)
+
+
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run a command and return the exit code. By default, `arguments` are those of the process."""
+    if arguments is None:
+        _avoid_collections()
     arguments = list(sys.argv[1:] if arguments is None else arguments)
     if arguments[:1] == ["agent"]:
         startup_signals.hold()

@@ -19,8 +19,7 @@ _NEVER: Final = 2**31 - 1
 
 
 def configure_collector() -> None:
-    """Configure the collector. Call this before the event loop starts, because it takes as long as a full collection."""
-    gc.collect()
-    # The objects of the program itself are never garbage.
+    """Configure the collector. Call this before the event loop starts."""
+    # The objects of the program itself are never garbage. The imports leave too little of it to justify a collection.
     gc.freeze()
     gc.set_threshold(_YOUNG_OBJECTS, _YOUNG_COLLECTIONS, _NEVER)
