@@ -1,9 +1,11 @@
-"""Commands: actions with their flags, and groups of commands."""
+"""Commands: actions with their flags, and groups of commands.
+
+Modules that all commands import use named tuples, because dataclasses would add a quarter to their start.
+"""
 
 import sys
 import textwrap
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
 from importlib import import_module
 from typing import NamedTuple, TypeAlias, cast
 
@@ -15,8 +17,7 @@ Handler: TypeAlias = Callable[[Sequence[str]], int]
 """Function that gets the arguments after a command's name and returns the exit code. Actions and groups are handlers."""
 
 
-@dataclass(frozen=True, slots=True)
-class Action:
+class Action(NamedTuple):
     """Command that does something. `run` returns the exit code (None means 0) or raises `CommandError`."""
 
     usage: str
@@ -56,15 +57,14 @@ class LazyCommand(NamedTuple):
         return cast(Handler, getattr(import_module(f"{__package__}.commands.{module}"), name))
 
 
-@dataclass(frozen=True, slots=True)
-class Group:
+class Group(NamedTuple):
     """Commands under one name."""
 
     name: str
     """All words up to this group, such as `operator raft`."""
     synopsis: str
     commands: Mapping[str, "Action | Group | LazyCommand"]
-    examples: Sequence[str] = field(default=())
+    examples: Sequence[str] = ()
     """Command lines without the program's name."""
 
     def __call__(self, arguments: Sequence[str]) -> int:

@@ -12,9 +12,9 @@ import os
 import socket
 import ssl
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
 from pathlib import Path
-from typing import IO, Any, Final, TypeAlias, cast
+from types import MappingProxyType
+from typing import IO, Any, Final, NamedTuple, TypeAlias, cast
 from urllib.parse import quote, urlencode
 
 from discovery.model.identifiers import join_host_port
@@ -43,12 +43,12 @@ class StatusError(RequestError):
         super().__init__(f"Unexpected response code: {status} ({self.text})")
 
 
-@dataclass(frozen=True, slots=True)
 class Response:
-    status: int
-    index: int
-    """`X-Consul-Index`, or 0 if the header is missing."""
-    body: bytes
+    def __init__(self, status: int, index: int, body: bytes) -> None:
+        self.status = status
+        self.index = index
+        """`X-Consul-Index`, or 0 if the header is missing."""
+        self.body = body
 
     def json(self) -> Any:
         """Decode the body. Raise `RequestError` if it is not JSON: the other side may not be an agent."""
@@ -58,12 +58,14 @@ class Response:
             raise RequestError(f"unexpected response, not JSON: {error}") from None
 
 
-@dataclass(frozen=True, slots=True)
-class Client:
+class Client(NamedTuple):
     endpoint: Endpoint
-    scope: Params = field(default_factory=dict)
+    scope: Params = MappingProxyType({})
     """Parameters of every request: datacenter, namespace and partition."""
     stale: bool = False
+
+    def with_token(self, token: str) -> "Client":
+        return self._replace(endpoint=self.endpoint._replace(token=token))
 
     def get(self, path: str, params: Params | None = None, *, accept: Sequence[int] = (200,)) -> Response:
         """Send a GET request. `path` must not be escaped. Other statuses than those in `accept` raise `StatusError`."""

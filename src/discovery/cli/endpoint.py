@@ -5,9 +5,8 @@ Source: Consul documentation, "Commands (CLI)"; the precedence of its Go client,
 
 import os
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
 from .errors import CommandError, format_file_error
@@ -47,8 +46,7 @@ _DEFAULT_ADDRESS: Final = "127.0.0.1:8500"
 _ERROR_PREFIX: Final = "Error connecting to Consul agent: "
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class TlsFiles:
+class TlsFiles(NamedTuple):
     """Files for TLS. Empty text: not set. Without a CA, the certificates of the system apply."""
 
     ca_file: str = ""
@@ -59,8 +57,7 @@ class TlsFiles:
     verify: bool = True
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Endpoint:
+class Endpoint(NamedTuple):
     """Address and credentials of an agent: either `host` and `port`, or `socket_path`. `tls` is None for plain HTTP."""
 
     host: str = ""

@@ -9,10 +9,9 @@ Source: the documentation of Go's package flag; Consul's help pages and errors, 
 import sys
 import textwrap
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import PurePath
-from typing import Final, NoReturn
+from typing import Final, NamedTuple, NoReturn
 
 from discovery.model.duration import Duration, InvalidDuration
 
@@ -50,8 +49,7 @@ _WIDTH: Final = 72
 _INDENT: Final = " " * 5
 
 
-@dataclass(frozen=True, slots=True)
-class Flag:
+class Flag(NamedTuple):
     name: str
     """Name without dashes."""
     type: FlagType = FlagType.TEXT
@@ -72,8 +70,7 @@ class Flag:
         return "" if self.type is FlagType.BOOL else self.metavar or self.type
 
 
-@dataclass(frozen=True, slots=True)
-class CommandHelp:
+class CommandHelp(NamedTuple):
     """Text of a help page without the flags."""
 
     usage: str
@@ -82,8 +79,7 @@ class CommandHelp:
     """Paragraphs with line breaks but without indentation."""
 
 
-@dataclass(frozen=True, slots=True)
-class Arguments:
+class Arguments(NamedTuple):
     """Parsed arguments of a command. `values` contains all flags by name, including defaults."""
 
     values: Mapping[str, object]

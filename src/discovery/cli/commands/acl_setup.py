@@ -2,7 +2,6 @@
 
 import re
 import sys
-from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -93,7 +92,7 @@ def _format_tokens(tokens: dict[str, Any]) -> str:
 
 
 def _authorize(client: Client, token: dict[str, Any]) -> Client:
-    return replace(client, endpoint=replace(client.endpoint, token=token["SecretID"]))
+    return client.with_token(token["SecretID"])
 
 
 def _create_token(client: Client, policy: str, description: str, rules: str) -> dict[str, Any]:
@@ -183,7 +182,7 @@ def _translate_rules(args: Arguments) -> None:
     if args.flag("token-accessor") or args.flag("token-secret"):
         token = rules.decode(errors="replace").strip()
         accessor = "self" if args.flag("token-secret") else token
-        reader = replace(client, endpoint=replace(client.endpoint, token=token)) if args.flag("token-secret") else client
+        reader = client.with_token(token) if args.flag("token-secret") else client
         with error_context("Error reading token"):
             rules = str(reader.get(f"/v1/acl/token/{accessor}").json().get("Rules") or "").encode()
     with error_context("Error translating rules"):

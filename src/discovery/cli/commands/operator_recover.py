@@ -166,4 +166,5 @@ RECOVER: Final = Action(
     "quorum may still exist. It creates a copy of the log before it changes it.",
 )
 
-run: Final[Callable[[Sequence[str]], int]] = RECOVER
+# mypy does not accept a named tuple as a callable.
+run: Final[Callable[[Sequence[str]], int]] = RECOVER.__call__

@@ -2,7 +2,6 @@
 
 import time
 from collections.abc import Sequence
-from dataclasses import dataclass
 from typing import Final
 
 from discovery.cli.action import Action
@@ -53,7 +52,6 @@ def _wait_until_deregistered(client: Client, ids: Sequence[str]) -> None:
         time.sleep(_POLL_SECONDS)
 
 
-@dataclass(frozen=True, slots=True)
 class _DrainAction(Action):
     """Action that also accepts its argument before the flags."""
 
