@@ -5,8 +5,9 @@ was expected there.
 """
 
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field
 from typing import Final, TypeAlias
+
+import msgspec
 
 from discovery.model import service_rules
 from discovery.model.duration import Duration, InvalidDuration
@@ -20,8 +21,7 @@ from .tree import Array, ConfigError, Document, Entry, Node, Scalar, Table, to_p
 from .value_types import LISTS, ValueType
 
 
-@dataclass(frozen=True, slots=True)
-class Setting:
+class Setting(msgspec.Struct, frozen=True):
     value: object
     location: str
     """`file:line:column`, or the flag."""
@@ -33,10 +33,9 @@ Settings: TypeAlias = dict[str, Setting]
 """Settings by the path of their key."""
 
 
-@dataclass(frozen=True, slots=True)
-class Decoded:
-    settings: Settings = field(default_factory=dict)
-    warnings: list[str] = field(default_factory=list)
+class Decoded(msgspec.Struct, frozen=True):
+    settings: Settings = msgspec.field(default_factory=dict)
+    warnings: list[str] = msgspec.field(default_factory=list)
 
 
 def decode(document: Document) -> Decoded:

@@ -5,9 +5,10 @@ Source: Consul documentation (agent command line: configuration files).
 
 import stat
 from collections.abc import Iterator
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
+
+import msgspec
 
 from . import hcl, json_text
 from .tree import ConfigError, Document, format_location
@@ -17,8 +18,7 @@ JSON: Final = "json"
 FORMATS: Final = (HCL, JSON)
 
 
-@dataclass(frozen=True, slots=True)
-class SourceText:
+class SourceText(msgspec.Struct, frozen=True):
     name: str
     """A path, or the name of a fragment in messages."""
     format: str

@@ -195,6 +195,7 @@ _RELOADABLE: Final = (
     "raft_snapshot_interval", "raft_trailing_logs",
 )  # fmt: skip
 """Keys that a reload applies. A dot at the end stands for a whole section."""
+_RELOADABLE_SECTIONS: Final = tuple(name for name in _RELOADABLE if name.endswith("."))
 
 _FLAGS_ONLY: Final = frozenset({"dev_mode"})
 _TYPES_BY_ANNOTATION: Final[Mapping[Any, ValueType]] = {
@@ -273,4 +274,4 @@ def _get_value_type(annotation: Any) -> ValueType:
 
 
 def _is_reloadable(path: str) -> bool:
-    return any(path == name or (name.endswith(".") and path.startswith(name)) for name in _RELOADABLE)
+    return path in _RELOADABLE or path.startswith(_RELOADABLE_SECTIONS)

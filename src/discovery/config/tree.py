@@ -4,35 +4,32 @@ A table contains all entries in order, including repeated keys. `decode` decides
 on the key. Positions are offsets into the text; only messages contain lines and columns.
 """
 
-from dataclasses import dataclass
 from typing import TypeAlias
+
+import msgspec
 
 
 class ConfigError(Exception):
     """Invalid configuration. The text is complete for the operator: location, key and expected value."""
 
 
-@dataclass(frozen=True, slots=True)
-class Scalar:
+class Scalar(msgspec.Struct, frozen=True):
     value: str | int | float | bool | None
     offset: int
 
 
-@dataclass(frozen=True, slots=True)
-class Array:
+class Array(msgspec.Struct, frozen=True):
     nodes: list["Node"]
     offset: int
 
 
-@dataclass(frozen=True, slots=True)
-class Entry:
+class Entry(msgspec.Struct, frozen=True):
     key: str
     offset: int
     node: "Node"
 
 
-@dataclass(frozen=True, slots=True)
-class Table:
+class Table(msgspec.Struct, frozen=True):
     entries: list[Entry]
     offset: int
 
@@ -40,8 +37,7 @@ class Table:
 Node: TypeAlias = Scalar | Array | Table
 
 
-@dataclass(frozen=True, slots=True)
-class Document:
+class Document(msgspec.Struct, frozen=True):
     """Parsed source. `name` is its path or the flag that contained it."""
 
     name: str

@@ -8,6 +8,7 @@ import asyncio
 import json
 import math
 from collections.abc import Callable, Collection, Iterator, Mapping
+from functools import cached_property
 from itertools import accumulate
 from operator import sub
 from types import NoneType, UnionType
@@ -94,8 +95,12 @@ class Decoder(Generic[T]):
 
     def __init__(self, record_type: type[T], rules: Mapping[type, FieldRules] | None = None) -> None:
         self._rules = rules or {}
-        self._record_converters: dict[type, Converter] = {}
-        self._convert = self._build_converter(record_type)
+        self._record_type = record_type
+
+    @cached_property
+    def _convert(self) -> Converter:
+        """Converter, built at the first use to shorten the start. Threads do not share a builder, whose state is incomplete."""
+        return _ConverterBuilder(self._rules).build(self._record_type)
 
     def decode(self, body: bytes) -> T:
         """Decode a JSON body. Raises `DecodeError`."""
@@ -106,7 +111,13 @@ class Decoder(Generic[T]):
         result: T = self._convert(value, "")
         return result
 
-    def _build_converter(self, kind: Any) -> Converter:
+
+class _ConverterBuilder:
+    def __init__(self, rules: Mapping[type, FieldRules]) -> None:
+        self._rules = rules
+        self._record_converters: dict[type, Converter] = {}
+
+    def build(self, kind: Any) -> Converter:
         converter = _BASIC_CONVERTERS.get(kind)
         if converter is not None:
             return converter
@@ -115,13 +126,13 @@ class Decoder(Generic[T]):
             return _int_or_float
         if origin in (Union, UnionType):
             (inner,) = (arg for arg in get_args(kind) if arg not in (NoneType, msgspec.UnsetType))
-            return _optional_converter(self._build_converter(inner), zero_is_absent=inner is Duration)
+            return _optional_converter(self.build(inner), zero_is_absent=inner is Duration)
         if origin is list:
             (element,) = get_args(kind)
-            return _list_converter(self._build_converter(element), f"[]{_go_type(element)}")
+            return _list_converter(self.build(element), f"[]{_go_type(element)}")
         if origin is dict:
             element = get_args(kind)[1]
-            return _dict_converter(self._build_converter(element), f"map[string]{_go_type(element)}")
+            return _dict_converter(self.build(element), f"map[string]{_go_type(element)}")
         if isinstance(kind, type) and issubclass(kind, msgspec.Struct):
             return self._build_record_converter(kind)
         raise AssertionError(f"cannot decode {kind!r}")
@@ -136,7 +147,7 @@ class Decoder(Generic[T]):
                 if field.name in rules.hidden:
                     continue
                 is_unsigned = field.name in _UNSIGNED_FIELDS and field.type is int
-                converter = _unsigned if is_unsigned else self._build_converter(field.type)
+                converter = _unsigned if is_unsigned else self.build(field.type)
                 if field.default is None and get_origin(unwrap_optional(field.type)) in (dict, list):
                     converter = _optional_converter(converter, zero_is_absent=True)
                 fields[field.encode_name.lower()] = entry = (field.name, field.encode_name, converter)
