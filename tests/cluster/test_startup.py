@@ -1,0 +1,74 @@
+"""An agent starts with few libraries, and loads the others outside its event loop."""
+
+import re
+import socket
+import sys
+from collections.abc import Iterator
+from importlib.metadata import packages_distributions
+from pathlib import Path
+
+import pytest
+
+from .agents import HTTP_PORT, TIMEOUT_SECONDS, Agent, until
+
+LIBRARIES_AT_START = {"dnslib", "hcl", "httptools", "msgpack", "msgspec", "multidict", "re2", "uvloop"}
+"""Each further library delays every start. Consider `lazy_imports.load_module` before adding one."""
+GRPC_PORT = 8502
+
+
+@pytest.fixture
+def agent(tmp_path: Path) -> Iterator[Agent]:
+    agent = Agent(tmp_path, "plain", "-dev", f"-grpc-port={GRPC_PORT}", '-hcl=telemetry { prometheus_retention_time = "1m" }')
+    agent.program = [sys.executable, "-m", "tests.cluster.reporting_agent"]
+    try:
+        yield agent.start().ready()
+    finally:
+        agent.kill()
+
+
+def list_libraries(agent: Agent, thread: str = "") -> set[str]:
+    """Return the installed libraries that a thread has imported. Empty: any thread."""
+    imported = set(re.findall(rf"imported (\w+)\S* {thread}", agent.log()))
+    # Libraries use `typing_extensions` depending on the version of Python.
+    return (imported & packages_distributions().keys()) - {"discovery", "typing_extensions"}
+
+
+def assert_loaded_in_thread(agent: Agent, library: str) -> None:
+    assert library in list_libraries(agent)
+    assert list_libraries(agent, "MainThread") == LIBRARIES_AT_START
+
+
+def test_plain_agent_loads_only_listed_libraries(agent: Agent) -> None:
+    assert agent.put("key", b"value")
+    assert agent.get("key") == b"value"
+    agent.dns("consul.service.consul")
+    assert list_libraries(agent, "MainThread") == LIBRARIES_AT_START
+    # A thread creates the certificate authority soon after the start.
+    assert list_libraries(agent) - {"cryptography", "_cffi_backend", "bcrypt"} == LIBRARIES_AT_START
+
+
+def test_first_long_body_waits_for_aiohttp(agent: Agent) -> None:
+    value = bytes(range(256)) * 2000
+    assert agent.put("long", value)
+    assert agent.get("long") == value
+    assert_loaded_in_thread(agent, "aiohttp")
+
+
+def test_first_scrape_loads_prometheus_in_a_thread(agent: Agent) -> None:
+    assert b"raft_leader_elections_total" in agent.http("GET", "/v1/agent/metrics?format=prometheus")
+    assert_loaded_in_thread(agent, "prometheus_client")
+
+
+def test_first_grpc_connection_waits_for_http2(agent: Agent) -> None:
+    with socket.create_connection((agent.address, GRPC_PORT), TIMEOUT_SECONDS) as connection:
+        assert connection.recv(1)
+    assert_loaded_in_thread(agent, "h2")
+
+
+@pytest.mark.parametrize(
+    ("field", "target", "library"), [("HTTP", f"http://{{}}:{HTTP_PORT}/", "aiohttp"), ("GRPC", f"{{}}:{GRPC_PORT}", "h2")]
+)
+def test_first_check_loads_its_library_in_a_thread(agent: Agent, field: str, target: str, library: str) -> None:
+    agent.http("PUT", "/v1/agent/check/register", {"Name": "self", "Interval": "1s", field: target.format(agent.address)})
+    until(lambda: agent.http("GET", "/v1/agent/checks")["self"]["Status"] == "passing", "the check to pass")
+    assert_loaded_in_thread(agent, library)
