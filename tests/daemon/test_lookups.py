@@ -18,7 +18,7 @@ class SlowMode:
 
     def __init__(self, seconds: float) -> None:
         self._seconds = seconds
-        self.delegate = SimpleNamespace(call_watched=self.look_up)
+        self.delegate = SimpleNamespace(call_watched=self.look_up, read_now=lambda *_, watched: None)
 
     async def look_up(self, method: Any, request: Any) -> str:
         await asyncio.sleep(self._seconds)

@@ -4,6 +4,7 @@ import asyncio
 
 import dns.message
 import pytest
+from dnslib import DNSRecord
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
@@ -98,3 +99,14 @@ async def test_cached_and_uncached_responses_to_mutated_queries_agree(seed: int)
     assert seen["NOERROR"] > 500
     assert min(seen["NXDOMAIN"], seen["FORMERR"], seen["dropped"], seen["cached"]) > 50
     assert seen["lost"] == 0
+
+
+@given(packet=packets())
+def test_accepted_question_equals_that_of_dnslib(packet: bytes) -> None:
+    packet = packet.ljust(12, b"\0")
+    try:
+        query = parse_query(packet)
+    except MalformedMessage:
+        return
+    expected = DNSRecord.parse(packet).q
+    assert (query.name, query.type, query.question_class) == (tuple(expected.qname.label), expected.qtype, expected.qclass)

@@ -39,6 +39,10 @@ class LookupDelegate:
     async def call_watched(self, method: Method[QueryT, Reply], request: QueryT) -> WatchedReply[Reply]:
         if request.min_query_index:
             return await self._mode.delegate.call_watched(method, request)
+        # A read of the own store does not wait, so it needs no timer.
+        reply = self._mode.delegate.read_now(method, request, watched=True)
+        if reply is not None:
+            return reply
         async with as_timely_reply():
             return await self._mode.look_up(method, request)
 

@@ -7,10 +7,7 @@ and outside their datacenter. Source: Consul documentation of `tagged_addresses`
 
 import socket
 from collections.abc import Mapping
-from enum import Flag
 from typing import Final
-
-import msgspec
 
 from discovery.model.records import Node, NodeService
 
@@ -18,25 +15,21 @@ from .wire import AAAA, ANY, SRV, TXT, A
 
 _IPV4_MAPPED_PREFIX: Final = bytes(10) + b"\xff\xff"
 
-
-class Family(Flag):
-    """Address families."""
-
-    V4 = 1
-    V6 = 2
-
-
-BOTH: Final = Family.V4 | Family.V6
+Families = tuple[int, ...]
+"""Address families, each given by the size of its addresses in bytes. An `enum.Flag` would be several times slower."""
+_V4: Final = 4
+_V6: Final = 16
+BOTH: Final = (_V4, _V6)
 
 
-def selectable_families(query_type: int) -> Family:
+def selectable_families(query_type: int) -> Families:
     """Return the families from which an address is selected for a query of this type."""
-    return Family.V4 if query_type == A else Family.V6 if query_type == AAAA else BOTH
+    return (_V4,) if query_type == A else (_V6,) if query_type == AAAA else BOTH
 
 
-def returned_families(query_type: int) -> Family:
+def returned_families(query_type: int) -> Families:
     """Return the families that a response to a query of this type may contain."""
-    return BOTH if query_type in (ANY, SRV, TXT) else selectable_families(query_type) if query_type in (A, AAAA) else Family(0)
+    return selectable_families(query_type) if query_type in (A, AAAA, ANY, SRV, TXT) else ()
 
 
 def pack_address(text: str) -> bytes:
@@ -55,35 +48,20 @@ def format_address(address: bytes) -> str:
     return socket.inet_ntop(socket.AF_INET if len(address) == 4 else socket.AF_INET6, address)
 
 
-def family_of(address: bytes) -> Family:
-    return Family.V4 if len(address) == 4 else Family.V6
+def select_node_address(node: Node, families: Families, *, use_wan: bool) -> tuple[str, bytes]:
+    """Return an IP address of one of `families` as text and as bytes: a WAN address with `use_wan`, else a LAN address.
+
+    The bytes are empty for a host name. Both are empty if the node has no such address.
+    """
+    return _select_address(node.address, node.tagged_addresses, families, use_wan=use_wan)
 
 
-class AddressCandidates(msgspec.Struct, frozen=True):
-    """Addresses of a node or a service: the plain one, and the tagged one of each family. Missing ones are empty."""
-
-    plain: str
-    v4: str
-    v6: str
-
-    def choose(self, families: Family) -> str:
-        """Return an IP address of one of `families`, or a host name. Return an empty text if there is none."""
-        if self.v6 and Family.V6 in families:
-            return self.v6
-        if self.v4 and Family.V4 in families:
-            return self.v4
-        address = pack_address(self.plain)
-        return self.plain if not address or family_of(address) in families else ""
-
-
-def node_addresses(node: Node, *, use_wan: bool) -> AddressCandidates:
-    """Return the addresses of a node: its WAN addresses with `use_wan`, else its LAN addresses."""
-    return _address_candidates(node.address, node.tagged_addresses or {}, use_wan=use_wan)
-
-
-def service_addresses(service: NodeService, *, use_wan: bool) -> AddressCandidates:
+def select_service_address(service: NodeService, families: Families, *, use_wan: bool) -> tuple[str, bytes]:
+    """Return the address of a service, like `select_node_address`."""
+    if not service.address and not service.tagged_addresses:
+        return "", b""
     tagged = {tag: address.address for tag, address in (service.tagged_addresses or {}).items()}
-    return _address_candidates(service.address, tagged, use_wan=use_wan)
+    return _select_address(service.address, tagged, families, use_wan=use_wan)
 
 
 def service_port(service: NodeService, *, use_wan: bool) -> int:
@@ -91,8 +69,14 @@ def service_port(service: NodeService, *, use_wan: bool) -> int:
     return wan.port if wan is not None and wan.port else service.port
 
 
-def _address_candidates(plain: str, tagged: Mapping[str, str], *, use_wan: bool) -> AddressCandidates:
-    v4, v6 = tagged.get("lan_ipv4", ""), tagged.get("lan_ipv6", "")
-    if use_wan:
-        plain, v4, v6 = tagged.get("wan", plain), tagged.get("wan_ipv4", v4), tagged.get("wan_ipv6", v6)
-    return AddressCandidates(plain, v4, v6)
+def _select_address(plain: str, tagged: Mapping[str, str] | None, families: Families, *, use_wan: bool) -> tuple[str, bytes]:
+    if tagged:
+        v4, v6 = tagged.get("lan_ipv4", ""), tagged.get("lan_ipv6", "")
+        if use_wan:
+            plain, v4, v6 = tagged.get("wan", plain), tagged.get("wan_ipv4", v4), tagged.get("wan_ipv6", v6)
+        if v6 and _V6 in families:
+            return v6, pack_address(v6)
+        if v4 and _V4 in families:
+            return v4, pack_address(v4)
+    address = pack_address(plain)
+    return (plain, address) if not address or len(address) in families else ("", b"")

@@ -5,6 +5,7 @@ rules for which of them a response contains and in which order. `response_builde
 Source: Consul documentation, "DNS interface"; observed from Consul 1.8.7.
 """
 
+import functools
 import logging
 import re
 import struct
@@ -19,12 +20,11 @@ from discovery.telemetry.rate_limited_log import RateLimitedLog
 
 from .addresses import (
     BOTH,
-    family_of,
-    node_addresses,
-    pack_address,
+    Families,
     returned_families,
+    select_node_address,
+    select_service_address,
     selectable_families,
-    service_addresses,
     service_port,
 )
 from .options import DnsOptions, to_ttl
@@ -32,6 +32,7 @@ from .wire import (
     AAAA,
     ANY,
     CNAME,
+    MAX_CACHED_NAMES,
     NOERROR,
     NOTIMP,
     NS,
@@ -119,21 +120,22 @@ class DatacenterView(msgspec.Struct, frozen=True):
 
     def node_name(self, node: str) -> Name | None:
         """Return the DNS name of a node, or None if it is not a valid one."""
-        return self._name(node, "node")
+        return _create_name(node, "node", self.datacenter, self.zone)
 
     def service_name(self, service: str) -> Name | None:
         """Return the DNS name of a service, or None if it is not a valid one."""
-        return self._name(service, "service")
+        return _create_name(service, "service", self.datacenter, self.zone)
 
     def address_name(self, address: bytes) -> Name:
         return (address.hex().encode(), b"addr", self.datacenter.encode(), *self.zone)
 
-    def _name(self, subject: str, kind: str) -> Name | None:
-        try:
-            head = parse_name(f"{subject}.{kind}.{self.datacenter}")
-            return parse_name(".".join(label.decode() for label in (*head, *self.zone)))
-        except ValueError:
-            return None
+
+@functools.lru_cache(maxsize=MAX_CACHED_NAMES)
+def _create_name(subject: str, kind: str, datacenter: str, zone: Name) -> Name | None:
+    try:
+        return parse_name(".".join((subject, kind, datacenter, *map(bytes.decode, zone))))
+    except ValueError:
+        return None
 
 
 NOT_FOUND: Final = RecordSet(rcode=NXDOMAIN, soa=SoaPlacement.IF_EMPTY)
@@ -187,8 +189,8 @@ def node_host_name(node: Node, query_type: int, view: DatacenterView) -> Name:
     """Return the host name that is the node's address, if a response to this query type needs it; else an empty name."""
     if not returned_families(query_type) or query_type == TXT:
         return ()
-    address = node_addresses(node, use_wan=view.use_wan).choose(selectable_families(query_type))
-    return () if pack_address(address) else _parse_host_name(address)
+    text, address = select_node_address(node, selectable_families(query_type), use_wan=view.use_wan)
+    return () if address else _parse_host_name(text)
 
 
 def build_node_records(
@@ -213,8 +215,8 @@ def _node_address_records(
     host = node_host_name(node, query.type, view)
     if host:
         return (Record(query.name, CNAME, ttl, (host,)), *resolved_hosts.get(host, ()))
-    address = pack_address(node_addresses(node, use_wan=view.use_wan).choose(selectable_families(query.type)))
-    if address and family_of(address) in returned_families(query.type):
+    _, address = select_node_address(node, selectable_families(query.type), use_wan=view.use_wan)
+    if len(address) in returned_families(query.type):
         return (address_record(query.name, address, ttl),)
     return ()
 
@@ -235,7 +237,7 @@ def _parse_host_name(text: str) -> Name:
 # --- Services --------------------------------------------------------------------------------------------------------
 
 
-class Endpoint(msgspec.Struct, frozen=True):
+class Endpoint(msgspec.Struct, frozen=True, gc=False):
     """Address of a service instance: an IP address or, if that is empty, a host name."""
 
     instance: CheckServiceNode
@@ -249,14 +251,20 @@ class Endpoint(msgspec.Struct, frozen=True):
 
 def filter_healthy(instances: Sequence[CheckServiceNode], *, only_passing: bool) -> list[CheckServiceNode]:
     """Return the instances without a critical check, or those with passing checks only. Checks of the node count too."""
-    if only_passing:
-        return [instance for instance in instances if all(check.status == PASSING for check in instance.checks)]
-    return [instance for instance in instances if all(check.status != CRITICAL for check in instance.checks)]
+    healthy = []
+    for instance in instances:
+        for check in instance.checks:
+            if check.status == CRITICAL or (only_passing and check.status != PASSING):
+                break
+        else:
+            healthy.append(instance)
+    return healthy
 
 
 def find_endpoints(query: Query, instances: Sequence[CheckServiceNode], view: DatacenterView) -> list[Endpoint]:
     """Return the endpoint of each instance that has one for a response to `query`."""
-    return [endpoint for instance in instances if (endpoint := _find_endpoint(query, instance, view))]
+    families = selectable_families(query.type)
+    return [endpoint for instance in instances if (endpoint := _find_endpoint(query, instance, view, families))]
 
 
 def select_endpoints(query: Query, endpoints: Sequence[Endpoint]) -> list[Endpoint]:
@@ -267,36 +275,27 @@ def select_endpoints(query: Query, endpoints: Sequence[Endpoint]) -> list[Endpoi
     """
     if query.type != SRV:
         families = returned_families(query.type)
-        with_address = [endpoint for endpoint in endpoints if endpoint.address and family_of(endpoint.address) in families]
+        with_address = [endpoint for endpoint in endpoints if len(endpoint.address) in families]
         endpoints = with_address or [endpoint for endpoint in endpoints if endpoint.host]
     return list({endpoint.identity: endpoint for endpoint in reversed(endpoints)}.values())[::-1]
 
 
-def _find_endpoint(query: Query, instance: CheckServiceNode, view: DatacenterView) -> Endpoint | None:
-    families = selectable_families(query.type)
+def _find_endpoint(query: Query, instance: CheckServiceNode, view: DatacenterView, families: Families) -> Endpoint | None:
     node, service = instance.node, instance.service
-    service_address = service_addresses(service, use_wan=view.use_wan).choose(families)
-
-    def create(address: bytes, host: Name, *, is_node_address: bool = False) -> Endpoint:
-        port = service_port(service, use_wan=view.use_wan)
-        identity = (node.node, service_address, port) if query.type == SRV else address or host
-        return Endpoint(instance, address, host, is_node_address, identity)
-
-    if service_address:
-        address = pack_address(service_address)
-        if address:
-            return create(address, ())
-        host = _parse_host_name(service_address)
-        if host != query.name:
-            return create(b"", host) if host else None
-    elif service.address:
+    service_text, address = select_service_address(service, families, use_wan=view.use_wan)
+    if service.address and not service_text:
         return None
-    node_address = node_addresses(node, use_wan=view.use_wan).choose(families)
-    address = pack_address(node_address)
-    if address:
-        return create(address, (), is_node_address=node_address == node.address)
-    host = _parse_host_name(node_address) if node_address else ()
-    return create(b"", host) if host else None
+    host = _parse_host_name(service_text) if service_text and not address else ()
+    is_node_address = False
+    # An alias for the queried name itself would be circular.
+    if not service_text or (host and host == query.name):
+        node_text, address = select_node_address(node, families, use_wan=view.use_wan)
+        host = () if address else _parse_host_name(node_text)
+        is_node_address = not host and node_text == node.address
+    if not address and not host:
+        return None
+    identity = (node.node, service_text, service_port(service, use_wan=view.use_wan)) if query.type == SRV else address or host
+    return Endpoint(instance, address, host, is_node_address, identity)
 
 
 def build_service_groups(
@@ -350,7 +349,7 @@ def _srv_group(
         # The node's name may be invalid in DNS. Then the target is a name that spells the address.
         target = node_name if endpoint.is_node_address and node_name is not None else view.address_name(endpoint.address)
         additional = [address_record(target, endpoint.address, ttl)]
-    if options.enable_additional_node_meta_txt and node_name is not None:
+    if options.enable_additional_node_meta_txt and instance.node.meta and node_name is not None:
         additional += metadata_records(node_name, instance.node, ttl)
     port = service_port(instance.service, use_wan=view.use_wan)
     numbers = _SRV_NUMBERS.pack(_SRV_PRIORITY, _srv_weight(instance), _clamp_uint16(port))
@@ -361,12 +360,14 @@ def _srv_weight(instance: CheckServiceNode) -> int:
     service = instance.service
     if service.weights is None:
         return 1
+    if service.weights.warning == service.weights.passing:
+        return _clamp_uint16(service.weights.passing)
     has_warning = any(check.status == WARNING for check in instance.checks if check.service_id in ("", service.id))
     return _clamp_uint16(service.weights.warning if has_warning else service.weights.passing)
 
 
 def _clamp_uint16(number: int) -> int:
-    return max(0, min(number, 0xFFFF))
+    return 0 if number < 0 else 0xFFFF if number > 0xFFFF else number
 
 
 # --- Name servers and reverse names ----------------------------------------------------------------------------------
@@ -387,7 +388,7 @@ def _name_server_group(node: Node, view: DatacenterView, ttl: int) -> RecordGrou
     if name is None or not _HOST_LABEL.fullmatch(node.node):
         _limited_log.warning("server omitted from NS responses because its name is not a valid host name", node=node.node)
         return None
-    address = pack_address(node_addresses(node, use_wan=view.use_wan).choose(BOTH))
+    _, address = select_node_address(node, BOTH, use_wan=view.use_wan)
     glue = (address_record(name, address, ttl),) if address else ()
     return RecordGroup((Record(view.zone, NS, ttl, (name,)),), glue)
 

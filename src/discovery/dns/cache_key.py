@@ -6,7 +6,7 @@ options such as cookies.
 
 from typing import Final, NamedTuple
 
-from .wire import HEADER, Name
+from .wire import HEADER, Name, encode_name
 
 _RECORD_COUNTS: Final = slice(4, 12)
 _COUNTS_WITHOUT_OPT: Final = b"\0\1\0\0\0\0\0\0"
@@ -28,7 +28,7 @@ class NormalizedQuery(NamedTuple):
 
     def has_name(self, name: Name) -> bool:
         """Return whether the query contains `name` in full. It may contain a compression pointer instead."""
-        return self.name == b"".join(bytes((len(label),)) + label for label in name)
+        return self.name == encode_name(name)[:-1]
 
 
 def normalize_query(packet: bytes, *, ignore_case: bool = True) -> NormalizedQuery | None:

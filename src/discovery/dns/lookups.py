@@ -256,7 +256,7 @@ class Resolver:
             # A response contains one alias only, so the others need not be resolved.
             endpoints = [self._rng.choice(endpoints) if shuffled else endpoints[0]]
             hosts = [endpoints[0].host]
-        resolved_hosts = await self._resolve_hosts(hosts[:_MAX_RESOLVED_HOSTS], aliases_left)
+        resolved_hosts = await self._resolve_hosts(hosts[:_MAX_RESOLVED_HOSTS], aliases_left) if hosts else {}
         groups: list[RecordGroup] = []
         async for selected in in_batches(endpoints):
             groups += build_service_groups(query, selected, view, self._options, ttl=ttl, resolved_hosts=resolved_hosts)

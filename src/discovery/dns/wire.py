@@ -5,6 +5,7 @@ them: it writes compression pointers that exceed their 14 bits, cannot turn comp
 module. Names are tuples of labels without the root, in the sender's letter case.
 """
 
+import functools
 import struct
 from collections.abc import Iterable
 from typing import Final
@@ -47,6 +48,8 @@ MAX_UDP_BYTES: Final = 65467
 """Size of the largest message in a UDP packet."""
 MAX_LABEL_BYTES: Final = 63
 MAX_NAME_BYTES: Final = 255
+MAX_CACHED_NAMES: Final = 2048
+"""Names whose conversions are cached. The name of a node occurs in the responses for all its services."""
 HEADER: Final = struct.Struct("!6H")
 _MAX_ADDITIONAL: Final = 2
 _RECORD_FIELDS: Final = struct.Struct("!HHIH")
@@ -131,7 +134,7 @@ def format_name(name: Name) -> str:
 
 
 def lowercase(name: Name) -> Name:
-    return tuple(label.lower() for label in name)
+    return tuple(map(bytes.lower, name))
 
 
 # --- Decoding --------------------------------------------------------------------------------------------------------
@@ -139,17 +142,30 @@ def lowercase(name: Name) -> Name:
 
 def parse_query(packet: bytes) -> Query:
     """Decode the query of a client. Raises `MalformedMessage`."""
-    _, _, questions, answers, authorities, additional = HEADER.unpack_from(packet)
+    query_id, flags, questions, answers, authorities, additional = HEADER.unpack_from(packet)
     if questions != 1 or answers or authorities or additional > _MAX_ADDITIONAL:
         raise MalformedMessage(
             f"{questions} questions, {answers} answer, {authorities} authority, {additional} additional records"
         )
+    if not additional and (name := _parse_plain_name(packet[HEADER.size : -_UINT16_PAIR.size])):
+        return Query(query_id, flags, name, *_UINT16_PAIR.unpack(packet[-_UINT16_PAIR.size :]))
     message = _parse_message(packet)
     question = message.questions[0]
     name = tuple(question.qname.label)
     if sum(map(len, name)) + len(name) >= MAX_NAME_BYTES or any(len(label) > MAX_LABEL_BYTES for label in name):
         raise MalformedMessage("name is too long")
     return Query(message.header.id, message.header.bitmap, name, question.qtype, question.qclass, _parse_edns(message))
+
+
+def _parse_plain_name(encoded: bytes) -> Name | None:
+    """Return None unless `encoded` is exactly one valid, uncompressed name in ASCII. `dnslib` is much slower."""
+    if len(encoded) > MAX_NAME_BYTES or not encoded.isascii():
+        return None
+    labels = []
+    while encoded and 0 < (size := encoded[0]) <= MAX_LABEL_BYTES:
+        labels.append(encoded[1 : size + 1])
+        encoded = encoded[size + 1 :]
+    return tuple(labels) if encoded == b"\0" else None
 
 
 def _parse_message(packet: bytes) -> DNSRecord:
@@ -314,9 +330,10 @@ def encode_response(query: Query, response: Response, *, compress: bool = True) 
     return bytes(writer.buffer)
 
 
+@functools.lru_cache(maxsize=MAX_CACHED_NAMES)
 def encode_name(name: Name) -> bytes:
     """Encode `name` in full."""
-    return b"".join(bytes((len(label),)) + label for label in name) + b"\0"
+    return b"".join([len(label).to_bytes() + label for label in name]) + b"\0"
 
 
 def encode_pointer(offset: int) -> bytes:
