@@ -9,7 +9,7 @@ from discovery.dns.answers import RecordGroup, RecordSet, SoaPlacement
 from discovery.dns.options import DnsOptions
 from discovery.dns.response_builder import build_response
 from discovery.dns.shuffled_response import shuffle_response
-from discovery.dns.wire import AAAA, SRV, A, Edns, Name, Query, Record
+from discovery.dns.wire import AAAA, SRV, TXT, A, Edns, Name, Query, Record
 
 NAME: Name = (b"web", b"service", b"consul")
 OPTIONS = DnsOptions()
@@ -40,9 +40,8 @@ def record_set(record_type: int, count: int, **options: Any) -> RecordSet:
 @pytest.mark.parametrize(("count", "max_groups"), [(2, 0), (10, 0), (10, 4)])
 def test_response_equals_that_of_builder(record_type: int, edns: Edns | None, tcp: bool, count: int, max_groups: int) -> None:
     query, records = Query(7, 0x0100, NAME, record_type, edns=edns), record_set(record_type, count, max_groups=max_groups)
-    example = build_response(query, records, OPTIONS, random.Random(0), tcp=tcp, serial=1)
     rng = random.Random(3)
-    shuffled = shuffle_response(example, query, records, OPTIONS, rng, tcp=tcp)
+    shuffled = shuffle_response(query, records, OPTIONS, rng, tcp=tcp)
     assert shuffled is not None
     expected = random.Random(3)
     responses = [shuffled.encode() for _ in range(20)]
@@ -66,11 +65,32 @@ def test_response_equals_that_of_builder(record_type: int, edns: Edns | None, tc
 )
 def test_other_responses_are_left_to_builder(records: RecordSet) -> None:
     query = Query(7, 0, NAME, records.groups[0].records[0].type, edns=Edns(1232))
-    example = build_response(query, records, OPTIONS, random.Random(0), tcp=False, serial=1)
-    assert shuffle_response(example, query, records, OPTIONS, random.Random(0), tcp=False) is None
+    assert shuffle_response(query, records, OPTIONS, random.Random(0), tcp=False) is None
 
 
 def test_names_are_left_to_builder_without_compression() -> None:
     options, query, records = DnsOptions(disable_compression=True), Query(7, 0, NAME, A), record_set(A, 3)
-    example = build_response(query, records, options, random.Random(0), tcp=False, serial=1)
-    assert shuffle_response(example, query, records, options, random.Random(0), tcp=False) is None
+    assert shuffle_response(query, records, options, random.Random(0), tcp=False) is None
+
+
+def random_group(record_type: int, number: int, rng: random.Random, *, with_metadata: bool) -> RecordGroup:
+    target = (b"n" * rng.randint(1, 63), *host(number))
+    group = record_group(record_type, number, target)
+    metadata = (Record(target, TXT, 7, (b"\3a=b",)),) if with_metadata else ()
+    return RecordGroup(group.records, group.additional + metadata)
+
+
+def test_random_responses_near_size_limits_equal_those_of_builder() -> None:
+    compared_with_metadata = set()
+    for seed in range(1000):
+        rng = random.Random(seed)
+        record_type, with_metadata = rng.choice([A, AAAA, SRV]), rng.random() < 0.5
+        groups = [random_group(record_type, number, rng, with_metadata=with_metadata) for number in range(rng.randint(2, 12))]
+        records = record_set(record_type, 0, groups=groups)
+        options = DnsOptions(enable_truncate=rng.random() < 0.5, udp_answer_limit=rng.randint(1, 8))
+        query = Query(7, 0x0110, NAME, record_type, edns=rng.choice([None, Edns(rng.randint(400, 1232))]))
+        shuffled = shuffle_response(query, records, options, random.Random(seed), tcp=False)
+        if shuffled is not None:
+            assert shuffled.encode() == build_response(query, records, options, random.Random(seed), tcp=False, serial=1), seed
+            compared_with_metadata.add(with_metadata)
+    assert compared_with_metadata == {False, True}

@@ -6,10 +6,11 @@ end. It then reduces the additional section to one address for each remaining ta
 `udp_answer_limit`, `a_record_limit` and `enable_truncate`; RFC 6891.
 """
 
+import math
 import random
 from collections.abc import Callable, Sequence
 from functools import cache
-from typing import Final
+from typing import Final, TypeVar
 
 import msgspec
 
@@ -24,6 +25,8 @@ _MAX_TCP_ANSWERS: Final = 4096
 _MAX_TCP_SRV: Final = 1024
 _MIN_RECORD_BYTES: Final = 16
 """Size of an A record whose owner name is a compression pointer."""
+
+T = TypeVar("T")
 
 
 class Limits(msgspec.Struct, frozen=True):
@@ -70,17 +73,34 @@ def build_response(
         return encoded
     if len(encoded) > limits.size and not _trim(query, response, limits.size, compress=measure_compressed):
         complete = False
-    # A client that accepts larger responses does not expect that records are missing.
-    if not complete and (options.enable_truncate or limits.reduced or not record_set.allow_partial):
+    if not complete and is_truncation_reported(record_set, options, limits):
         response.flags |= TC
     return encode_response(query, response, compress=compress)
+
+
+def response_flags(record_set: RecordSet, options: DnsOptions) -> int:
+    return (AA if record_set.authoritative else 0) | (RA if options.recursors or record_set.recursion_available else 0)
+
+
+def is_truncation_reported(record_set: RecordSet, options: DnsOptions, limits: Limits) -> bool:
+    """Return whether a response that lacks records has the TC flag."""
+    # A client that accepts larger responses does not expect that records are missing.
+    return options.enable_truncate or limits.reduced or not record_set.allow_partial
+
+
+def sample(items: Sequence[T], count: int, rng: random.Random) -> list[T]:
+    """Return `count` of `items` in random order. `Random.sample` takes longer than the rest of a cached response."""
+    remaining, selected = list(items), []
+    for size in range(len(items), len(items) - count, -1):
+        selected.append(remaining.pop(math.floor(rng.random() * size)))
+    return selected
 
 
 def _select_groups(record_set: RecordSet, limits: Limits, rng: random.Random) -> tuple[Sequence[RecordGroup], bool]:
     """Return the groups for one response, and whether these are all groups that `max_groups` allows."""
     available = min(len(record_set.groups), record_set.max_groups or len(record_set.groups))
     count = min(available, limits.max_answers) if record_set.allow_partial else available
-    groups = rng.sample(record_set.groups, count) if record_set.shuffled else record_set.groups[:count]
+    groups = sample(record_set.groups, count, rng) if record_set.shuffled else record_set.groups[:count]
     return groups, count == available
 
 
@@ -89,7 +109,7 @@ def _assemble(record_set: RecordSet, groups: Sequence[RecordGroup], options: Dns
     additional = [record for group in groups for record in group.additional]
     response = Response(
         rcode=record_set.rcode,
-        flags=(AA if record_set.authoritative else 0) | (RA if options.recursors or record_set.recursion_available else 0),
+        flags=response_flags(record_set, options),
         answer=records,
         authority=[],
         additional=additional + list(record_set.additional),

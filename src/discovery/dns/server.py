@@ -5,7 +5,7 @@ import functools
 import logging
 import random
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Sequence
 from typing import Final
 
 import msgspec
@@ -352,38 +352,24 @@ class DnsServer:
             if not config.options.disable_compression:
                 query = msgspec.structs.replace(query, name=lowercase(query.name))
             result = await config.resolver.resolve(query, lookup, client)
-            encoded = self._encode(config, query, result.record_set, tcp=tcp)
-            if result.watch is not None:
-                self._cache_response(config, cache, normalized.key, query, result, encoded, tcp=tcp)
-            response = encoded[2:]
+            if result.watch is None:
+                return self._encode(config, query, result.record_set, tcp=tcp)[2:]
+            response = self._cache_response(config, cache, normalized.key, query, result, tcp=tcp)
         return response
 
     def _encode(self, config: _Configuration, query: Query, record_set: RecordSet, *, tcp: bool) -> bytes:
         return build_response(query, record_set, config.options, self._rng, tcp=tcp, serial=int(time.time()))
 
     def _cache_response(
-        self,
-        config: _Configuration,
-        cache: ResponseCache,
-        key: bytes,
-        query: Query,
-        result: LookupResult,
-        encoded: bytes,
-        *,
-        tcp: bool,
-    ) -> None:
+        self, config: _Configuration, cache: ResponseCache, key: bytes, query: Query, result: LookupResult, *, tcp: bool
+    ) -> bytes:
+        """Add the result of a lookup to the cache, and return a first response without its id."""
         assert result.watch is not None
-
-        @functools.cache
-        def find_encoder() -> Callable[[], bytes]:
-            """Prepare the encoding of further responses, when the first one is needed."""
-            shuffled = shuffle_response(encoded, query, result.record_set, config.options, self._rng, tcp=tcp)
-            if shuffled is not None:
-                return shuffled.encode
-            return functools.partial(self._encode, config, query, result.record_set, tcp=tcp)
-
+        shuffled = shuffle_response(query, result.record_set, config.options, self._rng, tcp=tcp)
+        encode = shuffled.encode if shuffled else functools.partial(self._encode, config, query, result.record_set, tcp=tcp)
+        encoded = encode()
         cached = CachedResponse(
-            lambda: find_encoder()(),
+            encode,
             encoded,
             watch=result.watch,
             has_variants=result.record_set.has_variants,
@@ -391,6 +377,7 @@ class DnsServer:
             valid_until=asyncio.get_running_loop().time() + min(MAX_AGE_SECONDS, result.valid_seconds),
         )
         cache.add(key, cached)
+        return encoded[2:]
 
     async def _forward(
         self, config: _Configuration, packet: bytes, query: Query, default: RecordSet, client: str, *, tcp: bool

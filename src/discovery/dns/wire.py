@@ -41,6 +41,7 @@ TC: Final = 0x0200
 RD: Final = 0x0100
 RA: Final = 0x0080
 CD: Final = 0x0010
+_COPIED_FLAGS: Final = OPCODE | RD | CD
 
 MAX_MESSAGE_BYTES: Final = 4096
 """Size of the largest message that is decoded."""
@@ -324,10 +325,16 @@ def encode_response(query: Query, response: Response, *, compress: bool = True) 
     if query.edns is not None:
         writer.buffer += encode_opt(query.edns, response.subnet_scoped)
         extra += 1
-    flags = QR | query.flags & (OPCODE | RD | CD) | response.flags | response.rcode
+    flags = QR | query.flags & _COPIED_FLAGS | response.flags | response.rcode
     counts = (1, len(response.answer), len(response.authority), extra)
     HEADER.pack_into(writer.buffer, 0, query.id, flags, *counts)
     return bytes(writer.buffer)
+
+
+def encode_head(query: Query, flags: int, *, answers: int, additional: int) -> bytes:
+    """Return the header and the question of a response without an authority section. `flags` includes the response code."""
+    header = HEADER.pack(query.id, QR | query.flags & _COPIED_FLAGS | flags, 1, answers, 0, additional)
+    return header + encode_name(query.name) + _UINT16_PAIR.pack(query.type, query.question_class)
 
 
 @functools.lru_cache(maxsize=MAX_CACHED_NAMES)
