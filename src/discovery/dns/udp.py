@@ -41,22 +41,28 @@ class UdpListener:
         self._socket.close()
 
     def _on_readable(self) -> None:
-        receive, handler = self._receive, self._handler
-        now = self._loop.time()
-        for _ in range(MAX_BATCH):
-            try:
-                packet, client = receive(MAX_MESSAGE_BYTES + 1)
-            except (BlockingIOError, InterruptedError):
-                return
-            except OSError as error:
-                # The kernel reports with this error that an earlier response was not delivered.
-                handler.record_dropped(str(error))
-                continue
-            response = handler.find_cached_response(packet, client[0], now, tcp=False)
+        handler, now = self._handler, self._loop.time()
+        # Each step runs for the whole batch, because lookups are much slower if they alternate with system calls.
+        queries = self._receive_batch()
+        responses = [handler.find_cached_response(packet, client[0], now, tcp=False) for packet, client in queries]
+        for (packet, client), response in zip(queries, responses, strict=True):
             if response is not None:
                 self._send_to(client, response)
             else:
                 handler.handle_query(packet, client[0], partial(self._send_to, client), tcp=False)
+
+    def _receive_batch(self) -> list[tuple[bytes, Any]]:
+        """Return the waiting packets, each with its client."""
+        queries = []
+        for _ in range(MAX_BATCH):
+            try:
+                queries.append(self._receive(MAX_MESSAGE_BYTES + 1))
+            except (BlockingIOError, InterruptedError):
+                break
+            except OSError as error:
+                # The kernel reports with this error that an earlier response was not delivered.
+                self._handler.record_dropped(str(error))
+        return queries
 
     def _send_to(self, client: Any, response: bytes) -> None:
         if not response:
