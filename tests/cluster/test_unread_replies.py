@@ -10,7 +10,7 @@ from discovery.model.requests import KeyRequest
 from discovery.transport.connection_types import RPC_MULTIPLEXED
 from discovery.wire import go_msgpack, msgpack_rpc, yamux
 
-from .agents import SERVER_PORT, Agent, Cluster, running
+from .agents import SERVER_PORT, Agent, Cluster, running, until
 from .bulk_writes import write_many
 
 KEYS = 50_000
@@ -50,3 +50,16 @@ def test_unread_lists_need_limited_memory(tmp_path: Path) -> None:
         # This read waits for all earlier ones that the server is willing to start.
         assert len(server.http("GET", "/v1/kv/many/?keys", timeout=120)) == KEYS
         assert read_peak_megabytes(server) - before < 128
+
+
+def test_unread_forwarded_lists_close_their_connection(tmp_path: Path) -> None:
+    """A follower has its own copy of each reply. All of them together would need 1 GB."""
+    with running(Cluster(tmp_path, 2, flags=["-hcl=performance { raft_multiplier = 3 }"])) as cluster:
+        (follower,) = cluster.followers()
+        for number in range(200):
+            follower.put(f"many/{number}", bytes(20_000))
+        before = read_peak_megabytes(follower)
+        with socket.create_connection((follower.address, SERVER_PORT)) as connection:
+            connection.sendall(encode_listings())
+            until(lambda: "closing connection" in follower.log(), "the end of the connection")
+        assert read_peak_megabytes(follower) - before < 512

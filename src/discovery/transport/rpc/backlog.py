@@ -7,13 +7,15 @@ reads, and the rows that wait for this count as memory of the connection (`RpcBu
 import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, Callable
+from contextlib import nullcontext
 from contextvars import ContextVar
-from typing import Final
+from typing import Any, Final
+from weakref import WeakKeyDictionary
 
 from discovery.tasks import get_scheduler, release_in_steps
 from discovery.transport.connection import Connection
 
-from .buffers import RpcBuffers
+from .buffers import MAX_TOTAL_BYTES, RpcBuffers
 from .long_messages import encode_in_parts
 
 _MAX_UNSENT_BYTES: Final = 4 << 20
@@ -22,6 +24,13 @@ _MAX_WAITING_BYTES: Final = 16 << 20
 """Size of the replies that wait to be encoded from which no further long list is read from the store."""
 _ROW_BYTES: Final = 32
 """Estimated memory for one row of a reply that is not encoded yet. The row shares most of its data with the store."""
+_SHORT_REPLY_BYTES: Final = 64 * _ROW_BYTES
+_MAX_LONG_REPLIES: Final = 8
+"""Number of longer replies whose parts alternate. The client has to store all of them until they are complete."""
+_DECODED_FACTOR: Final = 3
+"""Estimated memory for the decoded reply of another server, relative to its encoded size."""
+_MAX_COUNTED_BYTES: Final = MAX_TOTAL_BYTES // 3
+"""Limit for the estimate of one reply, so that a client can read any single one."""
 
 caller_backlog: Final[ContextVar["Backlog | None"]] = ContextVar("caller_backlog", default=None)
 """Backlog of the connection whose call is being executed. None: the request is from this agent."""
@@ -36,29 +45,40 @@ class Backlog:
         self._get_unsent_bytes = get_unsent_bytes
         self._waiting: deque[asyncio.Future[None]] = deque()
         self._waiting_bytes = 0
+        self._forwarded_bytes: WeakKeyDictionary[Any, int] = WeakKeyDictionary()
+        """Memory of the replies of other servers, by the task that will encode them."""
+        self._long_replies = asyncio.Semaphore(_MAX_LONG_REPLIES)
         self._is_resuming = False
         self.accepts_long_reply = asyncio.Event()
         """Set while few rows wait to be encoded."""
         self.accepts_long_reply.set()
 
+    def count_forwarded(self, encoded_bytes: int) -> None:
+        """Record that the reply to the present call is from another server, so that it shares no data with the store."""
+        self._forwarded_bytes[asyncio.current_task()] = encoded_bytes * _DECODED_FACTOR
+
     async def encode(self, reply: object) -> AsyncGenerator[bytes, None]:
         """Yield the encoded reply in parts, each when the client has read most of the previous ones."""
-        size = _count_rows(reply) * _ROW_BYTES
+        size = min(self._forwarded_bytes.pop(asyncio.current_task(), 0) or _count_rows(reply) * _ROW_BYTES, _MAX_COUNTED_BYTES)
         self._add_waiting(size)
         try:
-            await self._wait_for_time_and_space()
-            part_count = 0
-            async for part in encode_in_parts(reply):
-                if part_count:
-                    self._add_waiting(len(part))
-                    try:
-                        await self._wait_for_space()
-                    finally:
-                        self._add_waiting(-len(part))
-                yield part
-                part_count += 1
+            async with self._long_replies if size > _SHORT_REPLY_BYTES else nullcontext():
+                await self._wait_for_time_and_space()
+                part_count = 0
+                async for part in encode_in_parts(reply):
+                    if part_count:
+                        await self._wait_with_part(len(part))
+                    yield part
+                    part_count += 1
             if part_count > 1:
                 await release_in_steps(reply)
+        finally:
+            self._add_waiting(-size)
+
+    async def _wait_with_part(self, size: int) -> None:
+        self._add_waiting(size)
+        try:
+            await self._wait_for_space()
         finally:
             self._add_waiting(-size)
 
@@ -78,6 +98,8 @@ class Backlog:
         if not change:
             return
         self._waiting_bytes += change
+        if self._connection is not None and not self._has_space():
+            self._report_size()
         if self._waiting_bytes < _MAX_WAITING_BYTES:
             self.accepts_long_reply.set()
         else:
@@ -105,7 +127,6 @@ class Backlog:
         if self._waiting or not self._has_space():
             resumed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
             self._waiting.append(resumed)
-            self._report_size()
             await resumed
 
     def _resume_next(self) -> None:

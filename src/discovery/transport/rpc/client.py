@@ -16,6 +16,7 @@ from discovery.transport.connection_types import RPC_MULTIPLEXED
 from discovery.transport.dialer import Dialer
 from discovery.wire import go_msgpack, msgpack_rpc, yamux
 
+from .backlog import caller_backlog
 from .long_messages import decode_message
 from .multiplex import KEEP_ALIVE_SECONDS, MultiplexedConnection
 
@@ -24,6 +25,8 @@ log = logging.getLogger(__name__)
 MAX_REPLY_BYTES: Final = 256 << 20
 """Limit for one reply, which may contain the whole catalog or all keys."""
 
+_SHORT_REPLY_BYTES: Final = 4096
+"""Size up to which the memory of a forwarded reply is not counted, so that usual calls cost nothing."""
 _MAX_IDLE_STREAMS: Final = 32
 _MAX_IDLE_SECONDS: Final = 120.0
 """Time without a call after which a connection is closed."""
@@ -86,6 +89,8 @@ class RpcPool:
         except TimeoutError as error:
             sent = connection is not None
             raise NoReply(address, sent, f"no reply within {timeout:g} s") from error
+        if len(reply) > _SHORT_REPLY_BYTES and (backlog := caller_backlog.get()) is not None:
+            backlog.count_forwarded(len(reply))
         try:
             return await decode_message(reply, method.reply_type)
         except go_msgpack.DecodeError as error:
