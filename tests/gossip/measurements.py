@@ -7,9 +7,11 @@ dead than without it. `PLAIN_SWIM` disables Lifeguard's extensions.
 """
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from statistics import mean, median
+
+from msgspec.structs import replace
 
 from discovery.gossip.events import MemberFailed
 from discovery.gossip.timing import LAN, Timing

@@ -1,8 +1,9 @@
 """Test rig for one `Serf` core. The test plays all other nodes and inspects every packet that the core sends."""
 
 import random
-from dataclasses import replace
 from typing import Any, TypeVar
+
+from msgspec.structs import replace
 
 from discovery.gossip import serf_messages
 from discovery.gossip.codec import encode, unpack

@@ -6,8 +6,10 @@ The pool consists of `Serf` cores. It can also simulate partitions, crashes and 
 import heapq
 import random
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import Any
+
+from msgspec.structs import replace
 
 from discovery.gossip.events import Event, MemberStatus
 from discovery.gossip.members import Address

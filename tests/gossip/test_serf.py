@@ -2,11 +2,11 @@
 
 import base64
 import random
-from dataclasses import replace
 from typing import Any, cast
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
 from discovery.gossip import keys, serf_messages
 from discovery.gossip.codec import pack, unpack

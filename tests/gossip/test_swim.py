@@ -2,10 +2,10 @@
 
 import random
 from collections.abc import Sequence
-from dataclasses import replace
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
 from discovery.gossip.broadcasts import BroadcastQueue
 from discovery.gossip.codec import encode

@@ -8,11 +8,11 @@ import struct
 import time
 from collections.abc import Sequence
 from contextlib import AsyncExitStack, suppress
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
 import uvloop
+from msgspec.structs import replace
 
 from discovery.gossip.codec import encode
 from discovery.gossip.messages import Compressed, NodeRecord, Ping

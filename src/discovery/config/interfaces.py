@@ -5,9 +5,10 @@ import ipaddress
 import socket
 import sys
 from collections.abc import Iterator
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, TypeAlias
+
+import msgspec
 
 IpAddress: TypeAlias = ipaddress.IPv4Address | ipaddress.IPv6Address
 
@@ -17,8 +18,7 @@ _ROUTE_TABLE: Final = Path("/proc/net/route")
 _DOCUMENTATION_NETWORK: Final = ipaddress.ip_network("192.0.2.0/24")
 
 
-@dataclass(frozen=True, slots=True)
-class InterfaceAddress:
+class InterfaceAddress(msgspec.Struct, frozen=True):
     name: str
     address: IpAddress
     prefix: int

@@ -4,7 +4,6 @@ Source: Consul documentation (agent configuration: sources and their order).
 """
 
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
@@ -27,8 +26,7 @@ from .validate import validate
 from .warnings import find_deprecation_warnings, find_warnings
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Sources:
+class Sources(msgspec.Struct, frozen=True, kw_only=True):
     """Configuration sources of a command line. A reload reads them again."""
 
     dev: bool = False
@@ -38,16 +36,15 @@ class Sources:
     """Value of `-config-format`: `hcl`, `json`, or empty to use the extension of each file."""
     fragments: tuple[str, ...] = ()
     """Values of `-hcl`."""
-    flags: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    flags: Mapping[str, tuple[str, ...]] = msgspec.field(default_factory=dict)
     """Values of the other flags, by the path of their key. A repeated flag has several values."""
 
 
-@dataclass(frozen=True, slots=True)
-class LoadedConfig:
+class LoadedConfig(msgspec.Struct, frozen=True):
     options: Options
     warnings: tuple[str, ...]
     """One line each. Each option that is set but has no effect is named once."""
-    locations: Mapping[str, str] = field(default_factory=dict)
+    locations: Mapping[str, str] = msgspec.field(default_factory=dict)
     """Where each key was set: `file:line:column`, or the flag."""
     secrets: frozenset[str] = frozenset()
     """Configured tokens, keys and passwords. They must not appear in responses, logs and messages."""

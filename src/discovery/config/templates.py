@@ -9,8 +9,9 @@ Source: go-sockaddr's documentation of its template functions.
 import ipaddress
 import re
 from collections.abc import Callable, Mapping
-from dataclasses import replace
 from typing import Final, TypeAlias
+
+from msgspec.structs import replace
 
 from .interfaces import InterfaceAddress, IpAddress
 

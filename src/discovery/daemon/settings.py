@@ -2,11 +2,11 @@
 
 import ssl
 from collections.abc import Callable, Sequence
-from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
 import msgspec
+from msgspec.structs import replace
 
 from discovery.acl.settings import AccessOptions, TokenSlots
 from discovery.config.options import Options

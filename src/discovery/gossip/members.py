@@ -10,11 +10,12 @@ node fail for good nor make its later messages ineffective.
 
 import random
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
 from enum import Enum, auto
 from functools import lru_cache
 from ipaddress import IPv6Address, ip_address
 from typing import Final
+
+import msgspec
 
 from .codec import MalformedMessage
 from .messages import Alive, Dead, NodeRecord, NodeState, Suspect
@@ -61,8 +62,7 @@ def pack_ip(text: str) -> bytes:
     return ip_address(text).packed
 
 
-@dataclass(slots=True, eq=False)
-class Node:
+class Node(msgspec.Struct, eq=False):
     """State of one node as this node sees it.
 
     `suspicion` and `suspicion_timer` are set exactly while the state is suspect. `state_changed_at` is the time of the last

@@ -1,7 +1,8 @@
 """Encoding and decoding of UDP packets."""
 
-from dataclasses import dataclass
 from typing import Final, NamedTuple
+
+import msgspec
 
 from .codec import (
     COMPOUND_OVERHEAD,
@@ -40,8 +41,7 @@ class Packet(NamedTuple):
     destination: Address
 
 
-@dataclass(frozen=True, slots=True)
-class DecodedPacket:
+class DecodedPacket(msgspec.Struct, frozen=True):
     """Messages of a packet, and the errors in the rest of it."""
 
     messages: list[bytes]

@@ -7,9 +7,9 @@ operations, and name conflicts.
 import math
 import random
 from collections.abc import Callable
-from dataclasses import dataclass, field
 from typing import Final, Protocol
 
+import msgspec
 import re2
 
 from . import keys
@@ -55,12 +55,11 @@ class QueryContext(Protocol):
     def on_keyring_changed(self) -> None: ...
 
 
-@dataclass(slots=True)
-class _PendingQuery:
+class _PendingQuery(msgspec.Struct):
     """Query of this node that waits for responses."""
 
     expected: int
-    responses: dict[str, bytes] = field(default_factory=dict)
+    responses: dict[str, bytes] = msgspec.field(default_factory=dict)
     on_finished: Callable[[dict[str, bytes]], None] = lambda _: None
 
 

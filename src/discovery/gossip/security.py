@@ -7,8 +7,9 @@ bytes are the additional authenticated data. Packets have none.
 
 import random
 from collections.abc import Iterable
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
+
+import msgspec
 
 from .codec import compress_message
 from .messages import Kind
@@ -131,8 +132,7 @@ def _remove_padding(plaintext: bytes) -> bytes:
     return plaintext[:-padding]
 
 
-@dataclass(slots=True)
-class Protection:
+class Protection(msgspec.Struct):
     """Encryption and compression of gossip.
 
     `verify_incoming` and `verify_outgoing` are only turned off while encryption is being introduced.

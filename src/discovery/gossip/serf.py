@@ -14,8 +14,9 @@ Only an intent makes a member "left". SWIM's state LEFT does not: every host can
 import math
 import random
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
 from typing import Final
+
+import msgspec
 
 from . import serf_messages
 from .broadcasts import BroadcastQueue
@@ -95,14 +96,13 @@ def accept_all_members(members: Sequence[Member]) -> None:
     """Accept all members. This is the default merge check."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class SerfOptions:
+class SerfOptions(msgspec.Struct, frozen=True, kw_only=True):
     """Options of a Serf member. All times are in seconds."""
 
     name: str
     address: Address
     """Address at which other members reach this one."""
-    tags: dict[str, str] = field(default_factory=dict)
+    tags: dict[str, str] = msgspec.field(default_factory=dict)
     incarnation: int = 1
     """First incarnation. If it is higher than in earlier runs, recorded messages of these have no effect."""
     timing: Timing = LAN
@@ -116,8 +116,7 @@ class SerfOptions:
     leave_propagate_delay: float = 3.0
 
 
-@dataclass(slots=True, eq=False)
-class _MemberState:
+class _MemberState(msgspec.Struct, eq=False):
     """Member of the pool.
 
     `status_ltime` is the Lamport time of the latest intent about it. `left_at` is the time at which it failed or left.
@@ -154,8 +153,7 @@ def _create_member(name: str, address: Address, tags: dict[str, str], status: Me
     )
 
 
-@dataclass(frozen=True, slots=True)
-class _RecentIntent:
+class _RecentIntent(msgspec.Struct, frozen=True):
     """Latest intent about a node that is not known yet."""
 
     status: MemberStatus

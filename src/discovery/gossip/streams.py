@@ -5,10 +5,10 @@ of a header, the announced number of node maps, and the user state as raw bytes.
 """
 
 from collections.abc import Generator, Iterator
-from dataclasses import dataclass
 from typing import Any, Final, TypeVar
 
 import msgpack
+import msgspec
 
 from .codec import (
     MAX_STREAM_BYTES,
@@ -39,8 +39,7 @@ _MAX_CONTAINERS: Final = 8
 """Limit for the maps and lists in one struct. Those of memberlist have none."""
 
 
-@dataclass(frozen=True, slots=True)
-class StreamLimits:
+class StreamLimits(msgspec.Struct, frozen=True):
     """Limits for received streams. `nodes` is the highest number of nodes in a push/pull. The other limits follow from it."""
 
     nodes: int = MAX_NODES
@@ -75,8 +74,7 @@ class StreamError(ValueError):
     """Invalid or rejected content of a stream. The text is sent to the peer."""
 
 
-@dataclass(frozen=True, slots=True)
-class PushPull:
+class PushPull(msgspec.Struct, frozen=True):
     """State that one side of a push/pull sends. `join` is set while a node joins."""
 
     join: bool
@@ -84,8 +82,7 @@ class PushPull:
     user_state: bytes
 
 
-@dataclass(frozen=True, slots=True)
-class UserMessage:
+class UserMessage(msgspec.Struct, frozen=True):
     data: bytes
 
 

@@ -28,7 +28,6 @@ import math
 import random
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, NamedTuple, Protocol
 
@@ -231,8 +230,7 @@ class InboundStream:
         return self._respond(message, now)
 
 
-@dataclass(slots=True)
-class _Probe:
+class _Probe(msgspec.Struct):
     """Ping without an ack so far.
 
     `is_indirect` is set once other nodes were asked to ping the node, `has_successor` once the next probe started in parallel.
@@ -241,7 +239,7 @@ class _Probe:
     node: Node
     seq_no: int
     sent_at: float
-    timers: list[Timer] = field(default_factory=list)
+    timers: list[Timer] = msgspec.field(default_factory=list)
     is_indirect: bool = False
     has_successor: bool = False
     expected_nacks: int = 0

@@ -1,10 +1,10 @@
 """Timing of the gossip protocol: memberlist's defaults for LAN and WAN, and Consul's for `-dev`."""
 
-from dataclasses import dataclass, replace
+import msgspec
+from msgspec.structs import replace
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Timing:
+class Timing(msgspec.Struct, frozen=True, kw_only=True):
     """Intervals and timeouts in seconds. The first six fields are those of Consul's `gossip_lan` and `gossip_wan`."""
 
     gossip_interval: float = 0.2

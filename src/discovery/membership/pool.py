@@ -11,10 +11,11 @@ import random
 import socket
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
 from ipaddress import ip_address
 from pathlib import Path
 from typing import Final
+
+import msgspec
 
 from discovery.gossip.events import (
     ClaimRefuted,
@@ -97,8 +98,7 @@ class JoinFailed(RequestFailed):
         super().__init__(f"{count} occurred:\n{lines}\n")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PoolOptions:
+class PoolOptions(msgspec.Struct, frozen=True, kw_only=True):
     """Options of a gossip pool. All times are in seconds."""
 
     name: str
@@ -108,7 +108,7 @@ class PoolOptions:
     port: int
     """0 selects a free port."""
     timing: Timing = LAN
-    tags: dict[str, str] = field(default_factory=dict)
+    tags: dict[str, str] = msgspec.field(default_factory=dict)
     keyring: Sequence[bytes] | None = None
     """Keys of 16, 24 or 32 bytes, primary first."""
     verify_incoming: bool = True

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import Final
+
+import msgspec
 
 DEAD_LEADER_GRACE_LEASES: Final = 1.25
 """Number of lease timeouts for which followers support a leader after its last message, if its process was reported dead.
@@ -12,8 +13,7 @@ If the report is wrong, the leader's lease remains safe as long as clock rates d
 """
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Options:
+class Options(msgspec.Struct, frozen=True, kw_only=True):
     """Timeouts in seconds with Consul's meaning, and sizes in bytes. `raft_multiplier` scales the timeouts."""
 
     heartbeat_timeout: float = 1.0
@@ -75,8 +75,7 @@ class Options:
         )
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Timings:
+class Timings(msgspec.Struct, frozen=True, kw_only=True):
     """Timeouts of `Options` after scaling, in seconds."""
 
     heartbeat_timeout: float

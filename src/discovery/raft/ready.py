@@ -10,13 +10,12 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+import msgspec
 
 from .messages import Entry, HardState, InstallSnapshot, Message, SnapshotMeta
 
 
-@dataclass(slots=True, kw_only=True)
-class Ready:
+class Ready(msgspec.Struct, kw_only=True):
     """Bundle of pending actions. Execute each of them once."""
 
     write_id: int | None = None
@@ -27,15 +26,15 @@ class Ready:
     hard_state: HardState | None = None
     entries: tuple[Entry, ...] = ()
     """Entries to store in one atomic write with `hard_state`. They replace all stored entries from the first index on."""
-    messages: list[Message] = field(default_factory=list)
-    messages_after_persist: list[Message] = field(default_factory=list)
+    messages: list[Message] = msgspec.field(default_factory=list)
+    messages_after_persist: list[Message] = msgspec.field(default_factory=list)
     committed: tuple[Entry, ...] = ()
     """Entries to apply in order. Report them with `Raft.applied`."""
-    reads: list[tuple[int, int]] = field(default_factory=list)
+    reads: list[tuple[int, int]] = msgspec.field(default_factory=list)
     """(token, index) of confirmed reads. The caller may respond when the state machine has applied `index`."""
-    reads_failed: list[int] = field(default_factory=list)
+    reads_failed: list[int] = msgspec.field(default_factory=list)
     """Tokens of reads that failed because this server lost its leadership."""
-    snapshots_to_send: list[InstallSnapshot] = field(default_factory=list)
+    snapshots_to_send: list[InstallSnapshot] = msgspec.field(default_factory=list)
     """Headers of snapshots to stream to their targets. Report the result of each with `Raft.report_snapshot`."""
     install_snapshot: SnapshotMeta | None = None
     """Snapshot to restore. Then restart the stored log after it and call `Raft.snapshot_installed`.

@@ -18,9 +18,10 @@ import struct
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+
+import msgspec
 
 from discovery.model.identifiers import ServerId
 from discovery.raft.errors import InvariantViolated
@@ -66,8 +67,7 @@ _Row = tuple[int, int, int, int, bytes, int]
 """Index, term, kind, write number, data, and CRC over these fields. Damaged rows may contain other types."""
 
 
-@dataclass(frozen=True, slots=True)
-class StoredLog:
+class StoredLog(msgspec.Struct, frozen=True):
     """Content of a stored log. `entries` follow `base_index`, up to which the log was deleted."""
 
     hard_state: HardState

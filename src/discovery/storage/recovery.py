@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+
+import msgspec
 
 from discovery.raft.messages import Entry, HardState, SnapshotMeta
 from discovery.raft.restart import is_contiguous
@@ -13,8 +14,7 @@ from .log import LogStore, StoredLog
 from .snapshots import Load, SnapshotStore, read_all
 
 
-@dataclass(frozen=True, slots=True)
-class RecoveredState:
+class RecoveredState(msgspec.Struct, frozen=True):
     """Stored state from which `raft.core.Raft` starts."""
 
     hard_state: HardState

@@ -11,8 +11,9 @@ up to this frame. The frames after an invalid one can therefore still be checked
 from __future__ import annotations
 
 import struct
-from dataclasses import dataclass
 from pathlib import Path
+
+import msgspec
 
 from .errors import CorruptLog
 
@@ -21,8 +22,7 @@ FRAME_HEADER_SIZE = 24
 MAGIC_LITTLE_ENDIAN, MAGIC_BIG_ENDIAN = 0x377F0682, 0x377F0683
 
 
-@dataclass(frozen=True, slots=True)
-class _Frame:
+class _Frame(msgspec.Struct, frozen=True):
     commits: bool
     intact: bool
 
