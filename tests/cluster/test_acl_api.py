@@ -1,5 +1,7 @@
 """The endpoints below `/v1/acl/` of a running server. The statuses and texts are those of Consul 1.8.7."""
 
+import contextlib
+import http.client
 import json
 from collections.abc import Iterator
 from pathlib import Path
@@ -7,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from .agents import Agent, until
+from .agents import HTTP_PORT, Agent, until
 
 MANAGEMENT = "5a1d2f6e-7b3c-4d58-9e21-0c4b8f7a6d13"
 UNKNOWN = "77777777-2222-3333-4444-555555555555"
@@ -174,3 +176,14 @@ def test_newer_api_lists_secrets_only_for_acl_write(server: Agent, tmp_path: Pat
         assert [call(agent, "GET", f"acl/policy/{UNKNOWN}")[0] for agent in (client, server)] == [404, 403]
     finally:
         client.kill()
+
+
+@pytest.mark.parametrize("method", ["GET", "DELETE"])
+@pytest.mark.parametrize(("description", "name"), [("ci", 'token "ci"'), ("", "token")])
+def test_refusal_names_where_the_token_came_from(server: Agent, method: str, description: str, name: str) -> None:
+    secret = call(server, "PUT", "acl/token", {"Description": description})[1]["SecretID"]
+    assert f"({name} from parameter token; grant it with: " in call(server, method, "kv/a", token=secret)[1]
+    with contextlib.closing(http.client.HTTPConnection(server.address, HTTP_PORT)) as connection:
+        for header, value in (("X-Consul-Token", secret), ("Authorization", f"Bearer {secret}")):
+            connection.request(method, "/v1/kv/a", headers={header: value})
+            assert f"({name} from header {header}; grant it with: " in connection.getresponse().read().decode()

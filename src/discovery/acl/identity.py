@@ -1,5 +1,6 @@
 """Token of a request together with its permissions, and the error for missing ones."""
 
+import re
 from typing import Final, Protocol
 
 import msgspec
@@ -36,6 +37,16 @@ _REFUSALS: Final = ("Permission denied", "ACL not found")
 def is_refusal(error: DiscoveryError) -> bool:
     """Return whether `error` refuses a request because of its token. Errors of other agents arrive only as text."""
     return any(text in error.text for text in _REFUSALS)
+
+
+_ADVICE: Final = re.compile(r"(; |\()(?=grant it with: |a rule for )")
+
+
+def add_token_source(text: str, source: str) -> str:
+    """Add where the token came from to the text of `Identity.denial`. Only the agent that received the request knows this."""
+    if "token with AccessorID" not in text:
+        return text
+    return _ADVICE.sub(lambda start: f"(token from {source}; " if start[0] == "(" else f" from {source}; ", text, count=1)
 
 
 UNKNOWN_ACCESSOR: Final = "unknown"

@@ -355,7 +355,9 @@ async def _check_and_handle(route: Route, handler: Handler, context: RequestCont
 def _failure_reply(error: Exception, request: HttpRequest, route: Route, context: RequestContext | None) -> Reply:
     """Return the reply for an error of a handler."""
     if isinstance(error, DiscoveryError):
-        return error_reply(error, with_meta=context is not None and route.meta_on_error and request.method == "GET")
+        if context is None:
+            return error_reply(error, with_meta=False)
+        return error_reply(error, with_meta=route.meta_on_error and request.method == "GET", token_source=context.token_source)
     return internal_error_reply(error, request.method, split_target(request.target)[0] if context is None else context.path)
 
 

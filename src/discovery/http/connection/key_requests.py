@@ -198,7 +198,7 @@ class KeyRequests:
 
     def _encode_error(self, request: HttpRequest, error: Exception) -> bytes:
         if isinstance(error, DiscoveryError):
-            reply = error_reply(error, with_meta=False)
+            reply = error_reply(error, with_meta=False, token_source=self._create_context(request).token_source)
         else:
             reply = internal_error_reply(error, request.method, _ROUTE)
         return date_header().join(self._encode(request, reply))
@@ -223,7 +223,7 @@ class KeyRequests:
             request = RequestParser().parse(head, "")
         except MalformedRequest:
             return None
-        context = RequestContext(self._api, request, _ROUTE, "", request.target.partition("?")[2])
+        context = self._create_context(request)
         if not self._is_suitable(request) or context.datacenter != self._datacenter:
             return None
         raw = "raw" in context.params
@@ -231,6 +231,9 @@ class KeyRequests:
         response = self._create_format(request, raw=raw) if is_read else self._encode(request, self._api.true_reply)[1]
         sample = self._metrics.sample(request.method, _ROUTE)
         return _Template(request, context.own_token, "stale" in context.params, raw, response, sample)
+
+    def _create_context(self, request: HttpRequest) -> RequestContext:
+        return RequestContext(self._api, request, _ROUTE, "", request.target.partition("?")[2])
 
     def _is_suitable(self, request: HttpRequest) -> bool:
         """Return whether no header and no option needs a decision for each request."""

@@ -112,6 +112,15 @@ class RequestContext:
         """Token that the request itself contains."""
         return self.params.get("token") or self.request.head.token
 
+    @property
+    def token_source(self) -> str:
+        """Where `token` came from, for the text of a refusal."""
+        if self.params.get("token"):
+            return "parameter token"
+        if self.request.head.token:
+            return "header X-Consul-Token" if self.request.headers.get("X-Consul-Token") else "header Authorization"
+        return "acl.tokens.default of the agent"
+
     async def identify(self) -> Identity:
         """Return the token of the request with its permissions. Raises `TokenUnknown`."""
         return await self.api.identities.resolve(self.token)

@@ -2,7 +2,7 @@
 
 import logging
 
-from discovery.acl.identity import is_refusal
+from discovery.acl.identity import add_token_source, is_refusal
 from discovery.model.errors import DiscoveryError, InvalidRequest, NoLeader
 from discovery.telemetry import fields
 
@@ -22,16 +22,18 @@ def text_reply(status: int, text: str, *, headers: bytes = b"", close: bool = Fa
     return Reply(status, text.encode("utf-8", "replace"), ERROR_TEXT if text else NO_TYPE, headers, close=close or status == 413)
 
 
-def error_reply(error: DiscoveryError, *, with_meta: bool) -> Reply:
+def error_reply(error: DiscoveryError, *, with_meta: bool, token_source: str = "") -> Reply:
     """Return the reply for an expected error.
 
     `with_meta`: include the query headers with zero values in errors of servers, as some of Consul's endpoints do.
+    A refusal names `token_source`.
     """
     headers = EMPTY_META_HEADERS if with_meta and error.status in (403, 500) and not isinstance(error, InvalidRequest) else b""
     if isinstance(error, NoLeader) and error.reason:
         return text_reply(500, f"{error.text} ({error.reason})", headers=headers + header("X-Consul-Reason", error.reason))
     status = 403 if error.status == 500 and is_refusal(error) else error.status
-    return text_reply(status, error.text, headers=headers)
+    text = add_token_source(error.text, token_source) if status == 403 and token_source else error.text
+    return text_reply(status, text, headers=headers)
 
 
 def internal_error_reply(error: Exception, method: str, path: str) -> Reply:
