@@ -8,7 +8,7 @@ Consul's servers do not know the method for batches. After they have refused it,
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Hashable, Sequence
+from collections.abc import Awaitable, Callable, Generator, Hashable, Sequence
 from typing import Any, Final, cast
 from weakref import WeakValueDictionary
 
@@ -84,7 +84,11 @@ class BatchClient:
         """Execute a write like `RpcPool.call`. It continues if the caller is cancelled."""
         (outcome,) = await self.call_many(address, method, (request,))
         if isinstance(outcome, Exception):
-            raise outcome
+            try:
+                raise outcome
+            finally:
+                # The traceback refers to this frame. With a reference back, both and the request would remain in memory.
+                del outcome
         return outcome
 
     async def call_many(self, address: str, method: Method[Any, Any], requests: Sequence[object]) -> list[Any]:
@@ -152,6 +156,8 @@ class BatchServer:
     def __init__(self, dispatch: Dispatch, dispatch_many: DispatchMany) -> None:
         self._dispatch = dispatch
         self._dispatch_many = dispatch_many
+        self._decoding = asyncio.Lock()
+        """Batches are decoded one after the other, so that one event loop iteration contains one step at most."""
         self._slots: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
 
     async def dispatch(self, method: Method[Any, Any], request: Any) -> object:
@@ -160,26 +166,31 @@ class BatchServer:
             return await self._dispatch(method, request)
         method = _check_batch(request)
         async with self._slots.setdefault(client_address.get(), asyncio.Semaphore(_MAX_BATCHES_PER_CLIENT)):
-            requests = await _decode_requests(method, request.bodies)
+            requests = await self._decode(method, request.bodies)
             outcomes = await self._dispatch_many(method, requests)
         errors = [_describe_error(outcome, method) if isinstance(outcome, Exception) else "" for outcome in outcomes]
         return BatchReply(
             [b"" if error else go_msgpack.encode(each) for each, error in zip(outcomes, errors, strict=True)], errors
         )
 
+    async def _decode(self, method: Method[Any, Any], bodies: list[bytes]) -> list[Any]:
+        """Decode the writes within the limits of single calls. Raises `RequestFailed`."""
+        try:
+            async with self._decoding:
+                return await run_in_steps(_decode_in_steps(method, bodies))
+        except go_msgpack.DecodeError as error:
+            raise RequestFailed(f"{_MALFORMED}{error}") from None
 
-async def _decode_requests(method: Method[Any, Any], bodies: list[bytes]) -> list[Any]:
-    """Decode the writes within the limits of single calls. Raises `RequestFailed`."""
-    decode = go_msgpack.make_decoder(cast(Hashable, method.request_type))
-    try:
-        return [
-            decode(body)
-            if bounded_decode.is_simple(body)
-            else await run_in_steps(bounded_decode.decode_in_steps(body, method.request_type))
-            for body in bodies
-        ]
-    except go_msgpack.DecodeError as error:
-        raise RequestFailed(f"{_MALFORMED}{error}") from None
+
+def _decode_in_steps(method: Method[Any, Any], bodies: list[bytes]) -> Generator[None, None, list[Any]]:
+    decode, requests = go_msgpack.make_decoder(cast(Hashable, method.request_type)), []
+    for body in bodies:
+        if bounded_decode.is_simple(body):
+            requests.append(decode(body))
+        else:
+            requests.append((yield from bounded_decode.decode_in_steps(body, method.request_type)))
+            yield
+    return requests
 
 
 def _describe_error(error: Exception, method: str) -> str:
