@@ -8,7 +8,7 @@ import pytest
 
 from discovery.server.endpoints import follower_reads
 from discovery.tasks import BackgroundTasks
-from tests.server.rig import start_cluster
+from tests.server.rig import start_cluster, wait_until
 
 
 async def test_follower_asks_once_and_reads_its_own_store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -52,3 +52,16 @@ async def test_read_does_not_share_a_request_that_was_sent_earlier(tmp_path: Pat
         assert not late.done()
         second.set_result(1)
         assert await late
+
+
+async def test_leader_that_is_behind_a_follower_returns_no_older_value(tmp_path: Path) -> None:
+    async with start_cluster(tmp_path, 3) as cluster:
+        leader, follower = await cluster.wait_for_reconciliation(), (await cluster.followers())[0]
+        with mock.patch.object(leader.server.replica, "_apply"):
+            writing = asyncio.create_task(leader.put("a", b"new"))
+            await wait_until(lambda: follower.server.store.kv_get("a").value, "the follower to apply the write")
+            rounds = leader.metrics.raft_verify_leader.count
+            reading = asyncio.create_task(leader.get("a"))
+            await wait_until(lambda: reading.done() or leader.metrics.raft_verify_leader.count > rounds, "the read")
+        assert await writing
+        assert await reading == b"new"

@@ -150,6 +150,8 @@ class Replica:
         self._to_apply: deque[Entry] = deque()
         self._application: _Application | None = None
         """Execution of the first entry of `_to_apply`, if it has begun."""
+        self._is_behind = False
+        """Whether the last iteration, which may have sent the commit index, did not apply all committed entries."""
         self._application_waiters: list[asyncio.Future[None]] = []
         self._applied = AppliedEntries()
         self._received_blocks = ReceivedBlocks()
@@ -270,7 +272,11 @@ class Replica:
         return self._raft.term == 0 and self._raft.last_index == 0
 
     def has_valid_lease(self) -> bool:
-        return not self._stopped and self._raft.has_valid_lease(time.monotonic())
+        """Return whether the store may be read without a barrier.
+
+        It may not while entries wait to be applied: a follower may have returned their results to a consistent read already.
+        """
+        return not (self._stopped or self._is_behind) and self._raft.has_valid_lease(time.monotonic())
 
     def last_contact(self) -> float:
         """Return the seconds since the last message from the leader. 0 on the leader itself.
@@ -504,6 +510,7 @@ class Replica:
             self._barriers.start_round(self._raft)
             self._process_ready()
             self._apply()
+            self._is_behind = self._raft.applied_index < self._raft.commit_index
             self._check_leadership()
         except Exception as error:
             self._fail(error)
