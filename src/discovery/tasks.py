@@ -18,7 +18,7 @@ _MAX_RESUMED: Final = 16
 """Limit for the tasks that one event loop iteration resumes."""
 
 client_address: Final[ContextVar[str]] = ContextVar("client_address", default="")
-"""IP address of the client for which a task works. Empty: the task belongs to this agent, or to its HTTP clients."""
+"""IP address of the client for which a task works. Empty: the task belongs to this agent, or to a Unix socket."""
 
 
 class BackgroundTasks:

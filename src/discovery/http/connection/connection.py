@@ -29,7 +29,7 @@ from discovery.http.request.http_request import HttpRequest
 from discovery.http.response.errors import text_reply
 from discovery.http.response.reply import date_header, encode_response
 from discovery.model.rate_limit import ClientRateLimit
-from discovery.tasks import BackgroundTasks, Pauses
+from discovery.tasks import BackgroundTasks, Pauses, client_address
 from discovery.telemetry import fields
 
 from .aiohttp_bridge import AiohttpBridge, LazyServer, encode_part, encode_start
@@ -444,6 +444,7 @@ class Connection(asyncio.Protocol):
 
     async def _respond(self, request: HttpRequest, pending: EncodedResponse | Awaitable[Response] | None) -> bool:
         """Wait for the response to `request`, and send it. Return whether the connection remains open."""
+        client_address.set(self._remote)
         try:
             assert pending is not None, "aiohttp processes the request already"
             response = pending if isinstance(pending, EncodedResponse) else await pending

@@ -322,7 +322,7 @@ class Dispatcher:
             return read.query(store, request)
 
         async def query_within_limit() -> QueryResult[Chunks[Any]]:
-            async with self._long_reads:
+            async with self._long_reads.acquire():
                 return await query()
 
         if request.min_query_index:
@@ -330,7 +330,7 @@ class Dispatcher:
             await self._blocking_queries.run_long(
                 query_within_limit, request.min_query_index, request.max_query_time / 1e9, confirm
             )
-        async with self._long_reads:
+        async with self._long_reads.acquire():
             result = await query()
             watch = store.watches.watch(result.topics)
             value = read.convert(await join_in_steps(result.value))
