@@ -3,7 +3,7 @@
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from discovery.acl.identity import PermissionDenied
+from discovery.acl.identity import UNKNOWN_ACCESSOR, PermissionDenied
 from discovery.acl.permissions import Access
 from discovery.acl.resolver import Identities
 from discovery.model.delegate import WatchedReply
@@ -93,6 +93,8 @@ class Guard:
         try:
             identity = self._resolver.find(token)
         except DiscoveryError:
+            return None
+        if identity.accessor_id == UNKNOWN_ACCESSOR:
             return None
         return Call(identity, request, self._store, self._finish_entry, self._requires_key_list)
 
