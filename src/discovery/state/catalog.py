@@ -102,7 +102,7 @@ class Catalog:
         self.health_cache: dict[str, list[CheckServiceNode]] = {}
         """Health of all instances of a service, by folded name. An entry is removed when its service's topic changes."""
         self.summaries = ServiceSummaries(self.nodes, self.services, self.checks)
-        self.node_rows = NodeRowsCache(self.nodes, self.services, self.checks, self.status_times.rows)
+        self.node_rows = NodeRowsCache(self.nodes, self.services, self.checks, self.status_times)
         self._changes = changes
         self._topics = topics
         self._sessions = sessions

@@ -61,13 +61,15 @@ class Database:
         Views that were taken before remain valid.
         """
         yield from self.catalog.node_rows.release()
+        # A read that still builds summaries skips the services that are missing here.
+        yield from release_dict(self.catalog.services.tag_counts)
         for ordered in (self.kv.ordered, self.kv.graveyard.keys.ordered, self.kv.graveyard.trees.ordered):
             while ordered.remove_some_under(""):
                 yield
         for table in (self.catalog.services, self.catalog.checks, self.catalog.status_times, self.catalog.nodes):
             yield from table.release()
         yield from self.catalog.summaries.release()
-        for entries in (self.catalog.health_cache, self.catalog.services.tag_counts, self.topics.indexes, self.topics.tombstones):
+        for entries in (self.catalog.health_cache, self.topics.indexes, self.topics.tombstones):
             yield from release_dict(entries)
 
     def capture(self, index: int, restore: list[RestoreRow]) -> Snapshot:

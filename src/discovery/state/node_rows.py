@@ -5,7 +5,7 @@ in between, and that is taken at once. A copy of 10,000 records is fast, and `Or
 built when it is first needed, and again when one of its rows has changed.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 
 import msgspec
 
@@ -14,7 +14,7 @@ from discovery.model.records import CheckServiceNode, HealthCheck, Node, NodeSer
 from .catalog_tables import CheckTable, Key, NodeTable, ServiceTable, with_status_time
 from .lookup import fold
 from .ordered_map import OrderedMap, View
-from .tables import Steps
+from .tables import Steps, Table
 
 
 class NodeRows(msgspec.Struct, frozen=True, gc=False):
@@ -33,17 +33,18 @@ class NodeRows(msgspec.Struct, frozen=True, gc=False):
 class NodeRowsCache:
     """Records of all nodes, by folded name."""
 
-    def __init__(self, nodes: NodeTable, services: ServiceTable, checks: CheckTable, status_times: Mapping[Key, str]) -> None:
+    def __init__(self, nodes: NodeTable, services: ServiceTable, checks: CheckTable, status_times: Table[Key, str]) -> None:
         self._nodes = nodes
         self._services = services
         self._checks = checks
-        self._status_times = status_times
+        self._status_times = status_times.rows
         self._records: OrderedMap[NodeRows] = OrderedMap()
         self._outdated: dict[str, None] = {}
         """Nodes whose record is missing or has to be built again."""
         nodes.observers.append(lambda name, _old, _new: self._mark(name))
         services.observers.append(self._on_row_change)
         checks.observers.append(self._on_row_change)
+        status_times.observers.append(self._on_row_change)
 
     def _on_row_change(self, key: Key, _old: object, _new: object) -> None:
         self._outdated[key[0]] = None
