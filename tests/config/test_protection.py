@@ -40,3 +40,8 @@ def test_protection_that_is_switched_off_does_not_stop_the_start(text: str) -> N
 
 def test_a_later_source_decides_whether_protection_is_wanted() -> None:
     assert load_fragments(BASE, 'default_intention_policy = "deny"', 'default_intention_policy = "allow"').options
+
+
+def test_default_deny_without_enabled_stops_the_start() -> None:
+    assert "protects nothing without acl.enabled" in read_error('acl { default_policy = "deny" }')
+    assert not load_fragments(BASE, 'acl { default_policy = "deny" enabled = false }').options.acl.enabled

@@ -68,7 +68,7 @@ def validate(options: Options, settings: Settings, errors: ErrorCollector) -> No
     _validate_modes(options, settings, errors)
     _validate_numbers(settings, errors)
     _validate_enumerations(options, errors)
-    _validate_acl(options.acl, errors)
+    _validate_acl(options.acl, settings, errors)
     validate_tls(options, errors)
     _validate_ui(options, errors)
     _validate_connect(options.connect, errors)
@@ -212,7 +212,10 @@ def _validate_enumerations(options: Options, errors: ErrorCollector) -> None:
             )
 
 
-def _validate_acl(acl: Acl, errors: ErrorCollector) -> None:
+def _validate_acl(acl: Acl, settings: Settings, errors: ErrorCollector) -> None:
+    if acl.default_policy == "deny" and "acl.enabled" not in settings:
+        text = 'acl.default_policy = "deny" protects nothing without acl.enabled. Set it to true, or to false to run without ACLs'
+        errors.add(text, "acl.default_policy")
     if acl.default_policy not in _ACL_POLICIES:
         errors.add(f"Unsupported default ACL policy: {acl.default_policy}; expected allow or deny", "acl.default_policy")
     if acl.down_policy not in _ACL_DOWN_POLICIES:
