@@ -513,6 +513,10 @@ class Server:
         """Change the snapshot policy. It applies from the next check on."""
         self.raft_node.snapshots.policy = policy
 
+    def set_connection_limit(self, max_per_client: int) -> None:
+        """Change the limit for the connections of one address to the server port. Open connections stay open."""
+        self._listener.max_per_client = max_per_client
+
     # --- Requests ---
 
     async def call(self, method: Method[Request, Reply], request: Request) -> Reply:

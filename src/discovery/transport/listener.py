@@ -93,7 +93,7 @@ class Listener:
         self._tls = tls
         self._handshake_timeout = handshake_timeout
         self._first_message_timeout = first_message_timeout
-        self._max_per_client = max_per_client
+        self.max_per_client = max_per_client
         self._accept_uncertified = accept_uncertified
         self._limited_log = RateLimitedLog(log, burst=_LOGGED_AT_ONCE)
         self._slots: dict[str, dict[_Slot, None]] = {}
@@ -135,8 +135,8 @@ class Listener:
                 continue
             client, peer = address[0], join_host_port(*address[:2])
             slots = self._slots.setdefault(client, {})
-            if len(slots) >= self._max_per_client and not self._close_silent_connection(client, slots):
-                reason = f"the client has {self._max_per_client} connections, which is the limit"
+            if len(slots) >= self.max_per_client and not self._close_silent_connection(client, slots):
+                reason = f"the client has {self.max_per_client} connections, which is the limit"
                 self._limited_log.warning(
                     "refusing connection", peer=peer, reason=reason, setting="limits.rpc_max_conns_per_client"
                 )
@@ -155,7 +155,7 @@ class Listener:
         self._limited_log.warning(
             "closing silent connection, its client opened another one at its limit",
             client=client,
-            limit=self._max_per_client,
+            limit=self.max_per_client,
             setting="limits.rpc_max_conns_per_client",
         )
         del slots[slot]
