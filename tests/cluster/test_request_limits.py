@@ -4,7 +4,7 @@ import http.client
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
@@ -41,11 +41,27 @@ def test_fast_client_disturbs_neither_others_nor_the_cluster(cluster: Cluster) -
     leader = cluster.leader()
     index_before = applied_index(leader)
     started = time.monotonic()
+    write_during_flood(leader, lambda: applied_index(leader) > index_before + CLIENT_RATE, 100)
+    assert cluster.leader() is leader
+    allowed = CLIENT_RATE * (time.monotonic() - started + 2) + 200
+    assert applied_index(leader) - index_before < allowed
+
+
+def test_fast_client_cannot_use_up_the_limit_for_all(tmp_path: Path) -> None:
+    settings = 'limits { request_limits { mode = "enforcing" write_rate = 40 } } performance { raft_multiplier = 3 }'
+    with running(Cluster(tmp_path, 3, flags=[f"-hcl={settings}"])) as cluster:
+        leader = cluster.leader()
+        write_during_flood(leader, lambda: "request above the limit" in leader.log(), 50)
+        assert cluster.leader() is leader
+
+
+def write_during_flood(leader: Agent, has_reached_limit: Callable[[], bool], count: int) -> None:
+    """Assert that `count` writes succeed while another client sends as fast as it can."""
     flood = subprocess.Popen([sys.executable, "-c", FLOOD, leader.address, fresh_address()])
     try:
-        until(lambda: applied_index(leader) > index_before + CLIENT_RATE, "the client to reach its limit")
+        until(has_reached_limit, "the client to reach its limit")
         connection = http.client.HTTPConnection(leader.address, HTTP_PORT, timeout=5, source_address=(fresh_address(), 0))
-        for number in range(100):
+        for number in range(count):
             connection.request("PUT", f"/v1/kv/other/{number}", body=b"1")
             response = connection.getresponse()
             assert (response.status, response.read()) == (200, b"true")
@@ -53,9 +69,6 @@ def test_fast_client_disturbs_neither_others_nor_the_cluster(cluster: Cluster) -
     finally:
         flood.kill()
         flood.wait()
-    assert cluster.leader() is leader
-    allowed = CLIENT_RATE * (time.monotonic() - started + 2) + 200
-    assert applied_index(leader) - index_before < allowed
 
 
 def applied_index(agent: Agent) -> int:

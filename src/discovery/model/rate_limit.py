@@ -22,13 +22,13 @@ class TokenBucket:
     def configure(self, rate: float, burst: int) -> None:
         self.rate, self._burst = rate, burst
 
-    def try_acquire(self, now: float) -> bool:
-        """Take a token for one request. Return whether there was one."""
+    def try_acquire(self, now: float, reserve: float = 0.0) -> bool:
+        """Take a token for one request, if at least `reserve` tokens remain. Return whether there was one."""
         if self.rate < 0:
             return True
         self._tokens = min(self._burst, self._tokens + (now - self._filled_at) * self.rate)
         self._filled_at = now
-        if self._tokens < 1:
+        if self._tokens < 1 + reserve:
             return False
         self._tokens -= 1
         return True

@@ -16,11 +16,14 @@ from discovery.model.errors import RequestLimitExceeded
 from discovery.model.methods import Method, Reply, Request
 from discovery.model.rate_limit import ClientRateLimit, TokenBucket
 from discovery.model.requests import QueryMeta
+from discovery.tasks import client_address
 from discovery.telemetry import Counter
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
 _BURST_FACTOR: Final = 10
 """Requests that may arrive at once, as a multiple of the rate. Consul has the same factor."""
+_MODERATE_SHARE: Final = 0.25
+"""Part of the rate up to which a client may use the reserve."""
 _EXEMPT: Final = "Status."
 
 
@@ -32,21 +35,36 @@ class RequestLimitOptions(msgspec.Struct, frozen=True, kw_only=True):
     is_enforced: bool = True
 
 
+class _SharedRate:
+    """Rate for all clients together. Half of the burst is a reserve for moderate clients, which a fast one cannot use up."""
+
+    def __init__(self, rate: float, now: float) -> None:
+        burst = int(rate * _BURST_FACTOR) or 1
+        self._bucket = TokenBucket(rate, burst, now)
+        self._reserve = burst // 2
+        self._shares = ClientRateLimit(rate * _MODERATE_SHARE) if rate > 0 else None
+
+    def try_acquire(self, address: str | None, now: float) -> bool:
+        is_moderate = address is None or self._shares is None or self._shares.reserve(address, now) is not None
+        return self._bucket.try_acquire(now, 0 if is_moderate else self._reserve)
+
+
 class RequestLimits:
     """Limits for all clients together. `exceeded` counts the requests above them."""
 
     def __init__(self, options: RequestLimitOptions, exceeded: Counter, log: logging.Logger) -> None:
         now = time.monotonic()
         self._options = options
-        self._reads = TokenBucket(options.read_rate, int(options.read_rate * _BURST_FACTOR) or 1, now)
-        self._writes = TokenBucket(options.write_rate, int(options.write_rate * _BURST_FACTOR) or 1, now)
+        self._reads = _SharedRate(options.read_rate, now)
+        self._writes = _SharedRate(options.write_rate, now)
         self._exceeded = exceeded
         self._log = RateLimitedLog(log)
 
-    def check(self, method: Method[Any, Any], *, is_leader: bool) -> None:
-        """Count a request. Raises `RequestLimitExceeded`."""
+    def check(self, method: Method[Any, Any], *, is_leader: bool, is_forwarded: bool = False) -> None:
+        """Count a request. `is_forwarded`: another server has limited its client. Raises `RequestLimitExceeded`."""
+        address = None if is_forwarded else client_address.get()
         bucket = self._writes if method.write else self._reads
-        if method.startswith(_EXEMPT) or bucket.try_acquire(time.monotonic()):
+        if method.startswith(_EXEMPT) or bucket.try_acquire(address, time.monotonic()):
             return
         self._exceeded.inc()
         setting = f"limits.request_limits.{'write' if method.write else 'read'}_rate"

@@ -18,7 +18,7 @@ from discovery.model.methods import METHODS, Method, Reply, Request
 from discovery.model.rate_limit import ClientRateLimit
 from discovery.model.requests import BootstrapReply, BootstrapRequest, Empty, QueryMeta, RaftRemovePeerRequest
 from discovery.model.server_members import ALIVE, FAILED, Member, ServerMember, find_servers, parse_server
-from discovery.tasks import BackgroundTasks
+from discovery.tasks import BackgroundTasks, client_address
 from discovery.telemetry import Metrics, fields
 from discovery.transport import connection_types
 from discovery.transport.connection import Connection
@@ -547,10 +547,8 @@ class Server:
         """Execute a request that arrived at the server port."""
         self._metrics.rpc_request.inc()
         try:
-            if self.limits is not None:
-                self.limits.check(method, is_leader=self.replica.is_leader)
-            if self._client_limit is not None:
-                await self._wait_for_client(self._client_limit)
+            if self.limits is not None or self._client_limit is not None:
+                await self._apply_limits(method)
             return await self.dispatcher.call(method, request)
         except DiscoveryError:
             self._metrics.rpc_request_error.inc()
@@ -567,11 +565,14 @@ class Server:
         self._metrics.rpc_request_error.inc_many(1.0, len(outcomes) - outcomes.count(True) - outcomes.count(False))
         return outcomes
 
-    async def _wait_for_client(self, limit: ClientRateLimit) -> None:
-        """Let the present request wait if its agent is above the limit. Other servers forward the requests of many clients."""
-        connection = caller.get()
-        if connection is not None and not self.raft_node.addresses.is_known_host(connection.peer_host):
-            await wait_for_client(limit, connection.peer_host)
+    async def _apply_limits(self, method: Method[Any, Any]) -> None:
+        """Delay or refuse the present request. Other servers forward the requests of many clients, which they have limited."""
+        address = client_address.get()
+        is_forwarded = self.raft_node.addresses.is_known_host(address)
+        if self._client_limit is not None and not is_forwarded:
+            await wait_for_client(self._client_limit, address)
+        if self.limits is not None:
+            self.limits.check(method, is_leader=self.replica.is_leader, is_forwarded=is_forwarded)
 
     # --- Changes of the gossip pools ---
 
