@@ -36,6 +36,8 @@ def test_client_agent_gets_a_certificate_that_services_cannot_replace(agents: tu
         first = certificate_of(client, HTTPS_PORT)
         assert b"c.example" in first
         assert b"/agent/client/dc/dc1/id/c" in first
+        until(lambda: re.search("certificate is valid: file=auto_encrypt .* days_left=2\n", client.log()), "the days in the log")
+        until(lambda: "auto_encrypt" in str(client.http("GET", "/v1/agent/metrics")["Gauges"]), "the metric")
 
         leaf = client.http("GET", "/v1/agent/connect/ca/leaf/web")
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)

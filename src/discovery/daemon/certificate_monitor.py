@@ -24,7 +24,12 @@ _DAY_SECONDS: Final = 24 * 3600.0
 _WARNING_DAYS: Final = 30.0
 _WARNING_SHARE: Final = 0.25
 """Share of the validity at whose end the warnings begin, if that is less than `_WARNING_DAYS`."""
+_ISSUED: Final = "auto_encrypt"
+"""Name that replaces the file for the certificates of the cluster's own authority."""
+_ISSUED_WARNING_SHARE: Final = 0.1
+"""An agent has renewed its certificate before this share of the validity begins."""
 
+_RENEW_ISSUED: Final = "see the warnings about its renewal in this log; replace a root with PUT /v1/connect/ca/configuration"
 _RENEW: Final = 'renew it with "discovery tls cert renew", the agent uses the new one at once'
 _REPLACE: Final = "replace the authority as docs/certificates.md describes, which takes several steps"
 
@@ -45,7 +50,8 @@ class Expiry(msgspec.Struct, frozen=True):
     def is_due(self) -> bool:
         """Return whether it is time to renew the certificate."""
         validity_days = (self.not_after - self.not_before) / _DAY_SECONDS
-        return self.days_left() < min(_WARNING_DAYS, validity_days * _WARNING_SHARE)
+        share = _ISSUED_WARNING_SHARE if self.file == _ISSUED else _WARNING_SHARE
+        return self.days_left() < min(_WARNING_DAYS, validity_days * share)
 
     def log(self) -> None:
         """Log how many days the certificate has left, and what to do if it is due."""
@@ -53,7 +59,7 @@ class Expiry(msgspec.Struct, frozen=True):
         if not self.is_due():
             _log.info("certificate is valid", extra=fields(**values))
             return
-        values["action"] = _REPLACE if self.is_authority else _RENEW
+        values["action"] = _RENEW_ISSUED if self.file == _ISSUED else _REPLACE if self.is_authority else _RENEW
         if self.days_left() > 0:
             _log.warning("certificate expires soon", extra=fields(**values))
         else:
@@ -83,14 +89,15 @@ class CertificateMonitor:
             await asyncio.gather(self._task, return_exceptions=True)
 
     async def _run(self) -> None:
-        reported: Mapping[str, object] = {}
+        reported: object = None
         next_report = 0.0
         previous = self._certificates.files
         unusable: Mapping[str, object] = {}
         while files := self._certificates.files:
-            if files != reported or time.monotonic() >= next_report:
-                await self._report(files)
-                reported, next_report = files, time.monotonic() + _REPORT_SECONDS
+            current = files, self._certificates.without_files
+            if current != reported or time.monotonic() >= next_report:
+                await self._report(*current)
+                reported, next_report = current, time.monotonic() + _REPORT_SECONDS
             await asyncio.sleep(_POLL_SECONDS)
             found = await asyncio.to_thread(read_file_versions, files)
             # An operator may copy a certificate and its key one after the other, so wait until no file changes any more.
@@ -111,33 +118,36 @@ class CertificateMonitor:
         _log.info("certificates changed, using the new ones")
         return True
 
-    async def _report(self, files: Iterable[str]) -> None:
+    async def _report(self, files: Iterable[str], issued: str) -> None:
         """Update the metric, and log how long each certificate is valid."""
-        found = await asyncio.to_thread(_read_all, files)
+        found = await asyncio.to_thread(_read_all, files, issued)
         self._days_left.clear()
         for expiry in found:
             self._days_left[expiry.file, expiry.subject] = Gauge(expiry.days_left)
             expiry.log()
 
 
-def _read_all(files: Iterable[str]) -> list[Expiry]:
-    return [expiry for file in files for expiry in read_expiry(Path(file))]
+def _read_all(files: Iterable[str], issued: str) -> list[Expiry]:
+    return [expiry for file in files for expiry in read_expiry(Path(file))] + _parse_expiry(issued.encode(), _ISSUED)
 
 
 def read_expiry(path: Path) -> list[Expiry]:
     """Return the validity of all certificates in a file. Directories and files with only a key have none."""
-    # Only agents with certificates need this module, which takes long to load.
-    from cryptography import x509
-
     try:
-        data = path.read_bytes() if path.is_file() else b""
-        certificates = x509.load_pem_x509_certificates(data) if BEGIN_CERTIFICATE in data else []
+        return _parse_expiry(path.read_bytes() if path.is_file() else b"", str(path))
     except (OSError, ValueError) as error:
         _log.warning("cannot read when a certificate expires", extra=fields(file=str(path), error=error))
         return []
+
+
+def _parse_expiry(data: bytes, file: str) -> list[Expiry]:
+    # Only agents with certificates need this module, which takes long to load.
+    from cryptography import x509
+
+    certificates = x509.load_pem_x509_certificates(data) if BEGIN_CERTIFICATE in data else []
     return [
         Expiry(
-            file=str(path),
+            file=file,
             subject=one.subject.rfc4514_string(),
             not_before=one.not_valid_before_utc.timestamp(),
             not_after=one.not_valid_after_utc.timestamp(),

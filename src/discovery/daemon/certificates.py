@@ -96,6 +96,11 @@ class Certificates:
         """Versions of the files in use."""
         return self._contexts.files
 
+    @property
+    def without_files(self) -> str:
+        """Certificates of `auto_encrypt` in PEM: the issued one on a client agent, and the trusted roots on a server."""
+        return self._issued.certificate if self._issued is not None else self._trusted
+
     def https(self) -> ssl.SSLContext | None:
         """Return the context for the next HTTPS connection, or None without a certificate."""
         return self._get_incoming(self._contexts.https)
