@@ -47,6 +47,7 @@ def test_decisions_equal_those_of_a_naive_evaluation() -> None:
         ('key_prefix "" { policy = "write" } key "db" { policy = "read" }', "db", False),
         ('key_prefix "ab" { policy = "write" }', "abc", True),
         ('key "a" { policy = "deny" } key "a" { policy = "write" }', "a", False),
+        ('key "a" { policy = "DENY" } key "a" { policy = "write" }', "a", False),
     ],
 )
 def test_nearest_rule_decides(rules: str, key: str, *, expected: bool) -> None:

@@ -4,6 +4,7 @@ import contextlib
 import itertools
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -89,6 +90,11 @@ class Agent:
         status = self.process.wait(timeout)
         self.process = None
         return status
+
+    def read_peak_megabytes(self) -> int:
+        """Return the largest amount of real memory that the process has used so far."""
+        assert self.process is not None
+        return int(re.findall(r"VmHWM:\s*(\d+)", Path(f"/proc/{self.process.pid}/status").read_text())[0]) >> 10
 
     def log(self) -> str:
         return self.log_file.read_text(errors="replace")

@@ -3,11 +3,14 @@
 import contextlib
 import http.client
 import json
+import sqlite3
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
+
+from discovery.storage.files import LOG_FILE
 
 from .agents import HTTP_PORT, Agent, until
 
@@ -187,3 +190,28 @@ def test_refusal_names_where_the_token_came_from(server: Agent, method: str, des
         for header, value in (("X-Consul-Token", secret), ("Authorization", f"Bearer {secret}")):
             connection.request(method, "/v1/kv/a", headers={header: value})
             assert f"({name} from header {header}; grant it with: " in connection.getresponse().read().decode()
+
+
+def test_tokens_of_writes_stay_out_of_the_raft_log(server: Agent) -> None:
+    """The secret itself is stored once, with its token. So count it before and after the writes."""
+
+    def count_in_log(text: str) -> int:
+        with contextlib.closing(sqlite3.connect(server.data_dir / "raft" / LOG_FILE)) as database:
+            return sum(text in str(row) for row in database.execute("SELECT * FROM entries"))
+
+    before = count_in_log(MANAGEMENT)
+    node = {"Node": "logged", "Address": "10.0.0.1"}
+    writes = (
+        ("PUT", "kv/logged", "1"),
+        ("PUT", "txn", [{"KV": {"Verb": "set", "Key": "logged"}}]),
+        ("PUT", "catalog/register", node),
+        ("PUT", "catalog/register/bulk", [node | {"Address": "10.0.0.2"}]),
+        ("PUT", "session/create", {"Name": "logged"}),
+        ("POST", "query", {"Name": "logged", "Service": {"Service": "web"}}),
+        ("PUT", "config", {"Kind": "service-defaults", "Name": "logged"}),
+        ("POST", "connect/intentions", {"SourceName": "logged", "DestinationName": "b", "Action": "allow"}),
+        ("PUT", "catalog/deregister", {"Node": "logged"}),
+    )
+    assert [call(server, *write)[0] for write in writes] == [200] * len(writes)
+    assert count_in_log("logged") >= len(writes)
+    assert count_in_log(MANAGEMENT) == before

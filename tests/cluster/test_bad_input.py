@@ -5,9 +5,11 @@ import os
 import socket
 import subprocess
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
+from msgpack import packb
 
 from .agents import DNS_PORT, HTTP_PORT, SERF_PORT, SERVER_PORT, Agent, until
 
@@ -101,6 +103,44 @@ def test_agent_survives_garbage_on_every_port(agent: Agent) -> None:
     assert "Traceback" not in log
     assert "bad packet" in log
     assert "refusing connection" in log
+
+
+def exchange(agent: Agent, port: int, data: bytes) -> bytes:
+    """Send `data`, and return the start of the response."""
+    with socket.create_connection((agent.address, port), timeout=60) as connection:
+        connection.sendall(data)
+        return connection.recv(65536)
+
+
+def test_messages_that_expand_are_refused(agent: Agent) -> None:
+    header = b"\x00" + packb({"Seq": 1, "ServiceMethod": "Status.Bootstrap"}) + b"\x81" + packb("Servers")
+    many_maps = b"\xdd" + (8_388_000).to_bytes(4, "big") + b"\x80" * 8_388_000
+    before = agent.read_peak_megabytes()
+    for value in (many_maps, b"\x91" * 986 + b"\x80"):
+        assert b"codec.decoder" in exchange(agent, SERVER_PORT, header + value)
+    codes = sum((65 + number if number else 256) << 9 * number for number in range(8)).to_bytes(9, "little")
+    send_stream(agent.address, SERF_PORT, b"\x09" + packb({"Algo": 0, "Buf": codes * 466_000}))
+    assert agent.put("after", b"1")
+    assert agent.read_peak_megabytes() - before < 100
+
+
+def test_foreign_and_ambiguous_http_requests_leave_no_trace(agent: Agent) -> None:
+    for request, status in (
+        (b"PUT /v1/kv/a HTTP/1.1\r\nHost: localhost\r\nOrigin: http://evil.example\r\n\r\n", b"403"),
+        (b"PUT /v1/kv/a HTTP/1.1\r\nHost: a\nTransfer-Encoding: chunked\r\nContent-Length: 1\r\n\r\n0", b"400"),
+        (b"GET /v1/kv/a?token=marker x HTTP/1.1\r\nHost: a\r\n\r\n", b"400"),
+    ):
+        assert exchange(agent, HTTP_PORT, request).split()[1] == status
+    assert agent.get("a") is None
+    until(lambda: agent.log().count("invalid HTTP request") == 2, "the log lines")
+    assert "marker" not in agent.log()
+
+
+def test_silent_connections_are_closed(agent: Agent) -> None:
+    starts = ((HTTP_PORT, b"GET /v1/kv/a HT"), (SERVER_PORT, b""), (SERVER_PORT, b"\x00"), (SERVER_PORT, b"\xd1"))
+    with ThreadPoolExecutor(len(starts)) as pool:
+        responses = list(pool.map(lambda start: exchange(agent, *start)[:12], starts))
+    assert responses == [b"HTTP/1.1 408", b"", b"", b""]
 
 
 def send_stream(host: str, port: int, data: bytes) -> None:

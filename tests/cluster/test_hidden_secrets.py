@@ -3,6 +3,7 @@
 import base64
 import json
 import signal
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -118,3 +119,12 @@ def test_a_failed_start_shows_no_secret(agent: Agent, tmp_path: Path) -> None:
         assert failing.wait() == 1
         assert reason in failing.log()
         assert_hidden(failing.log(), f"the start that failed because of {reason}")
+
+
+def test_a_crash_shows_no_secret(agent: Agent, tmp_path: Path) -> None:
+    crashing = Agent(tmp_path, "crashing", *agent.flags)
+    fault = "from discovery.daemon.agent import Agent; Agent._create_syncer = lambda self: {}[self._options.acl.tokens.default]"
+    crashing.program = [sys.executable, "-c", f"{fault}; from discovery.cli.main import main; raise SystemExit(main())"]
+    assert crashing.start().wait() == 1
+    assert "KeyError" in crashing.log()
+    assert_hidden(crashing.log(), "the crash")

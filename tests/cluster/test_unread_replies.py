@@ -1,7 +1,6 @@
 """Clients of the server port that request long lists and never read them need a limited amount of real memory."""
 
 import asyncio
-import re
 import socket
 from contextlib import ExitStack
 from pathlib import Path
@@ -10,17 +9,12 @@ from discovery.model.requests import KeyRequest
 from discovery.transport.connection_types import RPC_MULTIPLEXED
 from discovery.wire import go_msgpack, msgpack_rpc, yamux
 
-from .agents import SERVER_PORT, Agent, Cluster, running, until
+from .agents import SERVER_PORT, Cluster, running, until
 from .bulk_writes import write_many
 
 KEYS = 50_000
 STREAMS = 250
 CONNECTIONS = 4
-
-
-def read_peak_megabytes(agent: Agent) -> int:
-    assert agent.process is not None
-    return int(re.findall(r"VmHWM:\s*(\d+)", Path(f"/proc/{agent.process.pid}/status").read_text())[0]) >> 10
 
 
 def encode_listings() -> bytes:
@@ -37,7 +31,7 @@ def test_unread_lists_need_limited_memory(tmp_path: Path) -> None:
     with running(Cluster(tmp_path, 1)) as cluster, ExitStack() as stack:
         (server,) = cluster.servers
         asyncio.run(write_many(server.address, KEYS))
-        before = read_peak_megabytes(server)
+        before = server.read_peak_megabytes()
         connections = [stack.enter_context(socket.create_connection((server.address, SERVER_PORT))) for _ in range(CONNECTIONS)]
         for connection in connections:
             connection.sendall(encode_listings())
@@ -49,7 +43,7 @@ def test_unread_lists_need_limited_memory(tmp_path: Path) -> None:
                 received += data
         # This read waits for all earlier ones that the server is willing to start.
         assert len(server.http("GET", "/v1/kv/many/?keys", timeout=120)) == KEYS
-        assert read_peak_megabytes(server) - before < 128
+        assert server.read_peak_megabytes() - before < 128
 
 
 def test_unread_forwarded_lists_close_their_connection(tmp_path: Path) -> None:
@@ -58,8 +52,8 @@ def test_unread_forwarded_lists_close_their_connection(tmp_path: Path) -> None:
         (follower,) = cluster.followers()
         for number in range(200):
             follower.put(f"many/{number}", bytes(20_000))
-        before = read_peak_megabytes(follower)
+        before = follower.read_peak_megabytes()
         with socket.create_connection((follower.address, SERVER_PORT)) as connection:
             connection.sendall(encode_listings())
             until(lambda: "closing connection" in follower.log(), "the end of the connection")
-        assert read_peak_megabytes(follower) - before < 512
+        assert follower.read_peak_megabytes() - before < 512
