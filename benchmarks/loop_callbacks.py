@@ -1,7 +1,7 @@
 """Finds the requests that block the event loop of a server with a large store.
 
     python -m benchmarks.loop_callbacks [--services 10000] [--instances 100000] [--keys 1000000] [--servers 3]
-        [--only TEXT] [--stacks] [--folder DIR]
+        [--only TEXT] [--stacks] [--folder DIR] [--acl]
 
 Starts servers that record their long callbacks (`traced_agent`), fills them through the API, and sends each kind of read and
 write to the leader and to a follower. Prints the longest callback of each step, and the ten longest of all with the request that
@@ -9,7 +9,8 @@ caused them. Only processor time counts, so other programs on the machine do not
 than 50 ms: Raft shares the loop, and its lease is 500 ms.
 
 --folder keeps the data. The next run with the same folder starts from it. --only runs the steps whose name contains TEXT, and
---stacks names the functions that took the time, which makes all callbacks slower.
+--stacks names the functions that took the time, which makes all callbacks slower. --acl enables access control lists, and
+adds reads with a token that may see only a part of the data.
 """
 
 import argparse
@@ -38,6 +39,7 @@ WATCHERS: Final = 5000
 SESSIONS: Final = 2000
 LOCKS: Final = 5000
 LOCAL_SERVICES: Final = 2000
+VISIBLE_PREFIXES: Final = {"node": "", "service": "service-1", "key": "many/01"}
 SETTLE_SECONDS: Final = 0.3
 """Time for the last callbacks of a step to be recorded."""
 TIMEOUT: Final = 300.0
@@ -206,6 +208,13 @@ class Steps:
         yield "restore of the snapshot", self._restore_snapshot
         yield "follower that receives all data", self._replace_follower
 
+    def filtered_reads(self) -> Iterator[tuple[str, Callable[[], object]]]:
+        rules = " ".join(f'{kind}_prefix "{prefix}" {{ policy = "read" }}' for kind, prefix in VISIBLE_PREFIXES.items())
+        send(self.leader, "PUT", "/v1/acl/policy", {"Name": "part", "Rules": rules})
+        token = self.leader.http("PUT", "/v1/acl/token", {"Policies": [{"Name": "part"}]})["SecretID"]
+        for path in READS:
+            yield f"GET {path}, filtered", partial(send, self.leader, "GET", path, headers={"X-Consul-Token": token})
+
     def _transact(self, *operations: dict[str, str]) -> bytes:
         return send(self.leader, "PUT", "/v1/txn", [{"KV": operation} for operation in operations])
 
@@ -333,12 +342,14 @@ def run(cluster: Cluster, traces: Sequence[Trace], folder: Path, options: argpar
         print(f"{text:22}{seconds:7.2f} s  {name}{stack}{outcome}", flush=True)
 
     leader = cluster.leader()
+    until(lambda: leader.put("ready", b""), "the first write")
     if leader.get("many/0000001", "&stale") is None:
         measure("fill", lambda: fill(leader, options))
     measure("start", lambda: None)
     leader = cluster.leader()
     follower = cluster.followers()[0] if len(cluster.servers) > 1 else leader
-    for name, work in Steps(leader, follower, folder).all():
+    steps = Steps(leader, follower, folder)
+    for name, work in (*(steps.filtered_reads() if options.acl else ()), *steps.all()):
         if not options.only or any(text in name for text in options.only):
             measure(name, work)
     return found
@@ -352,6 +363,7 @@ def main() -> None:
     parser.add_argument("--servers", type=int, default=3)
     parser.add_argument("--only", action="append")
     parser.add_argument("--stacks", action="store_true")
+    parser.add_argument("--acl", action="store_true")
     parser.add_argument("--folder", type=Path)
     options = parser.parse_args()
     with contextlib.ExitStack() as stack:
@@ -360,6 +372,8 @@ def main() -> None:
         addresses = [f"127.0.77.{number}" for number in range(1, options.servers + 1)]
         cluster = Cluster(folder, options.servers, flags=["-log-level=info", f"-hcl={SETTINGS}"], addresses=addresses)
         traces = [trace(server, folder, with_stacks=options.stacks) for server in cluster.servers]
+        for server in cluster.servers if options.acl else ():
+            server.prefix.append("scripts/with-acls")
         stack.callback(cluster.stop)
         for server in cluster.servers:
             server.start()
