@@ -129,6 +129,11 @@ class Raft:
         return self._log.committed
 
     @property
+    def announced_commit(self) -> int:
+        """Highest index that the followers of this leader may apply. 0 if this server does not lead."""
+        return self._leader.announced_commit if self._leader is not None else 0
+
+    @property
     def applied_index(self) -> int:
         return self._log.applied
 

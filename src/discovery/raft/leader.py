@@ -68,6 +68,8 @@ class Leader:
         self._log = log
         self._send = send
         self._noop_index = log.last_index + 1
+        self.announced_commit = log.committed
+        """Commit index that followers receive. It waits for this server's disk, so that they seldom apply an entry first."""
         self._uncommitted_bytes = 0
         self._rounds = HeartbeatRounds()
         self._timed_round = 0
@@ -178,6 +180,7 @@ class Leader:
         """Update the commit index after a write of this server's own log."""
         self._last_disk_progress = now
         self._maybe_commit(now)
+        self._announce_commit(now)
 
     def _is_disk_stuck(self, now: float, *, late: bool) -> bool:
         """Return whether another voter should take over, because this server has not finished a write for long."""
@@ -226,7 +229,7 @@ class Leader:
     def _begin_round(self, now: float) -> int:
         number = self._rounds.begin(now)
         for peer, progress in self.progress.items():
-            commit = min(progress.match, self._log.committed)
+            commit = min(progress.match, self.announced_commit)
             self._send(Heartbeat(self._server_id, peer, self._term, commit, number))
         return number
 
@@ -271,7 +274,7 @@ class Leader:
         if (
             next_index > log.last_index
             and not progress.append_due
-            and not (notify_commit and progress.sent_commit < log.committed)
+            and not (notify_commit and progress.sent_commit < self.announced_commit)
         ):
             return False
         prev_term = log.term_at(next_index - 1)
@@ -281,8 +284,8 @@ class Leader:
         entries: tuple[Entry, ...] = ()
         if not progress.window.is_full():
             entries = log.slice(next_index, log.last_index, self._options.max_message_bytes)
-        self._send(AppendEntries(self._server_id, peer, self._term, next_index - 1, prev_term, log.committed, entries))
-        progress.sent(next_index - 1 + len(entries), sum(map(entry_size, entries)), log.committed)
+        self._send(AppendEntries(self._server_id, peer, self._term, next_index - 1, prev_term, self.announced_commit, entries))
+        progress.sent(next_index - 1 + len(entries), sum(map(entry_size, entries)), self.announced_commit)
         return True
 
     def _send_snapshot(self, peer: ServerId, progress: Progress, now: float) -> None:
@@ -356,9 +359,15 @@ class Leader:
         for entry in map(log.entry, range(max(before + 1, self._noop_index), index + 1)):
             if entry.kind is EntryKind.COMMAND:
                 self._uncommitted_bytes -= entry_size(entry)
-        self._commit_notice_due = now + self._timings.commit_notice_delay
+        self._announce_commit(now)
         if before < log.membership.index <= index:
             self._on_configuration_committed(now)
+
+    def _announce_commit(self, now: float) -> None:
+        index = min(self._log.committed, self._log.persisted)
+        if index > self.announced_commit:
+            self.announced_commit = index
+            self._commit_notice_due = now + self._timings.commit_notice_delay
 
     # --- Membership changes ---
 
@@ -377,7 +386,7 @@ class Leader:
 
     def _on_configuration_committed(self, now: float) -> None:
         """Send the commit to removed members and stop replicating to them. Step down if this server is no longer a voter."""
-        self._commit_notice_due = now
+        self.announced_commit, self._commit_notice_due = self._log.committed, now
         self.replicate(now)
         members = self._log.membership.configuration.ids()
         self.progress = {peer: progress for peer, progress in self.progress.items() if peer in members}

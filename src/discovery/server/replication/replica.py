@@ -151,7 +151,7 @@ class Replica:
         self._application: _Application | None = None
         """Execution of the first entry of `_to_apply`, if it has begun."""
         self._is_behind = False
-        """Whether the last iteration, which may have sent the commit index, did not apply all committed entries."""
+        """Whether the last iteration has let followers apply entries that this leader has not applied yet."""
         self._application_waiters: list[asyncio.Future[None]] = []
         self._applied = AppliedEntries()
         self._received_blocks = ReceivedBlocks()
@@ -510,7 +510,7 @@ class Replica:
             self._barriers.start_round(self._raft)
             self._process_ready()
             self._apply()
-            self._is_behind = self._raft.applied_index < self._raft.commit_index
+            self._is_behind = self._raft.applied_index < self._raft.announced_commit
             self._check_leadership()
         except Exception as error:
             self._fail(error)
