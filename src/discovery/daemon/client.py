@@ -204,7 +204,7 @@ class ClientMode:
             self._metrics.client_rpc_failed.inc()
             raise
 
-    def read_keys(self, keys: Sequence[str], token: str, *, stale: bool) -> tuple[()]:
+    def read_keys(self, keys: Sequence[str], token: str, *, needs_lease: bool) -> tuple[()]:
         """Return nothing: a client has no data."""
         return ()
 

@@ -53,10 +53,10 @@ class LeaderContact(msgspec.Struct, frozen=True, gc=False):
 class DirectKeys(Protocol):
     """Access to the keys of several requests at once, which costs much less than a call of `Delegate` for each."""
 
-    def read_keys(self, keys: Sequence[str], token: str, *, stale: bool) -> Sequence[DirEntry | None]:
+    def read_keys(self, keys: Sequence[str], token: str, *, needs_lease: bool) -> Sequence[DirEntry | None]:
         """Return the entry of each key, or None if there is none that the token may read. An empty result: use `Delegate`.
 
-        A stale read is allowed only while `Delegate.leader_contact` returns a contact.
+        Without the lease, a stale read needs `Delegate.leader_contact`, and a consistent one `Delegate.confirm_consistency`.
         """
 
     async def write_keys(self, requests: Sequence[KVSRequest]) -> list[bool | Exception]:

@@ -18,7 +18,17 @@ from tests.http.fakes import FakeAgent, FakeMetrics, FakeServices
 from tests.server.rig import Node, start_cluster, wait_until
 
 KEYS = ("a", "b/c.d", "b/", "missing", "empty", "long", "b%2Fc.d", "b//c.d", "b/../a", "a#b", "")
-QUERIES = ("", "?raw", "?stale=&dc=dc1&token=t", "?dc=other", "?staleraw", "?recurse", "?pretty")
+QUERIES = (
+    "",
+    "?raw",
+    "?stale=&dc=dc1&token=t",
+    "?dc=other",
+    "?staleraw",
+    "?consistent",
+    "?consistent&stale",
+    "?recurse",
+    "?pretty",
+)
 HEADERS: tuple[dict[str, str], ...] = (
     {},
     {"Accept-Encoding": "gzip"},
@@ -90,6 +100,13 @@ async def test_concurrent_reads_get_their_own_responses(paths: Paths) -> None:
     assert paths.node.metrics.rpc_query.count - queries == len(values)
     for client in clients:
         client.writer.close()
+
+
+async def test_consistent_read_needs_a_confirmation(paths: Paths, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(paths.node.server, "confirm_consistency", mock.AsyncMock(side_effect=[False, True]))
+    for reads in (0, 1):
+        assert (await paths.compare(encode_request("GET", "/v1/kv/a?consistent&raw"))).text == "1"
+        assert paths.keys.read_keys.call_count == reads
 
 
 async def test_both_paths_agree_on_any_byte_in_a_key(paths: Paths) -> None:

@@ -22,12 +22,12 @@ async def test_isolated_leader_declines_default_reads_and_fails_writes(tmp_path:
         old = await cluster.leader()
         keys = old.server.direct_keys
         assert await write(old, "a") is True
-        assert any(keys.read_keys(["a"], "", stale=False))
+        assert any(keys.read_keys(["a"], "", needs_lease=True))
         with old.isolated():
             lost = asyncio.create_task(write(old, "b"))
             await cluster.leader(other_than=old)
-            assert not any(keys.read_keys(["a"], "", stale=False))
-            assert any(keys.read_keys(["a"], "", stale=True))
+            assert not any(keys.read_keys(["a"], "", needs_lease=True))
+            assert any(keys.read_keys(["a"], "", needs_lease=False))
             assert isinstance(await lost, OutcomeUnknown)
 
 
@@ -53,8 +53,8 @@ async def test_each_write_of_a_batch_needs_its_own_permission(tmp_path: Path) ->
         assert [entry.key for entry in leader.server.store.kv_list("").value] == ["a"]
 
         keys = leader.server.direct_keys
-        assert any(keys.read_keys(["a"], "writer", stale=False))
-        assert not any(keys.read_keys(["a"], "", stale=False))
+        assert any(keys.read_keys(["a"], "writer", needs_lease=True))
+        assert not any(keys.read_keys(["a"], "", needs_lease=True))
         assert isinstance(await write(leader, "a"), PermissionDenied)
         await tokens.revoke("writer")
-        assert not any(keys.read_keys(["a"], "writer", stale=False))
+        assert not any(keys.read_keys(["a"], "writer", needs_lease=True))

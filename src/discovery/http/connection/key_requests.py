@@ -38,7 +38,7 @@ _PATH: Final = rb"/v1/kv/([A-Za-z0-9_~:@-]++(?:[./][A-Za-z0-9_~:@-]++)*+/?)"
 """Path that needs neither decoding nor cleaning: no segment is empty or starts with a dot."""
 _match_read: Final = re.compile(rb"GET %b(.*)" % _PATH, re.DOTALL).match
 _match_write: Final = re.compile(rb"(PUT|DELETE) %b(.*)" % _PATH, re.DOTALL).match
-_AFTER_PATH: Final = re.compile(rb"(?:\?(?:(?:stale|raw|dc|token)(?:=[\w-]*+)?&?)++)? ")
+_AFTER_PATH: Final = re.compile(rb"(?:\?(?:(?:stale|consistent|raw|dc|token)(?:=[\w-]*+)?&?)++)? ")
 """Query string with parameters whose values seldom change, and the end of the target."""
 _END_OF_HEAD: Final = b"\r\n\r\n"
 _MAX_HEAD_BYTES: Final = 2048
@@ -61,6 +61,9 @@ class KeyClient(Protocol):
         """Serve the request in progress, which consists of `data`, on the normal path."""
 
 
+_Read = tuple[KeyClient, str, bytes]
+
+
 class _Template(msgspec.Struct):
     """Meaning of a request apart from key and value.
 
@@ -72,10 +75,11 @@ class _Template(msgspec.Struct):
     request: HttpRequest
     token: str
     stale: bool
+    consistent: bool
     raw: bool
     response: bytes
     sample: Sample
-    waiting: list[tuple[KeyClient, str, bytes]] = []
+    waiting: list[_Read] = []
 
 
 _Write = tuple[KeyClient, _Template, KVSRequest]
@@ -126,8 +130,17 @@ class KeyRequests:
         reads, template.waiting = template.waiting[:_MAX_GROUP], template.waiting[_MAX_GROUP:]
         if template.waiting:
             self._loop.call_soon(self._answer_reads, template)
+        if template.consistent:
+            self._tasks.spawn(self._confirm_and_send(template, reads, started))
+        else:
+            self._send_reads(template, reads, started, is_allowed=True)
+
+    async def _confirm_and_send(self, template: _Template, reads: list[_Read], started: float) -> None:
+        self._send_reads(template, reads, started, is_allowed=await self._api.delegate.confirm_consistency())
+
+    def _send_reads(self, template: _Template, reads: list[_Read], started: float, *, is_allowed: bool) -> None:
         clients, keys, requests = zip(*reads, strict=True)
-        responses = self._encode_reads(template, keys)
+        responses = self._encode_reads(template, keys) if is_allowed else []
         template.sample.observe_many(perf_counter() - started, len(responses) - responses.count(b""))
         for client, response, data in zip_longest(clients, responses, requests):
             if response:
@@ -143,7 +156,8 @@ class KeyRequests:
         response = _OK + date_header() + leader_headers(contact.known, contact.age) + template.response
         raw, pretty, compress = template.raw, self._pretty, template.request.head.accepts_gzip
         responses = []
-        for entry in self._keys.read_keys(keys, template.token or self._tokens.default, stale=template.stale):
+        needs_lease = not (template.stale or template.consistent)
+        for entry in self._keys.read_keys(keys, template.token or self._tokens.default, needs_lease=needs_lease):
             if entry is None or not entry.value or len(entry.value) > _MAX_READ_BYTES:
                 responses.append(b"")
                 continue
@@ -224,13 +238,13 @@ class KeyRequests:
         except MalformedRequest:
             return None
         context = self._create_context(request)
-        if not self._is_suitable(request) or context.datacenter != self._datacenter:
+        stale, consistent, raw = (name in context.params for name in ("stale", "consistent", "raw"))
+        if not self._is_suitable(request) or context.datacenter != self._datacenter or (stale and consistent):
             return None
-        raw = "raw" in context.params
         is_read = request.method == "GET"
         response = self._create_format(request, raw=raw) if is_read else self._encode(request, self._api.true_reply)[1]
         sample = self._metrics.sample(request.method, _ROUTE)
-        return _Template(request, context.own_token, "stale" in context.params, raw, response, sample)
+        return _Template(request, context.own_token, stale, consistent, raw, response, sample)
 
     def _create_context(self, request: HttpRequest) -> RequestContext:
         return RequestContext(self._api, request, _ROUTE, "", request.target.partition("?")[2])

@@ -44,10 +44,10 @@ class ServerKeys:
         self._dispatcher = dispatcher
         self._metrics = metrics
 
-    def read_keys(self, keys: Sequence[str], token: str, *, stale: bool) -> Sequence[DirEntry | None]:
+    def read_keys(self, keys: Sequence[str], token: str, *, needs_lease: bool) -> Sequence[DirEntry | None]:
         replica = self._replica
         # The lease is checked after the requests have arrived, and the store cannot change before it is read.
-        if replica.is_applying or not (stale or replica.has_valid_lease()):
+        if replica.is_applying or replica.stopped or (needs_lease and not replica.has_valid_lease()):
             return ()
         entries = self._store.kv_get_all(keys)
         if self._guard is not None:
