@@ -129,7 +129,11 @@ class LogStore:
         if not self._base_index < first <= self._last_index + 1:
             raise InvariantViolated(f"append at {first} to a log of {self._base_index + 1}..{self._last_index}")
         only_appends = bool(entries) and hard_state is None and first > self._last_index
-        with self._transaction(sum(len(entry.data) for entry in entries), with_state=not only_appends) as database:
+        with self._transaction(
+            sum(len(entry.data) for entry in entries),
+            with_state=not only_appends,
+            is_one_statement=only_appends and len(entries) == 1,
+        ) as database:
             if first <= self._last_index:
                 database.execute("DELETE FROM entries WHERE idx >= ?", (first,))
             rows = [_to_row(entry, self._writes) for entry in entries]
@@ -275,7 +279,9 @@ class LogStore:
         )
 
     @contextmanager
-    def _transaction(self, size: int = 0, *, with_state: bool = True) -> Iterator[sqlite3.Connection]:
+    def _transaction(
+        self, size: int = 0, *, with_state: bool = True, is_one_statement: bool = False
+    ) -> Iterator[sqlite3.Connection]:
         """Run one durable write of about `size` bytes.
 
         If there is no space, undo it and raise `DiskFull`. After any other failure the content of the disk is unknown, so refuse
@@ -288,12 +294,15 @@ class LogStore:
         try:
             if self._checkpointer.is_finished():
                 self._checkpointer.finish(self._database)
-            self._database.execute("BEGIN IMMEDIATE")
+            # One statement is a transaction by itself. Each further one would wait for the interpreter lock again.
+            if not is_one_statement:
+                self._database.execute("BEGIN IMMEDIATE")
             self._writes += 1
             yield self._database
             if with_state:
                 self._write_state()
-            self._database.execute("COMMIT")
+            if not is_one_statement:
+                self._database.execute("COMMIT")
             self._acknowledged_writes.write(self._writes)
         except (sqlite3.Error, OSError) as error:
             if getattr(error, "sqlite_errorcode", None) not in _NO_SPACE_ERRORS:
