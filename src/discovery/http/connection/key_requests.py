@@ -34,11 +34,12 @@ from discovery.telemetry import Sample
 from .parser import MalformedRequest, RequestParser
 
 _ROUTE: Final = "/v1/kv/"
-_PATH: Final = rb"/v1/kv/([A-Za-z0-9_~:@-]++(?:[./][A-Za-z0-9_~:@-]++)*+/?)"
+_PATH: Final = rb"/v1/kv/([A-Za-z0-9_~:@-]+(?:[./][A-Za-z0-9_~:@-]+)*/?)"
 """Path that needs neither decoding nor cleaning: no segment is empty or starts with a dot."""
 _match_read: Final = re.compile(rb"GET %b(.*)" % _PATH, re.DOTALL).match
 _match_write: Final = re.compile(rb"(PUT|DELETE) %b(.*)" % _PATH, re.DOTALL).match
-_AFTER_PATH: Final = re.compile(rb"(?:\?(?:(?:stale|consistent|raw|dc|token)(?:=[\w-]*+)?&?)++)? ")
+_PARAMETER: Final = rb"(?:stale|consistent|raw|dc|token)(?:=[\w-]*)?"
+_AFTER_PATH: Final = re.compile(rb"(?:\?%b(?:&%b)*)? " % (_PARAMETER, _PARAMETER))
 """Query string with parameters whose values seldom change, and the end of the target."""
 _END_OF_HEAD: Final = b"\r\n\r\n"
 _MAX_HEAD_BYTES: Final = 2048
