@@ -150,8 +150,9 @@ class Pauses:
 
 async def wait_while_growing(items: Sized, limit: int) -> None:
     """Let the event loop read the requests that have arrived, until an iteration adds none to `items`, or up to `limit`."""
-    count = 0
-    while count < len(items) < limit:
+    # On a busy loop, every iteration may add one.
+    count, end = 0, time.monotonic() + MAX_WORK_SECONDS
+    while count < len(items) < limit and time.monotonic() < end:
         count = len(items)
         await asyncio.sleep(0)
 

@@ -147,7 +147,8 @@ class KeyRequests:
             if response:
                 client.send_response(response)
             else:
-                client.restart_request(data)
+                # The value may be long, so each of these reads gets a callback of its own.
+                self._loop.call_soon(client.restart_request, data)
 
     def _encode_reads(self, template: _Template, keys: Sequence[str]) -> list[bytes]:
         """Return the response for each key. It is empty or missing if the read has to take the normal path."""
