@@ -7,7 +7,15 @@ import msgspec
 import pytest
 
 from discovery import tasks
-from discovery.tasks import client_address, get_scheduler, in_batches, join_in_steps, release_in_steps, run_in_steps
+from discovery.model.requests import TxnError, TxnResponse, TxnResult
+from discovery.tasks import (
+    client_address,
+    get_scheduler,
+    in_batches,
+    join_in_steps,
+    release_in_steps,
+    run_in_steps,
+)
 
 
 class Reply(msgspec.Struct):
@@ -71,3 +79,9 @@ async def test_ready_requests_of_one_client_do_not_delay_others(monkeypatch: pyt
     assert len(finished) < 20
     await asyncio.gather(*running, return_exceptions=True)
     assert finished.count("10.0.0.1") == 499
+
+
+async def test_release_keeps_the_lists_that_another_reply_uses() -> None:
+    reply = TxnResponse(results=[TxnResult()] * 2000, errors=[TxnError()] * 2000)
+    await release_in_steps(reply, keep=TxnResponse(errors=reply.errors))
+    assert (reply.results, reply.errors) == ([], [TxnError()] * 2000)

@@ -195,11 +195,11 @@ async def in_batches(items: Sequence[T]) -> AsyncIterator[Sequence[T]]:
         await pauses.pause_if_due()
 
 
-async def release_in_steps(reply: object) -> None:
-    """Empty the long lists of a Struct that nothing else uses any more. To free a million objects at once takes long."""
-    pauses = Pauses()
+async def release_in_steps(reply: object, *, keep: object = None) -> None:
+    """Empty the long lists of a Struct, except those that `keep` uses too. To free a million objects at once takes long."""
+    pauses, shared = Pauses(), set(map(id, find_long_lists(keep)))
     for items in find_long_lists(reply):
-        while items:
+        while items and id(items) not in shared:
             del items[-_ITEMS_PER_BATCH:]
             await pauses.pause_if_due()
 

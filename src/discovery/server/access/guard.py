@@ -11,6 +11,7 @@ from discovery.model.errors import DiscoveryError
 from discovery.model.methods import Method
 from discovery.model.records import CheckServiceNode, DirEntry
 from discovery.state.store import StateStore
+from discovery.tasks import release_in_steps
 
 from .call import Call, Rule, select
 from .catalog_reads import sees_instance
@@ -69,7 +70,10 @@ class Guard:
             watched = await run(method, prepared, *details)
         if rule.filter is None:
             return watched
-        return WatchedReply(await rule.filter(call, watched.reply), watched.watch)
+        filtered = await rule.filter(call, watched.reply)
+        if filtered is not watched.reply:
+            await release_in_steps(watched.reply, keep=filtered)
+        return WatchedReply(filtered, watched.watch)
 
     def check_now(self, method: Method[Any, Any], request: Any) -> bool:
         """Check a request whose rule consists of `check` alone. No entry may be half applied. Raises `PermissionDenied`.
