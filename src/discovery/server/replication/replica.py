@@ -50,7 +50,7 @@ from .proposals import IsCommitted, Proposals, fail_future, nothing_committed
 from .read_barriers import ReadBarriers
 from .received_blocks import ReceivedBlocks
 
-APPLY_BUDGET: Final = 0.01
+APPLY_BUDGET: Final = 0.005
 """Seconds after which a pass of apply ends, so that heartbeats and requests are not delayed. The next iteration continues."""
 
 LARGE_LOG: Final = 256 << 20
