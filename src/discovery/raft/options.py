@@ -46,9 +46,9 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     """Time for which a new commit index waits for an append that can carry it. Not scaled by `raft_multiplier`."""
     raft_multiplier: int = 1
     max_inflight_messages: int = 64
-    max_inflight_bytes: int = 1 << 20
+    max_inflight_bytes: int = 512 << 10
     """Maximum size of the unacknowledged entries for one follower. Both sides may have to process all of them at once."""
-    max_message_bytes: int = 1 << 20
+    max_message_bytes: int = 128 << 10
     """Maximum size of the entries in one append. A larger entry is sent alone."""
     max_uncommitted_bytes: int = 64 << 20
     """Maximum size of all uncommitted proposals. Further proposals are refused."""
