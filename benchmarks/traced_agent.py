@@ -153,11 +153,25 @@ def _accept_singly() -> None:
     loop_class._accept_connection = accept_one
 
 
+def _free_closed_transports() -> None:
+    """Let reference counts free closed transports, as with uvloop. Those of asyncio refer to one of their own methods."""
+    selector_events: Any = asyncio.selector_events
+    transport_class = selector_events._SelectorSocketTransport
+    close = transport_class._call_connection_lost
+
+    def close_and_free(transport: Any, error: BaseException | None) -> None:
+        close(transport, error)
+        transport._read_ready_cb = None
+
+    transport_class._call_connection_lost = close_and_free
+
+
 def _run_on_asyncio(work: Coroutine[Any, Any, T], **_: Any) -> T:
     trace = CallbackTrace(Path(os.environ["CALLBACK_TRACE"]), with_stacks="CALLBACK_STACKS" in os.environ)
     trace.install()
     _label_requests()
     _accept_singly()
+    _free_closed_transports()
     return asyncio.run(work)
 
 
