@@ -8,7 +8,7 @@ from discovery.state.large_dict import LargeDict
 
 @given(st.dictionaries(st.text(max_size=3), st.integers()), st.sets(st.text(max_size=3)))
 def test_large_dict_equals_a_plain_dict(model: dict[str, int], names: set[str]) -> None:
-    rows: LargeDict[int] = LargeDict()
+    rows: LargeDict[str, int] = LargeDict()
     rows.update(model)
     for name in names & model.keys():
         assert rows.pop(name) == model.pop(name)
@@ -19,7 +19,7 @@ def test_large_dict_equals_a_plain_dict(model: dict[str, int], names: set[str]) 
 
 
 def test_entries_are_distributed_over_the_parts() -> None:
-    rows: LargeDict[int] = LargeDict()
+    rows: LargeDict[str, int] = LargeDict()
     for number in range(16_000):
         rows[f"key/{number}"] = number
     assert max(map(len, rows.parts)) < 2000

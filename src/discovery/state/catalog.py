@@ -97,7 +97,7 @@ class Catalog:
         self.nodes = NodeTable(changes)
         self.services = ServiceTable(changes)
         self.checks = CheckTable(changes)
-        self.status_times: Table[Key, str] = Table(changes)
+        self.status_times: Table[Key, str] = Table(changes, is_large=True)
         """Time (RFC 3339) at which each check got its status. The checks do not contain it, because Consul's replies do not."""
         self.health_cache: dict[str, list[CheckServiceNode]] = {}
         """Health of all instances of a service, by folded name. An entry is removed when its service's topic changes."""

@@ -108,7 +108,9 @@ class CheckTable(Table[Key, HealthCheck]):
 
     def __init__(self, changes: Changes) -> None:
         self.by_node: SortedIndex[str, Key, HealthCheck] = SortedIndex(lambda key, _check: (key[0],), by_key=True)
-        self.by_instance: SortedIndex[Key, Key, HealthCheck] = SortedIndex(lambda key, check: ((key[0], fold(check.service_id)),))
+        self.by_instance: SortedIndex[Key, Key, HealthCheck] = SortedIndex(
+            lambda key, check: ((key[0], fold(check.service_id)),), is_large=True
+        )
         """Checks by the key of their instance. Node-level checks have the key (node, "")."""
         self.by_service: SortedIndex[str, Key, HealthCheck] = SortedIndex(_service_of_check)
         """Checks by the folded service name that the instance had when the check was registered."""

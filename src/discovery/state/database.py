@@ -80,15 +80,15 @@ class Database:
         topics[_ALL_KEYS] = self.kv.latest_index
         node_rows = self.catalog.node_rows.view()
         tables: dict[str, dict[Any, Any]] = {
-            "nodes": self.catalog.nodes.rows.copy(),
-            "sessions": self.sessions.table.rows.copy(),
-            "coordinates": self.coordinates.table.rows.copy(),
-            "queries": self.queries.table.rows.copy(),
-            "config_entries": self.config_entries.table.rows.copy(),
-            "intentions": self.intentions.table.rows.copy(),
-            "autopilot": self.autopilot.table.rows.copy(),
-            **{name: table.rows.copy() for name, table in self.acl.tables().items()},
-            **{name: table.rows.copy() for name, table in self.connect_ca.tables().items()},
+            "nodes": dict(self.catalog.nodes.rows),
+            "sessions": dict(self.sessions.table.rows),
+            "coordinates": dict(self.coordinates.table.rows),
+            "queries": dict(self.queries.table.rows),
+            "config_entries": dict(self.config_entries.table.rows),
+            "intentions": dict(self.intentions.table.rows),
+            "autopilot": dict(self.autopilot.table.rows),
+            **{name: dict(table.rows) for name, table in self.acl.tables().items()},
+            **{name: dict(table.rows) for name, table in self.connect_ca.tables().items()},
         }
         return Snapshot(
             index,

@@ -9,6 +9,7 @@ from itertools import chain, repeat
 from operator import rshift
 from typing import Any, Final, TypeVar
 
+K = TypeVar("K")
 R = TypeVar("R")
 
 HASH_SHIFT: Final = 60
@@ -17,38 +18,38 @@ _PARTS: Final = 1 << 64 - HASH_SHIFT
 _get: Final[Any] = dict.get
 
 
-class LargeDict(MutableMapping[str, R]):
+class LargeDict(MutableMapping[K, R]):
     """Dict without an order of its keys."""
 
     __slots__ = ("parts",)
 
     def __init__(self) -> None:
-        self.parts: list[dict[str, R]] = [{} for _ in range(_PARTS)]
+        self.parts: list[dict[K, R]] = [{} for _ in range(_PARTS)]
         """The part of a key is `parts[hash(key) >> HASH_SHIFT]`."""
 
-    def get(self, key: str, default: R | None = None) -> R | None:  # type: ignore[override]
+    def get(self, key: K, default: R | None = None) -> R | None:  # type: ignore[override]
         return self.parts[hash(key) >> HASH_SHIFT].get(key, default)
 
-    def get_all(self, keys: Iterable[str]) -> list[R | None]:
+    def get_all(self, keys: Iterable[K]) -> list[R | None]:
         """Return the row of each key, or None."""
         names = tuple(keys)
         # This is twice as fast as a loop.
         parts = map(self.parts.__getitem__, map(rshift, map(hash, names), repeat(HASH_SHIFT)))
         return list(map(_get, parts, names))
 
-    def __getitem__(self, key: str) -> R:
+    def __getitem__(self, key: K) -> R:
         return self.parts[hash(key) >> HASH_SHIFT][key]
 
-    def __setitem__(self, key: str, row: R) -> None:
+    def __setitem__(self, key: K, row: R) -> None:
         self.parts[hash(key) >> HASH_SHIFT][key] = row
 
-    def __delitem__(self, key: str) -> None:
+    def __delitem__(self, key: K) -> None:
         del self.parts[hash(key) >> HASH_SHIFT][key]
 
     def __contains__(self, key: object) -> bool:
         return key in self.parts[hash(key) >> HASH_SHIFT]
 
-    def __iter__(self) -> Iterator[str]:
+    def __iter__(self) -> Iterator[K]:
         return chain.from_iterable(self.parts)
 
     def __len__(self) -> int:

@@ -28,11 +28,11 @@ class View(Generic[R]):
 
     __slots__ = ("__weakref__", "_last_keys", "_rows", "_runs", "saved")
 
-    def __init__(self, rows: LargeDict[R], runs: list[Run]) -> None:
+    def __init__(self, rows: LargeDict[str, R], runs: list[Run]) -> None:
         self._rows = rows
         self._runs = runs
         self._last_keys = [run[-1] for run in runs]
-        self.saved: LargeDict[R | None] = LargeDict()
+        self.saved: LargeDict[str, R | None] = LargeDict()
         """Old rows of the keys that changed since the view was taken. None: the key is new."""
 
     def __len__(self) -> int:
@@ -59,8 +59,7 @@ class View(Generic[R]):
         while self._runs:
             self._runs.pop()
             yield
-        for part in self.saved.parts:
-            yield from release_dict(part)
+        yield from release_dict(self.saved)
 
     def key_chunks(self) -> Iterator[list[str]]:
         """Yield the keys in lists of moderate length."""
@@ -77,7 +76,7 @@ class OrderedMap(Generic[R]):
     __slots__ = ("_last_keys", "_runs", "_views", "rows")
 
     def __init__(self) -> None:
-        self.rows: LargeDict[R] = LargeDict()
+        self.rows: LargeDict[str, R] = LargeDict()
         """Rows by key. Read-only for callers."""
         self._runs: list[Run] = []
         self._last_keys: list[str] = []

@@ -5,12 +5,14 @@ restores these rows in reverse order. Indexes and counters are updated with each
 """
 
 from bisect import bisect_left
-from collections.abc import Callable, Collection, Generator, Hashable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Generator, Hashable, Iterable, Iterator, Mapping, MutableMapping, Sequence
 from typing import Any, Final, Generic, Protocol, TypeVar
 
 from msgspec.structs import replace
 
 from discovery.model.query import QueryResult, Topic
+
+from .large_dict import LargeDict
 
 K = TypeVar("K", bound=Hashable)
 R = TypeVar("R")
@@ -109,7 +111,7 @@ class Index(Generic[V, K, R]):
         self._keys: dict[V, tuple[K, ...] | dict[K, None]] = {}
 
     @property
-    def entries(self) -> dict[Any, Any]:
+    def entries(self) -> MutableMapping[Any, Any]:
         """Keys by value."""
         return self._keys
 
@@ -162,15 +164,16 @@ _find: Final[Callable[[Any, Any], int]] = bisect_left
 class SortedIndex(Index[V, K, R]):
     """Secondary index that has the keys of each value in ascending order.
 
-    Long lists of keys are changed in place. Copy them before you change rows.
+    Long lists of keys are changed in place. Copy them before you change rows. `is_large`: there are about as many values as
+    rows, so a plain dict would grow in the same step as that of the table.
     """
 
-    def __init__(self, values_of: Callable[[K, R], Iterable[V]], *, by_key: bool = False) -> None:
+    def __init__(self, values_of: Callable[[K, R], Iterable[V]], *, by_key: bool = False, is_large: bool = False) -> None:
         super().__init__(values_of, by_key=by_key)
-        self._sorted_keys: dict[V, tuple[K, ...] | list[K]] = {}
+        self._sorted_keys: MutableMapping[V, tuple[K, ...] | list[K]] = LargeDict() if is_large else {}
 
     @property
-    def entries(self) -> dict[Any, Any]:
+    def entries(self) -> MutableMapping[Any, Any]:
         return self._sorted_keys
 
     def __getitem__(self, value: V) -> Sequence[K]:
@@ -212,10 +215,10 @@ class SortedIndex(Index[V, K, R]):
 
 
 class Table(Generic[K, R]):
-    """Rows by key, with their indexes. `rows` is read-only for callers."""
+    """Rows by key, with their indexes. `rows` is read-only for callers. With `is_large` it is a `LargeDict`."""
 
-    def __init__(self, changes: Changes, *indexes: Index[Any, K, R]) -> None:
-        self.rows: dict[K, R] = {}
+    def __init__(self, changes: Changes, *indexes: Index[Any, K, R], is_large: bool = False) -> None:
+        self.rows: MutableMapping[K, R] = LargeDict() if is_large else {}
         self.observers: list[Callable[[K, R | None, R | None], None]] = []
         """Functions that are called after each change, also when it is undone, with the key, the old and the new row."""
         self._changes = changes
@@ -258,12 +261,13 @@ class Table(Generic[K, R]):
             observer(key, old, new)
 
 
-def release_dict(entries: dict[Any, Any]) -> Steps[None]:
+def release_dict(entries: MutableMapping[Any, Any]) -> Steps[None]:
     """Remove all entries in steps."""
-    while entries:
-        entries.popitem()
-        if len(entries) & _UNDO_STEP_MASK == 0:
-            yield
+    for part in entries.parts if isinstance(entries, LargeDict) else (entries,):
+        while part:
+            part.popitem()
+            if len(part) & _UNDO_STEP_MASK == 0:
+                yield
 
 
 class Indexed(Protocol):
