@@ -18,6 +18,7 @@ from aiohttp.base_protocol import BaseProtocol
 from aiohttp.http_exceptions import HttpProcessingError
 from aiohttp.http_parser import HttpRequestParser
 
+from discovery.http.connection.connection import ConnectionFactory
 from discovery.http.options import HttpOptions
 from discovery.http.server import HttpServer
 from discovery.listeners.options import Listener
@@ -116,6 +117,9 @@ class _Server:
         self._options = HttpOptions(max_connections_per_client=0, default_query_time=1, max_query_time=1)
         self._server = HttpServer(self._delegate, FakeServices(), FakeAgent(), FakeMetrics(), self._options)
         self.loop.run_until_complete(self._server.start([Listener(host="127.0.0.1", port=8500)]))
+        # An exchange ends after some loop iterations, and would not wait for the thread that loads aiohttp.
+        assert isinstance(self.loop.make_connection, ConnectionFactory)
+        self.loop.run_until_complete(self.loop.make_connection.aiohttp.load())
 
     def clear_cache(self) -> None:
         self._server.reconfigure(self._options)

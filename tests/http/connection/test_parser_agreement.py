@@ -105,7 +105,10 @@ async def understood_by_connection(pieces: list[bytes]) -> tuple[list[Understood
         leader_contact=delegate.leader_contact,
         wait_seconds=lambda _requested: 1.0,
     )
-    transport = await feed(ConnectionFactory(respond, fast_path, ConnectionLimit(0, Counter()))(), pieces)
+    connections = ConnectionFactory(respond, fast_path, ConnectionLimit(0, Counter()))
+    # `feed` would not wait for the thread that loads aiohttp.
+    await connections.aiohttp.load()
+    transport = await feed(connections(), pieces)
     return requests, transport.output.removeprefix(REPLY * len(requests)).startswith(b"HTTP/1.1 ")
 
 
