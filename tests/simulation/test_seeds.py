@@ -18,6 +18,9 @@ from tests.simulation.mutants import MUTANTS
 
 from .cluster import SimulatedCluster, SimulationFailed
 
+# The seeds need up to four minutes of processor time on a slow machine.
+pytestmark = pytest.mark.timeout(900)
+
 SEEDS = 500
 STEPS = 4000
 
