@@ -27,6 +27,7 @@ class LargeDict(MutableMapping[K, R]):
         self.parts: list[dict[K, R]] = [{} for _ in range(_PARTS)]
         """The part of a key is `parts[hash(key) >> HASH_SHIFT]`."""
 
+    # `Mapping.get` also accepts a default of any other type, which no caller needs.
     def get(self, key: K, default: R | None = None) -> R | None:  # type: ignore[override]
         return self.parts[hash(key) >> HASH_SHIFT].get(key, default)
 
