@@ -13,6 +13,7 @@ from .addresses import UNIX_PREFIX, AddressResolver, is_ip, is_unspecified, stri
 from .decode import Settings
 from .error_collector import ErrorCollector
 from .interfaces import InterfaceAddress
+from .newer_keys import is_newer_key
 from .options import ListenAddresses, Options, Ports, Section
 from .schema import known_keys
 from .tls import complete_tls, protect_grpc_port
@@ -82,9 +83,9 @@ def _is_connect_enabled(raw: Options, settings: Settings, *, dev: bool) -> bool:
 
 
 def _find_api_version(raw: Options, settings: Settings) -> str:
-    """Return the release whose API the clients expect. Files with the token names of 1.11 and later never ran on 1.8."""
-    has_newer_names = any(setting.alias.startswith("acl.tokens.") for setting in settings.values())
-    return "2.1" if has_newer_names and "http_config.api_version" not in settings else raw.http_config.api_version
+    """Return the release whose API the clients expect. Files with a key of a later release never ran on 1.8."""
+    has_newer_keys = any(is_newer_key(setting.alias or key) for key, setting in settings.items())
+    return "2.1" if has_newer_keys and "http_config.api_version" not in settings else raw.http_config.api_version
 
 
 def _apply_settings(section: S, settings: Settings, prefix: str) -> S:
