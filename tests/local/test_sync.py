@@ -14,7 +14,7 @@ from discovery.local.sync import Syncer, scale_factor
 from discovery.model import methods
 from discovery.model.definitions import CheckSpec, ServiceSpec
 from discovery.model.duration import Duration
-from discovery.model.errors import NoLeader, RemoteError, RequestFailed
+from discovery.model.errors import NoLeader, NoServers, RemoteError, RequestFailed
 from discovery.model.records import HealthCheck, Node, NodeService, Record
 from discovery.model.requests import DeregisterRequest, NodeSpecificRequest, RegisterRequest
 from tests.local.helpers import IDENTITY, Catalog, create_local_state, create_syncer, now, run_ready_tasks, simulate
@@ -63,11 +63,14 @@ def test_first_full_sync_registers_node_and_removes_stale_entries() -> None:
     simulate(scenario())
 
 
-def test_full_sync_allows_slightly_stale_reads() -> None:
+def test_later_full_sync_allows_slightly_stale_reads() -> None:
     async def scenario() -> None:
         catalog = Catalog()
         agent = Agent(catalog, tokens=TokenSlots(default="d", agent="a"))
         agent.syncer.start()
+        await run_ready_tasks()
+        catalog.clear_calls()
+        agent.syncer.request_full_sync(stagger=False)
         await run_ready_tasks()
         (_, first, services), (_, second, checks) = catalog.calls[:2]
         assert (first, second) == (methods.CATALOG_NODE_SERVICE_LIST, methods.HEALTH_NODE_CHECKS)
@@ -262,6 +265,51 @@ def test_tag_override_adopts_only_catalog_tags() -> None:
             catalog.clear_calls()
             await asyncio.sleep(300)
             assert catalog.writes() == []
+
+    simulate(scenario())
+
+
+class ElectingCatalog(Catalog):
+    """Catalog that treats requests as a server does before its first leader, which it gets after `seconds`."""
+
+    def __init__(self, seconds: float) -> None:
+        super().__init__()
+        self._elected_at = now() + seconds
+
+    async def call(self, method: Any, request: Any) -> Any:
+        remaining = self._elected_at - now()
+        if remaining > 0:
+            hold_time = 0 if getattr(request, "allow_stale", False) else 7
+            await asyncio.sleep(min(remaining, hold_time))
+            if remaining > hold_time:
+                raise RemoteError("No cluster leader")
+        return await super().call(method, request)
+
+
+@pytest.mark.parametrize("election_seconds", [0.05, 3, 7.2, 100])
+def test_early_registration_is_synced_with_first_leader(election_seconds: float) -> None:
+    async def scenario() -> None:
+        catalog = ElectingCatalog(election_seconds)
+        agent = Agent(catalog)
+        agent.local.add_service(ServiceSpec(name="web"))
+        async with agent:
+            await asyncio.sleep(election_seconds + 0.01)
+            assert set(catalog.services) == {"web"}
+
+    simulate(scenario())
+
+
+def test_early_registration_is_synced_with_first_server() -> None:
+    async def scenario() -> None:
+        catalog = Catalog()
+        catalog.refuse = lambda method, request: NoServers()
+        async with Agent(catalog) as agent:
+            agent.local.add_service(ServiceSpec(name="web"))
+            await run_ready_tasks()
+            catalog.refuse = lambda method, request: None
+            agent.syncer.request_full_sync()
+            await run_ready_tasks()
+            assert set(catalog.services) == {"web"}
 
     simulate(scenario())
 

@@ -24,7 +24,7 @@ from discovery.acl.settings import TokenSlots
 from discovery.model import methods
 from discovery.model.delegate import Delegate
 from discovery.model.deregister_everywhere import MARKER_LIFETIME_SECONDS, build_marker_prefix, parse_marker
-from discovery.model.errors import DiscoveryError
+from discovery.model.errors import DiscoveryError, NoLeader
 from discovery.model.records import DirEntry, HealthCheck, Node
 from discovery.model.requests import (
     DeregisterRequest,
@@ -106,6 +106,7 @@ class Syncer:
         self._confirm_until = 0.0
         self._pauses = 0
         self._failures = 0
+        self._has_synced = False
         self._task: asyncio.Task[None] | None = None
 
     # --- Control -----------------------------------------------------------------------------------------------------
@@ -130,7 +131,8 @@ class Syncer:
             await asyncio.wait([task])
 
     def request_full_sync(self, *, stagger: bool = True) -> None:
-        """Run a full sync soon, or at once without `stagger`."""
+        """Run a full sync soon, or at once without `stagger`. The first sync of the agent is never delayed."""
+        stagger = stagger and self._has_synced
         delay = self._rng.random() * _JOIN_STAGGER_SECONDS * scale_factor(self._cluster_size()) if stagger else 0.0
         self._full_sync_at = min(self._full_sync_at, asyncio.get_running_loop().time() + delay)
         self._wake.set()
@@ -187,6 +189,7 @@ class Syncer:
     async def _run(self) -> None:
         while True:
             is_full_sync = await self._wait_until_due()
+            started = asyncio.get_running_loop().time()
             try:
                 await (self._full_sync() if is_full_sync else self._push())
             except (DiscoveryError, PushFailed) as error:
@@ -194,13 +197,21 @@ class Syncer:
                 level = logging.WARNING if self._failures else logging.INFO
                 _log.log(level, "failed to sync changes", extra=fields(error=error))
                 self._schedule_retry()
+                if self._has_waited_for_first_leader(error, started):
+                    self.request_full_sync(stagger=False)
             except Exception:
                 _log.exception("failed to sync changes because of an internal error, will retry")
                 self._schedule_retry()
             else:
                 self._failures = 0
                 if is_full_sync:
+                    self._has_synced = True
                     self._schedule_full_sync(_FULL_SYNC_SECONDS)
+
+    def _has_waited_for_first_leader(self, error: Exception, started: float) -> bool:
+        """Return whether a server held the first sync for lack of a leader. That wait replaces the pause before the retry."""
+        waited_seconds = asyncio.get_running_loop().time() - started
+        return not self._has_synced and NoLeader().text in str(error) and waited_seconds >= _FIRST_RETRY_SECONDS
 
     def _schedule_retry(self) -> None:
         self._schedule_full_sync(min(_MAX_RETRY_SECONDS, _FIRST_RETRY_SECONDS * 2 ** min(self._failures, 16)))
@@ -287,7 +298,8 @@ class Syncer:
             datacenter=self._identity.datacenter,
             token=self._tokens.node_token,
             node=self._identity.name,
-            allow_stale=True,
+            # A server without a first leader refuses a stale read, but holds any other read until the election.
+            allow_stale=self._has_synced,
             max_stale_duration=_MAX_STALE_NS,
         )
         services = await self._delegate.call(methods.CATALOG_NODE_SERVICE_LIST, request)
