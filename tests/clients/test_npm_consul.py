@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.agents import Agent
+from tests.namespaces import package_registries
 
 SCENARIOS = Path(__file__).parent / "npm_consul"
 TIMEOUT_SECONDS = 120.0
@@ -33,11 +34,11 @@ def scenario_folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Copy the scenarios, and install the packages of their lock file. npm verifies the checksums."""
     folder = tmp_path_factory.mktemp("npm") / "scenarios"
     shutil.copytree(SCENARIOS, folder, ignore=shutil.ignore_patterns("node_modules"))
-    result = run("npm", "ci", "--prefer-offline", "--ignore-scripts", "--no-audit", "--no-fund", folder=folder)
-    if result.returncode != 0:
-        if run("npm", "ping", folder=folder).returncode != 0:
+    with package_registries():
+        result = run("npm", "ci", "--prefer-offline", "--ignore-scripts", "--no-audit", "--no-fund", folder=folder)
+        if result.returncode != 0 and run("npm", "ping", folder=folder).returncode != 0:
             pytest.skip("npm cannot reach its registry")
-        pytest.fail(result.stdout)
+    assert result.returncode == 0, result.stdout
     return folder
 
 

@@ -5,22 +5,23 @@ has no connection to the outside.
 """
 
 import contextlib
-import ctypes
 import os
 import subprocess
 from collections.abc import Iterator, Sequence
 
-CLONE_NEWNET = 0x40000000
+from tests.namespaces import moved_into
+
 _NETWORK = "10.77.0"
-_HUB = "discovery-hub"
-_libc = ctypes.CDLL(None, use_errno=True)
+_PREFIX = f"discovery-{os.getpid()}"
+"""Names of namespaces are global, and several test processes may create a network at the same time."""
+_HUB = f"{_PREFIX}-hub"
 
 
 def can_create_namespaces() -> bool:
     """Return whether this machine allows the creation of network namespaces."""
     try:
-        _ip("netns", "add", "discovery-probe")
-        _ip("netns", "del", "discovery-probe")
+        _ip("netns", "add", f"{_PREFIX}-probe")
+        _ip("netns", "del", f"{_PREFIX}-probe")
     except (OSError, subprocess.CalledProcessError):
         return False
     return True
@@ -82,7 +83,7 @@ class Network:
 
 
 def _name(host: int) -> str:
-    return f"discovery-host{host}"
+    return f"{_PREFIX}-host{host}"
 
 
 @contextlib.contextmanager
@@ -96,23 +97,3 @@ def network(size: int) -> Iterator[Network]:
             yield created
     finally:
         created.destroy()
-
-
-@contextlib.contextmanager
-def moved_into(namespace: str) -> Iterator[None]:
-    """Move the calling thread into a network namespace, given the path of its file."""
-    original = os.open("/proc/thread-self/ns/net", os.O_RDONLY)
-    try:
-        _enter(os.open(namespace, os.O_RDONLY), close=True)
-        yield
-    finally:
-        _enter(original, close=True)
-
-
-def _enter(descriptor: int, *, close: bool) -> None:
-    result = _libc.setns(descriptor, CLONE_NEWNET)
-    error = ctypes.get_errno()
-    if close:
-        os.close(descriptor)
-    if result != 0:
-        raise OSError(error, os.strerror(error))

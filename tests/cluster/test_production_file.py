@@ -10,9 +10,10 @@ from pathlib import Path
 import pytest
 
 from discovery.cli.commands.tls import TLS
+from tests.namespaces import moved_into
 
 from .agents import Agent, until
-from .network import can_create_namespaces, moved_into
+from .network import can_create_namespaces
 
 PRODUCTION_FILE = Path(__file__).parents[1] / "config" / "production.hcl"
 SERVERS, CLIENT = ("10.0.1.10", "10.0.1.11", "10.0.1.12"), "10.0.1.13"

@@ -100,6 +100,7 @@ def forge_with_public_key() -> str:
         ("", "the bearer token is not a JWT"),
         ("x" * 100_000, "longer than"),
     ],
+    ids=["other key", "no signature", "public key as secret", "changed signature", "no JWT", "empty", "too long"],
 )
 async def test_invalid_signature_is_refused(token: str, reason: str) -> None:
     with pytest.raises(PermissionDenied, match=reason):
