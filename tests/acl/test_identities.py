@@ -79,6 +79,13 @@ def test_every_template_has_valid_rules(name: str) -> None:
     parse(text)
 
 
+def test_nomad_client_without_a_name_reads_all_agents() -> None:
+    any_client, one_client = (authorizer(TEMPLATES["builtin/nomad-client"].write_rules(name)) for name in ("", "n1"))
+    assert any_client.allows(AGENT, Access.READ, "n2")
+    assert not any_client.allows(NODE, Access.WRITE, "n2")
+    assert not one_client.allows(AGENT, Access.READ, "n2")
+
+
 def test_recovery_token_is_limited_to_its_agent() -> None:
     recovery = authorizer(agent_recovery_rules("n1"))
     assert recovery.allows(AGENT, Access.WRITE, "n1")

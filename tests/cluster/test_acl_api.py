@@ -137,7 +137,8 @@ def test_expanded_token_contains_its_policies(server: Agent) -> None:
     links = {"Roles": [{"Name": "keepers"}], "ServiceIdentities": [{"ServiceName": "shelf"}]}
     token = call(server, "PUT", "acl/token", links)[1]
     own = call(server, "GET", "acl/token/self?expanded=true", token=token["SecretID"])[1]
-    assert [policy["Name"] for policy in own["ExpandedPolicies"]] == ["present"]
+    linked, synthetic = own["ExpandedPolicies"]
+    assert (linked["Name"], synthetic["Name"]) == ("present", f"synthetic-policy-{synthetic['ID']}")
     assert [role["Name"] for role in own["ExpandedRoles"]] == ["keepers"]
     listed = call(server, "GET", "acl/tokens?servicename=shelf")[1]
     assert [each["AccessorID"] for each in listed] == [token["AccessorID"]]
@@ -177,6 +178,8 @@ def test_newer_api_lists_secrets_only_for_acl_write(server: Agent, tmp_path: Pat
         assert {token["SecretID"] for token in call(client, "GET", "acl/tokens", token=reader)[1]} == {"<hidden>"}
         assert not any("SecretID" in token for token in call(server, "GET", "acl/tokens")[1])
         assert [call(agent, "GET", f"acl/policy/{UNKNOWN}")[0] for agent in (client, server)] == [404, 403]
+        call(client, "PUT", "acl/auth-method", {"Name": "brief", "Type": "jwt", "Config": JWT, "MaxTokenTTL": "5m"})
+        assert [call(agent, "GET", "acl/auth-methods")[1][0].get("MaxTokenTTL") for agent in (client, server)] == ["5m0s", None]
     finally:
         client.kill()
 

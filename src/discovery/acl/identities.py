@@ -6,7 +6,8 @@ Source: Consul's documentation of ACL policies, identities and templated policie
 
 import re
 from collections.abc import Callable, Iterator, Sequence
-from typing import Final, Protocol
+from hashlib import blake2b
+from typing import Final, NamedTuple, Protocol
 
 from discovery.model.acl import AclPolicy, NodeIdentity, ServiceIdentity, TemplatedPolicy
 from discovery.model.errors import RequestFailed
@@ -16,6 +17,8 @@ from .rules import Match, Rule, quote
 
 _VALID_NAME: Final = re.compile(r"[a-z0-9](?:[a-z0-9_-]{0,254}[a-z0-9])?")
 _INVALID_NAME: Final = "has an invalid name. Only alphanumeric characters, '-' and '_' are allowed"
+_SERVICE_TEMPLATE: Final = "builtin/service"
+_NODE_TEMPLATE: Final = "builtin/node"
 
 
 class IdentityHolder(Protocol):
@@ -49,9 +52,39 @@ def check_identities(holder: IdentityHolder, kind: str, *, is_local: bool = Fals
         if not _VALID_NAME.fullmatch(node.node_name):
             raise RequestFailed(f"Node identity {_INVALID_NAME}")
     for policy in holder.templated_policies or ():
-        if policy.template_name not in TEMPLATES:
-            known = ", ".join(TEMPLATES)
-            raise RequestFailed(f"no such ACL templated policy with Name {quote(policy.template_name)}; expected one of: {known}")
+        check_templated_policy(policy)
+
+
+def check_templated_policy(policy: TemplatedPolicy) -> None:
+    """Raise `RequestFailed` if the template is unknown, or lacks a valid name."""
+    template, name = TEMPLATES.get(policy.template_name), _get_variable(policy)
+    if template is None:
+        known = ", ".join(TEMPLATES)
+        raise RequestFailed(f"no such ACL templated policy with Name {quote(policy.template_name)}; expected one of: {known}")
+    invalid = f"validation error for templated policy {quote(policy.template_name)}"
+    if template.needs_name and not name:
+        raise RequestFailed(f"{invalid}: name is required; set it in the variables of the template")
+    if policy.template_name in (_SERVICE_TEMPLATE, _NODE_TEMPLATE) and not _VALID_NAME.fullmatch(name):
+        raise RequestFailed(f"{invalid}: identity {quote(name)} {_INVALID_NAME}")
+
+
+def has_service_identity(holder: IdentityHolder, service: str) -> bool:
+    """Return whether a token or role stands for a service, by an identity or by the equivalent templated policy."""
+    return any(identity.service_name == service for identity in holder.service_identities or ()) or any(
+        policy.template_name == _SERVICE_TEMPLATE and _get_variable(policy) == service
+        for policy in holder.templated_policies or ()
+    )
+
+
+def create_synthetic_policy(origin: str, rules: str) -> AclPolicy:
+    """Return the rules of an identity or a template as a policy. It is only shown, and never stored."""
+    digest = blake2b(rules.encode(), digest_size=16).hexdigest()
+    description = f"synthetic policy generated from {origin}"
+    return AclPolicy(id=digest, name=f"synthetic-policy-{digest}", description=description, rules=rules)
+
+
+def _get_variable(policy: TemplatedPolicy) -> str:
+    return "" if policy.template_variables is None else policy.template_variables.name
 
 
 def _write(*rules: Rule) -> str:
@@ -98,9 +131,8 @@ def identity_rules(holder: IdentityHolder, datacenter: str) -> Iterator[tuple[st
             yield f"node identity {quote(node.node_name)}", _node_rules(node.node_name)
     for policy in holder.templated_policies or ():
         if _applies(policy, datacenter) and policy.template_name in TEMPLATES:
-            variables = policy.template_variables
-            name = "" if variables is None else variables.name
-            yield f"templated policy {policy.template_name} {quote(name)}", TEMPLATES[policy.template_name](name)
+            name = _get_variable(policy)
+            yield f"templated policy {policy.template_name} {quote(name)}", TEMPLATES[policy.template_name].write_rules(name)
 
 
 def _applies(identity: ServiceIdentity | TemplatedPolicy, datacenter: str) -> bool:
@@ -130,7 +162,10 @@ def _nomad_server_rules(_: str) -> str:
 
 
 def _nomad_client_rules(name: str) -> str:
+    """Return the rules for the client on one node, or without a name for any client, which may also read all keys."""
     write_services = Rule(SERVICE, "", Access.WRITE, Match.PREFIX)
+    if not name:
+        return _write(*(Rule(resource, "", Access.READ, Match.PREFIX) for resource in (AGENT, NODE, KEY)), write_services)
     return _write(Rule(AGENT, name, Access.READ), Rule(NODE, name, Access.WRITE), write_services)
 
 
@@ -142,13 +177,20 @@ def _workload_rules(name: str) -> str:
     return f'identity {quote(name)} {{ policy = "write" }}'
 
 
-TEMPLATES: Final[dict[str, Callable[[str], str]]] = {
-    "builtin/api-gateway": _gateway_rules,
-    "builtin/dns": _dns_rules,
-    "builtin/node": _node_rules,
-    "builtin/nomad-client": _nomad_client_rules,
-    "builtin/nomad-server": _nomad_server_rules,
-    "builtin/service": _service_rules,
-    "builtin/workload-identity": _workload_rules,
+class Template(NamedTuple):
+    """Built-in template of a policy. `write_rules` returns the rules for a name."""
+
+    write_rules: Callable[[str], str]
+    description: str
+    needs_name: bool = True
+
+
+TEMPLATES: Final = {
+    "builtin/api-gateway": Template(_gateway_rules, "Permissions of an API gateway."),
+    "builtin/dns": Template(_dns_rules, "Permissions to answer DNS queries.", needs_name=False),
+    _NODE_TEMPLATE: Template(_node_rules, "Permissions to register a node and to discover services."),
+    "builtin/nomad-client": Template(_nomad_client_rules, "Permissions of a Nomad client.", needs_name=False),
+    "builtin/nomad-server": Template(_nomad_server_rules, "Permissions of a Nomad server.", needs_name=False),
+    _SERVICE_TEMPLATE: Template(_service_rules, "Permissions to register a service with its proxy, and to discover others."),
+    "builtin/workload-identity": Template(_workload_rules, "Permissions of a workload identity, which have no effect."),
 }
-"""Functions that return the rules of a templated policy for a name. Templates without a name ignore it."""

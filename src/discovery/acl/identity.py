@@ -9,7 +9,7 @@ from discovery.model.errors import DiscoveryError
 
 from .authorizer import ALLOW_ALL, Authorizer
 from .decision_log import DecisionLog
-from .permissions import Access, Permission
+from .permissions import ACL, Access, Permission
 from .rules import granting_rule, quote
 
 ANONYMOUS_ACCESSOR: Final = "00000000-0000-0000-0000-000000000002"
@@ -27,8 +27,9 @@ class TokenUnknown(DiscoveryError):
 
     status = 403
 
-    def __init__(self) -> None:
-        super().__init__("ACL not found")
+    def __init__(self, *, needs_bootstrap: bool = False) -> None:
+        cause = "ACL system must be bootstrapped before making any requests that require authorization: "
+        super().__init__(f"{cause if needs_bootstrap else ''}ACL not found")
 
 
 _REFUSALS: Final = ("Permission denied", "ACL not found")
@@ -78,6 +79,9 @@ class Identity(msgspec.Struct, frozen=True):
         if self.accessor_id == ANONYMOUS_ACCESSOR:
             sentence = f"anonymous token {lacks}. The anonymous token is used implicitly when a request does not specify a token."
             token = ""
+            if missing.resource == ACL:
+                # No advice: this rule would open the access control lists to all clients.
+                return PermissionDenied(f"Permission denied: {sentence}")
         else:
             sentence = f"token with AccessorID '{self.accessor_id}' {lacks}"
         grant = granting_rule(missing)

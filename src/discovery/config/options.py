@@ -212,6 +212,10 @@ class HttpConfig(Section, frozen=True, kw_only=True):
     allowed_origins: tuple[str, ...] = ()
     """Origins whose web pages may write. Consul has no such option."""
 
+    @property
+    def has_newer_api(self) -> bool:
+        return self.api_version != "1.8"
+
 
 class AclTokens(Section, frozen=True, kw_only=True):
     """Tokens that this agent uses. Tokens that it sends to servers have an effect only if the servers use ACLs."""

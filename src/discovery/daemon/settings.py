@@ -131,6 +131,7 @@ def access_options(options: Options, tokens: TokenSlots) -> AccessOptions:
         requires_key_list=acl.enable_key_list_policy,
         initial_management=acl.tokens.master,
         primary_datacenter=options.primary_datacenter,
+        reports_missing_bootstrap=options.http_config.has_newer_api,
         replicate_tokens=acl.enable_token_replication,
         tokens=tokens,
     )
@@ -203,7 +204,7 @@ def http_options(options: Options) -> HttpOptions:
     return HttpOptions(
         response_headers=options.http_config.response_headers,
         allow_write_http_from=options.http_config.allow_write_http_from,
-        has_newer_api=options.http_config.api_version != "1.8",
+        has_newer_api=options.http_config.has_newer_api,
         allowed_origins=options.http_config.allowed_origins,
         block_endpoints=options.http_config.block_endpoints,
         max_connections_per_client=options.limits.http_max_conns_per_client,

@@ -153,8 +153,8 @@ class HttpServer:
         headers += [header(name, value) for name, value in options.response_headers.items()]
         if options.translate_wan_addrs:
             headers.append(b"X-Consul-Translate-Addresses: true\r\n")
-        if self._api.identities.enabled:
-            policy = "allow" if self._api.access.allow_by_default else "deny"
+        if self._api.identities.enabled or options.has_newer_api:
+            policy = self._api.access.default_policy if self._api.identities.enabled else "allow"
             headers.append(header("X-Consul-Default-ACL-Policy", policy))
         self._common_headers = b"".join(headers)
         self._renew_key_requests()

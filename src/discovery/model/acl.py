@@ -74,6 +74,7 @@ class TokenRow(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     legacy_rules: str = ""
     create_index: int = 0
     modify_index: int = 0
+    name: str = ""
 
 
 class AclToken(Record, frozen=True, kw_only=True):
@@ -84,6 +85,7 @@ class AclToken(Record, frozen=True, kw_only=True):
 
     accessor_id: str = always(str)
     secret_id: str = always(str)
+    name: str = ""
     description: str = always(str)
     policies: list[AclLink] | None = None
     roles: list[AclLink] | None = None
@@ -106,6 +108,7 @@ class AclTokenStub(Record, frozen=True, kw_only=True):
 
     accessor_id: str = always(str)
     secret_id: str = ""
+    name: str = ""
     description: str = always(str)
     policies: list[AclLink] | None = None
     roles: list[AclLink] | None = None
@@ -162,7 +165,10 @@ class AclRole(Record, frozen=True, kw_only=True):
 
 
 class AuthMethod(Record, frozen=True, kw_only=True):
-    """Method to check the credentials of an external system, for `acl/login`. `config` depends on the type."""
+    """Method to check the credentials of an external system, for `acl/login`. `config` depends on the type.
+
+    `token_name_format` is the name of its tokens, with placeholders for the attributes of the login.
+    """
 
     max_token_ttl: Duration | None = None
     name: str = always(str)
@@ -170,6 +176,7 @@ class AuthMethod(Record, frozen=True, kw_only=True):
     display_name: str = ""
     description: str = ""
     token_locality: str = ""
+    token_name_format: str = ""
     config: dict[str, Any] | None = always(null)
     create_index: int = always(int)
     modify_index: int = always(int)
@@ -182,6 +189,8 @@ class AuthMethodStub(Record, frozen=True, kw_only=True):
     type: str = always(str)
     display_name: str = ""
     description: str = ""
+    max_token_ttl: Duration | None = None
+    token_locality: str = ""
     create_index: int = always(int)
     modify_index: int = always(int)
 
@@ -417,6 +426,7 @@ class ReplicationStatus(Record, frozen=True, kw_only=True):
     replicated_token_index: int = always(int)
     last_success: Timestamp = always(Timestamp)
     last_error: Timestamp = always(Timestamp)
+    last_error_message: str = ""
 
 
 MAX_AUTHORIZATIONS = 64

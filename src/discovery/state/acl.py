@@ -256,6 +256,7 @@ class AccessControl:
     def _token_fields(self, row: TokenRow) -> dict[str, Any]:
         return {
             "accessor_id": row.accessor,
+            "name": row.name,
             "description": row.description,
             "policies": _links(row.policies, self.policies),
             "roles": _links(row.roles, self.roles),

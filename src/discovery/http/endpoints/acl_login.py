@@ -26,7 +26,10 @@ _RULE_FAILED: Final = "Bad request: BindingRule decoding failed: "
 @requires_acl
 async def list_methods(context: RequestContext) -> Reply:
     reply = await context.call(methods.ACL_AUTH_METHOD_LIST, a.AuthMethodListRequest(**context.query_options()))
-    return await context.query_reply(reply.auth_methods or [], reply)
+    stubs = reply.auth_methods or []
+    if not context.api.options.has_newer_api:
+        stubs = [replace(stub, max_token_ttl=None, token_locality="") for stub in stubs]
+    return await context.query_reply(stubs, reply)
 
 
 @documented("Reads an auth method.", subpath="{name}", params=READ, reply=a.AuthMethod)

@@ -1,11 +1,10 @@
 """`/v1/acl/policy`, `/v1/acl/role` and `/v1/acl/templated-policy`."""
 
-from hashlib import blake2b
 from typing import Final
 
 from msgspec.structs import replace
 
-from discovery.acl.identities import TEMPLATES
+from discovery.acl.identities import TEMPLATES, check_templated_policy, create_synthetic_policy
 from discovery.http.openapi.operation import COMMON, READ, documented
 from discovery.http.request.context import RequestContext, raw_query_reply
 from discovery.http.request.json_body import Decoder
@@ -13,7 +12,7 @@ from discovery.http.response.errors import bad_request
 from discovery.http.response.reply import ERROR_TEXT, Reply
 from discovery.model import acl as a
 from discovery.model import methods
-from discovery.model.errors import InvalidRequest
+from discovery.model.errors import InvalidRequest, RequestFailed
 from discovery.model.naming import always
 from discovery.model.records import Record
 
@@ -24,6 +23,7 @@ _role_body: Final = Decoder(a.AclRole)
 _variables_body: Final = Decoder(a.TemplateVariables)
 _POLICY_FAILED: Final = "Bad request: Policy decoding failed: "
 _ROLE_FAILED: Final = "Bad request: Role decoding failed: "
+_NAME_SCHEMA: Final = '{"type": "object", "properties": {"name": {"type": "string", "minLength": 1}}, "required": ["name"]}'
 
 # --- Policies ------------------------------------------------------------------------------------------------------
 
@@ -148,14 +148,18 @@ async def delete_role(context: RequestContext) -> Reply:
 
 
 class PolicyTemplate(Record, frozen=True):
-    """Built-in template. `${name}` in its text stands for the name in the variables."""
+    """Built-in template. `schema` is the JSON schema of its variables, and `{{.Name}}` in its text stands for the name."""
 
     template_name: str = always(str)
+    schema: str = always(str)
     template: str = always(str)
+    description: str = always(str)
 
 
 def _describe(name: str) -> PolicyTemplate:
-    return PolicyTemplate(name, TEMPLATES[name]("${name}"))
+    template = TEMPLATES[name]
+    schema, variable = (_NAME_SCHEMA, "{{.Name}}") if template.needs_name else ("", "")
+    return PolicyTemplate(name, schema, template.write_rules(variable), template.description)
 
 
 def _require_template(context: RequestContext) -> str:
@@ -188,8 +192,9 @@ async def read_template(context: RequestContext) -> Reply:
 async def preview_template(context: RequestContext) -> Reply:
     template = _require_template(context)
     variables = await context.decode_body(_variables_body, "Bad request: Failed to decode request body: ")
-    description = f"synthetic policy generated from templated policy: {template}"
-    rules = TEMPLATES[template](variables.name)
-    digest = blake2b(rules.encode(), digest_size=16).hexdigest()
-    policy = a.AclPolicy(id=digest, name=f"synthetic-policy-{digest}", description=description, rules=rules)
+    try:
+        check_templated_policy(a.TemplatedPolicy(template, variables))
+    except RequestFailed as error:
+        raise bad_request(error.text) from None
+    policy = create_synthetic_policy(f"templated policy: {template}", TEMPLATES[template].write_rules(variables.name))
     return context.json_reply(policy)

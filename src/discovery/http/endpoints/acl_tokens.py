@@ -5,6 +5,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from discovery.acl.identities import IdentityHolder, create_synthetic_policy, identity_rules
 from discovery.http.openapi.operation import COMMON, READ, documented
 from discovery.http.request.context import RequestContext
 from discovery.http.request.json_body import Decoder
@@ -21,6 +22,8 @@ class ExpandedToken(a.AclToken, frozen=True, kw_only=True):
 
     expanded_policies: list[a.AclPolicy] = always(new_list)
     expanded_roles: list[a.AclRole] = always(new_list)
+    agent_acl_default_policy: str = always(str, name="AgentACLDefaultPolicy")
+    agent_acl_down_policy: str = always(str, name="AgentACLDownPolicy")
     resolved_by_agent: str = always(str)
 
 
@@ -45,9 +48,13 @@ async def _expand(context: RequestContext, token: a.AclToken) -> ExpandedToken:
     links = [*(token.policies or ()), *(link for role in roles for link in role.policies or ())]
     request = a.PolicyBatchRequest(policy_ids=list(dict.fromkeys(link.id for link in links)), **fields)
     policies = (await context.call(methods.ACL_POLICY_RESOLVE, request)).policies or []
+    holders: list[IdentityHolder] = [token, *roles]
+    origins = {rules: origin for holder in holders for origin, rules in identity_rules(holder, context.datacenter)}
     return ExpandedToken(
-        expanded_policies=policies,
+        expanded_policies=[*policies, *(create_synthetic_policy(origin, rules) for rules, origin in origins.items())],
         expanded_roles=roles,
+        agent_acl_default_policy=context.api.access.default_policy,
+        agent_acl_down_policy=context.api.access.down_policy,
         resolved_by_agent=context.api.agent.node_name,
         **msgspec.structs.asdict(token),
     )

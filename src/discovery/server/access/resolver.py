@@ -126,13 +126,17 @@ class ServerIdentityResolver:
             if self._options.report_only:
                 # Clients may have sent any token before ACLs were enabled.
                 return Identity(self.authorize(UNKNOWN_ACCESSOR, []), UNKNOWN_ACCESSOR, log=self.log)
-            raise TokenUnknown
+            raise TokenUnknown(needs_bootstrap=self._options.reports_missing_bootstrap and self._needs_bootstrap())
         identity = self.identify(token)
         self.uses.last_uses[token.accessor] = now
         if len(self._resolved) >= _CAPACITY:
             del self._resolved[next(iter(self._resolved))]
         self._resolved[secret] = _Resolved(token, acl.version, token.expires / 1e9 or _NEVER, identity)
         return identity
+
+    def _needs_bootstrap(self) -> bool:
+        """Return whether the first management token is missing. Only the primary datacenter knows that."""
+        return self._options.primary_datacenter in ("", self._datacenter) and not self._store.acl.bootstrap_index
 
     def identify(self, token: TokenRow) -> Identity:
         """Return the identity of a token. Raises `InvalidRules` if one of its policies cannot be read."""

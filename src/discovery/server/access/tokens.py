@@ -61,6 +61,7 @@ def read_row(token: AclToken) -> TokenRow:
         token.accessor_id,
         token.secret_id,
         token.description,
+        name=token.name,
         policies=tuple(link.id for link in token.policies or ()),
         roles=tuple(link.id for link in token.roles or ()),
         service_identities=tuple(token.service_identities or ()),
@@ -136,6 +137,7 @@ def _complete(acl: AccessControl, row: TokenRow, token: AclToken) -> TokenRow:
     check_identities(token, "token", is_local=token.local)
     return replace(
         row,
+        name=token.name,
         description=token.description,
         policies=_resolve_links(acl, token.policies, "policy", lambda link: f"No such ACL policy with ID {quote(link)}"),
         roles=_resolve_links(acl, token.roles, "role", lambda link: f"No such ACL role with ID {quote(link)}"),

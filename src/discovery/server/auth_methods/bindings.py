@@ -83,6 +83,20 @@ async def check_rule(rule: BindingRule, method: AuthMethod) -> None:
         raise RequestFailed(f"Invalid Binding Rule: invalid BindName: {error}") from None
 
 
+def format_token_name(method: AuthMethod, attributes: Attributes) -> str:
+    """Return the name of the token for a login. Raises `RequestFailed` if the format has an unknown placeholder."""
+    variables = {**attributes.variables, "auth_method_type": method.type, "auth_method_name": method.name}
+    try:
+        return _interpolate(method.token_name_format, variables)
+    except _UnknownVariable as error:
+        raise RequestFailed(f"Invalid Auth Method: invalid TokenNameFormat: {error}") from None
+
+
+def check_token_name_format(method: AuthMethod) -> None:
+    """Raise `RequestFailed` if no login could get a name. The configuration of `method` must be valid."""
+    format_token_name(method, _create_sample(method))
+
+
 def _create_sample(method: AuthMethod) -> Attributes:
     if method.type != JWT:
         return from_service_account(ServiceAccount(_SAMPLE, _SAMPLE, _SAMPLE))
@@ -94,6 +108,8 @@ def _create_sample(method: AuthMethod) -> Attributes:
 
 def _add(bindings: Bindings, rule: BindingRule, variables: Mapping[str, str], datacenter: str) -> None:
     """Add the permissions of a matching rule. Raises `RequestFailed` if the type or the resulting name is invalid."""
+    # Names of identities are in lower case.
+    variables = {key: value.lower() for key, value in variables.items()}
     name = _interpolate(rule.bind_name, variables)
     match rule.bind_type:
         case "service":
@@ -110,7 +126,11 @@ def _add(bindings: Bindings, rule: BindingRule, variables: Mapping[str, str], da
             bindings.policies.append(AclLink(name=name))
         case "templated-policy":
             given = rule.bind_vars.name if rule.bind_vars else ""
-            policy = TemplatedPolicy(name, TemplateVariables(_interpolate(given, variables)) if given else None)
+            value = _interpolate(given, variables)
+            if given and not value:
+                # A template may grant more without a name than with one.
+                raise RequestFailed(f'BindVars name "{given}" is empty for this login')
+            policy = TemplatedPolicy(name, TemplateVariables(value) if value else None)
             check_identities(AclToken(templated_policies=[policy]), "token")
             bindings.templated_policies.append(policy)
         case unknown:
@@ -118,12 +138,12 @@ def _add(bindings: Bindings, rule: BindingRule, variables: Mapping[str, str], da
 
 
 def _interpolate(text: str, variables: Mapping[str, str]) -> str:
-    """Replace placeholders by attributes in lower case, because names of identities are in lower case."""
+    """Replace placeholders by attributes. Raises `_UnknownVariable`."""
 
     def replace(match: re.Match[str]) -> str:
         if match[1] not in variables:
             known = ", ".join(sorted(variables)) or "none"
             raise _UnknownVariable(f"unknown variable accessed: {match[1]} (known: {known})")
-        return variables[match[1]].lower()
+        return variables[match[1]]
 
     return _PLACEHOLDER.sub(replace, text)

@@ -19,7 +19,7 @@ from discovery.model.duration import Duration
 from discovery.model.errors import RequestFailed
 from discovery.model.query import QueryResult
 from discovery.server.access.tokens import MAX_LIFETIME, MIN_LIFETIME, create_token
-from discovery.server.auth_methods.bindings import bind, check_rule
+from discovery.server.auth_methods.bindings import bind, check_rule, check_token_name_format, format_token_name
 from discovery.server.auth_methods.config import check_method
 from discovery.server.auth_methods.verification import LoginVerifier
 from discovery.state.acl import AUTH_METHODS, BINDING_RULES
@@ -91,6 +91,7 @@ class LoginEndpoints:
             if method.type != existing.type:
                 raise RequestFailed("the Type field of an Auth Method is immutable")
         await check_method(method)
+        check_token_name_format(method)
         ttl = method.max_token_ttl or Duration(0)
         if ttl and ttl < MIN_LIFETIME:
             raise RequestFailed(f"MaxTokenTTL {ttl} cannot be less than {MIN_LIFETIME}")
@@ -180,6 +181,7 @@ class LoginEndpoints:
             raise PermissionDenied(f"Permission denied: no binding rule of auth method {quote(method.name)} matches this login")
         meta = msgspec.json.encode(login.meta, order="sorted").decode() if login.meta else ""
         token = a.AclToken(
+            name=format_token_name(method, attributes),
             description=f"token created via login{f': {meta}' if meta else ''}",
             auth_method=method.name,
             local=method.token_locality != _GLOBAL,

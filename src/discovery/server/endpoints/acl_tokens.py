@@ -6,6 +6,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from discovery.acl.identities import has_service_identity
 from discovery.acl.identity import ANONYMOUS_ACCESSOR, Identity, TokenUnknown
 from discovery.acl.permissions import ACL
 from discovery.model import acl as a
@@ -119,11 +120,15 @@ class TokenEndpoints:
                 and (not request.policy or request.policy in row.policies)
                 and (not request.role or request.role in row.roles)
                 and (not method or fold(row.auth_method) == method)
-                and (not service_name or any(service_name == identity.service_name for identity in row.service_identities))
+                and (not service_name or has_service_identity(row, service_name))
                 and not is_expired(row, now)
             )
 
         def read(identity: Identity | None) -> QueryResult[Chunks[a.AclTokenStub]]:
+            if sum(map(bool, (request.policy, request.role, method, service_name))) > 1:
+                # Consul 1.8 has no filter for services, and does not name it.
+                names = "policy, role, serviceName," if service_name else "policy, role,"
+                raise RequestFailed(f"can only filter by one of {names} or methodName at a time")
             if not request.include_secrets:
                 return service.acl.list_tokens(matches)
             can_see_secrets = identity is not None and identity.authorizer.allows(ACL, WRITE)
@@ -201,7 +206,7 @@ class TokenEndpoints:
             return await service.forward_to_primary(methods.ACL_TOKEN_CLONE, request)
         token = service.acl.show_token(row)
         description = given.description or row.description
-        copy = replace(token, accessor_id="", secret_id="", description=description)
+        copy = replace(token, accessor_id="", secret_id="", name=given.name or row.name, description=description)
         return await self._write(copy, is_new=True)
 
     async def _delete(self, request: a.TokenDeleteRequest) -> str:

@@ -63,6 +63,7 @@ class AclReplicator:
         self._stored: dict[str, int] = {}
         """Modify index in the primary datacenter of each object that this task has stored."""
         self._last_success = self._last_error = 0
+        self._last_error_message = ""
         self._is_running = False
 
     def status(self) -> a.ReplicationStatus:
@@ -78,6 +79,7 @@ class AclReplicator:
             replicated_token_index=self._indexes["tokens"],
             last_success=Timestamp(self._last_success),
             last_error=Timestamp(self._last_error),
+            last_error_message=self._last_error_message,
         )
 
     async def run(self) -> None:
@@ -108,7 +110,7 @@ class AclReplicator:
             except NoLeader:
                 raise
             except DiscoveryError as error:
-                self._last_error = time.time_ns()
+                self._last_error, self._last_error_message = time.time_ns(), error.text
                 if not has_failed:
                     self._log.warning(
                         "replication of ACLs from the primary datacenter failed, will retry",
