@@ -79,6 +79,13 @@ async def test_new_server_becomes_voter_when_stable(tmp_path: Path) -> None:
         assert loop.time() - added >= 0.2
 
 
+async def test_promotion_does_not_wait_for_the_periodic_pass(tmp_path: Path) -> None:
+    async with start_cluster(tmp_path, 1, autopilot=settings(), autopilot_interval=3600, server_health_interval=0.1) as cluster:
+        leader = await cluster.leader()
+        new = await cluster.add_node().start()
+        await wait_for_voters(cluster, {leader.id, new.id})
+
+
 async def test_read_replica_does_not_become_voter(tmp_path: Path) -> None:
     async with start_cluster(tmp_path, 1, autopilot=settings(), **SHORT_INTERVALS) as cluster:
         leader = await cluster.leader()

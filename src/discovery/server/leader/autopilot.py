@@ -48,7 +48,7 @@ class AutopilotOptions(msgspec.Struct, frozen=True, kw_only=True):
     """Initial configuration. The first leader stores it in the state, which then takes precedence."""
     health_interval: float = 2.0
     interval: float = 10.0
-    """Time between two passes that may promote, demote or remove servers."""
+    """Time between two passes that may promote, demote or remove servers. A non-voter that becomes stable starts one at once."""
     heartbeat_interval: float = 0.1
     """Interval of Raft heartbeats. The last contact to a healthy follower may be this long ago."""
 
@@ -73,6 +73,10 @@ class Observation(msgspec.Struct, frozen=True):
     last_index: RaftIndex
     stable_since: datetime
     meta: dict[str, str]
+
+
+def _find_stable_non_voters(observations: Iterable[Observation]) -> set[ServerId]:
+    return {each.server.id for each in observations if each.status.stable and not each.status.voter}
 
 
 class Autopilot:
@@ -118,12 +122,14 @@ class Autopilot:
             await self._replica.propose(c.AutopilotChange(self._options.settings))
         clock = asyncio.get_running_loop().time
         next_pass = clock() + self._options.interval
+        candidates = _find_stable_non_voters(self.observe())
         while True:
-            self.observe()
             await asyncio.sleep(self._options.health_interval)
-            if clock() >= next_pass:
+            observations = self.observe()
+            previous, candidates = candidates, _find_stable_non_voters(observations)
+            if clock() >= next_pass or candidates - previous:
                 next_pass = clock() + self._options.interval
-                await self._run_pass(self.observe())
+                await self._run_pass(observations)
 
     async def _run_pass(self, observations: Sequence[Observation]) -> None:
         settings = self.settings
