@@ -221,8 +221,8 @@ class FakeAgent:
     async def leave(self) -> None:
         self.calls.append(("leave",))
 
-    async def force_leave(self, node: str, *, prune: bool) -> None:
-        self.calls.append(("force_leave", node, prune))
+    async def force_leave(self, node: str, *, prune: bool, wan: bool) -> None:
+        self.calls.append(("force_leave", node, prune, wan))
 
     def set_token(self, slot: str, secret: str) -> None:
         self.calls.append(("set_token", slot, secret))

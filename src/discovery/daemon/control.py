@@ -10,6 +10,7 @@ from discovery.membership.pool import UnknownMember
 from discovery.model import methods
 from discovery.model.agent import MemberInfo, UserEvent
 from discovery.model.errors import RequestFailed
+from discovery.model.identifiers import join_host_port
 from discovery.model.records import Coordinate
 from discovery.model.requests import EventFireRequest
 from discovery.telemetry import Logs
@@ -53,8 +54,10 @@ class Control:
     # --- Configuration and state -------------------------------------------------------------------------------------
 
     def self_config(self) -> Mapping[str, object]:
+        options = self._parts.options
         return {
             "Datacenter": self.datacenter,
+            **({"PrimaryDatacenter": options.primary_datacenter} if options.http_config.has_newer_api else {}),
             "NodeName": self.node_name,
             "NodeID": self.node_id,
             "Revision": "",
@@ -63,7 +66,10 @@ class Control:
         }
 
     def debug_config(self) -> Mapping[str, object]:
-        return info.debug_config(self._parts.options)
+        pools = {"SerfAdvertiseAddrLAN": self._parts.gossip.lan, "SerfAdvertiseAddrWAN": self._parts.gossip.wan}
+        members = {name: member_to_api(pool.local_member()) for name, pool in pools.items() if pool is not None}
+        addresses = {name: f"tcp://{join_host_port(member.addr, member.port)}" for name, member in members.items()}
+        return {**info.debug_config(self._parts.options), **addresses}
 
     def node_meta(self) -> Mapping[str, str]:
         return node_identity(self._parts.options, self.node_id).meta
@@ -108,9 +114,12 @@ class Control:
     async def leave(self) -> None:
         await self._parts.leave()
 
-    async def force_leave(self, node: str, *, prune: bool) -> None:
+    async def force_leave(self, node: str, *, prune: bool, wan: bool) -> None:
+        pool = self._parts.gossip.wan if wan else self._parts.gossip.lan
+        if pool is None:
+            raise RequestFailed("This agent is not in the WAN pool. Send the request to a server.")
         try:
-            self._parts.gossip.lan.force_leave(node, prune)
+            pool.force_leave(node, prune)
         except UnknownMember as error:
             raise RequestFailed(f"agent: {error}") from None
 

@@ -147,7 +147,7 @@ class AgentControl(Protocol):
     async def leave(self) -> None:
         """Leave the cluster gracefully. The process exits soon after this returns."""
 
-    async def force_leave(self, node: str, *, prune: bool) -> None: ...
+    async def force_leave(self, node: str, *, prune: bool, wan: bool) -> None: ...
     def set_token(self, slot: str, secret: str) -> None:
         """Replace a token that this agent uses. Raises `NotFound` for an unknown slot."""
 

@@ -10,6 +10,7 @@ from . import requests as r
 from .access_decisions import AccessDecisions, AccessDecisionsRequest
 from .records import AutopilotConfig
 from .token_use import TokenUse, TokenUseRequest
+from .usage import IndexedUsage
 
 Request = TypeVar("Request", bound=msgspec.Struct)
 Reply = TypeVar("Reply")
@@ -76,6 +77,7 @@ INTERNAL_NODE_INFO: Final = Method("Internal.NodeInfo", r.NodeSpecificRequest, r
 INTERNAL_NODE_DUMP: Final = Method("Internal.NodeDump", r.DCSpecificRequest, r.IndexedNodeDump)
 INTERNAL_SERVICE_DUMP: Final = Method("Internal.ServiceDump", r.ServiceDumpRequest, r.IndexedCheckServiceNodes)
 INTERNAL_SERVICE_SUMMARIES: Final = Method("Internal.ServiceSummaries", r.QueryOptions, r.IndexedServiceSummaries)
+INTERNAL_USAGE: Final = Method("Internal.Usage", r.QueryOptions, IndexedUsage)
 INTERNAL_CHANGES: Final = Method("Internal.Changes", r.ChangesRequest, r.ChangesReply)
 INTERNAL_ACCESS_DECISIONS: Final = Method("Internal.AccessDecisions", AccessDecisionsRequest, AccessDecisions)
 INTERNAL_TOKEN_USE: Final = Method("Internal.TokenUse", TokenUseRequest, TokenUse)

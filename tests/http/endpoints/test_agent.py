@@ -35,7 +35,8 @@ async def test_members_returns_lan_or_wan_pool(api: ApiHarness, query: str, coun
     [
         ("/v1/agent/join/10.0.0.1:8301?wan=1", ("join", "10.0.0.1:8301", True)),
         ("/v1/agent/leave", ("leave",)),
-        ("/v1/agent/force-leave/n?prune", ("force_leave", "n", True)),
+        ("/v1/agent/force-leave/n?prune", ("force_leave", "n", True, False)),
+        ("/v1/agent/force-leave/n.dc2?wan=1", ("force_leave", "n.dc2", False, True)),
         ("/v1/agent/reload", ("reload",)),
     ],
 )

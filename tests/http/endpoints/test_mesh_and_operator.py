@@ -10,7 +10,7 @@ from discovery.model.config_entries import ResolverSubset
 from discovery.model.discovery_chain import Chain, ChainNode, ChainResolver, ChainTarget
 from discovery.model.duration import Duration
 from discovery.model.errors import RequestFailed
-from discovery.model.records import CheckServiceNode, Connect, HealthCheck, Intention, MeshGateway, Node, NodeService, Proxy
+from discovery.model.records import CheckServiceNode, HealthCheck, Intention, MeshGateway, Node, NodeService, Proxy
 from discovery.model.requests import (
     AutopilotState,
     ConfigEntryQuery,
@@ -18,7 +18,6 @@ from discovery.model.requests import (
     IndexedCheckServiceNodes,
     IndexedConfigEntries,
     IndexedIntentions,
-    IndexedNodes,
     KeyringResponse,
     KeyringResponses,
     TransferLeaderResponse,
@@ -105,26 +104,6 @@ async def test_autopilot_state_is_returned(api: ApiHarness) -> None:
 
 
 # --- Usage ---------------------------------------------------------------------------------------------------------
-
-
-async def test_usage_counts_catalog_objects(api: ApiHarness) -> None:
-    instances = [
-        instance("consul"),
-        instance("web"),
-        instance("Web", connect=Connect(native=True)),
-        instance("web-proxy", kind="connect-proxy"),
-    ]
-    api.delegate.replies |= {
-        methods.INTERNAL_SERVICE_DUMP: IndexedCheckServiceNodes(nodes=instances, **META),
-        methods.CATALOG_LIST_NODES: IndexedNodes(nodes=[NODE], **META),
-    }
-    response = await api.get("/v1/operator/usage")
-    assert response.headers["X-Consul-Index"] == "7"
-    usage = response.json()["Usage"]["dc1"]
-    connect = usage.pop("ConnectServiceInstances")
-    assert usage == {"Nodes": 1, "Services": 3, "ServiceInstances": 4, "BillableServiceInstances": 2}
-    assert {kind: count for kind, count in connect.items() if count} == {"connect-proxy": 1, "connect-native": 1}
-    assert {"mesh-gateway", "terminating-gateway", "ingress-gateway"} <= connect.keys()
 
 
 # --- Gateways ------------------------------------------------------------------------------------------------------

@@ -150,6 +150,7 @@ CASES: Final = (
     ),
     Case(methods.OPERATOR_RAFT_GET_CONFIGURATION, r.DCSpecificRequest(), ("operator:read",)),
     Case(methods.OPERATOR_AUTOPILOT_GET_CONFIGURATION, r.DCSpecificRequest(), ("operator:read",)),
+    Case(methods.INTERNAL_USAGE, r.QueryOptions(), ("operator:read",)),
     Case(methods.OPERATOR_AUTOPILOT_STATE, r.DCSpecificRequest(), ("operator:read",)),
     Case(methods.OPERATOR_SERVER_HEALTH, r.DCSpecificRequest(), ("operator:read",)),
     Case(methods.OPERATOR_AUTOPILOT_SET_CONFIGURATION, r.AutopilotSetRequest(config=AutopilotConfig()), ("operator:write",)),

@@ -109,6 +109,7 @@ async def test_blocking_query_for_a_long_list_returns_the_next_change(tmp_path: 
             (methods.KVS_LIST, r.KeyRequest(key="many/"), lambda: leader.put("many/new")),
             (methods.INTERNAL_SERVICE_DUMP, r.ServiceDumpRequest(), lambda: leader.register("n2", "web")),
             (methods.INTERNAL_SERVICE_SUMMARIES, r.QueryOptions(), lambda: leader.register("n3", "web")),
+            (methods.INTERNAL_USAGE, r.QueryOptions(), lambda: leader.register("counted", "web")),
             (methods.HEALTH_SERVICE_NODES, r.ServiceSpecificRequest(service_name="web"), lambda: leader.register("n4", "web")),
             (methods.CATALOG_SERVICE_NODES, r.ServiceSpecificRequest(service_name="web"), lambda: leader.register("n5", "web")),
         ]

@@ -21,7 +21,7 @@ _WAN: Final = Flag("wan", FlagType.BOOL, "Whether to use the WAN pool, which con
 
 def _list_members(args: Arguments) -> int:
     status_pattern = compile_pattern("status", args.text("status"))
-    params = {"segment": args.text("segment"), "wan": "1" if args.flag("wan") else ""}
+    params = {"filter": args.text("filter"), "segment": args.text("segment"), "wan": "1" if args.flag("wan") else ""}
     with error_context("Error retrieving members"):
         all_members: list[dict[str, Any]] = create_client(args).get("/v1/agent/members", params).json() or []
     members = sorted(
@@ -111,6 +111,7 @@ MEMBERS: Final = Action(
         FORMAT,
         _WAN,
         Flag("detailed", FlagType.BOOL, "Whether to show all tags of each member."),
+        Flag("filter", help="Expression in Consul's filter language that the members must match."),
         Flag("status", help="Regular expression for the status of the members.", default=".*"),
         Flag("segment", help="Network segment of the members.", default="_all"),
     ),

@@ -222,6 +222,7 @@ OPERATOR: Final = Group(
     {
         "raft": _RAFT,
         "autopilot": _AUTOPILOT,
+        "usage": LazyCommand("operator_usage:USAGE", "Shows how much the catalog contains"),
         "recover": LazyCommand(
             "operator_recover:RECOVER",
             "Restores a cluster from the surviving servers after the permanent loss of a majority",

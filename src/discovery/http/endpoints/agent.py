@@ -160,7 +160,7 @@ async def stream_logs(context: RequestContext) -> StreamResponse:
     return response
 
 
-@documented("Lists the members of the gossip pool.", params=("pretty", "wan", "segment"), reply=list[MemberInfo] | None)
+@documented("Lists the members of the gossip pool.", params=("pretty", "wan", "segment", "filter"), reply=list[MemberInfo] | None)
 async def list_members(context: RequestContext) -> Reply:
     segment, wan = context.params.get("segment"), bool(context.params.get("wan"))
     if segment not in ("", _ALL_SEGMENTS):
@@ -172,7 +172,8 @@ async def list_members(context: RequestContext) -> Reply:
         return context.json_reply(None)
     # Names in the WAN pool end with the datacenter.
     members = await readable(context, NODE, present, lambda member: member.name.rpartition(".")[0] if wan else member.name)
-    return context.json_reply(members, headers=filtered_header(context, present, members))
+    matching = await _apply_filter_parameter(context, MemberInfo, {member.name: member for member in members})
+    return context.json_reply(list(matching.values()), headers=filtered_header(context, present, members))
 
 
 @documented("Joins the gossip pool of another agent.", subpath="{address}", params=("wan",))
@@ -187,9 +188,9 @@ async def leave(context: RequestContext) -> Reply:
     return DONE
 
 
-@documented("Forces a failed member into the left state.", subpath="{node}", params=("prune",))
+@documented("Forces a failed member into the left state.", subpath="{node}", params=("prune", "wan"))
 async def force_leave(context: RequestContext) -> Reply:
-    await context.api.agent.force_leave(context.subpath, prune="prune" in context.params)
+    await context.api.agent.force_leave(context.subpath, prune="prune" in context.params, wan="wan" in context.params)
     return DONE
 
 

@@ -228,7 +228,7 @@ async def authorize(context: RequestContext) -> Reply:
     )
     reply: IndexedIntentionMatches = cached.reply
     decision = _find_decision(source, reply.matches[0] if reply.matches else [])
-    if decision is None and context.api.identities.enabled:
+    if decision is None and (context.api.identities.enabled or context.api.options.has_newer_api):
         allowed = identity.authorizer.connects_by_default
         decision = AuthorizationReply(authorized=allowed, reason="Default behavior configured by ACLs")
     elif decision is None:

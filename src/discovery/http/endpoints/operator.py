@@ -1,6 +1,5 @@
 """`/v1/operator/`: Raft configuration, autopilot, and usage of the catalog."""
 
-from collections import Counter
 from typing import Final
 
 import msgspec
@@ -14,20 +13,19 @@ from discovery.http.response.reply import Reply
 from discovery.model import methods
 from discovery.model.errors import RequestFailed
 from discovery.model.naming import always
-from discovery.model.records import CONSUL_SERVICE, AutopilotConfig, CheckServiceNode, Record
+from discovery.model.records import AutopilotConfig, Record
 from discovery.model.requests import (
     AutopilotSetRequest,
     AutopilotState,
     DCSpecificRequest,
     OperatorHealthReply,
+    QueryOptions,
     RaftConfigurationResponse,
     RaftRemovePeerRequest,
-    ServiceDumpRequest,
     TransferLeaderRequest,
     TransferLeaderResponse,
 )
-from discovery.model.service_rules import CONNECT_PROXY, GATEWAYS
-from discovery.tasks import in_batches
+from discovery.model.usage import ServiceUsage
 
 _autopilot_body: Final = Decoder(AutopilotConfig)
 
@@ -86,16 +84,6 @@ async def read_autopilot_state(context: RequestContext) -> Reply:
     return context.json_reply(await context.call(methods.OPERATOR_AUTOPILOT_STATE, _build_request(context)))
 
 
-class ServiceUsage(Record, frozen=True, kw_only=True):
-    """Number of objects in the catalog of a datacenter. Service mesh instances are counted by kind."""
-
-    nodes: int
-    services: int
-    service_instances: int
-    connect_service_instances: dict[str, int]
-    billable_service_instances: int
-
-
 class Usage(Record, frozen=True, kw_only=True):
     """Usage of the catalog by datacenter."""
 
@@ -109,37 +97,25 @@ class Usage(Record, frozen=True, kw_only=True):
     results_filtered_by_acls: bool = msgspec.field(name="ResultsFilteredByACLs", default_factory=bool)
 
 
-@documented("Counts the nodes, services and service instances in the catalog.", params=READ, reply=Usage)
+@documented("Counts the nodes, services and service instances in the catalog.", params=(*READ, "global"), reply=Usage)
 async def read_usage(context: RequestContext) -> Reply:
-    instances = await context.call(methods.INTERNAL_SERVICE_DUMP, ServiceDumpRequest(**context.query_options()))
-    nodes = await context.call(methods.CATALOG_LIST_NODES, DCSpecificRequest(**context.request_fields()))
+    """Return the counts. A blocking query waits for changes in one datacenter only, because indexes are not comparable."""
+    request = QueryOptions(**context.query_options())
+    counted = await context.call(methods.INTERNAL_USAGE, request)
+    usage = {context.datacenter: counted.usage}
+    if "global" in context.params:
+        for datacenter in await context.call(methods.CATALOG_LIST_DATACENTERS, QueryOptions(**context.request_fields())):
+            if datacenter not in usage:
+                remote = msgspec.structs.replace(request, datacenter=datacenter, min_query_index=0)
+                usage[datacenter] = (await context.call(methods.INTERNAL_USAGE, remote)).usage
     reply = Usage(
-        usage={context.datacenter: await _count_services(instances.nodes, len(nodes.nodes))},
-        index=instances.index,
-        last_contact=instances.last_contact // 10**6,
-        known_leader=instances.known_leader,
-        consistency_level=instances.consistency_level,
+        usage=usage,
+        index=counted.index,
+        last_contact=counted.last_contact // 10**6,
+        known_leader=counted.known_leader,
+        consistency_level=counted.consistency_level,
     )
-    return await context.query_reply(reply, instances)
-
-
-async def _count_services(instances: list[CheckServiceNode], node_count: int) -> ServiceUsage:
-    kinds: Counter[str] = Counter()
-    names: set[str] = set()
-    native = billable = 0
-    async for batch in in_batches(instances):
-        services = [instance.service for instance in batch]
-        kinds.update(service.kind for service in services)
-        names.update(service.service.lower() for service in services)
-        native += sum(service.connect.native for service in services)
-        billable += sum(not service.kind and service.service != CONSUL_SERVICE for service in services)
-    return ServiceUsage(
-        nodes=node_count,
-        services=len(names),
-        service_instances=len(instances),
-        connect_service_instances={**{kind: kinds[kind] for kind in (CONNECT_PROXY, *GATEWAYS)}, "connect-native": native},
-        billable_service_instances=billable,
-    )
+    return await context.query_reply(reply, counted)
 
 
 @documented("Reads the health of the servers.", params=(*COMMON, *CONSISTENCY), reply=OperatorHealthReply)

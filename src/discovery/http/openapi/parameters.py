@@ -37,6 +37,7 @@ PARAMETERS: Final[dict[str, dict[str, Any]]] = {
     "filter": _parameter(_TEXT, "Expression in Consul's filter language that the returned items must match."),
     "flags": _parameter(_UINT64, "Number to store with the key."),
     "format": _parameter({"type": "string", "enum": ["json", "prometheus", "text"]}, "Format of the response."),
+    "global": _flag("Include all datacenters."),
     "hash": _parameter(_TEXT, "Hash of the service definition that the client knows. The request waits until it changes."),
     "id": _parameter(_TEXT, "ID of the server."),
     "index": _parameter(_UINT64, "Index that the client knows. The request waits for a higher one."),

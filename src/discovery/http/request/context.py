@@ -146,14 +146,16 @@ class RequestContext:
         return consistency_options(self.params, cache_control, use_cache=options.use_cache, max_stale=max_stale)
 
     def refuse_namespace(self) -> None:
-        """Refuse a request that names a namespace.
+        """Refuse a request that names a namespace or a partition.
 
-        The open-source edition has no namespaces, and the reply must not contain data from outside the requested one.
+        The open-source edition has neither, and the reply must not contain data from outside the requested one.
         """
         if self.params.get("ns"):
             raise bad_request(f'Invalid query parameter: "ns" - {_ENTERPRISE}')
         if self.request.head.namespace:
             raise bad_request(f'Invalid header: "X-Consul-Namespace" - {_ENTERPRISE}')
+        if self.api.options.has_newer_api and self.params.get("partition").lower() not in ("", "default"):
+            raise bad_request('Invalid query parameter: "partition" - Partitions are a Consul Enterprise feature')
 
     @property
     def near(self) -> str:

@@ -102,6 +102,7 @@ RULES: Final[dict[str, Rule]] = {
     methods.INTERNAL_NODE_DUMP: Rule(filter=catalog_reads.filter_node_dump),
     methods.INTERNAL_SERVICE_DUMP: Rule(filter=keep("nodes", catalog_reads.sees_instance, NODE, SERVICE)),
     methods.INTERNAL_SERVICE_SUMMARIES: Rule(filter=catalog_reads.filter_summaries),
+    methods.INTERNAL_USAGE: _OPERATOR_READ,
     methods.INTERNAL_CHANGES: Rule(filter=keep("changes", _sees_change, KEY, NODE, SERVICE)),
     methods.INTERNAL_ACCESS_DECISIONS: Rule(check=requires(ACL, READ)),
     methods.INTERNAL_TOKEN_USE: Rule(check=requires(ACL, READ)),

@@ -14,10 +14,12 @@ from discovery.model.discovery_chain import ChainOverrides
 from discovery.model.duration import Duration
 from discovery.model.errors import RequestFailed
 from discovery.model.query import QueryResult
+from discovery.model.usage import IndexedUsage
 from discovery.state.catalog_reads import CatalogReads
 from discovery.state.chunks import Chunks
 from discovery.state.store import StateStore
 from discovery.state.tables import Steps
+from discovery.state.usage import read_usage
 
 
 def _no_steps(_store: StateStore, _request: object) -> Steps[None]:
@@ -188,6 +190,9 @@ STORE_READS: Final[dict[str, StoreRead]] = {
         r.IndexedServiceSummaries,
         "services",
         long=LongRead(lambda s, q: s.catalog_reads.service_summaries(), lambda s, q: s.prepare_service_summaries()),
+    ),
+    methods.INTERNAL_USAGE: StoreRead(
+        IndexedUsage, "usage", long=_catalog_read(lambda reads, q: read_usage(reads), convert=lambda items: items[0])
     ),
     methods.KVS_GET: StoreRead(r.IndexedDirEntries, "entries", lambda s, q: _as_list_or_none(s.kv_get(q.key))),
     methods.KVS_LIST: StoreRead(

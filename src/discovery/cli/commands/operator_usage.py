@@ -1,0 +1,73 @@
+"""`operator usage`: number of nodes, services and service instances. The headings are Consul's."""
+
+from collections.abc import Mapping, Sequence
+from typing import Any, Final, TypeAlias
+
+from discovery.cli.action import Action, Group
+from discovery.cli.client import create_client, error_context
+from discovery.cli.endpoint import SERVER_FLAGS
+from discovery.cli.errors import CommandError
+from discovery.cli.flags import Arguments, Flag, FlagType
+from discovery.cli.output import FORMAT, format_table, print_result
+
+_Usage: TypeAlias = Mapping[str, Mapping[str, Any]]
+"""Counts by datacenter."""
+
+
+def _show_instances(args: Arguments) -> None:
+    if args.flag("billable") and args.flag("connect"):
+        raise CommandError("Cannot specify both -billable and -connect flags")
+    is_global = args.flag("all-datacenters")
+    with error_context("Error fetching usage information"):
+        usage = dict(sorted(create_client(args).get("/v1/operator/usage", {"global": is_global}).json()["Usage"].items()))
+    sections = []
+    if not args.flag("connect"):
+        services = [(name, counts["Services"], counts["BillableServiceInstances"]) for name, counts in usage.items()]
+        nodes = [(name, counts.get("Nodes", 0)) for name, counts in usage.items()]
+        sections += [
+            _format_totals(usage),
+            _format_section("Billable Services", ("Services", "Service instances"), services, is_global=is_global),
+            _format_section("Nodes", ("Count",), nodes, is_global=is_global),
+        ]
+    if not args.flag("billable"):
+        kinds = [(name, *item) for name, counts in usage.items() for item in sorted(counts["ConnectServiceInstances"].items())]
+        sections.append(_format_section("Connect Services", ("Type", "Service instances"), kinds, is_global=is_global))
+    print_result(args, "\n\n".join(sections), usage)
+
+
+def _format_totals(usage: _Usage) -> str:
+    billable = {name: counts["BillableServiceInstances"] for name, counts in usage.items()}
+    lines = [f"{name} Billable Service Instances: {count}" for name, count in billable.items()]
+    return "\n".join([f"Billable Service Instances Total: {sum(billable.values())}", *lines])
+
+
+def _format_section(title: str, columns: Sequence[str], rows: Sequence[Sequence[Any]], *, is_global: bool) -> str:
+    """Return a table with its title. Each row begins with its datacenter, which only a global table shows, as well as sums."""
+    if is_global:
+        _, *values = zip(*rows, strict=True)
+        sums = [sum(column) if isinstance(column[0], int) else "" for column in values]
+        table: list[Sequence[Any]] = [("Datacenter", *columns), *rows, ("Total", *sums)]
+    else:
+        table = [columns, *(row[1:] for row in rows)]
+    return f"{title}\n{format_table([str(cell) for cell in row] for row in table)}"
+
+
+USAGE: Final = Group(
+    "operator usage",
+    "Shows how much the catalog contains",
+    {
+        "instances": Action(
+            "operator usage instances [options]",
+            "Counts the nodes, services and service instances",
+            _show_instances,
+            (
+                *SERVER_FLAGS,
+                FORMAT,
+                Flag("all-datacenters", FlagType.BOOL, "Whether to count in all datacenters."),
+                Flag("billable", FlagType.BOOL, "Whether to omit the instances of the service mesh."),
+                Flag("connect", FlagType.BOOL, "Whether to show only the instances of the service mesh."),
+            ),
+            "Billable is Consul's term for all instances except proxies, gateways and servers.",
+        )
+    },
+)
