@@ -144,7 +144,7 @@ def find_check_error(spec: CheckSpec) -> str:
         return "Interval and TTL cannot both be specified"
     if periodic and spec.interval <= 0:
         return "Interval must be > 0 for Script, HTTP, or TCP checks"
-    if alias and spec.interval > 0:
+    if alias and periodic:
         return "Interval cannot be set for Alias checks"
     if alias and spec.ttl > 0:
         return "TTL must be not be set for Alias checks"
