@@ -1,7 +1,7 @@
 """Interpretation of DNS names: which lookup a query means.
 
 Names within the agent's zones are read from right to left. The first label that is a keyword determines the kind of lookup. The
-labels before it are the subject, and the label after it is the datacenter. Source: Consul documentation, "DNS interface";
+labels before it are the subject, and the labels after it name the datacenter. Source: Consul documentation, "DNS interface";
 observed from Consul 1.8.7.
 """
 
@@ -105,10 +105,10 @@ def _classify_in_zone(labels: Name, query_type: int) -> Lookup:
 def _build_lookup(keyword: bytes, subject: Name, locality: Name) -> Lookup:
     if keyword == b"addr":
         return _parse_address_name(subject)
-    if not subject or len(locality) > 1:
+    datacenter = _parse_datacenter(locality)
+    if not subject or datacenter is None:
         return NxDomain()
     labels = [label.decode() for label in subject]
-    datacenter = locality[0].decode() if locality else ""
     match keyword:
         case b"node":
             return NodeLookup(".".join(labels), datacenter)
@@ -118,6 +118,20 @@ def _build_lookup(keyword: bytes, subject: Name, locality: Name) -> Lookup:
             return _build_service_lookup(labels, datacenter)
         case _:
             return ServiceLookup(labels[-1], "", datacenter, connect=keyword == b"connect", ingress=keyword == b"ingress")
+
+
+def _parse_datacenter(locality: Name) -> str | None:
+    """Return the datacenter of `[<datacenter>]` or `[default.ns][.default.ap][.<datacenter>.dc]`, with the pairs in any order.
+
+    Return None for all other labels: there are no further namespaces or partitions, and no peers.
+    """
+    if len(locality) <= 1:
+        return b"".join(locality).decode()
+    values = dict(zip(locality[1::2], locality[::2], strict=False))
+    if 2 * len(values) != len(locality):
+        return None
+    datacenter = values.pop(b"dc", b"")
+    return datacenter.decode() if values.items() <= {(b"ns", b"default"), (b"ap", b"default")} else None
 
 
 def _build_service_lookup(labels: Sequence[str], datacenter: str) -> ServiceLookup:
