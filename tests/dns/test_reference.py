@@ -188,7 +188,7 @@ async def test_response_contains_expected_records(
         ("service.consul", "A"),
         ("xx.alt.example", "A"),
         ("web.service.foo.dc1.consul", "A"),
-        ("web.service.dc1.dc.consul", "A"),
+        ("web.service.nowhere.dc.consul", "A"),
         ("nope.service.consul", "MX"),
     ],
 )
@@ -297,3 +297,15 @@ async def test_servers_with_invalid_host_names_are_not_name_servers() -> None:
         response = await client.query("consul", "NS")
         assert len(response.answer) == len(response.additional) == 3
         assert "bad_name" not in " ".join(response.answer)
+
+
+async def test_labelled_datacenter_resolves_as_in_later_releases(client: Client) -> None:
+    name = "web.service.dc1.dc.consul"
+    assert sorted((await client.query(name, "A")).answer) == with_owner(name, "A", WEB_A)
+
+
+@pytest.mark.parametrize(("name", "record_type"), [("CONSUL", "SOA"), ("CONSUL", "NS"), ("no.NODE.DC1.Consul", "A")])
+async def test_soa_and_ns_records_ignore_case_of_question(client: Client, name: str, record_type: str) -> None:
+    responses = [await client.query(spelling, record_type) for spelling in (name, name.lower(), name)]
+    uncached, expected, cached = (sorted(each.answer + each.authority + each.additional) for each in responses)
+    assert uncached == cached == expected != []

@@ -309,6 +309,10 @@ class _Writer:
                 self.write_name(part, can_compress=record.type != SRV)
         buffer[start - 2 : start] = (len(buffer) - start).to_bytes(2)
 
+    def forget_names(self) -> None:
+        """Compress the following names only among themselves."""
+        self._offsets.clear()
+
     def write_records(self, records: Iterable[Record]) -> None:
         for record in records:
             self.write_record(record)
@@ -318,6 +322,9 @@ def encode_response(query: Query, response: Response, *, compress: bool = True) 
     """Return the complete response to `query`."""
     writer = _Writer(compress)
     writer.write_question(query)
+    if response.authority or query.type in (SOA, NS):
+        # SOA and NS records must not point into the question: a cached response gets the letter case of each client there.
+        writer.forget_names()
     writer.write_records(response.answer)
     writer.write_records(response.authority)
     writer.write_records(response.additional)
