@@ -39,6 +39,7 @@ from .auto_encrypt import CertificateRequester, needs_certificate, trust_issued_
 from .certificate_monitor import CertificateMonitor
 from .certificates import Certificates, Contexts, read_certificates
 from .client import ClientMode
+from .consul_servers import refuse_consul_data_dir
 from .control import AgentParts, Control
 from .coordinates import send_coordinates
 from .errors import StartFailed, opening
@@ -155,6 +156,8 @@ class Agent:
         if options.dev_mode:
             self.node_id = create_volatile_node_id(options.node_id)
             return None
+        if options.server:
+            refuse_consul_data_dir(Path(options.data_dir))
         directory = DataDirectory(Path(options.data_dir))
         directory.acquire()
         self._cleanup.callback(directory.release)
@@ -202,6 +205,7 @@ class Agent:
                 metrics=metrics,
                 rng=rng,
                 on_failure=self._on_server_failure,
+                on_consul_cluster=lambda: self._tasks.spawn(self._leave_consul_cluster()),
             )
         return ClientMode(
             options,
@@ -327,6 +331,16 @@ class Agent:
         await self._mode.hand_over_leadership()
         await self._gossip.leave()
         await self._mode.drain()
+
+    async def _leave_consul_cluster(self) -> None:
+        """Exit with an error. Leave the gossip pools first, so that Consul's leader removes this server from its peers."""
+        if self._leaving:
+            return
+        self._leaving = True
+        try:
+            await self._gossip.leave()
+        finally:
+            self.finish(1)
 
     async def stop(self) -> None:
         """Stop all parts. The other agents see a failure, unless `leave` was called before."""

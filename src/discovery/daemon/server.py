@@ -21,6 +21,7 @@ from discovery.telemetry import Metrics
 from discovery.transport.tls import Tls
 
 from . import settings
+from .consul_servers import ConsulServerDetector
 from .errors import opening
 from .gossip import GossipPools
 
@@ -28,7 +29,8 @@ from .gossip import GossipPools
 class ServerMode:
     """Implementation of `AgentMode` for servers.
 
-    `storage` was opened in `directory`. `on_failure` is called if the server cannot continue.
+    `storage` was opened in `directory`. `on_failure` is called if the server cannot continue, and `on_consul_cluster` if it
+    has joined Consul servers and has no cluster of its own.
     """
 
     def __init__(
@@ -44,6 +46,7 @@ class ServerMode:
         metrics: Metrics,
         rng: random.Random,
         on_failure: Callable[[BaseException], None],
+        on_consul_cluster: Callable[[], object],
     ) -> None:
         self._options = options
         self._gossip = gossip
@@ -63,6 +66,9 @@ class ServerMode:
             rng=rng,
             log=logging.getLogger("discovery.server"),
             failed=on_failure,
+        )
+        self._consul_servers = ConsulServerDetector(
+            probe=self._server.probe, has_cluster=lambda: not self._server.replica.is_uninitialized, leave=on_consul_cluster
         )
         self._connect_gauges(metrics)
 
@@ -124,6 +130,7 @@ class ServerMode:
             await self._server.start()
 
     async def stop(self) -> None:
+        await self._consul_servers.stop()
         await self._server.stop()
 
     async def hand_over_leadership(self) -> None:
@@ -139,6 +146,7 @@ class ServerMode:
         self._server.maybe_bootstrap()
 
     def on_member_changed(self, member: Member) -> None:
+        self._consul_servers.on_member_changed(member)
         self._server.member_changed(member)
 
     def on_member_reaped(self, member: Member) -> None:

@@ -27,7 +27,7 @@ from discovery.transport.listener import Listener
 from discovery.transport.rpc.batches import BATCH, BatchServer
 from discovery.transport.rpc.client import RpcPool
 from discovery.transport.rpc.datacenters import DatacenterForwarder
-from discovery.transport.rpc.forwarder import LeaderForwarder
+from discovery.transport.rpc.forwarder import LeaderForwarder, as_discovery_errors
 from discovery.transport.rpc.server import RpcServer, caller
 from discovery.transport.rpc.snapshots import SnapshotServer
 from discovery.transport.tls import Tls
@@ -82,6 +82,7 @@ __all__ = ["Gossip", "Server", "ServerOptions"]
 _LEADERSHIP_TRANSFER_TIMEOUT: Final = 2.0
 _REMOVAL_TIMEOUT: Final = 3.0
 _PING_TIMEOUT: Final = 3.0
+_PROBE_TIMEOUT: Final = 10.0
 _REBALANCE_SECONDS: Final = (120.0, 180.0)
 """Range of the random time between two selections of servers in other datacenters."""
 _BOOTSTRAP_INTERVAL: Final = 0.5
@@ -602,6 +603,11 @@ class Server:
         """Read all members of the LAN pool, and create the cluster if all expected servers are there."""
         self.raft_node.addresses.update_from_gossip(self._gossip.members())
         self._start_bootstrap()
+
+    async def probe(self, address: Address) -> None:
+        """Send an empty proposal, which has no effect on our servers and is unknown to Consul's. Raises `DiscoveryError`."""
+        request = BootstrapRequest(datacenter=self._options.datacenter, servers=[])
+        await as_discovery_errors(self._pool.call(address, methods.STATUS_BOOTSTRAP, request, timeout=_PROBE_TIMEOUT))
 
     def _start_bootstrap(self) -> None:
         if self.replica.is_uninitialized and self._options.bootstrap_expect:
