@@ -38,6 +38,7 @@ PACKAGES: dict[str, set[str]] = {
     "cli": {"acl", "config", "daemon", "model", "server", "wire"},
     "lazy_imports": set(),
     "tasks": set(),
+    "testing": set(),
     "tls_handshake": set(),
     "__main__": {"cli"},
 }  # fmt: skip

@@ -55,7 +55,8 @@ def test_agent_imports_only_packages_that_production_installs() -> None:
     installed = read_lock("requirements.lock")
     distributions = packages_distributions()
     imported: set[str] = set()
-    for path in (ROOT / "src").rglob("*.py"):
+    loaded_only_by_pytest = ROOT / "src/discovery/testing/pytest_plugin.py"
+    for path in set((ROOT / "src").rglob("*.py")) - {loaded_only_by_pytest}:
         for node in ast.walk(ast.parse(path.read_text())):
             if isinstance(node, ast.Import):
                 imported |= {alias.name.split(".")[0] for alias in node.names}

@@ -1,0 +1,9 @@
+"""Real agents for the tests of other projects. See docs/python-tests.md.
+
+Pytest imports this package in every run, so it uses only the standard library. The agent runs in a process of its own.
+"""
+
+from .agent import Agent, ApiError, Ports
+from .launch import StartFailed, run_agent
+
+__all__ = ["Agent", "ApiError", "Ports", "StartFailed", "run_agent"]
