@@ -23,6 +23,7 @@ from tests.cluster.agents import Agent
 
 EXAMPLES: Final = 20
 EXCLUDED: Final = {
+    "GET /v1/agent/metrics/stream": "never ends",
     "GET /v1/agent/monitor": "never ends",
     "GET /v1/events/stream": "never ends",
     "PUT /v1/agent/leave": "ends the agent",

@@ -22,7 +22,7 @@ from .agents import HTTP_PORT, Agent, until
 MARK = "mArKer"
 GOSSIP_KEY = base64.b64encode(f"{MARK}-of-32-bytes".ljust(32, "-").encode()).decode()
 URL = f"http://user:{MARK}@127.0.0.1:1/?token={MARK}"
-ENDLESS = ("/v1/agent/monitor", "/v1/events/stream")
+ENDLESS = ("/v1/agent/metrics/stream", "/v1/agent/monitor", "/v1/events/stream")
 SHOWS_KEYS = "/v1/operator/keyring"
 """To list the gossip keys is what it is for."""
 

@@ -47,6 +47,11 @@ def test_plain_agent_loads_only_listed_libraries(agent: Agent) -> None:
     assert list_libraries(agent) - {"cryptography", "_cffi_backend", "bcrypt"} == LIBRARIES_AT_START
 
 
+def test_plain_agent_loads_no_watches_exporters_or_profilers(agent: Agent) -> None:
+    assert "imported discovery.telemetry.metrics" in agent.log()
+    assert not re.findall(r"imported discovery\.(?:watches|model\.watches|profiling|telemetry\.statsd)", agent.log())
+
+
 def test_first_long_body_waits_for_aiohttp(agent: Agent) -> None:
     value = bytes(range(256)) * 2000
     assert agent.put("long", value)

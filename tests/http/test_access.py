@@ -185,3 +185,10 @@ async def test_gateway_lists_only_readable_services(api: ApiHarness) -> None:
     api.delegate.replies[methods.CONFIG_ENTRY_GET] = IndexedConfigEntries(entries=[entry], **META)
     listed = (await api.get("/v1/catalog/gateway-services/ig?token=reader")).json()
     assert [item["Service"]["Name"] for item in listed] == ["web"]
+
+
+async def test_profiles_need_operator_permission_and_enable_debug(api: ApiHarness) -> None:
+    assert (await api.get("/debug/pprof/", X_Consul_Token="operator")).status == 404
+    api.server.reconfigure(HttpOptions(enable_debug=True))
+    assert (await api.get("/debug/pprof/", X_Consul_Token="agent")).status == 403
+    assert (await api.get("/debug/pprof/", X_Consul_Token="operator")).status == 200

@@ -32,6 +32,7 @@ COMMANDS: Final[Mapping[str, LazyCommand]] = {
     "services": LazyCommand("services:SERVICES", "Registers, drains and deregisters services of the agent"),
     "snapshot": LazyCommand("snapshot:SNAPSHOT", "Saves, restores and inspects snapshots of the server state"),
     "tls": LazyCommand("tls:TLS", "Creates certificate authorities and certificates"),
+    "troubleshoot": LazyCommand("troubleshoot:TROUBLESHOOT", "Diagnoses network problems"),
     "validate": LazyCommand("validate:run", "Validates configuration files and directories"),
     "version": LazyCommand("version:VERSION", "Shows the version"),
     "watch": LazyCommand("watch:WATCH", "Shows selected data, or runs a program whenever it changes"),

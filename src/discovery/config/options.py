@@ -153,6 +153,10 @@ class Telemetry(Section, frozen=True, kw_only=True):
     filter_default: bool = True
     prefix_filter: tuple[str, ...] = ()
     """`+prefix` allows metrics, `-prefix` blocks them."""
+    statsd_address: str = ""
+    statsite_address: str = ""
+    dogstatsd_addr: str = ""
+    dogstatsd_tags: tuple[str, ...] = ()
 
 
 class RequestLimits(Section, frozen=True, kw_only=True):
@@ -418,6 +422,7 @@ class Options(Section, frozen=True, kw_only=True):
 
     services: Annotated[Definitions, ValueType.SERVICES] = ()
     checks: Annotated[Definitions, ValueType.CHECKS] = ()
+    watches: Annotated[tuple[dict[str, object], ...], ValueType.OBJECTS] = ()
     enable_script_checks: bool = False
     enable_local_script_checks: bool = False
     check_update_interval: Seconds = 300.0

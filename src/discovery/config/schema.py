@@ -64,7 +64,6 @@ _NO_EFFECT_YET: Final[Mapping[ValueType, str]] = {
     ValueType.TEXT: """
         raft_logstore.backend
         auto_config.intro_token_file
-        telemetry.statsite_address telemetry.statsd_address telemetry.dogstatsd_addr
         telemetry.circonus_api_app telemetry.circonus_api_url telemetry.circonus_broker_id
         telemetry.circonus_broker_select_tag telemetry.circonus_check_display_name
         telemetry.circonus_check_force_metric_activation
@@ -83,13 +82,13 @@ _NO_EFFECT_YET: Final[Mapping[ValueType, str]] = {
     """,
     ValueType.HOSTS: "primary_gateways",
     ValueType.TEXTS: """
-        experiments telemetry.dogstatsd_tags
+        experiments
         auto_config.server_addresses auto_config.dns_sans auto_config.ip_sans
         ui_config.metrics_provider_files ui_config.metrics_proxy.path_allowlist
     """,
     ValueType.MAP: "log_sublevels ui_config.dashboard_url_templates",
     ValueType.OBJECT: "auto_config.authorization.static cloud",
-    ValueType.OBJECTS: "watches config_entries.bootstrap ui_config.metrics_proxy.add_headers",
+    ValueType.OBJECTS: "config_entries.bootstrap ui_config.metrics_proxy.add_headers",
 }
 
 _REFUSED: Final[Mapping[ValueType, str]] = {
@@ -100,7 +99,6 @@ _OPTIONS_WITHOUT_EFFECT_YET: Final = frozenset(
     [
         "autopilot.disable_upgrade_migration",
         "autopilot.upgrade_version_tag",
-        "enable_debug",
         "limits.rpc_client_timeout",
         "server_name",
         "ui",
@@ -114,6 +112,7 @@ _FIXED_VALUES: Final[Mapping[str, object]] = {
     "default_intention_policy": "allow",
     "disable_remote_exec": True,
     "protocol": 2,
+    "telemetry.retry_failed_connection": True,
     "tls_prefer_server_cipher_suites": True,
 }
 """Effective values of keys without effect. For other booleans this is false."""
@@ -136,7 +135,7 @@ _FIXED: Final[Mapping[ValueType, str]] = {
 }
 """Keys with the effect `FIXED`. `segment` is included because `validate` refuses it with Consul's message.
 
-`tls.https.verify_outgoing` concerns requests of `watches`, which are not made.
+`tls.https.verify_outgoing` concerns requests of `watches`, which do not leave the process.
 """
 
 KEY_ALIASES: Final[Mapping[str, str]] = {
@@ -192,7 +191,7 @@ _RELOADABLE: Final = (
     "limits.rpc_max_conns_per_client", "limits.rpc_client_timeout", "config_entries.bootstrap", "ca_file", "ca_path", "cert_file",
     "key_file", "verify_incoming", "verify_incoming_rpc", "verify_incoming_https", "verify_outgoing", "verify_server_hostname",
     "tls_min_version", "tls_cipher_suites", "tls.internal_rpc.", "tls.https.", "tls.grpc.", "raft_snapshot_threshold",
-    "raft_snapshot_interval", "raft_trailing_logs",
+    "raft_snapshot_interval", "raft_trailing_logs", "enable_debug",
 )  # fmt: skip
 """Keys that a reload applies. A dot at the end stands for a whole section."""
 _RELOADABLE_SECTIONS: Final = tuple(name for name in _RELOADABLE if name.endswith("."))

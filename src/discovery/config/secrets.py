@@ -98,9 +98,11 @@ def _replace_in_block(value: Any, hide: Hide, *, secret: bool) -> Any:
     """Replace the secrets in a block with unknown keys. The names of the keys determine which values are secret."""
     if isinstance(value, Mapping):
         return {name: _replace_in_block(item, hide, secret=secret or is_secret_name(name)) for name, item in value.items()}
-    if isinstance(value, list):
+    if isinstance(value, list | tuple):
         return [_replace_in_block(item, hide, secret=secret) for item in value]
-    return hide(value) if secret and isinstance(value, str) else value
+    if isinstance(value, str):
+        return hide(value) if secret else hide_credentials(value)
+    return value
 
 
 def is_secret_name(name: str) -> bool:

@@ -22,6 +22,7 @@ from .decode import Settings
 from .error_collector import ErrorCollector
 from .options import Acl, AutoEncrypt, Connect, Limits, Options
 from .schema import known_keys
+from .statsd import COLLECTOR_KEYS, read_collector
 from .tls import validate_tls
 from .value_types import ValueType
 
@@ -80,8 +81,30 @@ def validate(options: Options, settings: Settings, errors: ErrorCollector) -> No
         errors.add(str(error), "audit.sink")
     _validate_addresses(options, errors)
     _validate_ports(options, errors)
+    _validate_collectors(options, errors)
+    _validate_watches(options, errors)
     _validate_gossip_key(options.encrypt, errors)
     _validate_weights(options, errors)
+
+
+def _validate_collectors(options: Options, errors: ErrorCollector) -> None:
+    for protocol, key in COLLECTOR_KEYS.items():
+        try:
+            read_collector(options.telemetry, protocol)
+        except ValueError as error:
+            errors.add(str(error), f"telemetry.{key}")
+
+
+def _validate_watches(options: Options, errors: ErrorCollector) -> None:
+    if not options.watches:
+        return
+    # Imported here, because most agents have no watches.
+    from .watches import read_watches
+
+    try:
+        read_watches(options)
+    except ValueError as error:
+        errors.add(str(error), "watches")
 
 
 # --- Identity -------------------------------------------------------------------------------------------------------

@@ -110,6 +110,8 @@ def _find_options_without_effect(options: Options, settings: Settings) -> Iterat
             yield f'"{key}" is a Consul Enterprise configuration and will have no effect ({setting.location})'
         elif known.effect in (Effect.NONE, Effect.REFUSED) and setting.value != known.default:
             yield f"{key} has no effect yet ({setting.location})"
+    if options.telemetry.dogstatsd_tags and not options.telemetry.dogstatsd_addr:
+        yield "telemetry.dogstatsd_tags has no effect without telemetry.dogstatsd_addr"
     if options.raft_protocol != _SUPPORTED_RAFT_PROTOCOL:
         yield f"raft_protocol = {options.raft_protocol} has no effect: only {_SUPPORTED_RAFT_PROTOCOL} is supported"
     if not options.verify_raft_hostname:

@@ -12,15 +12,17 @@ import tempfile
 from collections.abc import Callable, Iterable
 from contextlib import AsyncExitStack
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from discovery.config.audit import read_audit_sinks
 from discovery.config.load import LoadedConfig, Sources, find_keys_requiring_restart, load
 from discovery.config.options import Options
+from discovery.config.statsd import COLLECTOR_KEYS, read_collector
 from discovery.config.tree import ConfigError
 from discovery.dns.server import DnsServer
 from discovery.grpc.server import GrpcServer
 from discovery.http.server import HttpServer
+from discovery.lazy_imports import load_module
 from discovery.listeners.options import Listener
 from discovery.local.services import LocalState
 from discovery.local.sync import Syncer
@@ -54,6 +56,9 @@ from .memory_limit import MemoryLimitMonitor
 from .mode import AgentMode
 from .server import ServerMode
 
+if TYPE_CHECKING:
+    from discovery.watches.runner import WatchRunner
+
 _log = logging.getLogger(__name__)
 
 _LEAVE_TIMEOUT_SECONDS: Final = 15.0
@@ -71,6 +76,7 @@ class Agent:
         self._tasks = BackgroundTasks()
         self._cleanup = AsyncExitStack()
         self._leaving = False
+        self._watches: WatchRunner | None = None
         self._api_tokens: frozenset[str] = frozenset()
         self._reload_lock = asyncio.Lock()
         """Prevents that a reload which read older files is applied after a newer one."""
@@ -247,8 +253,31 @@ class Agent:
         self._cleanup.push_async_callback(self._certificate_monitor.stop)
         self._tasks.spawn(self._gossip.join_configured())
         self._start_auto_encrypt()
+        await self._start_metric_exporters()
+        async with self._reload_lock:
+            await self._configure_watches()
         if not self._options.disable_coordinates:
             self._tasks.spawn(self._send_coordinates())
+
+    async def _start_metric_exporters(self) -> None:
+        telemetry = self._options.telemetry
+        for protocol in COLLECTOR_KEYS:
+            if address := read_collector(telemetry, protocol):
+                await load_module("discovery.telemetry.statsd")
+                from discovery.telemetry.statsd import export_metrics
+
+                self._tasks.spawn(export_metrics(self.metrics, protocol, address, telemetry.dogstatsd_tags))
+
+    async def _configure_watches(self) -> None:
+        """Run the watches of the current options, instead of any earlier ones."""
+        if self._watches is None and self._options.watches:
+            await load_module("discovery.watches.runner")
+            from discovery.watches.runner import WatchRunner
+
+            self._watches = WatchRunner(self._http.read)
+            self._cleanup.push_async_callback(self._watches.stop)
+        if self._watches is not None:
+            await self._watches.configure(self._options)
 
     def _start_auto_encrypt(self) -> None:
         options, delegate = self._options, self._mode.delegate
@@ -387,6 +416,8 @@ class Agent:
         except (ConfigError, DiscoveryError, KeyringError, ValueError) as error:
             _log.error("configuration not reloaded, correct the error and reload again", extra=fields(error=error))
             raise RequestFailed(f"Failed to reload: {self._logs.redact(str(error))}") from None
+        # A client that disconnects cancels its reload, which must not leave the agent without watches.
+        await asyncio.shield(self._tasks.spawn(self._configure_watches()))
         for warning in loaded.warnings:
             _log.warning(warning)
         _log.info("configuration reloaded")

@@ -216,6 +216,7 @@ def http_options(options: Options) -> HttpOptions:
         default_query_time=_nanoseconds(options.default_query_time),
         max_query_time=_nanoseconds(options.max_query_time),
         translate_wan_addrs=options.translate_wan_addrs,
+        enable_debug=options.enable_debug,
         prometheus=options.telemetry.prometheus_retention_time > 0,
         coordinates=not options.disable_coordinates,
         filter_unprintable_paths=not options.disable_http_unprintable_char_filter,

@@ -35,6 +35,8 @@ class HttpOptions(msgspec.Struct, frozen=True, kw_only=True):
     """Adds the header `X-Consul-Translate-Addresses`. The servers translate the addresses."""
     prometheus: bool = False
     """Serves the metrics for Prometheus (`telemetry.prometheus_retention_time` above 0)."""
+    enable_debug: bool = False
+    """Serves the profiles at `/debug/pprof/`."""
     coordinates: bool = True
     dns_domain: str = "consul"
     filter_unprintable_paths: bool = True

@@ -27,6 +27,7 @@ from discovery.http.endpoints import (
     config_entries,
     connect_ca,
     coordinate,
+    debug,
     deregister_everywhere,
     discovery_chain,
     event,
@@ -123,6 +124,7 @@ _ROUTES: Final = (
     _get("/v1/agent/host", agent.read_host),
     _get("/v1/agent/version", agent.read_version),
     _get("/v1/agent/metrics", agent.read_metrics),
+    Route("/v1/agent/metrics/stream", {"GET": agent.stream_metrics}, streams=True),
     Route("/v1/agent/monitor", {"GET": agent.stream_logs}, streams=True),
     _get("/v1/agent/members", agent.list_members),
     _put("/v1/agent/join/", agent.join),
@@ -277,6 +279,7 @@ _ROUTES: Final = (
     Route("/v1/internal/acl/authorize", {"POST": acl_system.authorize}),
     _get("/v1/internal/acl/decisions", acl_system.list_decisions),
     _get("/v1/internal/acl/token-use", acl_system.list_uses),
+    _get("/debug/pprof/", debug.read_profile),
     _get("/v1/openapi.json", document.openapi_handler(lambda: documented_routes())),
 )  # fmt: skip
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import ipaddress
+import re
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Final
@@ -13,6 +15,7 @@ from discovery.acl.settings import AccessOptions
 from discovery.http.connection.connection import ConnectionFactory, EncodedResponse, Response
 from discovery.http.connection.connection_limit import ConnectionLimit
 from discovery.http.connection.key_requests import KeyRequests
+from discovery.http.connection.parser import create_get_request
 from discovery.http.fastpath.cached_queries import FastPath
 from discovery.http.fastpath.permissions import RequestPermissions
 from discovery.http.fastpath.response_cache import CachedResponse, ResponseCache
@@ -43,6 +46,7 @@ if TYPE_CHECKING:
 _SAFE_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS"})
 _STOP_TIMEOUT_SECONDS: Final = 1.0
 """Time that requests in progress have to finish when the server stops."""
+_INDEX_HEADER: Final = re.compile(rb"X-Consul-Index: (\d+)")
 _UNQUOTED: Final = "/$&+,:;=@!*'()~"
 
 FoundRoute = tuple[Route, str, str, str]
@@ -171,6 +175,19 @@ class HttpServer:
         return ResponseCache(max_entries=max_entries, max_bytes=options.response_cache_bytes)
 
     # --- Requests ----------------------------------------------------------------------------------------------------
+
+    async def read(self, path: str, query: str) -> tuple[int, int, bytes]:
+        """Execute a GET request of the agent itself, and return status, index (0: none) and body. `path` is not escaped.
+
+        The request needs no listener, but its token needs the usual permissions. Its route must not stream.
+        """
+        request = create_get_request(f"{quote(clean_path(path))}?{query}")
+        pending = self._process(request, self._find_route(request))
+        reply = pending if isinstance(pending, Reply) else await pending
+        assert isinstance(reply, Reply)
+        index = _INDEX_HEADER.search(reply.headers)
+        body = await asyncio.to_thread(b"".join, reply.parts) if reply.parts else reply.body
+        return reply.status, int(index[1]) if index else 0, body
 
     def _respond(self, request: HttpRequest) -> EncodedResponse | Awaitable[Response] | None:
         """Answer `request` at once if its handler can. Otherwise return the future response.

@@ -121,6 +121,10 @@ class Sample(Counter):
             return [float("nan")] * len(QUANTILES)
         return [ordered[min(len(ordered) - 1, int(quantile * len(ordered)))] for quantile in QUANTILES]
 
+    def latest(self, count: int) -> list[float]:
+        """Return the last `count` values, as far as they are still stored. `count` must be positive."""
+        return list(self._recent)[-count:]
+
     def recent_mean(self) -> float:
         """Return the mean of the recent values; 0 if there are none."""
         return sum(self._recent) / len(self._recent) if self._recent else 0.0
@@ -156,7 +160,7 @@ class Gauge:
     __slots__ = ("_value", "read")
 
     def __init__(self, read: Callable[[], float] | None = None) -> None:
-        self._value = 0.0
+        self._value: float | None = None
         self.read = read
 
     def set(self, value: float) -> None:
@@ -164,7 +168,12 @@ class Gauge:
 
     @property
     def value(self) -> float:
-        return float(self.read()) if self.read is not None else self._value
+        return float(self.read()) if self.read is not None else self._value or 0.0
+
+    @property
+    def has_value(self) -> bool:
+        """Whether this agent measures the value. For example, a client agent has no Raft index."""
+        return self.read is not None or self._value is not None
 
 
 Instrument = Counter | Gauge

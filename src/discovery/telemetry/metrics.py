@@ -53,13 +53,14 @@ class Metrics:
     """
 
     def __init__(self, *, prefix: str = "consul", host: str = "", node: str = "", version: str = "") -> None:
-        self._prefix = prefix
+        self._prefix = f"{prefix}." if prefix else ""
         self._host = host
         self._node = node
         self._series: list[_Series] = []
         self._rules: list[tuple[str, bool]] = []
         self._allowed_by_default = True
         self._timer: asyncio.TimerHandle | None = None
+        self._window_ended = asyncio.Event()
         self._declare_raft()
         self._declare_gossip()
         self._declare_rpc()
@@ -88,10 +89,18 @@ class Metrics:
             for _, instrument in series.each():
                 if isinstance(instrument, Counter):
                     instrument.end_window()
+        self._window_ended.set()
+        self._window_ended.clear()
+
+    async def wait_for_window(self) -> None:
+        """Wait until the current window is complete."""
+        await self._window_ended.wait()
 
     def set_filter(self, rules: Sequence[str], *, default: bool = True) -> None:
         """Apply `telemetry.prefix_filter`: `+prefix` allows, `-prefix` blocks. The longest match decides, else `default`."""
-        self._rules = sorted(((rule[1:], rule[0] == "+") for rule in rules), key=lambda rule: -len(rule[0]))
+        valid = [(rule[1:], rule[0] == "+") for rule in rules if rule.startswith(("+", "-"))]
+        # Of two rules with the same prefix, the one that blocks decides.
+        self._rules = sorted(valid, key=lambda rule: (-len(rule[0]), rule[1]))
         self._allowed_by_default = default
 
     # --- Declarations ------------------------------------------------------------------------------------------------
@@ -314,19 +323,26 @@ class Metrics:
         stamp = time.strftime("%Y-%m-%d %H:%M:%S +0000 UTC", time.gmtime(begin))
         return {"Timestamp": stamp, "Gauges": gauges, "Points": [], "Counters": counters, "Samples": samples}
 
-    def _allowed_series(self) -> Iterator[_Series]:
-        return (series for series in sorted(self._series, key=lambda series: series.name) if self._allows(series.name))
+    def list_instruments(self, *, with_host: bool) -> Iterator[tuple[str, dict[str, str], Instrument, bool]]:
+        """Yield name, labels and instrument of all series, and whether the filter allows them. The caller may pause."""
+        for series in self._series:
+            name = self._full_name(series) if with_host else self._prefix + series.name
+            is_allowed = self._allows(series)
+            yield from [(name, labels, instrument, is_allowed) for labels, instrument in series.each()]
 
-    def _allows(self, name: str) -> bool:
-        full = f"{self._prefix}.{name}"
+    def _allowed_series(self) -> Iterator[_Series]:
+        return (series for series in sorted(self._series, key=lambda series: series.name) if self._allows(series))
+
+    def _allows(self, series: _Series) -> bool:
+        name, name_with_host = self._prefix + series.name, self._full_name(series)
         for prefix, allowed in self._rules:
-            if full.startswith(prefix):
+            if name.startswith(prefix) or name_with_host.startswith(prefix):
                 return allowed
         return self._allowed_by_default
 
     def _full_name(self, series: _Series) -> str:
         host = f"{self._host}." if self._host and series.kind == "gauge" else ""
-        return f"{self._prefix}.{host}{series.name}"
+        return f"{self._prefix}{host}{series.name}"
 
 
 def _sample_lines(name: str, labels: dict[str, str], instrument: Instrument) -> Iterator[str]:

@@ -158,6 +158,12 @@ def _parse_headers(lines: bytes, is_http_1_0: bool) -> Headers:
     )
 
 
+def create_get_request(target: str) -> HttpRequest:
+    """Return a request without headers, for a caller inside this process."""
+    head = _parse_headers(b"", True)
+    return HttpRequest("GET", target, head.fields, head)
+
+
 def _check_headers(headers: CIMultiDict[str], is_http_1_0: bool) -> None:
     if len(headers) > _MAX_HEADERS:
         raise MalformedRequest(f"more than {_MAX_HEADERS} headers", 431)

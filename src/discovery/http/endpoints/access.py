@@ -162,6 +162,7 @@ _BY_AGENT: Final[Mapping[str, Rule]] = {
     "/v1/agent/host": on_resource(OPERATOR, Access.READ),
     "/v1/agent/version": AGENT_READ,
     "/v1/agent/metrics": AGENT_READ,
+    "/v1/agent/metrics/stream": AGENT_READ,
     "/v1/agent/monitor": AGENT_READ,
     "/v1/agent/members": handler_decides,
     "/v1/agent/join/": AGENT_WRITE,
@@ -194,6 +195,7 @@ _BY_AGENT: Final[Mapping[str, Rule]] = {
     "/v1/acl/templated-policy/preview/": ACL_READ,
     "/v1/event/list": handler_decides,
     "/v1/openapi.json": anyone,
+    "/debug/pprof/": on_resource(OPERATOR, Access.READ),
 }
 
 

@@ -20,7 +20,7 @@ from discovery.http.request.context import DONE, RequestContext
 from discovery.http.request.json_body import PROXY_RULES, Decoder, FieldRules
 from discovery.http.request.query_string import blocking_options, parse_wait
 from discovery.http.response.errors import bad_request, text_reply
-from discovery.http.response.reply import Reply, header
+from discovery.http.response.reply import Reply, header, to_json
 from discovery.lazy_imports import load_module
 from discovery.model.agent import AgentService, MemberInfo
 from discovery.model.definitions import CheckSpec, ServiceSpec
@@ -142,6 +142,17 @@ async def read_metrics(context: RequestContext) -> Reply:
         return text_reply(415, "Prometheus is not enabled since its retention time is not positive")
     await load_module(PROMETHEUS_MODULE)
     return Reply(200, context.api.metrics.as_prometheus(), _PROMETHEUS_TYPE)
+
+
+@documented("Streams the metrics of the agent, one JSON object every ten seconds.", reply="application/json")
+async def stream_metrics(context: RequestContext) -> StreamResponse:
+    """Send each complete window until the client disconnects, or its token loses the permission."""
+    response = await context.start_stream("application/json", {})
+    while True:
+        await context.api.metrics.wait_for_window()
+        if context.api.identities.enabled:
+            await AGENT_READ(context)
+        await response.write(to_json(context.api.metrics.as_json()) + b"\n")
 
 
 @documented("Streams the log of the agent.", params=("loglevel", "logjson"), reply="text/plain")

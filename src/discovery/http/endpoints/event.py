@@ -9,7 +9,8 @@ from discovery.http.request.context import RequestContext
 from discovery.http.request.query_string import blocking_options
 from discovery.http.response.reply import Reply
 from discovery.model.agent import UserEvent
-from discovery.model.errors import DiscoveryError, RequestFailed
+from discovery.model.errors import RequestFailed
+from discovery.model.identifiers import compute_event_index
 from discovery.model.patterns import InvalidPattern, compile_pattern
 
 from .access import readable
@@ -74,12 +75,3 @@ async def _find_events(context: RequestContext) -> tuple[list[UserEvent], int]:
     events = await readable(context, EVENT, context.api.agent.events(), lambda event: event.name)
     events = [event for event in events if not name or event.name == name]
     return events, compute_event_index(events[-1].id) if events else 1
-
-
-def compute_event_index(event_id: str) -> int:
-    """Return the index that Consul derives from an event ID: the XOR of its two halves, or 1 if that is 0."""
-    digits = event_id.replace("-", "")
-    try:
-        return (int(digits[:16], 16) ^ int(digits[16:32], 16)) or 1
-    except ValueError:
-        raise DiscoveryError(f"event ID {event_id} is not a UUID") from None

@@ -1,10 +1,10 @@
-"""Execution of programs for checks, with limits for time and output. A timeout also kills the child processes."""
+"""Execution of programs for checks and watches, with limits for time and output. A timeout also kills the child processes."""
 
 import asyncio
 import os
 import signal
 from asyncio.subprocess import DEVNULL, PIPE, STDOUT
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final
 
 from .result import Tail
@@ -20,13 +20,16 @@ class ProgramTimeout(Exception):
         self.output = output
 
 
-async def run_program(args: Sequence[str], timeout: float, limit: int) -> tuple[int | None, Tail]:
+async def run_program(
+    args: Sequence[str], timeout: float | None, limit: int, *, stdin: int = DEVNULL, environment: Mapping[str, str] | None = None
+) -> tuple[int | None, Tail]:
     """Run a program. Return its exit code and the last `limit` bytes of its standard output and error.
 
     The exit code is negative if a signal ended the program. The run ends when the program and all children that share its output
     have ended. Raises `ProgramTimeout` after `timeout` seconds, and `OSError` or `ValueError` if the program cannot be started.
+    `stdin` is a file descriptor. Without `environment`, the program inherits that of the agent.
     """
-    transport, program = await _start(args, limit)
+    transport, program = await _start(args, limit, stdin, environment)
     try:
         async with asyncio.timeout(timeout):
             await program.exited.wait()
@@ -60,7 +63,9 @@ class _ProgramEvents(asyncio.SubprocessProtocol):
         self.exited.set()
 
 
-async def _start(args: Sequence[str], limit: int) -> tuple[asyncio.SubprocessTransport, _ProgramEvents]:
+async def _start(
+    args: Sequence[str], limit: int, stdin: int, environment: Mapping[str, str] | None
+) -> tuple[asyncio.SubprocessTransport, _ProgramEvents]:
     """Start a program. If this is cancelled, wait until the program has started, and kill it.
 
     asyncio cannot cancel the start itself: it would wait forever for pipes that were never connected.
@@ -68,7 +73,7 @@ async def _start(args: Sequence[str], limit: int) -> tuple[asyncio.SubprocessTra
     # A new session makes the program the leader of a process group, so that it can be killed with its children.
     starting = asyncio.ensure_future(
         asyncio.get_running_loop().subprocess_exec(
-            lambda: _ProgramEvents(limit), *args, stdin=DEVNULL, stdout=PIPE, stderr=STDOUT, start_new_session=True
+            lambda: _ProgramEvents(limit), *args, stdin=stdin, stdout=PIPE, stderr=STDOUT, env=environment, start_new_session=True
         )
     )
     try:

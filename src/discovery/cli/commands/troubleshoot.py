@@ -1,0 +1,80 @@
+"""`troubleshoot`: diagnosis of network problems."""
+
+import os
+import socket
+from concurrent.futures import ThreadPoolExecutor
+from typing import Final
+from urllib.parse import urlsplit
+
+from discovery.cli.action import Action, Group
+from discovery.cli.errors import CommandError, UsageError
+from discovery.cli.flags import Arguments, Flag
+from discovery.cli.output import FORMAT, print_result
+from discovery.cli.values import require_arguments
+
+_DEFAULT_PORTS: Final = "8300,8301,8302,8500,8501,8502,8503,8600"
+_MAX_PORT: Final = 65535
+_TIMEOUT_SECONDS: Final = 5.0
+_PARALLEL_CONNECTIONS: Final = 32
+
+
+def _check_ports(args: Arguments) -> None:
+    require_arguments(0, args.positional)
+    ports = [_parse_port(text.strip()) for text in (args.text("ports") or _DEFAULT_PORTS).split(",")]
+    host = _read_host(args)
+    with ThreadPoolExecutor(_PARALLEL_CONNECTIONS) as threads:
+        results = list(threads.map(lambda port: (port, _try_connection(host, port)), ports))
+    lines = [
+        f"TCP: Port {port} on {host} is {'closed, unreachable, or the connection timed out' if error else 'open'}."
+        for port, error in results
+    ]
+    document = [{"Host": host, "Port": port, "Open": not error, "Error": error} for port, error in results]
+    print_result(args, "\n".join(lines), document)
+
+
+def _parse_port(text: str) -> int:
+    if not text.isdecimal() or not 1 <= int(text) <= _MAX_PORT:
+        raise CommandError(f'Invalid port "{text}", expected numbers from 1 to {_MAX_PORT} with commas between them')
+    return int(text)
+
+
+def _read_host(args: Arguments) -> str:
+    """Return the host to check. Refuse an unknown name, for which all ports would seem closed."""
+    host, address = args.text("host").strip("[]"), os.environ.get("CONSUL_HTTP_ADDR", "")
+    try:
+        host = host or urlsplit(address if "://" in address else f"//{address}").hostname or ""
+        if not host:
+            raise UsageError("Missing host: set -host or CONSUL_HTTP_ADDR")
+        socket.getaddrinfo(host, None)
+    except (OSError, ValueError) as error:
+        raise CommandError(f'Cannot resolve "{host}": {error}. Set -host to a name or an IP address without a port.') from None
+    return host
+
+
+def _try_connection(host: str, port: int) -> str:
+    """Return why a connection fails, or an empty string if it succeeds."""
+    try:
+        socket.create_connection((host, port), _TIMEOUT_SECONDS).close()
+    except OSError as error:
+        return error.strerror or str(error)
+    return ""
+
+
+TROUBLESHOOT: Final = Group(
+    "troubleshoot",
+    "Diagnoses network problems",
+    {
+        "ports": Action(
+            "troubleshoot ports [options]",
+            "Shows which TCP ports of a host accept connections",
+            _check_ports,
+            (
+                Flag("host", help="Name or IP address of the host. The default is the host in CONSUL_HTTP_ADDR."),
+                Flag("ports", help=f"Ports, separated by commas. The default is {_DEFAULT_PORTS}."),
+                FORMAT,
+            ),
+            "The exit code is 0 even if ports are closed.",
+        ),
+    },
+    examples=("troubleshoot ports -host=10.0.0.1 -ports=8300,8301",),
+)

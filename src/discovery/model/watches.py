@@ -1,0 +1,160 @@
+"""Rules of watches, for `discovery watch` and for the agent: the query of each type, and which responses reach the handler.
+
+Source: Consul documentation (watches), and the error messages of `consul watch`.
+"""
+
+import json
+import re
+from collections.abc import Iterator, Mapping
+from typing import Any, Final, NamedTuple
+
+from .identifiers import compute_event_index
+
+INDEX_VARIABLE: Final = "CONSUL_INDEX"
+_FIRST_RETRY_SECONDS: Final = 5.0
+_MAX_RETRY_SECONDS: Final = 180.0
+_WITHOUT_VALUE: Final = ("",)
+_KEY_TYPES: Final = ("key", "keyprefix")
+_PAIR_FIELDS: Final = ("Key", "CreateIndex", "ModifyIndex", "LockIndex", "Flags", "Value", "Session")
+_ITEM_START: Final = re.compile(r"[^\s,]")
+_ENCODER: Final = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False)
+
+
+class WatchType(NamedTuple):
+    path: str
+    required: str = ""
+    """Parameter whose value completes `path`."""
+    optional: tuple[str, ...] = ()
+
+
+WATCH_TYPES: Final[Mapping[str, WatchType]] = {
+    "key": WatchType("/v1/kv/", "key", ("stale",)),
+    "keyprefix": WatchType("/v1/kv/", "prefix", ("stale",)),
+    "services": WatchType("/v1/catalog/services", optional=("stale", "filter")),
+    "nodes": WatchType("/v1/catalog/nodes", optional=("stale", "filter")),
+    "service": WatchType("/v1/health/service/", "service", ("stale", "filter", "tag", "passingonly")),
+    "checks": WatchType("/v1/health/", optional=("stale", "filter", "service", "state")),
+    "event": WatchType("/v1/event/list", optional=("name",)),
+    "connect_roots": WatchType("/v1/agent/connect/ca/roots"),
+    "connect_leaf": WatchType("/v1/agent/connect/ca/leaf/", "service"),
+    "agent_service": WatchType("/v1/agent/service/", "service_id"),
+}
+
+
+class WatchQuery(NamedTuple):
+    """Request that a watch repeats. `path` is not escaped."""
+
+    type: str
+    path: str
+    params: Mapping[str, str | tuple[str, ...]]
+
+    @property
+    def statuses(self) -> tuple[int, ...]:
+        """Statuses of responses that contain a result."""
+        return (200, 404) if self.type in _KEY_TYPES else (200,)
+
+
+def build_query(type_name: str, values: Mapping[str, Any]) -> WatchQuery:
+    """Return the query of a watch. `values` has only the parameters that are set. Raises `ValueError` with Consul's text."""
+    watch_type = WATCH_TYPES.get(type_name)
+    if watch_type is None:
+        raise ValueError(f"Unsupported watch type: {type_name}" if type_name else "Watch type must be specified")
+    path = watch_type.path + (_select_checks(values) if type_name == "checks" else _read_required(watch_type, values))
+    unsupported = sorted(values.keys() - {watch_type.required, *watch_type.optional})
+    if unsupported:
+        raise ValueError(f"Invalid parameters: [{' '.join(unsupported)}]")
+    params = {name: values[name] for name in ("filter", "name", "tag") if name in values}
+    if type_name == "keyprefix":
+        params["recurse"] = _WITHOUT_VALUE
+    if values.get("stale"):
+        params["stale"] = _WITHOUT_VALUE
+    if values.get("passingonly"):
+        params["passing"] = "1"
+    return WatchQuery(type_name, path, params)
+
+
+def _read_required(watch_type: WatchType, values: Mapping[str, Any]) -> str:
+    value: str = values.get(watch_type.required, "")
+    if watch_type.required and not value:
+        raise ValueError(f"Must specify a single {watch_type.required} to watch")
+    return value.removeprefix("/")
+
+
+def _select_checks(values: Mapping[str, Any]) -> str:
+    service, state = values.get("service"), values.get("state")
+    if service and state:
+        raise ValueError("Cannot specify service and state")
+    return f"checks/{service}" if service else f"state/{state or 'any'}"
+
+
+class WatchProgress:
+    """What a watch has received so far."""
+
+    def __init__(self, query: WatchQuery) -> None:
+        self._query = query
+        self._blocking: dict[str, str] = {}
+        self._index = 0
+        self._result = ""
+        self._failures = 0
+
+    @property
+    def params(self) -> dict[str, str | tuple[str, ...]]:
+        """Parameters of the next request."""
+        return {**self._query.params, **self._blocking}
+
+    def record_failure(self) -> float:
+        """Return the seconds to wait before the next request. They grow with each failure in a row."""
+        self._failures += 1
+        self._blocking = {}
+        return min(_FIRST_RETRY_SECONDS * self._failures**2, _MAX_RETRY_SECONDS)
+
+    def record_response(self, status: int, index: int, body: bytes) -> str | None:
+        """Return the line of JSON for the handler, or None if nothing has changed. Raises `ValueError` if `body` is not JSON."""
+        type_name = self._query.type
+        result = _format_result(type_name, body.decode()) if status == 200 else "null"
+        previous_index, previous_result = self._index, self._result
+        self._index, self._result, self._failures = index, result, 0
+        if type_name == "agent_service":
+            self._blocking = {"hash": json.loads(result)["ContentHash"]}
+        elif index < previous_index and type_name != "event":
+            # The servers have restored an older state.
+            self._blocking = {}
+        else:
+            # Index 0 would make the next query return immediately.
+            self._blocking = {"index": str(max(index, 1))}
+        if result == previous_result:
+            return None
+        if type_name == "event" and previous_result:
+            events = _select_new_events(json.loads(result), previous_index)
+            return _ENCODER.encode(events) + "\n" if events else None
+        return result + "\n"
+
+
+def _format_result(type_name: str, text: str) -> str:
+    if not text.startswith("["):
+        return _ENCODER.encode(json.loads(text))
+    items = _decode_items(text)
+    if type_name in _KEY_TYPES:
+        items = ({field: pair.get(field, "") for field in _PAIR_FIELDS} for pair in items)
+    if type_name == "key":
+        return _ENCODER.encode(next(items, None))
+    return f"[{','.join(map(_ENCODER.encode, items))}]"
+
+
+def _decode_items(text: str) -> Iterator[Any]:
+    """Yield the items of a JSON list one by one. To decode a long list at once would block all other threads."""
+    decoder, position = json.JSONDecoder(), 1
+    while start := _ITEM_START.search(text, position):
+        if start[0] == "]":
+            return
+        item, position = decoder.raw_decode(text, start.start())
+        yield item
+    raise ValueError("unexpected end of JSON input")
+
+
+def _select_new_events(events: list[dict[str, Any]], index: int) -> list[dict[str, Any]]:
+    """Return the events after the one that `index` identifies, or all if it is no longer in the list."""
+    for position, event in enumerate(events):
+        if compute_event_index(event["ID"]) == index:
+            return events[position + 1 :]
+    return events
