@@ -313,7 +313,7 @@ class _Decoder:
         return self._decode_map(nested.repetition, node, label, decode_item)
 
 
-_REPEATABLE_FIELDS: Final = frozenset({"Checks", "Upstreams", "Paths"})
+_REPEATABLE_FIELDS: Final = frozenset({"Checks", "Upstreams", "Paths", "Ports", "LocalServicePorts", "EnvoyExtensions"})
 
 
 def _non_null_entries(table: Table) -> Iterable[Entry]:

@@ -66,6 +66,8 @@ SHAPES: Final[Mapping[str, Shape]] = {
         "connect": Nested("connect"),
         "proxy": Nested("proxy"),
         "locality": Nested("locality"),
+        "ports": Nested("port", Repetition.MANY),
+        "ai": Nested("ai"),
     },
     "check": _CHECK,
     "service_check": _CHECK,
@@ -79,9 +81,16 @@ SHAPES: Final[Mapping[str, Shape]] = {
         "upstreams": Nested("upstream", Repetition.MANY),
         "mesh_gateway": Nested("mesh_gateway"),
         "expose": Nested("expose"),
+        **_fields("local_service_socket_path mode mutual_tls_mode", ValueType.TEXT),
+        "local_service_ports": Nested("port", Repetition.MANY),
+        "transparent_proxy": Nested("transparent_proxy"),
+        "access_logs": Nested("access_logs"),
+        "envoy_extensions": Nested("envoy_extension", Repetition.MANY),
     },
     "upstream": {
         **_fields("destination_type destination_namespace destination_name datacenter local_bind_address", ValueType.TEXT),
+        **_fields("destination_partition destination_peer destination_port", ValueType.TEXT),
+        **_fields("local_bind_socket_path local_bind_socket_mode", ValueType.TEXT),
         **_fields("local_bind_port", ValueType.INT),
         **_fields("config", ValueType.OBJECT),
         "mesh_gateway": Nested("mesh_gateway"),
@@ -90,6 +99,32 @@ SHAPES: Final[Mapping[str, Shape]] = {
     "expose": {**_fields("checks", ValueType.BOOL), "paths": Nested("expose_path", Repetition.MANY)},
     "expose_path": {**_fields("path protocol", ValueType.TEXT), **_fields("listener_port local_path_port", ValueType.INT)},
     "locality": _fields("region zone", ValueType.TEXT),
+    "port": {"name": ValueType.TEXT, "port": ValueType.INT, "default": ValueType.BOOL},
+    "transparent_proxy": {"outbound_listener_port": ValueType.INT, "dialed_directly": ValueType.BOOL},
+    "access_logs": {
+        **_fields("enabled disable_listener_logs", ValueType.BOOL),
+        **_fields("type path json_format text_format", ValueType.TEXT),
+    },
+    "envoy_extension": {
+        **_fields("name consul_version envoy_version", ValueType.TEXT),
+        "required": ValueType.BOOL,
+        "arguments": ValueType.OBJECT,
+    },
+    "ai": {
+        "role": ValueType.TEXT,
+        "inference_model": Nested("ai_model"),
+        "mcp_server": Nested("ai_mcp_server"),
+        "agent": Nested("ai_agent"),
+    },
+    "ai_model": {**_fields("protocol path", ValueType.TEXT), "defaults": Nested("ai_model_defaults")},
+    "ai_model_defaults": {"max_tokens": ValueType.INT, "temperature": ValueType.FLOAT},
+    "ai_mcp_server": _fields("transport path protocol_version", ValueType.TEXT),
+    "ai_agent": {name: Nested(f"ai_{name}") for name in ("inference", "mcp", "rate_limits", "interceptor")},
+    "ai_inference": {"specialization": ValueType.TEXTS, "vendor": ValueType.TEXT},
+    "ai_mcp": {"port": ValueType.INT, "hitl": Nested("ai_approval")},
+    "ai_approval": {"port": ValueType.INT, "approval_timeout": ValueType.DURATION_TEXT},
+    "ai_rate_limits": _fields("tool_calls_per_minute tool_calls_per_hour", ValueType.INT),
+    "ai_interceptor": {"port": ValueType.INT},
 }
 
 _CHECK_ALIASES: Final = {
@@ -102,13 +137,13 @@ _CHECK_ALIASES: Final = {
 FIELD_ALIASES: Final[Mapping[str, Mapping[str, str]]] = {"check": _CHECK_ALIASES, "service_check": _CHECK_ALIASES}
 """Other accepted spellings of fields, by shape, in lower case."""
 
-API_NAMES: Final[Mapping[tuple[str, str], str]] = {("service_check", "id"): "CheckID"}
+API_NAMES: Final[Mapping[tuple[str, str], str]] = {
+    ("service_check", "id"): "CheckID",
+    ("access_logs", "json_format"): "JSONFormat",
+}
 """Names in the API that do not follow from the name of the field, by shape and field."""
 
-_CHECK_WITHOUT_EFFECT: Final = frozenset({"namespace", "partition"})
-NO_EFFECT_YET: Final[Mapping[str, frozenset[str]]] = {
-    "service": frozenset({"socket_path", "locality", "namespace", "partition"}),
-    "check": _CHECK_WITHOUT_EFFECT,
-    "service_check": _CHECK_WITHOUT_EFFECT,
-}
+NO_EFFECT_YET: Final[Mapping[str, frozenset[str]]] = dict.fromkeys(
+    ("service", "check", "service_check"), frozenset({"namespace", "partition"})
+)
 """Fields that are accepted but left out of the definition, by shape."""

@@ -32,6 +32,13 @@ class Section(msgspec.Struct, frozen=True, kw_only=True):
     """A section of the configuration."""
 
 
+class NodeLocality(Section, frozen=True, kw_only=True):
+    """Place where the agent runs. The catalog shows it with the node."""
+
+    region: str = ""
+    zone: str = ""
+
+
 class Ports(Section, frozen=True, kw_only=True):
     """Ports of the listeners. A port of 0 or less disables the listener."""
 
@@ -310,6 +317,7 @@ class Options(Section, frozen=True, kw_only=True):
     """Empty: the ID stored in `data_dir`, or a new one."""
     disable_host_node_id: bool = True
     node_meta: dict[str, str] = {}
+    locality: NodeLocality = NodeLocality()
     server: bool = False
     bootstrap: bool = False
     bootstrap_expect: int = 0

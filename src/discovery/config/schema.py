@@ -70,7 +70,6 @@ _NO_EFFECT_YET: Final[Mapping[ValueType, str]] = {
         telemetry.circonus_check_id telemetry.circonus_check_instance_id telemetry.circonus_check_search_tag
         telemetry.circonus_check_tags telemetry.circonus_submission_interval telemetry.circonus_submission_url
         ui_config.metrics_provider ui_config.metrics_proxy.base_url
-        locality.region locality.zone
     """,
     ValueType.SECRET: """
         auto_config.intro_token telemetry.circonus_api_token ui_config.metrics_provider_options_json

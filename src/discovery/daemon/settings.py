@@ -21,7 +21,7 @@ from discovery.local.settings import Settings as LocalSettings
 from discovery.model.definitions import CheckSpec, ServiceSpec
 from discovery.model.duration import Duration, decode_duration
 from discovery.model.identifiers import ServerId
-from discovery.model.records import AutopilotConfig
+from discovery.model.records import AutopilotConfig, Locality
 from discovery.model.server_members import CONNECT_CA_TAG
 from discovery.raft.core import Options as RaftOptions
 from discovery.server.endpoints.operator import COORDINATE_UPDATE_PERIOD
@@ -51,13 +51,16 @@ def _nanoseconds(seconds: float) -> int:
 
 
 def node_identity(options: Options, node_id: str) -> NodeIdentity:
+    version = {"consul-version": COMPATIBLE_VERSION} if options.http_config.has_newer_api else {}
+    region, zone = options.locality.region, options.locality.zone
     return NodeIdentity(
         name=options.node_name,
         id=node_id,
         address=options.advertise_addr,
         datacenter=options.datacenter,
         tagged_addresses=dict(options.tagged_addresses),
-        meta={**options.node_meta, "consul-network-segment": ""},
+        meta={**options.node_meta, "consul-network-segment": "", **version},
+        locality=Locality(region, zone) if region or zone else None,
     )
 
 
@@ -303,6 +306,7 @@ def local_settings(options: Options, check_tls: CheckContexts, tokens: TokenSlot
     return LocalSettings(
         node_name=options.node_name,
         datacenter=options.datacenter,
+        has_newer_api=options.http_config.has_newer_api,
         enable_script_checks=options.enable_script_checks,
         enable_local_script_checks=options.enable_local_script_checks,
         check_output_max_size=options.check_output_max_size,

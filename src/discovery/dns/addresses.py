@@ -6,10 +6,12 @@ and outside their datacenter. Source: Consul documentation of `tagged_addresses`
 """
 
 import socket
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 
-from discovery.model.records import Node, NodeService
+from msgspec.structs import replace
+
+from discovery.model.records import CheckServiceNode, Node, NodeService
 
 from .wire import AAAA, ANY, SRV, TXT, A
 
@@ -67,6 +69,22 @@ def select_service_address(service: NodeService, families: Families, *, use_wan:
 def service_port(service: NodeService, *, use_wan: bool) -> int:
     wan = (service.tagged_addresses or {}).get("wan") if use_wan else None
     return wan.port if wan is not None and wan.port else service.port
+
+
+def select_named_port(instances: Iterable[CheckServiceNode], name: str) -> Iterator[CheckServiceNode]:
+    """Yield the instances that have a port with the lowercase `name`, with that port as their `port`.
+
+    Before Consul 1.22 the same DNS name meant the tag `<name>.port`, so instances with that tag match too.
+    """
+    for instance in instances:
+        service = instance.service
+        port = next((port for port in service.ports or () if port.name.lower() == name), None)
+        if port is not None and not port.default:
+            # The ports of tagged addresses are translations of the default port only.
+            tagged = {tag: replace(address, port=port.port) for tag, address in (service.tagged_addresses or {}).items()}
+            yield replace(instance, service=replace(service, port=port.port, tagged_addresses=tagged))
+        elif port is not None or f"{name}.port" in map(str.lower, service.tags):
+            yield instance
 
 
 def _select_address(plain: str, tagged: Mapping[str, str] | None, families: Families, *, use_wan: bool) -> tuple[str, bytes]:

@@ -31,7 +31,7 @@ from discovery.tasks import in_batches
 from discovery.telemetry import Metrics
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
-from .addresses import format_address
+from .addresses import format_address, select_named_port
 from .answers import (
     LOOKUP_FAILED,
     NO_DATA,
@@ -187,6 +187,8 @@ class Resolver:
 
     async def _resolve_service(self, query: Query, lookup: ServiceLookup, aliases_left: int) -> LookupResult:
         instances, watch, valid_seconds = await self._read_instances(lookup)
+        if lookup.port_name:
+            instances = [item async for batch in in_batches(instances) for item in select_named_port(batch, lookup.port_name)]
         if not instances:
             return LookupResult(NOT_FOUND, watch, valid_seconds)
         ttl = self._options.service_ttl_seconds(lookup.service)

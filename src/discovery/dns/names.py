@@ -28,6 +28,7 @@ class ServiceLookup(msgspec.Struct, frozen=True):
     datacenter: str = ""
     connect: bool = False
     ingress: bool = False
+    port_name: str = ""
 
 
 class PreparedQueryLookup(msgspec.Struct, frozen=True):
@@ -138,6 +139,8 @@ def _build_service_lookup(labels: Sequence[str], datacenter: str) -> ServiceLook
     if len(labels) == 2 and labels[0].startswith("_") and labels[1].startswith("_"):
         tag = labels[1][1:]
         return ServiceLookup(labels[0][1:], "" if tag == _NO_TAG_FILTER else tag, datacenter)
+    if len(labels) > 2 and labels[-2] == "port":
+        return ServiceLookup(labels[-1], "", datacenter, port_name=".".join(labels[:-2]))
     return ServiceLookup(labels[-1], ".".join(labels[:-1]), datacenter)
 
 

@@ -121,7 +121,7 @@ def _match_map_value(key: str, matches: Predicate, comparison: Comparison) -> Pr
 
 
 def _match_field(name: str, matches: Predicate) -> Predicate:
-    return lambda record: matches(getattr(record, name))
+    return lambda record: record is not None and matches(getattr(record, name))
 
 
 def _without_none(kind: Any) -> Any:

@@ -20,7 +20,14 @@ from discovery.model.records import (
     Proxy,
     ServiceAddress,
 )
-from discovery.model.service_rules import format_errors, validate_mesh_service, validate_metadata, validate_weights
+from discovery.model.service_rules import (
+    find_default_port,
+    format_errors,
+    validate_mesh_service,
+    validate_metadata,
+    validate_ports,
+    validate_weights,
+)
 
 from .settings import Settings
 
@@ -48,9 +55,21 @@ def validate_service(spec: ServiceSpec, source: str) -> None:
         raise InvalidRequest(f"Invalid Weights: {problem}")
     for problem in validate_metadata(spec.meta):
         raise InvalidRequest(f"Invalid Service Meta: {problem}")
-    problems = list(validate_mesh_service(spec.kind, spec.port, spec.proxy or Proxy(), spec.connect or Connect()))
+    if sum(map(bool, (spec.port, spec.ports, spec.socket_path))) > 1:
+        raise InvalidRequest("A service cannot have more than one of Port, Ports and SocketPath. Remove the others.")
+    if source == FILE and spec.socket_path and spec.address:
+        raise InvalidRequest("A service cannot have both socket_path and address. Remove one of them.")
+    problems = [
+        *validate_ports(spec.ports),
+        *validate_mesh_service(spec.kind, find_port(spec), spec.proxy or Proxy(), spec.connect or Connect(), spec.socket_path),
+    ]
     if problems:
         raise InvalidRequest(format_errors(problems))
+
+
+def find_port(spec: ServiceSpec) -> int:
+    """Return the only port of a service, or the default one of several. 0: it has none."""
+    return spec.port or find_default_port(spec.ports)
 
 
 def create_node_service(spec: ServiceSpec) -> NodeService:
@@ -63,7 +82,11 @@ def create_node_service(spec: ServiceSpec) -> NodeService:
         address=spec.address,
         tagged_addresses=_tagged_addresses(spec),
         meta=spec.meta or None,
-        port=spec.port,
+        port=find_port(spec),
+        ports=spec.ports or None,
+        socket_path=spec.socket_path,
+        locality=spec.locality,
+        ai=spec.ai,
         weights=spec.weights or DEFAULT_WEIGHTS,
         enable_tag_override=spec.enable_tag_override,
         proxy=_fill_upstream_types(spec.proxy or Proxy()),
@@ -87,7 +110,7 @@ def _tagged_addresses(spec: ServiceSpec) -> dict[str, ServiceAddress] | None:
         version = ipaddress.ip_address(spec.address).version
     except ValueError:
         return tagged or None
-    own = ServiceAddress(spec.address, spec.port)
+    own = ServiceAddress(spec.address, find_port(spec))
     return {f"lan_ipv{version}": own, f"wan_ipv{version}": own} | tagged
 
 

@@ -5,7 +5,7 @@
 | present | missing, or different | register |
 | missing | present | deregister, except service `consul` and check `serfHealth`, which belong to the leader |
 | present, `enable_tag_override` | different tags | adopt the tags of the catalog |
-| node ID, tagged addresses or meta | different | register the node |
+| node ID, tagged addresses, meta or locality | different | register the node |
 
 Source: Consul documentation, "anti-entropy".
 """
@@ -20,6 +20,7 @@ from discovery.model.records import (
     SERF_CHECK_ID,
     CheckDefinition,
     HealthCheck,
+    Locality,
     Node,
     NodeService,
 )
@@ -36,6 +37,7 @@ class NodeIdentity(msgspec.Struct, frozen=True):
     datacenter: str
     tagged_addresses: dict[str, str]
     meta: dict[str, str]
+    locality: Locality | None = None
 
 
 class CatalogView(msgspec.Struct):
@@ -106,6 +108,7 @@ def _is_same_node(identity: NodeIdentity, node: Node | None) -> bool:
         and node.id == identity.id
         and (node.tagged_addresses or {}) == identity.tagged_addresses
         and (node.meta or {}) == identity.meta
+        and node.locality == identity.locality
     )
 
 

@@ -51,7 +51,7 @@ class Change(msgspec.Struct, frozen=True):
     output_only: bool = False
 
 
-def service_to_api(service: NodeService) -> AgentService:
+def service_to_api(service: NodeService, datacenter: str) -> AgentService:
     """Return `service` in the form of the agent API, without content hash."""
     is_proxy = service.kind == CONNECT_PROXY or service.kind in GATEWAYS
     return AgentService(
@@ -67,6 +67,11 @@ def service_to_api(service: NodeService) -> AgentService:
         enable_tag_override=service.enable_tag_override,
         proxy=_proxy_to_api(service.proxy) if is_proxy else None,
         connect=service.connect if service.connect.native else None,
+        ports=service.ports,
+        socket_path=service.socket_path,
+        locality=service.locality,
+        ai=service.ai,
+        datacenter=datacenter,
     )
 
 

@@ -10,6 +10,7 @@ from discovery.model.errors import DiscoveryError, RequestFailed
 from .definitions import (
     FILE,
     assign_check_id,
+    find_port,
     list_service_checks,
     require_scripts_allowed,
     validate_checks,
@@ -94,7 +95,7 @@ def prepare_file_definitions(
             new = prepare_service(spec, FILE, settings, registered, ports)
         except DiscoveryError as error:
             raise RequestFailed(f'Failed to register service "{spec.name}": {error.text}') from None
-        ports.update(service.spec.port for service in new)
+        ports.update(find_port(service.spec) for service in new)
         prepared.update((service.service_id, service) for service in new)
     known = prepared.keys() | {key for key, entry in registered.items() if entry.source != FILE}
     return FileDefinitions(prepared, [_prepare_file_check(check, settings, known) for check in checks])

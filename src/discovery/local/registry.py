@@ -14,7 +14,9 @@ from .entries import Change, CheckEntry, ServiceEntry, service_to_api
 class Registry:
     """Services and checks of this agent. It does not validate them. Not thread-safe."""
 
-    def __init__(self) -> None:
+    def __init__(self, datacenter: str = "") -> None:
+        """Create empty tables. `datacenter` is added to the services that the API returns."""
+        self._datacenter = datacenter
         self.services: dict[str, ServiceEntry] = {}
         self.checks: dict[str, CheckEntry] = {}
         self.api_services: dict[str, AgentService] = {}
@@ -45,7 +47,7 @@ class Registry:
         service = entry.service
         previous = self.services.get(service.id)
         self.services[service.id] = entry
-        self.api_services[service.id] = service_to_api(service)
+        self.api_services[service.id] = service_to_api(service, self._datacenter)
         if previous is None or previous.service != service:
             self._notify_definition_changed(service.id)
             self._rename_checks(service)

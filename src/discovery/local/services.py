@@ -8,7 +8,6 @@ Source: Consul documentation (agent API, service and check definitions) and the 
 """
 
 import asyncio
-import hashlib
 import logging
 import random
 import time
@@ -31,6 +30,7 @@ from .checks.factory import CheckEnvironment, create_runner
 from .checks.http import HttpClient
 from .checks.periodic import MIN_INTERVAL_SECONDS, Periodic
 from .checks.ttl import TtlCheck
+from .content_hash import compute_content_hash
 from .definitions import FILE, LOCAL, REMOTE, STATUSES, create_node_service, get_check_type, require_scripts_allowed
 from .diff import normalize_service
 from .draining import DrainTimers
@@ -74,7 +74,7 @@ class LocalState:
         self._store = RegistrationStore(data_dir)
         self._states = CheckStates(self._store, wall_clock)
         self._http = HttpClient()
-        self._registry = Registry()
+        self._registry = Registry(settings.datacenter if settings.has_newer_api else "")
         self._drains = DrainTimers(self._store.drains, self, wall_clock)
         self._registered_at: dict[str, float] = {}
         self._wall = wall_clock
@@ -124,8 +124,7 @@ class LocalState:
         found = self._registry.api_services.get(service_id)
         if found is None:
             return None
-        digest = hashlib.blake2b(msgspec.json.encode(found), digest_size=8).hexdigest()
-        return msgspec.structs.replace(found, content_hash=digest)
+        return msgspec.structs.replace(found, content_hash=compute_content_hash(found))
 
     def checks(self) -> Mapping[str, HealthCheck]:
         return self._registry.health_checks()

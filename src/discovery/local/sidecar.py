@@ -12,9 +12,10 @@ import msgspec
 from discovery.model.definitions import CheckSpec, ServiceSpec
 from discovery.model.duration import Duration
 from discovery.model.errors import InvalidRequest, RequestFailed
-from discovery.model.records import Proxy
+from discovery.model.records import Proxy, is_default_scope
 from discovery.model.service_rules import CONNECT_PROXY, format_errors
 
+from .definitions import find_port
 from .settings import Settings
 
 
@@ -37,36 +38,45 @@ def create_sidecar(
     if spec.connect is not None and spec.connect.sidecar_service is not None:
         raise InvalidRequest(format_errors(["A SidecarService cannot have a nested SidecarService"]))
     service_id = parent.id or parent.name
-    port = spec.port or current_port or _find_free_port(settings, used_ports)
+    port = find_port(spec) or current_port or _find_free_port(settings, used_ports)
     return msgspec.structs.replace(
         spec,
         id=sidecar_id(service_id),
         kind=spec.kind or CONNECT_PROXY,
         name=spec.name or f"{parent.name}-sidecar-proxy",
-        port=port,
+        port=spec.port if spec.ports or spec.socket_path else port,
+        locality=spec.locality or parent.locality,
         tags=spec.tags or parent.tags,
         meta=spec.meta or parent.meta,
         token=spec.token or parent.token,
         proxy=_fill_proxy(parent, spec.proxy or Proxy()),
-        checks=spec.checks if spec.check is not None or spec.checks else _default_checks(service_id, spec.address, port),
+        checks=spec.checks if spec.check is not None or spec.checks else _default_checks(service_id, spec, port),
     )
 
 
 def _fill_proxy(parent: ServiceSpec, proxy: Proxy) -> Proxy:
-    return msgspec.structs.replace(
+    proxy = msgspec.structs.replace(
         proxy,
         destination_service_name=proxy.destination_service_name or parent.name,
         destination_service_id=proxy.destination_service_id or parent.id or parent.name,
+    )
+    socket_path = proxy.local_service_socket_path or parent.socket_path
+    if socket_path and not (proxy.local_service_address or proxy.local_service_port):
+        return msgspec.structs.replace(proxy, local_service_socket_path=socket_path)
+    return msgspec.structs.replace(
+        proxy,
         local_service_address=proxy.local_service_address or "127.0.0.1",
-        local_service_port=proxy.local_service_port or parent.port,
+        local_service_port=proxy.local_service_port or find_port(parent),
+        local_service_ports=proxy.local_service_ports or parent.ports or None,
     )
 
 
-def _default_checks(service_id: str, address: str, port: int) -> list[CheckSpec]:
-    return [
-        CheckSpec(name="Connect Sidecar Listening", tcp=f"{address or '127.0.0.1'}:{port}", interval=Duration.from_seconds(10)),
-        CheckSpec(name=f"Connect Sidecar Aliasing {service_id}", alias_service=service_id),
-    ]
+def _default_checks(service_id: str, sidecar: ServiceSpec, port: int) -> list[CheckSpec]:
+    alias = CheckSpec(name=f"Connect Sidecar Aliasing {service_id}", alias_service=service_id)
+    if sidecar.socket_path:
+        return [alias]
+    address = f"{sidecar.address or '127.0.0.1'}:{port}"
+    return [CheckSpec(name="Connect Sidecar Listening", tcp=address, interval=Duration.from_seconds(10)), alias]
 
 
 def _find_free_port(settings: Settings, used_ports: Collection[int]) -> int:
@@ -110,6 +120,8 @@ def _convert_struct(value: Any, kind: type[msgspec.Struct], name: str) -> msgspe
     found: dict[str, Any] = {}
     for key, item in value.items():
         field = known.get(key.lower().replace("_", ""))
+        if is_default_scope(kind, key.lower(), item):
+            continue
         if field is None:
             raise InvalidRequest(f'Request decode failed: json: unknown field "{key}"')
         if item is not None:

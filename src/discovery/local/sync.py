@@ -401,6 +401,7 @@ class Syncer:
             address=node.address,
             tagged_addresses=node.tagged_addresses,
             node_meta=node.meta,
+            locality=node.locality,
             skip_node_update=not with_node,
         )
 
@@ -432,7 +433,9 @@ class Syncer:
 
     def _record_node(self) -> None:
         node = self._identity
-        self._catalog.node = Node(node.id, node.name, node.address, node.datacenter, node.tagged_addresses, node.meta)
+        self._catalog.node = Node(
+            node.id, node.name, node.address, node.datacenter, node.tagged_addresses, node.meta, locality=node.locality
+        )
 
     def _record_checks(self, checks: Iterable[HealthCheck], token: str) -> None:
         for check in checks:

@@ -7,7 +7,19 @@ import msgspec
 
 from .definitions import CheckSpec, ServiceSpec
 from .naming import always, go_name, new_dict, new_list, null
-from .records import Connect, Coordinate, HealthCheck, Proxy, Record, ServiceAddress, Upstream, Weights
+from .records import (
+    AiRole,
+    Connect,
+    Coordinate,
+    HealthCheck,
+    Locality,
+    Proxy,
+    Record,
+    ServiceAddress,
+    ServicePort,
+    Upstream,
+    Weights,
+)
 
 
 class AgentUpstream(Upstream, frozen=True):
@@ -39,6 +51,11 @@ class AgentService(Record, frozen=True, kw_only=True):
     content_hash: str = ""
     proxy: AgentProxy | None = None
     connect: Connect | None = None
+    ports: list[ServicePort] | None = None
+    socket_path: str = ""
+    locality: Locality | None = None
+    ai: AiRole | None = None
+    datacenter: str = ""
 
 
 class MemberInfo(msgspec.Struct, frozen=True, kw_only=True, rename=go_name):

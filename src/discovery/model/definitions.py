@@ -3,13 +3,17 @@
 Field names are Consul's. A field that is not given has its zero value. The package `local` applies the defaults.
 """
 
+from typing import ClassVar
+
 from .duration import Duration
 from .naming import always, new_list, null
-from .records import Connect, Proxy, Record, ServiceAddress, Weights
+from .records import AiRole, Connect, Locality, Proxy, Record, ServiceAddress, ServicePort, Weights
 
 
 class CheckSpec(Record, frozen=True, kw_only=True):
     """Definition of a check. `check/register` sets `id`. A check inside a service definition sets `check_id`."""
+
+    scope_fields: ClassVar[tuple[str, ...]] = ("namespace", "partition")
 
     id: str = always(str)
     check_id: str = always(str)
@@ -59,6 +63,8 @@ class CheckSpec(Record, frozen=True, kw_only=True):
 class ServiceSpec(Record, frozen=True, kw_only=True):
     """Definition of a service with its checks."""
 
+    scope_fields: ClassVar[tuple[str, ...]] = ("namespace", "partition")
+
     kind: str = always(str)
     id: str = always(str)
     name: str = always(str)
@@ -74,3 +80,7 @@ class ServiceSpec(Record, frozen=True, kw_only=True):
     enable_tag_override: bool = always(bool)
     proxy: Proxy | None = always(null)
     connect: Connect | None = always(null)
+    ports: list[ServicePort] | None = None
+    socket_path: str = ""
+    locality: Locality | None = None
+    ai: AiRole | None = None

@@ -8,6 +8,7 @@ import msgspec
 _ACRONYMS = {
     "acl": "ACL", "dns": "DNS", "grpc": "GRPC", "h2ping": "H2PING", "http": "HTTP", "id": "ID", "ids": "IDs", "ip": "Ip",
     "kv": "KV", "ns": "NS", "os": "OS", "tcp": "TCP", "tls": "TLS", "ttl": "TTL", "udp": "UDP", "uri": "URI",
+    "ai": "AI", "hitl": "HITL", "mcp": "MCP",
 }  # fmt: skip
 
 

@@ -2,10 +2,11 @@
 
 JSON, RPC and the replicated state share these definitions. Records are immutable, so a shallow copy of a table is a consistent
 view. Fields with `always` are encoded even if they have their zero value.
-Source: Consul's HTTP API documentation. Field order and omitted fields are those of Consul 1.8.7.
+Source: Consul's HTTP API documentation. Field order and omitted fields are those of Consul 1.8.7. Fields of later releases are
+encoded only if they are set.
 """
 
-from typing import Any
+from typing import Any, ClassVar
 
 import msgspec
 
@@ -32,9 +33,28 @@ class Record(msgspec.Struct, frozen=True, omit_defaults=True, rename=go_name, gc
     Records cannot form reference cycles, so the garbage collector does not need to track them.
     """
 
+    scope_fields: ClassVar[tuple[str, ...]] = ()
+    """Fields with which Consul selects a namespace, partition or peer, in lower case. They are not stored."""
+
+
+def is_default_scope(kind: type, field: str, value: object) -> bool:
+    """Return whether a field of a request selects the only scope that exists here, so that it can be left out."""
+    if not issubclass(kind, Record) or field not in kind.scope_fields:
+        return False
+    return value in (None, "") or (value == "default" and field in ("namespace", "partition"))
+
+
+class Locality(Record, frozen=True):
+    """Place where a node or service runs."""
+
+    region: str = always(str)
+    zone: str = always(str)
+
 
 class Node(Record, frozen=True):
     """Node in the catalog."""
+
+    scope_fields: ClassVar[tuple[str, ...]] = ("partition", "peername")
 
     id: str = always(str)
     node: str = always(str)
@@ -44,6 +64,7 @@ class Node(Record, frozen=True):
     meta: dict[str, str] | None = always(null)
     create_index: int = always(int)
     modify_index: int = always(int)
+    locality: Locality | None = None
 
 
 class Weights(Record, frozen=True):
@@ -59,6 +80,14 @@ DEFAULT_WEIGHTS = Weights(1, 1)
 class ServiceAddress(Record, frozen=True):
     address: str = always(str)
     port: int = always(int)
+
+
+class ServicePort(Record, frozen=True):
+    """One of several named ports of a service instance."""
+
+    name: str = always(str)
+    port: int = always(int)
+    default: bool = always(bool)
 
 
 class MeshGateway(Record, frozen=True):
@@ -89,6 +118,34 @@ class Upstream(Record, frozen=True):
     local_bind_port: int = 0
     config: dict[str, Any] | None = always(null)
     mesh_gateway: MeshGateway = always(MeshGateway)
+    destination_partition: str = ""
+    destination_peer: str = ""
+    destination_port: str = ""
+    local_bind_socket_path: str = ""
+    local_bind_socket_mode: str = ""
+    centrally_configured: bool = False
+
+
+class TransparentProxy(Record, frozen=True):
+    outbound_listener_port: int = 0
+    dialed_directly: bool = False
+
+
+class AccessLogs(Record, frozen=True):
+    enabled: bool = False
+    disable_listener_logs: bool = False
+    type: str = ""
+    path: str = ""
+    json_format: str = msgspec.field(default="", name="JSONFormat")
+    text_format: str = ""
+
+
+class EnvoyExtension(Record, frozen=True):
+    name: str = always(str)
+    required: bool = always(bool)
+    arguments: dict[str, Any] | None = always(null)
+    consul_version: str = always(str)
+    envoy_version: str = always(str)
 
 
 NO_MESH_GATEWAY = MeshGateway()
@@ -106,6 +163,13 @@ class Proxy(Record, frozen=True):
     upstreams: list[Upstream] | None = None
     mesh_gateway: MeshGateway = always(lambda: NO_MESH_GATEWAY)
     expose: Expose = always(lambda: NO_EXPOSE)
+    local_service_ports: list[ServicePort] | None = None
+    local_service_socket_path: str = ""
+    mode: str = ""
+    mutual_tls_mode: str = ""
+    transparent_proxy: TransparentProxy | None = None
+    access_logs: AccessLogs | None = None
+    envoy_extensions: list[EnvoyExtension] | None = None
 
 
 class Connect(Record, frozen=True):
@@ -122,8 +186,69 @@ NO_PROXY = Proxy()
 NO_CONNECT = Connect()
 
 
+class ModelDefaults(Record, frozen=True):
+    max_tokens: int = 0
+    temperature: float = 0.0
+
+
+class InferenceModel(Record, frozen=True):
+    protocol: str = ""
+    path: str = ""
+    defaults: ModelDefaults | None = None
+
+
+class McpServer(Record, frozen=True):
+    """Server of the Model Context Protocol."""
+
+    transport: str = ""
+    path: str = ""
+    protocol_version: str = ""
+
+
+class AiInference(Record, frozen=True):
+    specialization: list[str] | None = None
+    vendor: str = ""
+
+
+class HumanApproval(Record, frozen=True):
+    port: int = 0
+    approval_timeout: str = ""
+
+
+class McpClient(Record, frozen=True):
+    port: int = 0
+    hitl: HumanApproval | None = None
+
+
+class ToolCallLimits(Record, frozen=True):
+    tool_calls_per_minute: int = 0
+    tool_calls_per_hour: int = 0
+
+
+class AiInterceptor(Record, frozen=True):
+    port: int = 0
+
+
+class AiAgent(Record, frozen=True):
+    inference: AiInference | None = None
+    mcp: McpClient | None = None
+    rate_limits: ToolCallLimits | None = None
+    interceptor: AiInterceptor | None = None
+
+
+class AiRole(Record, frozen=True):
+    """Role of a service in an AI application. It is stored for clients and proxies, and has no effect on the agent."""
+
+    role: str = ""
+    inference_model: InferenceModel | None = None
+    mcp_server: McpServer | None = None
+    agent: AiAgent | None = None
+
+
 class NodeService(Record, frozen=True):
-    """Service instance in the catalog, without its node."""
+    """Service instance in the catalog, without its node. If it has `ports`, `port` is the default one."""
+
+    scope_fields: ClassVar[tuple[str, ...]] = ("namespace", "partition", "peername")
 
     kind: str = ""
     id: str = always(str)
@@ -140,6 +265,10 @@ class NodeService(Record, frozen=True):
     locally_registered_as_sidecar: bool = False
     create_index: int = always(int)
     modify_index: int = always(int)
+    ports: list[ServicePort] | None = None
+    socket_path: str = ""
+    locality: Locality | None = None
+    ai: AiRole | None = None
 
 
 class CheckDefinition(Record, frozen=True):
@@ -164,6 +293,14 @@ class CheckDefinition(Record, frozen=True):
     alias_node: str = ""
     alias_service: str = ""
     ttl: Duration | None = None
+    tls_server_name: str = ""
+    tcp_use_tls: bool = False
+    disable_redirects: bool = False
+    h2ping: str = ""
+    h2ping_use_tls: bool = msgspec.field(default=False, name="H2PingUseTLS")
+    os_service: str = ""
+    session_name: str = ""
+    """For the type `session`: name of the session on the same node whose creation and end set the status."""
 
 
 NO_DEFINITION = CheckDefinition()
@@ -175,6 +312,8 @@ class HealthCheck(Record, frozen=True):
     `status_changed_at` is the time (RFC 3339) at which it got this status. Consul does not have this field, so it is set only in
     snapshots and in the replies of our own endpoints. It is empty if the status has not changed since an older version wrote it.
     """
+
+    scope_fields: ClassVar[tuple[str, ...]] = ("namespace", "partition", "peername")
 
     node: str = always(str)
     check_id: str = always(str)
@@ -190,6 +329,7 @@ class HealthCheck(Record, frozen=True):
     create_index: int = always(int)
     modify_index: int = always(int)
     status_changed_at: str = ""
+    exposed_port: int = 0
 
 
 class ServiceNode(Record, frozen=True):
@@ -215,6 +355,9 @@ class ServiceNode(Record, frozen=True):
     service_connect: Connect = always(lambda: NO_CONNECT)
     create_index: int = always(int)
     modify_index: int = always(int)
+    service_ports: list[ServicePort] | None = None
+    service_socket_path: str = ""
+    service_locality: Locality | None = None
 
 
 def build_service_node(node: Node, service: NodeService) -> ServiceNode:
@@ -239,6 +382,9 @@ def build_service_node(node: Node, service: NodeService) -> ServiceNode:
         service_connect=service.connect,
         create_index=service.create_index,
         modify_index=service.modify_index,
+        service_ports=service.ports,
+        service_socket_path=service.socket_path,
+        service_locality=service.locality,
     )
 
 
@@ -340,15 +486,27 @@ class QueryTemplate(Record, frozen=True):
     remove_empty_tags: bool = always(bool)
 
 
+class FailoverTarget(Record, frozen=True):
+    """Datacenter or cluster peer that a prepared query tries."""
+
+    scope_fields: ClassVar[tuple[str, ...]] = ("namespace", "partition", "peername")
+
+    peer: str = always(str)
+    datacenter: str = always(str)
+
+
 class QueryFailover(Record, frozen=True):
     """Datacenters that a prepared query tries if it finds no instance in the local one."""
 
     nearest_n: int = always(int)
     datacenters: list[str] | None = always(null)
+    targets: list[FailoverTarget] | None = None
 
 
 class QueryService(Record, frozen=True):
     """Service that a prepared query looks up, with its filters."""
+
+    scope_fields: ClassVar[tuple[str, ...]] = ("namespace", "partition", "peer", "samenessgroup")
 
     service: str = always(str)
     failover: QueryFailover = always(QueryFailover)
@@ -443,5 +601,7 @@ def find_check_type(definition: CheckDefinition) -> str:
         "alias": definition.alias_node or definition.alias_service,
         "docker": has_interval and definition.script_args and definition.docker_container_id,
         "script": has_interval and definition.script_args,
+        "h2ping": has_interval and definition.h2ping,
+        "os_service": has_interval and definition.os_service,
     }
     return next((name for name, matches in types.items() if matches), "")

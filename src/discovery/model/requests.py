@@ -4,7 +4,7 @@ Read requests contain `QueryOptions`, and their replies contain `QueryMeta`. Alm
 are integers in nanoseconds. Source: RPC structs of Consul 1.8.7, as observed.
 """
 
-from typing import Any, Final
+from typing import Any, ClassVar, Final
 
 import msgspec
 
@@ -17,6 +17,7 @@ from .records import (
     DirEntry,
     HealthCheck,
     Intention,
+    Locality,
     MeshGateway,
     Node,
     NodeCoordinate,
@@ -97,6 +98,8 @@ class TxnError(Record, frozen=True):
 class RegisterRequest(Request, frozen=True, kw_only=True):
     """Registration of a node, and optionally of a service and checks on it."""
 
+    scope_fields: ClassVar[tuple[str, ...]] = ("namespace", "partition", "peername")
+
     id: str = always(str)
     node: str = always(str)
     address: str = always(str)
@@ -106,10 +109,13 @@ class RegisterRequest(Request, frozen=True, kw_only=True):
     check: HealthCheck | None = always(null)
     checks: list[HealthCheck] | None = always(null)
     skip_node_update: bool = always(bool)
+    locality: Locality | None = None
 
 
 class DeregisterRequest(Request, frozen=True, kw_only=True):
     """Removal of a service or check, or of the whole node if neither is given."""
+
+    scope_fields: ClassVar[tuple[str, ...]] = ("namespace", "partition", "peername")
 
     node: str = always(str)
     service_id: str = always(str)
@@ -378,6 +384,8 @@ class TxnReadResponse(QueryMeta, frozen=True, kw_only=True):
 
 
 class CoordinateUpdateRequest(Request, frozen=True, kw_only=True):
+    scope_fields: ClassVar[tuple[str, ...]] = ("partition",)
+
     node: str = always(str)
     segment: str = always(str)
     coord: Coordinate | None = always(null)

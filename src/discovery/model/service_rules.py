@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
 from .identifiers import join_host_port
-from .records import Connect, ExposePath, Proxy, Upstream, Weights
+from .records import Connect, ExposePath, Proxy, ServicePort, Upstream, Weights
 
 CONNECT_PROXY: Final = "connect-proxy"
 INGRESS_GATEWAY: Final = "ingress-gateway"
@@ -17,6 +17,7 @@ GATEWAYS: Final = ("mesh-gateway", TERMINATING_GATEWAY, INGRESS_GATEWAY, "api-ga
 
 _PROTOCOLS: Final = ("http", "http2")
 _DESTINATION_TYPES: Final = ("", "service", "prepared_query")
+_PROXY_MODES: Final = ("", "direct", "transparent")
 _MAX_PORT: Final = 65535
 _MAX_WEIGHT: Final = 65535
 _META_KEY: Final = re.compile(r"[a-zA-Z0-9_-]+")
@@ -66,27 +67,53 @@ def _validate_pair(key: str, value: str) -> str:
     return f"Value is too long (limit: {_MAX_VALUE_LENGTH} characters)" if len(value) > _MAX_VALUE_LENGTH else ""
 
 
-def validate_mesh_service(kind: str, port: int, proxy: Proxy, connect: Connect) -> Iterator[str]:
+def validate_ports(ports: Sequence[ServicePort] | None) -> Iterator[str]:
+    """Yield the errors in the named ports of a service. The case of names does not matter, because they are DNS labels."""
+    if not ports:
+        return
+    names = set()
+    for port in ports:
+        if not port.name.strip():
+            yield "Ports.Name cannot be empty"
+        elif port.name.lower() in names:
+            yield f'Ports.Name "{port.name}" has to be unique'
+        if not 0 < port.port <= _MAX_PORT:
+            yield f"Ports.Port must be non-zero, from 1 to {_MAX_PORT}, but is {port.port}"
+        names.add(port.name.lower())
+    defaults = sum(port.default for port in ports)
+    if defaults != 1:
+        yield "only one port can be marked as default" if defaults else "one of the Ports must be marked as Default"
+
+
+def find_default_port(ports: Sequence[ServicePort] | None) -> int:
+    """Return the number of the default port, or 0."""
+    return next((port.port for port in ports or () if port.default), 0)
+
+
+def validate_mesh_service(kind: str, port: int, proxy: Proxy, connect: Connect, socket_path: str = "") -> Iterator[str]:
     """Yield the errors in the settings of a proxy or gateway. Accept all settings of other kinds."""
     if kind == CONNECT_PROXY:
-        yield from _validate_proxy(port, proxy, connect)
+        yield from _validate_proxy(proxy, connect, has_listener=bool(port or socket_path))
     elif kind in GATEWAYS:
         yield from _validate_gateway(kind, port, proxy, connect)
 
 
-def _validate_proxy(port: int, proxy: Proxy, connect: Connect) -> Iterator[str]:
+def _validate_proxy(proxy: Proxy, connect: Connect, *, has_listener: bool) -> Iterator[str]:
     if not proxy.destination_service_name.strip():
         yield "Proxy.DestinationServiceName must be non-empty for Connect proxy services"
-    if port == 0:
+    if not has_listener:
         yield "Port must be set for a Connect proxy"
     if connect.native:
         yield "A Proxy cannot also be Connect Native, only typical services"
+    if proxy.mode not in _PROXY_MODES:
+        yield f'Invalid Proxy Mode: "{proxy.mode}", expected "direct" or "transparent"'
+    yield from validate_ports(proxy.local_service_ports)
     yield from _validate_upstreams(proxy.upstreams or ())
     yield from _validate_exposed_paths(proxy.expose.paths or ())
 
 
 def _validate_upstreams(upstreams: Sequence[Upstream]) -> Iterator[str]:
-    keys, listeners = set(), set()
+    destinations, listeners = set(), set()
     for upstream in upstreams:
         if error := _validate_upstream(upstream):
             yield error
@@ -95,12 +122,14 @@ def _validate_upstreams(upstreams: Sequence[Upstream]) -> Iterator[str]:
             f'[type="{upstream.destination_type}", name="{upstream.destination_name}", '
             f'namespace="{upstream.destination_namespace}", datacenter="{upstream.datacenter}"]'
         )
-        listener = join_host_port(upstream.local_bind_address or "127.0.0.1", upstream.local_bind_port)
-        if key in keys:
+        destination = (key, upstream.destination_partition, upstream.destination_peer, upstream.destination_port)
+        address = join_host_port(upstream.local_bind_address or "127.0.0.1", upstream.local_bind_port)
+        listener = upstream.local_bind_socket_path or address
+        if destination in destinations:
             yield f"upstreams cannot contain duplicates of {key}"
-        elif listener in listeners:
+        elif listener in listeners and not upstream.centrally_configured:
             yield f'upstreams cannot contain duplicates by local bind address and port; "{listener}" is specified twice'
-        keys.add(key)
+        destinations.add(destination)
         listeners.add(listener)
 
 
@@ -109,7 +138,10 @@ def _validate_upstream(upstream: Upstream) -> str:
         return f'unknown upstream destination type: "{upstream.destination_type}"'
     if not upstream.destination_name:
         return "upstream destination name cannot be empty"
-    return "" if upstream.local_bind_port else "upstream local bind port cannot be zero"
+    if upstream.local_bind_port and upstream.local_bind_socket_path:
+        return "only one of upstream local bind port or local socket path can be defined and nonzero"
+    is_bound = upstream.local_bind_port or upstream.local_bind_socket_path
+    return "" if is_bound or upstream.centrally_configured else "upstream local bind port cannot be zero"
 
 
 def _validate_exposed_paths(paths: Sequence[ExposePath]) -> Iterator[str]:
@@ -140,6 +172,7 @@ def _validate_gateway(kind: str, port: int, proxy: Proxy, connect: Connect) -> I
         "DestinationServiceID": proxy.destination_service_id,
         "LocalServiceAddress": proxy.local_service_address,
         "LocalServicePort": proxy.local_service_port,
+        "LocalServiceSocketPath": proxy.local_service_socket_path,
         "Upstreams": proxy.upstreams,
     }
     for name, value in settings.items():

@@ -27,6 +27,7 @@ from discovery.model.records import (
     HealthCheck,
     Node,
     NodeService,
+    Session,
     Weights,
     find_check_type,
 )
@@ -39,7 +40,7 @@ from .error_context import error_context
 from .lookup import fold
 from .node_rows import NodeRowsCache
 from .service_summaries import ServiceSummaries
-from .services import connect_name, validate_meta, validate_service
+from .services import connect_name, fill_default_port, validate_meta, validate_service
 from .session import Sessions
 from .tables import Changes, Steps, Table, Topics, with_shared_index
 
@@ -271,7 +272,7 @@ class Catalog:
         existing = self.services.rows.get(key)
         index = self._changes.index
         created, modified = (existing.create_index, existing.modify_index) if existing is not None else (index, index)
-        service = replace(self._intern_service(service, existing), create_index=created, modify_index=modified)
+        service = replace(self._intern_service(fill_default_port(service), existing), create_index=created, modify_index=modified)
         if service == existing:
             return
         self.services.put(key, replace(service, modify_index=index) if modified != index else service)
@@ -333,6 +334,19 @@ class Catalog:
             if version is not None:
                 self._touch_check(node_key, version)
         return check
+
+    def pass_session_checks(self, session: Session) -> Steps[None]:
+        """Set the checks that name a new session to passing."""
+        return self._update_session_checks(session, PASSING, f"Session '{session.id}' in force")
+
+    def fail_session_checks(self, session: Session) -> Steps[None]:
+        """Set the checks that name a destroyed session to critical."""
+        return self._update_session_checks(session, CRITICAL, f"Session '{session.id}' is invalid")
+
+    def _update_session_checks(self, session: Session, status: str, output: str) -> Steps[None]:
+        for key in sorted(self.checks.by_session_name[fold(session.node), session.name]):
+            self.put_check(replace(self.checks.rows[key], status=status, output=output), session.node)
+            yield
 
     def _set_status_time(self, key: Key) -> None:
         if self._changes.time:
@@ -428,6 +442,8 @@ class Catalog:
             service=other.service if other.service == service.service else service.service,
             tags=other.tags if other.tags == service.tags else service.tags,
             meta=other.meta if other.meta == service.meta else service.meta,
+            ports=other.ports if other.ports == service.ports else service.ports,
+            locality=other.locality if other.locality == service.locality else service.locality,
             weights=_valid_weights(weights),
             proxy=NO_PROXY if proxy == NO_PROXY else proxy,
             connect=NO_CONNECT if connect == NO_CONNECT else connect,
@@ -449,6 +465,7 @@ def _build_node(request: RegisterRequest, existing: Node | None) -> Node:
         datacenter=request.datacenter or (existing.datacenter if existing is not None else ""),
         tagged_addresses=request.tagged_addresses,
         meta=request.node_meta,
+        locality=request.locality,
     )
 
 

@@ -9,6 +9,7 @@ from discovery.model.records import PASSING, HealthCheck, Node, NodeService
 from .lookup import fold
 from .ordered_map import OrderedMap
 from .services import connect_name
+from .session import is_session_check
 from .tables import Changes, Index, SortedIndex, Table
 
 Key = tuple[str, str]
@@ -117,7 +118,12 @@ class CheckTable(Table[Key, HealthCheck]):
         self.not_passing_by_status: Index[str, Key, HealthCheck] = Index(
             lambda _key, check: (check.status,) if check.status != PASSING else ()
         )
-        super().__init__(changes, self.by_node, self.by_instance, self.by_service, self.not_passing_by_status)
+        self.by_session_name: Index[tuple[str, str], Key, HealthCheck] = Index(
+            lambda key, check: ((key[0], check.definition.session_name),) if is_session_check(check) else ()
+        )
+        super().__init__(
+            changes, self.by_node, self.by_instance, self.by_service, self.not_passing_by_status, self.by_session_name
+        )
 
 
 def with_status_time(check: HealthCheck, time: str | None) -> HealthCheck:

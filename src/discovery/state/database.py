@@ -1,6 +1,8 @@
 """All tables of the replicated state, and their conversion to and from a snapshot."""
 
+import weakref
 from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from itertools import chain
 from typing import Any, Final
 
@@ -39,6 +41,8 @@ class Database:
         self.sessions = Sessions(changes, self.topics, sessions, (self.kv.release_locks, self.queries.delete_bound_to))
         self.coordinates = Coordinates(changes, self.topics)
         self.catalog = Catalog(changes, self.topics, self.sessions, self.coordinates)
+        # A reference cycle would keep a replaced database in memory.
+        self.sessions.on_destroy.append(partial(Catalog.fail_session_checks, weakref.proxy(self.catalog)))
         self.config_entries = ConfigEntries(changes, self.topics)
         self.intentions = Intentions(changes, self.topics)
         self.autopilot = Autopilot(changes, self.topics)

@@ -6,7 +6,14 @@ from msgspec.structs import replace
 
 from discovery.model.errors import RequestFailed
 from discovery.model.records import NodeService
-from discovery.model.service_rules import CONNECT_PROXY, format_errors, validate_mesh_service, validate_metadata
+from discovery.model.service_rules import (
+    CONNECT_PROXY,
+    find_default_port,
+    format_errors,
+    validate_mesh_service,
+    validate_metadata,
+    validate_ports,
+)
 
 from .lookup import fold
 
@@ -20,12 +27,25 @@ def connect_name(service: NodeService) -> str | None:
 
 def validate_service(service: NodeService) -> NodeService:
     """Refuse an invalid service. Return it with its name as the id if it has no id."""
-    problems = list(validate_mesh_service(service.kind, service.port, service.proxy, service.connect))
+    service = fill_default_port(service)
+    problems = list(validate_mesh_service(service.kind, service.port, service.proxy, service.connect, service.socket_path))
     if problems:
         raise RequestFailed(format_errors(problems))
     require_name(service)
     require_address(service)
     return service if service.id else replace(service, id=service.service)
+
+
+def fill_default_port(service: NodeService) -> NodeService:
+    """Refuse invalid named ports. Return the service with the default one as `port`, which is all that older clients read."""
+    if not service.ports:
+        return service
+    if problems := list(validate_ports(service.ports)):
+        raise RequestFailed(format_errors(problems))
+    port = find_default_port(service.ports)
+    if service.port not in (0, port):
+        raise RequestFailed(f"Port {service.port} differs from the default port {port} in Ports. Set only one of the two fields.")
+    return replace(service, port=port)
 
 
 def require_name(service: NodeService) -> None:

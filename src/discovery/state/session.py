@@ -34,10 +34,16 @@ def node_sessions_topic(node: str) -> Topic:
 
 
 class CatalogLookup(Protocol):
-    """Reads of the catalog that sessions need."""
+    """Operations of the catalog that sessions need."""
 
     def find_node(self, name: str) -> Node | None: ...
     def find_check(self, node: str, check_id: str) -> HealthCheck | None: ...
+    def pass_session_checks(self, session: Session) -> Steps[None]: ...
+
+
+def is_session_check(check: HealthCheck) -> bool:
+    """Return whether the status of the check shows if a session exists."""
+    return check.type == "session" and bool(check.definition.session_name)
 
 
 def check_ids(session: Session) -> list[str]:
@@ -78,17 +84,20 @@ class Sessions:
         self.table = table
         self._changes = changes
         self._topics = topics
-        self._on_destroy = tuple(on_destroy)
+        self.on_destroy = list(on_destroy)
 
     # --- Writes -------------------------------------------------------------------------------------------------------
 
     def apply(self, request: SessionRequest, catalog: CatalogLookup) -> Steps[str]:
         """Create or destroy a session, and return its id."""
         if request.op == "create":
-            return self.create(request.session, catalog)
+            session_id = self.create(request.session, catalog)
+            yield from catalog.pass_session_checks(request.session)
+            return session_id
         if request.op == "destroy":
             require_uuid(request.session.id, "session")
             yield from self._destroy(fold(request.session.id))
+            yield from self.destroy_ended()
             return request.session.id
         raise RequestFailed(f"Invalid session operation '{request.op}'")
 
@@ -101,7 +110,8 @@ class Sessions:
             check = catalog.find_check(session.node, check_id)
             if check is None:
                 raise RequestFailed(f"Missing check '{check_id}' registration")
-            if check.status == CRITICAL:
+            will_pass = is_session_check(check) and check.definition.session_name == session.name
+            if check.status == CRITICAL and not will_pass:
                 raise RequestFailed(f"Check '{check_id}' is in critical state")
         index = self._changes.index
         self.table.put(session.id, replace(session, create_index=index, modify_index=index))
@@ -116,7 +126,7 @@ class Sessions:
         self.table.remove(session_id)
         self._topics.touch(SESSIONS, node_sessions_topic(session.node))
         self._topics.delete(session_topic(session_id))
-        for callback in self._on_destroy:
+        for callback in self.on_destroy:
             yield from callback(session)
         yield
 

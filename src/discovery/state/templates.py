@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from discovery.model.errors import RequestFailed
 from discovery.model.patterns import InvalidPattern, compile_pattern
-from discovery.model.records import PreparedQuery, QueryFailover, QueryService
+from discovery.model.records import FailoverTarget, PreparedQuery, QueryFailover, QueryService
 
 NAME_PREFIX_MATCH: Final = "name_prefix_match"
 
@@ -93,10 +93,13 @@ def _fill_service(service: QueryService, fill: Callable[[str], str]) -> QuerySer
         return None if pairs is None else {key: fill(text) for key, text in pairs.items()}
 
     failover = service.failover
+    targets = [FailoverTarget(fill(target.peer), fill(target.datacenter)) for target in failover.targets or ()]
     return replace(
         service,
         service=fill(service.service),
-        failover=QueryFailover(nearest_n=failover.nearest_n, datacenters=fill_list(failover.datacenters)),
+        failover=QueryFailover(
+            nearest_n=failover.nearest_n, datacenters=fill_list(failover.datacenters), targets=targets or None
+        ),
         ignore_check_ids=fill_list(service.ignore_check_ids),
         near=fill(service.near),
         tags=fill_list(service.tags),

@@ -173,8 +173,8 @@ def test_proxy_fields_accept_snake_case_names() -> None:
     assert spec.connect == Connect(sidecar_service={})
     proxy = Proxy("a", local_service_port=1, upstreams=[Upstream(destination_name="b", local_bind_port=2)])
     assert spec.proxy == msgspec.structs.replace(proxy, expose=Expose(paths=[ExposePath(listener_port=3)]))
-    with pytest.raises(DecodeError, match='unknown field "mesh_gateway"'):
-        decoder.decode(b'{"Proxy": {"mesh_gateway": {}}}')
+    with pytest.raises(DecodeError, match='unknown field "mesh_gateways"'):
+        decoder.decode(b'{"Proxy": {"mesh_gateways": {}}}')
 
 
 def test_empty_optional_collections_become_none() -> None:

@@ -14,6 +14,7 @@ from discovery.model.methods import Method
 from discovery.model.records import (
     CheckServiceNode,
     Coordinate,
+    FailoverTarget,
     HealthCheck,
     Node,
     NodeService,
@@ -147,6 +148,7 @@ def reply_from(datacenter: str) -> r.PreparedQueryExecuteResponse:
     ("failover", "called"),
     [
         (QueryFailover(), []),
+        (QueryFailover(targets=[FailoverTarget("", "dc4"), FailoverTarget("peer"), FailoverTarget("", "dc2")]), ["dc4", "dc2"]),
         (QueryFailover(nearest_n=2), ["dc2", "dc3"]),
         (QueryFailover(nearest_n=9), ["dc2", "dc3", "dc4"]),
         (QueryFailover(datacenters=["dc4", "nowhere", "dc2", "dc4"]), ["dc4", "dc2"]),

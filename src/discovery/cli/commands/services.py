@@ -82,6 +82,7 @@ def _create_from_flags(args: Arguments) -> dict[str, Any]:
         "Tags": list(args.texts("tag")),
         "Port": args.number("port"),
         "Address": args.text("address"),
+        "SocketPath": args.text("socket"),
         "TaggedAddresses": {tag: _parse_tagged_address(address) for tag, address in args.pairs("tagged-address").items()},
         "Meta": args.pairs("meta"),
     }
@@ -112,6 +113,7 @@ SERVICES: Final = Group(
                 Flag("id", help="ID of the instance. Default: the name."),
                 Flag("address", help="Address of the instance. Default: the address of the node."),
                 Flag("port", FlagType.INT, "Port of the instance."),
+                Flag("socket", help="Path of the Unix socket of the instance, instead of a port."),
                 Flag("tag", FlagType.LIST, "Tag of the service. May be repeated."),
                 Flag("meta", FlagType.PAIRS, "Metadata of the service. May be repeated."),
                 Flag("kind", help="Kind of the service, for proxies and gateways."),

@@ -39,11 +39,12 @@ if TYPE_CHECKING:
 
 _CHECK_SNAKE_CASE: Final = (
     "script_args", "deregister_critical_service_after", "docker_container_id", "tls_skip_verify", "service_id",
+    "tls_server_name", "tcp_use_tls", "grpc_use_tls", "h2ping_use_tls", "disable_redirects", "os_service",
 )  # fmt: skip
 _service_body: Final = Decoder(
     ServiceSpec,
     {
-        ServiceSpec: FieldRules(snake_case=("enable_tag_override", "tagged_addresses")),
+        ServiceSpec: FieldRules(snake_case=("enable_tag_override", "tagged_addresses", "socket_path")),
         CheckSpec: FieldRules(snake_case=_CHECK_SNAKE_CASE, hidden=("id",)),
         **PROXY_RULES,
     },

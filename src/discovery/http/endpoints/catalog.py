@@ -9,11 +9,11 @@ from discovery.filters.syntax import load_parser
 from discovery.http.openapi.operation import COMMON, CONSISTENCY, INSTANCES, READ, documented
 from discovery.http.request.cached_reads import read_cached
 from discovery.http.request.context import RequestContext
-from discovery.http.request.json_body import PROXY_RULES, Decoder, FieldRules
+from discovery.http.request.json_body import CATALOG_RULES, Decoder
 from discovery.http.request.query_string import parse_key_value_pairs
 from discovery.http.response.reply import Reply
 from discovery.model import methods
-from discovery.model.records import CheckDefinition, Node, NodeService, ServiceNode, build_service_node
+from discovery.model.records import Node, NodeService, ServiceNode, build_service_node
 from discovery.model.requests import (
     DCSpecificRequest,
     DeregisterRequest,
@@ -35,8 +35,7 @@ from discovery.tasks import in_batches
 from .gateway_services import GatewayService, read_gateway_services
 from .sort_by_distance import sort_by_distance
 
-_register_body: Final = Decoder(RegisterRequest, {CheckDefinition: FieldRules(ignore_unknown=True), **PROXY_RULES})
-"""Unknown fields of check definitions are ignored, because only agents use them."""
+_register_body: Final = Decoder(RegisterRequest, CATALOG_RULES)
 
 
 class DeregisterBody(DeregisterRequest, frozen=True, kw_only=True):

@@ -7,19 +7,19 @@ from msgspec.structs import replace
 
 from discovery.http.openapi.operation import COMMON, documented
 from discovery.http.request.context import RequestContext
-from discovery.http.request.json_body import PROXY_RULES, DecodeError, Decoder, FieldRules, parse_json
+from discovery.http.request.json_body import CATALOG_RULES, DecodeError, Decoder, parse_json
 from discovery.http.response.reply import Reply
 from discovery.model import methods
 from discovery.model.errors import InvalidRequest
 from discovery.model.naming import always
-from discovery.model.records import CheckDefinition, Record
+from discovery.model.records import Record
 from discovery.model.requests import RegisterManyRequest, RegisterRequest, TxnError
 from discovery.tasks import Pauses
 
 MAX_BODY: Final = 64 * 1024 * 1024
 """Maximum size of the body in bytes."""
 _MAX_VALUES: Final = 2_000_000
-_registration: Final = Decoder(RegisterRequest, {CheckDefinition: FieldRules(ignore_unknown=True), **PROXY_RULES})
+_registration: Final = Decoder(RegisterRequest, CATALOG_RULES)
 
 
 class BulkRegisterReply(Record, frozen=True, kw_only=True):

@@ -1,15 +1,15 @@
 """`/v1/txn`: transactions."""
 
-from typing import Final
+from typing import ClassVar, Final
 
 from discovery.http.openapi.operation import COMMON, CONSISTENCY, documented
 from discovery.http.request.context import RequestContext
-from discovery.http.request.json_body import DecodeError, Decoder, FieldRules, parse_json, run_decoder
+from discovery.http.request.json_body import CATALOG_RULES, DecodeError, Decoder, parse_json, run_decoder
 from discovery.http.response.reply import Reply
 from discovery.model import methods
 from discovery.model.errors import InvalidRequest, TooLarge
 from discovery.model.naming import always, null
-from discovery.model.records import CheckDefinition, DirEntry, HealthCheck, Node, NodeService, Record
+from discovery.model.records import DirEntry, HealthCheck, Node, NodeService, Record
 from discovery.model.requests import (
     TxnCheckOp,
     TxnError,
@@ -28,6 +28,7 @@ from discovery.tasks import find_long_lists, in_batches
 from .null_lists import nullify_check_lists, nullify_service_lists
 
 MAX_OPERATIONS: Final = 64
+MAX_OPERATIONS_NEWER_API: Final = 128
 _KV_WRITES: Final = frozenset({"set", "delete", "delete-cas", "delete-tree", "cas", "lock", "unlock"})
 _ERROR_PREFIX: Final = "Failed to parse body: "
 _TOO_LARGE: Final = (
@@ -37,6 +38,8 @@ _TOO_LARGE: Final = (
 
 
 class KVOperation(Record, frozen=True, kw_only=True):
+    scope_fields: ClassVar[tuple[str, ...]] = ("partition",)
+
     verb: str = always(str)
     key: str = always(str)
     value: bytes | None = always(null)
@@ -82,7 +85,7 @@ class TxnReadReply(Record, frozen=True, kw_only=True):
     consistency_level: str = always(str)
 
 
-_operation: Final = Decoder(Operation, {CheckDefinition: FieldRules(ignore_unknown=True)})
+_operation: Final = Decoder(Operation, CATALOG_RULES)
 
 
 @documented(
@@ -92,8 +95,9 @@ async def apply(context: RequestContext) -> Reply:
     options = context.api.options
     limit = max(options.txn_max_request_size, options.kv_max_value_size)
     decoded = await run_decoder(_decode, await context.read_body(limit, _TOO_LARGE))
-    if len(decoded) > MAX_OPERATIONS:
-        raise TooLarge(f"Transaction contains too many operations ({len(decoded)} > {MAX_OPERATIONS})")
+    max_operations = MAX_OPERATIONS_NEWER_API if options.has_newer_api else MAX_OPERATIONS
+    if len(decoded) > max_operations:
+        raise TooLarge(f"Transaction contains too many operations ({len(decoded)} > {max_operations})")
     operations = [converted for item in decoded if (converted := _convert(item, options.kv_max_value_size)) is not None]
     if any(_is_write(operation) for operation in operations):
         reply = await context.call(methods.TXN_APPLY, TxnRequest(ops=operations, **context.request_fields()))

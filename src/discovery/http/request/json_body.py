@@ -20,7 +20,18 @@ from discovery.model import base64_text
 from discovery.model.duration import Duration, InvalidDuration
 from discovery.model.go_text import clean_text, go_quote
 from discovery.model.limits import MAX_NESTING
-from discovery.model.records import Connect, ExposePath, Proxy, Upstream
+from discovery.model.records import (
+    AccessLogs,
+    CheckDefinition,
+    Connect,
+    ExposePath,
+    HealthCheck,
+    NodeService,
+    Proxy,
+    TransparentProxy,
+    Upstream,
+    is_default_scope,
+)
 from discovery.model.timestamp import Timestamp
 
 T = TypeVar("T")
@@ -79,15 +90,30 @@ PROXY_RULES: Final[Mapping[type, FieldRules]] = {
     Connect: FieldRules(snake_case=("sidecar_service",), ignored=("proxy",)),
     ExposePath: FieldRules(snake_case=("listener_port", "local_path_port")),
     Proxy: FieldRules(
-        snake_case=("destination_service_name", "destination_service_id", "local_service_address", "local_service_port")
+        snake_case=(
+            "destination_service_name", "destination_service_id", "local_service_address", "local_service_port",
+            "local_service_ports", "local_service_socket_path", "mesh_gateway", "mutual_tls_mode", "transparent_proxy",
+            "access_logs", "envoy_extensions",
+        )
     ),
+    AccessLogs: FieldRules(snake_case=AccessLogs.__struct_fields__),
+    TransparentProxy: FieldRules(snake_case=TransparentProxy.__struct_fields__),
     Upstream: FieldRules(
         snake_case=(
             "destination_type", "destination_namespace", "destination_name", "local_bind_address", "local_bind_port",
+            "destination_partition", "destination_peer", "destination_port", "local_bind_socket_path", "local_bind_socket_mode",
+            "mesh_gateway",
         )
     ),
 }  # fmt: skip
 """Rules for the proxy of a service. They apply at all endpoints that register services."""
+CATALOG_RULES: Final[Mapping[type, FieldRules]] = {
+    CheckDefinition: FieldRules(ignore_unknown=True),
+    HealthCheck: FieldRules(ignored=("interval", "timeout")),
+    NodeService: FieldRules(ignored=("contenthash", "datacenter")),
+    **PROXY_RULES,
+}
+"""Rules for writes to the catalog. The ignored fields concern only agents, from whose responses clients copy them."""
 
 
 class Decoder(Generic[T]):
@@ -201,7 +227,7 @@ def _record_converter(
             if entry is not None:
                 attribute, json_name, converter = entry
                 values[attribute] = converter(item, json_name)
-            elif not rules.ignore_unknown and key.lower() not in rules.ignored:
+            elif not (rules.ignore_unknown or key.lower() in rules.ignored or is_default_scope(kind, key.lower(), item)):
                 raise UnknownField(key)
         return kind(**values)
 

@@ -189,11 +189,13 @@ class PreparedQueryExecutor:
 
     def _failover_datacenters(self, wanted: QueryService) -> list[str]:
         failover = wanted.failover
-        if not failover.nearest_n and not failover.datacenters:
+        # There are no cluster peers, so their targets are skipped like unknown datacenters.
+        named = failover.datacenters or [target.datacenter for target in failover.targets or () if not target.peer]
+        if not failover.nearest_n and not named:
             return []
         reachable = self._reachable_datacenters()
         chosen = list(reachable[: max(failover.nearest_n, 0)])
-        for datacenter in failover.datacenters or ():
+        for datacenter in named:
             if datacenter in reachable and datacenter not in chosen:
                 chosen.append(datacenter)
         return chosen

@@ -156,6 +156,8 @@ def _validate_query(query: PreparedQuery) -> None:
     nearest = query.service.failover.nearest_n
     if nearest < 0:
         raise RequestFailed(f"Invalid prepared query: Bad NearestN '{nearest}', must be >= 0")
+    if query.service.failover.targets and (nearest or query.service.failover.datacenters):
+        raise RequestFailed("Invalid prepared query: Targets cannot be populated with NearestN or Datacenters")
     if query.dns.ttl:
         _validate_query_ttl(query.dns.ttl)
 

@@ -216,6 +216,7 @@ class Reconciler:
             address=member.address,
             tagged_addresses=node.tagged_addresses if node is not None else None,
             node_meta=node.meta if node is not None else None,
+            locality=node.locality if node is not None else None,
             service=_consul_service(server, member) if server is not None else None,
             checks=[_serf_check(member.name, PASSING, _ALIVE_OUTPUT)],
         )

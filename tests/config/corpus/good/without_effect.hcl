@@ -25,5 +25,5 @@ watches {
 }
 service {
   name = "web"
-  socket_path = "/s"
+  namespace = "team"
 }
