@@ -1,6 +1,6 @@
 """Replacement for the `conftest.py` of py-consul's test suite. It starts our agent instead of a container with Consul.
 
-py-consul tests against Consul 1.20 and later. Our agent behaves like Consul 1.8.7, so some tests are expected to fail.
+py-consul tests against Consul 1.20 and later, so the agent runs with the newer API.
 """
 
 import collections
@@ -18,28 +18,9 @@ ConsulInstance = collections.namedtuple("ConsulInstance", ["container", "port", 
 
 PORT = 8500
 START_TIMEOUT_SECONDS = 30.0
-CONFIG = "enable_script_checks = true performance { raft_multiplier = 1 }"
+CONFIG = 'enable_script_checks = true performance { raft_multiplier = 1 } http_config { api_version = "2.1" }'
 MASTER_TOKEN = "e95b599e-166e-7d80-08ad-aee76e7ddf19"
 ACL_CONFIG = f'acl {{ enabled = true tokens {{ initial_management = "{MASTER_TOKEN}" }} }}'
-EXPECTED_FAILURES = {
-    "test_agent_service_register_kind_proxy_locality": "the field `Locality` is from 1.16; 1.8.7 refuses unknown fields too",
-    "test_agent_metrics": "without metrics for Prometheus, 1.8.7 returns 415 too; later releases return 200 without data",
-    "test_catalog_gateway_services": "1.8.7 returns null too; later releases return []",
-    "TestAsyncioConsul::test_agent_services": "1.8.7 does not return the datacenter in agent/services either",
-}
-"""Reason of each expected failure, by the end of the test's node ID."""
-
-
-def _expected_failure(item: pytest.Item) -> str:
-    """Return why the test is expected to fail, or an empty string."""
-    return next((reason for end, reason in EXPECTED_FAILURES.items() if item.nodeid.endswith(end)), "")
-
-
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark the expected failures as strict: an unexpected pass is an error, so the list stays up to date."""
-    for item in items:
-        if reason := _expected_failure(item):
-            item.add_marker(pytest.mark.xfail(reason=reason, strict=True))
 
 
 def _is_registered() -> bool:

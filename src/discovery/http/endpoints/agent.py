@@ -140,7 +140,10 @@ async def read_metrics(context: RequestContext) -> Reply:
     if context.params.get("format") != "prometheus" and not accepts_prometheus:
         return context.json_reply(context.api.metrics.as_json())
     if not context.api.options.prometheus:
-        return text_reply(415, "Prometheus is not enabled since its retention time is not positive")
+        reason = "Prometheus is not enabled since its retention time is not positive"
+        if context.api.options.has_newer_api:
+            return Reply(200, b"", _PROMETHEUS_TYPE, header("X-Consul-Reason", reason))
+        return text_reply(415, reason)
     await load_module(PROMETHEUS_MODULE)
     return Reply(200, context.api.metrics.as_prometheus(), _PROMETHEUS_TYPE)
 

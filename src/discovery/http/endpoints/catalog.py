@@ -172,6 +172,8 @@ async def read_node_services(context: RequestContext) -> Reply:
 @documented("Lists the services that a gateway exposes.", subpath="{gateway}", params=READ, reply=list[GatewayService] | None)
 async def list_gateway_services(context: RequestContext) -> Reply:
     services, meta = await read_gateway_services(context, context.require_subpath("Missing gateway name"))
+    if context.api.options.has_newer_api:
+        services = services or []
     return await context.query_reply(services, meta, consistency=True)
 
 
