@@ -18,16 +18,19 @@ PACKAGES: dict[str, set[str]] = {
     "acl": {"model"},
     "filters": {"model", "tasks"},
     "connect": {"model"},
+    "config_entries": {"model"},
     "config": {"connect", "model"},
     "storage": {"raft", "model"},
     "membership": {"gossip", "model", "telemetry", "tasks"},
     "transport": {"wire", "model", "telemetry", "tasks", "tls_handshake"},
     "server": {
         "acl", "connect", "filters", "lazy_imports", "raft", "state", "storage", "transport", "wire", "model", "telemetry",
-        "tasks",
+        "tasks", "config_entries",
     },
     "local": {"acl", "lazy_imports", "model", "telemetry", "tasks"},
-    "http": {"acl", "connect", "filters", "lazy_imports", "listeners", "model", "profiling", "telemetry", "tasks"},
+    "http": {
+        "acl", "config_entries", "connect", "filters", "lazy_imports", "listeners", "model", "profiling", "telemetry", "tasks",
+    },
     "profiling": {"model", "tasks"},
     "watches": {"config", "lazy_imports", "local", "model", "telemetry", "tasks"},
     "grpc": {"lazy_imports", "listeners", "telemetry", "tasks"},
@@ -35,7 +38,7 @@ PACKAGES: dict[str, set[str]] = {
     "dns": {"acl", "model", "telemetry", "tasks"},
     "daemon": {
         "acl", "config", "connect", "dns", "gossip", "grpc", "http", "listeners", "local", "membership", "model", "raft",
-        "server", "state", "storage", "tasks", "telemetry", "transport", "watches", "wire", "lazy_imports",
+        "server", "state", "storage", "tasks", "telemetry", "transport", "watches", "wire", "lazy_imports", "config_entries",
     },
     "cli": {"acl", "config", "daemon", "model", "server", "wire"},
     "lazy_imports": set(),
@@ -76,7 +79,7 @@ LAYERS: dict[str, tuple[str, ...]] = {
 }
 """Modules and folders inside a package. Each may import only those to its right."""
 
-PURE = ("model", "raft", "gossip", "state", "wire", "acl", "connect")
+PURE = ("model", "raft", "gossip", "state", "wire", "acl", "connect", "config_entries")
 IMPURE_MODULES = {
     "aiohttp", "asyncio", "concurrent", "multiprocessing", "os", "pathlib", "select", "selectors", "shutil", "signal", "socket",
     "sqlite3", "ssl", "subprocess", "tempfile", "threading", "time", "uuid", "secrets", "uvloop",

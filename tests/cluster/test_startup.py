@@ -52,6 +52,13 @@ def test_plain_agent_loads_no_watches_exporters_or_profilers(agent: Agent) -> No
     assert not re.findall(r"imported discovery\.(?:watches|model\.watches|profiling|telemetry\.statsd)", agent.log())
 
 
+def test_first_configuration_entry_loads_its_package_in_a_thread(agent: Agent) -> None:
+    assert "imported discovery.config_entries" not in agent.log()
+    assert agent.http("PUT", "/v1/config", {"Kind": "mesh"}) is True
+    assert "imported discovery.config_entries" in agent.log()
+    assert not re.search(r"imported discovery\.config_entries\S* MainThread", agent.log())
+
+
 def test_first_long_body_waits_for_aiohttp(agent: Agent) -> None:
     value = bytes(range(256)) * 2000
     assert agent.put("long", value)

@@ -14,12 +14,12 @@ import uvloop
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from discovery.config_entries.kinds import KINDS
 from discovery.http.options import HttpOptions
 from discovery.http.request.json_body import DecodeError, Decoder
 from discovery.http.request.query_string import Params
 from discovery.http.response.reply import to_json
 from discovery.model import methods
-from discovery.model.config_entries import KINDS
 from discovery.model.definitions import CheckSpec, ServiceSpec
 from discovery.model.delegate import WatchedReply
 from discovery.model.records import DirEntry, Intention, PreparedQuery

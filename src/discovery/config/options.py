@@ -282,6 +282,11 @@ class Audit(Section, frozen=True, kw_only=True):
     sink: dict[str, object] = {}
 
 
+class ConfigEntries(Section, frozen=True, kw_only=True):
+    bootstrap: Annotated[tuple[dict[str, object], ...], ValueType.OBJECTS] = ()
+    """Configuration entries that the leader creates if they do not exist."""
+
+
 class Connect(Section, frozen=True, kw_only=True):
     """Certificate authority for services, and for client agents with `auto_encrypt`."""
 
@@ -426,6 +431,7 @@ class Options(Section, frozen=True, kw_only=True):
 
     acl: Acl = Acl()
     auto_encrypt: AutoEncrypt = AutoEncrypt()
+    config_entries: ConfigEntries = ConfigEntries()
     connect: Connect = Connect()
 
     services: Annotated[Definitions, ValueType.SERVICES] = ()

@@ -87,7 +87,7 @@ _NO_EFFECT_YET: Final[Mapping[ValueType, str]] = {
     """,
     ValueType.MAP: "log_sublevels ui_config.dashboard_url_templates",
     ValueType.OBJECT: "auto_config.authorization.static cloud",
-    ValueType.OBJECTS: "config_entries.bootstrap ui_config.metrics_proxy.add_headers",
+    ValueType.OBJECTS: "ui_config.metrics_proxy.add_headers",
 }
 
 _REFUSED: Final[Mapping[ValueType, str]] = {

@@ -26,6 +26,8 @@ def find_warnings(options: Options, settings: Settings) -> Iterator[str]:
     """Yield the warnings about the complete configuration."""
     yield from _check_node_name(options.node_name)
     yield from _check_server_count(options, settings)
+    if options.config_entries.bootstrap and not options.server:
+        yield "config_entries.bootstrap has no effect on a client agent. Move it to the configuration of the servers."
     yield from _check_client_interfaces(options)
     yield from check_gossip_encryption(options)
     yield from _check_server_names(options)

@@ -38,6 +38,7 @@ from . import open_files, settings
 from .agent_tokens import AgentIdentities, AgentTokens
 from .audit import open_audit_files
 from .auto_encrypt import CertificateRequester, needs_certificate, trust_issued_certificates
+from .bootstrap_entries import read_bootstrap_entries
 from .certificate_monitor import CertificateMonitor
 from .certificates import Certificates, Contexts, read_certificates
 from .client import ClientMode
@@ -409,6 +410,7 @@ class Agent:
         try:
             loaded = await asyncio.to_thread(load, self._sources)
             contexts = await asyncio.to_thread(read_certificates, loaded)
+            await asyncio.to_thread(read_bootstrap_entries, loaded.options)
             # Later log lines may still contain secrets of the previous configuration.
             self._logs.redact = Redactor(self._loaded.secrets | loaded.secrets | self._api_tokens)
             self._apply(loaded.options, contexts)

@@ -21,6 +21,7 @@ from discovery.telemetry import Metrics
 from discovery.transport.tls import Tls
 
 from . import settings
+from .bootstrap_entries import read_bootstrap_entries
 from .consul_servers import ConsulServerDetector
 from .errors import opening
 from .gossip import GossipPools
@@ -120,6 +121,7 @@ class ServerMode:
 
     def reconfigure(self, options: Options) -> None:
         self._server.set_snapshot_policy(settings.snapshot_policy(options))
+        self._server.duties.entry_bootstrap.reconfigure(read_bootstrap_entries(options))
         self._server.set_connection_limit(options.limits.rpc_max_conns_per_client)
 
     # --- Start and stop ----------------------------------------------------------------------------------------------

@@ -32,6 +32,7 @@ from discovery.server.server import ServerOptions
 from discovery.telemetry import LogOptions
 
 from . import open_files
+from .bootstrap_entries import read_bootstrap_entries
 from .info import COMPATIBLE_VERSION
 
 _DEV_RAFT: Final = RaftOptions(heartbeat_timeout=0.05, election_timeout=0.05, lease_timeout=0.025)
@@ -167,6 +168,7 @@ def server_options(options: Options, node_id: str, directory: Path, access: Acce
         autopilot=autopilot_config(options),
         access=access,
         connect_ca=AuthorityOptions(to_api_names(options.connect.ca_config)) if options.connect.enabled else None,
+        bootstrap_entries=read_bootstrap_entries(options),
         bootstrap_reset_file=None if options.dev_mode else directory.parent / "acl-bootstrap-reset",
         token_use_file=None if options.dev_mode else directory.parent / "acl-token-use.json",
         coordinate_update_period=_DEV_COORDINATE_UPDATE_PERIOD if options.dev_mode else COORDINATE_UPDATE_PERIOD,

@@ -3,6 +3,8 @@
 Source: Consul's documentation of the discovery chain API. Field order and omitted fields are those of Consul 1.8.7.
 """
 
+from typing import Any
+
 import msgspec
 
 from .config_entries import ResolverSubset, ServiceRoute
@@ -18,9 +20,12 @@ class ChainTarget(Record, frozen=True, kw_only=True):
     service: str
     service_subset: str = ""
     namespace: str
+    partition: str = ""
     datacenter: str
     mesh_gateway: MeshGateway
     subset: ResolverSubset
+    peer: str = ""
+    connect_timeout: Duration | None = None
     external: bool = False
     sni: str = msgspec.field(name="SNI")
     name: str
@@ -28,10 +33,12 @@ class ChainTarget(Record, frozen=True, kw_only=True):
 
 class ChainFailover(Record, frozen=True, kw_only=True):
     targets: list[str]
+    policy: dict[str, Any] | None = None
 
 
 class ChainResolver(Record, frozen=True, kw_only=True):
     connect_timeout: Duration
+    request_timeout: Duration | None = None
     default: bool = False
     target: str
     failover: ChainFailover | None = None
@@ -55,14 +62,18 @@ class ChainNode(Record, frozen=True, kw_only=True):
     routes: list[ChainRoute] | None = None
     splits: list[ChainSplit] | None = None
     resolver: ChainResolver | None = None
+    load_balancer: dict[str, Any] | None = None
 
 
 class Chain(Record, frozen=True, kw_only=True):
     service_name: str
     namespace: str
+    partition: str = ""
     datacenter: str
     customization_hash: str = ""
+    default: bool = False
     protocol: str
+    service_meta: dict[str, str] | None = None
     start_node: str
     nodes: dict[str, ChainNode]
     targets: dict[str, ChainTarget]

@@ -6,7 +6,10 @@ of the configuration and the API.
 
 import re
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Any, Final, NewType
+
+Nanoseconds = NewType("Nanoseconds", int)
+"""Duration that requests may give as text, but that responses always show as a number."""
 
 _UNITS: Final = {"ns": 1, "us": 10**3, "µs": 10**3, "μs": 10**3, "ms": 10**6, "s": 10**9, "m": 60 * 10**9, "h": 3600 * 10**9}
 _PART: Final = re.compile(r"(\d+\.?\d*|\.\d+)([^\d.]*)", re.ASCII)

@@ -559,6 +559,15 @@ class Intention(Record, frozen=True):
     hash: bytes = always(bytes)
     create_index: int = always(int)
     modify_index: int = always(int)
+    source_peer: str = ""
+    source_sameness_group: str = ""
+    permissions: list[dict[str, Any]] | None = None
+    """Rules for HTTP requests, instead of `action`. Decisions about a whole connection treat them as a denial."""
+
+    @property
+    def has_local_source(self) -> bool:
+        """Whether the source is a service of this cluster."""
+        return not (self.source_peer or self.source_sameness_group)
 
 
 class AutopilotConfig(Record, frozen=True):

@@ -519,6 +519,7 @@ class DiscoveryChainRequest(QueryOptions, frozen=True, kw_only=True):
     override_mesh_gateway: MeshGateway = always(MeshGateway)
     override_protocol: str = always(str)
     override_connect_timeout: int = always(int)
+    has_newer_format: bool = False
 
 
 class DiscoveryChainResponse(QueryMeta, frozen=True, kw_only=True):
@@ -526,10 +527,16 @@ class DiscoveryChainResponse(QueryMeta, frozen=True, kw_only=True):
 
 
 class IntentionRequest(Request, frozen=True, kw_only=True):
-    """Change of an intention. `op` is create, update or delete. The reply is the intention ID."""
+    """Change of an intention. `op` is create, update, upsert or delete. The reply is the intention ID."""
 
     op: str = always(str)
     intention: Intention | None = always(null)
+
+    @property
+    def is_by_name(self) -> bool:
+        """Whether source and destination select the intention, and not its ID."""
+        has_only_names = self.intention is not None and not self.intention.id and bool(self.intention.destination_name)
+        return self.op == "upsert" or (self.op == "delete" and has_only_names)
 
 
 class IntentionMatchEntry(Record, frozen=True):

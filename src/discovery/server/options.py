@@ -8,6 +8,7 @@ import msgspec
 from discovery.acl.settings import AccessOptions
 from discovery.model.identifiers import ServerId
 from discovery.model.records import AutopilotConfig
+from discovery.model.requests import ConfigEntryRequest
 from discovery.model.server_members import Member
 from discovery.raft.core import Options as RaftOptions
 from discovery.server.endpoints.datacenters import WanPool
@@ -54,6 +55,8 @@ class ServerOptions(msgspec.Struct, frozen=True, kw_only=True):
     access: AccessOptions = AccessOptions()
     connect_ca: AuthorityOptions | None = None
     """Initial settings of the certificate authority. None: there is none."""
+    bootstrap_entries: tuple[ConfigEntryRequest, ...] = ()
+    """Requests that create the entries of `config_entries.bootstrap`."""
     bootstrap_reset_file: Path | None = None
     """File in the data directory that allows another ACL bootstrap."""
     token_use_file: Path | None = None

@@ -65,6 +65,7 @@ from .endpoints.writes import WriteExecutor
 from .leader.access import AccessDuty
 from .leader.acl_replication import AclReplicator
 from .leader.autopilot import Autopilot, AutopilotOptions
+from .leader.bootstrap_entries import EntryBootstrap
 from .leader.cluster_id import ClusterIdCreator
 from .leader.connect_ca import CertificateAuthority
 from .leader.duties import LeaderDuties
@@ -280,6 +281,9 @@ class Server:
             access=self._access,
             acl_replicator=self._acl_replicator,
             connect_ca=self._connect_ca,
+            entry_bootstrap=EntryBootstrap(
+                self._options.bootstrap_entries, replica=self.replica, store=self.store, log=self._log
+            ),
             metrics=self._metrics,
             log=self._log,
         )

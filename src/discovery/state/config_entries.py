@@ -5,15 +5,19 @@ from typing import Any, Final
 
 import msgspec
 
+from discovery.model.config_entries import SERVICE_INTENTIONS, WILDCARD
 from discovery.model.discovery_chain import Chain, ChainOverrides
 from discovery.model.errors import RequestFailed
 from discovery.model.query import QueryResult, Topic
+from discovery.model.redaction import HIDDEN
 from discovery.model.requests import ConfigEntryRequest
 from discovery.model.service_rules import INGRESS_GATEWAY, TERMINATING_GATEWAY
 
 from .discovery_chain import (
     CHAIN_KINDS,
+    HTTP_PROTOCOLS,
     PROTOCOL_KINDS,
+    ChainFormat,
     ConfigEntry,
     affected_services,
     compile_chain,
@@ -25,8 +29,7 @@ from .tables import Changes, Table, Topics
 
 CONFIG_ENTRIES: Final = ("config-entries",)
 
-WILDCARD: Final = "*"
-
+_JWT_PROVIDER: Final = "jwt-provider"
 _INDEXES: Final = ("CreateIndex", "ModifyIndex")
 _COMMON_FIELDS: Final = {"Kind": str, "Name": str, "CreateIndex": int, "ModifyIndex": int}
 """Fields of all entries, with their types."""
@@ -40,6 +43,17 @@ def entry_topic(kind: str, name: str) -> Topic:
     return ("config-entry", kind, name)
 
 
+def has_expected_index(request: ConfigEntryRequest, existing: ConfigEntry | None) -> bool:
+    """Return False if the index of a `cas` operation does not match. Raises `RequestFailed` for an unknown operation."""
+    if request.op in ("upsert", "delete"):
+        return True
+    if request.op not in ("upsert-cas", "delete-cas"):
+        raise RequestFailed(f"Invalid config entry operation '{request.op}'")
+    if existing is None:
+        return request.op == "upsert-cas" and request.cas == 0
+    return bool(existing["ModifyIndex"] == request.cas)
+
+
 class ConfigEntries:
     """Config entries by kind and folded name."""
 
@@ -51,19 +65,12 @@ class ConfigEntries:
     def apply(self, request: ConfigEntryRequest) -> bool:
         """Execute an operation. Return False if the index of a `cas` operation does not match."""
         key = (request.kind, fold(request.name))
-        if request.op == "delete":
+        existing = self.table.rows.get(key)
+        if not has_expected_index(request, existing):
+            return False
+        if request.op in ("delete", "delete-cas"):
             self._delete(key, request.datacenter)
             return True
-        if request.op not in ("upsert", "upsert-cas", "delete-cas"):
-            raise RequestFailed(f"Invalid config entry operation '{request.op}'")
-        existing = self.table.rows.get(key)
-        if request.op == "delete-cas":
-            matches = existing is not None and existing["ModifyIndex"] == request.cas
-            if matches:
-                self._delete(key, request.datacenter)
-            return matches
-        if request.op == "upsert-cas" and (existing["ModifyIndex"] if existing is not None else 0) != request.cas:
-            return False
         content = {"Kind": request.kind, "Name": request.name, **(request.entry or {})}
         self._put(key, {name: value for name, value in content.items() if name not in _INDEXES}, existing)
         self._validate(key, request.datacenter)
@@ -89,6 +96,7 @@ class ConfigEntries:
         try:
             self._validate_chains(key, datacenter)
             self._validate_gateway(key)
+            self._validate_intentions(key)
         except (AttributeError, KeyError, TypeError, ValueError, msgspec.MsgspecError) as error:
             # The leader validates entries before it writes them to the log. A malformed one must still not stop the servers.
             raise RequestFailed(f"malformed configuration entry: {error!r}") from None
@@ -116,19 +124,44 @@ class ConfigEntries:
                         f'"{listener["Protocol"]}"'
                     )
 
+    def _validate_intentions(self, key: tuple[str, str]) -> None:
+        """Refuse a change after which permissions lack an HTTP protocol, or intentions lack their JWT provider."""
+        kind, name = key
+        names = [name] if kind in (SERVICE_INTENTIONS, "service-defaults") else []
+        if kind in ("proxy-defaults", _JWT_PROVIDER):
+            names = sorted(other for other_kind, other in self.table.rows if other_kind == SERVICE_INTENTIONS)
+        for service in names:
+            entry = self._find(SERVICE_INTENTIONS, service) or {}
+            permissions = [permission for source in entry.get("Sources") or () for permission in source.get("Permissions") or ()]
+            if permissions and (protocol := find_protocol(self._find, service)) not in HTTP_PROTOCOLS:
+                raise RequestFailed(
+                    f'service "{service}" has protocol "{protocol}", which is incompatible with L7 intentions permissions'
+                )
+            for part in (entry, *permissions):
+                for provider in (part.get("JWT") or {}).get("Providers") or ():
+                    if self._find(_JWT_PROVIDER, provider["Name"]) is None:
+                        raise RequestFailed(
+                            f'the intentions of "{service}" require the jwt-provider "{provider["Name"]}" to exist'
+                        )
+
     def _find(self, kind: str, name: str) -> ConfigEntry | None:
         return self.table.rows.get((kind, fold(name)))
 
     def get(self, kind: str, name: str) -> QueryResult[ConfigEntry | None]:
-        return self._topics.read(self._find(kind, name), entry_topic(kind, fold(name)))
+        entry = self._find(kind, name)
+        return self._topics.read(entry and _hide_private_key(entry), entry_topic(kind, fold(name)))
 
-    def chain(self, service: str, datacenter: str, overrides: ChainOverrides) -> QueryResult[Chain]:
+    def chain(self, service: str, datacenter: str, overrides: ChainOverrides, chain_format: ChainFormat) -> QueryResult[Chain]:
         """Return the discovery chain of a service for clients in `datacenter`."""
-        return self._topics.read(compile_chain(self._find, service, datacenter, overrides), CONFIG_ENTRIES)
+        return self._topics.read(compile_chain(self._find, service, datacenter, overrides, chain_format), CONFIG_ENTRIES)
 
     def list_kind(self, kind: str) -> QueryResult[list[ConfigEntry]]:
         """Return all entries of a kind. An empty `kind` selects all entries."""
-        found = [entry for key, entry in sorted(self.table.rows.items(), key=lambda row: row[0]) if kind in ("", key[0])]
+        found = [
+            _hide_private_key(entry)
+            for key, entry in sorted(self.table.rows.items(), key=lambda row: row[0])
+            if kind in ("", key[0])
+        ]
         return self._topics.read(found, kind_topic(kind) if kind else CONFIG_ENTRIES)
 
     def gateways_of(self, kind: str, service: str) -> list[str]:
@@ -143,6 +176,10 @@ class ConfigEntries:
                 if type(entry.get(name)) is not expected:
                     raise ValueError(f"an entry has {name} {entry.get(name)!r:.40}, expected {expected.__name__}")
             self.table.load({(entry["Kind"], fold(entry["Name"])): entry})
+
+
+def _hide_private_key(entry: ConfigEntry) -> ConfigEntry:
+    return {**entry, "PrivateKey": HIDDEN} if entry["Kind"] == "inline-certificate" else entry
 
 
 def _linked_services(gateway: ConfigEntry) -> Iterable[str]:

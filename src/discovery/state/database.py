@@ -17,6 +17,7 @@ from .coordinate import Coordinates
 from .intentions import Intentions
 from .kv import KVStore
 from .prepared_queries import PreparedQueries
+from .service_intentions import ServiceIntentions
 from .session import Sessions, SessionTable
 from .snapshot import IndexRow, InvalidSnapshot, RestoreRow, ServiceRow, Snapshot, SnapshotReader, TopicRow, iterate_sorted
 from .tables import Changes, Steps, Topics, release_dict
@@ -44,7 +45,8 @@ class Database:
         # A reference cycle would keep a replaced database in memory.
         self.sessions.on_destroy.append(partial(Catalog.fail_session_checks, weakref.proxy(self.catalog)))
         self.config_entries = ConfigEntries(changes, self.topics)
-        self.intentions = Intentions(changes, self.topics)
+        self.intentions = Intentions(changes, self.topics, self.config_entries)
+        self.service_intentions = ServiceIntentions(self.topics, self.config_entries, self.intentions)
         self.autopilot = Autopilot(changes, self.topics)
         self.acl = AccessControl(changes, self.topics)
         self.connect_ca = ConnectCa(changes, self.topics)

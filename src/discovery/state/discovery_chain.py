@@ -13,7 +13,7 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
-from discovery.model.config_entries import ResolverSubset, RouteDestination, RouteHTTP, RouteMatch, ServiceRoute
+from discovery.model.config_entries import ResolverSubset, RouteDestination, RouteHTTP, RouteMatch, ServiceRoute, round_weight
 from discovery.model.discovery_chain import (
     Chain,
     ChainFailover,
@@ -42,26 +42,44 @@ GLOBAL: Final = "global"
 NO_TRUST_DOMAIN: Final = "00000000-0000-0000-0000-000000000000.consul"
 """Trust domain in the names of targets when there is no certificate authority."""
 
-_HTTP_PROTOCOLS: Final = frozenset({"http", "http2", "grpc"})
+HTTP_PROTOCOLS: Final = frozenset({"http", "http2", "grpc"})
 _DEFAULT_PROTOCOL: Final = "tcp"
 _NAMESPACE: Final = "default"
 _CONNECT_TIMEOUT: Final = Duration.from_seconds(5)
 _MAX_SPLITTERS: Final = 100
 _MAX_SPLITS: Final = 10_000
 """Limits far above any real chain. Without them, a few config entries could block all servers with an endless computation."""
-_RESOLVER_SETTINGS: Final = ("DefaultSubset", "Subsets", "Redirect", "Failover", "ConnectTimeout")
+_RESOLVER_SETTINGS: Final = (
+    "DefaultSubset",
+    "Subsets",
+    "Redirect",
+    "Failover",
+    "ConnectTimeout",
+    "RequestTimeout",
+    "LoadBalancer",
+    "PrioritizeByLocality",
+)
+_OLDER_DEFAULTS: Final = frozenset(
+    {"Kind", "Name", "Protocol", "MeshGateway", "Expose", "ExternalSNI", "Meta", "CreateIndex", "ModifyIndex"}
+)
+"""Fields of service-defaults in Consul 1.8."""
 
 
-def compile_chain(
-    find: FindEntry, service: str, datacenter: str, overrides: ChainOverrides, trust_domain: str = NO_TRUST_DOMAIN
-) -> Chain:
+class ChainFormat(msgspec.Struct, frozen=True):
+    """Presentation of a chain. `is_newer`: with the partition in all IDs, and with the other additions of Consul 1.11 to 2.1."""
+
+    trust_domain: str = NO_TRUST_DOMAIN
+    is_newer: bool = False
+
+
+def compile_chain(find: FindEntry, service: str, datacenter: str, overrides: ChainOverrides, chain_format: ChainFormat) -> Chain:
     """Return the chain of a service for clients in `datacenter`. Raises `RequestFailed` if the chain is invalid."""
-    return _Compiler(find, service, datacenter, overrides, trust_domain).compile()
+    return _Compiler(find, service, datacenter, overrides, chain_format).compile()
 
 
 def validate_chain(find: FindEntry, service: str, datacenter: str) -> None:
     """Refuse an invalid chain."""
-    compile_chain(find, service, datacenter, ChainOverrides())
+    compile_chain(find, service, datacenter, ChainOverrides(), ChainFormat())
 
 
 def related_services(entry: ConfigEntry) -> set[str]:
@@ -72,6 +90,7 @@ def related_services(entry: ConfigEntry) -> set[str]:
         *(route.get("Destination") or {} for route in entry.get("Routes") or ()),
         *(entry.get("Splits") or ()),
         *(entry.get("Failover") or {}).values(),
+        *(target for failover in (entry.get("Failover") or {}).values() for target in failover.get("Targets") or ()),
     ]
     return {target["Service"] for target in targets if target.get("Service")} - {entry["Name"]}
 
@@ -84,39 +103,57 @@ def affected_services(kind: str, name: str, chain_entries: Iterator[ConfigEntry]
 
 
 def find_protocol(find: FindEntry, service: str) -> str:
-    """Return the protocol of a service from its service-defaults. Use proxy-defaults only if this entry does not exist."""
+    """Return the protocol of a service from its service-defaults, or else from proxy-defaults.
+
+    In Consul 1.8, service-defaults without a protocol mean TCP. Later releases use proxy-defaults then, and so do entries that
+    have a field of these releases.
+    """
     defaults = find("service-defaults", service)
-    if defaults is None:
+    if defaults is None or (not defaults.get("Protocol") and not _OLDER_DEFAULTS.issuperset(defaults)):
         proxy_defaults = find("proxy-defaults", GLOBAL) or {}
         defaults = {"Protocol": (proxy_defaults.get("Config") or {}).get("protocol")}
     return str(defaults.get("Protocol") or _DEFAULT_PROTOCOL).lower()
+
+
+def _join(*labels: str) -> str:
+    return ".".join(filter(None, labels))
 
 
 class _Target(msgspec.Struct, frozen=True):
     service: str
     subset: str
     datacenter: str
+    scope: str
+    """Namespace and partition, as they appear in the ID."""
+    peer: str = ""
 
     @property
     def id(self) -> str:
-        parts = [self.subset] if self.subset else []
-        return ".".join([*parts, self.service, _NAMESPACE, self.datacenter])
+        location = f"external.{self.peer}" if self.peer else self.datacenter
+        return f"{_join(self.subset, self.service)}.{self.scope}.{location}"
 
-    def with_changes(self, service: str, subset: str, datacenter: str) -> "_Target":
-        """Return the target with all non-empty arguments applied. If the service changes, the old subset is dropped."""
-        same_service = service in ("", self.service)
-        return _Target(service or self.service, subset or (self.subset if same_service else ""), datacenter or self.datacenter)
+    def with_changes(self, changes: ConfigEntry) -> "_Target":
+        """Return the target of a redirect or a failover. If the service changes, the old subset is dropped."""
+        service = changes.get("Service") or self.service
+        if changes.get("Peer"):
+            return _Target(service, "", "", self.scope, changes["Peer"])
+        subset = changes.get("ServiceSubset") or (self.subset if service == self.service else "")
+        return _Target(service, subset, changes.get("Datacenter") or self.datacenter, self.scope)
 
 
 class _Compiler:
     """Compiler of one chain. It adds each node once, so it also terminates if the entries form a cycle."""
 
-    def __init__(self, find: FindEntry, service: str, datacenter: str, overrides: ChainOverrides, trust_domain: str) -> None:
+    def __init__(
+        self, find: FindEntry, service: str, datacenter: str, overrides: ChainOverrides, chain_format: ChainFormat
+    ) -> None:
         self._find = find
         self._service = service
         self._datacenter = datacenter
         self._overrides = overrides
-        self._trust_domain = trust_domain
+        self._format = chain_format
+        self._partition = "default" if chain_format.is_newer else ""
+        self._scope = _join(_NAMESPACE, self._partition)
         self._protocol = ""
         self._needs_http = False
         self._effective_overrides = ChainOverrides()
@@ -124,6 +161,7 @@ class _Compiler:
         self._routes: list[ChainRoute] = []
         self._splits: dict[str, list[ChainSplit]] = {}
         self._resolvers: dict[str, ChainResolver] = {}
+        self._load_balancers: dict[str, dict[str, Any] | None] = {}
         self._targets: dict[str, ChainTarget] = {}
 
     def compile(self) -> Chain:
@@ -136,7 +174,7 @@ class _Compiler:
         self._override_protocol()
         self._flatten()
         nodes = self._collect_nodes(start)
-        return Chain(
+        chain = Chain(
             service_name=self._service,
             namespace=_NAMESPACE,
             datacenter=self._datacenter,
@@ -148,6 +186,16 @@ class _Compiler:
             nodes=nodes,
             targets=self._used_targets(nodes),
         )
+        return self._add_newer_fields(chain) if self._format.is_newer else chain
+
+    def _add_newer_fields(self, chain: Chain) -> Chain:
+        resolver = chain.nodes[chain.start_node].resolver
+        return replace(
+            chain,
+            partition=self._partition,
+            default=resolver is not None and resolver.default and resolver.target == self._target(self._service).id,
+            service_meta=(self._find("service-defaults", self._service) or {}).get("Meta"),
+        )
 
     # --- Nodes --------------------------------------------------------------------------------------------------------
     #
@@ -155,7 +203,7 @@ class _Compiler:
 
     def _add_start_node(self) -> str:
         override = self._overrides.override_protocol.lower()
-        if override and override not in _HTTP_PROTOCOLS:
+        if override and override not in HTTP_PROTOCOLS:
             return self._add_resolver(self._target(self._service))
         router = self._find("service-router", self._service)
         if router is None:
@@ -168,7 +216,7 @@ class _Compiler:
         self._routes.append(
             ChainRoute(definition=_default_route(self._service), next_node=self._add_splitter_or_resolver(self._service))
         )
-        return f"router:{self._service}.{_NAMESPACE}"
+        return f"router:{self._service}.{self._scope}"
 
     def _add_destination(self, route: ServiceRoute) -> str:
         destination = route.destination or RouteDestination()
@@ -178,7 +226,7 @@ class _Compiler:
         return self._add_splitter_or_resolver(service)
 
     def _target(self, service: str, subset: str = "") -> _Target:
-        return _Target(service, subset, self._datacenter)
+        return _Target(service, subset, self._datacenter, self._scope)
 
     def _add_splitter_or_resolver(self, service: str) -> str:
         return self._add_splitter(service) or self._add_resolver(self._target(service))
@@ -188,7 +236,7 @@ class _Compiler:
         entry = self._find("service-splitter", service)
         if entry is None:
             return ""
-        node = f"splitter:{service}.{_NAMESPACE}"
+        node = f"splitter:{service}.{self._scope}"
         if node in self._splits:
             return node
         if len(self._splits) >= _MAX_SPLITTERS:
@@ -209,12 +257,13 @@ class _Compiler:
         node = f"resolver:{target.id}"
         if node in self._resolvers:
             return node
-        failover = [other.id for other, _ in map(self._follow_redirects, self._failover_targets(target, entry))]
+        self._load_balancers[node] = entry.get("LoadBalancer")
         self._resolvers[node] = ChainResolver(
             connect_timeout=self._connect_timeout(entry),
+            request_timeout=Duration.parse(str(entry.get("RequestTimeout") or "0")) or None,
             default=not any(entry.get(setting) for setting in _RESOLVER_SETTINGS),
             target=target.id,
-            failover=ChainFailover(targets=failover) if failover else None,
+            failover=self._add_failover(target, entry),
         )
         return node
 
@@ -222,6 +271,10 @@ class _Compiler:
         """Return the final target and its resolver entry."""
         seen: list[_Target] = []
         while True:
+            if target.peer:
+                # The entries of this cluster do not apply to the services of a peer.
+                self._add_target(target, {})
+                return target, {}
             self._require_same_protocol(target.service)
             entry = self._find("service-resolver", target.service) or {}
             if target in seen:
@@ -237,14 +290,15 @@ class _Compiler:
         self._add_target(target, entry)
         return target, entry
 
-    def _failover_targets(self, target: _Target, entry: ConfigEntry) -> list[_Target]:
+    def _add_failover(self, target: _Target, entry: ConfigEntry) -> ChainFailover | None:
         failovers = entry.get("Failover") or {}
         failover = failovers.get(target.subset) or failovers.get("*")
         if failover is None:
-            return []
-        service, subset = failover.get("Service") or "", failover.get("ServiceSubset") or ""
-        others = [target.with_changes(service, subset, datacenter) for datacenter in failover.get("Datacenters") or [""]]
-        return [other for other in others if other != target]
+            return None
+        changes = failover.get("Targets") or [{**failover, "Datacenter": name} for name in failover.get("Datacenters") or [""]]
+        targets = [self._follow_redirects(other)[0].id for other in map(target.with_changes, changes) if other != target]
+        policy = failover.get("Policy") or (self._find("proxy-defaults", GLOBAL) or {}).get("FailoverPolicy")
+        return ChainFailover(targets=targets, policy=policy) if targets else None
 
     # --- Targets ------------------------------------------------------------------------------------------------------
 
@@ -254,13 +308,16 @@ class _Compiler:
         external_sni = str((self._find("service-defaults", target.service) or {}).get("ExternalSNI") or "")
         if external_sni:
             _validate_external_service(target.service, entry)
-        name = f"{target.id}.internal.{self._trust_domain}"
+        name = "" if target.peer else f"{replace(target, scope=_NAMESPACE).id}.internal.{self._format.trust_domain}"
         self._targets[target.id] = ChainTarget(
             id=target.id,
             service=target.service,
             service_subset=target.subset,
             namespace=_NAMESPACE,
+            partition=self._partition,
             datacenter=target.datacenter,
+            peer=target.peer,
+            connect_timeout=self._connect_timeout(entry) if self._format.is_newer else None,
             mesh_gateway=self._mesh_gateway(target, external=bool(external_sni)),
             subset=msgspec.convert((entry.get("Subsets") or {}).get(target.subset) or {}, ResolverSubset),
             external=bool(external_sni),
@@ -269,8 +326,8 @@ class _Compiler:
         )
 
     def _mesh_gateway(self, target: _Target, *, external: bool) -> MeshGateway:
-        """Return the gateway mode. Only internal services in remote datacenters are reached through gateways."""
-        if external or target.datacenter == self._datacenter:
+        """Return the gateway mode. External services have none, and in Consul 1.8 neither have those in the same datacenter."""
+        if external or (target.datacenter == self._datacenter and not self._format.is_newer):
             return MeshGateway()
         mode = ""
         for kind, name in (("service-defaults", target.service), ("proxy-defaults", GLOBAL)):
@@ -308,7 +365,7 @@ class _Compiler:
         if override and override != self._protocol:
             self._effective_overrides = replace(self._effective_overrides, override_protocol=override)
             self._protocol = override
-        if self._needs_http and self._protocol not in _HTTP_PROTOCOLS:
+        if self._needs_http and self._protocol not in HTTP_PROTOCOLS:
             raise RequestFailed(
                 f'discovery chain "{self._service}" uses a protocol "{self._protocol}" that does not permit '
                 "advanced routing or splitting behavior"
@@ -357,7 +414,9 @@ class _Compiler:
                 found[key] = ChainNode(type=kind, name=name, splits=self._splits[key])
                 pending += [split.next_node for split in self._splits[key]]
             else:
-                found[key] = ChainNode(type=kind, name=name, resolver=self._resolvers[key])
+                found[key] = ChainNode(
+                    type=kind, name=name, resolver=self._resolvers[key], load_balancer=self._load_balancers[key]
+                )
         return dict(sorted(found.items()))
 
     def _used_targets(self, nodes: Mapping[str, ChainNode]) -> dict[str, ChainTarget]:
@@ -377,21 +436,14 @@ def _next_target(target: _Target, resolver: ConfigEntry) -> _Target:
     """Return the target to which `resolver` redirects `target`, or `target` itself if there is no redirect."""
     redirect = resolver.get("Redirect")
     if redirect:
-        service, subset = redirect.get("Service") or "", redirect.get("ServiceSubset") or ""
-        next_target = target.with_changes(service, subset, redirect.get("Datacenter") or "")
+        next_target = target.with_changes(redirect)
         if next_target != target:
             return next_target
     subset = resolver.get("DefaultSubset") or ""
-    return _Target(target.service, subset, target.datacenter) if subset and not target.subset else target
+    return replace(target, subset=subset) if subset and not target.subset else target
 
 
 def _default_route(service: str) -> ServiceRoute:
     """Return the last route, which matches all requests that no other route matches."""
     match = RouteMatch(http=RouteHTTP(path_prefix="/"))
     return ServiceRoute(match=match, destination=RouteDestination(service=service, namespace=_NAMESPACE))
-
-
-def round_weight(weight: float) -> int | float:
-    """Round to two decimals. A whole number becomes an int, so that JSON shows it without a fraction, as Go does."""
-    rounded = round(weight, 2)
-    return int(rounded) if rounded == int(rounded) else rounded

@@ -6,31 +6,40 @@ one namespace); the order of the checks and their errors are those of Consul 1.8
 
 import hashlib
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain
 from typing import Final
 
 import msgspec
 from msgspec.structs import replace
 
+from discovery.model.config_entries import SERVICE_INTENTIONS, WILDCARD
 from discovery.model.errors import RequestFailed
 from discovery.model.query import QueryResult, Topic
 from discovery.model.records import Intention
 from discovery.model.requests import IntentionRequest
 from discovery.model.service_rules import format_errors
 
+from .config_entries import ConfigEntries, entry_topic, kind_topic
+from .discovery_chain import ConfigEntry
 from .error_context import error_context
 from .lookup import fold, require_uuid
 from .tables import Changes, Index, Table, Topics
 
 INTENTIONS: Final = ("intentions",)
-WILDCARD: Final = "*"
 
 _NAMESPACE: Final = "default"
 _SOURCE_TYPE: Final = "consul"
+_SOURCE_FIELDS: Final = {
+    "Name": "SourceName", "Peer": "SourcePeer", "SamenessGroup": "SourceSamenessGroup", "Type": "SourceType", "Action": "Action",
+    "Permissions": "Permissions", "Description": "Description",
+}  # fmt: skip
+"""Fields of an intention, by the fields of a source in an entry."""
 
 ServiceName = tuple[str, str]
 """Namespace and name."""
 
-ServicePair = tuple[ServiceName, ServiceName]
+ServicePair = tuple[ServiceName, ServiceName, str, str]
+"""Source, destination, and the peer and the sameness group of the source."""
 
 _MAX_DESCRIPTION: Final = 512
 """Maximum length in bytes, like the other lengths."""
@@ -43,20 +52,63 @@ def intention_topic(intention_id: str) -> Topic:
     return ("intention", intention_id)
 
 
-def _service_pair(intention: Intention) -> ServicePair:
-    return _fold_service(_source(intention)), _fold_service(_destination(intention))
+def pair_key(intention: Intention) -> ServicePair:
+    return (
+        _fold_service(_source(intention)),
+        _fold_service(_destination(intention)),
+        intention.source_peer,
+        intention.source_sameness_group,
+    )
+
+
+def fits_in_entry(intention: Intention) -> bool:
+    """Return whether a `service-intentions` entry can express the namespaces. Consul 1.8 accepts any."""
+    return intention.source_ns == intention.destination_ns == _NAMESPACE
+
+
+def read_sources(entry: ConfigEntry) -> list[Intention]:
+    """Return the intentions of a `service-intentions` entry. Raises `ValueError` if it is malformed."""
+    shared = {field: entry[field] for field in ("Meta", "CreateIndex", "ModifyIndex") if entry.get(field)}
+    shared["DestinationName"] = entry["Name"]
+    try:
+        documents = [
+            shared | {_SOURCE_FIELDS[field]: value for field, value in source.items() if field in _SOURCE_FIELDS}
+            for source in entry.get("Sources") or ()
+        ]
+        return [with_defaults(intention) for intention in msgspec.convert(documents, list[Intention])]
+    except (AttributeError, TypeError, msgspec.ValidationError) as error:
+        raise ValueError(f"invalid Sources: {error}") from None
 
 
 def _fold_service(service: ServiceName) -> ServiceName:
     return fold(service[0]), fold(service[1])
 
 
-class Intentions:
-    """Intentions by id."""
+class _EntrySources:
+    """Intentions of the stored entries, by folded destination."""
 
-    def __init__(self, changes: Changes, topics: Topics) -> None:
-        self._by_pair: Index[ServicePair, str, Intention] = Index(lambda _id, intention: [_service_pair(intention)])
-        self.table: Table[str, Intention] = Table(changes, self._by_pair)
+    def __init__(self) -> None:
+        self.by_destination: dict[str, list[Intention]] = {}
+
+    def update(self, key: tuple[str, str], _old: ConfigEntry | None, new: ConfigEntry | None) -> None:
+        kind, name = key
+        if kind == SERVICE_INTENTIONS:
+            self.by_destination.pop(name, None)
+            if new is not None:
+                self.by_destination[name] = read_sources(new)
+
+
+class Intentions:
+    """Intentions by id. Reads also return the sources of `service-intentions` entries, which have no id."""
+
+    def __init__(self, changes: Changes, topics: Topics, entries: ConfigEntries) -> None:
+        self._by_pair: Index[ServicePair, str, Intention] = Index(lambda _id, intention: [pair_key(intention)])
+        self._by_destination: Index[str, str, Intention] = Index(
+            lambda _id, intention: [fold(intention.destination_name)] if fits_in_entry(intention) else []
+        )
+        self.table: Table[str, Intention] = Table(changes, self._by_pair, self._by_destination)
+        self._sources = _EntrySources()
+        entries.table.observers.append(self._sources.update)
         self._changes = changes
         self._topics = topics
 
@@ -67,7 +119,7 @@ class Intentions:
         if intention is None:
             raise RequestFailed("Must provide an intention")
         if request.op == "delete":
-            self._remove(self._require_existing(intention.id, "delete"))
+            self.remove(self._require_existing(intention.id, "delete"))
         elif request.op == "create":
             self._put(intention, None)
         elif request.op == "update":
@@ -86,12 +138,15 @@ class Intentions:
 
     def _put(self, given: Intention, existing: Intention | None) -> None:
         intention = _complete(given)
-        problems = list(_validate(intention))
-        if problems:
-            raise RequestFailed(format_errors(problems))
-        for other in self._by_pair[_service_pair(intention)]:
-            if other != intention.id:
-                raise RequestFailed(f"duplicate intention found: {_describe(self.table.rows[other])}")
+        if intention.permissions or not intention.has_local_source:
+            raise RequestFailed(
+                "Permissions, SourcePeer and SourceSamenessGroup must not be set when using the legacy APIs. "
+                "Write a service-intentions entry instead."
+            )
+        validate_intention(intention)
+        for other in (self.find_with_id(intention), *self.without_id(intention.destination_name)):
+            if other is not None and other.id != intention.id and pair_key(other) == pair_key(intention):
+                raise RequestFailed(f"duplicate intention found: {_describe(other)}")
         index = self._changes.index
         stored = replace(
             intention,
@@ -101,24 +156,54 @@ class Intentions:
         )
         self.table.put(intention.id, stored)
         self._topics.touch(INTENTIONS, intention_topic(intention.id))
+        self.touch_entry(intention.destination_name)
+        if existing is not None:
+            self.touch_entry(existing.destination_name)
 
-    def _remove(self, intention: Intention) -> None:
+    def remove(self, intention: Intention) -> None:
         self.table.remove(intention.id)
         self._topics.touch(INTENTIONS)
         self._topics.delete(intention_topic(intention.id))
+        self.touch_entry(intention.destination_name)
+
+    def touch_entry(self, destination: str) -> None:
+        """Record that the current command changes the `service-intentions` entry of `destination`."""
+        topic = entry_topic(SERVICE_INTENTIONS, fold(destination))
+        self._topics.touch(kind_topic(SERVICE_INTENTIONS), topic)
+        if not self._by_destination[fold(destination)] and not self.without_id(destination):
+            self._topics.delete(topic)
 
     # --- Reads --------------------------------------------------------------------------------------------------------
 
     def get(self, intention_id: str) -> QueryResult[Intention | None]:
         return self._topics.read(self.table.rows.get(intention_id), intention_topic(intention_id))
 
+    def find_with_id(self, intention: Intention) -> Intention | None:
+        """Return the row with the same source and destination."""
+        return next((self.table.rows[key] for key in self._by_pair[pair_key(intention)]), None)
+
+    def with_id(self, destination: str) -> list[Intention]:
+        """Return the rows that the entry of `destination` shows, oldest first."""
+        rows = (self.table.rows[key] for key in self._by_destination[fold(destination)])
+        return sorted(rows, key=lambda row: (row.create_index, row.id))
+
+    def without_id(self, destination: str) -> Sequence[Intention]:
+        """Return the sources in the stored entry of `destination`."""
+        return self._sources.by_destination.get(fold(destination), ())
+
+    def destinations(self) -> list[str]:
+        """Return the folded names of all entries."""
+        return sorted({*self._by_destination, *self._sources.by_destination})
+
+    def _all(self) -> Iterable[Intention]:
+        return chain(self.table.rows.values(), *self._sources.by_destination.values())
+
     def list_all(self) -> QueryResult[list[Intention]]:
-        return self._topics.read(_sort_by_precedence(self.table.rows.values()), INTENTIONS)
+        return self._topics.read(_sort_by_precedence(self._all()), INTENTIONS)
 
     def match(self, by: str, services: Sequence[ServiceName]) -> QueryResult[list[list[Intention]]]:
         """Return the intentions that match each service, by precedence. `by` is "source" or "destination"."""
-        rows = self.table.rows.values()
-        matches = [_sort_by_precedence(row for row in rows if _matches(row, by, service)) for service in services]
+        matches = [_sort_by_precedence(row for row in self._all() if _matches(row, by, service)) for service in services]
         return self._topics.read(matches, INTENTIONS)
 
     def allows(self, source: ServiceName, destination: ServiceName) -> bool | None:
@@ -126,8 +211,12 @@ class Intentions:
 
         As in Consul, the name of the source is case-sensitive and that of the destination is not.
         """
-        for intention in _sort_by_precedence(self.table.rows.values()):
-            if _covers(_source(intention), source) and _matches(intention, "destination", destination):
+        for intention in _sort_by_precedence(self._all()):
+            if (
+                intention.has_local_source
+                and _covers(_source(intention), source)
+                and _matches(intention, "destination", destination)
+            ):
                 return intention.action == "allow"
         return None
 
@@ -148,6 +237,8 @@ def _destination(intention: Intention) -> ServiceName:
 
 
 def _matches(intention: Intention, by: str, service: ServiceName) -> bool:
+    if by == "source" and not intention.has_local_source:
+        return False
     side = _source(intention) if by == "source" else _destination(intention)
     return _covers(_fold_service(side), _fold_service(service))
 
@@ -156,15 +247,20 @@ def _covers(pattern: ServiceName, service: ServiceName) -> bool:
     return pattern[0] in (service[0], WILDCARD) and pattern[1] in (service[1], WILDCARD)
 
 
-def _complete(intention: Intention) -> Intention:
-    """Fill in the defaults, the precedence and the hash."""
+def with_defaults(intention: Intention) -> Intention:
+    """Fill in the defaults and the precedence."""
     completed = replace(
         intention,
         source_ns=intention.source_ns or _NAMESPACE,
         destination_ns=intention.destination_ns or _NAMESPACE,
         source_type=intention.source_type or _SOURCE_TYPE,
     )
-    completed = replace(completed, precedence=_precedence(completed))
+    return replace(completed, precedence=_precedence(completed))
+
+
+def _complete(intention: Intention) -> Intention:
+    """Fill in the defaults, the precedence and the hash."""
+    completed = with_defaults(intention)
     content = replace(completed, created_at="", updated_at="", hash=b"", create_index=0, modify_index=0)
     encoded = msgspec.msgpack.encode(content, order="deterministic")
     return replace(completed, hash=hashlib.blake2b(encoded, digest_size=32).digest())
@@ -183,6 +279,13 @@ def _count_exact_parts(namespace: str, name: str) -> int:
     return 1 if name == WILDCARD else 2
 
 
+def validate_intention(intention: Intention) -> None:
+    """Refuse an invalid intention with all its problems."""
+    problems = list(_validate(intention))
+    if problems:
+        raise RequestFailed(format_errors(problems))
+
+
 def _validate(intention: Intention) -> Iterator[str]:
     """Yield the problems of an intention."""
     sides = (
@@ -199,7 +302,7 @@ def _validate(intention: Intention) -> Iterator[str]:
         if namespace == WILDCARD and name != WILDCARD:
             yield f"{side}Name: exact value cannot follow wildcard namespace"
     yield from _validate_lengths(intention)
-    if intention.action not in ("allow", "deny"):
+    if intention.action not in ("allow", "deny") and not intention.permissions:
         yield "Action must be set to 'allow' or 'deny'"
     if intention.source_type != _SOURCE_TYPE:
         yield "SourceType must be set to 'consul'"

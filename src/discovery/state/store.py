@@ -18,6 +18,7 @@ from typing import Any, Final, TypeVar
 import msgspec
 
 from discovery.model import commands as c
+from discovery.model.config_entries import SERVICE_INTENTIONS
 from discovery.model.discovery_chain import Chain, ChainOverrides
 from discovery.model.errors import RequestFailed
 from discovery.model.query import QueryResult
@@ -53,7 +54,7 @@ from .change_feed import ChangeBatch, ChangeFeed, to_change, watched_topics
 from .chunks import Chunks, join_chunks
 from .connect_ca import ConnectCa
 from .database import Database, SnapshotLoader
-from .discovery_chain import ConfigEntry
+from .discovery_chain import ChainFormat, ConfigEntry
 from .intentions import ServiceName
 from .lookup import fold
 from .snapshot import InvalidSnapshot, RestoreRow, Snapshot
@@ -106,8 +107,8 @@ class StateStore:
             c.SessionChange: lambda command: database.sessions.apply(command.request, database.catalog),
             c.Txn: self._apply_txn,
             c.PreparedQueryChange: lambda command: database.queries.apply(command.request),
-            c.ConfigEntryChange: lambda command: database.config_entries.apply(command.request),
-            c.IntentionChange: lambda command: database.intentions.apply(command.request),
+            c.ConfigEntryChange: lambda command: database.service_intentions.apply_entry(command.request),
+            c.IntentionChange: lambda command: database.service_intentions.apply_intention(command.request),
             c.CoordinateBatch: lambda command: database.coordinates.update(command.updates, database.catalog.nodes.rows),
             c.AutopilotChange: lambda command: database.autopilot.set(command.config, cas=command.cas),
             c.ReapTombstones: lambda command: database.reap(command.index),
@@ -444,12 +445,18 @@ class StateStore:
         return self._database.queries.resolve(id_or_name, segment)
 
     def config_entry_get(self, kind: str, name: str) -> QueryResult[ConfigEntry | None]:
+        if kind == SERVICE_INTENTIONS:
+            return self._database.service_intentions.get(name)
         return self._database.config_entries.get(kind, name)
 
-    def discovery_chain(self, service: str, datacenter: str, overrides: ChainOverrides) -> QueryResult[Chain]:
-        return self._database.config_entries.chain(service, datacenter, overrides)
+    def discovery_chain(
+        self, service: str, datacenter: str, overrides: ChainOverrides, chain_format: ChainFormat
+    ) -> QueryResult[Chain]:
+        return self._database.config_entries.chain(service, datacenter, overrides, chain_format)
 
     def config_entry_list(self, kind: str) -> QueryResult[list[ConfigEntry]]:
+        if kind == SERVICE_INTENTIONS:
+            return self._database.service_intentions.list_all()
         return self._database.config_entries.list_kind(kind)
 
     def intention_get(self, intention_id: str) -> QueryResult[Intention | None]:

@@ -212,21 +212,20 @@ async def test_exact_intention_is_read_by_service_names(api: ApiHarness) -> None
 
 
 @pytest.mark.usefixtures("intentions")
-@pytest.mark.parametrize(("source", "operation", "intention_id"), [("a", "update", "1"), ("x", "create", "")])
-async def test_exact_intention_is_created_or_updated(api: ApiHarness, source: str, operation: str, intention_id: str) -> None:
+@pytest.mark.parametrize("source", ["a", "x"])
+async def test_exact_intention_is_written_by_service_names(api: ApiHarness, source: str) -> None:
     response = await api.put(f"{EXACT}?source={source}&destination=b", {"Action": "allow"})
     assert response.json() is True
     written = api.delegate.last_request.intention
-    assert (api.delegate.last_request.op, written.id) == (operation, intention_id)
+    assert (api.delegate.last_request.op, written.id) == ("upsert", "")
     assert (written.source_ns, written.source_name, written.destination_name, written.action) == ("default", source, "b", "allow")
 
 
 @pytest.mark.usefixtures("intentions")
-async def test_exact_intention_is_deleted_if_it_exists(api: ApiHarness) -> None:
-    assert (await api.request("DELETE", f"{EXACT}?source=x&destination=b")).json() is True
-    assert not [method for method, _ in api.delegate.calls if method == methods.INTENTION_APPLY]
+async def test_exact_intention_is_deleted_by_service_names(api: ApiHarness) -> None:
     assert (await api.request("DELETE", f"{EXACT}?source=a&destination=b")).json() is True
-    assert (api.delegate.last_request.op, api.delegate.last_request.intention.id) == ("delete", "1")
+    request = api.delegate.last_request
+    assert (request.op, request.intention.source_name, request.intention.destination_name) == ("delete", "a", "b")
 
 
 # --- Discovery chains, certificate authority, namespaces -----------------------------------------------------------

@@ -20,7 +20,19 @@ _CHECK_FAILED_EXIT_CODE: Final = 2
 
 
 def _format_intention(intention: dict[str, Any]) -> str:
-    return f"{intention['SourceName']} => {intention['DestinationName']} ({intention['Action']})"
+    return f"{intention['SourceName']} => {intention['DestinationName']} ({_format_action(intention)})"
+
+
+def _format_action(intention: dict[str, Any]) -> str:
+    count = len(intention.get("Permissions") or ())
+    return intention.get("Action") or f"{count} permission{'' if count == 1 else 's'}"
+
+
+def _locate(intention_id: str, names: Sequence[str]) -> tuple[str, dict[str, str]]:
+    """Return the path and the parameters of an intention. Source and destination in `names` select one without an ID."""
+    if intention_id or len(names) != 2:
+        return f"{_PATH}/{intention_id}", {}
+    return f"{_PATH}/exact", {"source": names[0], "destination": names[1]}
 
 
 def _find_id(client: Client, arguments: Sequence[str], error_text: str) -> str:
@@ -39,7 +51,7 @@ def _find_id(client: Client, arguments: Sequence[str], error_text: str) -> str:
 def _find_by_names(client: Client, source: str, destination: str) -> str | None:
     with error_context("Error"):
         intentions: list[dict[str, Any]] = client.get(_PATH).json() or []
-    ids = [one["ID"] for one in intentions if (one["SourceName"], one["DestinationName"]) == (source, destination)]
+    ids = [one.get("ID", "") for one in intentions if (one["SourceName"], one["DestinationName"]) == (source, destination)]
     return ids[0] if ids else None
 
 
@@ -58,7 +70,8 @@ def _create(args: Arguments) -> None:
         )
         if existing_id is not None:
             with error_context(f'Error replacing intention with source "{_format_intention(intention)}"'):
-                client.put(f"{_PATH}/{existing_id}", intention)
+                path, params = _locate(existing_id, (intention["SourceName"], intention["DestinationName"]))
+                client.put(path, intention, params)
             written.append({"ID": existing_id, **intention})
             continue
         with error_context(f'Error creating intention "{_format_intention(intention)}"'):
@@ -123,17 +136,16 @@ def _get(args: Arguments) -> None:
     client = create_client(args)
     intention_id = _find_id(client, args.positional, "Error")
     with error_context("Error reading the intention"):
-        intention: dict[str, Any] = client.get(f"{_PATH}/{intention_id}").json()
+        intention: dict[str, Any] = client.get(*_locate(intention_id, args.positional)).json()
     rows = [
         ("Source:", intention["SourceName"]),
         ("Destination:", intention["DestinationName"]),
-        ("Action:", intention["Action"]),
-        ("ID:", intention["ID"]),
+        ("Action:", _format_action(intention)),
     ]
-    if intention.get("Description"):
-        rows.append(("Description:", intention["Description"]))
+    rows += [(f"{field}:", intention[field]) for field in ("ID", "Description") if intention.get(field)]
     rows += [(f"Meta[{key}]:", value) for key, value in sorted((intention.get("Meta") or {}).items())]
-    rows.append(("Created At:", _format_local_time(intention["CreatedAt"])))
+    if intention.get("CreatedAt"):
+        rows.append(("Created At:", _format_local_time(intention["CreatedAt"])))
     print_result(args, format_fields(rows, _GAP), intention)
 
 
@@ -152,7 +164,8 @@ def _delete(args: Arguments) -> None:
     client = create_client(args)
     intention_id = _find_id(client, args.positional, "Error")
     with error_context("Error deleting the intention"):
-        client.delete(f"{_PATH}/{intention_id}")
+        path, params = _locate(intention_id, args.positional)
+        client.delete(path, params=params)
     print_result(args, "Intention deleted.", {"ID": intention_id})
 
 

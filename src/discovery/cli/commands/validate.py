@@ -8,6 +8,7 @@ from typing import Final
 from discovery.cli.flags import CommandHelp, Flag, FlagType, parse
 from discovery.config.load import Sources, load
 from discovery.config.tree import ConfigError
+from discovery.daemon.bootstrap_entries import read_bootstrap_entries
 from discovery.daemon.certificates import read_certificates
 
 _COMMAND: Final = CommandHelp(
@@ -30,6 +31,7 @@ def run(arguments: Sequence[str]) -> int:
     try:
         loaded = load(Sources(paths=tuple(map(Path, parsed.positional)), format=parsed.text("config-format")))
         read_certificates(loaded)
+        read_bootstrap_entries(loaded.options)
     except ConfigError as error:
         return _print_error(f"Config validation failed: {error}")
     if not parsed.flag("quiet"):

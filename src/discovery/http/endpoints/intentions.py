@@ -1,6 +1,6 @@
 """`/v1/connect/intentions`: rules that allow or deny connections between services."""
 
-from typing import Final
+from typing import Any, Final
 from urllib.parse import unquote, urlsplit
 
 import msgspec
@@ -13,6 +13,7 @@ from discovery.http.request.json_body import DecodeError, Decoder, run_decoder
 from discovery.http.response.errors import bad_request
 from discovery.http.response.reply import Reply
 from discovery.model import methods
+from discovery.model.config_entries import SERVICE_INTENTIONS
 from discovery.model.errors import NotFound, RequestFailed
 from discovery.model.go_text import go_quote
 from discovery.model.naming import always
@@ -27,6 +28,9 @@ from discovery.model.requests import (
     IntentionQueryRequest,
     IntentionRequest,
 )
+from discovery.tasks import in_batches
+
+from .config_entries import decode_entry
 
 _NAMESPACE: Final = "default"
 _WILDCARD: Final = "*"
@@ -56,9 +60,19 @@ _authorization_body: Final = Decoder(Authorization)
 async def list_all(context: RequestContext) -> Reply:
     reply: IndexedIntentions
     reply, cache_policy = await context.read(methods.INTENTION_LIST, DCSpecificRequest(**context.query_options()))
-    return await context.query_reply(
-        await apply_filter(context.params.get("filter"), Intention, reply.intentions), reply, cache_policy=cache_policy
-    )
+    intentions = await apply_filter(context.params.get("filter"), Intention, reply.intentions)
+    return await context.query_reply(await _list_to_api(context, intentions), reply, cache_policy=cache_policy)
+
+
+def _to_api(context: RequestContext, intention: Intention) -> Intention | dict[str, Any]:
+    """Omit empty fields as Consul 1.9 and later do. Only these releases have intentions without an ID."""
+    if intention.id and not context.api.options.has_newer_api:
+        return intention
+    return {field: value for field, value in msgspec.to_builtins(intention).items() if value}
+
+
+async def _list_to_api(context: RequestContext, intentions: list[Intention]) -> list[Intention | dict[str, Any]]:
+    return [_to_api(context, intention) async for batch in in_batches(intentions) for intention in batch]
 
 
 @documented("Creates an intention.", params=COMMON, body=Intention, reply=dict[str, str])
@@ -82,7 +96,7 @@ async def read(context: RequestContext) -> Reply:
         raise
     if not reply.intentions:
         raise NotFound("Intention not found")
-    return context.json_reply(reply.intentions[0])
+    return context.json_reply(_to_api(context, reply.intentions[0]))
 
 
 @documented("Updates an intention.", subpath="{intention}", params=COMMON, body=Intention, reply=dict[str, str])
@@ -124,7 +138,10 @@ async def list_matches(context: RequestContext) -> Reply:
         raise _missing_parameter_error("name")
     query = IntentionQueryMatch(type=by, entries=[_parse_service("name", name) for name in names])
     reply = await context.call(methods.INTENTION_MATCH, IntentionQueryRequest(match=query, **context.query_options()))
-    return context.json_reply({name: matches or None for name, matches in zip(names, reply.matches, strict=True)})
+    found = {name: await _list_to_api(context, matches) for name, matches in zip(names, reply.matches, strict=True)}
+    if context.api.options.has_newer_api:
+        return await context.query_reply(found, reply)
+    return context.json_reply({name: matches or None for name, matches in found.items()})
 
 
 @documented("Checks whether a service may connect to another.", params=(*READ, "source", "destination"), reply=dict[str, bool])
@@ -157,12 +174,14 @@ def _missing_parameter_error(name: str) -> RequestFailed:
     return RequestFailed(f"required query parameter '{name}' not set")
 
 
-@documented("Reads the intention between two services.", params=(*COMMON, "source", "destination"), reply=Intention)
+@documented("Reads the intention between two services.", params=(*READ, "source", "destination"), reply=Intention)
 async def read_exact(context: RequestContext) -> Reply:
-    intention = await _find_exact(context)
-    if intention is None:
-        raise NotFound("Intention not found")
-    return context.json_reply(intention)
+    wanted = _read_names(context)
+    reply = await context.call(methods.INTENTION_LIST, DCSpecificRequest(**context.query_options()))
+    for intention in reply.intentions:
+        if intention.has_local_source and all(getattr(intention, field) == name for field, name in wanted.items()):
+            return await context.query_reply(_to_api(context, intention), reply)
+    raise NotFound("Intention not found")
 
 
 @documented(
@@ -173,37 +192,30 @@ async def read_exact(context: RequestContext) -> Reply:
 )
 async def write_exact(context: RequestContext) -> Reply:
     body = await context.decode_body(_body, "Bad request: Request decode failed: ")
-    source, destination = _read_service_parameter(context, "source"), _read_service_parameter(context, "destination")
-    existing = await _find_exact(context)
-    intention = msgspec.structs.replace(
-        body,
-        id=existing.id if existing is not None else "",
-        source_ns=source.namespace,
-        source_name=source.name,
-        destination_ns=destination.namespace,
-        destination_name=destination.name,
-    )
-    await _apply(context, "create" if existing is None else "update", intention)
+    if body.permissions:
+        entry = await decode_entry(
+            msgspec.json.encode({"Kind": SERVICE_INTENTIONS, "Sources": [{"Permissions": body.permissions}]})
+        )
+        body = msgspec.structs.replace(body, permissions=entry["Sources"][0]["Permissions"])
+    await _apply(context, "upsert", msgspec.structs.replace(body, id="", **_read_names(context)))
     return context.boolean_reply(True)
 
 
 @documented("Deletes the intention between two services.", params=(*COMMON, "source", "destination"), reply=bool)
 async def delete_exact(context: RequestContext) -> Reply:
-    intention = await _find_exact(context)
-    if intention is not None:
-        await _apply(context, "delete", Intention(id=intention.id))
+    await _apply(context, "delete", Intention(**_read_names(context)))
     return context.boolean_reply(True)
 
 
-async def _find_exact(context: RequestContext) -> Intention | None:
-    """Return the intention between the source and the destination in the parameters. Wildcards do not match other names."""
+def _read_names(context: RequestContext) -> dict[str, Any]:
+    """Return the fields of an intention that the parameters `source` and `destination` give."""
     source, destination = _read_service_parameter(context, "source"), _read_service_parameter(context, "destination")
-    reply = await context.call(methods.INTENTION_LIST, DCSpecificRequest(**context.request_fields()))
-    wanted = (source.namespace, source.name, destination.namespace, destination.name)
-    for intention in reply.intentions:
-        if wanted == (intention.source_ns, intention.source_name, intention.destination_ns, intention.destination_name):
-            return intention
-    return None
+    return {
+        "source_ns": source.namespace,
+        "source_name": source.name,
+        "destination_ns": destination.namespace,
+        "destination_name": destination.name,
+    }
 
 
 @documented(
@@ -227,8 +239,9 @@ async def authorize(context: RequestContext) -> Reply:
         methods.INTENTION_MATCH, IntentionQueryRequest(match=query, **context.request_fields())
     )
     reply: IndexedIntentionMatches = cached.reply
-    decision = _find_decision(source, reply.matches[0] if reply.matches else [])
-    if decision is None and (context.api.identities.enabled or context.api.options.has_newer_api):
+    is_newer = context.api.options.has_newer_api
+    decision = _find_decision(source, reply.matches[0] if reply.matches else [], is_newer=is_newer)
+    if decision is None and (context.api.identities.enabled or is_newer):
         allowed = identity.authorizer.connects_by_default
         decision = AuthorizationReply(authorized=allowed, reason="Default behavior configured by ACLs")
     elif decision is None:
@@ -236,20 +249,27 @@ async def authorize(context: RequestContext) -> Reply:
     return context.json_reply(decision, headers=cached.headers())
 
 
-def _find_decision(source: IntentionMatchEntry, matches: list[Intention]) -> AuthorizationReply | None:
+def _find_decision(source: IntentionMatchEntry, matches: list[Intention], *, is_newer: bool) -> AuthorizationReply | None:
     """Return the decision of the first intention that matches, or None."""
     for intention in matches:
-        if intention.source_ns in (source.namespace, _WILDCARD) and intention.source_name in (source.name, _WILDCARD):
-            return AuthorizationReply(
-                authorized=intention.action == "allow", reason=f"Matched intention: {format_intention(intention)}"
-            )
+        if (
+            intention.has_local_source
+            and intention.source_ns in (source.namespace, _WILDCARD)
+            and intention.source_name in (source.name, _WILDCARD)
+        ):
+            return AuthorizationReply(authorized=intention.action == "allow", reason=_format_reason(intention, is_newer=is_newer))
     return None
 
 
-def format_intention(intention: Intention) -> str:
+def _format_reason(intention: Intention, *, is_newer: bool) -> str:
     source = f"{intention.source_ns or _NAMESPACE}/{intention.source_name}"
     destination = f"{intention.destination_ns or _NAMESPACE}/{intention.destination_name}"
-    return f"{intention.action.upper()} {source} => {destination} (ID: {intention.id}, Precedence: {intention.precedence})"
+    details = (f"ID: {intention.id}, " if intention.id else "") + f"Precedence: {intention.precedence}"
+    if intention.permissions:
+        return f"Matched L7 intention: {source} => {destination} ({details}, Permissions: {len(intention.permissions)})"
+    if is_newer or not intention.id:
+        return f"Matched L4 intention: {source} => {destination} ({details}, Action: {intention.action.upper()})"
+    return f"Matched intention: {intention.action.upper()} {source} => {destination} ({details})"
 
 
 def parse_spiffe_id(uri: str) -> IntentionMatchEntry | None:

@@ -1,8 +1,10 @@
 """`/v1/openapi.json`: description of the API in OpenAPI 3.1, generated from the route table."""
 
+import asyncio
 import functools
 import re
 from collections.abc import Callable, Iterable, Iterator
+from types import FunctionType
 from typing import Any, Final
 
 import msgspec
@@ -33,7 +35,7 @@ def openapi_handler(routes: Callable[[], RouteTable]) -> Handler:
 
     @documented("Returns this description of the API.", reply=dict[str, Any])
     async def get(_context: RequestContext) -> Reply:
-        return Reply(200, encoded_document(), JSON)
+        return Reply(200, await asyncio.to_thread(encoded_document), JSON)
 
     return get
 
@@ -76,7 +78,9 @@ def _operations(routes: RouteTable) -> Iterator[tuple[str, str, Operation]]:
 
 
 def _body_types(body: Any) -> tuple[Any, ...]:
-    """Return the alternative types of a body."""
+    """Return the alternative types of a body. A function returns types that are imported at their first use."""
+    if isinstance(body, FunctionType):
+        body = body()
     return body if isinstance(body, tuple) else (body,)
 
 

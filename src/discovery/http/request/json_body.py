@@ -17,7 +17,7 @@ from typing import Any, Final, Generic, TypeVar, Union, get_args, get_origin
 import msgspec
 
 from discovery.model import base64_text
-from discovery.model.duration import Duration, InvalidDuration
+from discovery.model.duration import Duration, InvalidDuration, Nanoseconds
 from discovery.model.go_text import clean_text, go_quote
 from discovery.model.limits import MAX_NESTING
 from discovery.model.records import (
@@ -369,6 +369,7 @@ _BASIC_CONVERTERS: Final[dict[Any, Converter]] = {
     bool: _boolean,
     bytes: _bytes,
     Duration: decode_duration,
+    Nanoseconds: lambda value, name: int(decode_duration(value, name)),
     Timestamp: _timestamp,
     object: _any_value,
     Any: _any_value,

@@ -16,6 +16,9 @@ from discovery.model.go_text import parse_bool
 
 from .json_body import DecodeError, FieldRules, unwrap_optional
 
+_ALIASES: Final = {"peer_name": "peer", "tls_min_version": "min_version", "tls_max_version": "max_version"}
+"""Other names that Consul accepts for a field."""
+
 
 def coerce(value: Any, kind: Any, rules: Mapping[type, FieldRules]) -> Any:
     """Convert the parts of `value` to the types that `kind` has for them.
@@ -56,6 +59,7 @@ def _coerce_values(value: dict[str, Any], kind: Any, rules: Mapping[type, FieldR
     snake_case = rules[kind].snake_case if kind in rules else ()
     types = {field.encode_name.lower(): field.type for field in msgspec.structs.fields(kind)}
     types |= {field.name: field.type for field in msgspec.structs.fields(kind) if field.name in snake_case}
+    value = {_ALIASES[key] if _ALIASES.get(key) in types else key: item for key, item in value.items()}
     return {key: coerce(item, types.get(key.lower(), Any), rules) for key, item in value.items()}
 
 

@@ -5,10 +5,11 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from discovery.acl.permissions import INTENTION, MESH, SERVICE, Access
+from discovery.acl.permissions import INTENTION, MESH, OPERATOR, SERVICE, Access
 from discovery.model import requests as r
+from discovery.model.config_entries import SERVICE_INTENTIONS
 from discovery.model.records import Intention
-from discovery.state.config_rules import normalize_config_entry
+from discovery.state.discovery_chain import CHAIN_KINDS
 from discovery.state.lookup import fold
 
 from .call import Call, select
@@ -17,9 +18,9 @@ from .catalog_writes import require_service_write
 READ: Final = Access.READ
 WRITE: Final = Access.WRITE
 _SERVICE_KINDS: Final = frozenset({"service-defaults", "service-router", "service-splitter", "service-resolver"})
-_GATEWAY_KINDS: Final = frozenset({"ingress-gateway", "terminating-gateway"})
-_INTENTIONS: Final = "service-intentions"
-_EXPORTS: Final = "exported-services"
+_GATEWAY_KINDS: Final = frozenset({"ingress-gateway", "terminating-gateway", "api-gateway"})
+_OPERATOR_KINDS: Final = frozenset({"control-plane-request-limit", "rate-limit"})
+_PUBLIC_KINDS: Final = frozenset({"proxy-defaults", "mesh"})
 
 
 # --- Config entries ---------------------------------------------------------------------------------------------------
@@ -28,23 +29,22 @@ _EXPORTS: Final = "exported-services"
 def check_entry_change(call: Call) -> None:
     """Require write access to the service of an entry, and read access to the others that it names."""
     request: r.ConfigEntryRequest = call.request
-    if request.kind == _INTENTIONS:
+    if request.kind == SERVICE_INTENTIONS:
         _require_intention(call, WRITE, request.name)
     elif request.kind not in _SERVICE_KINDS:
-        call.require(MESH, WRITE)
+        call.require(OPERATOR if request.kind in _OPERATOR_KINDS else MESH, WRITE)
     else:
         require_service_write(call, request.name)
-        if request.op in ("upsert", "upsert-cas"):
-            _, entry = normalize_config_entry(request.kind, request.name, request.entry or {})
-            for service in _find_services(entry):
+        if request.kind in CHAIN_KINDS:
+            for service in _find_services({**(request.entry or {}), "Meta": None}):
                 if service != request.name:
                     call.require(SERVICE, READ, service)
 
 
 def _find_services(value: Any) -> Iterator[str]:
-    """Yield the values of all fields `Service` in an entry."""
+    """Yield the values of all fields `Service` in an entry, except the services of peers."""
     if isinstance(value, Mapping):
-        if isinstance(value.get("Service"), str) and value["Service"]:
+        if isinstance(value.get("Service"), str) and value["Service"] and not value.get("Peer"):
             yield value["Service"]
         for item in value.values():
             yield from _find_services(item)
@@ -55,25 +55,20 @@ def _find_services(value: Any) -> Iterator[str]:
 
 def check_entry_read(call: Call) -> None:
     request: r.ConfigEntryQuery = call.request
-    if not _sees_entry(call, request.kind, request.name):
-        if request.kind == _INTENTIONS:
-            call.refuse(INTENTION, READ, request.name)
-        if request.kind == _EXPORTS:
-            call.refuse(MESH, READ)
-        call.refuse(SERVICE, READ, request.name)
+    if request.kind not in _PUBLIC_KINDS:
+        call.require(*_find_read_permission(request.kind, request.name))
 
 
-def _sees_entry(call: Call, kind: str, name: str) -> bool:
-    """Return whether the token may read an entry. All tokens may read the defaults of the proxies and the mesh."""
+def _find_read_permission(kind: str, name: str) -> tuple[str, Access, str]:
     if kind in _SERVICE_KINDS or kind in _GATEWAY_KINDS:
-        return call.allows(SERVICE, READ, name)
-    if kind == _INTENTIONS:
-        return call.allows(INTENTION, READ, name)
-    return kind != _EXPORTS or call.allows(MESH, READ)
+        return SERVICE, READ, name
+    if kind == SERVICE_INTENTIONS:
+        return INTENTION, READ, name
+    return OPERATOR if kind in _OPERATOR_KINDS else MESH, READ, ""
 
 
 def _sees_listed_entry(call: Call, entry: dict[str, Any]) -> bool:
-    return _sees_entry(call, entry["Kind"], entry["Name"])
+    return entry["Kind"] in _PUBLIC_KINDS or call.allows(*_find_read_permission(entry["Kind"], entry["Name"]))
 
 
 async def filter_entries(call: Call, reply: r.IndexedConfigEntries) -> r.IndexedConfigEntries:
@@ -98,13 +93,15 @@ def check_intention_change(call: Call) -> None:
     present = call.store.intention_get(intention.id).value if intention.id else None
     if present is not None:
         _require_intention(call, WRITE, present.destination_name)
-    if call.request.op != "delete":
+    if call.request.op != "delete" or call.request.is_by_name:
         _require_intention(call, WRITE, intention.destination_name)
 
 
 def sees_intention(call: Call, intention: Intention) -> bool:
     """Return whether the token may read the intentions of the destination or the source."""
-    return call.allows(INTENTION, READ, intention.destination_name) or call.allows(INTENTION, READ, intention.source_name)
+    return call.allows(INTENTION, READ, intention.destination_name) or (
+        intention.has_local_source and call.allows(INTENTION, READ, intention.source_name)
+    )
 
 
 async def filter_intention(call: Call, reply: r.IndexedIntentions) -> r.IndexedIntentions:

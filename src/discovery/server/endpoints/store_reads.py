@@ -8,15 +8,17 @@ from typing import Any, Final
 
 import msgspec
 
+from discovery.connect.identity import trust_domain
 from discovery.model import methods
 from discovery.model import requests as r
-from discovery.model.discovery_chain import ChainOverrides
+from discovery.model.discovery_chain import Chain, ChainOverrides
 from discovery.model.duration import Duration
 from discovery.model.errors import RequestFailed
 from discovery.model.query import QueryResult
 from discovery.model.usage import IndexedUsage
 from discovery.state.catalog_reads import CatalogReads
 from discovery.state.chunks import Chunks
+from discovery.state.discovery_chain import NO_TRUST_DOMAIN, ChainFormat
 from discovery.state.store import StateStore
 from discovery.state.tables import Steps
 from discovery.state.usage import read_usage
@@ -111,6 +113,14 @@ def _node_services(store: StateStore, q: r.NodeSpecificRequest) -> QueryResult[A
 def _node_service_list(store: StateStore, q: r.NodeSpecificRequest) -> QueryResult[Any]:
     _require(q.node, "Must provide node")
     return store.node_service_list(q.node)
+
+
+def _read_chain(store: StateStore, q: r.DiscoveryChainRequest) -> QueryResult[Chain]:
+    authority = store.connect_ca.authority()
+    domain = NO_TRUST_DOMAIN if authority.value is None else trust_domain(authority.value.cluster_id)
+    chain_format = ChainFormat(domain, q.has_newer_format)
+    chain = store.discovery_chain(q.name, q.evaluate_in_datacenter or q.datacenter, _overrides(q), chain_format)
+    return QueryResult(max(chain.index, authority.index), chain.value, (*chain.topics, *authority.topics))
 
 
 def _overrides(q: r.DiscoveryChainRequest) -> ChainOverrides:
@@ -231,10 +241,6 @@ STORE_READS: Final[dict[str, StoreRead]] = {
         r.IndexedConfigEntries, "entries", lambda s, q: _as_list(s.config_entry_get(q.kind, q.name))
     ),
     methods.CONFIG_ENTRY_LIST: StoreRead(r.IndexedConfigEntries, "entries", lambda s, q: s.config_entry_list(q.kind)),
-    methods.DISCOVERY_CHAIN_GET: StoreRead(
-        r.DiscoveryChainResponse,
-        "chain",
-        lambda s, q: s.discovery_chain(q.name, q.evaluate_in_datacenter or q.datacenter, _overrides(q)),
-    ),
+    methods.DISCOVERY_CHAIN_GET: StoreRead(r.DiscoveryChainResponse, "chain", _read_chain),
     methods.INTENTION_LIST: StoreRead(r.IndexedIntentions, "intentions", lambda s, q: s.intention_list()),
 }

@@ -12,11 +12,11 @@ from msgspec.structs import replace
 
 from discovery.model import commands as c
 from discovery.model import requests as r
+from discovery.model.config_entries import SERVICE_INTENTIONS
 from discovery.model.duration import Duration, InvalidDuration
 from discovery.model.errors import RequestFailed
-from discovery.model.records import HealthCheck, PreparedQuery, Session
+from discovery.model.records import HealthCheck, Intention, PreparedQuery, Session
 from discovery.server.timestamps import current_time
-from discovery.state.config_rules import normalize_config_entry
 from discovery.state.lookup import require_uuid, validate_node_id
 from discovery.state.services import validate_service
 from discovery.state.store import StateStore
@@ -115,6 +115,8 @@ class WriteValidator:
             raise RequestFailed(f"Cannot modify non-existent prepared query: '{query_id}'")
 
     def validate_config_entry(self, request: r.ConfigEntryRequest) -> c.ConfigEntryChange:
+        from discovery.config_entries.rules import normalize_config_entry
+
         if request.op in ("delete", "delete-cas"):
             return c.ConfigEntryChange(replace(request, token=""))
         name, entry = normalize_config_entry(request.kind, request.name, request.entry or {})
@@ -130,10 +132,25 @@ class WriteValidator:
             if intention.id:
                 raise RequestFailed("ID must be empty when creating a new intention")
             intention = replace(intention, id=str(uuid.uuid4()), created_at=now)
+        elif request.op == "upsert":
+            intention = _normalize_named_intention(intention)
         return c.IntentionChange(replace(request, token="", intention=intention))
 
     def validate_autopilot(self, request: r.AutopilotSetRequest) -> c.AutopilotChange:
         return c.AutopilotChange(request.config, request.cas)
+
+
+def _normalize_named_intention(intention: Intention) -> Intention:
+    """Validate an intention as the source of a `service-intentions` entry. Drop its ID, because the names select it."""
+    from discovery.config_entries.rules import normalize_config_entry
+
+    if not intention.has_local_source:
+        raise RequestFailed(
+            "SourcePeer and SourceSamenessGroup are not supported here. Write a service-intentions entry instead."
+        )
+    source = {"Name": intention.source_name, "Action": intention.action, "Permissions": intention.permissions}
+    _, entry = normalize_config_entry(SERVICE_INTENTIONS, intention.destination_name, {"Sources": [source]})
+    return replace(intention, id="", permissions=entry["Sources"][0].get("Permissions"))
 
 
 def _normalize_check(check: HealthCheck, node: str) -> HealthCheck:

@@ -1,8 +1,9 @@
 """Execution of write requests on the leader: each request becomes a command in the log."""
 
+import asyncio
 import time
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Final
 
 from discovery.model import commands as c
 from discovery.model import methods
@@ -17,6 +18,9 @@ from discovery.telemetry import Metrics
 
 from .lock_delays import LockDelays
 from .write_checks import WriteValidator
+
+_VALIDATED_IN_THREAD: Final = frozenset({methods.CONFIG_ENTRY_APPLY, methods.INTENTION_APPLY})
+"""Methods whose validators import modules at their first use. They must not read the store."""
 
 
 class WriteExecutor:
@@ -52,7 +56,8 @@ class WriteExecutor:
         """Execute a write and return its reply. Raises `NoLeader`, `OutcomeUnknown`, and other `DiscoveryError`s."""
         if self._replica.is_applying:
             await self._replica.finish_entry()
-        command = self.validators[method](request)
+        validate = self.validators[method]
+        command = await asyncio.to_thread(validate, request) if method in _VALIDATED_IN_THREAD else validate(request)
         if isinstance(command, c.Register) and await self._is_registered(command.request):
             return Empty()
         refusal = self._lock_delays.refuse(method, request)

@@ -19,6 +19,7 @@ from discovery.telemetry import Metrics, fields
 from .access import AccessDuty
 from .acl_replication import AclReplicator
 from .autopilot import Autopilot
+from .bootstrap_entries import EntryBootstrap
 from .cluster_id import ClusterIdCreator
 from .connect_ca import CertificateAuthority
 from .reconcile import Reconciler
@@ -49,6 +50,7 @@ class LeaderDuties:
         access: AccessDuty,
         acl_replicator: AclReplicator,
         connect_ca: CertificateAuthority | None,
+        entry_bootstrap: EntryBootstrap,
         metrics: Metrics,
         log: logging.Logger,
     ) -> None:
@@ -60,6 +62,7 @@ class LeaderDuties:
         self._access = access
         self._acl_replicator = acl_replicator
         self._connect_ca = connect_ca
+        self.entry_bootstrap = entry_bootstrap
         self._metrics = metrics
         self._log = log
         self.sessions = SessionTimers(store, self._destroy_session, log)
@@ -76,6 +79,7 @@ class LeaderDuties:
             self._cluster_id.run,
             self._access.run,
             self._acl_replicator.run,
+            self.entry_bootstrap.run,
             self._reconcile,
             self._autopilot.run,
             self._watch_sessions,

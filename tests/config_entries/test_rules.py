@@ -4,8 +4,8 @@ from typing import Any
 
 import pytest
 
+from discovery.config_entries.rules import normalize_config_entry
 from discovery.model.errors import RequestFailed
-from discovery.state.config_rules import normalize_config_entry
 
 
 def normalize(kind: str, name: str = "w", **fields: Any) -> dict[str, Any]:

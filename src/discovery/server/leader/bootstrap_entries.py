@@ -1,0 +1,56 @@
+"""Creation of the configuration entries in `config_entries.bootstrap`."""
+
+import asyncio
+import logging
+from collections.abc import Sequence
+
+from discovery.model.commands import ConfigEntryChange
+from discovery.model.errors import DiscoveryError
+from discovery.model.requests import ConfigEntryRequest
+from discovery.server.replication.replica import Replica
+from discovery.state.store import StateStore
+from discovery.telemetry import fields
+
+
+class EntryBootstrap:
+    """Creates the entries that do not exist, after an election and after a reload. `requests` have been validated."""
+
+    def __init__(
+        self, requests: Sequence[ConfigEntryRequest], *, replica: Replica, store: StateStore, log: logging.Logger
+    ) -> None:
+        self._requests = requests
+        self._replica = replica
+        self._store = store
+        self._log = log
+        self._reloaded = asyncio.Event()
+
+    def reconfigure(self, requests: Sequence[ConfigEntryRequest]) -> None:
+        self._requests = requests
+        self._reloaded.set()
+
+    async def run(self) -> None:
+        """Create the missing entries, now and after each reload, until cancelled."""
+        while True:
+            self._reloaded.clear()
+            for request, error in await self._create_all():
+                self._log.error(
+                    "configuration entry not created, correct config_entries.bootstrap and reload",
+                    extra=fields(kind=request.kind, entry=request.name, error=error),
+                )
+            await self._reloaded.wait()
+
+    async def _create_all(self) -> list[tuple[ConfigEntryRequest, DiscoveryError]]:
+        """Return the refused requests. Repeat them while others succeed, because an entry may depend on a later one."""
+        pending = self._requests
+        while True:
+            refused = [(request, error) for request in pending if (error := await self._create(request)) is not None]
+            if len(refused) == len(pending):
+                return refused
+            pending = [request for request, _ in refused]
+
+    async def _create(self, request: ConfigEntryRequest) -> DiscoveryError | None:
+        await self._replica.finish_entry()
+        if self._store.config_entry_get(request.kind, request.name).value is not None:
+            return None
+        result = await self._replica.propose(ConfigEntryChange(request))
+        return result if isinstance(result, DiscoveryError) else None
