@@ -46,6 +46,13 @@ def validate_template(query: PreparedQuery) -> None:
                 raise RequestFailed(f"Bad evaluation for '{text}' in {path}: {where}: unknown variable accessed: {variable}")
 
 
+def validate_template_syntax(query: PreparedQuery) -> None:
+    """Refuse empty and unclosed variables. Call this before the log: entries with such templates must still be applied."""
+    for path, text in _iterate_texts("Service", msgspec.to_builtins(query.service)):
+        if any(found[0] != "$${" and not (found[1] or "").strip() for found in _VARIABLE.finditer(text)):
+            raise RequestFailed(f"failed compiling template: Bad format '{text}' in {path}: parse error: syntax error")
+
+
 def _iterate_texts(path: str, value: Any) -> Iterator[tuple[str, str]]:
     """Yield all texts in a JSON value with their paths."""
     if isinstance(value, str):

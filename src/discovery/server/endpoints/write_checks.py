@@ -20,6 +20,7 @@ from discovery.server.timestamps import current_time
 from discovery.state.lookup import require_uuid, validate_node_id
 from discovery.state.services import validate_service
 from discovery.state.store import StateStore
+from discovery.state.templates import is_template, validate_template_syntax
 
 KV_OPERATIONS: Final = frozenset({"set", "delete", "delete-cas", "delete-tree", "cas", "lock", "unlock"})
 SESSION_TTL_MAX: Final = Duration.from_seconds(86400)
@@ -177,6 +178,8 @@ def _validate_query(query: PreparedQuery) -> None:
         raise RequestFailed("Invalid prepared query: Targets cannot be populated with NearestN or Datacenters")
     if query.dns.ttl:
         _validate_query_ttl(query.dns.ttl)
+    if is_template(query):
+        validate_template_syntax(query)
 
 
 def _validate_query_ttl(text: str) -> None:
