@@ -43,7 +43,7 @@ def test_client_agent_joins_and_both_log_no_error() -> None:
     with run_agent({"service": {"name": "web"}}) as server:
         config = {"server": False, "retry_join": [f"{server.host}:{server.ports.serf_lan}"], "service": {"name": "web"}}
         with run_agent(config) as client:
-            until(lambda: len(client.request("GET", "/v1/catalog/service/web")) == 2, "both instances")
+            assert len(client.request("GET", "/v1/catalog/service/web")) == 2
             assert "[ERROR]" not in server.read_log() + client.read_log()
 
 

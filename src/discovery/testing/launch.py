@@ -10,6 +10,7 @@ import tempfile
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import IO, Any, Final
 
@@ -54,9 +55,8 @@ def _start(config: Mapping[str, Any], cleanup: ExitStack, timeout_seconds: float
     log = cleanup.enter_context(tempfile.TemporaryFile())  # noqa: SIM115
     process = cleanup.enter_context(_run_process(config, log))
     agent = Agent(Ports(*(ports[name] for name in Ports._fields)), config["node_name"], token, log)
-    can_read_catalog = bool(token) or not config.get("acl", {}).get("enabled")
-    path = f"/v1/health/node/{agent.node_name}" if can_read_catalog else "/v1/status/leader"
-    _wait_for_content(agent, process, path, timeout_seconds)
+    has_acls = bool(config.get("acl", {}).get("enabled"))
+    _wait_until_ready(agent, process, timeout_seconds, has_acls=has_acls)
     return agent
 
 
@@ -96,13 +96,24 @@ def _run_process(config: Mapping[str, Any], log: IO[bytes]) -> Iterator[subproce
             process.wait()
 
 
-def _wait_for_content(agent: Agent, process: subprocess.Popen[bytes], path: str, timeout_seconds: float) -> None:
-    """Wait until the response for `path` is not empty. Raises `StartFailed`."""
+def _is_ready(agent: Agent, *, has_acls: bool) -> bool:
+    """Return whether the catalog has the agent and its services. Access control lists may hide the one and refuse the others."""
+    get = partial(agent.request, "GET", timeout_seconds=_PROBE_SECONDS)
+    if has_acls and not agent.token:
+        return bool(get("/v1/status/leader"))
+    checks = {check["CheckID"] for check in get(f"/v1/health/node/{agent.node_name}")}
+    if "serfHealth" not in checks:
+        return False
+    return has_acls or set(get("/v1/agent/services")) <= set(get(f"/v1/catalog/node/{agent.node_name}")["Services"])
+
+
+def _wait_until_ready(agent: Agent, process: subprocess.Popen[bytes], timeout_seconds: float, *, has_acls: bool) -> None:
+    """Wait until tests can use the agent. Raises `StartFailed`."""
     deadline = time.monotonic() + timeout_seconds
-    while (remaining_seconds := deadline - time.monotonic()) > 0:
+    while time.monotonic() < deadline:
         # Until the agent is ready, its port is closed, or it lacks a leader or the token.
         with suppress(OSError, ApiError):
-            if agent.request("GET", path, timeout_seconds=min(remaining_seconds, _PROBE_SECONDS)):
+            if _is_ready(agent, has_acls=has_acls):
                 return
         if process.poll() is not None:
             raise StartFailed(f"the agent exited during its start. Its output:\n{agent.read_log()}")
