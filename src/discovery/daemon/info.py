@@ -10,6 +10,7 @@ from discovery import __version__
 from discovery.config.options import Options
 from discovery.config.secrets import hide_secrets
 from discovery.model.agent import LocalServices
+from discovery.model.duration import Duration
 
 COMPATIBLE_VERSION = "1.8.7"
 """Consul release with which this agent is compatible. Clients use it to choose their behaviour."""
@@ -44,7 +45,8 @@ def runtime_section() -> dict[str, str]:
 
 def debug_config(options: Options) -> Mapping[str, object]:
     """Return all options under their CamelCase names, with secrets hidden."""
-    return hide_secrets(options, _to_camel_case)
+    # Clients read this duration, and expect Consul's text.
+    return {**hide_secrets(options, _to_camel_case), "SessionTTLMin": str(Duration.from_seconds(options.session_ttl_min))}
 
 
 def _to_camel_case(name: str) -> str:

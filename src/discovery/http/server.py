@@ -160,6 +160,8 @@ class HttpServer:
         if self._api.identities.enabled or options.has_newer_api:
             policy = self._api.access.default_policy if self._api.identities.enabled else "allow"
             headers.append(header("X-Consul-Default-ACL-Policy", policy))
+        if options.has_newer_api:
+            headers.append(b"X-Consul-Query-Backend: blocking-query\r\n")
         self._common_headers = b"".join(headers)
         self._renew_key_requests()
 
