@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Final
 
 from discovery.model.errors import DiscoveryError
+from discovery.model.identifiers import Address
 from discovery.model.server_members import ALIVE, Member, ServerMember, parse_server
 from discovery.tasks import BackgroundTasks
 from discovery.telemetry import fields
@@ -57,7 +58,7 @@ class ConsulServerDetector:
     def __init__(
         self,
         *,
-        probe: Callable[[str], Awaitable[None]],
+        probe: Callable[[Address], Awaitable[None]],
         has_cluster: Callable[[], bool],
         leave: Callable[[], object],
     ) -> None:
@@ -65,7 +66,7 @@ class ConsulServerDetector:
         self._has_cluster = has_cluster
         self._leave = leave
         self._tasks = BackgroundTasks()
-        self._probed_addresses: set[str] = set()
+        self._probed_addresses: set[Address] = set()
 
     def on_member_changed(self, member: Member) -> None:
         server = parse_server(member)
