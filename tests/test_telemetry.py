@@ -222,6 +222,16 @@ def without_time(text: str) -> list[str]:
     return [re.sub(rf"^{STAMP} ", "", line) for line in text.splitlines()]
 
 
+def test_most_specific_sublevel_applies(logs: Logs, stream: io.StringIO) -> None:
+    logs.set_sublevels({"a": "error", "a.b": "debug"})
+    for name in ("a", "a.b.c", "a.bc", "other"):
+        logging.getLogger(name).debug("detail")
+        logging.getLogger(name).info("event")
+    assert without_time(stream.getvalue()) == ["[DEBUG] a.b.c: detail", "[INFO]  a.b.c: event", "[INFO]  other: event"]
+    logs.set_sublevels({})
+    assert not logging.getLogger("a.b").isEnabledFor(logging.DEBUG)
+
+
 def test_log_lines_have_consuls_format(logs: Logs, stream: io.StringIO) -> None:
     logs.set_level("trace")
     logging.getLogger("agent.server.raft").info("election won", extra=fields(tally=2, term="a b"))

@@ -10,8 +10,8 @@ from .helpers import BASE, load_fragments, read_error
     [
         (
             'default_intention_policy = "deny"',
-            'default_intention_policy = "deny" can\'t be granted: connections without an intention are always allowed. '
-            'Remove it, or set it to "allow". (flags-1.hcl:1:1)',
+            'default_intention_policy = "deny" can\'t be granted: acl.default_policy decides on connections without an '
+            'intention. Remove it, or enable ACLs with default_policy = "deny". (flags-1.hcl:1:1)',
         ),
     ],
 )

@@ -137,9 +137,17 @@ class _Decoder:
         key = schema.known_keys()[schema.KEY_ALIASES.get(path, path)]
         previous = self.decoded.settings.get(key.path)
         if previous is not None and key.value_type not in LISTS:
-            first = self._document.location(first_entry.offset) if first_entry else previous.location
-            self._add_error(f"'{label}' is set twice", entry.offset, f"first at {first}")
-            return
+            if first_entry is not None:
+                self._add_error(
+                    f"'{label}' is set twice", entry.offset, f"first at {self._document.location(first_entry.offset)}"
+                )
+                return
+            # A file may have both the older and the newer name of a key. Consul uses the newer one.
+            older_location = self._document.location(entry.offset) if previous.alias else previous.location
+            self.decoded.warnings.append(f"{key.path} has no effect: {previous.alias or path} replaces it ({older_location})")
+            if previous.alias:
+                return
+            previous = None
         earlier_items = previous.value if previous is not None and isinstance(previous.value, list) else []
         try:
             if key.value_type in _SHAPES_BY_TYPE:

@@ -18,7 +18,7 @@ from .interfaces import InterfaceAddress, list_interfaces
 from .merge import create_dev_settings, decode_flags, merge, replace_deprecated_keys
 from .options import Options, Section
 from .protection import refuse_missing_protection
-from .read import FORMATS, SourceText, parse, read_files, read_fragments
+from .read import FORMATS, FileVersions, SourceText, parse, read_config_versions, read_files, read_fragments
 from .schema import known_keys
 from .secrets import find_secrets
 from .tree import ConfigError
@@ -48,6 +48,8 @@ class LoadedConfig(msgspec.Struct, frozen=True):
     """Where each key was set: `file:line:column`, or the flag."""
     secrets: frozenset[str] = frozenset()
     """Configured tokens, keys and passwords. They must not appear in responses, logs and messages."""
+    file_versions: FileVersions = msgspec.field(default_factory=dict)
+    """Versions of the files from before they were read, so that no later change is missed."""
 
     def describe_location(self, *keys: str) -> str:
         """Return ` (location)` of the first of `keys` that was set, or an empty string if all have their defaults."""
@@ -62,6 +64,7 @@ def load(sources: Sources, interfaces: Callable[[], list[InterfaceAddress]] = li
     if sources.format and sources.format not in FORMATS:
         raise ConfigError("config: -config-format must be either 'hcl' or 'json'")
     warnings: list[str] = []
+    versions = read_config_versions(sources.paths, sources.format)
     files = _decode_all([*read_files(sources.paths, sources.format, warnings)])
     fragments = _decode_all([*read_fragments(sources.fragments)])
     lists, others = decode_flags(sources.flags)
@@ -82,11 +85,11 @@ def load(sources: Sources, interfaces: Callable[[], list[InterfaceAddress]] = li
     errors.raise_if_any()
     validate(options, settings, errors)
     errors.raise_if_any()
-    refuse_missing_protection(settings, errors)
+    refuse_missing_protection(options, settings, errors)
     errors.raise_if_any()
     warnings += [*find_deprecation_warnings(merged), *find_warnings(options, settings)]
     locations = {key: setting.location for key, setting in settings.items()}
-    return LoadedConfig(_remove_cloud_joins(options), tuple(dict.fromkeys(warnings)), locations, find_secrets(settings))
+    return LoadedConfig(_remove_cloud_joins(options), tuple(dict.fromkeys(warnings)), locations, find_secrets(settings), versions)
 
 
 def _decode_all(sources: list[SourceText]) -> list[Decoded]:
@@ -146,14 +149,15 @@ _DERIVED_FROM: Final[Mapping[str, tuple[str, ...]]] = {
 
 def find_keys_requiring_restart(old: Options, new: Options) -> list[str]:
     """Return the paths of changed keys that a reload does not apply."""
-    changed = [key for key in _find_changed_keys(old, new, "") if key in known_keys() and not known_keys()[key].reloadable]
+    changed = [key for key in find_changed_keys(old, new, "") if key in known_keys() and not known_keys()[key].reloadable]
     return sorted(key for key in changed if not any(source in changed for source in _DERIVED_FROM.get(key, ())))
 
 
-def _find_changed_keys(old: Section, new: Section, prefix: str) -> Iterator[str]:
+def find_changed_keys(old: Section, new: Section, prefix: str) -> Iterator[str]:
+    """Yield the paths of the keys that differ, each with `prefix` before it."""
     for name in old.__struct_fields__:
         before, after = getattr(old, name), getattr(new, name)
         if isinstance(before, Section):
-            yield from _find_changed_keys(before, after, f"{prefix}{name}.")
+            yield from find_changed_keys(before, after, f"{prefix}{name}.")
         elif before != after:
             yield prefix + name

@@ -1,6 +1,6 @@
 """Configuration keys that Consul introduced after 1.8.7, which refuses to start with them.
 
-Source: Consul documentation (agent configuration reference), versions 1.9 to 1.22.
+Source: Consul documentation (agent configuration reference), versions 1.9 to 2.1.
 """
 
 from typing import Final
@@ -14,6 +14,10 @@ _NEWER_KEYS: Final = (
     "performance.grpc_keepalive_timeout", "ports.grpc_tls", "raft_boltdb", "raft_logstore", "read_replica", "reporting", "rpc",
     "server_rejoin_age_max", "telemetry.disable_compat_1.9", "telemetry.disable_per_tenancy_usage_metrics",
     "telemetry.enable_host_metrics", "telemetry.retry_failed_connection", "tls", "ui_config", "use_streaming_backend", "xds",
+    "audit.rpc_enabled", "connect.virtual_ip_cidr_v4", "connect.virtual_ip_cidr_v6", "feature_gates",
+    "federation_state_anti_entropy_sync_interval", "http_config.idle_timeout", "http_config.read_header_timeout",
+    "http_config.read_timeout", "http_config.write_timeout", "limits.grpc_max_conns_per_client",
+    "performance.enable_xds_load_balancing", "raft_prevote_disabled", "telemetry.certificate", "token_dirs",
 )  # fmt: skip
 """Keys and whole sections. Keys that only this program has say nothing about the clients, so they are not listed."""
 _NEWER_PREFIXES: Final = tuple(f"{path}." for path in _NEWER_KEYS)

@@ -258,6 +258,10 @@ class Acl(Section, frozen=True, kw_only=True):
     enable_token_replication: bool = False
     tokens: AclTokens = AclTokens()
 
+    def is_denying_by_default(self) -> bool:
+        """Return whether requests and connections without a matching rule are refused."""
+        return self.enabled and self.default_policy == "deny" and self.mode == "enforce"
+
 
 class Autopilot(Section, frozen=True, kw_only=True):
     """Initial autopilot settings, which the first leader writes into the cluster's state."""
@@ -328,6 +332,7 @@ class Options(Section, frozen=True, kw_only=True):
     bootstrap_expect: int = 0
     """1 if `bootstrap` is set."""
     pid_file: str = ""
+    auto_reload_config: bool = False
     enable_debug: bool = False
 
     bind_addr: Address = "0.0.0.0"
@@ -419,6 +424,8 @@ class Options(Section, frozen=True, kw_only=True):
     ui_content_path: str = "/ui/"
 
     log_level: str = "INFO"
+    log_sublevels: dict[str, str] = {}
+    """Levels that replace `log_level` for subsystems such as `agent.http`."""
     log_json: bool = False
     log_file: str = ""
     log_rotate_bytes: int = 0

@@ -4,9 +4,9 @@ Source: Consul documentation (agent command line: configuration files).
 """
 
 import stat
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeAlias
 
 import msgspec
 
@@ -16,6 +16,8 @@ from .tree import ConfigError, Document, format_location
 HCL: Final = "hcl"
 JSON: Final = "json"
 FORMATS: Final = (HCL, JSON)
+
+FileVersions: TypeAlias = Mapping[str, tuple[int, int, int] | None]
 
 
 class SourceText(msgspec.Struct, frozen=True):
@@ -31,11 +33,36 @@ def read_files(paths: tuple[Path, ...], chosen_format: str, skipped: list[str]) 
     Without `chosen_format`, files with other extensions are not read, and a warning for each is added to `skipped`.
     """
     for path in _list_files(paths):
-        extension = path.suffix.removeprefix(".")
-        if chosen_format or extension in FORMATS:
-            yield SourceText(str(path), chosen_format or extension, _read_text(path))
+        if file_format := _find_format(path, chosen_format):
+            yield SourceText(str(path), file_format, _read_text(path))
         else:
             skipped.append(f"skipping file {path}, extension must be .hcl or .json, or config format must be set")
+
+
+def _find_format(path: Path, chosen_format: str) -> str:
+    """Return the format of a file, or an empty string if the file is skipped."""
+    extension = path.suffix.removeprefix(".")
+    return chosen_format or (extension if extension in FORMATS else "")
+
+
+def read_config_versions(paths: tuple[Path, ...], chosen_format: str) -> FileVersions:
+    """Return the versions of the files that `read_files` reads, or those of `paths` if the files cannot be listed."""
+    try:
+        return read_file_versions(str(path) for path in _list_files(paths) if _find_format(path, chosen_format))
+    except ConfigError:
+        return read_file_versions(map(str, paths))
+
+
+def read_file_versions(paths: Iterable[str]) -> FileVersions:
+    """Return inode, size and time of the last change of each file or its permissions. A missing file has the version None."""
+    versions: dict[str, tuple[int, int, int] | None] = {}
+    for path in paths:
+        try:
+            status = Path(path).stat()
+            versions[path] = status.st_ino, status.st_size, status.st_ctime_ns
+        except OSError:
+            versions[path] = None
+    return versions
 
 
 def read_fragments(texts: tuple[str, ...]) -> Iterator[SourceText]:

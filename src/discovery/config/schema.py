@@ -3,7 +3,7 @@
 Keys with an effect are the fields of `options.Options`. The tables below list keys that are accepted but have no effect, so
 that files written for Consul load and the operator gets a warning at start. All keys are in lower case.
 
-Source: Consul documentation (agent configuration reference), versions 1.8 to 1.22.
+Source: Consul documentation (agent configuration reference), versions 1.8 to 2.1.
 """
 
 from collections.abc import Iterator, Mapping
@@ -44,17 +44,20 @@ class Key(msgspec.Struct, frozen=True, kw_only=True):
 
 _NO_EFFECT_YET: Final[Mapping[ValueType, str]] = {
     ValueType.BOOL: """
-        auto_reload_config disable_remote_exec enable_central_service_config
+        disable_remote_exec enable_central_service_config
         tls_prefer_server_cipher_suites use_streaming_backend disable_kv_key_validation enable_xds_load_balancing
-        rpc.enable_streaming
+        rpc.enable_streaming performance.enable_xds_load_balancing raft_prevote_disabled audit.rpc_enabled
+        telemetry.certificate.enabled telemetry.certificate.exclude_auto_renewable
         connect.enable_mesh_gateway_wan_federation connect.enable_serverless_plugin peering.enabled
         telemetry.disable_compat_1.9 telemetry.enable_host_metrics telemetry.retry_failed_connection
         telemetry.disable_per_tenancy_usage_metrics
-        raft_boltdb.nofreelistsync
+        raft_boltdb.nofreelistsync peering.test_allow_peer_registrations
         raft_logstore.disable_log_cache raft_logstore.verification.enabled raft_logstore.boltdb.no_freelist_sync
     """,
     ValueType.INT: """
-        protocol
+        protocol limits.grpc_max_conns_per_client
+        telemetry.certificate.critical_threshold_days telemetry.certificate.warning_threshold_days
+        telemetry.certificate.info_threshold_days
         ports.proxy_min_port ports.proxy_max_port ports.expose_min_port ports.expose_max_port
         http_config.max_header_bytes cache.entry_fetch_max_burst raft_logstore.wal.segment_size_mb
     """,
@@ -62,7 +65,7 @@ _NO_EFFECT_YET: Final[Mapping[ValueType, str]] = {
         cache.entry_fetch_rate xds.update_max_per_second
     """,
     ValueType.TEXT: """
-        raft_logstore.backend
+        raft_logstore.backend token_dirs connect.virtual_ip_cidr_v4 connect.virtual_ip_cidr_v6
         auto_config.intro_token_file
         telemetry.circonus_api_app telemetry.circonus_api_url telemetry.circonus_broker_id
         telemetry.circonus_broker_select_tag telemetry.circonus_check_display_name
@@ -77,7 +80,8 @@ _NO_EFFECT_YET: Final[Mapping[ValueType, str]] = {
     ValueType.DURATION: """
         server_rejoin_age_max advertise_reconnect_timeout primary_gateways_interval
         performance.grpc_keepalive_interval performance.grpc_keepalive_timeout
-        raft_logstore.verification.interval
+        raft_logstore.verification.interval federation_state_anti_entropy_sync_interval telemetry.certificate.cache_duration
+        http_config.read_timeout http_config.read_header_timeout http_config.write_timeout http_config.idle_timeout
     """,
     ValueType.HOSTS: "primary_gateways",
     ValueType.TEXTS: """
@@ -85,8 +89,8 @@ _NO_EFFECT_YET: Final[Mapping[ValueType, str]] = {
         auto_config.server_addresses auto_config.dns_sans auto_config.ip_sans
         ui_config.metrics_provider_files ui_config.metrics_proxy.path_allowlist
     """,
-    ValueType.MAP: "log_sublevels ui_config.dashboard_url_templates",
-    ValueType.OBJECT: "auto_config.authorization.static cloud",
+    ValueType.MAP: "ui_config.dashboard_url_templates",
+    ValueType.OBJECT: "auto_config.authorization.static cloud consul feature_gates",
     ValueType.OBJECTS: "ui_config.metrics_proxy.add_headers",
 }
 
@@ -109,26 +113,30 @@ _OPTIONS_WITHOUT_EFFECT_YET: Final = frozenset(
 
 _FIXED_VALUES: Final[Mapping[str, object]] = {
     "default_intention_policy": "allow",
+    "disable_kv_key_validation": None,
     "disable_remote_exec": True,
     "protocol": 2,
     "telemetry.retry_failed_connection": True,
+    "telemetry.certificate.enabled": True,
     "tls_prefer_server_cipher_suites": True,
 }
-"""Effective values of keys without effect. For other booleans this is false."""
+"""Effective values of keys without effect. For other booleans this is false. None: every value causes a warning."""
 
 _ENTERPRISE: Final[Mapping[ValueType, str]] = {
     ValueType.BOOL: "non_voting_server read_replica dns_config.prefer_namespace acl.msp_disable_bootstrap",
-    ValueType.TEXT: "license_path partition",
+    ValueType.TEXT: """
+        license_path partition license_poll_base_time license_poll_max_time license_update_base_time license_update_max_time
+    """,
     ValueType.OBJECT: "reporting",
     ValueType.OBJECTS: "segments acl.tokens.managed_service_provider",
 }
 
 _FIXED: Final[Mapping[ValueType, str]] = {
     ValueType.BOOL: "disable_update_check disable_anonymous_signature acl_enforce_version_8 tls.https.verify_outgoing",
-    ValueType.INT: "segment_limit sync_coordinate_rate_target",
+    ValueType.INT: "segment_limit segment_name_limit sync_coordinate_rate_target",
     ValueType.TEXT: """
         segment ae_interval check_reap_interval check_deregister_interval_min sync_coordinate_interval_min acl.disabled_ttl
-        version
+        version version_prerelease version_metadata revision build_date connect.test_ca_leaf_root_change_spread
     """,
     ValueType.OBJECT: "snapshot_agent",
 }
@@ -163,6 +171,7 @@ DEPRECATED_KEYS: Final[Mapping[str, str]] = {
     "acl_datacenter": "primary_datacenter",
     "acl_default_policy": "acl.default_policy",
     "acl_down_policy": "acl.down_policy",
+    "acl_enable_key_list_policy": "acl.enable_key_list_policy",
     "acl_master_token": "acl.tokens.master",
     "acl_replication_token": "acl.tokens.replication",
     "acl_token": "acl.tokens.default",
@@ -190,7 +199,7 @@ _RELOADABLE: Final = (
     "limits.rpc_max_conns_per_client", "limits.rpc_client_timeout", "config_entries.bootstrap", "ca_file", "ca_path", "cert_file",
     "key_file", "verify_incoming", "verify_incoming_rpc", "verify_incoming_https", "verify_outgoing", "verify_server_hostname",
     "tls_min_version", "tls_cipher_suites", "tls.internal_rpc.", "tls.https.", "tls.grpc.", "raft_snapshot_threshold",
-    "raft_snapshot_interval", "raft_trailing_logs", "enable_debug",
+    "raft_snapshot_interval", "raft_trailing_logs", "enable_debug", "log_sublevels", "auto_reload_config",
 )  # fmt: skip
 """Keys that a reload applies. A dot at the end stands for a whole section."""
 _RELOADABLE_SECTIONS: Final = tuple(name for name in _RELOADABLE if name.endswith("."))

@@ -14,7 +14,7 @@ from .error_collector import ErrorCollector
 from .options import GrpcTls, InternalRpcTls, Options, Tls, TlsInterface
 
 _VERSIONS: Final = ("tls10", "tls11", "tls12", "tls13")
-_VERSION_ALIASES: Final = {f"TLSv1_{minor}": f"tls1{minor}" for minor in range(4)}
+_VERSION_ALIASES: Final = {f"TLSv1_{minor}": f"tls1{minor}" for minor in range(4)} | {"TLS_AUTO": "tls12"}
 _CIPHER_SUITE: Final = re.compile(
     r"TLS_(RSA|ECDHE_RSA|ECDHE_ECDSA)_WITH_(AES_(128|256)_(CBC_SHA|CBC_SHA256|GCM_SHA256|GCM_SHA384)|CHACHA20_POLY1305(_SHA256)?)"
 )

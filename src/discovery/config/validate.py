@@ -68,6 +68,7 @@ def validate(options: Options, settings: Settings, errors: ErrorCollector) -> No
     _validate_identity(options, errors)
     _validate_modes(options, settings, errors)
     _validate_numbers(settings, errors)
+    _validate_log_levels(options, errors)
     _validate_enumerations(options, errors)
     _validate_acl(options.acl, settings, errors)
     validate_tls(options, errors)
@@ -157,7 +158,7 @@ def _validate_modes(options: Options, settings: Settings, errors: ErrorCollector
         errors.add("'bootstrap_expect > 0' not allowed in dev mode", "bootstrap_expect")
     if expect > 1 and bootstrap:
         errors.add("'bootstrap_expect > 0' and 'bootstrap = true' are mutually exclusive", "bootstrap_expect")
-    if "segment" in settings:
+    if _get_setting(settings, "segment", ""):
         errors.add("Network segments are not supported in this version of Consul", "segment")
     if options.server and _get_setting(settings, "auto_encrypt.tls", False):
         errors.add("auto_encrypt.tls can only be used on a client.", "auto_encrypt.tls")
@@ -199,9 +200,14 @@ def _format_value(key: str, value: float) -> str:
     return f"{value:g}s" if known_keys()[key].value_type is ValueType.DURATION else str(value)
 
 
+def _validate_log_levels(options: Options, errors: ErrorCollector) -> None:
+    levels = [("log_level", options.log_level), *(("log_sublevels", level) for level in options.log_sublevels.values())]
+    for key, level in levels:
+        if level.upper() not in _LOG_LEVELS:
+            errors.add(f"Invalid log level: {level}. Valid log levels are: [{' '.join(_LOG_LEVELS)}]", key)
+
+
 def _validate_enumerations(options: Options, errors: ErrorCollector) -> None:
-    if options.log_level.upper() not in _LOG_LEVELS:
-        errors.add(f"Invalid log level: {options.log_level}. Valid log levels are: [{' '.join(_LOG_LEVELS)}]", "log_level")
     if options.dns_config.recursor_strategy not in _RECURSOR_STRATEGIES:
         errors.add(
             f"dns_config.recursor_strategy must be one of the following values: {', '.join(_RECURSOR_STRATEGIES)}",

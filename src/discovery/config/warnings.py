@@ -12,7 +12,9 @@ from discovery.model.redaction import HIDDEN
 from .cloud_join import JOIN_KEYS, is_cloud_join, replace_credentials
 from .decode import Settings
 from .gossip_encryption import check_gossip_encryption
+from .log_subsystems import find_logger_name
 from .options import Options
+from .protection import find_effective_value
 from .schema import DEPRECATED_KEYS, Effect, known_keys
 
 _DNS_LABEL: Final = re.compile(r"[A-Za-z0-9-]+")
@@ -31,6 +33,7 @@ def find_warnings(options: Options, settings: Settings) -> Iterator[str]:
     yield from _check_client_interfaces(options)
     yield from check_gossip_encryption(options)
     yield from _check_server_names(options)
+    yield from _check_log_subsystems(options)
     yield from _check_prefix_filter(options.telemetry.prefix_filter)
     yield from _find_options_without_effect(options, settings)
 
@@ -79,8 +82,7 @@ def _check_server_count(options: Options, settings: Settings) -> Iterator[str]:
 def _check_client_interfaces(options: Options) -> Iterator[str]:
     if not options.client_addr:
         yield "client_addr is empty, client services (DNS, HTTP, HTTPS, GRPC) will not be listening for connections"
-    acl = options.acl
-    is_protected = acl.enabled and acl.default_policy == "deny" and acl.mode == "enforce"
+    is_protected = options.acl.is_denying_by_default()
     if options.enable_script_checks and not is_protected and not options.http_config.allow_write_http_from:
         yield (
             "using enable-script-checks without ACLs and without allow_write_http_from is DANGEROUS, use "
@@ -97,6 +99,12 @@ def _check_server_names(options: Options) -> Iterator[str]:
         )
 
 
+def _check_log_subsystems(options: Options) -> Iterator[str]:
+    for subsystem in options.log_sublevels:
+        if find_logger_name(subsystem) is None:
+            yield f'log_sublevels: "{subsystem}" has no effect: expected a subsystem from the log lines, such as agent.http'
+
+
 def _check_prefix_filter(rules: tuple[str, ...]) -> Iterator[str]:
     for rule in rules:
         if not rule:
@@ -110,7 +118,7 @@ def _find_options_without_effect(options: Options, settings: Settings) -> Iterat
         known = known_keys()[key]
         if known.effect is Effect.ENTERPRISE:
             yield f'"{key}" is a Consul Enterprise configuration and will have no effect ({setting.location})'
-        elif known.effect in (Effect.NONE, Effect.REFUSED) and setting.value != known.default:
+        elif known.effect in (Effect.NONE, Effect.REFUSED) and setting.value != find_effective_value(known, options):
             yield f"{key} has no effect yet ({setting.location})"
     if options.telemetry.dogstatsd_tags and not options.telemetry.dogstatsd_addr:
         yield "telemetry.dogstatsd_tags has no effect without telemetry.dogstatsd_addr"

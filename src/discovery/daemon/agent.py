@@ -38,6 +38,7 @@ from . import open_files, settings
 from .agent_tokens import AgentIdentities, AgentTokens
 from .audit import open_audit_files
 from .auto_encrypt import CertificateRequester, needs_certificate, trust_issued_certificates
+from .auto_reload import reload_on_changes, require_same_verification
 from .bootstrap_entries import read_bootstrap_entries
 from .certificate_monitor import CertificateMonitor
 from .certificates import Certificates, Contexts, read_certificates
@@ -78,6 +79,7 @@ class Agent:
         self._cleanup = AsyncExitStack()
         self._leaving = False
         self._watches: WatchRunner | None = None
+        self._auto_reload: asyncio.Task[None] | None = None
         self._api_tokens: frozenset[str] = frozenset()
         self._reload_lock = asyncio.Lock()
         """Prevents that a reload which read older files is applied after a newer one."""
@@ -257,6 +259,7 @@ class Agent:
         await self._start_metric_exporters()
         async with self._reload_lock:
             await self._configure_watches()
+        self._start_auto_reload()
         if not self._options.disable_coordinates:
             self._tasks.spawn(self._send_coordinates())
 
@@ -401,14 +404,22 @@ class Agent:
 
     # --- Reload ------------------------------------------------------------------------------------------------------
 
-    async def reload(self) -> None:
+    def _start_auto_reload(self) -> None:
+        if self._options.auto_reload_config and (self._auto_reload is None or self._auto_reload.done()):
+            watching = reload_on_changes(self._sources, lambda: self._loaded, lambda: self.reload(is_automatic=True))
+            self._auto_reload = self._tasks.spawn(watching)
+
+    async def reload(self, *, is_automatic: bool = False) -> None:
         """Read the configuration again, and apply the options that can change while the agent runs. Raises `RequestFailed`."""
         async with self._reload_lock:
-            await self._reload()
+            await self._reload(is_automatic=is_automatic)
+        self._start_auto_reload()
 
-    async def _reload(self) -> None:
+    async def _reload(self, *, is_automatic: bool) -> None:
         try:
             loaded = await asyncio.to_thread(load, self._sources)
+            if is_automatic:
+                require_same_verification(self._options, loaded.options)
             contexts = await asyncio.to_thread(read_certificates, loaded)
             await asyncio.to_thread(read_bootstrap_entries, loaded.options)
             # Later log lines may still contain secrets of the previous configuration.
@@ -443,6 +454,7 @@ class Agent:
         self._certificate_monitor.start()
         self._options = self._parts.options = options
         self._logs.set_level(options.log_level)
+        self._logs.set_sublevels(settings.log_options(options).sublevels)
         self.metrics.set_filter(options.telemetry.prefix_filter, default=options.telemetry.filter_default)
         self._http.reconfigure(settings.http_options(options))
         self._tokens.configure(settings.token_slots(options))

@@ -9,12 +9,13 @@ from typing import Final
 
 import msgspec
 
+from discovery.config.read import read_file_versions
 from discovery.config.tree import ConfigError
 from discovery.model.certificate_roles import is_authority
 from discovery.telemetry import Gauge, Metrics, fields
 from discovery.transport.tls import BEGIN_CERTIFICATE
 
-from .certificates import Certificates, read_file_versions
+from .certificates import Certificates
 
 _log = logging.getLogger(__name__)
 

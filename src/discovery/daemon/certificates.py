@@ -4,14 +4,14 @@ They have one owner, so that a reload reads and checks all files first, and then
 """
 
 import ssl
-from collections.abc import Iterable, Mapping
 from pathlib import Path
-from typing import Final, TypeAlias
+from typing import Final
 
 import msgspec
 
 from discovery.config.load import LoadedConfig
 from discovery.config.options import Options, TlsInterface
+from discovery.config.read import FileVersions, read_file_versions
 from discovery.config.tree import ConfigError
 from discovery.local.checks.tls import AgentTls
 from discovery.local.checks.tls import TlsContexts as CheckContexts
@@ -25,9 +25,6 @@ from discovery.transport.tls import (
     load_issued_certificate,
     read_contexts,
 )
-
-FileVersions: TypeAlias = Mapping[str, tuple[int, int, int] | None]
-"""Versions of files by path, which change with their content."""
 
 _OTHER_KEYS: Final = {"verify_incoming": ("verify_incoming_rpc",)}
 """Other flat keys that set an option, by the name of the option."""
@@ -129,18 +126,6 @@ def read_certificates(loaded: LoadedConfig) -> Contexts:
         checks=_read_for_checks(options, loaded),
         files=files,
     )
-
-
-def read_file_versions(paths: Iterable[str]) -> FileVersions:
-    """Return inode, size and time of the last change of each file. A missing file has the version None."""
-    versions: dict[str, tuple[int, int, int] | None] = {}
-    for path in paths:
-        try:
-            status = Path(path).stat()
-            versions[path] = status.st_ino, status.st_size, status.st_mtime_ns
-        except OSError:
-            versions[path] = None
-    return versions
 
 
 def _list_files(*interfaces: TlsOptions) -> list[str]:

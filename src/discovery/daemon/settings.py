@@ -9,6 +9,7 @@ import msgspec
 from msgspec.structs import replace
 
 from discovery.acl.settings import AccessOptions, TokenSlots
+from discovery.config.log_subsystems import find_logger_name
 from discovery.config.options import Options
 from discovery.connect.settings import to_api_names
 from discovery.dns.options import DnsOptions, SoaOptions
@@ -335,6 +336,7 @@ def _convert(document: dict[str, object], kind: Any) -> Any:
 def log_options(options: Options) -> LogOptions:
     return LogOptions(
         level=options.log_level,
+        sublevels={name: level for subsystem, level in options.log_sublevels.items() if (name := find_logger_name(subsystem))},
         json=options.log_json,
         file=options.log_file,
         rotate_bytes=options.log_rotate_bytes,

@@ -226,7 +226,7 @@ class Server:
             hello_timeout=options.rpc_handshake_timeout,
             rng=self._rng,
             metrics=self._metrics,
-            log=self._log,
+            log=self._log.getChild("raft"),
         )
 
     def _create_bootstrap(self) -> Bootstrap:
@@ -255,7 +255,7 @@ class Server:
                 heartbeat_interval=options.raft.heartbeat_timeout * options.raft.raft_multiplier / 10,
             ),
             metrics=self._metrics,
-            log=self._log,
+            log=self._log.getChild("autopilot"),
         )
 
     def _create_leader_duties(self) -> LeaderDuties:

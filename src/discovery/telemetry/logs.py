@@ -47,6 +47,8 @@ class LogOptions(msgspec.Struct, frozen=True, kw_only=True):
     """Options of the log. `file`: prefix of the log files, see `LogFile`. Empty texts disable the file and syslog."""
 
     level: str = "INFO"
+    sublevels: dict[str, str] = {}
+    """Levels that replace `level` for single loggers and their children, by the name of the logger."""
     json: bool = False
     file: str = ""
     rotate_bytes: int = 0
@@ -200,6 +202,7 @@ class Logs(logging.Handler):
         super().__init__(0)
         self.redact = redact
         self._own_level = parse_level(options.level)
+        self._sublevels = _parse_sublevels(options.sublevels)
         self._subscribers: weakref.WeakSet[_Subscriber] = weakref.WeakSet()
         self._root = logging.getLogger()
         self._previous_level = self._root.level
@@ -218,8 +221,16 @@ class Logs(logging.Handler):
         self._own_level = parse_level(level)
         self._apply_levels()
 
+    def set_sublevels(self, sublevels: Mapping[str, str]) -> None:
+        """Replace `LogOptions.sublevels`. Raises `ValueError` for an unknown level."""
+        self._sublevels = _parse_sublevels(sublevels)
+        self._apply_levels()
+
+    def _find_level(self, logger: str) -> int:
+        return next((level for prefix, level in self._sublevels.items() if f"{logger}.".startswith(prefix)), self._own_level)
+
     def emit(self, record: logging.LogRecord) -> None:
-        if record.levelno >= self._own_level:
+        if record.levelno >= self._find_level(record.name):
             for output in self._outputs:
                 output.handle(record)
         for subscriber in list(self._subscribers):
@@ -238,7 +249,9 @@ class Logs(logging.Handler):
             self._apply_levels()
 
     def _apply_levels(self) -> None:
-        self._root.setLevel(min([self._own_level, *(subscriber.level for subscriber in self._subscribers)]))
+        self._root.setLevel(
+            min([self._own_level, *self._sublevels.values(), *(subscriber.level for subscriber in self._subscribers)])
+        )
 
     def close(self) -> None:
         self._root.removeHandler(self)
@@ -246,6 +259,11 @@ class Logs(logging.Handler):
         for output in self._outputs:
             output.close()
         super().close()
+
+
+def _parse_sublevels(sublevels: Mapping[str, str]) -> dict[str, int]:
+    """Return the levels by the prefix of logger names, children before their parents."""
+    return {f"{name}.": parse_level(sublevels[name]) for name in sorted(sublevels, key=len, reverse=True)}
 
 
 def _outputs(options: LogOptions, stream: TextIO) -> list[logging.Handler]:

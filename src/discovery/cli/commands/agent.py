@@ -85,6 +85,7 @@ _CONFIG_FLAGS: Final = (
     _ConfigFlag("primary-gateway", "primary_gateways", "Address of a mesh gateway in the primary datacenter. May be repeated."),
     _ConfigFlag("protocol", "protocol", "Version of the gossip protocol."),
     _ConfigFlag("raft-protocol", "raft_protocol", "Version of the Raft protocol."),
+    _ConfigFlag("read-replica", "read_replica", "Whether the server has no vote, in Consul Enterprise."),
     _ConfigFlag("recursor", "recursors", "Address of a DNS server for names in other domains. May be repeated."),
     _ConfigFlag("rejoin", "rejoin_after_leave", "Whether to rejoin the previous cluster at start, even if the agent left it."),
     _ConfigFlag("retry-interval", "retry_interval", "Time between attempts to join."),
