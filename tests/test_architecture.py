@@ -20,6 +20,7 @@ PACKAGES: dict[str, set[str]] = {
     "connect": {"model"},
     "config_entries": {"model"},
     "config": {"connect", "model"},
+    "cloud": {"model", "telemetry"},
     "storage": {"raft", "model"},
     "membership": {"gossip", "model", "telemetry", "tasks"},
     "transport": {"wire", "model", "telemetry", "tasks", "tls_handshake"},
@@ -37,7 +38,7 @@ PACKAGES: dict[str, set[str]] = {
     "listeners": {"telemetry", "tls_handshake"},
     "dns": {"acl", "model", "telemetry", "tasks"},
     "daemon": {
-        "acl", "config", "connect", "dns", "gossip", "grpc", "http", "listeners", "local", "membership", "model", "raft",
+        "acl", "cloud", "config", "connect", "dns", "gossip", "grpc", "http", "listeners", "local", "membership", "model", "raft",
         "server", "state", "storage", "tasks", "telemetry", "transport", "watches", "wire", "lazy_imports", "config_entries",
     },
     "cli": {"acl", "config", "daemon", "model", "server", "wire"},

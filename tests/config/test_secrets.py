@@ -64,4 +64,6 @@ def test_messages_about_mistakes_quote_no_secret(text: str) -> None:
 def test_cloud_credentials_are_hidden_in_warnings(key: str, entry: str, shown: str) -> None:
     found = load_fragments(BASE, f'{key} = ["{entry}", "10.0.0.1"]')
     assert getattr(found.options, key) == ("10.0.0.1",)
-    assert found.warnings == (f'{key}: "{shown}" has no effect: cloud auto-join is not supported',)
+    (warning,) = found.warnings
+    assert warning.startswith(f'{key}: "{shown}" has no effect: ')
+    assert MARK not in warning

@@ -316,7 +316,10 @@ _TABLE = "See https://www.consul.io/docs/internals/consensus.html#deployment-tab
         ),
         (
             'retry_join_wan = ["provider=gce", "x"]',
-            ['retry_join_wan: "provider=gce" has no effect: cloud auto-join is not supported'],
+            [
+                'retry_join_wan: "provider=gce" has no effect: only provider=aws and provider=k8s are supported. '
+                'Join by a DNS name with the addresses of the servers instead, such as ["servers.example.internal"]'
+            ],
         ),
         (
             'service { name = "a" namespace = "x" check { ttl = "1s" partition = "y" } }',

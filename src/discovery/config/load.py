@@ -10,7 +10,7 @@ from typing import Final
 import msgspec
 
 from .addresses import AddressResolver
-from .cloud_join import JOIN_KEYS, is_cloud_join
+from .cloud_join import JOIN_KEYS, is_cloud_join, is_usable
 from .decode import Decoded, decode
 from .defaults import apply_defaults
 from .error_collector import ErrorCollector
@@ -89,7 +89,7 @@ def load(sources: Sources, interfaces: Callable[[], list[InterfaceAddress]] = li
     errors.raise_if_any()
     warnings += [*find_deprecation_warnings(merged), *find_warnings(options, settings)]
     locations = {key: setting.location for key, setting in settings.items()}
-    return LoadedConfig(_remove_cloud_joins(options), tuple(dict.fromkeys(warnings)), locations, find_secrets(settings), versions)
+    return LoadedConfig(_select_cloud_joins(options), tuple(dict.fromkeys(warnings)), locations, find_secrets(settings), versions)
 
 
 def _decode_all(sources: list[SourceText]) -> list[Decoded]:
@@ -108,8 +108,11 @@ def _decode_all(sources: list[SourceText]) -> list[Decoded]:
     return found
 
 
-def _remove_cloud_joins(options: Options) -> Options:
+def _select_cloud_joins(options: Options) -> Options:
+    """Remove unusable cloud entries. Move those of `start_join` to `retry_join`, as Consul 1.15 and later do."""
     hosts = {key: tuple(host for host in getattr(options, key) if not is_cloud_join(host)) for key in JOIN_KEYS}
+    for key in JOIN_KEYS:
+        hosts[key.replace("start_", "retry_")] += tuple(filter(is_usable, getattr(options, key)))
     return msgspec.structs.replace(options, **hosts)
 
 

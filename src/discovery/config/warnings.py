@@ -7,9 +7,7 @@ import re
 from collections.abc import Iterator
 from typing import Final
 
-from discovery.model.redaction import HIDDEN
-
-from .cloud_join import JOIN_KEYS, is_cloud_join, replace_credentials
+from .cloud_join import JOIN_KEYS, check_cloud_join, is_cloud_join
 from .decode import Settings
 from .gossip_encryption import check_gossip_encryption
 from .log_subsystems import find_logger_name
@@ -133,5 +131,4 @@ def _find_options_without_effect(options: Options, settings: Settings) -> Iterat
     for key in JOIN_KEYS:
         for host in getattr(options, key):
             if is_cloud_join(host):
-                entry = replace_credentials(host, lambda _secret: HIDDEN)
-                yield f'{key}: "{entry}" has no effect: cloud auto-join is not supported'
+                yield from (f"{key}: {warning}" for warning in check_cloud_join(host))

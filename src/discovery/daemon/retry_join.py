@@ -6,9 +6,12 @@ ends; 0 means no limit.
 
 import asyncio
 import logging
+import os
 from collections.abc import Awaitable, Callable, Sequence
 
-from discovery.model.errors import DiscoveryError
+from discovery.config.cloud_join import describe_entry, is_cloud_join, read_parameters
+from discovery.lazy_imports import load_module
+from discovery.model.errors import DiscoveryError, RequestFailed
 from discovery.telemetry import fields
 
 _log = logging.getLogger(__name__)
@@ -35,12 +38,12 @@ async def retry_join(
     """Return once the cluster is joined. Raises `RetriesExhausted`.
 
     `cluster` is the name of the pool, LAN or WAN. `interval` is the longest pause between attempts, in seconds. `jitter` returns
-    a factor around 1.
+    a factor around 1. Cloud entries among `addresses` are looked up again for each attempt.
     """
     attempts = 0
     while True:
         try:
-            contacted = await join(addresses)
+            contacted = await join(await _resolve_cloud_entries(addresses, cluster))
         except DiscoveryError as error:
             attempts += 1
             if max_attempts and attempts >= max_attempts:
@@ -53,3 +56,27 @@ async def retry_join(
             return
         # The first pauses are short, so that agents that start together do not wait for a whole interval.
         await asyncio.sleep(min(interval, _FIRST_PAUSE_SECONDS * 2 ** min(attempts - 1, 16)) * jitter())
+
+
+async def _resolve_cloud_entries(entries: Sequence[str], cluster: str) -> list[str]:
+    """Return the entries with each cloud entry replaced by its addresses. Raises `RequestFailed` if no address remains."""
+    addresses: list[str] = []
+    for entry in entries:
+        addresses += await _look_up(entry, cluster) if is_cloud_join(entry) else [entry]
+    if not addresses:
+        raise RequestFailed("No servers to join")
+    return list(dict.fromkeys(addresses))
+
+
+async def _look_up(entry: str, cluster: str) -> list[str]:
+    """Return the addresses of a cloud entry. A failure is only logged, because the other entries may work."""
+    try:
+        await load_module("discovery.cloud.lookup")
+        from discovery.cloud.lookup import find_addresses
+
+        addresses = await find_addresses(read_parameters(entry), os.environ)
+    except (DiscoveryError, ImportError, OSError) as error:
+        _log.warning("Cannot discover address", extra=fields(cluster=cluster, address=describe_entry(entry), error=error))
+        return []
+    _log.info("Discovered servers", extra=fields(cluster=cluster, servers=" ".join(addresses)))
+    return addresses
