@@ -49,7 +49,7 @@ class LoadedConfig(msgspec.Struct, frozen=True):
     secrets: frozenset[str] = frozenset()
     """Configured tokens, keys and passwords. They must not appear in responses, logs and messages."""
     file_versions: FileVersions = msgspec.field(default_factory=dict)
-    """Versions of the files from before they were read, so that no later change is missed."""
+    """Versions of the files that `auto_reload_config` watches, from before they were read, so that no later change is missed."""
 
     def describe_location(self, *keys: str) -> str:
         """Return ` (location)` of the first of `keys` that was set, or an empty string if all have their defaults."""
@@ -89,7 +89,8 @@ def load(sources: Sources, interfaces: Callable[[], list[InterfaceAddress]] = li
     errors.raise_if_any()
     warnings += [*find_deprecation_warnings(merged), *find_warnings(options, settings)]
     locations = {key: setting.location for key, setting in settings.items()}
-    return LoadedConfig(_select_cloud_joins(options), tuple(dict.fromkeys(warnings)), locations, find_secrets(settings), versions)
+    watched = versions if options.auto_reload_config else {}
+    return LoadedConfig(_select_cloud_joins(options), tuple(dict.fromkeys(warnings)), locations, find_secrets(settings), watched)
 
 
 def _decode_all(sources: list[SourceText]) -> list[Decoded]:
