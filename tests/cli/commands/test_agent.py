@@ -18,7 +18,7 @@ _CONSUL_FLAGS = """
     non-voting-server pid-file primary-gateway protocol raft-protocol recursor rejoin retry-interval retry-interval-wan
     retry-join retry-join-wan retry-max retry-max-wan segment serf-lan-allowed-cidrs serf-lan-bind serf-lan-port
     serf-wan-allowed-cidrs serf-wan-bind serf-wan-port server server-port syslog ui ui-content-path ui-dir
-    auto-reload-config grpc-tls-port license-path
+    auto-reload-config read-replica grpc-tls-port license-path
 """
 CONSUL_FLAGS = _CONSUL_FLAGS.split()
 """Flags of Consul 1.8.7, followed by those of newer versions."""
