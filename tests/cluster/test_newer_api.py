@@ -98,6 +98,19 @@ def test_agent_names_its_gossip_address_and_primary_datacenter(server: Agent) ->
     assert agent["Config"]["PrimaryDatacenter"] == "dc1"
 
 
+def test_change_on_the_agent_is_in_the_catalog_after_the_response(server: Agent) -> None:
+    call(server, "PUT", "agent/token/agent", {"Token": MANAGEMENT})
+
+    def is_visible_at_once() -> bool:
+        call(server, "PUT", "agent/service/register", {"Name": "brief"})
+        registered = call(server, "GET", "catalog/service/brief")[1]
+        call(server, "PUT", "agent/service/deregister/brief")
+        return bool(registered) and not call(server, "GET", "catalog/service/brief")[1]
+
+    # On a busy machine, a sync may take longer than a request waits.
+    until(lambda: all(is_visible_at_once() for _ in range(10)), "ten registrations in a row to be visible at once")
+
+
 def test_usage_counts_the_whole_catalog_for_operators(server: Agent) -> None:
     until(lambda: call(server, "GET", "catalog/service/consul")[1], "the registration of the server")
     for service in (

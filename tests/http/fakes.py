@@ -227,6 +227,9 @@ class FakeAgent:
     def set_token(self, slot: str, secret: str) -> None:
         self.calls.append(("set_token", slot, secret))
 
+    async def wait_for_sync(self) -> None:
+        """Return at once, because there is no catalog."""
+
     async def reload(self) -> None:
         self.calls.append(("reload",))
 

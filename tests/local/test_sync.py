@@ -105,6 +105,37 @@ def test_simultaneous_changes_are_pushed_together_at_once() -> None:
     simulate(scenario())
 
 
+def test_waiting_request_finds_its_change_in_the_catalog() -> None:
+    async def scenario() -> None:
+        catalog = Catalog()
+        async with Agent(catalog) as agent:
+            at = now()
+            agent.local.add_service(ServiceSpec(name="web"))
+            await agent.syncer.wait_for_sync()
+            assert (set(catalog.services), now()) == ({"web"}, at)
+
+    simulate(scenario())
+
+
+def test_stalled_sync_delays_only_the_first_request() -> None:
+    async def scenario() -> None:
+        catalog = Catalog()
+        async with Agent(catalog) as agent:
+            at = now()
+            agent.syncer.pause()
+            for name in ("a", "b", "c"):
+                agent.local.add_service(ServiceSpec(name=name))
+                await agent.syncer.wait_for_sync()
+            assert now() - at == pytest.approx(1)
+            agent.syncer.resume()
+            await run_ready_tasks()
+            agent.local.add_service(ServiceSpec(name="d"))
+            await agent.syncer.wait_for_sync()
+            assert "d" in catalog.services
+
+    simulate(scenario())
+
+
 def test_first_service_registration_contains_changed_node() -> None:
     async def scenario() -> None:
         catalog = Catalog()

@@ -135,6 +135,7 @@ class Agent:
             events=self._events,
             leave=self.leave,
             reload=self.reload,
+            wait_for_sync=self._syncer.wait_for_sync,
             set_token=self._set_token,
         )
         self._http = HttpServer(

@@ -35,6 +35,7 @@ class AgentParts(msgspec.Struct):
     events: UserEvents
     set_token: Callable[[str, str], None]
     leave: Callable[[], Awaitable[None]]
+    wait_for_sync: Callable[[], Awaitable[None]]
     reload: Callable[[], Awaitable[None]]
 
 
@@ -92,6 +93,9 @@ class Control:
 
     def set_token(self, slot: str, secret: str) -> None:
         self._parts.set_token(slot, secret)
+
+    async def wait_for_sync(self) -> None:
+        await self._parts.wait_for_sync()
 
     async def reload(self) -> None:
         await self._parts.reload()

@@ -52,6 +52,8 @@ _JOIN_STAGGER_SECONDS: Final = 3.0
 _CONFIRMATION_SECONDS: Final = 5.0
 _CONFIRMATION_INTERVAL: Final = 0.5
 """Time for which the catalog is checked often after other agents had wrong information about this one."""
+_MAX_WAIT_SECONDS: Final = 1.0
+"""Longest time that a request waits until its change is in the catalog."""
 _SCALE_FROM_NODES: Final = 128
 _MAX_STALE_NS: Final = 2 * 10**9
 _MAX_CONCURRENT_PUSHES: Final = 32
@@ -107,6 +109,10 @@ class Syncer:
         self._pauses = 0
         self._failures = 0
         self._has_synced = False
+        self._next_sync_ended = asyncio.Event()
+        """Set at the end of the next sync that starts. A running one may have missed the latest changes."""
+        self._is_stalled = False
+        """Whether a request has waited in vain since the last successful sync."""
         self._task: asyncio.Task[None] | None = None
 
     # --- Control -----------------------------------------------------------------------------------------------------
@@ -146,6 +152,19 @@ class Syncer:
         is_confirming, self._confirm_until = now < self._confirm_until, now + _CONFIRMATION_SECONDS
         if not is_confirming:
             self.request_full_sync(stagger=False)
+
+    async def wait_for_sync(self) -> None:
+        """Wait for the attempt to push the change that the caller has just made.
+
+        The agent must remain usable without servers. So the wait is short, and after one timeout there is none until they reply.
+        """
+        if not self._dirty or self._is_stalled:
+            return
+        try:
+            async with asyncio.timeout(_MAX_WAIT_SECONDS):
+                await self._next_sync_ended.wait()
+        except TimeoutError:
+            self._is_stalled = True
 
     def pause(self) -> None:
         """Suspend all syncs until `resume` has been called as often as `pause`."""
@@ -190,6 +209,7 @@ class Syncer:
         while True:
             is_full_sync = await self._wait_until_due()
             started = asyncio.get_running_loop().time()
+            ended, self._next_sync_ended = self._next_sync_ended, asyncio.Event()
             try:
                 await (self._full_sync() if is_full_sync else self._push())
             except (DiscoveryError, PushFailed) as error:
@@ -203,10 +223,15 @@ class Syncer:
                 _log.exception("failed to sync changes because of an internal error, will retry")
                 self._schedule_retry()
             else:
-                self._failures = 0
+                self._failures, self._is_stalled = 0, False
                 if is_full_sync:
                     self._has_synced = True
                     self._schedule_full_sync(_FULL_SYNC_SECONDS)
+            ended.set()
+            if not self._dirty:
+                # A full sync also pushes the changes that were made while it read the catalog.
+                self._next_sync_ended.set()
+                self._next_sync_ended = asyncio.Event()
 
     def _has_waited_for_first_leader(self, error: Exception, started: float) -> bool:
         """Return whether a server held the first sync for lack of a leader. That wait replaces the pause before the retry."""

@@ -168,6 +168,9 @@ class AgentControl(Protocol):
     def set_token(self, slot: str, secret: str) -> None:
         """Replace a token that this agent uses. Raises `NotFound` for an unknown slot."""
 
+    async def wait_for_sync(self) -> None:
+        """Wait briefly until the latest change of a service or check is in the catalog. It is no error if that fails."""
+
     async def reload(self) -> None:
         """Read the configuration files again and apply the options that can change at runtime."""
 

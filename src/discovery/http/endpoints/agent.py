@@ -218,6 +218,12 @@ async def reload(context: RequestContext) -> Reply:
 @documented("Starts or ends the maintenance mode of the agent's node.", params=("enable", "reason"))
 async def set_node_maintenance(context: RequestContext) -> Reply:
     context.api.services.set_node_maintenance(_parse_enable(context), context.params.get("reason"))
+    return await _reply_when_synced(context)
+
+
+async def _reply_when_synced(context: RequestContext) -> Reply:
+    """Confirm a change when it is in the catalog, as Consul does: clients query the catalog right after the response."""
+    await context.api.agent.wait_for_sync()
     return DONE
 
 
@@ -300,7 +306,7 @@ async def register_service(context: RequestContext) -> Reply:
     if context.own_token and not spec.token:
         spec = msgspec.structs.replace(spec, token=context.own_token)
     context.api.services.add_service(spec, replace_existing_checks=replace, permit=await permit_owners(context))
-    return DONE
+    return await _reply_when_synced(context)
 
 
 @documented("Deregisters a service from the agent.", subpath="{service}")
@@ -308,7 +314,7 @@ async def deregister_service(context: RequestContext) -> Reply:
     if not context.subpath:
         raise RequestFailed("ServiceID missing")
     context.api.services.remove_service(context.subpath)
-    return DONE
+    return await _reply_when_synced(context)
 
 
 @documented("Starts or ends the maintenance mode of a service.", subpath="{service}", params=("enable", "reason"))
@@ -316,7 +322,7 @@ async def set_service_maintenance(context: RequestContext) -> Reply:
     service_id = context.require_subpath("Missing service ID")
     enable = _parse_enable(context)
     context.api.services.set_service_maintenance(service_id, enable, context.params.get("reason"))
-    return DONE
+    return await _reply_when_synced(context)
 
 
 # --- Checks --------------------------------------------------------------------------------------------------------
@@ -345,7 +351,7 @@ async def register_check(context: RequestContext) -> Reply:
     if context.own_token and not spec.token:
         spec = msgspec.structs.replace(spec, token=context.own_token)
     context.api.services.add_check(spec, permit=await permit_owners(context))
-    return DONE
+    return await _reply_when_synced(context)
 
 
 @documented("Deregisters a check from the agent.", subpath="{check}")
@@ -353,22 +359,22 @@ async def deregister_check(context: RequestContext) -> Reply:
     if not context.subpath:
         raise RequestFailed("CheckID missing")
     context.api.services.remove_check(context.subpath)
-    return DONE
+    return await _reply_when_synced(context)
 
 
 @documented("Sets a TTL check to passing.", subpath="{check}", params=("note",))
 async def set_check_passing(context: RequestContext) -> Reply:
-    return _update_ttl_check(context, PASSING, context.params.get("note"))
+    return await _update_ttl_check(context, PASSING, context.params.get("note"))
 
 
 @documented("Sets a TTL check to warning.", subpath="{check}", params=("note",))
 async def set_check_warning(context: RequestContext) -> Reply:
-    return _update_ttl_check(context, WARNING, context.params.get("note"))
+    return await _update_ttl_check(context, WARNING, context.params.get("note"))
 
 
 @documented("Sets a TTL check to critical.", subpath="{check}", params=("note",))
 async def set_check_critical(context: RequestContext) -> Reply:
-    return _update_ttl_check(context, CRITICAL, context.params.get("note"))
+    return await _update_ttl_check(context, CRITICAL, context.params.get("note"))
 
 
 @documented("Sets the status and output of a TTL check.", subpath="{check}", body=CheckUpdate)
@@ -376,9 +382,9 @@ async def update_check(context: RequestContext) -> Reply:
     update = await context.decode_body(_update_body)
     if update.status not in _STATUSES:
         raise InvalidRequest(f"Invalid check status: '{update.status}'")
-    return _update_ttl_check(context, update.status, update.output)
+    return await _update_ttl_check(context, update.status, update.output)
 
 
-def _update_ttl_check(context: RequestContext, status: str, output: str) -> Reply:
+async def _update_ttl_check(context: RequestContext, status: str, output: str) -> Reply:
     context.api.services.update_ttl(context.subpath, status, output)
-    return DONE
+    return await _reply_when_synced(context)
