@@ -1,6 +1,7 @@
 """Certificate authority on real servers: creation, signatures, rotation, and restored snapshots."""
 
 import logging
+import time
 from pathlib import Path
 from typing import Any
 
@@ -81,6 +82,17 @@ async def test_rotation_wakes_clients_and_keeps_old_ones_working(tmp_path: Path,
         assert (await read_roots(node)).active_root_id != after.active_root_id
         key_text = key.splitlines()[1]
         assert key_text not in f"{before}{after}{leaf}{shown}{caplog.text}"
+
+
+async def test_root_of_the_operator_signs_certificates(tmp_path: Path) -> None:
+    key = certificates.create_key("ec", 256)
+    async with start_cluster(tmp_path, 1, connect_ca=OPTIONS) as cluster:
+        node = cluster.nodes[0]
+        cluster_id = (await read_roots(node)).trust_domain.removesuffix(".consul")
+        root = certificates.create_root(key, cluster_id, 42, time.time_ns(), 10**17)
+        await configure(node, PrivateKey=key, RootCert=root.root_cert)
+        leaf = await sign(node)
+        assert "chain.pem: OK" in verify(tmp_path, root.root_cert, leaf.cert_pem, leaf.valid_before - 1)
 
 
 async def test_refused_settings_change_nothing(tmp_path: Path) -> None:

@@ -169,7 +169,7 @@ class CertificateAuthority:
         async with self._change_lock:
             await self._replica.finish_entry()
             authority, roots = self._read()
-            oldest = time.time_ns() - 2 * parse_settings(authority.config).leaf_ttl
+            oldest = time.time_ns() - 2 * _parse_stored(authority).leaf_ttl
             remaining = [root for root in roots if root.active or (root.rotated_out_at or 0) > oldest]
             if len(remaining) < len(roots):
                 await self._propose(c.CaChange(authority, remaining, authority.version))
@@ -243,7 +243,7 @@ class CertificateAuthority:
     async def sign(self, request: "SigningRequest") -> IssuedCertificate:
         """Sign a certificate for a checked request. Raises `CertificateRateExceeded`."""
         await self._replica.finish_entry()
-        settings = parse_settings(self._read()[0].config)
+        settings = _parse_stored(self._read_settings())
         async with self._signing_limit.acquire(settings.csr_max_per_second, settings.csr_max_concurrent):
             serial = await self._propose(c.CaSerial())
             await self._replica.finish_entry()
@@ -260,6 +260,11 @@ class CertificateAuthority:
 
 def _find_active(roots: Iterable[CaRoot]) -> CaRoot:
     return next(root for root in roots if root.active)
+
+
+def _parse_stored(authority: CaAuthority) -> AuthoritySettings:
+    """Return the settings in use. The key is stored apart from them, but a `RootCert` is valid only together with it."""
+    return parse_settings({**authority.config, PRIVATE_KEY: authority.private_key})
 
 
 def _without_key(config: Mapping[str, Any]) -> dict[str, Any]:
