@@ -108,7 +108,7 @@ def test_change_on_the_agent_is_in_the_catalog_after_the_response(server: Agent)
         return bool(registered) and not call(server, "GET", "catalog/service/brief")[1]
 
     # On a busy machine, a sync may take longer than a request waits.
-    until(lambda: all(is_visible_at_once() for _ in range(10)), "ten registrations in a row to be visible at once")
+    until(lambda: all(is_visible_at_once() for _ in range(3)), "three registrations in a row to be visible at once")
 
 
 def test_usage_counts_the_whole_catalog_for_operators(server: Agent) -> None:

@@ -117,6 +117,20 @@ def test_waiting_request_finds_its_change_in_the_catalog() -> None:
     simulate(scenario())
 
 
+def test_bulk_registration_stops_waiting_for_each_sync() -> None:
+    async def scenario() -> None:
+        catalog = Catalog()
+        async with Agent(catalog) as agent:
+            for number in range(120):
+                agent.local.add_service(ServiceSpec(name=f"s{number}"))
+                await agent.syncer.wait_for_sync()
+            assert len(catalog.services) == 100
+            await asyncio.sleep(1)
+            assert len(catalog.services) == 120
+
+    simulate(scenario())
+
+
 def test_stalled_sync_delays_only_the_first_request() -> None:
     async def scenario() -> None:
         catalog = Catalog()

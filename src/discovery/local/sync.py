@@ -25,6 +25,7 @@ from discovery.model import methods
 from discovery.model.delegate import Delegate
 from discovery.model.deregister_everywhere import MARKER_LIFETIME_SECONDS, build_marker_prefix, parse_marker
 from discovery.model.errors import DiscoveryError, NoLeader
+from discovery.model.rate_limit import TokenBucket
 from discovery.model.records import DirEntry, HealthCheck, Node
 from discovery.model.requests import (
     DeregisterRequest,
@@ -54,6 +55,9 @@ _CONFIRMATION_INTERVAL: Final = 0.5
 """Time for which the catalog is checked often after other agents had wrong information about this one."""
 _MAX_WAIT_SECONDS: Final = 1.0
 """Longest time that a request waits until its change is in the catalog."""
+_WAITS_PER_SECOND: Final = 10.0
+_WAIT_BURST: Final = 100
+"""Limit for such waits. Thousands of registrations in a row take three times as long if each needs a sync of its own."""
 _SCALE_FROM_NODES: Final = 128
 _MAX_STALE_NS: Final = 2 * 10**9
 _MAX_CONCURRENT_PUSHES: Final = 32
@@ -111,6 +115,7 @@ class Syncer:
         self._has_synced = False
         self._next_sync_ended = asyncio.Event()
         """Set at the end of the next sync that starts. A running one may have missed the latest changes."""
+        self._wait_limit = TokenBucket(_WAITS_PER_SECOND, _WAIT_BURST, now=0.0)
         self._is_stalled = False
         """Whether a request has waited in vain since the last successful sync."""
         self._task: asyncio.Task[None] | None = None
@@ -158,7 +163,7 @@ class Syncer:
 
         The agent must remain usable without servers. So the wait is short, and after one timeout there is none until they reply.
         """
-        if not self._dirty or self._is_stalled:
+        if not self._dirty or self._is_stalled or not self._wait_limit.try_acquire(asyncio.get_running_loop().time()):
             return
         try:
             async with asyncio.timeout(_MAX_WAIT_SECONDS):
