@@ -42,9 +42,9 @@ def check_entry_change(call: Call) -> None:
 
 
 def _find_services(value: Any) -> Iterator[str]:
-    """Yield the values of all fields `Service` in an entry, except the services of peers."""
+    """Yield the values of all fields `Service` in an entry."""
     if isinstance(value, Mapping):
-        if isinstance(value.get("Service"), str) and value["Service"] and not value.get("Peer"):
+        if isinstance(value.get("Service"), str) and value["Service"]:
             yield value["Service"]
         for item in value.values():
             yield from _find_services(item)
