@@ -19,6 +19,7 @@ PACKAGES: dict[str, set[str]] = {
     "filters": {"model", "tasks"},
     "connect": {"model"},
     "config_entries": {"model"},
+    "consul_snapshot": {"acl", "config_entries", "connect", "model", "state", "wire"},
     "config": {"connect", "model"},
     "cloud": {"model", "telemetry"},
     "storage": {"raft", "model"},
@@ -26,7 +27,7 @@ PACKAGES: dict[str, set[str]] = {
     "transport": {"wire", "model", "telemetry", "tasks", "tls_handshake"},
     "server": {
         "acl", "connect", "filters", "lazy_imports", "raft", "state", "storage", "transport", "wire", "model", "telemetry",
-        "tasks", "config_entries",
+        "tasks", "config_entries", "consul_snapshot",
     },
     "local": {"acl", "lazy_imports", "model", "telemetry", "tasks"},
     "http": {
@@ -41,7 +42,7 @@ PACKAGES: dict[str, set[str]] = {
         "acl", "cloud", "config", "connect", "dns", "gossip", "grpc", "http", "listeners", "local", "membership", "model", "raft",
         "server", "state", "storage", "tasks", "telemetry", "transport", "watches", "wire", "lazy_imports", "config_entries",
     },
-    "cli": {"acl", "config", "daemon", "model", "server", "wire"},
+    "cli": {"acl", "config", "consul_snapshot", "daemon", "local", "model", "server", "wire"},
     "lazy_imports": set(),
     "tasks": set(),
     "testing": set(),
@@ -80,7 +81,7 @@ LAYERS: dict[str, tuple[str, ...]] = {
 }
 """Modules and folders inside a package. Each may import only those to its right."""
 
-PURE = ("model", "raft", "gossip", "state", "wire", "acl", "connect", "config_entries")
+PURE = ("model", "raft", "gossip", "state", "wire", "acl", "connect", "config_entries", "consul_snapshot")
 IMPURE_MODULES = {
     "aiohttp", "asyncio", "concurrent", "multiprocessing", "os", "pathlib", "select", "selectors", "shutil", "signal", "socket",
     "sqlite3", "ssl", "subprocess", "tempfile", "threading", "time", "uuid", "secrets", "uvloop",

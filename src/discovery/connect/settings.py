@@ -82,6 +82,10 @@ def hide_private_key(config: Mapping[str, Any], *, is_set: bool) -> dict[str, An
     return {**config, PRIVATE_KEY: HIDDEN} if is_set else dict(config)
 
 
+def without_private_key(config: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in config.items() if name.lower() != PRIVATE_KEY.lower()}
+
+
 def parse_settings(config: Mapping[str, Any]) -> AuthoritySettings:
     """Check settings with the names of the HTTP API, whose case does not matter. Raises `InvalidSettings`."""
     values = {name.lower(): value for name, value in config.items()}

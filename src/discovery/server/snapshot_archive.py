@@ -1,9 +1,10 @@
 """Snapshot archives for operators: `consul snapshot save` and `consul snapshot restore`."""
 
 import asyncio
+import logging
 import time
 import uuid
-from collections.abc import AsyncIterable, Callable
+from collections.abc import AsyncIterable, Callable, Iterator
 from typing import BinaryIO
 
 from discovery.acl.permissions import ACL, Access
@@ -14,12 +15,15 @@ from discovery.server.access.guard import Guard
 from discovery.server.replication.replica import Replica
 from discovery.server.replication.snapshots import Snapshots
 from discovery.state.store import StateStore
+from discovery.telemetry import fields
 from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.archive_receiver import ArchiveReceiver
 from discovery.transport.rpc.datacenters import DatacenterForwarder
 from discovery.transport.rpc.forwarder import as_discovery_errors
 from discovery.transport.rpc.snapshots import restore_snapshot, save_snapshot
 from discovery.wire import archive
+
+_log = logging.getLogger(__name__)
 
 
 class SnapshotArchive:
@@ -116,10 +120,7 @@ class SnapshotArchive:
 
     async def _restore_own_state(self, file: BinaryIO) -> None:
         """Write the state to the log in chunks, so that all servers replace it at the same index."""
-        file.seek(0)
-        await asyncio.to_thread(StateStore().load_snapshot, archive.read_state(file))
-        file.seek(0)
-        chunks = archive.read_state(file)
+        chunks = await asyncio.to_thread(_read_valid_state, file)
         restore_id = str(uuid.uuid4())
         async with self._restore_lock:
             chunk: bytes | None = await asyncio.to_thread(next, chunks)
@@ -136,3 +137,18 @@ class SnapshotArchive:
         if not self._replica.leader_address:
             raise NoLeader(self._no_leader_reason())
         return self._replica.leader_address
+
+
+def _read_valid_state(file: BinaryIO) -> Iterator[bytes]:
+    """Check the state of our own or of Consul's archive, and return it in our format. Call this in a thread."""
+    if not archive.is_from_consul(file):
+        StateStore().load_snapshot(archive.read_state(file))
+        file.seek(0)
+        return archive.read_state(file)
+    from discovery.consul_snapshot.conversion import Conversion
+
+    conversion = Conversion(file)
+    StateStore().load_snapshot(conversion.encode())
+    for loss in conversion.describe_losses():
+        _log.warning("part of Consul's snapshot is not restored", extra=fields(part=loss))
+    return conversion.encode()

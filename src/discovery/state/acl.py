@@ -42,7 +42,7 @@ BINDING_RULES: Final = ("acl-binding-rules",)
 ANONYMOUS_SECRET: Final = "anonymous"
 GLOBAL_MANAGEMENT_ID: Final = "00000000-0000-0000-0000-000000000001"
 
-_BOOTSTRAP: Final = "bootstrap"
+BOOTSTRAP: Final = "bootstrap"
 _STEP_MASK: Final = 0xFF
 
 Row = TypeVar("Row", bound=Indexed)
@@ -206,13 +206,13 @@ class AccessControl:
             raise RequestFailed(f"Invalid bootstrap reset index (specified {command.reset_index}, reset index: {index})")
         if command.reset_index != index:
             raise RequestFailed(f"ACL bootstrap no longer allowed (reset index: {index})", status=403)
-        self.bootstrap.put(_BOOTSTRAP, IndexRow(_BOOTSTRAP, self._changes.index))
+        self.bootstrap.put(BOOTSTRAP, IndexRow(BOOTSTRAP, self._changes.index))
         return (yield from self.set(AclSet(tokens=[command.token])))
 
     @property
     def bootstrap_index(self) -> int:
         """State index of the last bootstrap, or 0. A reset must name it."""
-        row = self.bootstrap.rows.get(_BOOTSTRAP)
+        row = self.bootstrap.rows.get(BOOTSTRAP)
         return row.index if row is not None else 0
 
     # --- Reads --------------------------------------------------------------------------------------------------------

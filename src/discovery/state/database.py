@@ -23,7 +23,7 @@ from .snapshot import IndexRow, InvalidSnapshot, RestoreRow, ServiceRow, Snapsho
 from .tables import Changes, Steps, Topics, release_dict
 from .watches import PREFIX
 
-_ALL_KEYS: Final = (PREFIX, "")
+ALL_KEYS: Final = (PREFIX, "")
 """Topic that stores `KVStore.latest_index` in a snapshot."""
 
 
@@ -83,7 +83,7 @@ class Database:
         entries = self.kv.ordered.view()
         key_tombstones, tree_tombstones = self.kv.graveyard.keys.ordered.view(), self.kv.graveyard.trees.ordered.view()
         topics, topic_tombstones = self.topics.indexes.copy(), self.topics.tombstones.copy()
-        topics[_ALL_KEYS] = self.kv.latest_index
+        topics[ALL_KEYS] = self.kv.latest_index
         node_rows = self.catalog.node_rows.view()
         tables: dict[str, dict[Any, Any]] = {
             "nodes": dict(self.catalog.nodes.rows),
@@ -172,5 +172,5 @@ class SnapshotLoader:
 
     def _load_topics(self, rows: list[TopicRow]) -> None:
         topics = {row.topic: row.index for row in rows}
-        self.database.kv.latest_index = topics.pop(_ALL_KEYS, self.database.kv.latest_index)
+        self.database.kv.latest_index = topics.pop(ALL_KEYS, self.database.kv.latest_index)
         self.database.topics.indexes.update(topics)

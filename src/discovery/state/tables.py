@@ -352,9 +352,9 @@ class Topics:
             self.tombstones[topic] = index
 
     def latest_index(self, *topics: Topic) -> int:
-        """Return the state index of the last change to any of `topics`, at least `MIN_INDEX`."""
+        """Return the state index of the last change to any of `topics`, at least that of `START` or `MIN_INDEX`."""
         indexes, tombstones = self.indexes, self.tombstones
-        return max([MIN_INDEX, *(indexes.get(topic) or tombstones.get(topic, MIN_INDEX) for topic in topics)])
+        return max([indexes.get(START, MIN_INDEX), *(indexes.get(topic) or tombstones.get(topic, MIN_INDEX) for topic in topics)])
 
     def read(self, value: T, *topics: Topic) -> QueryResult[T]:
         """Return `value` with the topics it depends on and their latest index."""
@@ -373,3 +373,5 @@ class Topics:
 
 MIN_INDEX: Final = 1
 """State index of data that has never changed. It is not 0, because a blocking query for index 0 returns at once."""
+START: Final = ("start",)
+"""Topic with the lowest index of all reads. Only a state that comes from Consul has it, whose clients know higher indexes."""

@@ -22,6 +22,7 @@ _META, _STATE, _CHECKSUMS = "meta.json", "state.bin", "SHA256SUMS"
 _MEMBERS: Final = (_META, _STATE, _CHECKSUMS)
 _SIZE_LIMITS: Final = {_META: 1 << 20, _STATE: 4 << 30, _CHECKSUMS: 4096}
 """Limits for the members in bytes."""
+_CONSUL_HEADER: Final = b"\x81\xa9LastIndex"
 _CHUNK_BYTES: Final = 256 * 1024
 _MAX_PADDING_BYTES: Final = 64 * 1024
 """Limit for the empty blocks at the end. Tools write up to 10 KiB."""
@@ -83,6 +84,14 @@ def verify(file: BinaryIO) -> ArchiveMeta:
 def read_state(file: BinaryIO) -> Iterator[bytes]:
     """Yield the state of a verified archive in chunks. Only the last one has less than 256 KiB."""
     return (chunk for name, chunk in _read_members(file) if name == _STATE and chunk)
+
+
+def is_from_consul(file: BinaryIO) -> bool:
+    """Return whether Consul wrote the state of an archive, and rewind the file. Raises `RequestFailed`."""
+    file.seek(0)
+    start = next(read_state(file), b"")
+    file.seek(0)
+    return start.startswith(_CONSUL_HEADER)
 
 
 def _parse_checksums(text: bytes) -> dict[str, str]:

@@ -3,6 +3,7 @@
 import io
 import os
 import secrets
+import sys
 from pathlib import Path
 from typing import BinaryIO, Final
 
@@ -14,7 +15,7 @@ from discovery.cli.flags import Arguments
 from discovery.cli.output import FORMAT, format_fields, print_result
 from discovery.cli.values import require_arguments
 from discovery.model.errors import RequestFailed
-from discovery.wire.archive import ArchiveMeta, verify
+from discovery.wire.archive import ArchiveMeta, is_from_consul, verify
 
 _MISSING_FILE: Final = "Missing FILE argument"
 _GAP: Final = 6
@@ -49,8 +50,24 @@ def _inspect(args: Arguments) -> None:
     require_arguments(1, args.positional, _MISSING_FILE)
     with _open(args.positional[0]) as file:
         meta = _verify(file)
+        report = _report_conversion(file)
     fields = {"ID": meta.id, "Size": meta.size, "Index": meta.index, "Term": meta.term, "Version": meta.version}
-    print_result(args, format_fields(((name, str(value)) for name, value in fields.items()), _GAP) + "\n", fields)
+    print_result(args, format_fields(((name, str(value)) for name, value in fields.items()), _GAP) + "\n", fields | report)
+
+
+def _report_conversion(file: BinaryIO) -> dict[str, object]:
+    """Return what a restore takes over from an archive of Consul, and print it to stderr. Empty for our own archives."""
+    try:
+        if not is_from_consul(file):
+            return {}
+        from discovery.cli.migration.report import format_conversion
+        from discovery.consul_snapshot.conversion import Conversion
+
+        conversion = Conversion(file)
+    except RequestFailed as error:
+        raise CommandError(f"Error verifying snapshot: {error}") from None
+    print(f"Consul wrote this snapshot. Our servers convert it in a restore.\n{format_conversion(conversion)}\n", file=sys.stderr)
+    return {"TakenOver": conversion.count_rows(), "NotTakenOver": conversion.describe_losses()}
 
 
 def _open(path: str) -> BinaryIO:
@@ -72,7 +89,8 @@ def _restore(args: Arguments) -> None:
     name = args.positional[0]
     with _open(name) as archive, error_context("Error restoring snapshot"):
         create_client(args).put("/v1/snapshot", archive)
-    print_result(args, "Restored snapshot", {"File": name})
+        report = _report_conversion(archive)
+    print_result(args, "Restored snapshot", {"File": name} | report)
 
 
 SNAPSHOT: Final = Group(

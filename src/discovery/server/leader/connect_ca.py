@@ -23,6 +23,7 @@ from discovery.connect.settings import (
     InvalidSettings,
     find_unknown,
     parse_settings,
+    without_private_key,
 )
 from discovery.model import commands as c
 from discovery.model.connect import CaAuthority, CaConfiguration, CaRoot, IssuedCertificate
@@ -137,7 +138,9 @@ class CertificateAuthority:
         config = {**SHOWN_DEFAULTS, **self._options.config}
         cluster_id = str(config.pop(_CLUSTER_ID, "") or uuid.uuid4())
         has_key = bool(parse_settings(config).private_key)
-        authority = CaAuthority(cluster_id=cluster_id, provider=PROVIDER, config=_without_key(config), has_configured_key=has_key)
+        authority = CaAuthority(
+            cluster_id=cluster_id, provider=PROVIDER, config=without_private_key(config), has_configured_key=has_key
+        )
         await self._propose(c.CaChange(authority, [], 0))
 
     async def _create_first_root(self) -> None:
@@ -200,7 +203,7 @@ class CertificateAuthority:
             settings = parse_settings(config)
             authority = replace(
                 current,
-                config=_without_key(config),
+                config=without_private_key(config),
                 has_configured_key=bool(settings.private_key),
                 force_without_cross_signing=configuration.force_without_cross_signing,
             )
@@ -265,10 +268,6 @@ def _find_active(roots: Iterable[CaRoot]) -> CaRoot:
 def _parse_stored(authority: CaAuthority) -> AuthoritySettings:
     """Return the settings in use. The key is stored apart from them, but a `RootCert` is valid only together with it."""
     return parse_settings({**authority.config, PRIVATE_KEY: authority.private_key})
-
-
-def _without_key(config: Mapping[str, Any]) -> dict[str, Any]:
-    return {name: value for name, value in config.items() if name.lower() != PRIVATE_KEY.lower()}
 
 
 # --- Work with keys, for threads --------------------------------------------------------------------------------------

@@ -1,0 +1,146 @@
+"""Conversion of a whole snapshot. All rows keep their indexes, so that check-and-set continues to work."""
+
+from collections import Counter, defaultdict
+from collections.abc import Iterator
+from functools import partial
+from typing import Any, BinaryIO, Final
+
+from msgspec.structs import replace
+
+from discovery.acl.identities import BUILTIN_POLICIES
+from discovery.acl.rules import InvalidRules, parse
+from discovery.connect.settings import PROVIDER, InvalidSettings, parse_settings, without_private_key
+from discovery.model.connect import CaAuthority, CaConfiguration
+from discovery.model.records import CONSUL_SERVICE, CRITICAL, SERF_CHECK_ID
+from discovery.state.database import ALL_KEYS
+from discovery.state.lookup import fold
+from discovery.state.snapshot import SECTIONS, IndexRow, Snapshot, TopicRow
+from discovery.state.tables import START
+from discovery.wire import archive
+
+from .records import split_records
+from .rows import CA_KEYS, CA_SETTINGS, ConvertedRecord, convert_record
+
+_INDEX_MARGIN: Final = 1000
+"""Distance of our first state index from Consul's last one. Blocking queries with any index of Consul then return at once."""
+
+_LABELS: Final = {
+    "nodes": "Nodes",
+    "services": "Services",
+    "checks": "Checks",
+    "kv": "Keys",
+    "sessions": "Sessions",
+    "queries": "Prepared queries",
+    "config_entries": "Configuration entries",
+    "intentions": "Intentions",
+    "acl_tokens": "ACL tokens",
+    "acl_policies": "ACL policies",
+    "acl_roles": "ACL roles",
+    "acl_auth_methods": "Auth methods",
+    "acl_binding_rules": "Binding rules",
+    "ca_roots": "Root certificates",
+}
+
+
+class Conversion:
+    """Converted state of the Consul archive in `file`. Raises `RequestFailed` if the archive is damaged.
+
+    Records that are unchanged since the conversion `previous` are not decoded again.
+    """
+
+    def __init__(self, file: BinaryIO, previous: "Conversion | None" = None) -> None:
+        file.seek(0)
+        self.meta = archive.verify(file)
+        self.sections: defaultdict[str, list[Any]] = defaultdict(list)
+        self.losses: Counter[str] = Counter()
+        """Data that is not taken over, with the number of occurrences."""
+        self.failed_nodes: list[str] = []
+        """Nodes whose agent has failed. The leader removes them until they join again."""
+        self._records: dict[bytes, ConvertedRecord] = {}
+        file.seek(0)
+        self._read(file, previous._records if previous is not None else {})
+        self._remove_membership()
+        self._create_authority()
+        self._check_policies()
+
+    def count_rows(self) -> dict[str, int]:
+        """Return the numbers of the objects that are taken over, by their label."""
+        return {label: len(self.sections[name]) for name, label in _LABELS.items() if self.sections[name]}
+
+    def describe_losses(self) -> list[str]:
+        return [text if count == 1 else f"{text}, {count} times" for text, count in sorted(self.losses.items())]
+
+    def encode(self) -> Iterator[bytes]:
+        """Yield the state in our format."""
+        index = self.meta.index + _INDEX_MARGIN
+        sections = self.sections | {
+            "topics": [TopicRow(START, index), TopicRow(ALL_KEYS, index)],
+            # This tombstone raises the index of all prefixes and missing keys, and so replaces those of Consul.
+            "tree_tombstones": [IndexRow("", index)],
+        }
+        return Snapshot(index, {name: partial(sections.__getitem__, name) for name, _ in SECTIONS.values()}).chunks()
+
+    def _read(self, file: BinaryIO, known: dict[bytes, ConvertedRecord]) -> None:
+        for record in split_records(archive.read_state(file)):
+            converted = self._records[record] = known.get(record) or convert_record(record)
+            for section, row in converted.rows:
+                self.sections[section].append(row)
+            for loss in converted.losses:
+                self.losses[loss] += 1
+        self.sections["kv"].sort(key=lambda entry: entry.key)
+
+    def _remove_membership(self) -> None:
+        """Remove Consul's servers, and the checks `serfHealth`: the leader deregisters nodes with one that are not members yet.
+
+        Failed nodes keep the check, because their services would be healthy without it.
+        """
+        sections = self.sections
+        servers = {fold(row.node) for row in sections["services"] if row.service.id == CONSUL_SERVICE}
+        sections["services"] = [row for row in sections["services"] if row.service.id != CONSUL_SERVICE]
+        sections["checks"] = [row for row in sections["checks"] if row.check_id != SERF_CHECK_ID or row.status == CRITICAL]
+        self.failed_nodes = [row.node for row in sections["checks"] if row.check_id == SERF_CHECK_ID]
+        unused = servers - {fold(row.node) for name in ("services", "checks", "sessions") for row in sections[name]}
+        for name in ("nodes", "coordinates"):
+            sections[name] = [row for row in sections[name] if fold(row.node) not in unused]
+
+    def _create_authority(self) -> None:
+        roots = self.sections.pop("ca_roots", [])
+        active = next((root for root in roots if root.active), None)
+        if active is None:
+            return
+        private_key = dict(self.sections[CA_KEYS]).get(active.root_cert.strip(), "")
+        try:
+            authority = _build_authority(next(iter(self.sections[CA_SETTINGS]), CaConfiguration()), private_key)
+        except InvalidSettings as error:
+            self.losses[f"certificate authority, so the servers create a new one ({error})"] += 1
+            return
+        self.sections |= {"ca_roots": roots, "ca_authority": [authority]}
+
+    def _check_policies(self) -> None:
+        builtin = {policy.id: policy.rules for policy in BUILTIN_POLICIES}
+        policies = self.sections["acl_policies"]
+        policies[:] = [replace(policy, rules=builtin.get(policy.id, policy.rules)) for policy in policies]
+        for policy in policies:
+            try:
+                parse(policy.rules, strict=False)
+            except InvalidRules as error:
+                self.losses[f"permissions of all tokens with the policy {policy.name!r}, which cannot be read: {error}"] += 1
+
+
+def _build_authority(settings: CaConfiguration, private_key: str) -> CaAuthority:
+    if settings.provider != PROVIDER:
+        raise InvalidSettings(f"{settings.provider!r} is not supported")
+    if not private_key:
+        raise InvalidSettings("the key of the root certificate is not in this datacenter")
+    config = settings.config or {}
+    return CaAuthority(
+        cluster_id=settings.cluster_id,
+        provider=PROVIDER,
+        config=without_private_key(config),
+        private_key=private_key,
+        has_configured_key=bool(parse_settings(config).private_key),
+        force_without_cross_signing=settings.force_without_cross_signing,
+        create_index=settings.create_index,
+        modify_index=settings.modify_index,
+        version=settings.modify_index,
+    )

@@ -1,0 +1,83 @@
+"""Conversion of an unpacked Go struct to one of our structs, with a list of the fields that ours lacks."""
+
+from collections.abc import Hashable
+from functools import cache
+from typing import Any, Final, TypeVar, cast
+
+import msgpack
+from msgspec import inspect
+
+from discovery.model.timestamp import Timestamp
+from discovery.wire.go_msgpack import make_fallback_decoder
+from discovery.wire.go_time import ZERO_TIME
+
+T = TypeVar("T")
+GoStruct = dict[bytes, Any]
+"""Unpacked struct. Its names and texts are still bytes."""
+
+_DERIVED: Final = frozenset({b"Hash", b"TemplateID"})
+"""Fields that Consul computes from the others."""
+_TIME_SUFFIXES: Final = ("CreatedAt", "UpdatedAt", "CreateTime", "UpdateTime", "TransitionTime")
+"""Ends of the names of times, which some of our structs store as text."""
+
+_get_decoder: Final = cache(make_fallback_decoder)
+_get_type_info: Final = cache(inspect.type_info)
+
+
+def convert_struct(value: GoStruct, struct_type: type[T], unknown: list[str]) -> T:
+    """Convert `value`, and append the paths of the fields that are set but unknown to `unknown`. Raises `ValueError`."""
+    key = cast(Hashable, struct_type)
+    known = _select(value, _get_type_info(key), struct_type.__name__, unknown)
+    return cast(T, _get_decoder(key)(msgpack.packb(known)))
+
+
+def quote(text: bytes) -> str:
+    """Return a name for a report, with escapes for everything but printable ASCII."""
+    return repr(text[:200])[1:]
+
+
+def _select(value: Any, info: inspect.Type, path: str, unknown: list[str]) -> Any:
+    """Return the parts of `value` that are set and that the type has."""
+    if isinstance(info, inspect.UnionType):
+        info = info.types[0]
+    if type(value) is dict:
+        if isinstance(info, inspect.StructType):
+            return _select_fields(value, info.cls, path, unknown)
+        return {key: _select(item, getattr(info, "value_type", info), path, unknown) for key, item in value.items()}
+    if type(value) is list:
+        return [_select(item, getattr(info, "item_type", info), path, unknown) for item in value]
+    if isinstance(info, inspect.StrType) and path.endswith(_TIME_SUFFIXES):
+        return str(Timestamp.from_go(value))
+    # Go stores all numbers of free-form settings as floats.
+    return int(value) if type(value) is float and value.is_integer() and abs(value) < 2**53 else value
+
+
+def _select_fields(value: GoStruct, struct_type: Hashable, path: str, unknown: list[str]) -> GoStruct:
+    fields, selected = _get_fields(struct_type), {}
+    for name, item in value.items():
+        field = fields.get(name.lower())
+        if field is None:
+            if name not in _DERIVED and not _is_unset(name, item):
+                unknown.append(f"{path}.{quote(name)[1:-1]}")
+        elif item is not None and (not _is_unset(name, item) or _has_meaningful_zero(field.type)):
+            selected[field.encode_name.encode()] = _select(item, field.type, f"{path}.{field.encode_name}", unknown)
+    return selected
+
+
+@cache
+def _get_fields(struct_type: Hashable) -> dict[bytes, inspect.Field]:
+    info = cast(inspect.StructType, _get_type_info(struct_type))
+    return {field.encode_name.lower().encode(): field for field in info.fields}
+
+
+def _has_meaningful_zero(info: inspect.Type) -> bool:
+    """Return whether zero differs from an absent value, as in a map, or in an optional number or value."""
+    if isinstance(info, inspect.UnionType):
+        return not isinstance(info.types[0], inspect.CustomType | inspect.StructType | inspect.StrType)
+    return isinstance(info, inspect.DictType)
+
+
+def _is_unset(name: bytes, value: Any) -> bool:
+    if type(value) is dict:
+        return all(_is_unset(*item) for item in value.items())
+    return not value or value == ZERO_TIME or (value == b"default" and name.endswith((b"Namespace", b"Partition")))
