@@ -25,6 +25,7 @@ COMMANDS: Final[Mapping[str, LazyCommand]] = {
     "logout": LazyCommand("login:LOGOUT", "Deletes a token that `login` created"),
     "maint": LazyCommand("maint:MAINT", "Enables and disables maintenance mode"),
     "members": LazyCommand("members:MEMBERS", "Lists the members of the gossip pool"),
+    "migrate": LazyCommand("migrate:MIGRATE", "Moves a running cluster to discovery"),
     "monitor": LazyCommand("monitor:MONITOR", "Streams the log of the agent"),
     "operator": LazyCommand("operator:OPERATOR", "Manages the servers: Raft peers and autopilot"),
     "reload": LazyCommand("info:RELOAD", "Reloads the configuration of the agent"),

@@ -67,9 +67,13 @@ _LEAVE_TIMEOUT_SECONDS: Final = 15.0
 
 
 class Agent:
-    """One agent. `loaded` is its configuration, and `sources` is where a reload reads it again."""
+    """One agent. `loaded` is its configuration, and `sources` is where a reload reads it again.
 
-    def __init__(self, sources: Sources, loaded: LoadedConfig, logs: Logs) -> None:
+    With `is_standby`, a Consul agent still owns the node: this one neither runs checks nor changes the services of the node.
+    """
+
+    def __init__(self, sources: Sources, loaded: LoadedConfig, logs: Logs, *, is_standby: bool = False) -> None:
+        self._is_standby = is_standby
         self._sources = sources
         self._loaded = loaded
         self._options = loaded.options
@@ -251,7 +255,8 @@ class Agent:
         self._cleanup.push_async_callback(self._gossip.stop)
         await self._gossip.start(self._mode, self._events, on_claim_refuted=self._syncer.confirm_registration)
         self._mode.on_gossip_started()
-        self._start_local_state()
+        if not self._is_standby:
+            self._start_local_state()
         await self._start_listeners()
         self._certificate_monitor.start()
         self._cleanup.push_async_callback(self._certificate_monitor.stop)

@@ -32,8 +32,8 @@ from .keyring import KeyringError
 _log = logging.getLogger(__name__)
 
 
-def run_agent(sources: Sources, loaded: LoadedConfig) -> int:
-    """Run an agent until it ends, and return the exit status."""
+def run_agent(sources: Sources, loaded: LoadedConfig, *, is_standby: bool = False) -> int:
+    """Run an agent until it ends, and return the exit status. `Agent` explains `is_standby`."""
     print("==> Starting Consul agent...", flush=True)
     try:
         logs = Logs(settings.log_options(loaded.options), redact=Redactor(loaded.secrets))
@@ -42,7 +42,7 @@ def run_agent(sources: Sources, loaded: LoadedConfig) -> int:
         return 1
     configure_collector()
     try:
-        return uvloop.run(_Process(sources, loaded, logs).run())
+        return uvloop.run(_Process(sources, loaded, logs).run(is_standby=is_standby))
     except Exception:
         # The traceback of the interpreter could contain secrets. The log hides them.
         _log.critical("agent stopped by an unexpected error", exc_info=True)
@@ -61,10 +61,10 @@ class _Process:
         """Set when the agent can leave, reload and show metrics. Signals that arrive earlier wait for it."""
         self._tasks = BackgroundTasks()
 
-    async def run(self) -> int:
+    async def run(self, *, is_standby: bool) -> int:
         options = self._loaded.options
         open_files.raise_limit()
-        agent = self._agent = Agent(self._sources, self._loaded, self._logs)
+        agent = self._agent = Agent(self._sources, self._loaded, self._logs, is_standby=is_standby)
         self._handle_signals()
         startup_signals.release()
         try:

@@ -101,7 +101,9 @@ class Reconciler:
         names = {member.name.lower() for member in members}
         pauses = Pauses()
         nodes = await join_in_steps(self._store.catalog_reads.nodes(None).value)
-        for name in [node.node for node in nodes if node.node.lower() not in names]:
+        # After a restart of all servers, a majority can elect a leader before the others have joined.
+        server_ids = self._replica.configuration.ids()
+        for name in [node.node for node in nodes if node.node.lower() not in names and node.id not in server_ids]:
             await pauses.pause_if_due()
             if self._serf_status(name) is not None:
                 self._log.info("deregistering node that is not a member", extra=fields(node=name))

@@ -1,0 +1,44 @@
+"""Waiting for other processes."""
+
+import math
+import socket
+import time
+from collections.abc import Callable
+from typing import Final
+
+from discovery.cli.client import RequestError
+from discovery.cli.errors import CommandError
+
+TIMEOUT_SECONDS: Final = 120.0
+"""Limit for everything that needs no action of the operator."""
+_INTERVAL_SECONDS: Final = 0.02
+_CONNECT_SECONDS: Final = 2.0
+
+
+def wait_until(is_done: Callable[[], object], what: str, *, needs_operator: bool = False) -> None:
+    """Call `is_done` until its result is true, also after failed requests. `what` completes "waited for". Raises `CommandError`."""
+    deadline = math.inf if needs_operator else time.monotonic() + TIMEOUT_SECONDS
+    last_error = ""
+    while time.monotonic() < deadline:
+        try:
+            if is_done():
+                return
+        except RequestError as error:
+            last_error = f": {error}"
+        time.sleep(_INTERVAL_SECONDS)
+    raise CommandError(f"waited {TIMEOUT_SECONDS:g} s for {what}{last_error}")
+
+
+def probe(address: str) -> OSError | None:
+    """Return why a TCP connection to `host:port` fails, or None if it succeeds."""
+    host, _, port = address.rpartition(":")
+    try:
+        socket.create_connection((host.strip("[]"), int(port)), _CONNECT_SECONDS).close()
+    except OSError as error:
+        return error
+    return None
+
+
+def is_closed(address: str) -> bool:
+    """Return whether no process listens at `host:port`. A timeout does not prove that."""
+    return isinstance(probe(address), ConnectionRefusedError)

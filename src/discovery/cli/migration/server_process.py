@@ -1,0 +1,73 @@
+"""Program of a server that a migration starts: an agent with some replaced options.
+
+It has the flags of `agent`. It imports its modules, prints a line, and waits for its `Overrides` on stdin. So the time of the
+imports is not part of the interruption.
+"""
+
+import sys
+from collections.abc import Sequence
+
+import msgspec
+from msgspec.structs import replace
+
+from discovery.cli.commands.agent import FLAGS, create_sources
+from discovery.cli.flags import CommandHelp, parse
+from discovery.config.load import load
+from discovery.config.options import ListenAddresses, Options, Ports
+
+LOADED_LINE = "==> Waiting for the migration to start this server"
+
+
+class Overrides(msgspec.Struct, frozen=True, kw_only=True):
+    """Differences from the configuration.
+
+    `socket_path` is an additional listener of the HTTP API. `node_id` is that of the replaced Consul server, if there is one.
+    While that server occupies the configured ports, this one uses `temporary_port` for Raft, and the next port for gossip.
+    """
+
+    socket_path: str
+    joins: tuple[str, ...]
+    size: int
+    node_id: str = ""
+    temporary_port: int = 0
+
+
+def apply_overrides(options: Options, overrides: Overrides) -> Options:
+    listener = f"unix://{overrides.socket_path}"
+    options = replace(
+        options,
+        addresses=replace(options.addresses, http=(*options.addresses.http, listener)),
+        bootstrap=False,
+        bootstrap_expect=overrides.size,
+        retry_join=overrides.joins,
+        retry_interval=1.0,
+        retry_max=0,
+        start_join=(),
+        start_join_wan=(),
+        retry_join_wan=(),
+    )
+    if overrides.node_id:
+        # Clients wait for the election after the change of the ports.
+        options = replace(options, node_id=overrides.node_id, performance=replace(options.performance, raft_multiplier=1))
+    if port := overrides.temporary_port:
+        ports = Ports(server=port, serf_lan=port + 1, serf_wan=-1, dns=-1, http=-1)
+        options = replace(options, ports=ports, addresses=ListenAddresses(http=(listener,)), pid_file="")
+    return options
+
+
+def main(arguments: Sequence[str]) -> int:
+    from discovery.daemon.run import run_agent
+
+    sources = create_sources(parse(CommandHelp("agent [options]"), FLAGS, arguments))
+    loaded = load(sources)
+    print(LOADED_LINE, flush=True)
+    message = sys.stdin.buffer.read()
+    if not message:
+        return 1
+    overrides = msgspec.json.decode(message, type=Overrides)
+    loaded = replace(loaded, options=apply_overrides(loaded.options, overrides))
+    return run_agent(sources, loaded, is_standby=bool(overrides.temporary_port))
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))
