@@ -59,7 +59,7 @@ class ConsulCluster:
         """Use the cluster during the block, and check afterwards that nothing is lost."""
         real, ours = self.clients
         writers = {client: create_writer(client) for client in self.clients}
-        locks = real.http("GET", "/v1/kv/locks?recurse")
+        locks = until(lambda: real.http("GET", "/v1/kv/locks?recurse"), "the locks")
 
         def finds_services(_: int) -> bool:
             return {"real", "ours"} <= {each["Node"]["Node"] for each in real.http("GET", "/v1/health/service/web?passing&stale")}

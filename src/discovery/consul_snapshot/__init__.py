@@ -1,5 +1,5 @@
 """Conversion of Consul's snapshots to our format.
 
-`records.py` splits the state into records, `fields.py` fits a record to one of our structs, and `conversion.py` decides what is
-taken over. Source: snapshots that Consul wrote.
+`records.py` splits the state into records, `rows.py` and `fields.py` convert one record, and `conversion.py` the whole state.
+`difference.py` finds the changes between two states. Source: snapshots that Consul wrote.
 """

@@ -18,7 +18,7 @@ from discovery.state.snapshot import SECTIONS, IndexRow, Snapshot, TopicRow
 from discovery.state.tables import START
 from discovery.wire import archive
 
-from .records import split_records
+from .records import identify_record, split_records
 from .rows import CA_KEYS, CA_SETTINGS, ConvertedRecord, convert_record
 
 _INDEX_MARGIN: Final = 1000
@@ -72,8 +72,12 @@ class Conversion:
 
     def encode(self) -> Iterator[bytes]:
         """Yield the state in our format."""
+        return self.encode_sections(self.sections)
+
+    def encode_sections(self, sections: dict[str, list[Any]]) -> Iterator[bytes]:
+        """Yield a snapshot with the given rows and the index of this state."""
         index = self.meta.index + _INDEX_MARGIN
-        sections = self.sections | {
+        sections = defaultdict(list, sections) | {
             "topics": [TopicRow(START, index), TopicRow(ALL_KEYS, index)],
             # This tombstone raises the index of all prefixes and missing keys, and so replaces those of Consul.
             "tree_tombstones": [IndexRow("", index)],
@@ -82,7 +86,8 @@ class Conversion:
 
     def _read(self, file: BinaryIO, known: dict[bytes, ConvertedRecord]) -> None:
         for record in split_records(archive.read_state(file)):
-            converted = self._records[record] = known.get(record) or convert_record(record)
+            key = identify_record(record)
+            converted = self._records[key] = known.get(key) or convert_record(record)
             for section, row in converted.rows:
                 self.sections[section].append(row)
             for loss in converted.losses:

@@ -5,6 +5,7 @@ from enum import IntEnum
 from typing import Final
 
 import msgpack
+import msgspec
 
 from discovery.state.snapshot import InvalidSnapshot
 
@@ -50,6 +51,32 @@ _NAMES: Final = {member.value: member.name.lower().replace("_", " ") for member 
 
 def describe_type(number: int) -> str:
     return f"record of type {number} ({_NAMES.get(number, 'unknown')})"
+
+
+class _Registration(msgspec.Struct, rename="pascal", gc=False):
+    node: msgspec.Raw
+    service: msgspec.Raw
+    check: msgspec.Raw
+    partition: msgspec.Raw = msgspec.Raw()
+    peer_name: msgspec.Raw = msgspec.Raw()
+
+
+_registration_decoder: Final = msgspec.msgpack.Decoder(_Registration)
+
+
+def identify_record(record: bytes) -> bytes:
+    """Return a key that is equal only for records with the same content, and usually stays the same in the next snapshot.
+
+    Services and checks repeat the maps of their node, which Go writes in random order. The key leaves these out.
+    """
+    if record[0] != RecordType.REGISTRATION:
+        return record
+    try:
+        parts = _registration_decoder.decode(record[1:])
+    except (ValueError, RecursionError):
+        return record
+    is_node = len(parts.service) == len(parts.check) == 1
+    return record if is_node else b"".join((record[:1], *msgspec.structs.astuple(parts)))
 
 
 def split_records(chunks: Iterable[bytes]) -> Iterator[bytes]:

@@ -117,9 +117,16 @@ class Folder(Generic[T]):
             if path.is_file() and not path.suffix and (record := self._read(path)) is not None:
                 yield record
 
+    def _decode(self, data: bytes) -> T:
+        try:
+            return self._decoder.decode(data)
+        except msgspec.ValidationError:
+            # Consul writes null for a service without tags.
+            return self._decoder.decode(data.replace(b'"Tags":null', b'"Tags":[]', 1))
+
     def _read(self, path: Path) -> T | None:
         try:
-            return self._decoder.decode(path.read_bytes())
+            return self._decode(path.read_bytes())
         except (OSError, msgspec.DecodeError, ValueError) as error:
             _log.error(
                 "damaged registration file was renamed to .corrupt, register the service or check again",

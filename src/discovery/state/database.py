@@ -19,7 +19,17 @@ from .kv import KVStore
 from .prepared_queries import PreparedQueries
 from .service_intentions import ServiceIntentions
 from .session import Sessions, SessionTable
-from .snapshot import IndexRow, InvalidSnapshot, RestoreRow, ServiceRow, Snapshot, SnapshotReader, TopicRow, iterate_sorted
+from .snapshot import (
+    IndexRow,
+    InvalidSnapshot,
+    RestoreRow,
+    ScopeRow,
+    ServiceRow,
+    Snapshot,
+    SnapshotReader,
+    TopicRow,
+    iterate_sorted,
+)
 from .tables import Changes, Steps, Topics, release_dict
 from .watches import PREFIX
 
@@ -111,6 +121,7 @@ class Database:
                     map(with_status_time, rows.checks, rows.status_times) for rows in node_rows.rows()
                 ),
                 "restore": lambda: restore,
+                "scope": tuple,
                 **{name: _sorted_rows(rows) for name, rows in tables.items()},
             },
             views=(entries, key_tombstones, tree_tombstones, node_rows),
@@ -128,6 +139,8 @@ class SnapshotLoader:
         self.database = Database(changes)
         self.restore: list[RestoreRow] = []
         """Received chunks of a restore that was unfinished when the snapshot was taken."""
+        self.scopes: list[ScopeRow] = []
+        """Rows that a partial snapshot replaces. Empty for a whole snapshot."""
         self._reader = SnapshotReader(self._load_rows)
         self._section_loaders: Final = self._make_section_loaders()
 
@@ -168,6 +181,7 @@ class SnapshotLoader:
             **database.acl.loaders(),
             **database.connect_ca.loaders(),
             "restore": self.restore.extend,
+            "scope": self.scopes.extend,
         }
 
     def _load_topics(self, rows: list[TopicRow]) -> None:

@@ -91,6 +91,13 @@ class RestoreRow(msgspec.Struct, frozen=True, gc=False):
     data: bytes
 
 
+class ScopeRow(msgspec.Struct, frozen=True):
+    """Mark of a partial snapshot. It replaces only these keys and nodes (folded), and all sessions, queries and coordinates."""
+
+    keys: list[str]
+    nodes: list[str]
+
+
 SECTIONS: Final[Mapping[int, tuple[str, Any]]] = {
     1: ("topics", TopicRow),
     2: ("kv", DirEntry),
@@ -115,6 +122,7 @@ SECTIONS: Final[Mapping[int, tuple[str, Any]]] = {
     21: ("acl_bootstrap", IndexRow),
     22: ("ca_roots", CaRoot),
     23: ("ca_authority", CaAuthority),
+    24: ("scope", ScopeRow),
 }
 """Name and row type of each section by its number. The order is the order in the snapshot.
 

@@ -57,6 +57,7 @@ from .database import Database, SnapshotLoader
 from .discovery_chain import ChainFormat, ConfigEntry
 from .intentions import ServiceName
 from .lookup import fold
+from .partial_restore import restore_scope
 from .snapshot import InvalidSnapshot, RestoreRow, Snapshot
 from .tables import Changes, Steps
 from .txn import Txn, TxnOutcome
@@ -526,6 +527,14 @@ class StateStore:
         self._feed.reset(self.index)
         return _notify_and_release(self.watches.fire_all(), replaced)
 
+    def _restore_partially(self, loader: SnapshotLoader) -> Steps[None]:
+        self._restore = None
+        self._changes.index = self.index
+        for scope in loader.scopes:
+            yield from restore_scope(self._database, loader.database, scope, self.index)
+        self._feed.reset(self.index)
+        yield from _notify_and_release(self.watches.fire_all(), loader.database)
+
     def _continue_restore(self, restore: "_PendingRestore | None", restore_id: str) -> "_PendingRestore":
         """Return `restore`, or a new one if it has a different id."""
         if restore is not None and restore.restore_id == restore_id:
@@ -543,7 +552,8 @@ class StateStore:
             raise
         if index is not None:
             self.index = max(self.index, index)
-            yield from self._replace_database(restore.loader.database)
+            loader = restore.loader
+            yield from self._restore_partially(loader) if loader.scopes else self._replace_database(loader.database)
             while restore.chunks:
                 restore.chunks.pop()
                 yield

@@ -105,7 +105,7 @@ MIGRATE: Final = Group(
                 Flag("writers-stopped", FlagType.BOOL, "Whether no program writes to Consul. Required for a single server."),
                 Flag(
                     "stop-command",
-                    help="Shell command that stops the Consul server {name} at {host}, such as `ssh {host} systemctl stop consul`. "
+                    help="Shell command that stops the Consul server {name}, such as `ssh {host} systemctl stop consul`. "
                     "Default: you stop each server when this command tells you to.",
                 ),
                 Flag("start-command", help="Shell command that starts a Consul server again if the migration is undone."),

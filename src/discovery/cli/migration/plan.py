@@ -74,7 +74,7 @@ def _check_same_identity(plan: Plan, replaced: RaftServer) -> Iterator[str]:
     if plan.options.node_id.lower() not in ("", replaced.id):
         yield f"node_id differs from that of {replaced.node}: remove it from the configuration."
     if not (plan.consul_data_dir / "serf").is_dir():
-        yield f'Consul\'s data_dir "{plan.consul_data_dir}" is not here: run this command where Consul runs, in the same directory.'
+        yield f'Consul\'s data_dir "{plan.consul_data_dir}" is not here: run this command in its working directory.'
 
 
 def _check_own_identity(plan: Plan) -> Iterator[str]:
@@ -101,7 +101,7 @@ def _check_protection(plan: Plan) -> Iterator[str]:
     elif has_acls and options.acl.default_policy != default_policy:
         yield f'acl.default_policy differs: set it to "{default_policy}", as in Consul.'
     if has_acls and options.primary_datacenter not in ("", options.datacenter):
-        yield 'This is a secondary datacenter with ACLs, which this command cannot move: use "snapshot save" and "snapshot restore".'
+        yield 'This command cannot move a secondary datacenter with ACLs: use "snapshot save" and "snapshot restore".'
     if any(server.tags.get("use_tls") == "1" for server in servers) and not options.tls.internal_rpc.cert_file:
         yield "Consul's servers use TLS: set ca_file, cert_file and key_file, with a certificate of the same authority."
 

@@ -16,7 +16,7 @@ _CONNECT_SECONDS: Final = 2.0
 
 
 def wait_until(is_done: Callable[[], object], what: str, *, needs_operator: bool = False) -> None:
-    """Call `is_done` until its result is true, also after failed requests. `what` completes "waited for". Raises `CommandError`."""
+    """Call `is_done` until its result is true, also after failed requests. Raises `CommandError`, which names `what`."""
     deadline = math.inf if needs_operator else time.monotonic() + TIMEOUT_SECONDS
     last_error = ""
     while time.monotonic() < deadline:

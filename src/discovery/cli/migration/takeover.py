@@ -6,7 +6,7 @@ The leader is stopped last. Without its followers it cannot commit, so that its 
 import shlex
 import subprocess
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from discovery.cli.client import Client
 from discovery.cli.errors import CommandError
 from discovery.consul_snapshot.conversion import Conversion
+from discovery.consul_snapshot.difference import encode_difference
 from discovery.model.records import RaftServer
 from discovery.wire import archive
 
@@ -50,12 +51,13 @@ class Takeover:
             secret = acl.tokens.master or client.with_token("").put("/v1/acl/bootstrap").json()["SecretID"]
             client = client.with_token(secret)
             self._server.wait_until(lambda: client.get("/v1/acl/policies", {"stale": True}), "the management token")
-        self._restore(client, self._conversion)
+        self._restore(client, self._conversion, self._conversion.encode())
         self._server.wait_until(lambda: self._server.client.get("/v1/agent/self"), "Consul's tokens")
 
     def rehearse(self) -> float:
         """Copy as after the stop of the followers, and return the seconds that it takes."""
         self._find_roles()
+        self._copy_again()
         started = time.monotonic()
         self._copy_again()
         return time.monotonic() - started
@@ -63,6 +65,9 @@ class Takeover:
     def stop_writes(self) -> None:
         """Have all followers stopped, and copy the final state."""
         self._find_roles()
+        # This discards what the operator has written to the new servers to try them.
+        self._copy_again(is_complete=True)
+        self._copy_again()
         self._term = self._consul.read_raft_status().last_term
         # Consul continues to work with these followers, so the others can take their time to stop.
         needed = [server for server in self._followers if server.voter][: sum(server.voter for server in self._plan.servers) // 2]
@@ -123,14 +128,15 @@ class Takeover:
         if running := [server for server in self._followers if not is_closed(server.address)]:
             raise CommandError(f"Consul runs again on {_format_servers(running)}: stop it so that nothing restarts it")
 
-    def _copy_again(self) -> None:
+    def _copy_again(self, *, is_complete: bool = False) -> None:
         conversion = self._consul.read_state(self._conversion)
         if new_losses := conversion.losses.keys() - self._conversion.losses.keys():
             raise CommandError(f"Consul has new data that cannot be taken over: {'; '.join(sorted(new_losses))}")
-        self._restore(self._server.client, conversion)
+        chunks = conversion.encode() if is_complete else encode_difference(self._conversion, conversion)
+        self._restore(self._server.client, conversion, chunks)
 
-    def _restore(self, client: Client, conversion: Conversion) -> None:
-        state = b"".join(conversion.encode())
+    def _restore(self, client: Client, conversion: Conversion, chunks: Iterable[bytes]) -> None:
+        state = b"".join(chunks)
         client.put("/v1/snapshot", archive.pack(replace(conversion.meta, size=len(state)), state))
         self._conversion = conversion
 

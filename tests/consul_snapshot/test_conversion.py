@@ -1,0 +1,88 @@
+"""Conversion of unusual snapshots, and of differences."""
+
+from collections.abc import Iterable
+from typing import Any
+
+import pytest
+
+from discovery.consul_snapshot.conversion import Conversion
+from discovery.consul_snapshot.difference import encode_difference
+from discovery.consul_snapshot.records import RecordType, split_records
+from discovery.model import commands as c
+from discovery.model.requests import SessionRequest
+from discovery.state.snapshot import InvalidSnapshot, SnapshotReader
+from discovery.state.store import StateStore
+
+from .archives import build_archive, encode_record, pack, read_records
+
+
+def encode_entry(kind: str, **entry: Any) -> bytes:
+    return encode_record(RecordType.CONFIG_ENTRY, pack(kind) + pack({"Entry": {"CreateIndex": 1, "ModifyIndex": 1, **entry}}))
+
+
+def restore(store: StateStore, chunks: Iterable[bytes]) -> StateStore:
+    assert store.apply([c.RestoreChunk("id", b"".join(chunks), last=True)]) == [None]
+    return store
+
+
+def list_rows(store: StateStore) -> list[Any]:
+    """Return all rows without the indexes of topics and deletions."""
+    found: list[Any] = []
+    reader = SnapshotReader(lambda name, rows: found.extend(() if name.endswith(("topics", "tombstones")) else rows))
+    list(reader.feed(b"".join(store.capture().chunks())))
+    return found
+
+
+@pytest.mark.parametrize("size", [1, 7, 4096])
+def test_records_are_split_in_chunks_of_any_size(size: int) -> None:
+    state = pack({"LastIndex": 1}) + b"".join(read_records())
+    assert list(split_records(state[start : start + size] for start in range(0, len(state), size))) == read_records()
+
+
+@pytest.mark.parametrize("rest", [b"\x02", b"\x02\x81", b"\x02\xc1"])
+def test_damaged_state_is_refused(rest: bytes) -> None:
+    with pytest.raises(InvalidSnapshot):
+        Conversion(build_archive([rest]))
+
+
+@pytest.mark.parametrize(
+    ("record", "loss"),
+    [
+        (encode_record(35, {}), "record of type 35 (peering)"),
+        (encode_record(200, {}), "record of type 200 (unknown)"),
+        (encode_record(2, {"Key": "a", "Future": "secret", "Unset": {"A": 0}}), "field DirEntry.Future"),
+        (encode_record(2, {"Key": "a", "Namespace": "team"}), "object with Namespace 'team'"),
+        (encode_record(0, {"Node": "a", "PeerName": "east"}), "object with PeerName 'east'"),
+        (encode_record(3, [1]), "record of type 3 (session) that cannot be read: unexpected structure"),
+        (encode_entry("future", Name="a"), "configuration entry 'a' of the unknown kind 'future'"),
+    ],
+)
+def test_data_of_newer_releases_is_named(record: bytes, loss: str) -> None:
+    assert Conversion(build_archive([record])).describe_losses() == [loss]
+
+
+def test_external_certificate_authority_is_named() -> None:
+    records = [record.replace(pack("Provider") + pack("consul"), pack("Provider") + pack("vault")) for record in read_records()]
+    (loss,) = Conversion(build_archive(records)).describe_losses()
+    assert "'vault' is not supported" in loss
+
+
+def test_failed_node_does_not_become_healthy() -> None:
+    conversion = Conversion(build_archive(record.replace(pack("passing"), pack("critical")) for record in read_records()))
+    assert conversion.failed_nodes == ["old-1"]
+    assert "serfHealth" in [check.check_id for check in restore(StateStore(), conversion.encode()).node_checks("old-1").value]
+
+
+@pytest.mark.parametrize("removed", [b"nothing at all", b"db-ext", b"old-1", b"app/", b"disk", b"deployer"])
+@pytest.mark.parametrize("is_reversed", [False, True])
+def test_difference_gives_same_state_as_whole_snapshot(removed: bytes, is_reversed: bool) -> None:
+    changed = [record.replace(b"81 %", b"99 %") for record in read_records() if removed not in record]
+    first, second = (changed, read_records()) if is_reversed else (read_records(), changed)
+    old = Conversion(build_archive(first))
+    store = restore(StateStore(), old.encode())
+    store.apply([c.SessionChange(SessionRequest(op="destroy", session=each)) for each in store.session_list().value])
+    restore(store, encode_difference(old, Conversion(build_archive(second), old)))
+    expected = restore(StateStore(), Conversion(build_archive(second)).encode())
+    assert list_rows(store) == list_rows(expected)
+    assert store.usage() == expected.usage()
+    assert min(store.kv_list("app/").index, store.node_checks("printer").index) > old.meta.index
