@@ -10,6 +10,7 @@ from discovery.consul_snapshot.difference import encode_difference
 from discovery.consul_snapshot.records import RecordType, split_records
 from discovery.model import commands as c
 from discovery.model.requests import SessionRequest
+from discovery.model.timestamp import Timestamp
 from discovery.state.snapshot import InvalidSnapshot, SnapshotReader
 from discovery.state.store import StateStore
 
@@ -59,6 +60,21 @@ def test_damaged_state_is_refused(rest: bytes) -> None:
 )
 def test_data_of_newer_releases_is_named(record: bytes, loss: str) -> None:
     assert Conversion(build_archive([record])).describe_losses() == [loss]
+
+
+def test_intentions_in_entries_keep_their_effect_and_id() -> None:
+    legacy_id, created = "5561906d-753d-9785-5291-1a8fc212e6cb", Timestamp.parse("2024-05-06T07:08:09Z")
+    legacy = {"Name": "web", "Action": "allow", "LegacyID": legacy_id, "LegacyCreateTime": created.to_go()}
+    records = [
+        encode_entry("service-intentions", Name="db", Sources=[legacy], Hash=7),
+        encode_entry("service-intentions", Name="*", Sources=[{"Name": "*", "Action": "deny", "Type": "consul"}]),
+        encode_entry("mesh", TransparentProxy={"MeshDestinationsOnly": True}),
+    ]
+    conversion = Conversion(build_archive(records))
+    assert conversion.describe_losses() == []
+    intentions = StateStore().load_snapshot(conversion.encode()).database.intentions
+    assert [intentions.allows(("default", name), ("default", "db")) for name in ("web", "other")] == [True, False]
+    assert intentions.table.rows[legacy_id].created_at == str(created)
 
 
 def test_external_certificate_authority_is_named() -> None:

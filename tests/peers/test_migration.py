@@ -41,15 +41,19 @@ class ConsulCluster:
         self.clients = [ConsulAgent(folder, "real", *self.flags), Agent(folder, "ours", *self.flags, "-retry-interval=1s")]
         self.stop_command = f"-stop-command=kill $(cat {folder}/{{name}}.pid)"
         self.sessions: dict[str, str] = {}
-        for agent in (*self.servers.values(), *self.clients):
-            stack.callback(agent.start().kill)
+        for server in self.servers.values():
+            stack.callback(server.start().kill)
+        # Clients would cache that their token does not exist yet.
+        until(lambda: len(self.servers["old1"].http("GET", "/v1/catalog/service/consul")) == 3, "Consul's servers", 60)
+        for client in self.clients:
+            stack.callback(client.start().kill)
         for client in self.clients:
             self.add_service_and_lock(client)
 
     def add_service_and_lock(self, agent: Agent) -> None:
         service = {"Name": "web", "Check": {"TCP": f"{self.clients[0].address}:8500", "Interval": "60s", "Status": "passing"}}
         until(lambda: agent.put("ready", b""), "Consul to accept writes", 60)
-        agent.http("PUT", "/v1/agent/service/register", service)
+        until(lambda: agent.exchange("PUT", "/v1/agent/service/register", service), "the registration")
         body = {"TTL": "300s", "Checks": ["serfHealth", "service:web"]}
         session = self.sessions[agent.name] = until(lambda: agent.http("PUT", "/v1/session/create", body), "a session")["ID"]
         assert agent.http("PUT", f"/v1/kv/locks/{agent.name}?acquire={session}", b"") is True

@@ -7,11 +7,13 @@ from typing import Any, Final, NamedTuple
 import msgpack
 import msgspec
 
+from discovery.config_entries.intentions import ServiceIntentions, SourceIntention
 from discovery.config_entries.kinds import KINDS
 from discovery.model.acl import AclPolicy, AclRole, AclToken, AuthMethod, BindingRule, TokenRow
 from discovery.model.connect import CaConfiguration, CaRoot
 from discovery.model.records import DirEntry, HealthCheck, Intention, Node, NodeCoordinate, NodeService, PreparedQuery, Session
 from discovery.state.acl import BOOTSTRAP
+from discovery.state.intentions import with_defaults
 from discovery.state.snapshot import IndexRow, ServiceRow
 from discovery.wire.go_msgpack import DecodeError, unpack
 
@@ -155,7 +157,31 @@ def _convert_config_entry(encoded: bytes, unknown: list[str]) -> Iterator[Row]:
     for split in value.get(b"Splits") or ():
         # Weights have two decimal places, and are stored as floats of 32 bits.
         split[b"Weight"] = round(split[b"Weight"], 2)
-    yield "config_entries", msgspec.to_builtins(convert_struct(value, KINDS[kind.decode()], unknown), enc_hook=str)
+    entry = convert_struct(value, KINDS[kind.decode()], unknown)
+    if isinstance(entry, ServiceIntentions):
+        # Our store has intentions with an ID in a table of their own.
+        sources = entry.sources or []
+        yield from [("intentions", _build_intention(entry, source)) for source in sources if source.legacy_id]
+        entry = msgspec.structs.replace(entry, sources=[source for source in sources if not source.legacy_id])
+        if not entry.sources:
+            return
+    yield "config_entries", msgspec.to_builtins(entry, enc_hook=str)
+
+
+def _build_intention(entry: ServiceIntentions, source: SourceIntention) -> Intention:
+    intention = Intention(
+        id=source.legacy_id,
+        description=source.description,
+        source_name=source.name,
+        destination_name=entry.name,
+        action=source.action,
+        meta=source.legacy_meta or {},
+        created_at=source.legacy_create_time,
+        updated_at=source.legacy_update_time,
+        create_index=entry.create_index,
+        modify_index=entry.modify_index,
+    )
+    return with_defaults(intention)
 
 
 _CLUSTER_INTERNAL: Final = frozenset(

@@ -82,6 +82,15 @@ class NewServer:
         """Return the Raft addresses of all new servers."""
         return sorted(self.client.get("/v1/status/peers").json() or ())
 
+    def wait_for_snapshot(self) -> None:
+        """Wait until the server on temporary ports has saved its present state. The others do so at the same time."""
+
+        def read_index(name: str) -> int:
+            return int(self.client.get("/v1/agent/self").json()["Stats"]["raft"][name])
+
+        applied = read_index("applied_index")
+        self.wait_until(lambda: read_index("last_snapshot_index") >= applied, "a snapshot of the new server")
+
     def adopt_registrations(self) -> None:
         """Copy the services and checks of the stopped Consul server, with their results from the catalog.
 

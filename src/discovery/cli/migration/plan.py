@@ -64,6 +64,8 @@ def _check_server(plan: Plan) -> Iterator[str]:
         yield "The configuration is not that of a server: pass -server, without -dev. Client agents need no migration."
     elif Path(options.data_dir).exists() and any(path.name != "lost+found" for path in Path(options.data_dir).iterdir()):
         yield f"data_dir {options.data_dir} is not empty: pass a new directory with -data-dir. Consul's own must stay as it is."
+    if options.http_config.allow_write_http_from or options.http_config.block_endpoints:
+        yield "http_config.allow_write_http_from and block_endpoints may refuse this command: set them after the migration."
     if options.datacenter != datacenter:
         yield f'datacenter is "{options.datacenter}": set it to "{datacenter}", as in Consul.'
 
@@ -84,6 +86,8 @@ def _check_own_identity(plan: Plan) -> Iterator[str]:
             yield f"The Consul agent {member.name} has the same node_name or node_id: a server with a new address needs new ones."
     if not options.bootstrap_expect:
         yield "bootstrap_expect is not set: set it to the number of the new servers."
+    elif options.bootstrap_expect > 1 and not plan.list_safe_joins():
+        yield "The new servers cannot find each other: pass the address of each with -retry-join."
     if not plan.consul.is_gossip_encrypted():
         if options.encrypt:
             yield "encrypt is set, but Consul's gossip is not encrypted: remove it until the migration is complete."

@@ -51,7 +51,18 @@ def apply_overrides(options: Options, overrides: Overrides) -> Options:
         options = replace(options, node_id=overrides.node_id, performance=replace(options.performance, raft_multiplier=1))
     if port := overrides.temporary_port:
         ports = Ports(server=port, serf_lan=port + 1, serf_wan=-1, dns=-1, http=-1)
-        options = replace(options, ports=ports, addresses=ListenAddresses(http=(listener,)), pid_file="")
+        options = replace(
+            options,
+            ports=ports,
+            addresses=ListenAddresses(http=(listener,)),
+            pid_file="",
+            watches=(),
+            auto_reload_config=False,
+            # The restart then loads one snapshot, instead of applying all copies in the log again.
+            raft_snapshot_threshold=1,
+            raft_snapshot_interval=0.5,
+            raft_trailing_logs=1,
+        )
     return options
 
 

@@ -64,10 +64,12 @@ class Takeover:
 
     def stop_writes(self) -> None:
         """Have all followers stopped, and copy the final state."""
-        self._find_roles()
         # This discards what the operator has written to the new servers to try them.
         self._copy_again(is_complete=True)
+        if self._plan.replaced:
+            self._server.wait_for_snapshot()
         self._copy_again()
+        self._find_roles()
         self._term = self._consul.read_raft_status().last_term
         # Consul continues to work with these followers, so the others can take their time to stop.
         needed = [server for server in self._followers if server.voter][: sum(server.voter for server in self._plan.servers) // 2]
