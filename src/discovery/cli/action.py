@@ -34,8 +34,7 @@ class Action(NamedTuple):
         help_text = CommandHelp(self.usage, description)
         args = parse(help_text, self.flags, arguments)
         try:
-            if "format" in args.values:
-                validate_format(args)
+            validate_format(args, self.flags)
             return self.run(args) or 0
         except UsageError as error:
             print(f"{error}\n\n{format_help(help_text, self.flags)}", file=sys.stderr)

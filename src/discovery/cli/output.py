@@ -21,8 +21,9 @@ JSON_FORMAT: Final = Flag(FORMAT.name, FORMAT.type, "Output format. The result i
 _COLUMN_GAP: Final = "  "
 
 
-def validate_format(args: Arguments) -> None:
-    if args.text("format") not in ("pretty", "json"):
+def validate_format(args: Arguments, flags: Iterable[Flag]) -> None:
+    """Refuse a value of `-format` that the flag does not list as its `metavar`."""
+    if any(flag.name == FORMAT.name and args.text(flag.name) not in flag.metavar.split("|") for flag in flags):
         raise CommandError(f"Unknown format: {args.text('format')}")
 
 
@@ -69,3 +70,10 @@ def write_bytes(data: bytes) -> None:
 
 def format_pairs(pairs: dict[str, Any] | None) -> str:
     return ", ".join(f"{key}={value}" for key, value in sorted((pairs or {}).items()))
+
+
+def escape_unprintable(text: str) -> str:
+    """Escape line breaks and control characters, with which data from the cluster could control the terminal."""
+    if text.isprintable():
+        return text
+    return "".join(character if character.isprintable() else repr(character)[1:-1] for character in text)

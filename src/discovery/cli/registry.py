@@ -32,6 +32,7 @@ COMMANDS: Final[Mapping[str, LazyCommand]] = {
     "rtt": LazyCommand("rtt:RTT", "Estimates the round-trip time between two nodes"),
     "services": LazyCommand("services:SERVICES", "Registers, drains and deregisters services of the agent"),
     "snapshot": LazyCommand("snapshot:SNAPSHOT", "Saves, restores and inspects snapshots of the server state"),
+    "sql": LazyCommand("sql:SQL", "Queries the catalog, keys, sessions and members with SQL"),
     "tls": LazyCommand("tls:TLS", "Creates certificate authorities and certificates"),
     "troubleshoot": LazyCommand("troubleshoot:TROUBLESHOOT", "Diagnoses network problems"),
     "validate": LazyCommand("validate:run", "Validates configuration files and directories"),

@@ -8,12 +8,11 @@ from discovery.cli.client import RequestError, create_client, error_context
 from discovery.cli.endpoint import AGENT_FLAGS
 from discovery.cli.errors import CommandError, UsageError
 from discovery.cli.flags import Arguments, Flag, FlagType
+from discovery.cli.member_fields import get_status, get_type
 from discovery.cli.output import FORMAT, format_table, is_json, print_json, print_result
 from discovery.cli.patterns import compile_pattern
 from discovery.model.identifiers import join_host_port
 
-_STATUSES: Final = ("none", "alive", "leaving", "left", "failed")
-_TYPES: Final = {"consul": "server", "node": "client"}
 _NO_MEMBERS_EXIT_CODE: Final = 2
 
 _WAN: Final = Flag("wan", FlagType.BOOL, "Whether to use the WAN pool, which contains the servers of all datacenters.")
@@ -24,19 +23,12 @@ def _list_members(args: Arguments) -> int:
     params = {"filter": args.text("filter"), "segment": args.text("segment"), "wan": "1" if args.flag("wan") else ""}
     with error_context("Error retrieving members"):
         all_members: list[dict[str, Any]] = create_client(args).get("/v1/agent/members", params).json() or []
-    members = sorted(
-        (_add_segment(member) for member in all_members if status_pattern.search(_get_status(member))), key=_sort_key
-    )
+    members = sorted((_add_segment(member) for member in all_members if status_pattern.search(get_status(member))), key=_sort_key)
     if is_json(args):
         print_json(members)
     elif members:
         print(format_table(_build_detailed_rows(members) if args.flag("detailed") else _build_rows(members)))
     return 0 if members else _NO_MEMBERS_EXIT_CODE
-
-
-def _get_status(member: dict[str, Any]) -> str:
-    number: int = member["Status"]
-    return _STATUSES[number] if number < len(_STATUSES) else _STATUSES[0]
 
 
 def _add_segment(member: dict[str, Any]) -> dict[str, Any]:
@@ -55,9 +47,9 @@ def _build_rows(members: list[dict[str, Any]]) -> list[list[str]]:
     for member in members:
         tags = member["Tags"]
         build = tags.get("build", "").partition(":")[0]
-        kind = _TYPES.get(tags.get("role", ""), "unknown")
+        kind = get_type(member)
         columns = [build, tags.get("vsn", ""), tags.get("dc", ""), tags["segment"]]
-        rows.append([member["Name"], join_host_port(member["Addr"], member["Port"]), _get_status(member), kind, *columns])
+        rows.append([member["Name"], join_host_port(member["Addr"], member["Port"]), get_status(member), kind, *columns])
     return rows
 
 
@@ -65,7 +57,7 @@ def _build_detailed_rows(members: list[dict[str, Any]]) -> list[list[str]]:
     rows = [["Node", "Address", "Status", "Tags"]]
     for member in members:
         tags = ",".join(f"{key}={value}" for key, value in sorted(member["Tags"].items()))
-        rows.append([member["Name"], join_host_port(member["Addr"], member["Port"]), _get_status(member), tags])
+        rows.append([member["Name"], join_host_port(member["Addr"], member["Port"]), get_status(member), tags])
     return rows
 
 
