@@ -56,9 +56,9 @@ def _inspect(args: Arguments) -> None:
 
 
 def _report_conversion(file: BinaryIO) -> dict[str, object]:
-    """Return what a restore takes over from an archive of Consul, and print it to stderr. Empty for our own archives."""
+    """Return what a restore takes over from an archive of Consul, and print it to stderr. Empty for ours, and for pipes."""
     try:
-        if not is_from_consul(file):
+        if not file.seekable() or not is_from_consul(file):
             return {}
         from discovery.cli.migration.report import format_conversion
         from discovery.consul_snapshot.conversion import Conversion
