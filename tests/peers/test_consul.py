@@ -56,6 +56,9 @@ def test_consul_client_works_with_our_servers(tmp_path: Path) -> None:
             register_web(consul, server)
             until(lambda: resolves_to(server, consul), "our DNS to resolve the service of a Consul client")
             until(lambda: resolves_to(consul, consul), "Consul's DNS to resolve its service through our servers")
+            newer = {"Service": "shop", "Ports": [{"Name": "http", "Port": 80, "Default": True}], "Locality": {"Zone": "a"}}
+            server.http("PUT", "/v1/catalog/register", {"Node": "external", "Address": "10.0.0.1", "Service": newer})
+            assert consul.http("GET", "/v1/health/service/shop")[0]["Service"]["Port"] == 80
             assert consul.put("from/real", b"1")
             assert server.get("from/real") == b"1"
             session = consul.http("PUT", "/v1/session/create", {"TTL": "30s"})["ID"]
