@@ -12,8 +12,6 @@ import signal
 import sys
 from collections.abc import Sequence
 
-from discovery.daemon import startup_signals
-
 
 def _avoid_collections() -> None:
     """Spare the process the garbage collections during its imports and at its exit, which find almost nothing."""
@@ -24,10 +22,16 @@ def _avoid_collections() -> None:
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run a command and return the exit code. By default, `arguments` are those of the process."""
+    if sys.platform == "win32":
+        print("discovery does not run on Windows; use WSL 2 or a Linux container instead.", file=sys.stderr)
+        return 1
     if arguments is None:
         _avoid_collections()
     arguments = list(sys.argv[1:] if arguments is None else arguments)
     if arguments[:1] == ["agent"]:
+        # Imported here, because it uses signals that Windows lacks.
+        from discovery.daemon import startup_signals
+
         startup_signals.hold()
     for stream in (sys.stdout, sys.stderr):
         # Like Consul, use UTF-8 for every locale. Invalid bytes in names and values are passed through unchanged.

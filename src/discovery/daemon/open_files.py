@@ -11,13 +11,16 @@ _log = logging.getLogger(__name__)
 
 _RECOMMENDED: Final = 4096
 """Limit below which an agent with many clients may run out of descriptors."""
+_MACOS_OPEN_MAX: Final = 10240
+"""Soft limit that every version of macOS accepts. Its hard limit is "unlimited", which it may refuse as a soft limit."""
 
 
 def raise_limit() -> None:
     """Raise the soft limit to the hard limit, and log both."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    target = max(soft, _MACOS_OPEN_MAX) if hard == resource.RLIM_INFINITY else hard
     try:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+        resource.setrlimit(resource.RLIMIT_NOFILE, (target, hard))
     except (OSError, ValueError) as error:
         _log.warning("soft limit for open files not raised", extra=fields(soft=soft, hard=hard, error=error))
         return

@@ -273,7 +273,8 @@ def _outputs(options: LogOptions, stream: TextIO) -> list[logging.Handler]:
         outputs.append(LogFile(options.file, max_age=options.rotate_seconds, **limits))
     if options.syslog_facility:
         facility = logging.handlers.SysLogHandler.facility_names[options.syslog_facility.lower()]
-        outputs.append(logging.handlers.SysLogHandler("/dev/log", facility))
+        address = "/var/run/syslog" if sys.platform == "darwin" else "/dev/log"
+        outputs.append(logging.handlers.SysLogHandler(address, facility))
     return outputs
 
 

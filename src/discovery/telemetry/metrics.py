@@ -11,6 +11,7 @@ import asyncio
 import gc
 import os
 import re
+import resource
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -381,8 +382,13 @@ def _window_json(name: str, labels: dict[str, str], counter: Counter) -> dict[st
 
 
 def _resident_bytes() -> float:
-    with open("/proc/self/statm", "rb") as statm:
-        return float(int(statm.read().split()[1]) * os.sysconf("SC_PAGE_SIZE"))
+    """Return the resident memory, or its peak on a system without `/proc`."""
+    try:
+        with open("/proc/self/statm", "rb") as statm:
+            return float(int(statm.read().split()[1]) * os.sysconf("SC_PAGE_SIZE"))
+    except OSError:
+        unit_bytes = 1 if sys.platform == "darwin" else 1024
+        return float(resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * unit_bytes)
 
 
 def _task_count() -> float:

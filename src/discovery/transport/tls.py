@@ -246,7 +246,7 @@ def list_certificate_files(directory: Path) -> list[Path]:
 def load_issued_certificate(context: ssl.SSLContext, certificate: str, key: str) -> None:
     """Use a certificate that a server has issued. The key is only in memory, if the system allows it."""
     text = f"{certificate}\n{key}".encode()
-    if hasattr(os, "memfd_create"):
+    if hasattr(os, "memfd_create") and Path("/proc/self/fd").exists():
         descriptor = os.memfd_create("certificate")
         try:
             os.write(descriptor, text)
