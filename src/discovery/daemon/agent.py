@@ -57,6 +57,7 @@ from .loop_lag import LoopLagMonitor
 from .memory_limit import MemoryLimitMonitor
 from .mode import AgentMode
 from .server import ServerMode
+from .systemd import SystemdNotifier
 
 if TYPE_CHECKING:
     from discovery.watches.runner import WatchRunner
@@ -85,6 +86,7 @@ class Agent:
         self._watches: WatchRunner | None = None
         self._auto_reload: asyncio.Task[None] | None = None
         self._api_tokens: frozenset[str] = frozenset()
+        self.systemd = SystemdNotifier()
         self._reload_lock = asyncio.Lock()
         """Prevents that a reload which read older files is applied after a newer one."""
         self.finished: asyncio.Future[int] = asyncio.get_running_loop().create_future()
@@ -355,6 +357,7 @@ class Agent:
         if self._leaving:
             return
         self._leaving = True
+        self.systemd.report_stopping()
         _log.info("leaving the cluster")
         await self._syncer.stop()
         try:
@@ -390,6 +393,7 @@ class Agent:
     def finish(self, status: int) -> None:
         """Request the end of the process with this exit status."""
         if not self.finished.done():
+            self.systemd.report_stopping()
             self.finished.set_result(status)
 
     def _on_server_failure(self, error: BaseException) -> None:
@@ -418,7 +422,8 @@ class Agent:
     async def reload(self, *, is_automatic: bool = False) -> None:
         """Read the configuration again, and apply the options that can change while the agent runs. Raises `RequestFailed`."""
         async with self._reload_lock:
-            await self._reload(is_automatic=is_automatic)
+            with self.systemd.report_reload():
+                await self._reload(is_automatic=is_automatic)
         self._start_auto_reload()
 
     async def _reload(self, *, is_automatic: bool) -> None:

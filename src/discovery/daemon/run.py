@@ -77,6 +77,7 @@ class _Process:
         for warning in self._loaded.warnings:
             _log.warning(warning)
         self._started.set()
+        agent.systemd.report_ready()
         try:
             status = await agent.finished
             _log.info("Exit code", extra=fields(code=status))
@@ -100,7 +101,8 @@ class _Process:
         _log.info("Caught", extra=fields(signal=name))
         if self._shutting_down or not graceful:
             _log.info("Graceful shutdown disabled. Exiting")
-            self._agent.finish(1)
+            # With Consul's status 1, systemd would mark the unit of a server as failed after every `systemctl stop`.
+            self._agent.finish(0 if self._agent.systemd.is_enabled else 1)
             return
         self._shutting_down = True
         _log.info("Gracefully shutting down agent...")
