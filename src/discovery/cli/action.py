@@ -13,8 +13,8 @@ from .errors import CommandError, UsageError
 from .flags import HELP_FLAGS, Arguments, CommandHelp, Flag, format_help, parse, program_name
 from .output import validate_format
 
-Handler: TypeAlias = Callable[[Sequence[str]], int]
-"""Function that gets the arguments after a command's name and returns the exit code. Actions and groups are handlers."""
+Handler: TypeAlias = "Action | Group"
+"""Command that is called with the arguments after its name, and returns the exit code."""
 
 
 class Action(NamedTuple):

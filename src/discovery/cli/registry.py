@@ -7,9 +7,10 @@ from .action import LazyCommand
 
 COMMANDS: Final[Mapping[str, LazyCommand]] = {
     "acl": LazyCommand("acl:ACL", "Manages ACL tokens, policies, roles and auth methods"),
-    "agent": LazyCommand("agent:run", "Runs an agent"),
+    "agent": LazyCommand("agent:AGENT", "Runs an agent"),
     "catalog": LazyCommand("catalog:CATALOG", "Lists the datacenters, nodes and services of the catalog"),
     "check": LazyCommand("check:CHECK", "Runs health checks of the agent"),
+    "completion": LazyCommand("completion:COMPLETION", "Prints a completion script for bash, zsh or fish"),
     "config": LazyCommand("config_entries:CONFIG", "Manages central configuration entries"),
     "event": LazyCommand("event:EVENT", "Fires a user event"),
     "force-leave": LazyCommand("members:FORCE_LEAVE", "Forces a failed member into the left state"),
@@ -24,6 +25,7 @@ COMMANDS: Final[Mapping[str, LazyCommand]] = {
     "login": LazyCommand("login:LOGIN", "Creates a token for credentials of a different system"),
     "logout": LazyCommand("login:LOGOUT", "Deletes a token that `login` created"),
     "maint": LazyCommand("maint:MAINT", "Enables and disables maintenance mode"),
+    "man": LazyCommand("man:MAN", "Prints the manual page"),
     "members": LazyCommand("members:MEMBERS", "Lists the members of the gossip pool"),
     "migrate": LazyCommand("migrate:MIGRATE", "Moves a running cluster to discovery"),
     "monitor": LazyCommand("monitor:MONITOR", "Streams the log of the agent"),
@@ -35,7 +37,7 @@ COMMANDS: Final[Mapping[str, LazyCommand]] = {
     "sql": LazyCommand("sql:SQL", "Queries the catalog, keys, sessions and members with SQL"),
     "tls": LazyCommand("tls:TLS", "Creates certificate authorities and certificates"),
     "troubleshoot": LazyCommand("troubleshoot:TROUBLESHOOT", "Diagnoses network problems"),
-    "validate": LazyCommand("validate:run", "Validates configuration files and directories"),
+    "validate": LazyCommand("validate:VALIDATE", "Validates configuration files and directories"),
     "version": LazyCommand("version:VERSION", "Shows the version"),
     "watch": LazyCommand("watch:WATCH", "Shows selected data, or runs a program whenever it changes"),
 }

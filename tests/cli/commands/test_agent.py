@@ -43,12 +43,12 @@ def started(monkeypatch: pytest.MonkeyPatch) -> StartRecorder:
 
 
 def start(started: StartRecorder, *arguments: str) -> tuple[Sources, LoadedConfig]:
-    assert agent.run(arguments) == 7
+    assert agent.AGENT(arguments) == 7
     return started.calls[-1]
 
 
 def read_error(capsys: pytest.CaptureFixture[str], *arguments: str) -> str:
-    assert agent.run(arguments) == 1
+    assert agent.AGENT(arguments) == 1
     out, err = capsys.readouterr()
     assert out == ""
     return err
@@ -154,14 +154,14 @@ def test_agent_refuses_invalid_configuration(
 )
 def test_agent_refuses_invalid_flags(capsys: pytest.CaptureFixture[str], arguments: Sequence[str], message: str) -> None:
     with pytest.raises(SystemExit) as caught:
-        agent.run(arguments)
+        agent.AGENT(arguments)
     out, err = capsys.readouterr()
     assert (caught.value.code, out, err.splitlines()[:2]) == (1, "", [message, "Usage:"])
 
 
 def test_agent_help_lists_all_flags(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as caught:
-        agent.run(["-h"])
+        agent.AGENT(["-h"])
     out, err = capsys.readouterr()
     assert (caught.value.code, err) == (0, "")
     assert "agent [options]" in out.splitlines()[0]

@@ -13,7 +13,7 @@ SERVER = 'data_dir = "/d"\nbind_addr = "127.0.0.1"\nnode_name = "n"\nserver = tr
 
 
 def run(capsys: pytest.CaptureFixture[str], *arguments: str) -> tuple[int, str, str]:
-    code = validate.run(arguments)
+    code = validate.VALIDATE(arguments)
     out, err = capsys.readouterr()
     return code, out, err
 

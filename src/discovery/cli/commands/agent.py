@@ -1,21 +1,16 @@
 """`agent`: starts an agent with the options of the command line. Most flags set a configuration key."""
 
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from discovery.cli.flags import Arguments, CommandHelp, Flag, FlagType, parse
+from discovery.cli.action import Action
+from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.config.load import Sources, load
 from discovery.config.schema import known_keys
 from discovery.config.tree import ConfigError
 from discovery.config.value_types import LISTS, MAPS, ValueType
-
-_COMMAND: Final = CommandHelp(
-    "agent [options]",
-    "Runs an agent until it is stopped. Each machine runs one agent: either a server, which stores\n"
-    "the catalog together with the other servers, or a client, which forwards requests to them.",
-)
 
 
 class _ConfigFlag(NamedTuple):
@@ -153,9 +148,8 @@ FLAGS: Final = (*map(_create_flag, _CONFIG_FLAGS), *_OTHER_FLAGS)
 _KEYS_BY_FLAG: Final = {flag.name: flag.key for flag in _CONFIG_FLAGS}
 
 
-def run(arguments: Sequence[str]) -> int:
+def _run(parsed: Arguments) -> int:
     """Run the agent and return its exit code."""
-    parsed = parse(_COMMAND, FLAGS, arguments)
     if parsed.positional:
         return _print_error(f"Unexpected extra arguments: [{' '.join(parsed.positional)}]")
     try:
@@ -195,3 +189,13 @@ def _list_paths(parsed: Arguments) -> Iterator[Path]:
             if not text:
                 raise ConfigError(f"-{name} is empty; expected a path")
             yield Path(text)
+
+
+AGENT: Final = Action(
+    "agent [options]",
+    "Runs an agent until it is stopped",
+    _run,
+    FLAGS,
+    "Each machine runs one agent: either a server, which stores the catalog together with the other servers, or a client, which "
+    "forwards requests to them.",
+)

@@ -1,31 +1,24 @@
 """`validate`: checks whether an agent would start with the given configuration files."""
 
 import sys
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from discovery.cli.flags import CommandHelp, Flag, FlagType, parse
+from discovery.cli.action import Action
+from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.config.load import Sources, load
 from discovery.config.tree import ConfigError
 from discovery.daemon.bootstrap_entries import read_bootstrap_entries
 from discovery.daemon.certificates import read_certificates
 
-_COMMAND: Final = CommandHelp(
-    "validate [options] FILE_OR_DIRECTORY...",
-    "Validates configuration files and directories as the agent does, and reports all errors. Pass the\n"
-    "complete configuration of an agent, because a single file may lack required settings.\n\n"
-    "The exit code is 0 if the configuration is valid, otherwise 1.",
-)
 _FLAGS: Final = (
     Flag("config-format", FlagType.TEXT, "Format of all files, `hcl` or `json`, regardless of their extensions."),
     Flag("quiet", FlagType.BOOL, "Whether to print only errors."),
 )
 
 
-def run(arguments: Sequence[str]) -> int:
+def _run(parsed: Arguments) -> int:
     """Validate the configuration and return the exit code. Warnings are printed to stderr."""
-    parsed = parse(_COMMAND, _FLAGS, arguments)
     if not all(parsed.positional) or not parsed.positional:
         return _print_error("Must specify at least one config file or directory")
     try:
@@ -44,3 +37,13 @@ def run(arguments: Sequence[str]) -> int:
 def _print_error(text: str) -> int:
     print(text, file=sys.stderr)
     return 1
+
+
+VALIDATE: Final = Action(
+    "validate [options] FILE_OR_DIRECTORY...",
+    "Validates configuration files and directories as the agent does, and reports all errors",
+    _run,
+    _FLAGS,
+    "Pass the complete configuration of an agent, because a single file may lack required settings. The exit code is 0 if the "
+    "configuration is valid, otherwise 1.",
+)
