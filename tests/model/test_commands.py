@@ -51,6 +51,7 @@ def test_decode_restores_untyped_values_and_durations() -> None:
 def test_command_tags_never_change() -> None:
     tags = {kind.__name__: kind.__struct_config__.tag for kind in get_args(c.Command)}
     assert tags == {
+        "Skipped": 0,
         "KV": 1, "Register": 2, "Deregister": 3, "SessionChange": 4, "Txn": 5, "PreparedQueryChange": 6, "ConfigEntryChange": 7,
         "IntentionChange": 8, "CoordinateBatch": 9, "AutopilotChange": 10, "ReapTombstones": 11, "RestoreChunk": 12,
         "RegisterMany": 13, "AclSet": 14, "AclDelete": 15, "AclBootstrap": 16, "CaChange": 17, "CaSerial": 18,

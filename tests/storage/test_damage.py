@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from discovery.raft.messages import HardState
-from discovery.storage.errors import CorruptLog, DiskFull, StorageError, StorageFailed
+from discovery.storage.errors import CorruptLog, DiskFull, StorageError, StorageFailed, UnsupportedFormat
 from discovery.storage.log import LogStore
 from tests.storage.rig import SERVER, crash_image, cut, entries, entry, flip_bit, open_log, read_log, small_disk, write_log
 
@@ -166,7 +166,7 @@ def test_unknown_format_version_is_refused(tmp_path: Path) -> None:
     store = open_log(tmp_path)
     store.set_meta("format", b"99")
     store.close()
-    with pytest.raises(CorruptLog, match="unknown format b'99', expected b'2'"):
+    with pytest.raises(UnsupportedFormat, match="unknown format b'99', expected b'2'"):
         open_log(tmp_path)
 
 

@@ -7,6 +7,10 @@ import uuid
 from pathlib import Path
 from typing import IO
 
+from discovery.model.errors import NEWER_FORMAT_ADVICE
+
+_FORMAT = "1"
+"""Version of the layout, and of all files in Consul's formats, which have no field for a version."""
 _MACHINE_ID = Path("/etc/machine-id")
 _HOST_NAMESPACE = uuid.UUID("8f6e1c1e-3a39-4d55-9c3e-6f0d1c0e7b52")
 _UUID = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}")
@@ -38,6 +42,20 @@ class DataDirectory:
             raise IdentityError(
                 f"data_dir {self.path} is in use by another running agent; stop that agent or use another data_dir"
             ) from None
+        self._check_format()
+
+    def _check_format(self) -> None:
+        """Refuse the directory of a later release. One without a version, such as Consul's, has the first format."""
+        file = self.path / "format-version"
+        try:
+            found = file.read_text(errors="replace").strip() if file.exists() else ""
+            if not found:
+                file.touch(mode=0o600)
+                file.write_text(f"{_FORMAT}\n")
+        except OSError as error:
+            raise IdentityError(f"{file} can't be used: {error.strerror}; check its permissions and the free space") from None
+        if found not in ("", _FORMAT):
+            raise IdentityError(f"data_dir {self.path} has format {found:.20}, expected {_FORMAT}; {NEWER_FORMAT_ADVICE}")
 
     def release(self) -> None:
         if self._lock is not None:

@@ -17,6 +17,7 @@ from discovery.config.tree import ConfigError
 from discovery.lazy_imports import load_module
 from discovery.model.errors import DiscoveryError
 from discovery.model.redaction import Redactor
+from discovery.storage.errors import StorageError
 from discovery.tasks import BackgroundTasks
 from discovery.telemetry import Logs, fields
 from discovery.telemetry.metrics import PROMETHEUS_MODULE
@@ -69,7 +70,7 @@ class _Process:
         startup_signals.release()
         try:
             await agent.start()
-        except (StartFailed, IdentityError, KeyringError, ConfigError, ValueError) as error:
+        except (StartFailed, IdentityError, KeyringError, ConfigError, StorageError, ValueError) as error:
             print(f"==> Error starting agent: {self._logs.redact(str(error))}", file=sys.stderr, flush=True)
             return 1
         pid_file = _write_pid_file(options.pid_file)

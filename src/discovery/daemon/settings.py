@@ -8,6 +8,7 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
+from discovery import __version__
 from discovery.acl.settings import AccessOptions, TokenSlots
 from discovery.config.log_subsystems import find_logger_name
 from discovery.config.options import Options
@@ -19,11 +20,12 @@ from discovery.listeners.options import Listener
 from discovery.local.checks.tls import TlsContexts as CheckContexts
 from discovery.local.diff import NodeIdentity
 from discovery.local.settings import Settings as LocalSettings
+from discovery.model import features
 from discovery.model.definitions import CheckSpec, ServiceSpec
 from discovery.model.duration import Duration, decode_duration
 from discovery.model.identifiers import ServerId
 from discovery.model.records import AutopilotConfig, Locality
-from discovery.model.server_members import CONNECT_CA_TAG
+from discovery.model.server_members import CONNECT_CA_TAG, FEATURES_TAG, RELEASE_TAG
 from discovery.raft.core import Options as RaftOptions
 from discovery.server.endpoints.operator import COORDINATE_UPDATE_PERIOD
 from discovery.server.leader.connect_ca import AuthorityOptions
@@ -87,6 +89,7 @@ def gossip_tags(options: Options, node_id: str, *, wan: bool = False) -> dict[st
     if not options.server:
         return tags
     tags |= {"raft_vsn": "3", "port": str(options.ports.server), CONNECT_CA_TAG: "1"}
+    tags |= {RELEASE_TAG: __version__, FEATURES_TAG: features.encode_known()}
     if options.ports.serf_wan > 0 and not wan:
         tags["wan_join_port"] = str(options.ports.serf_wan)
     if is_bootstrap_server(options):

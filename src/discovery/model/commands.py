@@ -3,15 +3,18 @@
 Commands that arrive together form one block, which is encoded, written, sent and applied as a unit. Each command in a block gets
 its own state index. Applying a block must give the same result on every server. The leader therefore chooses all values that
 depend on a clock or on randomness (IDs, times, expiries) before it creates the block.
+
+A new command needs an entry in `features.py`. A new field goes to the end of its command, and has a default.
 """
 
 from collections.abc import Sequence
-from typing import Any, Final
+from typing import Any, Final, get_args
 
 import msgspec
 
 from .acl import AclPolicy, AclRole, AuthMethod, BindingRule, TokenRow
 from .connect import CaAuthority, CaRoot
+from .errors import NEWER_FORMAT_ADVICE
 from .records import AutopilotConfig, Coordinate
 from .requests import (
     ConfigEntryRequest,
@@ -22,6 +25,13 @@ from .requests import (
     SessionRequest,
     TxnRequest,
 )
+
+FIRST_DISPOSABLE: Final = 128
+"""Lowest tag of a command, and lowest number of a snapshot section, that a server skips if it does not know it."""
+
+
+class UnknownCommand(msgspec.ValidationError):
+    """Command of a later release that must not be skipped."""
 
 
 class KV(msgspec.Struct, array_like=True, tag=1, frozen=True, gc=False):
@@ -154,8 +164,13 @@ class CaSerial(msgspec.Struct, array_like=True, tag=18, frozen=True):
     """Request for the serial number of a new certificate."""
 
 
+class Skipped(msgspec.Struct, array_like=True, tag=0, frozen=True):
+    """Replacement for a disposable command of a later release. It only takes its state index, as on the other servers."""
+
+
 Command = (
     KV
+    | Skipped
     | Register
     | Deregister
     | SessionChange
@@ -186,6 +201,8 @@ def _convert(field_type: Any, value: Any) -> Any:
 
 _encoder: Final = msgspec.msgpack.Encoder(enc_hook=int)
 _decoder: Final = msgspec.msgpack.Decoder(list[Command], dec_hook=_convert)
+_command_decoder: Final[msgspec.msgpack.Decoder[Command]] = msgspec.msgpack.Decoder(Command, dec_hook=_convert)
+_TAGS: Final = frozenset(kind.__struct_config__.tag for kind in get_args(Command))
 _registration_decoder: Final = msgspec.msgpack.Decoder(RegisterRequest, dec_hook=_convert)
 
 
@@ -224,4 +241,21 @@ def encode_block(commands: Sequence[Command]) -> bytes:
 
 
 def decode_block(data: bytes) -> list[Command]:
-    return _decoder.decode(data)
+    """Decode a block. Raises `UnknownCommand`, or another `msgspec.DecodeError` if it is malformed."""
+    try:
+        return _decoder.decode(data)
+    except msgspec.ValidationError:
+        return [_decode_command(each) for each in msgspec.msgpack.decode(data, type=list[msgspec.Raw])]
+
+
+class _AnyCommand(msgspec.Struct, array_like=True):
+    tag: int
+
+
+def _decode_command(encoded: msgspec.Raw) -> Command:
+    tag = msgspec.msgpack.decode(encoded, type=_AnyCommand).tag
+    if tag in _TAGS:
+        return _command_decoder.decode(encoded)
+    if FIRST_DISPOSABLE <= tag <= 0xFF:
+        return Skipped()
+    raise UnknownCommand(f"command {tag} is unknown; {NEWER_FORMAT_ADVICE}")

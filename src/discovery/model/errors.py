@@ -35,6 +35,13 @@ class RequestFailed(DiscoveryError):
     """Request that a server rejected. Consul returns status 500 and plain text for these errors."""
 
 
+NEWER_FORMAT_ADVICE = "use the release that wrote it, or a later one (docs/upgrading.md)"
+
+
+class NewerFormat(RequestFailed):
+    """Data that only a later release can read."""
+
+
 class RemoteError(RequestFailed):
     """Error that another server returned, with the prefix that Consul adds to errors of forwarded calls."""
 

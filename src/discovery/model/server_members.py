@@ -16,6 +16,10 @@ STATUS_NAMES: Final = {ALIVE: "alive", LEAVING: "leaving", LEFT: "left", FAILED:
 CONNECT_CA_TAG: Final = "ca"
 """Gossip tag of servers whose version has the certificate authority of Connect. Consul has no such tag."""
 
+RELEASE_TAG: Final = "release"
+FEATURES_TAG: Final = "features"
+"""Gossip tags with the release of a server and the names of its features (`features.py`). Consul has no such tags."""
+
 CONFIRMATION_TIME: Final = 0.5
 """Seconds for which gossip must report a member as failed or left before agents act on it. A live member refutes it by then."""
 
@@ -53,6 +57,7 @@ class ServerMember(msgspec.Struct, frozen=True):
     """Whether it uses access control lists, and so can read their commands in the log."""
     connect_ca: bool = False
     """Whether its version can read the commands of the certificate authority in the log."""
+    features: frozenset[str] = frozenset()
 
     @property
     def rpc_address(self) -> Address:
@@ -82,6 +87,7 @@ def parse_server(member: Member) -> ServerMember | None:
         status=int(member.status),
         access_control=tags.get("acls") == "1",
         connect_ca=tags.get(CONNECT_CA_TAG) == "1",
+        features=frozenset(tags.get(FEATURES_TAG, "").split()),
     )
 
 

@@ -73,6 +73,7 @@ from .leader.new_servers import NewServers
 from .leader.reconcile import Reconciler
 from .options import Gossip, ServerOptions
 from .replication.bootstrap import Bootstrap
+from .replication.feature_gate import FeatureGate
 from .replication.raft_node import RaftNode, Storage
 from .replication.snapshots import SnapshotPolicy
 from .request_limits import RequestLimits, wait_for_client
@@ -208,6 +209,11 @@ class Server:
         self.replica.hooks.leadership_lost = self.duties.stop
         self.replica.hooks.applied = self._lock_delays.update
         self.replica.hooks.failed = failed
+        self.replica.hooks.require_feature = FeatureGate(
+            self.store,
+            peers=lambda: self.replica.configuration.ids(),
+            servers=lambda: find_servers(gossip.members(), options.datacenter),
+        ).require
 
     # --- Components ---
 

@@ -9,6 +9,7 @@ from typing import BinaryIO
 
 from discovery.acl.permissions import ACL, Access
 from discovery.model import commands as c
+from discovery.model import features
 from discovery.model.errors import DiscoveryError, NoLeader
 from discovery.model.requests import QueryMeta
 from discovery.server.access.guard import Guard
@@ -80,7 +81,7 @@ class SnapshotArchive:
             for server in snapshot.configuration.servers
         ]
         meta = archive.ArchiveMeta(
-            version=1,
+            version=archive.VERSION,
             id=f"{snapshot.term}-{index}-{int(time.time() * 1000)}",
             index=index,
             term=snapshot.term,
@@ -120,7 +121,9 @@ class SnapshotArchive:
 
     async def _restore_own_state(self, file: BinaryIO) -> None:
         """Write the state to the log in chunks, so that all servers replace it at the same index."""
-        chunks = await asyncio.to_thread(_read_valid_state, file)
+        chunks, used_features = await asyncio.to_thread(_read_valid_state, file)
+        for name in used_features:
+            self._replica.hooks.require_feature(features.BY_NAME[name])
         restore_id = str(uuid.uuid4())
         async with self._restore_lock:
             chunk: bytes | None = await asyncio.to_thread(next, chunks)
@@ -139,16 +142,16 @@ class SnapshotArchive:
         return self._replica.leader_address
 
 
-def _read_valid_state(file: BinaryIO) -> Iterator[bytes]:
-    """Check the state of our own or of Consul's archive, and return it in our format. Call this in a thread."""
+def _read_valid_state(file: BinaryIO) -> tuple[Iterator[bytes], set[str]]:
+    """Check the state of our own or of Consul's archive, and return it in our format with its features. Call this in a thread."""
     if not archive.is_from_consul(file):
-        StateStore().load_snapshot(archive.read_state(file))
+        loaded = StateStore().load_snapshot(archive.read_state(file))
         file.seek(0)
-        return archive.read_state(file)
+        return archive.read_state(file), loaded.database.used_features
     from discovery.consul_snapshot.conversion import Conversion
 
     conversion = Conversion(file)
     StateStore().load_snapshot(conversion.encode())
     for loss in conversion.describe_losses():
         _log.warning("part of Consul's snapshot is not restored", extra=fields(part=loss))
-    return conversion.encode()
+    return conversion.encode(), set()

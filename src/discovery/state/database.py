@@ -45,6 +45,7 @@ class Database:
     """
 
     def __init__(self, changes: Changes) -> None:
+        self.used_features: set[str] = set()
         self.topics = Topics(changes)
         sessions = SessionTable(changes)
         self.kv = KVStore(changes, sessions.rows)
@@ -125,6 +126,7 @@ class Database:
                 **{name: _sorted_rows(rows) for name, rows in tables.items()},
             },
             views=(entries, key_tombstones, tree_tombstones, node_rows),
+            features=self.used_features,
         )
 
 
@@ -151,6 +153,7 @@ class SnapshotLoader:
     def finish(self) -> int:
         """Return the state index of the snapshot. Raises `InvalidSnapshot` if the snapshot is incomplete."""
         index = self._reader.finish()
+        self.database.used_features.update(self._reader.features)
         self.database.kv.graveyard.finish_load()
         return index
 

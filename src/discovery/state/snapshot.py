@@ -2,7 +2,7 @@
 
 A snapshot consists of frames. Each frame has a length (4 bytes, big-endian), a section number (1 byte) and a MessagePack body:
 
-- The first frame is the header with the format version and the state index.
+- The first frame is the header with the format version, the state index, and the features that a reader must know.
 - The next frames have rows of one section each, such as `kv` or `nodes`. Rows are maps with field names, so later versions may
   add fields.
 - The last frame is the footer with the number of rows. It detects truncated snapshots.
@@ -19,8 +19,10 @@ from typing import Any, Final
 import msgspec
 
 from discovery.model.acl import AclPolicy, AclRole, AuthMethod, BindingRule, TokenRow
+from discovery.model.commands import FIRST_DISPOSABLE
 from discovery.model.connect import CaAuthority, CaRoot
-from discovery.model.errors import RequestFailed
+from discovery.model.errors import NEWER_FORMAT_ADVICE, NewerFormat, RequestFailed
+from discovery.model.features import find_unknown
 from discovery.model.records import (
     AutopilotConfig,
     DirEntry,
@@ -56,9 +58,17 @@ class InvalidSnapshot(RequestFailed):
         super().__init__(f"failed to restore snapshot: {reason}")
 
 
-class Header(msgspec.Struct, frozen=True):
+class NewerSnapshot(InvalidSnapshot, NewerFormat):
+    """Snapshot that only a later release can read."""
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(f"{reason}; {NEWER_FORMAT_ADVICE}")
+
+
+class Header(msgspec.Struct, frozen=True, omit_defaults=True):
     format: int
     index: int
+    features: list[str] = []
 
 
 class Footer(msgspec.Struct, frozen=True):
@@ -127,6 +137,7 @@ SECTIONS: Final[Mapping[int, tuple[str, Any]]] = {
 """Name and row type of each section by its number. The order is the order in the snapshot.
 
 A section without rows is not written. So older versions can read a snapshot unless it has rows that they do not know.
+They skip unknown sections from `FIRST_DISPOSABLE` on. A new section needs an entry in `model/features.py`.
 """
 
 _encoder: Final = msgspec.msgpack.Encoder(enc_hook=int)
@@ -151,8 +162,11 @@ class Snapshot:
     These functions read from `views`.
     """
 
-    def __init__(self, index: int, sections: Mapping[str, Rows], views: Iterable[View[Any]] = ()) -> None:
+    def __init__(
+        self, index: int, sections: Mapping[str, Rows], views: Iterable[View[Any]] = (), features: Iterable[str] = ()
+    ) -> None:
         self.index = index
+        self._features = sorted(features)
         self._sections = sections
         self._views = views
 
@@ -163,7 +177,7 @@ class Snapshot:
 
     def chunks(self) -> Iterator[bytes]:
         """Yield the encoded snapshot. May run in another thread while the store changes."""
-        yield _encode_frame(_HEADER, Header(FORMAT, self.index))
+        yield _encode_frame(_HEADER, Header(FORMAT, self.index, self._features))
         count = 0
         for number, (name, _) in SECTIONS.items():
             for rows in _batches(self._sections[name]()):
@@ -213,6 +227,7 @@ class SnapshotReader:
         self._index: int | None = None
         self._count = 0
         self._complete = False
+        self.features: list[str] = []
 
     def feed(self, chunk: bytes) -> Iterator[None]:
         """Decode the next bytes, which may end anywhere, and yield so that the caller can pause.
@@ -253,7 +268,10 @@ class SnapshotReader:
             elif section == _FOOTER:
                 self._read_footer(_footer.decode(body))
             elif section not in SECTIONS:
-                raise InvalidSnapshot(f"section {section} is unknown")
+                if section < FIRST_DISPOSABLE:
+                    raise NewerSnapshot(f"section {section} is unknown")
+                self._count += len(msgspec.msgpack.decode(body, type=list[msgspec.Raw]))
+                yield
             else:
                 rows = _decoders[section].decode(body)
                 self._count += len(rows)
@@ -267,8 +285,10 @@ class SnapshotReader:
         if self._index is not None:
             raise InvalidSnapshot("there is a second header")
         if header.format != FORMAT:
-            raise InvalidSnapshot(f"format {header.format} is not supported, expected {FORMAT}")
-        self._index = header.index
+            raise NewerSnapshot(f"format {header.format} is not supported, expected {FORMAT}")
+        if unknown := find_unknown(header.features):
+            raise NewerSnapshot(f"it needs unknown features: {', '.join(unknown):.200}")
+        self._index, self.features = header.index, header.features
 
     def _read_footer(self, footer: Footer) -> None:
         if self._count != footer.rows:

@@ -18,6 +18,7 @@ from typing import Any, Final, TypeVar
 import msgspec
 
 from discovery.model import commands as c
+from discovery.model import features
 from discovery.model.config_entries import SERVICE_INTENTIONS
 from discovery.model.discovery_chain import Chain, ChainOverrides
 from discovery.model.errors import RequestFailed
@@ -103,6 +104,7 @@ class StateStore:
         self._apply_kv = database.kv.apply
         self._handlers: Mapping[type, Callable[[Any], Result | Steps[Result]]] = {
             c.Register: lambda command: self._apply_register(command.request),
+            c.Skipped: lambda _command: None,
             c.RegisterMany: self._apply_register_many,
             c.Deregister: lambda command: database.catalog.deregister(command.request),
             c.SessionChange: lambda command: database.sessions.apply(command.request, database.catalog),
@@ -120,6 +122,11 @@ class StateStore:
             c.CaChange: database.connect_ca.apply,
             c.CaSerial: database.connect_ca.next_serial,
         }
+
+    @property
+    def used_features(self) -> set[str]:
+        """Names of the features that a server must know to read this state."""
+        return self._database.used_features
 
     # --- Writes -------------------------------------------------------------------------------------------------------
 
@@ -156,6 +163,8 @@ class StateStore:
                     keys_in_feed = self._add_keys_to_feed(keys_in_feed)
                     changes.begin(self.index)
                     changes.time = getattr(command, "time", "")
+                    if (feature := features.BY_COMMAND.get(type(command))) and not feature.disposable:
+                        self._database.used_features.add(feature.name)
                     result = self._handlers[type(command)](command)
                     if isinstance(result, Generator):
                         result = yield from result

@@ -22,6 +22,10 @@ class CorruptLog(StorageError):
         self.index = index
 
 
+class UnsupportedFormat(StorageError):
+    """Intact log or snapshot that this release cannot read."""
+
+
 class CorruptSnapshot(StorageError):
     """Stored or received snapshot that does not match its metadata."""
 

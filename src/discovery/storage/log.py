@@ -23,13 +23,14 @@ from pathlib import Path
 
 import msgspec
 
+from discovery.model.errors import NEWER_FORMAT_ADVICE
 from discovery.model.identifiers import ServerId
 from discovery.raft.errors import InvariantViolated
 from discovery.raft.messages import Entry, EntryKind, HardState, SnapshotMeta
 
 from .acknowledged_writes import AcknowledgedWrites
 from .checkpoints import Checkpointer, checkpoint
-from .errors import CorruptLog, DataDirectoryLocked, DataDirectoryOwnerMismatch, DiskFull, StorageFailed
+from .errors import CorruptLog, DataDirectoryLocked, DataDirectoryOwnerMismatch, DiskFull, StorageFailed, UnsupportedFormat
 from .files import fsync_dir, make_directory
 from .wal import check_wal
 
@@ -212,7 +213,7 @@ class LogStore:
         except sqlite3.Error as error:
             self._database.close()
             raise _to_storage_error(self.path, error) from error
-        except CorruptLog:
+        except (CorruptLog, UnsupportedFormat):
             self._database.close()
             raise
 
@@ -248,10 +249,14 @@ class LogStore:
             raise CorruptLog(self.path, last + 1, f"{lost}, because the write-ahead log was damaged, truncated or removed")
 
     def _read_state(self) -> None:
-        row = self._database.execute("SELECT term, vote, base_index, last_index, writes, crc FROM state").fetchone()
         version = self._database.execute("SELECT value FROM meta WHERE key = 'format'").fetchone()
-        if version is None or bytes(version[0]) != FORMAT_VERSION:
-            raise CorruptLog(self.path, None, f"unknown format {version and version[0]!r}, expected {FORMAT_VERSION!r}")
+        found = b"" if version is None else bytes(version[0])
+        if found != FORMAT_VERSION:
+            reason = f"unknown format {found!r}, expected {FORMAT_VERSION!r}"
+            if found.isdigit():
+                raise UnsupportedFormat(f"{self.path} has the {reason}; {NEWER_FORMAT_ADVICE}")
+            raise CorruptLog(self.path, None, reason)
+        row = self._database.execute("SELECT term, vote, base_index, last_index, writes, crc FROM state").fetchone()
         if row is None or _state_crc(*row[:5]) != row[5]:
             raise CorruptLog(self.path, None, "the row with term and vote is missing or invalid")
         self._hard_state = HardState(row[0], row[1])

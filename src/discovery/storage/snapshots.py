@@ -20,10 +20,10 @@ from typing import TypeAlias
 
 import msgspec
 
-from discovery.model.errors import RequestFailed
+from discovery.model.errors import NewerFormat, RequestFailed
 from discovery.raft.messages import SnapshotMeta
 
-from .errors import CorruptSnapshot
+from .errors import CorruptSnapshot, UnsupportedFormat
 from .files import fsync_dir, make_directory
 
 log = logging.getLogger(__name__)
@@ -89,12 +89,21 @@ class SnapshotStore:
         """Load the newest snapshot whose content is intact, and return its metadata, or None. Skip and log damaged ones."""
         for meta in self.list():
             try:
-                load(self.read_chunks(meta))
+                self._load(meta, load)
             except (CorruptSnapshot, RequestFailed) as error:
                 _log_damaged(error)
             else:
                 return meta
         return None
+
+    def _load(self, meta: SnapshotMeta, load: Load) -> None:
+        """Load a snapshot. Raise `UnsupportedFormat` if it needs a later release."""
+        try:
+            load(self.read_chunks(meta))
+        except NewerFormat as error:
+            # Damage can look like a newer format. Only the checksum at the end distinguishes them.
+            read_all(self.read_chunks(meta))
+            raise UnsupportedFormat(f"{self._path(meta)}: {error}") from None
 
     def read_chunks(self, meta: SnapshotMeta) -> Iterator[bytes]:
         """Yield the state in chunks. A started read can be finished even if the snapshot is deleted meanwhile.

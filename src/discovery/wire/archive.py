@@ -16,13 +16,14 @@ from typing import BinaryIO, Final, NoReturn
 
 import msgspec
 
-from discovery.model.errors import RequestFailed
+from discovery.model.errors import NEWER_FORMAT_ADVICE, NewerFormat, RequestFailed
 
 _META, _STATE, _CHECKSUMS = "meta.json", "state.bin", "SHA256SUMS"
 _MEMBERS: Final = (_META, _STATE, _CHECKSUMS)
 _SIZE_LIMITS: Final = {_META: 1 << 20, _STATE: 4 << 30, _CHECKSUMS: 4096}
 """Limits for the members in bytes."""
 _CONSUL_HEADER: Final = b"\x81\xa9LastIndex"
+VERSION: Final = 1
 _CHUNK_BYTES: Final = 256 * 1024
 _MAX_PADDING_BYTES: Final = 64 * 1024
 """Limit for the empty blocks at the end. Tools write up to 10 KiB."""
@@ -76,9 +77,12 @@ def verify(file: BinaryIO) -> ArchiveMeta:
         if expected.get(name) != digests[name].hexdigest():
             raise RequestFailed(f'failed checking integrity of snapshot: hash check failed for "{name}"')
     try:
-        return msgspec.json.decode(small_members[_META], type=ArchiveMeta)
+        meta = msgspec.json.decode(small_members[_META], type=ArchiveMeta)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise RequestFailed(f"failed to decode snapshot metadata: {error}") from None
+    if meta.version > VERSION:
+        raise NewerFormat(f"the snapshot archive has version {meta.version}, expected {VERSION}; {NEWER_FORMAT_ADVICE}")
+    return meta
 
 
 def read_state(file: BinaryIO) -> Iterator[bytes]:

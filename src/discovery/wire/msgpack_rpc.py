@@ -20,6 +20,9 @@ import msgspec
 
 from . import go_msgpack
 
+FORMAT: Final = 1
+"""Version of the messages. It is Consul's format, so only a request in a later one has the field `Format` in its header."""
+
 _MAX_REQUEST_HEADER_BYTES: Final = 1024
 _MAX_CHUNK_BYTES: Final = 1 << 20
 """Limit for the data of one call of `feed`."""
@@ -33,11 +36,12 @@ EMPTY_BODY: Final = b"\x80"
 """Body of a reply with an error."""
 
 
-class RequestHeader(msgspec.Struct, frozen=True):
+class RequestHeader(msgspec.Struct, frozen=True, omit_defaults=True):
     """Header of a request. The client chooses `seq`. `service_method` has the form `Service.Method`."""
 
     seq: int = msgspec.field(name="Seq")
     service_method: str = msgspec.field(name="ServiceMethod")
+    format: int = msgspec.field(name="Format", default=1)
 
 
 class ReplyHeader(msgspec.Struct, frozen=True):

@@ -133,6 +133,13 @@ async def test_unknown_method_returns_error_and_closes_stream(method: str, text:
         assert await connection.read_until_closed() == b""
 
 
+async def test_request_in_later_format_is_refused() -> None:
+    async with start_rpc_server(Store()) as address, RawConnection.open(address, SINGLE_STREAM) as connection:
+        connection.write(go_msgpack.encode({"Seq": 9, "ServiceMethod": "Status.Leader", "Format": 2}) + b"\x80")
+        header, _ = await connection.receive_reply()
+        assert header.error == "rpc: the request has format 2, expected 1; upgrade this server"
+
+
 async def test_invalid_request_returns_error_and_closes_stream() -> None:
     async with start_rpc_server(Store()) as address, RawConnection.open(address, SINGLE_STREAM) as connection:
         connection.write(msgpack_rpc.encode_request(1, "KVS.Get", go_msgpack.encode({"Key": 5})))

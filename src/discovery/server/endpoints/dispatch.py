@@ -24,7 +24,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Protocol
 
-from discovery.model import methods
+from discovery.model import features, methods
 from discovery.model.delegate import LeaderContact, WatchedReply
 from discovery.model.errors import NoLeader, RequestFailed
 from discovery.model.identifiers import Address
@@ -137,6 +137,8 @@ class Dispatcher:
         datacenter = getattr(request, "datacenter", "")
         if datacenter and datacenter != self._datacenter:
             return WatchedReply(await self._forward_to_datacenter(datacenter, method, request))
+        if method in features.BY_METHOD:
+            self._replica.hooks.require_feature(features.BY_METHOD[method])
         if method in self._local_handlers:
             return await self._execute(self._execute_locally, method, request)
         if self._replica.stopped:

@@ -8,10 +8,13 @@ import time
 from pathlib import Path
 from typing import NamedTuple
 
+from discovery.model import commands, features
 from discovery.model.identifiers import Address, ServerId
 from discovery.raft.core import Options as RaftOptions
 from discovery.raft.core import Raft
+from discovery.raft.messages import EntryKind
 from discovery.state.store import StateStore
+from discovery.storage.errors import UnsupportedFormat
 from discovery.storage.files import LOG_FILE, SNAPSHOTS
 from discovery.storage.log import LogStore
 from discovery.storage.recovery import RecoveredState, recover
@@ -28,6 +31,9 @@ from .replica import Replica
 from .server_addresses import ServerAddresses
 from .snapshot_sender import SnapshotSender
 from .snapshots import SnapshotPolicy, Snapshots
+
+_KNOWN_FEATURES = "features"
+"""Key in the metadata of the log: the features of the release that opened it last."""
 
 
 class Storage(NamedTuple):
@@ -152,9 +158,25 @@ def open_storage(directory: Path, server_id: ServerId, log: logging.Logger) -> S
         log_store.claim(server_id)
         snapshot_files = SnapshotStore(directory / SNAPSHOTS)
         recovered = recover(log_store, snapshot_files, store.restore)
+        _refuse_unknown_commands(log_store, recovered)
         if recover_from_peers_file(directory, log_store, recovered, server_id=server_id, log=log):
             recovered = recover(log_store, snapshot_files, store.restore)
     except BaseException:
         log_store.close()
         raise
     return Storage(log_store, snapshot_files, recovered, store)
+
+
+def _refuse_unknown_commands(log_store: LogStore, recovered: RecoveredState) -> None:
+    """Raise `UnsupportedFormat` if this release could not apply the log. Only the first start after a rollback reads it."""
+    previous, known = (log_store.get_meta(_KNOWN_FEATURES) or b"").decode(), features.encode_known()
+    if unknown := features.find_unknown(previous.split()):
+        applied = recovered.snapshot.index if recovered.snapshot else 0
+        try:
+            for entry in recovered.entries:
+                if entry.kind is EntryKind.COMMAND and entry.index > applied:
+                    commands.decode_block(entry.data)
+        except commands.UnknownCommand as error:
+            raise UnsupportedFormat(f"{log_store.path} needs one of the features {', '.join(unknown)}: {error}") from None
+    if previous != known:
+        log_store.set_meta(_KNOWN_FEATURES, known.encode())

@@ -22,6 +22,7 @@ from typing import Any, Final
 import msgspec
 
 from discovery.model import commands as c
+from discovery.model import features
 from discovery.model.errors import DiscoveryError, NoLeader, OutcomeUnknown, RequestFailed
 from discovery.model.identifiers import Address, RaftIndex, ServerId
 from discovery.raft.configuration import ChangeKind, ConfigurationChange
@@ -83,6 +84,8 @@ class Hooks(msgspec.Struct):
     """The log exceeds `LARGE_LOG`: take a snapshot and compact it."""
     configuration_changed: Callable[[Configuration], None] = lambda configuration: None
     """A change of the Raft configuration was committed."""
+    require_feature: Callable[[features.Feature], None] = lambda feature: None
+    """A request needs this feature. Raises `FeatureUnavailable` if some servers do not know it."""
     send_snapshot: Callable[[InstallSnapshot], None] = lambda header: None
     install_snapshot: Callable[[SnapshotMeta], None] = lambda meta: None
     failed: Callable[[BaseException], None] = lambda error: None
@@ -302,12 +305,14 @@ class Replica:
         """Append a command to the log, and return a future of its result.
 
         The call or the future raises `NoLeader` if the command was certainly not executed. The future raises `OutcomeUnknown` if
-        the command may still be executed.
+        the command may still be executed. The call raises `FeatureUnavailable` if some servers do not know the command.
         """
         if self._raft.role is not Role.LEADER or self._stopped:
             raise NoLeader
         if self.space.is_low or self.space.is_full:
             self._check_space(command)
+        if type(command) in features.BY_COMMAND:
+            self.hooks.require_feature(features.BY_COMMAND[type(command)])
         waiter = self._proposals.add(command)
         self._schedule()
         return waiter

@@ -104,6 +104,10 @@ class RpcServer:
         """
         header = msgpack_rpc.read_request_header(message.header)
         name = header.service_method
+        if header.format > msgpack_rpc.FORMAT:
+            refusal = f"rpc: the request has format {header.format}, expected {msgpack_rpc.FORMAT}; upgrade this server"
+            output.write(msgpack_rpc.encode_error_reply(header.seq, name, refusal))
+            return False
         method = self._methods.get(name)
         if method is None:
             output.write(msgpack_rpc.encode_error_reply(header.seq, name, self._describe_unknown(name)))

@@ -1,0 +1,49 @@
+"""Features: additions to the log, the snapshot and RPC that a cluster uses only when all its servers know them.
+
+To add a command, a snapshot section or an RPC method, name it in an entry of `FEATURES`. Servers then announce the feature in
+gossip, and refuse its commands and methods until all of them do (`server.replication.feature_gate`). `tests/upgrade` fails if an
+addition is missing here. `docs/changing-formats.md` has the rules.
+"""
+
+from collections.abc import Iterable
+from typing import Final, NamedTuple
+
+from .errors import RequestFailed
+
+
+class Feature(NamedTuple):
+    """Addition since release 0.2.0. `name` is short, because all gossip tags share 512 bytes, and it never changes."""
+
+    name: str
+    commands: tuple[type, ...] = ()
+    methods: tuple[str, ...] = ()
+    sections: tuple[str, ...] = ()
+    disposable: bool = False
+    """Whether a rollback may drop its data. Its commands and sections then have numbers from `commands.FIRST_DISPOSABLE` on."""
+
+
+FEATURES: Final[tuple[Feature, ...]] = ()
+
+BY_NAME: Final = {feature.name: feature for feature in FEATURES}
+BY_COMMAND: Final = {command: feature for feature in FEATURES for command in feature.commands}
+BY_METHOD: Final = {method: feature for feature in FEATURES for method in feature.methods}
+
+
+class FeatureUnavailable(RequestFailed):
+    """Request that was not executed, because some servers do not know its feature."""
+
+    def __init__(self, feature: Feature, servers: Iterable[str]) -> None:
+        super().__init__(
+            f'feature "{feature.name}" is not available until all servers support it: '
+            f"upgrade and start these servers, or remove them: {', '.join(servers)}"
+        )
+
+
+def encode_known() -> str:
+    """Return the names of all features of this release as one text."""
+    return " ".join(sorted(BY_NAME))
+
+
+def find_unknown(names: Iterable[str]) -> list[str]:
+    """Return the names of features that this release does not have."""
+    return sorted(name for name in names if name not in BY_NAME)

@@ -1,0 +1,32 @@
+"""Decision whether the cluster may use a feature (`model.features`)."""
+
+from collections.abc import Callable, Iterable
+
+from discovery.model.features import Feature, FeatureUnavailable
+from discovery.model.identifiers import ServerId
+from discovery.model.server_members import ALIVE, ServerMember
+from discovery.state.store import StateStore
+
+
+class FeatureGate:
+    """Comparison of a feature with the gossip tags of the `servers`. `peers` returns the ids in the Raft configuration."""
+
+    def __init__(
+        self, store: StateStore, *, peers: Callable[[], Iterable[ServerId]], servers: Callable[[], Iterable[ServerMember]]
+    ) -> None:
+        self._store = store
+        self._peers = peers
+        self._servers = servers
+
+    def require(self, feature: Feature) -> None:
+        """Raise `FeatureUnavailable` unless all servers know the feature, or the state depends on it already."""
+        if feature.name not in self._store.used_features and (names := self._find_unprepared(feature)):
+            raise FeatureUnavailable(feature, names)
+
+    def _find_unprepared(self, feature: Feature) -> list[str]:
+        """Return the servers that may not know the feature. Failed peers count, because they read the log when they return."""
+        peers = set(self._peers())
+        servers = [server for server in self._servers() if server.status == ALIVE or server.id in peers]
+        older = [server.name for server in servers if feature.name not in server.features]
+        unseen = set() if feature.disposable else peers - {server.id for server in servers}
+        return sorted([*older, *unseen])
