@@ -133,6 +133,7 @@ class ServerMode:
 
     async def stop(self) -> None:
         await self._consul_servers.stop()
+        await self._server.finish_calls()
         await self._server.stop()
 
     async def hand_over_leadership(self) -> None:

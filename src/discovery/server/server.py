@@ -83,6 +83,7 @@ __all__ = ["Gossip", "Server", "ServerOptions"]
 
 _LEADERSHIP_TRANSFER_TIMEOUT: Final = 2.0
 _REMOVAL_TIMEOUT: Final = 3.0
+_DRAIN_TIMEOUT: Final = 3.0
 _PING_TIMEOUT: Final = 3.0
 _PROBE_TIMEOUT: Final = 10.0
 _REBALANCE_SECONDS: Final = (120.0, 180.0)
@@ -427,7 +428,7 @@ class Server:
 
     def _create_listener(self, tls: Tls | None) -> Listener:
         batches = BatchServer(self._execute_remote_request, self._execute_remote_batch)
-        rpc = RpcServer(batches.dispatch, {**METHODS, BATCH: BATCH})
+        rpc = self._rpc = RpcServer(batches.dispatch, {**METHODS, BATCH: BATCH})
         protocols = {
             connection_types.RPC: rpc.accept_single_stream,
             connection_types.RPC_MULTIPLEXED: rpc.accept_multiplexed,
@@ -467,6 +468,11 @@ class Server:
         while True:
             await asyncio.sleep(self._rng.uniform(*_REBALANCE_SECONDS))
             self._forwarder.rebalance()
+
+    async def finish_calls(self) -> None:
+        """Reply to the calls in progress, and make the other agents send further ones to other servers. Call `stop` next."""
+        await self._listener.stop_listening()
+        await self._rpc.drain(_DRAIN_TIMEOUT)
 
     async def stop(self) -> None:
         """Stop at once. Call `transfer_leadership` before, so that the cluster is not without a leader for a while."""

@@ -111,11 +111,15 @@ class Listener:
         self._tasks.spawn(self._accept_connections(self._socket))
         return bound
 
-    async def close(self) -> None:
-        """Stop listening and abort all connections."""
+    async def stop_listening(self) -> None:
+        """Refuse new connections. Established ones stay open."""
         await self._tasks.cancel_all()
         if self._socket is not None:
             self._socket.close()
+
+    async def close(self) -> None:
+        """Stop listening and abort all connections."""
+        await self.stop_listening()
         connections = list(self._connections)
         for connection in connections:
             connection.transport.abort()

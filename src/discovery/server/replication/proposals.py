@@ -54,11 +54,12 @@ class Proposals:
         self._metrics = metrics
         self._waiting: deque[tuple[bytes, Waiter]] = deque()
         self._blocks: dict[int, _Block] = {}
+        self._is_paused = False
 
     @property
     def waiting(self) -> bool:
-        """Whether there are commands that are not in the log yet."""
-        return bool(self._waiting)
+        """Whether there are commands to propose."""
+        return bool(self._waiting) and not self._is_paused
 
     def add(self, command: c.Command) -> Waiter:
         """Queue a command, and return a future of its result. Raises `RequestFailed` if the command cannot be encoded.
@@ -75,7 +76,7 @@ class Proposals:
 
     def propose_to(self, raft: Raft) -> None:
         """Propose the waiting commands in blocks. During a transfer of leadership they continue to wait."""
-        while self._waiting and len(self._blocks) < MAX_BLOCKS_IN_FLIGHT:
+        while self._waiting and len(self._blocks) < MAX_BLOCKS_IN_FLIGHT and not self._is_paused:
             size = self._next_block_size()
             block = c.join_block([self._waiting[position][0] for position in range(size)])
             try:
@@ -88,6 +89,17 @@ class Proposals:
             waiters = [self._waiting.popleft()[1] for _ in range(size)]
             self._blocks[index] = _Block(term, time.monotonic(), waiters)
             self._metrics.raft_apply.inc(size)
+
+    async def finish_blocks(self, timeout: float) -> None:
+        """Wait up to `timeout` seconds for the results of the commands in the log, and propose no others meanwhile."""
+        waiters = [waiter for block in self._blocks.values() for waiter in block.waiters]
+        if not waiters:
+            return
+        self._is_paused = True
+        try:
+            await asyncio.wait(waiters, timeout=timeout)
+        finally:
+            self._is_paused = False
 
     def _next_block_size(self) -> int:
         total = 0

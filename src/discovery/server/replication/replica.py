@@ -100,6 +100,7 @@ class _PendingChange(msgspec.Struct):
     done: asyncio.Future[None]
 
 
+_FINISH_WRITES_SECONDS: Final = 1.0
 _NO_ADDRESS: Final = Address("")
 
 
@@ -405,13 +406,16 @@ class Replica:
         Raises `RequestFailed` if the target does not take over in time.
         """
         try:
+            # The outcome of a write would be unknown if the target took over before it is committed.
+            await self._proposals.finish_blocks(_FINISH_WRITES_SECONDS)
             self._raft.transfer_leadership(target, time.monotonic())
         except NotLeader:
             raise NoLeader from None
         except RaftError as error:
             raise RequestFailed(f"leadership transfer failed: {error}") from None
+        finally:
+            self._schedule()
         term = self._raft.term
-        self._schedule()
         while self.is_leader and self._raft.term == term:
             if self._raft.transfer_target is None:
                 raise RequestFailed("leadership transfer timeout")

@@ -270,6 +270,7 @@ class _ServerConnection(MultiplexedConnection):
 
     def stream_reset(self, stream_id: int) -> None:
         self._fail_call(stream_id, "stream reset")
+        self._close_if_done()
 
     def go_away_received(self, reason: int) -> None:
         self._on_unusable(self)

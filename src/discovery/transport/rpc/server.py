@@ -37,6 +37,7 @@ REQUEST_TIMEOUT_SECONDS: Final = 60.0
 """Time in which a client must send the rest of a request."""
 
 _CANCELLED_PER_ITERATION: Final = 50
+_DRAIN_POLL_SECONDS: Final = 0.02
 
 _SMALL_BUFFER_BYTES: Final = 4096
 """Size up to which a buffer is not counted, so that usual calls cost nothing."""
@@ -84,6 +85,21 @@ class RpcServer:
         self.limited_log = RateLimitedLog(log)
         self._decoding = asyncio.Semaphore(1)
         """Large requests are decoded one after the other, so that one event loop iteration contains one step at most."""
+        self.connections: set[_MultiplexedCalls] = set()
+        self.blocking_streams: set[ReplyOutput] = set()
+        """Streams whose current call is a blocking query."""
+
+    async def drain(self, timeout: float) -> None:
+        """Make the clients use other servers, and wait up to `timeout` seconds until they have their replies and disconnect.
+
+        A client cannot repeat a write whose reply is lost, because it may have been executed.
+        """
+        clock = asyncio.get_running_loop().time
+        deadline = clock() + timeout
+        while self.connections and clock() < deadline:
+            for connection in self.connections:
+                connection.drain()
+            await asyncio.sleep(_DRAIN_POLL_SECONDS)
 
     def accept_multiplexed(self) -> Connection:
         """Return the protocol for a new connection of type `RPC_MULTIPLEXED`."""
@@ -118,6 +134,8 @@ class RpcServer:
             output.write(msgpack_rpc.encode_error_reply(header.seq, name, f"codec.decoder: {error}"))
             return False
         part_count = 0
+        if getattr(request, "min_query_index", 0):
+            self.blocking_streams.add(output)
         try:
             reply = await self._dispatch(method, request)
             async with aclosing(output.backlog.encode(reply)) as parts:
@@ -132,6 +150,8 @@ class RpcServer:
                 # The client cannot use the rest of the stream after an incomplete reply.
                 return False
             output.write(msgpack_rpc.encode_error_reply(header.seq, name, str(error) or type(error).__name__))
+        finally:
+            self.blocking_streams.discard(output)
         return True
 
     async def _decode_request(self, body: bytes, method: Method[Any, Any]) -> Any:
@@ -325,6 +345,22 @@ class _MultiplexedCalls(MultiplexedConnection):
         self._backlog = Backlog(self, server.buffers, lambda: self.session.unsent_bytes)
         self._unused_streams: set[int] = set()
         """Streams without data. They need no queue yet, so that opening many streams costs little."""
+        self._is_draining = False
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        super().connection_made(transport)
+        self._server.connections.add(self)
+
+    def drain(self) -> None:
+        """Request that the client starts no more calls. End its blocking queries, which it continues on another server."""
+        if not self._is_draining:
+            self._is_draining = True
+            self.session.go_away()
+        blocking = [stream_id for stream_id, calls in self._calls.items() if calls in self._server.blocking_streams]
+        for stream_id in blocking:
+            self.session.reset_stream(stream_id)
+        _cancel_in_portions([self._calls.pop(stream_id) for stream_id in blocking])
+        self.schedule_flush()
 
     def stream_opened(self, stream_id: int) -> None:
         self._unused_streams.add(stream_id)
@@ -363,6 +399,7 @@ class _MultiplexedCalls(MultiplexedConnection):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._backlog.close()
+        self._server.connections.discard(self)
         # Free the unsent replies now: this object may exist until the next garbage collection.
         self.session = yamux.Session(client=False)
         queues = list(self._calls.values())
