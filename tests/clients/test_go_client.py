@@ -1,24 +1,42 @@
-"""The official Go client and its test helper against our agent. The tests themselves are in `go_client/`."""
+"""The tests of the official Go client, unchanged, against our agent. `go_client/go.mod` selects their version."""
 
-import os
-import shutil
-import subprocess
-import sys
+from collections import Counter
 from pathlib import Path
 
 import pytest
 
-MODULE = Path(__file__).parent / "go_client"
+from .go_suite import GoSuite, has_suitable_go
+
+NO_CERTIFICATES = "reads certificates from a folder that the Go module does not contain"
+NO_PEERING = "cluster peering is not implemented"
+EXPECTED_FAILURES = {
+    "github.com/hashicorp/consul/api": {
+        "TestAPI_ClientTLSOptions": NO_CERTIFICATES,
+        "TestAPI_SetupTLSConfig": NO_CERTIFICATES,
+        "TestAPI_Peering_Read_ErrorHandling": NO_CERTIFICATES,
+        "TestAPI_Peering_ACLDeny": NO_PEERING,
+        "TestAPI_Peering_GenerateToken_ExternalAddresses": NO_PEERING,
+        "TestAPI_Peering_GenerateToken_Read_Establish_Delete": NO_PEERING,
+        "TestAPI_Peering_List": NO_PEERING,
+        "TestAPI_RawV2ExportedServices": NO_PEERING,
+        "TestAPI_Internal_AssignServiceVirtualIP": "virtual IPs, which only transparent proxies use, are not implemented",
+        "TestAPI_ConnectCAConfig_get_set": "needs `test_state`, a setting that exists only for Consul's own tests",
+    },
+    "github.com/hashicorp/consul/api/watch": {},
+    "goclient": {},
+}
+"""Reason of each expected failure, by package and test. `goclient` has our own tests."""
 
 
-def has_suitable_go() -> bool:
-    """Return whether Go is installed, in at least the version that `go.mod` names."""
-    return bool(shutil.which("go")) and subprocess.run(["go", "list", "-m"], cwd=MODULE, capture_output=True).returncode == 0
-
-
+@pytest.mark.timeout(1200)
 @pytest.mark.skipif(not has_suitable_go(), reason="go is not in PATH, or older than tests/clients/go_client/go.mod requires")
-def test_go_test_helper_starts_the_agent(tmp_path: Path) -> None:
-    (tmp_path / "consul").symlink_to(Path(sys.executable).with_name("discovery"))
-    variables = {**os.environ, "PATH": f"{tmp_path}{os.pathsep}{os.environ['PATH']}"}
-    result = subprocess.run(["go", "test", "-count=1", "."], cwd=MODULE, env=variables, capture_output=True, text=True)
-    assert result.returncode == 0, result.stdout + result.stderr
+@pytest.mark.parametrize("package", EXPECTED_FAILURES)
+def test_go_tests_pass_except_the_listed_ones(package: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    with capsys.disabled():
+        results = GoSuite(package, tmp_path).run_all()
+        print(package, dict(Counter(result.verdict for result in results.values())))
+    failed = {name for name, result in results.items() if result.verdict != "PASS"}
+    expected = set(EXPECTED_FAILURES[package])
+    assert results
+    assert not failed - expected, "\n".join(results[name].output for name in sorted(failed - expected))
+    assert not expected - failed, "these tests pass now: remove them from EXPECTED_FAILURES"
