@@ -42,7 +42,7 @@ PACKAGES: dict[str, set[str]] = {
         "acl", "cloud", "config", "connect", "dns", "gossip", "grpc", "http", "listeners", "local", "membership", "model", "raft",
         "server", "state", "storage", "tasks", "telemetry", "transport", "watches", "wire", "lazy_imports", "config_entries",
     },
-    "cli": {"acl", "config", "consul_snapshot", "daemon", "local", "model", "server", "wire"},
+    "cli": {"acl", "config", "consul_snapshot", "daemon", "gossip", "local", "membership", "model", "server", "wire"},
     "lazy_imports": set(),
     "tasks": set(),
     "testing": set(),

@@ -44,11 +44,13 @@ class StatusError(RequestError):
 
 
 class Response:
-    def __init__(self, status: int, index: int, body: bytes) -> None:
+    def __init__(self, status: int, index: int, body: bytes, date: str) -> None:
         self.status = status
         self.index = index
         """`X-Consul-Index`, or 0 if the header is missing."""
         self.body = body
+        self.date = date
+        """Text of the header `Date`. Empty if it is missing."""
 
     def json(self) -> Any:
         """Decode the body. Raise `RequestError` if it is not JSON: the other side may not be an agent."""
@@ -63,6 +65,8 @@ class Client(NamedTuple):
     scope: Params = MappingProxyType({})
     """Parameters of every request: datacenter, namespace and partition."""
     stale: bool = False
+    timeout_seconds: float | None = None
+    """Time to wait for the connection, and for each part of the response."""
 
     def with_token(self, token: str) -> "Client":
         return self._replace(endpoint=self.endpoint._replace(token=token))
@@ -106,7 +110,7 @@ class Client(NamedTuple):
         if response.status not in accept:
             raise StatusError(response.status, data)
         index = response.headers.get("X-Consul-Index", "0")
-        return Response(response.status, int(index) if index.isdecimal() else 0, data)
+        return Response(response.status, int(index) if index.isdecimal() else 0, data, response.headers.get("Date", ""))
 
     def _build_target(self, path: str, params: Params) -> str:
         query = urlencode(sorted(_flatten_params({**self.scope, **params})))
@@ -114,9 +118,10 @@ class Client(NamedTuple):
 
     def _send(self, connection: http.client.HTTPConnection, method: str, target: str, body: object) -> http.client.HTTPResponse:
         with self._translate_errors(method, target):
+            connection.timeout = self.timeout_seconds or _CONNECT_SECONDS
             connection.connect()
-            # Only connecting has a timeout, because the agent decides how long a blocking query takes.
-            connection.sock.settimeout(None)
+            # By default, only connecting has a timeout, because the agent decides how long a blocking query takes.
+            connection.sock.settimeout(self.timeout_seconds)
             encoded = _encode_body(body)
             headers = self._headers()
             if encoded is not None and not isinstance(encoded, bytes):

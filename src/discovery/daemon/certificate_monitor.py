@@ -22,9 +22,9 @@ _log = logging.getLogger(__name__)
 _POLL_SECONDS: Final = 1.0
 _REPORT_SECONDS: Final = 24 * 3600.0
 _DAY_SECONDS: Final = 24 * 3600.0
-_WARNING_DAYS: Final = 30.0
+WARNING_DAYS: Final = 30.0
 _WARNING_SHARE: Final = 0.25
-"""Share of the validity at whose end the warnings begin, if that is less than `_WARNING_DAYS`."""
+"""Share of the validity at whose end the warnings begin, if that is less than `WARNING_DAYS`."""
 _ISSUED: Final = "auto_encrypt"
 """Name that replaces the file for the certificates of the cluster's own authority."""
 _ISSUED_WARNING_SHARE: Final = 0.1
@@ -52,7 +52,11 @@ class Expiry(msgspec.Struct, frozen=True):
         """Return whether it is time to renew the certificate."""
         validity_days = (self.not_after - self.not_before) / _DAY_SECONDS
         share = _ISSUED_WARNING_SHARE if self.file == _ISSUED else _WARNING_SHARE
-        return self.days_left() < min(_WARNING_DAYS, validity_days * share)
+        return self.days_left() < min(WARNING_DAYS, validity_days * share)
+
+    def suggest_action(self) -> str:
+        """Return what the operator must do when the certificate is due."""
+        return _RENEW_ISSUED if self.file == _ISSUED else _REPLACE if self.is_authority else _RENEW
 
     def log(self) -> None:
         """Log how many days the certificate has left, and what to do if it is due."""
@@ -60,7 +64,7 @@ class Expiry(msgspec.Struct, frozen=True):
         if not self.is_due():
             _log.info("certificate is valid", extra=fields(**values))
             return
-        values["action"] = _RENEW_ISSUED if self.file == _ISSUED else _REPLACE if self.is_authority else _RENEW
+        values["action"] = self.suggest_action()
         if self.days_left() > 0:
             _log.warning("certificate expires soon", extra=fields(**values))
         else:

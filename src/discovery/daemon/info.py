@@ -12,6 +12,8 @@ from discovery.config.secrets import hide_secrets
 from discovery.model.agent import LocalServices
 from discovery.model.duration import Duration
 
+from . import open_files
+
 COMPATIBLE_VERSION = "1.8.7"
 """Consul release with which this agent is compatible. Clients use it to choose their behaviour."""
 
@@ -40,6 +42,7 @@ def runtime_section() -> dict[str, str]:
         "max_procs": str(os.cpu_count() or 1),
         "os": sys.platform,
         "version": f"python{platform.python_version()}",
+        **open_files.read_stats(),
     }
 
 

@@ -1,6 +1,7 @@
 """Limit for open files, which is also the limit for connections."""
 
 import logging
+import os
 import resource
 import sys
 from typing import Final
@@ -9,7 +10,7 @@ from discovery.telemetry import fields
 
 _log = logging.getLogger(__name__)
 
-_RECOMMENDED: Final = 4096
+RECOMMENDED_LIMIT: Final = 4096
 """Limit below which an agent with many clients may run out of descriptors."""
 _MACOS_OPEN_MAX: Final = 10240
 """Soft limit that every version of macOS accepts. Its hard limit is "unlimited", which it may refuse as a soft limit."""
@@ -25,9 +26,10 @@ def raise_limit() -> None:
         _log.warning("soft limit for open files not raised", extra=fields(soft=soft, hard=hard, error=error))
         return
     _log.info("soft limit for open files raised to the hard limit", extra=fields(soft=soft, hard=hard))
-    if get_limit() < _RECOMMENDED:
+    if get_limit() < RECOMMENDED_LIMIT:
         _log.warning(
-            "hard limit for open files is low, raise it (systemd: LimitNOFILE)", extra=fields(hard=hard, recommended=_RECOMMENDED)
+            "hard limit for open files is low, raise it (systemd: LimitNOFILE)",
+            extra=fields(hard=hard, recommended=RECOMMENDED_LIMIT),
         )
 
 
@@ -35,3 +37,11 @@ def get_limit() -> int:
     """Return the number of files that the process can have open at the same time."""
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return sys.maxsize if soft == resource.RLIM_INFINITY else soft
+
+
+def read_stats() -> dict[str, str]:
+    """Return the limit, and the number of open files if the system reports it."""
+    # Linux 6.2 and later report the number as the size of this directory. Listing it would block the event loop.
+    directory = "/proc/self/fd"
+    count = os.stat(directory).st_size if os.path.isdir(directory) else 0
+    return {"max_open_files": str(get_limit()), **({"open_files": str(count)} if count else {})}

@@ -289,7 +289,7 @@ class GossipPool:
         return len(streams) - len(failed), [f"Failed to join {stream.destination[0]}: {stream.error}" for stream in failed]
 
     async def _resolve(self, address: str) -> list[Address]:
-        host, port = _split_address(address, self._require_core().local_member().port)
+        host, port = split_address(address, self._require_core().local_member().port)
         try:
             return [(str(ip_address(host)), port)]
         except ValueError:
@@ -522,7 +522,7 @@ def _format_lookup_error(address: str, error: OSError) -> str:
     return f"lookup {host}: {'no such host' if unknown else (error.strerror or str(error)).lower()}"
 
 
-def _split_address(address: str, default_port: int) -> tuple[str, int]:
+def split_address(address: str, default_port: int) -> tuple[str, int]:
     """Split an address into host and port. Raises `ValueError`."""
     if address.startswith("["):
         host, _, rest = address[1:].partition("]")

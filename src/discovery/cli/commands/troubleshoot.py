@@ -2,11 +2,11 @@
 
 import os
 import socket
-from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 from urllib.parse import urlsplit
 
 from discovery.cli.action import Action, Group
+from discovery.cli.connections import try_connections
 from discovery.cli.errors import CommandError, UsageError
 from discovery.cli.flags import Arguments, Flag
 from discovery.cli.output import FORMAT, print_result
@@ -14,16 +14,13 @@ from discovery.cli.values import require_arguments
 
 _DEFAULT_PORTS: Final = "8300,8301,8302,8500,8501,8502,8503,8600"
 _MAX_PORT: Final = 65535
-_TIMEOUT_SECONDS: Final = 5.0
-_PARALLEL_CONNECTIONS: Final = 32
 
 
 def _check_ports(args: Arguments) -> None:
     require_arguments(0, args.positional)
     ports = [_parse_port(text.strip()) for text in (args.text("ports") or _DEFAULT_PORTS).split(",")]
     host = _read_host(args)
-    with ThreadPoolExecutor(_PARALLEL_CONNECTIONS) as threads:
-        results = list(threads.map(lambda port: (port, _try_connection(host, port)), ports))
+    results = list(zip(ports, try_connections((host, port) for port in ports), strict=True))
     lines = [
         f"TCP: Port {port} on {host} is {'closed, unreachable, or the connection timed out' if error else 'open'}."
         for port, error in results
@@ -49,15 +46,6 @@ def _read_host(args: Arguments) -> str:
     except (OSError, ValueError) as error:
         raise CommandError(f'Cannot resolve "{host}": {error}. Set -host to a name or an IP address without a port.') from None
     return host
-
-
-def _try_connection(host: str, port: int) -> str:
-    """Return why a connection fails, or an empty string if it succeeds."""
-    try:
-        socket.create_connection((host, port), _TIMEOUT_SECONDS).close()
-    except OSError as error:
-        return error.strerror or str(error)
-    return ""
 
 
 TROUBLESHOOT: Final = Group(

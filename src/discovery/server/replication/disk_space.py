@@ -32,6 +32,10 @@ class SpaceReserve(msgspec.Struct, frozen=True):
     bytes: int = 64 << 20
     fraction: float = 0.05
 
+    def compute_bytes(self, total_bytes: int) -> int:
+        """Return the reserve for a file system of this size."""
+        return min(self.bytes, int(total_bytes * self.fraction))
+
 
 class DiskSpace:
     """Free space in the directory of the Raft log."""
@@ -69,7 +73,7 @@ class DiskSpace:
     def _measure(self) -> None:
         stats = os.statvfs(self._directory)
         self._free_bytes = stats.f_bavail * stats.f_frsize
-        self._required_bytes = min(self._reserve.bytes, int(stats.f_blocks * stats.f_frsize * self._reserve.fraction))
+        self._required_bytes = self._reserve.compute_bytes(stats.f_blocks * stats.f_frsize)
 
     def _update(self) -> None:
         values = fields(directory=self._directory, free_bytes=self._free_bytes, required_bytes=self._required_bytes)

@@ -1,0 +1,39 @@
+"""`doctor`: problems of an agent and its cluster, and what to do about them."""
+
+from collections import Counter
+from typing import Final
+
+from discovery.cli.action import Action
+from discovery.cli.doctor.examine import examine
+from discovery.cli.doctor.findings import Level
+from discovery.cli.doctor.target import TARGET_FLAGS, Target
+from discovery.cli.flags import Arguments
+from discovery.cli.output import FORMAT, escape_unprintable, print_result
+
+_ERRORS_EXIT_CODE: Final = 2
+_LEVEL_WIDTH: Final = 9
+_TOPIC_WIDTH: Final = 15
+
+
+def _diagnose(args: Arguments) -> int:
+    findings = examine(Target(args))
+    counts = Counter(finding["Level"] for finding in findings)
+    summary = f"Errors: {counts[Level.ERROR]}. Warnings: {counts[Level.WARNING]}. Skipped: {counts[Level.SKIPPED]}."
+    print_result(args, "\n".join([*map(_format_finding, findings), "", summary]), findings)
+    return _ERRORS_EXIT_CODE if counts[Level.ERROR] else 0
+
+
+def _format_finding(finding: dict[str, str]) -> str:
+    lines = [escape_unprintable(line.strip()) for line in (*finding["Text"].splitlines(), finding["Action"]) if line.strip()]
+    level = finding["Level"].ljust(_LEVEL_WIDTH)
+    return level + finding["Topic"].ljust(_TOPIC_WIDTH) + ("\n" + " " * (_LEVEL_WIDTH + _TOPIC_WIDTH)).join(lines)
+
+
+DOCTOR: Final = Action(
+    "doctor [options] [options of the agent]",
+    "Finds problems of an agent and its cluster",
+    _diagnose,
+    (*TARGET_FLAGS, FORMAT),
+    "Run it on the machine of the agent, with the options of the agent, such as -config-dir. It also works without a leader "
+    "or a running agent. The exit code is 2 if it finds an error.",
+)

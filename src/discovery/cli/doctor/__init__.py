@@ -1,0 +1,1 @@
+"""Diagnosis of an agent and its cluster. `examine.py` runs the checks of the other modules."""

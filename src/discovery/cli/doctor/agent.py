@@ -1,0 +1,90 @@
+"""Checks of the agent itself: its configuration, its HTTP API and its certificates."""
+
+import time
+from pathlib import Path
+
+from discovery.cli.client import StatusError
+from discovery.config.tree import ConfigError
+from discovery.daemon.certificate_monitor import WARNING_DAYS, Expiry, read_expiry
+from discovery.daemon.certificates import read_certificates
+
+from .findings import Finding, Findings, Level
+from .target import OtherNodeError, Target
+
+
+def check_configuration(target: Target) -> Findings:
+    if target.config_error:
+        yield Finding(Level.ERROR, str(target.config_error), "Correct the configuration. The agent cannot start with it.")
+    elif target.config:
+        yield Finding(Level.OK, "The configuration is valid.")
+        for warning in target.config.warnings:
+            yield Finding(Level.WARNING, warning, "Change the setting unless this is intended.")
+    else:
+        yield Finding(Level.SKIPPED, "No configuration was given.", "Pass the options of the agent, such as -config-dir.")
+
+
+def check_agent(target: Target) -> Findings:
+    error = target.agent_error
+    if error is None:
+        config, kind = target.description["Config"], "Server" if target.is_server else "Client"
+        yield Finding(Level.OK, f"{kind} {config['NodeName']} in {config['Datacenter']} responds.")
+    elif isinstance(error, OtherNodeError):
+        yield Finding(Level.ERROR, str(error), "Pass all options of the agent, including -node, or correct -http-addr.")
+    elif isinstance(error, StatusError) and error.status == 403:
+        action = "Pass a token with agent:read in -token-file. Without a leader, use acl.tokens.agent_recovery."
+        yield Finding(Level.ERROR, f"The agent refuses the request: {error.text}", action)
+    else:
+        yield Finding(Level.ERROR, f"Cannot query the agent: {error}", _suggest_action(str(error)))
+
+
+def _suggest_action(error: str) -> str:
+    if "connection refused" in error or "connect: no such file" in error:
+        return "Start the agent, and read its log if it stops again. If it listens elsewhere, set -http-addr."
+    if "certificate has expired" in error:
+        return 'Renew the certificate of the agent with "discovery tls cert renew".'
+    if "tls: " in error:
+        return "Check -ca-file, -client-cert, -client-key and -tls-server-name, and that the port uses HTTPS."
+    if "i/o timeout" in error:
+        return "Check whether the process is suspended or overloaded, or a firewall drops the connection."
+    return "Check that -http-addr names the agent's HTTP port, with https:// for TLS. Then read the log of the agent."
+
+
+def check_certificates(target: Target) -> Findings:
+    files: list[str] = []
+    if target.config:
+        try:
+            files += read_certificates(target.config).files
+        except ConfigError as error:
+            yield Finding(Level.ERROR, str(error), "Correct the file or its permissions; see docs/certificates.md.")
+            return
+    yield from (_rate_certificate(expiry) for file in files for expiry in read_expiry(Path(file)))
+    gauges = target.read_gauges("tls.certificate.days_left")
+    for gauge in gauges:
+        if gauge["Labels"]["file"] not in files:
+            yield _rate_reported_certificate(gauge["Labels"]["file"], gauge["Labels"]["subject"], gauge["Value"])
+    if not files and not gauges:
+        yield Finding(Level.SKIPPED, "No certificates were found.")
+
+
+def _rate_certificate(expiry: Expiry) -> Finding:
+    if expiry.not_before > time.time():
+        action = "Correct the clock of this machine, or of the machine that issued the certificate."
+        return Finding(Level.ERROR, f"{expiry.file} ({expiry.subject}) is not valid yet.", action)
+    text = _describe_validity(expiry.file, expiry.subject, expiry.days_left())
+    if not expiry.is_due():
+        return Finding(Level.OK, text)
+    action = expiry.suggest_action()
+    return Finding(Level.WARNING if expiry.days_left() > 0 else Level.ERROR, text, f"{action[0].upper()}{action[1:]}.")
+
+
+def _rate_reported_certificate(file: str, subject: str, days_left: float) -> Finding:
+    """Rate a certificate from the agent's metrics. The agent itself renews those of `auto_encrypt`, which last only days."""
+    text = _describe_validity(file, subject, days_left)
+    if days_left > (0 if file == "auto_encrypt" else WARNING_DAYS):
+        return Finding(Level.OK, text)
+    return Finding(Level.WARNING if days_left > 0 else Level.ERROR, text, "Renew it as docs/certificates.md describes.")
+
+
+def _describe_validity(file: str, subject: str, days_left: float) -> str:
+    validity = f"expires in {days_left:.1f} days" if days_left > 0 else f"expired {-days_left:.1f} days ago"
+    return f"{file} ({subject}) {validity}."

@@ -1,0 +1,87 @@
+"""Checks of the members and of Raft."""
+
+from typing import Any, Final
+
+from discovery.cli.client import RequestError, StatusError
+from discovery.cli.connections import try_connections
+from discovery.cli.member_fields import get_status
+from discovery.config.options import Ports
+from discovery.membership.pool import split_address
+
+from .findings import Finding, Findings, Level, format_names
+from .target import Target
+
+_CHECK_JOIN: Final = (
+    "Start the servers. Check that retry_join names them, and that all agents have the same encrypt and datacenter."
+)
+
+
+def check_members(target: Target) -> Findings:
+    if not target.description:
+        return
+    hidden = int(target.description["Stats"]["serf_lan"]["members"]) - len(target.members)
+    is_filtered = hidden > 0 and target.description["Stats"]["consul"]["acl"] != "disabled"
+    if failed := [member["Name"] for member in target.members if get_status(member) == "failed"]:
+        action = 'Start them or repair their network. Remove those that will not return with "discovery force-leave NAME".'
+        yield Finding(Level.WARNING, f"Failed members: {format_names(failed)}.", action)
+    if is_filtered:
+        yield Finding(Level.SKIPPED, f"The token may not read {hidden} of the members.", "Pass a token with node:read.")
+    elif servers := target.list_servers():
+        alive = sum(get_status(member) == "alive" for member in target.members)
+        yield Finding(Level.OK, f"Members alive: {alive}. Servers among them: {len(servers)}.")
+    else:
+        yield Finding(Level.ERROR, "The agent knows no running server.", _CHECK_JOIN)
+
+
+def check_raft(target: Target) -> Findings:
+    if not target.is_responding:
+        return
+    try:
+        leader = target.client.get("/v1/status/leader").json()
+    except RequestError as error:
+        action = "Correct the problems above. Check that the servers run, and that their TLS settings match those of this agent."
+        yield Finding(Level.ERROR, f"The agent gets no response from a server: {error}", action)
+        return
+    if leader:
+        yield Finding(Level.OK, f"The leader is {leader}.")
+        yield from _check_health(target.client.get("/v1/operator/autopilot/health", accept=(200, 429)).json())
+    else:
+        yield _explain_missing_leader(target)
+
+
+def _check_health(health: dict[str, Any]) -> Findings:
+    servers = health["Servers"] or []
+    for server in servers:
+        if not server["Healthy"]:
+            state = f"{server['SerfStatus']} in gossip, last contact {server['LastContact']}, log index {server['LastIndex']}"
+            yield Finding(Level.WARNING, f"Server {server['Name']} is unhealthy: {state}.", "Run this command on that server.")
+    if health["FailureTolerance"] > 0:
+        yield Finding(Level.OK, f"{health['FailureTolerance']} of {len(servers)} servers may fail.")
+    elif servers:
+        yield Finding(Level.WARNING, "The failure of one server stops the cluster.", "Run three or five healthy servers.")
+
+
+def _explain_missing_leader(target: Target) -> Finding:
+    text = f"The cluster has no leader.{_read_reason(target)}"
+    peers: list[str] = target.client.get("/v1/status/peers").json() or []
+    if not peers:
+        return Finding(Level.ERROR, f"{text} The servers have not formed a cluster.", f"{_CHECK_JOIN} Check bootstrap_expect.")
+    errors = try_connections(split_address(peer, Ports().server) for peer in peers)
+    if missing := [peer for peer, error in zip(peers, errors, strict=True) if error]:
+        return Finding(
+            Level.ERROR,
+            f"{text} This machine reaches {len(peers) - len(missing)} of {len(peers)} servers, but not {format_names(missing)}.",
+            "Start these servers or repair their network: an election needs a majority. "
+            'Only if a majority will never return, see "discovery operator recover -help".',
+        )
+    action = "Wait a few seconds for an election. Then run this command on each server to check certificates, disks and ports."
+    return Finding(Level.ERROR, f"{text} All servers accept connections.", action)
+
+
+def _read_reason(target: Target) -> str:
+    """Return a sentence with the error of a request that needs the leader, in which a server states what it waits for."""
+    try:
+        target.client.get("/v1/operator/raft/configuration")
+    except RequestError as error:
+        return f' A request fails with "{error.text if isinstance(error, StatusError) else error}".'
+    return ""

@@ -1,0 +1,30 @@
+"""Results of the checks."""
+
+from collections.abc import Iterable, Iterator
+from enum import StrEnum
+from typing import Final, NamedTuple, TypeAlias
+
+_MAX_NAMES: Final = 10
+
+
+class Level(StrEnum):
+    OK = "ok"
+    SKIPPED = "skipped"
+    WARNING = "warning"
+    ERROR = "error"
+
+
+class Finding(NamedTuple):
+    level: Level
+    text: str
+    action: str = ""
+    """What the operator should do. Every warning and error has one."""
+
+
+Findings: TypeAlias = Iterator[Finding]
+
+
+def format_names(names: Iterable[str]) -> str:
+    """Return the first names in order, and the number of the others."""
+    ordered = sorted(names)
+    return ", ".join(ordered[:_MAX_NAMES]) + (f" and {len(ordered) - _MAX_NAMES} more" if len(ordered) > _MAX_NAMES else "")

@@ -1,0 +1,88 @@
+"""Checks of the disk and of the limit for open files."""
+
+import os
+import resource
+import shutil
+import statistics
+import tempfile
+import time
+from pathlib import Path
+from typing import Final
+
+from discovery.daemon.open_files import RECOMMENDED_LIMIT
+from discovery.server.replication.disk_space import SpaceReserve
+
+from .findings import Finding, Findings, Level
+from .target import Target
+
+_WRITES: Final = 20
+_WRITE_BYTES: Final = 4096
+_MAX_MEASUREMENT_SECONDS: Final = 2.0
+_SLOW_FSYNC_MS: Final = 10.0
+_LOW_SPACE_RESERVES: Final = 4
+"""Multiple of a server's reserve below which the free space gets a warning."""
+_HIGH_USAGE: Final = 0.8
+_FREE_SPACE: Final = "Free disk space or enlarge the disk."
+
+
+def check_disk(target: Target) -> Findings:
+    directory = target.find_data_dir()
+    if directory is None:
+        yield Finding(Level.SKIPPED, "No data directory of the agent is known on this machine.")
+    else:
+        try:
+            yield from _check_directory(directory.absolute(), is_server=target.is_server)
+        except OSError as error:
+            action = "Run this command as the user of the agent. That user needs a writable data_dir with free space."
+            yield Finding(
+                Level.ERROR if target.options else Level.SKIPPED, f"Cannot write to {directory}: {error.strerror}.", action
+            )
+    if any(gauge["Value"] for gauge in target.read_gauges("raft.disk_low")):
+        yield Finding(Level.ERROR, "The server refuses writes because its disk is almost full.", _FREE_SPACE)
+
+
+def _check_directory(directory: Path, *, is_server: bool) -> Findings:
+    # The agent creates a missing directory at its first start.
+    existing = next(path for path in (directory, *directory.parents) if path.exists())
+    usage = shutil.disk_usage(existing)
+    reserve = SpaceReserve().compute_bytes(usage.total)
+    if usage.free < reserve * _LOW_SPACE_RESERVES:
+        level = Level.ERROR if usage.free < reserve else Level.WARNING
+        yield Finding(level, f"{directory} has only {usage.free >> 20} MiB free.", _FREE_SPACE)
+    fsync_ms = _measure_fsync_ms(existing)
+    text = f"A write with fsync in {directory} takes {fsync_ms:.1f} ms"
+    if is_server and fsync_ms > _SLOW_FSYNC_MS:
+        action = "Move data_dir to an SSD without other load, because every write waits for it."
+        yield Finding(Level.WARNING, f"{text}, expected at most {_SLOW_FSYNC_MS:.0f} ms.", action)
+    else:
+        yield Finding(Level.OK, f"{text}.")
+
+
+def _measure_fsync_ms(directory: Path) -> float:
+    """Return the median time of a small durable write. Raise `OSError`."""
+    seconds: list[float] = []
+    with tempfile.TemporaryFile(dir=directory, buffering=0) as file:
+        while len(seconds) < _WRITES and sum(seconds) < _MAX_MEASUREMENT_SECONDS:
+            start = time.monotonic()
+            file.write(os.urandom(_WRITE_BYTES))
+            os.fsync(file.fileno())
+            seconds.append(time.monotonic() - start)
+    return statistics.median(seconds) * 1000
+
+
+def check_descriptors(target: Target) -> Findings:
+    runtime = target.description.get("Stats", {}).get("runtime", {})
+    used = int(runtime.get("open_files", 0))
+    if "max_open_files" in runtime:
+        limit = int(runtime["max_open_files"])
+        text = f"The agent may open {limit} files" + (f" and has {used} open." if used else ".")
+    else:
+        _, limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+        text = f"An agent that starts from this shell may open {limit} files."
+    if limit < RECOMMENDED_LIMIT or used > limit * _HIGH_USAGE:
+        needed = max(RECOMMENDED_LIMIT, 2 * used)
+        yield Finding(
+            Level.WARNING, text, f"Raise the hard limit to {needed} or more (systemd: LimitNOFILE) and restart the agent."
+        )
+    else:
+        yield Finding(Level.OK, text)

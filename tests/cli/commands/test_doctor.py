@@ -1,0 +1,174 @@
+"""Tests of `doctor` with agents and machines that really have the problem."""
+
+import base64
+import json
+import os
+import signal
+import socket
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.cli.programs import FakeAgent, run_in_process
+from tests.cluster.agents import DNS_PORT, HTTP_PORT, SERVER_PORT, Agent, Cluster, running, until
+from tests.transport.certificates import Authority
+
+KEY, OTHER_KEY = (base64.b64encode(letter * 32).decode() for letter in (b"a", b"b"))
+Start = Callable[[Agent], Agent]
+
+
+def doctor(*flags: str) -> dict[str, str]:
+    """Return the texts and actions of the findings by `level topic`, after checking the rules for all reports."""
+    result = run_in_process("doctor", "-format=json", *flags, address="", variables={})
+    report: dict[str, str] = {}
+    for finding in json.loads(result.out):
+        assert finding["Action"] or finding["Level"] in ("ok", "skipped")
+        name = f"{finding['Level']} {finding['Topic']}"
+        report[name] = f"{report.get(name, '')}{finding['Text']} {finding['Action']}\n"
+    assert result.code == (2 if list_errors(report) else 0)
+    assert KEY not in result.out
+    assert OTHER_KEY not in result.out
+    return report
+
+
+def list_errors(report: dict[str, str]) -> list[str]:
+    return [name.removeprefix("error ") for name in report if name.startswith("error ")]
+
+
+def examine(agent: Agent, *flags: str) -> dict[str, str]:
+    return doctor(*agent.command()[len(agent.program) + 1 :], *flags)
+
+
+@pytest.fixture
+def start() -> Iterator[Start]:
+    agents = []
+
+    def start_agent(agent: Agent) -> Agent:
+        agents.append(agent.start())
+        until(lambda: agent.status_of("GET", "/v1/agent/self"), "the HTTP API")
+        return agent
+
+    yield start_agent
+    for agent in agents:
+        agent.kill()
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
+    with running(Cluster(tmp_path_factory.mktemp("server"), 1, flags=[f"-encrypt={KEY}"])) as cluster:
+        yield cluster.servers[0]
+
+
+def test_healthy_server_has_no_errors(server: Agent) -> None:
+    for report in (examine(server), doctor(f"-http-addr={server.address}:{HTTP_PORT}")):
+        assert list_errors(report) == []
+        assert report.keys() >= {"ok agent", "ok ports", "ok clocks", "ok gossip", "ok members", "ok raft"}
+        assert "skipped disk" not in report
+
+
+def test_stopped_agent_is_examined_without_changes(tmp_path: Path, server: Agent) -> None:
+    report = examine(Agent(tmp_path, "new", f"-encrypt={KEY}", f"-retry-join={server.address}"))
+    assert list_errors(report) == ["agent"]
+    assert "Start the agent" in report["error agent"]
+    assert server.address in report["ok gossip"]
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_invalid_configuration_is_reported_with_its_line(tmp_path: Path, fake_agent: FakeAgent) -> None:
+    (tmp_path / "a.hcl").write_text("\nservr = true")
+    result = run_in_process("doctor", f"-config-dir={tmp_path}", address=fake_agent.address, variables={})
+    assert result.out.startswith("error    configuration  ")
+    assert "a.hcl:2" in result.out
+
+
+def test_taken_ports_and_foreign_addresses_are_named(tmp_path: Path) -> None:
+    agent = Agent(tmp_path, "new", "-server", "-serf-wan-bind=192.0.2.1")
+    with socket.create_server((agent.address, SERVER_PORT)), socket.socket(type=socket.SOCK_DGRAM) as udp:
+        udp.bind((agent.address, DNS_PORT))
+        text = examine(agent)["error ports"]
+    for expected in ("8300 (TCP)", "ports.server", "8600 (UDP)", "ports.dns", "Replace 192.0.2.1"):
+        assert expected in text
+
+
+def test_different_agent_on_the_same_ports_is_named(tmp_path: Path, server: Agent) -> None:
+    assert "is s1, expected new" in examine(Agent(tmp_path, "new", address=server.address))["error agent"]
+
+
+def test_unusable_data_directory_is_an_error(tmp_path: Path) -> None:
+    agent = Agent(tmp_path, "new", "-data-dir=/proc/discovery")
+    assert "Cannot write to /proc/discovery" in examine(agent)["error disk"]
+
+
+def test_slow_disk_gets_a_warning(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(os, "fsync", lambda _descriptor: time.sleep(0.015))
+    assert "SSD" in examine(Agent(tmp_path, "new", "-server"))["warning disk"]
+
+
+def test_wrong_clock_gets_a_warning(server: Agent, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(time, "time", lambda: time.time_ns() / 1e9 + 600)
+    assert "s behind this machine" in examine(server)["warning clocks"]
+
+
+def test_wrong_gossip_key_is_found_despite_corrected_option(tmp_path: Path, server: Agent, start: Start) -> None:
+    client = start(Agent(tmp_path, "client", f"-encrypt={OTHER_KEY}", f"-retry-join={server.address}"))
+    report = examine(client, f"-encrypt={KEY}")
+    assert list_errors(report) == ["gossip", "members", "raft"]
+    assert "gossip keys differ" in report["error gossip"]
+    assert "ignores encrypt" in report["warning gossip"]
+
+
+def test_unfinished_key_rotation_gets_a_warning(server: Agent) -> None:
+    server.http("POST", "/v1/operator/keyring", {"Key": OTHER_KEY})
+    report = examine(server)
+    server.http("DELETE", "/v1/operator/keyring", {"Key": OTHER_KEY})
+    assert "2 gossip keys" in report["warning gossip"]
+
+
+def test_expired_certificate_is_found_in_file_metrics_and_handshake(tmp_path: Path, start: Start) -> None:
+    authority = Authority(tmp_path)
+    certificate, key = authority.issue("old", "localhost", days=-1)
+    files = f'-hcl=ca_file="{authority.file}" cert_file="{certificate}" key_file="{key}"'
+    agent = start(Agent(tmp_path, "tls", "-dev", "-https-port=8501", files))
+    report = examine(agent, "-http-port=-1", "-tls-server-name=localhost")
+    assert "old.pem (CN=old) expired 1." in report["error certificates"]
+    assert "tls cert renew" in report["error agent"]
+    until(lambda: "error certificates" in doctor(f"-http-addr={agent.address}:{HTTP_PORT}"), "the metric of the certificate")
+
+
+def test_refused_token_leaves_the_other_checks(tmp_path: Path, start: Start) -> None:
+    acl = '-hcl=acl { enabled=true default_policy="deny" tokens { master="management-secret" } }'
+    agent = start(Agent(tmp_path, "acl", "-dev", acl))
+    until(lambda: agent.http("GET", "/v1/agent/self?token=management-secret"), "the management token")
+    for token in ("", "unknown"):
+        report = examine(agent, f"-token={token}")
+        assert list_errors(report) == ["agent"]
+        assert "agent:read" in report["error agent"]
+        assert "ok raft" in report
+    assert list_errors(examine(agent, "-token=management-secret")) == []
+
+
+def test_low_descriptor_limit_of_the_agent_gets_a_warning(tmp_path: Path, start: Start) -> None:
+    agent = Agent(tmp_path, "low", "-dev")
+    agent.prefix = ["sh", "-c", 'ulimit -n 512 && exec "$@"', "sh"]
+    assert "The agent may open 512 files" in examine(start(agent))["warning descriptors"]
+
+
+def test_suspended_agent_does_not_block_the_report(tmp_path: Path, start: Start) -> None:
+    agent = start(Agent(tmp_path, "suspended", "-dev"))
+    agent.signal(signal.SIGSTOP)
+    assert "suspended or overloaded" in examine(agent, "-timeout=200ms")["error agent"]
+
+
+def test_lost_quorum_names_the_missing_servers(tmp_path: Path) -> None:
+    with running(Cluster(tmp_path, 3, flags=['-hcl=performance { rpc_hold_timeout = "100ms" }'])) as cluster:
+        survivor = cluster.leader()
+        lost = [server for server in cluster.servers if server is not survivor]
+        until(lambda: len(survivor.http("GET", "/v1/status/peers")) == 3, "three voters")
+        for server in lost:
+            server.kill()
+        until(lambda: not survivor.leader(), "the loss of the leader")
+        text = examine(survivor)["error raft"]
+    assert "reaches 1 of 3 servers" in text
+    assert all(server.address in text for server in lost)
