@@ -139,10 +139,8 @@ class Intentions:
     def _put(self, given: Intention, existing: Intention | None) -> None:
         intention = _complete(given)
         if intention.permissions or not intention.has_local_source:
-            raise RequestFailed(
-                "Permissions, SourcePeer and SourceSamenessGroup must not be set when using the legacy APIs. "
-                "Write a service-intentions entry instead."
-            )
+            problem = "An intention with an ID cannot have Permissions or a remote source. Write a service-intentions entry."
+            raise RequestFailed(format_errors([problem]))
         validate_intention(intention)
         for other in (self.find_with_id(intention), *self.without_id(intention.destination_name)):
             if other is not None and other.id != intention.id and pair_key(other) == pair_key(intention):

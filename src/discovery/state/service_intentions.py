@@ -14,6 +14,7 @@ from discovery.model.errors import RequestFailed
 from discovery.model.query import QueryResult
 from discovery.model.records import Intention
 from discovery.model.requests import ConfigEntryRequest, IntentionRequest
+from discovery.model.service_rules import format_errors
 
 from .config_entries import ConfigEntries, entry_topic, has_expected_index, kind_topic
 from .discovery_chain import ConfigEntry
@@ -106,9 +107,9 @@ class ServiceIntentions:
 def _validate_source(intention: Intention, entry: ConfigEntry) -> None:
     validate_intention(intention)
     if not fits_in_entry(intention):
-        raise RequestFailed('SourceNS and DestinationNS must be "default"')
+        raise RequestFailed(format_errors(['SourceNS and DestinationNS must be "default"']))
     if intention.meta and intention.meta != entry.get("Meta"):
-        raise RequestFailed("Meta must not be specified, or should be unchanged. Set it in the service-intentions entry.")
+        raise RequestFailed(format_errors(["Meta must be omitted or unchanged. Set it in the service-intentions entry."]))
 
 
 def _to_sources(intentions: Iterable[Intention]) -> list[dict[str, Any]]:

@@ -16,6 +16,7 @@ from discovery.model.config_entries import SERVICE_INTENTIONS
 from discovery.model.duration import Duration, InvalidDuration
 from discovery.model.errors import RequestFailed
 from discovery.model.records import HealthCheck, Intention, PreparedQuery, Session
+from discovery.model.service_rules import format_errors
 from discovery.server.timestamps import current_time
 from discovery.state.lookup import require_uuid, validate_node_id
 from discovery.state.services import validate_service
@@ -142,15 +143,18 @@ class WriteValidator:
 
 
 def _normalize_named_intention(intention: Intention) -> Intention:
-    """Validate an intention as the source of a `service-intentions` entry. Drop its ID, because the names select it."""
+    """Validate the permissions of an intention; the store checks the rest. Drop its ID, because the names select it."""
     from discovery.config_entries.rules import normalize_config_entry
 
     if not intention.has_local_source:
-        raise RequestFailed(
-            "SourcePeer and SourceSamenessGroup are not supported here. Write a service-intentions entry instead."
-        )
+        raise RequestFailed(format_errors(["SourcePeer and SourceSamenessGroup can only be set in a service-intentions entry"]))
+    if not intention.permissions:
+        return replace(intention, id="")
     source = {"Name": intention.source_name, "Action": intention.action, "Permissions": intention.permissions}
-    _, entry = normalize_config_entry(SERVICE_INTENTIONS, intention.destination_name, {"Sources": [source]})
+    try:
+        _, entry = normalize_config_entry(SERVICE_INTENTIONS, intention.destination_name, {"Sources": [source]})
+    except RequestFailed as error:
+        raise RequestFailed(format_errors([error.text])) from None
     return replace(intention, id="", permissions=entry["Sources"][0].get("Permissions"))
 
 
