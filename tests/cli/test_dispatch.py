@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from discovery import __version__
 from discovery.cli.action import Action, Group, LazyCommand
 from discovery.cli.registry import COMMANDS
 from tests.cluster.agents import until
@@ -91,7 +92,7 @@ def test_version_prints_all_versions(arguments: tuple[str, ...]) -> None:
     result = run(*arguments)
     assert (result.code, result.err) == (0, "")
     assert result.out.splitlines() == [
-        "Discovery v0.1.0",
+        f"Discovery v{__version__}",
         "Compatible with Consul v1.8.7",
         "Protocol 2 spoken by default, understands 2 to 3 "
         "(agent will automatically use protocol >2 when speaking to compatible agents)",
@@ -101,7 +102,7 @@ def test_version_prints_all_versions(arguments: tuple[str, ...]) -> None:
 
 def test_version_prints_consuls_json_fields() -> None:
     assert run("version", "-format=json").out == (
-        '{\n   "Version": "1.8.7",\n   "Revision": "0.1.0",\n   "Prerelease": "",\n'
+        f'{{\n   "Version": "1.8.7",\n   "Revision": "{__version__}",\n   "Prerelease": "",\n'
         '   "RPC": {\n      "Default": 2,\n      "Min": 2,\n      "Max": 3\n   }\n}\n'
     )
     assert run("version", "-format=xx") == (1, "", "Unknown format: xx\n")
