@@ -62,6 +62,18 @@ def test_data_of_newer_releases_is_named(record: bytes, loss: str) -> None:
     assert Conversion(build_archive([record])).describe_losses() == [loss]
 
 
+def test_checks_and_named_tokens_of_newer_releases_lose_nothing() -> None:
+    check = {"Node": "a", "CheckID": "web", "Status": "passing", "Interval": "10s", "Timeout": "1s"}
+    records = [
+        encode_record(RecordType.REGISTRATION, {"Node": "a", "Check": check}),
+        encode_record(RecordType.ACL_TOKEN, {"AccessorID": "a", "SecretID": "s", "Name": "deploy"}),
+    ]
+    conversion = Conversion(build_archive(records))
+    assert conversion.describe_losses() == []
+    assert [row.check_id for row in conversion.sections["checks"]] == ["web"]
+    assert [row.name for row in conversion.sections["acl_tokens"]] == ["deploy"]
+
+
 def test_intentions_in_entries_keep_their_effect_and_id() -> None:
     legacy_id, created = "5561906d-753d-9785-5291-1a8fc212e6cb", Timestamp.parse("2024-05-06T07:08:09Z")
     legacy = {"Name": "web", "Action": "allow", "LegacyID": legacy_id, "LegacyCreateTime": created.to_go()}

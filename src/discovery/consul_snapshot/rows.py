@@ -85,6 +85,8 @@ def _convert_registration(value: GoStruct, unknown: list[str]) -> Iterator[Row]:
     if service:
         yield "services", ServiceRow(value[b"Node"].decode(errors="replace"), convert_struct(service, NodeService, unknown))
     elif check:
+        # Newer releases copy these from the agent that runs the check, which keeps them.
+        check = {name: item for name, item in check.items() if name not in (b"Interval", b"Timeout")}
         yield "checks", convert_struct(check, HealthCheck, unknown)
     else:
         value[b"Meta"] = value.pop(b"NodeMeta", None)
@@ -114,6 +116,7 @@ def _convert_token(value: GoStruct, unknown: list[str]) -> Iterator[Row]:
     row = TokenRow(
         accessor=token.accessor_id,
         secret=token.secret_id,
+        name=token.name,
         description=token.description,
         policies=tuple(link.id for link in token.policies or ()),
         roles=tuple(link.id for link in token.roles or ()),
