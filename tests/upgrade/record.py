@@ -1,0 +1,62 @@
+"""Replacement of the files in `previous/` by those of this checkout (`scripts/record-release`)."""
+
+import json
+import shutil
+import subprocess
+import sys
+import tarfile
+import tempfile
+from pathlib import Path
+
+from tests.cluster.agents import until
+
+from . import sample_data
+from .releases import BACKUP, CURRENT, DATA_DIR, FILES, FREQUENT_SNAPSHOTS, RESPONSES, list_snapshots, stop, unpack_previous
+
+_ROOT = Path(__file__).parents[2]
+
+
+def build_wheel(folder: Path) -> Path:
+    """Build in a copy, so that no files of earlier builds enter the wheel."""
+    shutil.copytree(_ROOT / "src", folder / "src", ignore=shutil.ignore_patterns("__pycache__", "*.egg-info"))
+    for name in ("pyproject.toml", "README.md", "LICENSE"):
+        shutil.copy(_ROOT / name, folder)
+    subprocess.run(
+        [sys.executable, "-m", "pip", "wheel", "--quiet", "--no-deps", "--no-build-isolation", "."], cwd=folder, check=True
+    )
+    return next(folder.glob("*.whl"))
+
+
+def record_data(folder: Path) -> None:
+    """Let the wheel write a data directory with objects in a snapshot, and others in the log only."""
+    release = unpack_previous(folder / "release")
+    first, second = sample_data.create_server(folder, FREQUENT_SNAPSHOTS), sample_data.create_server(folder)
+    try:
+        responses = sample_data.write(release.start(first), "in-snapshot")
+        earlier = list_snapshots(first)
+        until(lambda: first.put("filler", b"") and len(list_snapshots(first) - earlier) > 1, "a snapshot with all objects")
+        stop(first)
+        responses |= sample_data.write(release.start(second), "in-log")
+        BACKUP.write_bytes(second.exchange("GET", "/v1/snapshot")[2])
+        stop(second)
+    finally:
+        first.kill()
+        second.kill()
+    RESPONSES.write_text(json.dumps(responses, indent=2) + "\n")
+    with tarfile.open(DATA_DIR, "w:gz") as archive:
+        archive.add(second.data_dir, second.name)
+
+
+def main() -> None:
+    if "dev" in CURRENT.version:
+        sys.exit(f"{CURRENT.version} is not a release. Set the version in src/discovery/__init__.py first.")
+    with tempfile.TemporaryDirectory() as folder:
+        wheel = build_wheel(Path(folder, "source"))
+        shutil.rmtree(FILES, ignore_errors=True)
+        FILES.mkdir()
+        shutil.copy(wheel, FILES)
+        record_data(Path(folder))
+
+
+if __name__ == "__main__":
+    main()

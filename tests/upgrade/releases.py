@@ -1,0 +1,57 @@
+"""Files of the previous release, and agents that run a chosen release."""
+
+import signal
+import zipfile
+from pathlib import Path
+from typing import NamedTuple
+
+import discovery
+from tests.cluster.agents import Agent, until
+
+FILES = Path(__file__).parent / "previous"
+DATA_DIR = FILES / "data-dir.tar.gz"
+BACKUP = FILES / "backup.snap"
+RESPONSES = FILES / "responses.json"
+
+FREQUENT_SNAPSHOTS = '-hcl=raft_snapshot_threshold = 1 raft_snapshot_interval = "500ms" raft_trailing_logs = 1'
+
+
+class Release(NamedTuple):
+    """Version, and the folder that contains its package. All releases use the libraries of the tests."""
+
+    version: str
+    folder: Path
+
+    @property
+    def prefix(self) -> list[str]:
+        """First words of a command whose Python imports this release."""
+        return ["env", "-u", "PYTHONDONTWRITEBYTECODE", f"PYTHONPATH={self.folder}"]
+
+    def start(self, agent: Agent) -> Agent:
+        """Start or restart `agent` with this release, and wait until it knows a leader."""
+        stop(agent)
+        agent.prefix = self.prefix
+        agent.start().ready()
+        assert until(lambda: agent.http("GET", "/v1/agent/version"), "a valid token")["HumanVersion"] == self.version
+        return agent
+
+
+CURRENT = Release(discovery.__version__, Path(discovery.__file__).parents[1])
+
+
+def unpack_previous(folder: Path) -> Release:
+    [wheel] = FILES.glob("*.whl")
+    with zipfile.ZipFile(wheel) as archive:
+        archive.extractall(folder)
+    return Release(wheel.name.split("-")[1], folder)
+
+
+def stop(agent: Agent) -> None:
+    """Stop an agent as a service manager does, if it runs."""
+    if agent.process is not None:
+        agent.signal(signal.SIGTERM)
+        agent.wait()
+
+
+def list_snapshots(agent: Agent) -> set[Path]:
+    return set(agent.data_dir.glob("raft/snapshots/*.snapshot"))

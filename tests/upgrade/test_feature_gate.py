@@ -1,0 +1,40 @@
+"""A new feature in a cluster that still has a server of the previous release."""
+
+import sys
+from pathlib import Path
+
+from tests.cluster.agents import Cluster, until
+
+from . import later_agent
+from .releases import CURRENT, FREQUENT_SNAPSHOTS, Release, list_snapshots, stop
+
+QUERY = {"Name": "web", "Service": {"Service": "web"}}
+REFUSAL = b'"trial" is not available until all servers support it: upgrade and start these servers, or remove them: s3'
+
+
+def test_feature_needs_all_servers_and_then_prevents_rollback(tmp_path: Path, previous: Release) -> None:
+    cluster = Cluster(tmp_path, 3, flags=[FREQUENT_SNAPSHOTS, "-hcl=autopilot { cleanup_dead_servers = false }"])
+    first, second, last = cluster.servers
+    usual, later = last.program, [sys.executable, later_agent.__file__]
+    first.program = second.program = later
+    last.prefix = previous.prefix
+    try:
+        cluster.start()
+        assert REFUSAL in first.status_of("GET", "/v1/query")[2]
+        stop(last)
+        assert REFUSAL in cluster.leader().status_of("POST", "/v1/query", QUERY)[2]
+
+        last.program = later
+        CURRENT.start(last)
+        until(lambda: first.http("POST", "/v1/query", QUERY), "the feature")
+        assert len(until(lambda: last.http("GET", "/v1/query?stale"), "the query")) == 1
+        earlier = list_snapshots(last)
+        until(lambda: first.put("filler", b"") and len(list_snapshots(last) - earlier) > 1, "a snapshot with the query")
+
+        stop(last)
+        last.program, last.prefix = usual, previous.prefix
+        assert last.start().wait() == 1
+        assert "it needs unknown features: trial; use the release that wrote it" in last.log()
+        assert "Traceback" not in last.log()
+    finally:
+        cluster.stop()

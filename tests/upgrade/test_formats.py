@@ -1,0 +1,94 @@
+"""The rules of docs/changing-formats.md: changes since the previous release, and data of later ones."""
+
+import json
+import logging
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+from msgspec.msgpack import encode
+
+from discovery.model import commands as c
+from discovery.model import features
+from discovery.model.identifiers import ServerId
+from discovery.raft.messages import Entry, EntryKind, HardState
+from discovery.server.replication.feature_gate import FeatureGate
+from discovery.server.replication.raft_node import open_storage
+from discovery.state.store import StateStore
+from discovery.storage.errors import UnsupportedFormat
+from discovery.storage.files import LOG_FILE
+from discovery.storage.log import LogStore
+from tests.state.test_snapshot import HEADER, frame
+
+from . import formats
+from .releases import Release
+
+
+@pytest.fixture(scope="module")
+def old(previous: Release) -> dict[str, Any]:
+    return json.loads(subprocess.check_output([*previous.prefix, sys.executable, formats.__file__]))
+
+
+@pytest.fixture(scope="module")
+def new() -> dict[str, Any]:
+    return formats.describe()
+
+
+@pytest.mark.parametrize("kind", ["commands", "sections", "methods"])
+def test_additions_belong_to_a_feature(kind: str, old: dict[str, Any], new: dict[str, Any]) -> None:
+    assert old[kind].items() <= new[kind].items(), f"{kind} of the previous release were changed or removed"
+    declared = {getattr(each, "__name__", each) for feature in features.FEATURES for each in getattr(feature, kind)}
+    assert not new[kind].keys() - old[kind].keys() - declared, f"add these {kind} to FEATURES in model/features.py"
+
+
+def test_fields_are_only_added_and_have_defaults(old: dict[str, Any], new: dict[str, Any]) -> None:
+    for name in old["structs"].keys() & new["structs"].keys():
+        before, after = old["structs"][name], new["structs"][name]
+        assert not before.keys() - after.keys(), f"fields of {name} were removed, renamed or moved"
+        assert not [field for field in after if after[field] and not before.get(field)], f"fields of {name} need a default"
+
+
+def test_only_disposable_features_have_high_numbers(new: dict[str, Any]) -> None:
+    for feature in features.FEATURES:
+        numbers = [new["commands"][each.__name__] for each in feature.commands]
+        numbers += [new["sections"][name] for name in feature.sections]
+        assert all((c.FIRST_DISPOSABLE <= number < 255) == feature.disposable for number in numbers), feature.name
+
+
+def test_feature_names_fit_into_gossip_tags() -> None:
+    assert len(features.encode_known().split()) == len(features.FEATURES)
+    assert len(features.encode_known()) <= 200
+
+
+def test_unseen_peer_prevents_only_first_use_of_feature() -> None:
+    store, feature = StateStore(), features.Feature("trial")
+    gate = FeatureGate(store, peers=lambda: [ServerId("unseen")], servers=list)
+    with pytest.raises(features.FeatureUnavailable, match="unseen"):
+        gate.require(feature)
+    store.used_features.add(feature.name)
+    gate.require(feature)
+
+
+def test_later_fields_and_disposable_commands_are_skipped() -> None:
+    store = StateStore()
+    block = c.decode_block(encode([[254, {"Later": 1}], [11, 5, "later"], [3, {"Node": "a", "Later": 1}]]))
+    assert block[:2] == [c.Skipped(), c.ReapTombstones(5)]
+    store.apply(block)
+    assert store.index == 3
+
+
+def test_later_fields_and_disposable_sections_are_skipped() -> None:
+    chunks = [HEADER, frame(254, [{"Later": 1}]), frame(2, [{"Key": "a", "Later": 1}]), frame(255, {"rows": 2})]
+    assert StateStore().load_snapshot(chunks).database.kv.rows.get("a")
+
+
+def test_log_with_later_command_is_refused_at_every_start(tmp_path: Path) -> None:
+    log = LogStore(tmp_path / LOG_FILE)
+    log.set_meta("features", b"trial")
+    log.append([Entry(index=1, term=1, kind=EntryKind.COMMAND, data=encode([[127]]))], HardState(1))
+    log.close()
+    for _ in range(2):
+        with pytest.raises(UnsupportedFormat, match="trial: command 127 is unknown; use the release that wrote it"):
+            open_storage(tmp_path, ServerId("a"), logging.getLogger(__name__))
