@@ -146,7 +146,10 @@ class NodeSpecificRequest(QueryOptions, frozen=True, kw_only=True):
 
 
 class ChecksInStateRequest(SourcedQuery, frozen=True, kw_only=True):
+    """Query for checks by status. `with_times` is as in `ServiceDumpRequest`."""
+
     state: str = always(str)
+    with_times: bool = False
 
 
 class ServiceDumpRequest(QueryOptions, frozen=True, kw_only=True):

@@ -40,7 +40,7 @@ from .catalog import (
     service_topic,
     state_topic,
 )
-from .catalog_tables import Key
+from .catalog_tables import Key, with_status_time
 from .chunks import Chunks, select_in_chunks, sort_in_chunks
 from .config_entries import ConfigEntries, kind_topic
 from .lookup import fold, has_meta, has_tags
@@ -255,9 +255,9 @@ class CatalogReads:
         found = self._list_checks(self._filter_by_node_meta(keys, meta) if meta else keys)
         return self._topics.read(found, service_checks_topic(fold(name)), *((NODES,) if meta else ()))
 
-    def checks_in_state(self, state: str, meta: MetaFilters) -> QueryResult[Chunks[HealthCheck]]:
+    def checks_in_state(self, state: str, meta: MetaFilters, *, with_times: bool = False) -> QueryResult[Chunks[HealthCheck]]:
         topics = (CHECKS if state == ANY else state_topic(state), *((NODES,) if meta else ()))
-        if state not in (ANY, PASSING):
+        if state not in (ANY, PASSING) and not with_times:
             keys = self._checks.not_passing_by_status[state]
             found = [key for key in keys if has_meta(self._nodes.rows[key[0]].meta, meta)] if meta else keys
             return self._topics.read(select_in_chunks(self._checks.rows, found), *topics)
@@ -265,7 +265,8 @@ class CatalogReads:
         def list_items(rows: NodeRows) -> list[HealthCheck]:
             if not has_meta(rows.node.meta, meta):
                 return []
-            return [check for check in rows.checks if state in (ANY, check.status)]
+            checks = map(with_status_time, rows.checks, rows.status_times) if with_times else rows.checks
+            return [check for check in checks if state in (ANY, check.status)]
 
         return self._scan(list_items, *topics)
 

@@ -58,6 +58,22 @@ def test_table_has_the_documented_columns(address: str, table: str) -> None:
     assert f"| `{table}` | {columns} |" in (Path(__file__).parents[3] / "docs/sql.md").read_text()
 
 
+def test_status_times_are_shown_only_on_request(agent: Agent, address: str) -> None:
+    assert "StatusChangedAt" not in agent.http("GET", "/v1/health/state/critical")[0]
+    [check] = agent.http("GET", "/v1/health/state/critical?status-times")
+    for table in ("checks", "instances"):
+        result = sql(address, "-format=json", f"SELECT status_since FROM {table} WHERE status = 'critical'")
+        assert json.loads(result.out) == [{"status_since": check["StatusChangedAt"]}]
+
+
+@pytest.mark.parametrize(
+    ("statuses", "expected"), [(["passing", "passing"], "1"), (["warning", "critical", "critical"], "1"), ([], None)]
+)
+def test_instance_has_time_of_deciding_check(statuses: list[str], expected: str | None) -> None:
+    checks = [{"Status": status, "StatusChangedAt": str(time)} for time, status in enumerate(statuses)]
+    assert TABLES["instances"].columns["status_since"].get_value({"Checks": checks}) == expected
+
+
 def test_table_escapes_and_csv_preserves_special_characters(address: str) -> None:
     arguments = ("-kv-prefix=te", "SELECT key, value FROM kv")
     assert sql(address, *arguments).out == 'key   value\ntext  ä,"b"\\n\\x1b[2J\n'

@@ -30,6 +30,21 @@ class Source:
         """All instances with their node and checks. This endpoint needs one request, `/v1/health` one for each service."""
         return [instance for node in self.read_list("/v1/internal/ui/nodes") for instance in _list_instances(node)]
 
+    @cached_property
+    def checks(self) -> list[Record]:
+        return self._client.get("/v1/health/state/any", {"status-times": True}).json() or []
+
+    def read_instances(self, columns: Set[str]) -> list[Record]:
+        if "status_since" not in columns:
+            return self.instances
+        checks = defaultdict(list)
+        for check in self.checks:
+            checks[check["Node"].lower(), check["ServiceID"]].append(check)
+        return [
+            {**each, "Checks": checks[each["Node"].lower(), ""] + checks[each["Node"].lower(), each["ID"]]}
+            for each in self.instances
+        ]
+
     def read_services(self, columns: Set[str]) -> list[Record]:
         statuses = defaultdict(list)
         if columns - {"name", "tags"}:
@@ -57,6 +72,13 @@ def _list_instances(node: Record) -> Iterable[Record]:
 def _find_worst_status(instance: Record) -> str:
     statuses = {check["Status"] for check in instance["Checks"]}
     return next((status for status in ("critical", "warning") if status in statuses), "passing")
+
+
+def _find_status_time(instance: Record) -> str | None:
+    """Return when the last check of a passing instance passed, or else when the first check got the status of the instance."""
+    status = _find_worst_status(instance)
+    times: list[str] = [check.get("StatusChangedAt", "") for check in instance["Checks"] if check["Status"] == status]
+    return (max(times, default="") if status == "passing" else min(times)) or None
 
 
 def _decode_value(pair: Record) -> str | bytes:
@@ -125,7 +147,7 @@ TABLES: Final[Mapping[str, Table]] = {
         },
     ),
     "instances": Table(
-        lambda source, _: source.instances,
+        Source.read_instances,
         {
             "service": _text("Service"),
             "id": _text("ID"),
@@ -133,6 +155,7 @@ TABLES: Final[Mapping[str, Table]] = {
             "address": _text("Address"),
             "port": _integer("Port"),
             "status": Column("TEXT", _find_worst_status),
+            "status_since": Column("TEXT", _find_status_time),
             "kind": _text("Kind"),
             "tags": _json("Tags", []),
             "meta": _json("Meta", {}),
@@ -140,12 +163,13 @@ TABLES: Final[Mapping[str, Table]] = {
         },
     ),
     "checks": Table(
-        lambda source, _: source.read_list("/v1/health/state/any"),
+        lambda source, _: source.checks,
         {
             "node": _text("Node"),
             "id": _text("CheckID"),
             "name": _text("Name"),
             "status": _text("Status"),
+            "status_since": _text_or_null("StatusChangedAt"),
             "service": _text_or_null("ServiceName"),
             "service_id": _text_or_null("ServiceID"),
             "type": _text("Type"),

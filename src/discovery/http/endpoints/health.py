@@ -36,10 +36,13 @@ async def list_service_checks(context: RequestContext) -> Reply:
     return await _query_checks(context, methods.HEALTH_SERVICE_CHECKS, build_service_request(context))
 
 
-@documented("Lists the checks with the given status.", subpath="{state}", params=CHECKS, reply=list[HealthCheck])
+@documented(
+    "Lists the checks with the given status.", subpath="{state}", params=(*CHECKS, "status-times"), reply=list[HealthCheck]
+)
 async def list_checks_in_state(context: RequestContext) -> Reply:
     request = ChecksInStateRequest(
         state=context.require_subpath("Missing check state"),
+        with_times="status-times" in context.params,
         source=context.query_source(),
         node_meta_filters=parse_key_value_pairs(context.params.get_all("node-meta")),
         **context.query_options(),

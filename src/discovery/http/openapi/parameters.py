@@ -79,6 +79,7 @@ PARAMETERS: Final[dict[str, dict[str, Any]]] = {
     "servicename": _parameter(_TEXT, "Name of a service identity."),
     "source": _parameter(_TEXT, "Source service, or `*`."),
     "stale": _flag("Let any server reply from its own data."),
+    "status-times": _flag("Add the time at which each check got its status."),
     "tag": _parameter(_TEXT_LIST, "Tag that the instance must have. Case does not matter."),
     "token": _parameter(_TEXT, "ACL token. The header `X-Consul-Token` is safer."),
     "wait": _parameter(_DURATION, "Maximum time to wait for a change. Default: 5m, maximum: 10m."),

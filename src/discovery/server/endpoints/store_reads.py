@@ -175,7 +175,7 @@ STORE_READS: Final[dict[str, StoreRead]] = {
     methods.HEALTH_CHECKS_IN_STATE: StoreRead(
         r.IndexedHealthChecks,
         "health_checks",
-        long=_catalog_read(lambda reads, q: reads.checks_in_state(q.state, q.node_meta_filters)),
+        long=_catalog_read(lambda reads, q: reads.checks_in_state(q.state, q.node_meta_filters, with_times=q.with_times)),
     ),
     methods.HEALTH_NODE_CHECKS: StoreRead(r.IndexedHealthChecks, "health_checks", lambda s, q: s.node_checks(q.node)),
     methods.HEALTH_SERVICE_CHECKS: StoreRead(
