@@ -63,6 +63,7 @@ LAYERS: dict[str, tuple[str, ...]] = {
         "openapi",
         "request",
         "response",
+        "request_log",
         "request_metrics",
         "options",
     ),

@@ -28,7 +28,7 @@ class SlowMode:
 def read(seconds: float, *, min_query_index: int = 0) -> tuple[object, float]:
     async def scenario() -> tuple[object, float]:
         started = now()
-        delegate: Any = LookupDelegate(SlowMode(seconds))  # type: ignore[arg-type]
+        delegate: Any = LookupDelegate(SlowMode(seconds), lambda request: None)  # type: ignore[arg-type]
         request = ServiceSpecificRequest(min_query_index=min_query_index)
         try:
             result = await delegate.call_watched(methods.HEALTH_SERVICE_NODES, request)

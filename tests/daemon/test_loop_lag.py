@@ -9,6 +9,7 @@ import pytest
 
 from discovery.daemon.loop_lag import INTERVAL_SECONDS, LOG_THRESHOLD_SECONDS, LoopLagMonitor
 from discovery.telemetry import Sample
+from discovery.telemetry.delays import Delays
 
 
 class FakeLoop:
@@ -32,7 +33,7 @@ class FakeLoop:
 
 def test_blocked_event_loop_is_measured_and_logged(caplog: pytest.LogCaptureFixture) -> None:
     loop, sample = FakeLoop(), Sample()
-    LoopLagMonitor(cast(asyncio.AbstractEventLoop, loop), sample).start()
+    LoopLagMonitor(cast(asyncio.AbstractEventLoop, loop), sample, Delays()).start()
     with caplog.at_level(logging.WARNING):
         loop.run_timer(late=0.0)
         assert caplog.text == ""

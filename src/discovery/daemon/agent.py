@@ -57,6 +57,7 @@ from .loop_lag import LoopLagMonitor
 from .memory_limit import MemoryLimitMonitor
 from .mode import AgentMode
 from .server import ServerMode
+from .slow_requests import SlowRequestLog
 from .systemd import SystemdNotifier
 
 if TYPE_CHECKING:
@@ -144,6 +145,7 @@ class Agent:
             wait_for_sync=self._syncer.wait_for_sync,
             set_token=self._set_token,
         )
+        slow_requests = SlowRequestLog(self._mode.delegate, self.metrics.loop_delays, self._tasks)
         self._http = HttpServer(
             self._mode.client_delegate,
             self._local,
@@ -154,9 +156,10 @@ class Agent:
             access=self._access,
             direct_keys=self._mode.direct_keys,
             write_audit_event=self._open_audit_log(),
+            report_slow=slow_requests.report,
         )
         self._dns = DnsServer(
-            LookupDelegate(self._mode),
+            LookupDelegate(self._mode, slow_requests.report),
             settings.dns_options(options, self._tokens.slots),
             self._rng,
             node_name=options.node_name,
@@ -198,7 +201,7 @@ class Agent:
         loop = asyncio.get_running_loop()
         metrics.start(loop)
         self._cleanup.callback(metrics.stop)
-        loop_lag = LoopLagMonitor(loop, metrics.loop_lag)
+        loop_lag = LoopLagMonitor(loop, metrics.loop_lag, metrics.loop_delays)
         loop_lag.start()
         self._cleanup.callback(loop_lag.stop)
         memory_limit = MemoryLimitMonitor(loop, lambda: self.finish(1))

@@ -5,6 +5,7 @@ SERVFAIL, but most wait only 5 s for it.
 """
 
 import asyncio
+import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Final
@@ -13,6 +14,7 @@ from discovery.dns.catalog import QueryT
 from discovery.model.delegate import WatchedReply
 from discovery.model.errors import RequestFailed
 from discovery.model.methods import Method, Reply
+from discovery.telemetry.delays import SLOW_SECONDS, ReportSlowRequest, SlowRequest
 
 from .mode import AgentMode
 
@@ -33,8 +35,9 @@ async def as_timely_reply() -> AsyncIterator[None]:
 class LookupDelegate:
     """Implementation of `dns.catalog.DnsDelegate`."""
 
-    def __init__(self, mode: AgentMode) -> None:
+    def __init__(self, mode: AgentMode, report_slow: ReportSlowRequest) -> None:
         self._mode = mode
+        self._report_slow = report_slow
 
     async def call_watched(self, method: Method[QueryT, Reply], request: QueryT) -> WatchedReply[Reply]:
         if request.min_query_index:
@@ -43,8 +46,13 @@ class LookupDelegate:
         reply = self._mode.delegate.read_now(method, request, watched=True)
         if reply is not None:
             return reply
-        async with as_timely_reply():
-            return await self._mode.look_up(method, request)
+        started = time.monotonic()
+        try:
+            async with as_timely_reply():
+                return await self._mode.look_up(method, request)
+        finally:
+            if (seconds := time.monotonic() - started) > SLOW_SECONDS:
+                self._report_slow(SlowRequest({"method": "DNS", "lookup": str(method)}, "other", seconds, seconds))
 
     def holds_lease(self) -> bool:
         return self._mode.delegate.holds_lease()

@@ -5,9 +5,11 @@ All parts of the agent share one event loop. If it is blocked for long, Raft and
 
 import asyncio
 import logging
+import time
 from typing import Final
 
 from discovery.telemetry import Sample, fields
+from discovery.telemetry.delays import Delays
 
 _log = logging.getLogger(__name__)
 
@@ -17,11 +19,12 @@ LOG_THRESHOLD_SECONDS: Final = 0.25
 
 
 class LoopLagMonitor:
-    """Timer that is due every `INTERVAL_SECONDS` and records in `sample` how late the event loop runs it."""
+    """Timer that is due every `INTERVAL_SECONDS` and records in `sample` and `delays` how late the event loop runs it."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, sample: Sample) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, sample: Sample, delays: Delays) -> None:
         self._loop = loop
         self._sample = sample
+        self._delays = delays
         self._due = 0.0
         self._timer: asyncio.TimerHandle | None = None
 
@@ -36,6 +39,8 @@ class LoopLagMonitor:
     def _on_timer(self) -> None:
         lag = max(0.0, self._loop.time() - self._due)
         self._sample.observe(lag)
+        now = time.monotonic()
+        self._delays.add(now - lag, now)
         if lag >= LOG_THRESHOLD_SECONDS:
             _log.warning(
                 "event loop was blocked, check whether this machine is short of CPU or memory",

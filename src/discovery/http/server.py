@@ -32,10 +32,12 @@ from discovery.model.delegate import Delegate, DirectKeys
 from discovery.model.errors import DiscoveryError
 from discovery.model.rate_limit import ClientRateLimit
 from discovery.tasks import release_in_steps
+from discovery.telemetry.delays import SLOW_SECONDS, ReportSlowRequest, RequestKind
 
 from .audit import AuditLog
 from .browser_requests import BrowserRequests
 from .options import HttpOptions
+from .request_log import FAILURES, RequestLog
 from .request_metrics import Metrics, RequestMetrics
 from .routes import Route, Router, clean_path, decode_path, needs_cleaning, split_target
 
@@ -69,6 +71,7 @@ class HttpServer:
         access: AccessOptions | None = None,
         direct_keys: DirectKeys | None = None,
         write_audit_event: Callable[[str], None] | None = None,
+        report_slow: ReportSlowRequest | None = None,
     ) -> None:
         """Create the server. With `write_audit_event`, each request causes a call of it, and no response is cached."""
         self._api = ApiServices(delegate, services, agent, metrics, options, identities=identities, access=access)
@@ -77,6 +80,7 @@ class HttpServer:
         self._audit = AuditLog(self._api.identities, lambda: tokens.default, write_audit_event) if write_audit_event else None
         self._direct_keys = direct_keys if self._audit is None else None
         self._request_metrics = RequestMetrics(metrics)
+        self._request_log = RequestLog(report_slow)
         self._connection_limit = ConnectionLimit(options.max_connections_per_client, metrics.client_http_exceeded)
         self._fast_path = FastPath(
             cache=self._new_cache(options),
@@ -98,7 +102,7 @@ class HttpServer:
         """Open the listeners. If one fails, close all and raise its `OSError`."""
         if self._connections is None:
             self._connections = ConnectionFactory(
-                self._respond, self._fast_path, self._connection_limit, self._create_rate_limit()
+                self._respond, self._fast_path, self._connection_limit, self._create_rate_limit(), self._request_log
             )
             self._renew_key_requests()
         try:
@@ -169,7 +173,12 @@ class HttpServer:
         """Replace the short path for keys, whose templates depend on the configuration."""
         if self._connections is not None and self._direct_keys is not None:
             self._connections.key_requests = KeyRequests(
-                self._api, self._direct_keys, self._request_metrics, self._common_headers, self._connections.tasks
+                self._api,
+                self._direct_keys,
+                self._request_metrics,
+                self._request_log,
+                self._common_headers,
+                self._connections.tasks,
             )
 
     def _new_cache(self, options: HttpOptions) -> ResponseCache:
@@ -257,6 +266,7 @@ class HttpServer:
     def _process(self, request: HttpRequest, found: FoundRoute | Reply) -> Reply | Awaitable[Reply | StreamResponse]:
         """Check the access rules, and call the handler of `request`. Return its reply, or the future one."""
         if isinstance(found, Reply):
+            self._log_reply(request, found, None)
             return found
         route, path, subpath, query = found
         started = time.perf_counter()
@@ -275,7 +285,7 @@ class HttpServer:
         if context is not None and not isinstance(reply, Reply):
             return self._await_reply(reply, route, context, started)
         assert isinstance(reply, Reply)
-        return self._record(reply, request.method, route, started)
+        return self._record(reply, request, route, context, started)
 
     async def _await_reply(
         self, pending: Awaitable[Reply | StreamResponse], route: Route, context: RequestContext, started: float
@@ -286,25 +296,50 @@ class HttpServer:
             for long_reply in context.long_replies:
                 assert self._connections is not None
                 self._connections.tasks.spawn(release_in_steps(long_reply))
-        except ConnectionError:
+        except (ConnectionError, asyncio.CancelledError):
+            # A client often disconnects because its request is slow.
+            if (seconds := time.perf_counter() - started) > SLOW_SECONDS:
+                self._log_slow(route, context, seconds)
             raise
         except Exception as error:
             reply = _failure_reply(error, context.request, route, context)
         if not isinstance(reply, Reply):
+            self._log_reply(context.request, Reply(reply.status), time.perf_counter() - started)
             return reply
         if context.streaming:
             # The status was sent already. Only a closed connection tells the client that the response is incomplete.
             raise ConnectionAbortedError(f"{context.path} failed after the start of its response")
-        return self._record(reply, context.method, route, started)
+        return self._record(reply, context.request, route, context, started)
 
-    def _record(self, reply: Reply, method: str, route: Route, started: float) -> Reply:
-        """Update the metrics for a finished request."""
-        sample = self._request_metrics.sample(method, route.path)
-        sample.observe(time.perf_counter() - started)
+    def _record(self, reply: Reply, request: HttpRequest, route: Route, context: RequestContext | None, started: float) -> Reply:
+        """Update the metrics and the log for a finished request."""
+        sample = self._request_metrics.sample(request.method, route.path)
+        seconds = time.perf_counter() - started
+        sample.observe(seconds)
+        self._log_reply(request, reply, seconds)
+        if seconds > SLOW_SECONDS and context is not None:
+            self._log_slow(route, context, seconds)
         self._request_metrics.count_catalog_request(route.path, reply.status)
         if reply.cache_policy is not None:
             reply.sample = sample
         return reply
+
+    def _log_reply(self, request: HttpRequest, reply: Reply, seconds: float | None) -> None:
+        log = self._request_log
+        # The health endpoints of the agent use these statuses for the state of a service.
+        if reply.status in FAILURES and not request.target.startswith("/v1/agent/health/"):
+            log.failed(request.method, request.target, request.remote, reply.status, reply.body)
+        if log.is_verbose() and log.admit():
+            log.finished(request.method, request.target, request.remote, reply.status, seconds)
+
+    def _log_slow(self, route: Route, context: RequestContext, seconds: float) -> None:
+        """Log a slow request, unless it is meant to take long: a blocking query, a stream or a profile."""
+        request, params = context.request, context.params
+        is_blocking = request.method in ("GET", "POST") and (params.get("index").strip("0") or params.get("hash"))
+        if not (is_blocking or route.streams or route.path.startswith("/debug/")):
+            self._request_log.slow(
+                request.method, request.target, request.remote, _classify(context), seconds, context.server_seconds
+            )
 
     def _find_route(self, request: HttpRequest) -> FoundRoute | Reply:
         """Return the route, the path, its part after the path of the route, and the query string, or the reply of a refusal."""
@@ -362,6 +397,14 @@ class HttpServer:
         if self._router.lacks_slash(path):
             return _redirect(path + "/", query, method)
         return Reply(404)
+
+
+def _classify(context: RequestContext) -> RequestKind:
+    if context.datacenter != context.api.agent.datacenter:
+        return "other"
+    if context.method not in _SAFE_METHODS:
+        return "write"
+    return "other" if "stale" in context.params else "read"
 
 
 async def _check_and_handle(route: Route, handler: Handler, context: RequestContext) -> Reply | StreamResponse:

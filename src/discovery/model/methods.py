@@ -53,6 +53,7 @@ STATUS_PING: Final = Method("Status.Ping", r.Empty, r.Empty)
 STATUS_LEADER: Final = Method("Status.Leader", r.DCSpecificRequest, str)
 STATUS_PEERS: Final = Method("Status.Peers", r.DCSpecificRequest, list[str])
 STATUS_RAFT_STATS: Final = Method("Status.RaftStats", r.Empty, r.RaftStatsReply)
+STATUS_DELAYS: Final = Method("Status.Delays", r.Empty, r.DelaysReply)
 STATUS_BOOTSTRAP: Final = Method("Status.Bootstrap", r.BootstrapRequest, r.BootstrapReply)
 STATUS_LEAVE: Final = Method("Status.Leave", r.RaftRemovePeerRequest, r.Empty, write=True)
 """Removal of the calling server from the Raft configuration. Only the leader executes it."""

@@ -702,6 +702,18 @@ class TransferLeaderResponse(Record, frozen=True, kw_only=True):
     success: bool = always(bool)
 
 
+class DelaysReply(Record, frozen=True, kw_only=True):
+    """Periods in which the leader waited: for its event loop, its disk, and a quorum for writes and for reads.
+
+    Each has its start and end in seconds, relative to the time of the reply.
+    """
+
+    loop: list[tuple[float, float]] = always(new_list)
+    disk: list[tuple[float, float]] = always(new_list)
+    replication: list[tuple[float, float]] = always(new_list)
+    confirmation: list[tuple[float, float]] = always(new_list)
+
+
 class RaftStatsReply(Record, frozen=True, kw_only=True):
     last_contact: str = always(str)
     last_term: int = always(int)

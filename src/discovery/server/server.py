@@ -374,7 +374,7 @@ class Server:
             hold_time=self._options.rpc_hold_time,
         )
         for endpoints in (
-            StatusEndpoints(replica),
+            StatusEndpoints(replica, self._leader_link),
             self._coordinates,
             BulkRegistrationEndpoint(replica, store, self._validator),
             SessionEndpoint(replica, store, self.duties.sessions),

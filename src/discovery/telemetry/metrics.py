@@ -19,6 +19,7 @@ from typing import Final
 
 import msgspec
 
+from .delays import Delays
 from .instruments import MILLISECONDS, PLAIN, QUANTILES, WINDOW, Counter, Family, Gauge, Histogram, Instrument, Sample, go_float
 
 PROMETHEUS_MODULE: Final = f"{__package__}.prometheus"
@@ -242,6 +243,7 @@ class Metrics:
         text, labels = "Days until a certificate expires", ("file", "subject")
         self._series.append(_Series("tls.certificate.days_left", "gauge", text, labels, self.certificate_days_left.items))
         self.loop_lag = self._sample("runtime.loop_lag", "Delay of the event loop")
+        self.loop_delays = Delays()
         self._gauge("runtime.alloc_bytes", "Resident memory").read = _resident_bytes
         self._gauge("runtime.sys_bytes", "Resident memory").read = _resident_bytes
         self._gauge("runtime.heap_objects", "Blocks that Python has allocated").read = sys.getallocatedblocks

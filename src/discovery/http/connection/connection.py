@@ -19,6 +19,7 @@ import re
 import socket
 from collections.abc import Awaitable, Callable, Sequence
 from http import HTTPStatus
+from time import perf_counter
 from typing import TYPE_CHECKING, Final, TypeAlias, cast
 
 import msgspec
@@ -26,11 +27,13 @@ import msgspec
 from discovery.http.fastpath.cached_queries import BlockingQuery, FastPath, parse_query
 from discovery.http.fastpath.response_cache import CachedResponse, Subscribers
 from discovery.http.request.http_request import HttpRequest
+from discovery.http.request_log import RequestLog, read_status
 from discovery.http.response.errors import text_reply
 from discovery.http.response.reply import date_header, encode_response
 from discovery.model.rate_limit import ClientRateLimit
 from discovery.tasks import BackgroundTasks, Pauses, client_address
 from discovery.telemetry import fields
+from discovery.telemetry.delays import SLOW_SECONDS
 
 from .aiohttp_bridge import AiohttpBridge, LazyServer, encode_part, encode_start
 from .connection_limit import ConnectionLimit
@@ -95,11 +98,13 @@ class ConnectionFactory:
         fast_path: FastPath,
         limit: ConnectionLimit,
         rate_limit: ClientRateLimit | None = None,
+        log: RequestLog | None = None,
     ) -> None:
         self.respond = respond
         self.fast_path = fast_path
         self.limit = limit
         self.rate_limit = rate_limit
+        self.log = log or RequestLog()
         self.key_requests: KeyRequests | None = None
         self.parser = RequestParser()
         self.tasks = BackgroundTasks()
@@ -193,6 +198,10 @@ class Connection(asyncio.Protocol):
         self._aiohttp: AiohttpBridge | None = None
         self._aiohttp_busy = False
         """Whether aiohttp processes the request in progress."""
+
+    @property
+    def remote(self) -> str:
+        return self._remote
 
     # --- Opening and closing -----------------------------------------------------------------------------------------
 
@@ -292,7 +301,7 @@ class Connection(asyncio.Protocol):
                 fast_path = self._fast_path
                 cached = fast_path.cache.get(data) if fast_path.permissions is None else fast_path.find_repeated(data)
                 if cached is not None and (response := fast_path.encode(cached)) is not None:
-                    self.send_cached(cached, response)
+                    self.send_cached(cached, response, data)
                     return
                 if key_requests is not None:
                     self._request = key_requests.start_read(data, self)
@@ -573,11 +582,15 @@ class Connection(asyncio.Protocol):
 
     async def _respond_consistently(self, request: HttpRequest, cache_key: str) -> None:
         """Send the cached response if it is still valid after a quorum has confirmed that the store is current."""
+        started = perf_counter()
         try:
             confirmed = await self._fast_path.confirm_consistency()
         except BaseException:
             self.close()
             raise
+        finally:
+            if (seconds := perf_counter() - started) > SLOW_SECONDS:
+                self._shared.log.slow("GET", request.target, self._remote, "read", seconds, seconds)
         cached = self._fast_path.cache.get(cache_key) if confirmed and self._fast_path.is_current(request) else None
         response = None if cached is None else self._fast_path.encode(cached)
         if cached is not None and response is not None:
@@ -585,8 +598,14 @@ class Connection(asyncio.Protocol):
         elif not self._transport.is_closing():
             self.read(request)
 
-    def send_cached(self, cached: CachedResponse, response: bytes) -> None:
-        """Send `response`, which was encoded from `cached`, for the request in progress."""
+    def send_cached(self, cached: CachedResponse, response: bytes, unparsed: bytes = b"") -> None:
+        """Send `response`, which was encoded from `cached`, for the request in progress or the request in `unparsed`."""
+        log = self._shared.log
+        if log.is_verbose() and log.admit():
+            target = (
+                self._request.target if self._request else unparsed.removeprefix(b"GET ").partition(b" ")[0].decode("latin-1")
+            )
+            log.finished("GET", target, self._remote, read_status(response))
         self._blocking_query = None
         self._fast_path.count_hit(cached)
         self.send_response(response)

@@ -20,6 +20,7 @@ import msgspec
 from discovery.http.endpoints.kv import RAW_HEADERS, RAW_TYPE
 from discovery.http.request.context import ApiServices, RequestContext
 from discovery.http.request.http_request import HttpRequest
+from discovery.http.request_log import FAILURES, RequestLog, read_status
 from discovery.http.request_metrics import RequestMetrics
 from discovery.http.response.cache_policy import leader_headers
 from discovery.http.response.errors import error_reply, internal_error_reply
@@ -30,6 +31,7 @@ from discovery.model.records import DirEntry
 from discovery.model.requests import KVSRequest
 from discovery.tasks import BackgroundTasks, wait_while_growing
 from discovery.telemetry import Sample
+from discovery.telemetry.delays import SLOW_SECONDS
 
 from .parser import MalformedRequest, RequestParser
 
@@ -54,6 +56,10 @@ _OK: Final = b"HTTP/1.1 200 OK\r\n"
 
 class KeyClient(Protocol):
     """Connection of a request. One of these methods is called, in a later event loop iteration."""
+
+    @property
+    def remote(self) -> str:
+        """IP address of the client."""
 
     def send_response(self, response: bytes) -> None:
         """Send a complete response, and continue with the next request."""
@@ -90,12 +96,19 @@ class KeyRequests:
     """Short path for one configuration of the HTTP server. `common_headers` are those of all responses."""
 
     def __init__(
-        self, api: ApiServices, keys: DirectKeys, metrics: RequestMetrics, common_headers: bytes, tasks: BackgroundTasks
+        self,
+        api: ApiServices,
+        keys: DirectKeys,
+        metrics: RequestMetrics,
+        log: RequestLog,
+        common_headers: bytes,
+        tasks: BackgroundTasks,
     ) -> None:
         self._tasks = tasks
         self._api = api
         self._keys = keys
         self._metrics = metrics
+        self._log = log
         self._common_headers = common_headers
         self._tokens = api.access.tokens
         self._datacenter = api.agent.datacenter
@@ -142,7 +155,11 @@ class KeyRequests:
     def _send_reads(self, template: _Template, reads: list[_Read], started: float, *, is_allowed: bool) -> None:
         clients, keys, requests = zip(*reads, strict=True)
         responses = self._encode_reads(template, keys) if is_allowed else []
-        template.sample.observe_many(perf_counter() - started, len(responses) - responses.count(b""))
+        seconds = perf_counter() - started
+        template.sample.observe_many(seconds, len(responses) - responses.count(b""))
+        if seconds > SLOW_SECONDS or self._log.is_verbose():
+            for client, key, response in zip_longest(clients, keys, responses):
+                self._log_request("GET", key, client, response, seconds)
         for client, response, data in zip_longest(clients, responses, requests):
             if response:
                 client.send_response(response)
@@ -203,20 +220,36 @@ class KeyRequests:
             outcomes = await self._keys.write_keys(requests)
         except Exception as error:
             outcomes = [error] * len(requests)
+        seconds = perf_counter() - started
+        is_logged = seconds > SLOW_SECONDS or self._log.is_verbose()
         for sample, count in Counter([template.sample for template in templates]).items():
-            sample.observe_many(perf_counter() - started, count)
+            sample.observe_many(seconds, count)
         start = _OK + date_header()
-        for client, template, outcome in zip(clients, templates, outcomes, strict=True):
+        for client, template, request, outcome in zip(clients, templates, requests, outcomes, strict=True):
             # Consul servers reply false to successful unconditional writes.
-            client.send_response(
-                start + template.response if isinstance(outcome, bool) else self._encode_error(template.request, outcome)
-            )
+            if isinstance(outcome, bool):
+                response = start + template.response
+            else:
+                response = self._report_error(template.request, request.dir_ent.key, client, outcome)
+            if is_logged:
+                self._log_request(template.request.method, request.dir_ent.key, client, response, seconds)
+            client.send_response(response)
 
-    def _encode_error(self, request: HttpRequest, error: Exception) -> bytes:
+    def _log_request(self, method: str, key: str, client: KeyClient, response: bytes | None, seconds: float) -> None:
+        """Log a request. Without a response, it continues on the normal path."""
+        if seconds > SLOW_SECONDS:
+            self._log.slow(method, _ROUTE + key, client.remote, "read" if method == "GET" else "write", seconds, seconds)
+        if response and self._log.admit():
+            self._log.finished(method, _ROUTE + key, client.remote, read_status(response), seconds)
+
+    def _report_error(self, request: HttpRequest, key: str, client: KeyClient, error: Exception) -> bytes:
+        """Log a failed write, and return its response."""
         if isinstance(error, DiscoveryError):
             reply = error_reply(error, with_meta=False, token_source=self._create_context(request).token_source)
         else:
             reply = internal_error_reply(error, request.method, _ROUTE)
+        if reply.status in FAILURES:
+            self._log.failed(request.method, _ROUTE + key, client.remote, reply.status, reply.body)
         return date_header().join(self._encode(request, reply))
 
     def _encode(self, request: HttpRequest, reply: Reply) -> tuple[bytes, bytes]:

@@ -223,7 +223,7 @@ async def set_node_maintenance(context: RequestContext) -> Reply:
 
 async def _reply_when_synced(context: RequestContext) -> Reply:
     """Confirm a change when it is in the catalog, as Consul does: clients query the catalog right after the response."""
-    await context.api.agent.wait_for_sync()
+    await context.wait_for_servers(context.api.agent.wait_for_sync())
     return DONE
 
 

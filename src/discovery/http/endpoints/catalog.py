@@ -76,7 +76,7 @@ async def list_datacenters(context: RequestContext) -> Reply:
     """Return the datacenters that the agent's own datacenter knows. `?dc` has no effect."""
     request = QueryOptions(**context.consistency_options())
     if request.use_cache:
-        cached = await context.api.cache.get_simple(methods.CATALOG_LIST_DATACENTERS, request)
+        cached = await context.wait_for_servers(context.api.cache.get_simple(methods.CATALOG_LIST_DATACENTERS, request))
         return context.json_reply(cached.reply, headers=cached.headers())
     return context.json_reply(await context.call(methods.CATALOG_LIST_DATACENTERS, request))
 

@@ -54,8 +54,8 @@ async def list_roots(context: RequestContext) -> Reply:
 @documented("Lists the root certificates, from the cache of the agent.", params=READ, reply=Roots)
 async def list_cached_roots(context: RequestContext) -> Reply:
     """Return the roots also for unknown tokens, because they are public. All requests share the cached reply."""
-    cached = await context.api.cache.get_refreshed(
-        methods.CONNECT_CA_ROOTS, DCSpecificRequest(**{**context.query_options(), "token": ""})
+    cached = await context.wait_for_servers(
+        context.api.cache.get_refreshed(methods.CONNECT_CA_ROOTS, DCSpecificRequest(**{**context.query_options(), "token": ""}))
     )
     return await _reply_with_roots(context, cached.reply, headers=cached.headers())
 

@@ -235,8 +235,8 @@ async def authorize(context: RequestContext) -> Reply:
     identity = await context.identify()
     identity.require(SERVICE, Access.WRITE, body.target)
     query = IntentionQueryMatch(type="destination", entries=[IntentionMatchEntry(_NAMESPACE, body.target)])
-    cached = await context.api.cache.get_refreshed(
-        methods.INTENTION_MATCH, IntentionQueryRequest(match=query, **context.request_fields())
+    cached = await context.wait_for_servers(
+        context.api.cache.get_refreshed(methods.INTENTION_MATCH, IntentionQueryRequest(match=query, **context.request_fields()))
     )
     reply: IndexedIntentionMatches = cached.reply
     is_newer = context.api.options.has_newer_api

@@ -148,7 +148,7 @@ def _parse_limit(context: RequestContext) -> int:
 async def execute(context: RequestContext) -> Reply:
     request = _build_execute_request(context, context.require_subpath("Missing query ID or name"))
     if request.use_cache:
-        cached = await context.api.cache.get_simple(methods.PREPARED_QUERY_EXECUTE, request)
+        cached = await context.wait_for_servers(context.api.cache.get_simple(methods.PREPARED_QUERY_EXECUTE, request))
         reply, cache_headers = cached.reply, cached.headers()
     else:
         reply, cache_headers = await context.call(methods.PREPARED_QUERY_EXECUTE, request), b""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import AsyncIterator, Awaitable, Mapping
+from time import perf_counter
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from msgspec.structs import replace
@@ -84,7 +85,7 @@ class RequestContext:
     `start_stream` has sent the head of the response.
     """
 
-    __slots__ = ("api", "long_replies", "method", "params", "path", "request", "streaming", "subpath")
+    __slots__ = ("api", "long_replies", "method", "params", "path", "request", "server_seconds", "streaming", "subpath")
 
     def __init__(self, api: ApiServices, request: HttpRequest, path: str, subpath: str, query: str) -> None:
         self.api = api
@@ -93,6 +94,8 @@ class RequestContext:
         self.path = path
         self.subpath = subpath
         self.streaming = False
+        self.server_seconds = 0.0
+        """Time for which the request has waited for servers."""
         self.long_replies: list[object] = []
         """Replies of the servers with long lists. The HTTP server releases them after the response (`release_in_steps`)."""
         self.params = Params(query) if query else NO_PARAMS
@@ -123,7 +126,7 @@ class RequestContext:
 
     async def identify(self) -> Identity:
         """Return the token of the request with its permissions. Raises `TokenUnknown`."""
-        return await self.api.identities.resolve(self.token)
+        return await self.wait_for_servers(self.api.identities.resolve(self.token))
 
     def request_fields(self) -> dict[str, Any]:
         """Return the fields that every `Request` has."""
@@ -227,7 +230,17 @@ class RequestContext:
     # --- Calls to the cluster ----------------------------------------------------------------------------------------
 
     def call(self, method: Method[Request, ReplyT], request: Request) -> Awaitable[ReplyT]:
-        return self._query(method, request) if isinstance(request, QueryOptions) else self.api.delegate.call(method, request)
+        if isinstance(request, QueryOptions):
+            return self._query(method, request)
+        return self.wait_for_servers(self.api.delegate.call(method, request))
+
+    async def wait_for_servers(self, pending: Awaitable[T]) -> T:
+        """Return the result of `pending`, and add its time to `server_seconds`."""
+        started = perf_counter()
+        try:
+            return await pending
+        finally:
+            self.server_seconds += perf_counter() - started
 
     async def _query(self, method: Method[Request, ReplyT], request: Request) -> ReplyT:
         return (await self._call(method, request)).reply
@@ -254,9 +267,10 @@ class RequestContext:
 
     async def _call(self, method: Method[Request, ReplyT], request: Request) -> WatchedReply[ReplyT]:
         """Call `method`. Repeat a stale read on the leader if the reply is older than the request allows."""
-        watched = await self.api.delegate.call_watched(method, request)
+        watched = await self.wait_for_servers(self.api.delegate.call_watched(method, request))
         if isinstance(request, QueryOptions) and isinstance(watched.reply, QueryMeta) and is_too_old(request, watched.reply):
-            watched = await self.api.delegate.call_watched(method, replace(request, allow_stale=False, max_stale_duration=0))
+            on_leader = replace(request, allow_stale=False, max_stale_duration=0)
+            watched = await self.wait_for_servers(self.api.delegate.call_watched(method, on_leader))
         if find_long_lists(watched.reply):
             self.long_replies.append(watched.reply)
         return watched

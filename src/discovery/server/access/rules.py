@@ -82,6 +82,7 @@ RULES: Final[dict[str, Rule]] = {
     methods.STATUS_LEADER: OPEN,
     methods.STATUS_PEERS: OPEN,
     methods.STATUS_RAFT_STATS: OPEN,
+    methods.STATUS_DELAYS: OPEN,
     methods.STATUS_BOOTSTRAP: Rule(servers_only=True),
     methods.STATUS_READ_INDEX: Rule(servers_only=True),
     methods.STATUS_LEAVE: Rule(servers_only=True),

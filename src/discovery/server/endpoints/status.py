@@ -1,14 +1,16 @@
 """Status endpoints, which every server executes itself."""
 
 from discovery.model import methods
-from discovery.model.requests import DCSpecificRequest, Empty, RaftStatsReply
+from discovery.model.errors import NoLeader
+from discovery.model.requests import DCSpecificRequest, DelaysReply, Empty, RaftStatsReply
 from discovery.server.replication.replica import Replica
 
-from .dispatch import Dispatcher
+from .dispatch import Dispatcher, LeaderLink
 
 
 class StatusEndpoints:
-    def __init__(self, replica: Replica) -> None:
+    def __init__(self, replica: Replica, leader_link: LeaderLink) -> None:
+        self._leader_link = leader_link
         self._replica = replica
 
     def add_to(self, dispatcher: Dispatcher) -> None:
@@ -17,6 +19,15 @@ class StatusEndpoints:
         dispatcher.add_endpoint(methods.STATUS_LEADER, self._get_leader, any_server=True)
         dispatcher.add_endpoint(methods.STATUS_PEERS, self._list_peers, any_server=True)
         dispatcher.add_endpoint(methods.STATUS_RAFT_STATS, self._get_raft_stats, any_server=True)
+        dispatcher.add_endpoint(methods.STATUS_DELAYS, self._get_delays, any_server=True)
+
+    async def _get_delays(self, request: Empty) -> DelaysReply:
+        """Return the delays of the leader. Wait neither for an election nor for a quorum, which may be their cause."""
+        if self._replica.leader_id == self._replica.server_id:
+            return self._replica.delays.report()
+        if not self._replica.leader_address:
+            raise NoLeader
+        return await self._leader_link.call(self._replica.leader_address, methods.STATUS_DELAYS, request)
 
     async def _ping(self, _request: Empty) -> Empty:
         return Empty()

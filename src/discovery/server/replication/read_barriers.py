@@ -26,6 +26,11 @@ class ReadBarriers:
         self._unconfirmed: dict[int, Barrier] = {}
         self._confirmed: list[tuple[int, Barrier]] = []
 
+    @property
+    def oldest_round(self) -> int | None:
+        """Number of the oldest round that waits for a quorum."""
+        return next(iter(self._unconfirmed), None)
+
     def join(self) -> Barrier:
         """Return a future that resolves when the state may be read. It fails with `NoLeader`."""
         if self._next is None:

@@ -44,6 +44,7 @@ from discovery.storage.log import LogStore
 from discovery.telemetry import Metrics, fields
 
 from .disk_space import DiskSpace
+from .leader_delays import LeaderDelays
 from .log_retention import AppliedEntries
 from .log_writer import LogWriter
 from .metrics import ReplicationMetrics
@@ -151,6 +152,7 @@ class Replica:
         self._proposals = Proposals(loop, metrics)
         self._barriers = ReadBarriers(loop, metrics)
         self._replication_metrics = ReplicationMetrics(metrics)
+        self.delays = LeaderDelays(metrics.loop_delays)
         self._to_apply: deque[Entry] = deque()
         self._application: _Application | None = None
         """Execution of the first entry of `_to_apply`, if it has begun."""
@@ -518,6 +520,7 @@ class Replica:
             self._proposals.propose_to(self._raft)
             self._barriers.start_round(self._raft)
             self._process_ready()
+            self._update_delays()
             self._apply()
             self._is_behind = self._raft.applied_index < self._raft.announced_commit
             self._check_leadership()
@@ -525,6 +528,9 @@ class Replica:
             self._fail(error)
             return
         self._set_timer()
+
+    def _update_delays(self) -> None:
+        self.delays.update(self._raft, is_writing=self._writer.busy, oldest_round=self._barriers.oldest_round)
 
     def _set_timer(self) -> None:
         """Start a timer for the next deadline of Raft.
@@ -582,6 +588,7 @@ class Replica:
             if self.is_leader:
                 self._metrics.raft_leader_dispatch_log.observe(time.monotonic() - started)
                 self._metrics.raft_leader_dispatch_num_logs.set(len(entries))
+                self._update_delays()
             self._persisted(write_id, messages)
 
         self._writer.submit(lambda: self._log_store.append(entries, hard_state), self._guarded(persisted))

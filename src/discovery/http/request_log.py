@@ -1,0 +1,76 @@
+"""Log lines about HTTP requests: failed and slow ones, and all at the level DEBUG.
+
+Lines contain neither query strings nor bodies, which may contain secrets.
+"""
+
+import logging
+import posixpath
+import time
+from functools import partial
+from typing import Final
+from urllib.parse import unquote
+
+from discovery.model.redaction import hide_credentials
+from discovery.telemetry import fields
+from discovery.telemetry.delays import ReportSlowRequest, RequestKind, SlowRequest
+from discovery.telemetry.rate_limited_log import RateLimitedLog
+
+_log = logging.getLogger(__name__)
+
+_LINES_PER_SECOND: Final = 100
+"""Limit at the level DEBUG. A line costs several times as much as a fast request."""
+_FAILURES_AT_ONCE: Final = 10
+_MAX_TEXT_LENGTH: Final = 256
+_PATHS_WITHOUT_SECRETS: Final = ("/v1/kv/", "/v1/health/", "/v1/session/", "/v1/status/")
+"""Paths whose error texts are logged. Those of other paths may quote a secret from the request."""
+FAILURES: Final = frozenset({403, 429, *range(500, 600)})
+"""Statuses that an operator may have to act on."""
+
+
+class RequestLog:
+    """Log of one HTTP server. `client` is an IP address, or empty for a socket file."""
+
+    def __init__(self, report_slow: ReportSlowRequest | None = None) -> None:
+        self.is_verbose = partial(_log.isEnabledFor, logging.DEBUG)
+        """Returns whether `finished` has any effect."""
+        self._report_slow = report_slow
+        self._failures = RateLimitedLog(_log, burst=_FAILURES_AT_ONCE)
+        self._second_ends = 0.0
+        self._count = 0
+        """Requests in the current second."""
+
+    def admit(self) -> bool:
+        """Count a request, and return whether the rate limit allows a call of `finished` for it."""
+        now = time.monotonic()
+        if now >= self._second_ends:
+            if self._count > _LINES_PER_SECOND:
+                _log.debug("too many requests to log each", extra=fields(suppressed=self._count - _LINES_PER_SECOND))
+            self._second_ends, self._count = now + 1, 0
+        self._count += 1
+        return self._count <= _LINES_PER_SECOND
+
+    def finished(self, method: str, target: str, client: str, status: int, seconds: float | None = None) -> None:
+        """Log a request at the level DEBUG. `seconds` is None if no handler was called."""
+        duration = {} if seconds is None else {"total_ms": round(seconds * 1000, 1)}
+        _log.debug("request finished", extra=fields(**_describe(method, target, client), status=status, **duration))
+
+    def failed(self, method: str, target: str, client: str, status: int, body: bytes) -> None:
+        error = {"error": body[:_MAX_TEXT_LENGTH].decode(errors="replace")} if target.startswith(_PATHS_WITHOUT_SECRETS) else {}
+        self._failures.warning("request failed", **_describe(method, target, client), status=status, **error)
+
+    def slow(self, method: str, target: str, client: str, kind: RequestKind, seconds: float, server_seconds: float) -> None:
+        if self._report_slow is not None:
+            self._report_slow(SlowRequest(_describe(method, target, client), kind, seconds, min(seconds, server_seconds)))
+
+
+def read_status(response: bytes) -> int:
+    """Return the status of an encoded response."""
+    return int(response[len(b"HTTP/1.1 ") : len(b"HTTP/1.1 200")])
+
+
+def _describe(method: str, target: str, client: str) -> dict[str, object]:
+    path = unquote(target.partition("?")[0][:_MAX_TEXT_LENGTH])
+    if "//" in path or "/." in path:
+        # The log finds a secret only in the clean form of a path, and a password only in the original form of a URL.
+        path = posixpath.normpath(hide_credentials(path))
+    return {"method": method, "path": path, "client": client}

@@ -1,0 +1,54 @@
+"""Records from which the log explains a slow request. Times are seconds of the monotonic clock."""
+
+import time
+from collections import deque
+from collections.abc import Callable
+from typing import Final, Literal, NamedTuple
+
+SLOW_SECONDS: Final = 1.0
+"""Duration above which a request is logged."""
+_MIN_DELAY_SECONDS: Final = 0.02
+_MAX_DELAYS: Final = 256
+
+Period = tuple[float, float]
+"""Start and end."""
+RequestKind = Literal["write", "read", "other"]
+"""What a request needs from the leader of this datacenter. Stale reads and requests to other datacenters are `other`."""
+
+
+class SlowRequest(NamedTuple):
+    """Request that has just ended. It waited for servers during `server_seconds`. `fields` describe it in the log."""
+
+    fields: dict[str, object]
+    kind: RequestKind
+    seconds: float
+    server_seconds: float
+
+
+ReportSlowRequest = Callable[[SlowRequest], None]
+
+
+class Delays:
+    """Latest periods in which the agent waited for one resource. Short ones are not stored."""
+
+    def __init__(self) -> None:
+        self._periods: deque[Period] = deque(maxlen=_MAX_DELAYS)
+        self._operation: int | None = None
+        self._started = 0.0
+
+    def add(self, start: float, end: float) -> None:
+        if end - start >= _MIN_DELAY_SECONDS:
+            self._periods.append((start, end))
+
+    def track(self, operation: int | None) -> None:
+        """Record the number of the operation that is waiting now, or None. A new number starts a new period."""
+        if operation != self._operation:
+            now = time.monotonic()
+            if self._operation is not None:
+                self.add(self._started, now)
+            self._operation, self._started = operation, now
+
+    def relative_to(self, now: float) -> list[Period]:
+        """Return the periods, including an unfinished one, with `now` as time 0. Other machines can interpret them."""
+        unfinished = [] if self._operation is None else [(self._started, now)]
+        return [(start - now, end - now) for start, end in (*self._periods, *unfinished)]

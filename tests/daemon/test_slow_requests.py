@@ -1,0 +1,26 @@
+"""Division of the time of a slow request. In all cases it took 5 s, and waited for servers from -5 to -1."""
+
+import pytest
+
+from discovery.daemon.slow_requests import split_duration
+from discovery.model.requests import DelaysReply
+from discovery.telemetry.delays import Period, RequestKind, SlowRequest
+
+BUSY = DelaysReply(disk=[(-9, -8), (-6, -3)], replication=[(-3, -2)], confirmation=[(-4, 0)])
+
+
+@pytest.mark.parametrize(
+    ("kind", "blocked", "leader", "expected"),
+    [
+        ("write", [], BUSY, {"agent": 1, "leader": 1, "disk": 2, "followers": 1}),
+        ("read", [], BUSY, {"agent": 1, "leader": 1, "disk": 0, "followers": 3}),
+        ("write", [], DelaysReply(disk=[(-5, -1)], loop=[(-4, -1)]), {"agent": 1, "leader": 3, "disk": 1, "followers": 0}),
+        ("write", [(-4, -1)], DelaysReply(), {"agent": 4, "leader": 1, "disk": 0, "followers": 0}),
+        ("other", [], BUSY, {"agent": 1, "servers": 4}),
+        ("write", [], None, {"agent": 1, "servers": 4}),
+    ],
+)
+def test_duration_is_divided_by_overlapping_delays(
+    kind: RequestKind, blocked: list[Period], leader: DelaysReply | None, expected: dict[str, float]
+) -> None:
+    assert split_duration(SlowRequest({}, kind, 5, 4), -1, blocked, leader) == {"total": 5, **expected}
