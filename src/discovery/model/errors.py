@@ -56,6 +56,10 @@ class NoLeader(DiscoveryError):
         super().__init__("No cluster leader")
         self.reason = reason
 
+    def __str__(self) -> str:
+        """Return the text with the reason, which thus reaches client agents. Consul's agents only search for the text."""
+        return f"{self.text} ({self.reason})" if self.reason else self.text
+
 
 class NoServers(DiscoveryError):
     """Client agent without any known server."""

@@ -74,6 +74,7 @@ from .leader.reconcile import Reconciler
 from .options import Gossip, ServerOptions
 from .replication.bootstrap import Bootstrap
 from .replication.feature_gate import FeatureGate
+from .replication.quorum_monitor import QuorumMonitor
 from .replication.raft_node import RaftNode, Storage
 from .replication.snapshots import SnapshotPolicy
 from .request_limits import RequestLimits, wait_for_client
@@ -130,6 +131,9 @@ class Server:
         self.raft_node = self._create_raft_node(storage)
         self.replica = self.raft_node.replica
         self._bootstrap = self._create_bootstrap()
+        self._quorum = QuorumMonitor(
+            self.replica, ping=self._ping, address_of=self.raft_node.addresses.find, name_of=self._find_name, log=log
+        )
         self.identities = ServerIdentityResolver(
             self.store,
             options.access,
@@ -460,6 +464,7 @@ class Server:
         self.raft_node.start()
         self._tasks.spawn(self._coordinates.write_updates())
         self._tasks.spawn(self._repeat_bootstrap())
+        self._tasks.spawn(self._quorum.run())
         self._tasks.spawn(self._rebalance_datacenters())
         self._tasks.spawn(self.identities.uses.save_regularly(lambda: self.store.acl.tokens.rows))
 
@@ -484,6 +489,11 @@ class Server:
         await self._pool.close()
         await self._forwarder.close()
         await self.raft_node.close()
+
+    def _find_name(self, server_id: ServerId) -> str:
+        """Return the name of a server, or its address if gossip does not know it."""
+        servers = find_servers(self._gossip.members(), self._options.datacenter)
+        return next((server.name for server in servers if server.id == server_id), self.raft_node.addresses.find(server_id))
 
     def _find_other_servers(self) -> list[ServerMember]:
         """Return the other live servers of the datacenter."""
@@ -646,4 +656,9 @@ class Server:
         return Empty()
 
     def _no_leader_reason(self) -> str:
-        return self.replica.apply_failure or self.replica.space.describe() or self._bootstrap.waiting_for
+        replica = self.replica
+        if own_failure := replica.apply_failure or replica.space.describe():
+            return own_failure
+        if replica.configuration.servers:
+            return self._quorum.reason
+        return self._bootstrap.waiting_for or "this server is not in a cluster yet; check retry_join and bootstrap_expect"

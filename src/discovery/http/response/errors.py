@@ -30,7 +30,7 @@ def error_reply(error: DiscoveryError, *, with_meta: bool, token_source: str = "
     """
     headers = EMPTY_META_HEADERS if with_meta and error.status in (403, 500) and not isinstance(error, InvalidRequest) else b""
     if isinstance(error, NoLeader) and error.reason:
-        return text_reply(500, f"{error.text} ({error.reason})", headers=headers + header("X-Consul-Reason", error.reason))
+        return text_reply(500, str(error), headers=headers + header("X-Consul-Reason", error.reason))
     status = 403 if error.status == 500 and is_refusal(error) else error.status
     text = add_token_source(error.text, token_source) if status == 403 and token_source else error.text
     return text_reply(status, text, headers=headers)

@@ -1,0 +1,68 @@
+"""Reason why an existing cluster has no leader."""
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+from discovery.model.identifiers import Address, ServerId
+from discovery.telemetry import fields
+from discovery.transport.rpc.client import NoReply, RpcError
+
+from .replica import Replica
+
+_INTERVAL_SECONDS: Final = 1.0
+
+
+class QuorumMonitor:
+    """Pings the voters while there is no leader. Gossip notices failures later, and does not use the server port."""
+
+    def __init__(
+        self,
+        replica: Replica,
+        *,
+        ping: Callable[[Address], Awaitable[None]],
+        address_of: Callable[[ServerId], Address],
+        name_of: Callable[[ServerId], str],
+        log: logging.Logger,
+    ) -> None:
+        self._replica = replica
+        self._ping = ping
+        self._address_of = address_of
+        self._name_of = name_of
+        self._log = log
+        self.reason = ""
+        """Result of the last check, for error messages. Empty while there is a leader."""
+
+    async def run(self) -> None:
+        """Update `reason` until cancelled."""
+        replica = self._replica
+        while True:
+            await asyncio.sleep(_INTERVAL_SECONDS)
+            # A follower knows a failed leader until its election timeout, which may be longer than requests wait.
+            has_leader = replica.known_leader and replica.last_contact() < 2 * _INTERVAL_SECONDS
+            if has_leader or not replica.configuration.voters():
+                self.reason = ""
+            else:
+                await self._check_voters()
+
+    async def _check_voters(self) -> None:
+        voters = list(self._replica.configuration.voters())
+        replies = await asyncio.gather(*map(self._is_reachable, voters))
+        missing = sorted(self._name_of(voter) for voter, replied in zip(voters, replies, strict=True) if not replied)
+        reason = f"{sum(replies)} of {len(voters)} voters reachable"
+        if missing:
+            reason += f"; missing: {', '.join(missing)}"
+        if sum(replies) > len(missing):
+            reason += "; waiting for an election"
+        elif reason != self.reason:
+            self._log.warning("no quorum, start the missing servers or repair the network", extra=fields(reason=reason))
+        self.reason = reason
+
+    async def _is_reachable(self, voter: ServerId) -> bool:
+        if voter != self._replica.server_id:
+            try:
+                await self._ping(self._address_of(voter))
+            except (NoReply, RpcError):
+                return False
+        return True
