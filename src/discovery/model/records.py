@@ -594,6 +594,8 @@ class RaftServer(Record, frozen=True):
     leader: bool = always(bool)
     protocol_version: str = always(str)
     voter: bool = always(bool)
+    progress: str = ""
+    """How far the server has caught up, if it is behind the leader. Consul does not have this field."""
 
 
 def find_check_type(definition: CheckDefinition) -> str:

@@ -73,6 +73,7 @@ from .leader.new_servers import NewServers
 from .leader.reconcile import Reconciler
 from .options import Gossip, ServerOptions
 from .replication.bootstrap import Bootstrap
+from .replication.catch_up import CatchUpMonitor
 from .replication.feature_gate import FeatureGate
 from .replication.quorum_monitor import QuorumMonitor
 from .replication.raft_node import RaftNode, Storage
@@ -131,6 +132,7 @@ class Server:
         self.raft_node = self._create_raft_node(storage)
         self.replica = self.raft_node.replica
         self._bootstrap = self._create_bootstrap()
+        self._catch_up = CatchUpMonitor(self.replica, self.raft_node.snapshot_sender.percent_sent, self._find_name, log)
         self._quorum = QuorumMonitor(
             self.replica, ping=self._ping, address_of=self.raft_node.addresses.find, name_of=self._find_name, log=log
         )
@@ -372,6 +374,7 @@ class Server:
             replica=replica,
             store=store,
             autopilot=self.autopilot,
+            catch_up=self._catch_up,
             blocking_queries=blocking_queries,
             datacenter=self._options.datacenter,
             members=gossip.members,
@@ -465,6 +468,7 @@ class Server:
         self._tasks.spawn(self._coordinates.write_updates())
         self._tasks.spawn(self._repeat_bootstrap())
         self._tasks.spawn(self._quorum.run())
+        self._tasks.spawn(self._catch_up.run())
         self._tasks.spawn(self._rebalance_datacenters())
         self._tasks.spawn(self.identities.uses.save_regularly(lambda: self.store.acl.tokens.rows))
 

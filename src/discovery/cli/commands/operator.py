@@ -1,5 +1,6 @@
 """`operator`: management of the servers."""
 
+import sys
 from collections.abc import Mapping
 from typing import Any, Final
 
@@ -26,6 +27,10 @@ def _list_peers(args: Arguments) -> None:
         protocol = server["ProtocolVersion"] or "<=1"
         rows.append([server["Node"], server["ID"], server["Address"], state, voter, protocol])
     print_result(args, format_table(rows), configuration)
+    for server in configuration["Servers"]:
+        if "Progress" in server:
+            # Scripts parse the table, so it keeps Consul's columns.
+            print(f"{server['Node']} is behind: {server['Progress']}", file=sys.stderr)
 
 
 def _remove_peer(args: Arguments) -> None:

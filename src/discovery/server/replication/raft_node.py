@@ -111,7 +111,7 @@ class RaftNode:
             metrics=metrics,
             log=log,
         )
-        self._snapshot_sender = SnapshotSender(
+        self.snapshot_sender = SnapshotSender(
             replica=self.replica,
             snapshots=self.snapshots,
             files=snapshot_files,
@@ -135,7 +135,7 @@ class RaftNode:
 
     async def stop(self) -> None:
         """Stop taking part in the cluster. Waiting calls fail with `OutcomeUnknown`."""
-        await self._snapshot_sender.stop()
+        await self.snapshot_sender.stop()
         await self.snapshots.stop()
         await self._space.stop()
         self.replica.stop()

@@ -207,6 +207,10 @@ class Replica:
         return RaftIndex(self._raft.last_index)
 
     @property
+    def commit_index(self) -> RaftIndex:
+        return RaftIndex(self._raft.commit_index)
+
+    @property
     def applied_index(self) -> RaftIndex:
         return RaftIndex(self._raft.applied_index)
 

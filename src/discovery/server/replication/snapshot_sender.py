@@ -2,10 +2,12 @@
 
 import logging
 import time
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 import msgspec
 
+from discovery.model.identifiers import ServerId
 from discovery.raft.messages import InstallSnapshot
 from discovery.storage.errors import CorruptSnapshot
 from discovery.storage.snapshots import SnapshotStore
@@ -44,6 +46,8 @@ class SnapshotSender:
         self._metrics = metrics
         self._log = log
         self._tasks = BackgroundTasks()
+        self.percent_sent: dict[ServerId, int] = {}
+        """Progress of the running transfers, by receiver."""
         replica.hooks.send_snapshot = self._start
 
     async def stop(self) -> None:
@@ -56,7 +60,7 @@ class SnapshotSender:
         target, index = header.target, header.meta.index
         started = time.monotonic()
         try:
-            chunks = self._files.read_chunks(header.meta)
+            chunks = self._track_progress(header, self._files.read_chunks(header.meta))
             meta = msgspec.msgpack.encode(header)
             await self._peers.send_snapshot(self._addresses.find(target), meta, chunks, timeout=SEND_TIMEOUT)
         except (FileNotFoundError, CorruptSnapshot) as error:
@@ -71,3 +75,12 @@ class SnapshotSender:
             self._metrics.raft_replication_install_snapshot.observe(time.monotonic() - started)
             self._log.info("snapshot sent", extra=fields(server=target, index=index))
             self._replica.report_snapshot_sent(target, True)
+        finally:
+            self.percent_sent.pop(target, None)
+
+    def _track_progress(self, header: InstallSnapshot, chunks: Iterable[bytes]) -> Iterator[bytes]:
+        sent = 0
+        for chunk in chunks:
+            sent += len(chunk)
+            self.percent_sent[header.target] = 100 * sent // header.meta.size
+            yield chunk

@@ -19,6 +19,7 @@ from discovery.state.store import LoadedSnapshot, StateStore
 from discovery.storage.snapshots import Receiver, SnapshotStore
 from discovery.tasks import BackgroundTasks, run_in_steps
 from discovery.telemetry import Metrics, fields
+from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.transport.raft.snapshots import SnapshotRefused
 
 from .replica import Replica
@@ -57,6 +58,7 @@ class Snapshots:
         self.policy = policy
         self._metrics = metrics
         self._log = log
+        self._progress_log = RateLimitedLog(log)
         self._last_index = StateIndex(store.index)
         """State index of the last snapshot."""
         self._lock = asyncio.Lock()
@@ -180,6 +182,9 @@ class Snapshots:
             interrupted.abort()
         return self._files.receive(meta)
 
+    def log_progress(self, receiver: Receiver) -> None:
+        self._progress_log.info("receiving snapshot", received_bytes=receiver.offset, total_bytes=receiver.meta.size)
+
     def keep_interrupted(self, receiver: Receiver) -> None:
         """Keep a partial snapshot, so that the leader can resume the transfer."""
         if self._interrupted is not None:
@@ -237,6 +242,7 @@ class _IncomingSnapshot:
         self._writing = True
         await asyncio.to_thread(self._receiver.write, self._receiver.offset, data)
         self._writing = False
+        self._owner.log_progress(self._receiver)
         header = self._header
         self._replica.receive([SnapshotProgress(sender=header.sender, target=header.target, term=header.term)])
 
