@@ -475,6 +475,7 @@ class Agent:
         self._dns.reconfigure(settings.dns_options(options, self._tokens.slots))
         self._syncer.set_identity(settings.node_identity(options, self.node_id))
         self._mode.reconfigure(options)
+        self._http.set_delegate(self._mode.client_delegate, self._mode.direct_keys)
 
     def _reload_definitions(self, options: Options, contexts: Contexts) -> None:
         self._syncer.pause()

@@ -122,6 +122,7 @@ class ServerMode:
     def reconfigure(self, options: Options) -> None:
         self._server.set_snapshot_policy(settings.snapshot_policy(options))
         self._server.duties.entry_bootstrap.reconfigure(read_bootstrap_entries(options))
+        self._server.set_request_limits(settings.request_limits(options))
         self._server.set_connection_limit(options.limits.rpc_max_conns_per_client)
 
     # --- Start and stop ----------------------------------------------------------------------------------------------

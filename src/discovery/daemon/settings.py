@@ -167,7 +167,7 @@ def server_options(options: Options, node_id: str, directory: Path, access: Acce
         session_ttl_min=options.session_ttl_min,
         rpc_handshake_timeout=options.limits.rpc_handshake_timeout,
         rpc_max_conns_per_client=options.limits.rpc_max_conns_per_client,
-        request_limits=None if options.limits.request_limits.mode == "disabled" else request_limits(options),
+        request_limits=request_limits(options),
         client_request_rate=options.limits.client_request_rate,
         autopilot=autopilot_config(options),
         access=access,
@@ -179,8 +179,10 @@ def server_options(options: Options, node_id: str, directory: Path, access: Acce
     )
 
 
-def request_limits(options: Options) -> RequestLimitOptions:
+def request_limits(options: Options) -> RequestLimitOptions | None:
     limits = options.limits.request_limits
+    if limits.mode == "disabled":
+        return None
     return RequestLimitOptions(read_rate=limits.read_rate, write_rate=limits.write_rate, is_enforced=limits.mode == "enforcing")
 
 

@@ -128,6 +128,12 @@ class HttpServer:
         """Use `options` for all further requests, including those on open connections."""
         self._configure(options)
 
+    def set_delegate(self, delegate: Delegate, direct_keys: DirectKeys | None) -> None:
+        """Execute further requests through these objects, which change when request limits are enabled or disabled."""
+        self._api.delegate = self._api.cache.delegate = delegate
+        self._direct_keys = direct_keys if self._audit is None else None
+        self._renew_key_requests()
+
     @property
     def addresses(self) -> list[tuple[str, int]]:
         """IP address and port of each TCP listener."""
@@ -171,7 +177,10 @@ class HttpServer:
 
     def _renew_key_requests(self) -> None:
         """Replace the short path for keys, whose templates depend on the configuration."""
-        if self._connections is not None and self._direct_keys is not None:
+        if self._connections is None:
+            return
+        self._connections.key_requests = None
+        if self._direct_keys is not None:
             self._connections.key_requests = KeyRequests(
                 self._api,
                 self._direct_keys,

@@ -53,12 +53,20 @@ class RequestLimits:
     """Limits for all clients together. `exceeded` counts the requests above them."""
 
     def __init__(self, options: RequestLimitOptions, exceeded: Counter, log: logging.Logger) -> None:
+        self._exceeded = exceeded
+        self._log = RateLimitedLog(log)
+        self._reset(options)
+
+    def reconfigure(self, options: RequestLimitOptions) -> None:
+        """Apply new limits. Unchanged ones do not allow a new burst."""
+        if options != self._options:
+            self._reset(options)
+
+    def _reset(self, options: RequestLimitOptions) -> None:
         now = time.monotonic()
         self._options = options
         self._reads = _SharedRate(options.read_rate, now)
         self._writes = _SharedRate(options.write_rate, now)
-        self._exceeded = exceeded
-        self._log = RateLimitedLog(log)
 
     def check(self, method: Method[Any, Any], *, is_leader: bool, is_forwarded: bool = False) -> None:
         """Count a request. `is_forwarded`: another server has limited its client. Raises `RequestLimitExceeded`."""

@@ -78,7 +78,7 @@ from .replication.feature_gate import FeatureGate
 from .replication.quorum_monitor import QuorumMonitor
 from .replication.raft_node import RaftNode, Storage
 from .replication.snapshots import SnapshotPolicy
-from .request_limits import RequestLimits, wait_for_client
+from .request_limits import RequestLimitOptions, RequestLimits, wait_for_client
 from .snapshot_archive import SnapshotArchive
 
 __all__ = ["Gossip", "Server", "ServerOptions"]
@@ -207,9 +207,10 @@ class Server:
         self._add_endpoints()
         self._archive = self._create_snapshot_archive()
         self._listener = self._create_listener(tls)
-        limits = options.request_limits
-        self.limits = None if limits is None else RequestLimits(limits, metrics.rpc_rate_limit_exceeded, log)
+        self._request_limits = RequestLimits(RequestLimitOptions(), metrics.rpc_rate_limit_exceeded, log)
+        self.limits: RequestLimits | None = None
         """Limits for the requests of clients. None: there are none."""
+        self.set_request_limits(options.request_limits)
         self._client_limit = ClientRateLimit(options.client_request_rate) if options.client_request_rate > 0 else None
 
         self.replica.hooks.leadership_acquired = self.duties.start
@@ -543,6 +544,11 @@ class Server:
     def set_snapshot_policy(self, policy: SnapshotPolicy) -> None:
         """Change the snapshot policy. It applies from the next check on."""
         self.raft_node.snapshots.policy = policy
+
+    def set_request_limits(self, limits: RequestLimitOptions | None) -> None:
+        """Change the limits for the requests of clients. None removes them, also for callers that hold the former `limits`."""
+        self._request_limits.reconfigure(limits or RequestLimitOptions())
+        self.limits = None if limits is None else self._request_limits
 
     def set_connection_limit(self, max_per_client: int) -> None:
         """Change the limit for the connections of one address to the server port. Open connections stay open."""

@@ -79,7 +79,7 @@ class ReadCache:
     def __init__(
         self, delegate: Delegate, identities: Identities = UNRESTRICTED, clock: Callable[[], float] = time.monotonic
     ) -> None:
-        self._delegate = delegate
+        self.delegate = delegate
         self._identities = identities
         self._clock = clock
         self._entries: OrderedDict[bytes, _Entry] = OrderedDict()
@@ -98,7 +98,7 @@ class ReadCache:
         entry = self._find(key)
         age = None
         if entry is None:
-            entry = _Entry(await self._delegate.call(method, query), request.token, self._clock())
+            entry = _Entry(await self.delegate.call(method, query), request.token, self._clock())
             # A concurrent request for the same reply may have stored an entry in the meantime.
             entry = self._entries.get(key) or self._store(key, entry)
             if entry.refresh_task is None:
@@ -125,7 +125,7 @@ class ReadCache:
         if entry is not None and not request.must_revalidate and age <= max_age:
             return CachedReply(entry.reply, int(age))
         try:
-            reply = await self._delegate.call(method, query)
+            reply = await self.delegate.call(method, query)
         except DiscoveryError as error:
             if entry is not None and not is_refusal(error) and age <= request.stale_if_error / 1e9:
                 return CachedReply(entry.reply, int(age))
@@ -180,7 +180,7 @@ class ReadCache:
             query = msgspec.structs.replace(request, min_query_index=entry.reply.index or 1, max_query_time=REFRESH_WAIT_NS)
             started = self._clock()
             try:
-                reply = await self._delegate.call(method, query)
+                reply = await self.delegate.call(method, query)
             except DiscoveryError as error:
                 if is_refusal(error):
                     break
