@@ -28,6 +28,7 @@ MAX_REPLY_BYTES: Final = 256 << 20
 _SHORT_REPLY_BYTES: Final = 4096
 """Size up to which the memory of a forwarded reply is not counted, so that usual calls cost nothing."""
 _MAX_IDLE_STREAMS: Final = 32
+_REFUSAL_HINT: Final = " (the server never replied; see its log, and if it requires TLS, check verify_outgoing and cert_file)"
 _MAX_IDLE_SECONDS: Final = 120.0
 """Time without a call after which a connection is closed."""
 
@@ -174,6 +175,8 @@ class _ServerConnection(MultiplexedConnection):
         self.address = address
         self._max_reply = max_reply
         self._on_unusable = on_unusable
+        self._refusal_hint = _REFUSAL_HINT
+        """Addition to errors. Empty after the first data from the server."""
         self._streams: dict[int, _Stream] = {}
         self._idle: list[int] = []
         """IDs of the streams without a call."""
@@ -182,7 +185,7 @@ class _ServerConnection(MultiplexedConnection):
     async def call(self, number: int, method: str, body: bytes) -> bytes | memoryview:
         """Send an encoded request, and return the encoded reply. Raises `RpcError` and `NoReply`."""
         if self.closing or not (self._idle or self.session.can_open_stream):
-            raise NoReply(self.address, sent=False, reason="connection closed")
+            raise NoReply(self.address, sent=False, reason="connection closed" + self._refusal_hint)
         stream_id = self._idle.pop() if self._idle else self._open_stream()
         stream = self._streams[stream_id]
         stream.reply = asyncio.get_running_loop().create_future()
@@ -263,6 +266,10 @@ class _ServerConnection(MultiplexedConnection):
             return
         stream.reply.set_result(messages[0])
 
+    def data_received(self, data: bytes) -> None:
+        self._refusal_hint = ""
+        super().data_received(data)
+
     def stream_ended(self, stream_id: int) -> None:
         self.session.end_stream(stream_id)
         self.schedule_flush()
@@ -278,8 +285,9 @@ class _ServerConnection(MultiplexedConnection):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._on_unusable(self)
+        reason = str(exc) if exc else "EOF"
         for stream_id in list(self._streams):
-            self._fail_call(stream_id, str(exc) if exc else "EOF")
+            self._fail_call(stream_id, reason + self._refusal_hint)
         super().connection_lost(exc)
 
     def _check_alive(self) -> None:
