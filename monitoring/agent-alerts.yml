@@ -1,0 +1,113 @@
+# Prometheus alerts for the scrape job "discovery". Load raft-alerts.yml too. See docs/monitoring.md.
+# Gauges are selected by patterns, because their names contain the host unless telemetry.disable_hostname is set.
+groups:
+- name: discovery.rules
+  rules:
+  - alert: DiscoveryAgentDown
+    expr: up{job="discovery"} == 0
+    for: 2m
+    labels:
+      severity: critical
+    annotations:
+      summary: Prometheus cannot read the metrics of the agent
+      description: Start the agent. If it runs, check the address and the token of Prometheus.
+  - alert: DiscoveryAgentRestarting
+    expr: changes(process_start_time_seconds{job="discovery"}[15m]) > 2
+    for: 1m
+    labels:
+      severity: warning
+    annotations:
+      summary: The agent has restarted more than twice in 15 minutes
+      description: Read the last log lines before a restart, and check the memory limit.
+  - alert: DiscoveryServerUnhealthy
+    expr: '{__name__=~"consul_(.+_)?autopilot_healthy"} == 0 and on (job, instance) {__name__=~"consul_(.+_)?server_isLeader"}
+      == 1'
+    for: 5m
+    labels:
+      severity: warning
+    annotations:
+      summary: A server has failed or is behind the leader
+      description: Find it with "discovery operator autopilot state", and read its log.
+  - alert: DiscoveryNoFailureTolerance
+    expr: '{__name__=~"consul_(.+_)?autopilot_failure_tolerance"} == 0 and on (job, instance) {__name__=~"consul_(.+_)?server_isLeader"}
+      == 1'
+    for: 10m
+    labels:
+      severity: critical
+    annotations:
+      summary: The failure of one more server would stop the cluster
+      description: Restart or add servers until at least three voters are healthy.
+  - alert: DiscoveryDiskFilling
+    expr: '{__name__=~"consul_(.+_)?raft_disk_free_bytes"} > 0 < 2^30'
+    for: 5m
+    labels:
+      severity: warning
+    annotations:
+      summary: Less than 1 GiB is free on the disk of a server
+      description: Free space on the disk with data_dir, or enlarge it.
+  - alert: DiscoveryDiskFull
+    expr: '{__name__=~"consul_(.+_)?raft_disk_low"} == 1'
+    for: 1m
+    labels:
+      severity: critical
+    annotations:
+      summary: A server refuses writes because its disk is almost full
+      description: Free space, but delete nothing in data_dir. The server recovers by itself.
+  - alert: DiscoveryDiskSlow
+    expr: rate(consul_raft_leader_dispatchLog_sum[5m]) / rate(consul_raft_leader_dispatchLog_count[5m]) > 50
+    for: 5m
+    labels:
+      severity: warning
+    annotations:
+      summary: Disk writes of the leader take more than 50 ms on average
+      description: Move data_dir to an SSD that no other program keeps busy.
+  - alert: DiscoveryAgentOverloaded
+    expr: rate(consul_runtime_loop_lag_sum[5m]) / rate(consul_runtime_loop_lag_count[5m]) > 50
+    for: 5m
+    labels:
+      severity: warning
+    annotations:
+      summary: The event loop is more than 50 ms late on average
+      description: Check processor and swap. Find busy clients with "discovery monitor -log-level=debug".
+  - alert: DiscoveryRequestsFailing
+    expr: rate(consul_client_rpc_failed[5m]) / rate(consul_client_rpc[5m]) > 0.05
+    for: 5m
+    labels:
+      severity: warning
+    annotations:
+      summary: More than 5% of the calls of a client agent to servers fail
+      description: Read its log, and check its tokens and its connection to port 8300.
+  - alert: DiscoveryRequestsLimited
+    expr: rate(consul_rpc_rate_limit_exceeded[5m]) + rate(consul_client_rpc_exceeded[5m]) + rate(consul_client_http_exceeded[5m])
+      > 0
+    for: 10m
+    labels:
+      severity: warning
+    annotations:
+      summary: Clients exceed a limit for requests or connections
+      description: Find the client in the log. Correct it, or raise the value in "limits" and reload.
+  - alert: DiscoveryGossipDegraded
+    expr: '{__name__=~"consul_(.+_)?memberlist_health_score"} > 2'
+    for: 5m
+    labels:
+      severity: warning
+    annotations:
+      summary: The agent often gets no reply to its gossip probes
+      description: Check the load of the machine, and that port 8301 is open for UDP and TCP.
+  # Certificates from auto_encrypt are always short-lived, and the agent renews them.
+  - alert: DiscoveryCertificateExpiring
+    expr: '{__name__=~"consul_(.+_)?tls_certificate_days_left",file!="auto_encrypt"} < 14'
+    for: 10m
+    labels:
+      severity: warning
+    annotations:
+      summary: A certificate expires within 14 days
+      description: Renew the certificate in the label "file", and reload the agent.
+  - alert: DiscoveryDescriptorsLow
+    expr: process_open_fds{job="discovery"} / process_max_fds > 0.8
+    for: 5m
+    labels:
+      severity: warning
+    annotations:
+      summary: The agent uses more than 80% of its file descriptors
+      description: Raise the limit for open files, or find the client that leaves connections open.

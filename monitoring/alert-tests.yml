@@ -1,0 +1,274 @@
+# Run with "promtool test rules alert-tests.yml". Each alert must fire for the instance "bad" only.
+rule_files:
+- raft-alerts.yml
+- agent-alerts.yml
+tests:
+- name: RaftLeaderElection
+  interval: 1m
+  input_series:
+  - series: raft_leader_elections_total{job="discovery",instance="bad"}
+    values: 1+0x17 2+0x12
+  - series: raft_leader_elections_total{job="discovery",instance="good"}
+    values: 1+0x30
+  promql_expr_test:
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+    eval_time: 20m
+    exp_samples:
+    - labels: '{alertname="RaftLeaderElection",instance="bad"}'
+      value: 1
+- name: RaftNoLeader
+  interval: 1m
+  input_series:
+  - series: raft_leader_last_contact_seconds{job="discovery",instance="bad"}
+    values: 0+60x30
+  - series: raft_leader_last_contact_seconds{job="discovery",instance="good"}
+    values: 0.1+0x30
+  promql_expr_test:
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+    eval_time: 20m
+    exp_samples:
+    - labels: '{alertname="RaftNoLeader",instance="bad"}'
+      value: 1
+- name: RaftLogReplicationLag
+  interval: 1m
+  input_series:
+  - series: raft_replication_append_entries_rpc_duration_seconds{job="discovery",instance="bad"}
+    values: 0.06+0x30
+  - series: raft_replication_append_entries_rpc_duration_seconds{job="discovery",instance="good"}
+    values: 0.01+0x30
+  promql_expr_test:
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+    eval_time: 20m
+    exp_samples:
+    - labels: '{alertname="RaftLogReplicationLag",instance="bad"}'
+      value: 1
+- name: RaftHighCommitLatency
+  interval: 1m
+  input_series:
+  - series: raft_commit_duration_seconds_bucket{job="discovery",instance="bad",le="0.1"}
+    values: 0+5x30
+  - series: raft_commit_duration_seconds_bucket{job="discovery",instance="bad",le="1.0"}
+    values: 0+10x30
+  - series: raft_commit_duration_seconds_bucket{job="discovery",instance="bad",le="+Inf"}
+    values: 0+10x30
+  - series: raft_commit_duration_seconds_bucket{job="discovery",instance="good",le="0.1"}
+    values: 0+10x30
+  - series: raft_commit_duration_seconds_bucket{job="discovery",instance="good",le="1.0"}
+    values: 0+10x30
+  - series: raft_commit_duration_seconds_bucket{job="discovery",instance="good",le="+Inf"}
+    values: 0+10x30
+  promql_expr_test:
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+    eval_time: 20m
+    exp_samples:
+    - labels: '{alertname="RaftHighCommitLatency",instance="bad"}'
+      value: 1
+- name: DiscoveryAgentDown
+  interval: 1m
+  input_series:
+  - series: up{job="discovery",instance="bad"}
+    values: 0+0x30
+  - series: up{job="discovery",instance="good"}
+    values: 1+0x30
+  promql_expr_test:
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+    eval_time: 20m
+    exp_samples:
+    - labels: '{alertname="DiscoveryAgentDown",instance="bad"}'
+      value: 1
+- name: DiscoveryAgentRestarting
+  interval: 1m
+  input_series:
+  - series: process_start_time_seconds{job="discovery",instance="bad"}
+    values: 0+60x30
+  - series: process_start_time_seconds{job="discovery",instance="good"}
+    values: 1+0x15 2+0x15
+  promql_expr_test:
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+    eval_time: 20m
+    exp_samples:
+    - labels: '{alertname="DiscoveryAgentRestarting",instance="bad"}'
+      value: 1
+- name: DiscoveryServerUnhealthy
+  interval: 1m
+  input_series:
+  - series: consul_host_1_autopilot_healthy{job="discovery",instance="bad"}
+    values: 0+0x30
+  - series: consul_host_1_autopilot_healthy{job="discovery",instance="good"}
+    values: 1+0x30
+  - series: consul_host_1_server_isLeader{job="discovery",instance="bad"}
+    values: 1+0x30
+  - series: consul_host_1_server_isLeader{job="discovery",instance="good"}
+    values: 1+0x30
+  - series: consul_host_1_autopilot_healthy{job="discovery",instance="follower"}
+    values: 0+0x30
+  - series: consul_host_1_server_isLeader{job="discovery",instance="follower"}
+    values: 0+0x30
+  promql_expr_test:
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+    eval_time: 20m
+    exp_samples:
+    - labels: '{alertname="DiscoveryServerUnhealthy",instance="bad"}'
+      value: 1
+- name: DiscoveryNoFailureTolerance
+  interval: 1m
+  input_series:
+  - series: consul_autopilot_failure_tolerance{job="discovery",instance="bad"}
+    values: 0+0x30
+  - series: consul_autopilot_failure_tolerance{job="discovery",instance="good"}
+    values: 1+0x30
+  - series: consul_server_isLeader{job="discovery",instance="bad"}
+    values: 1+0x30
+  - series: consul_server_isLeader{job="discovery",instance="good"}
+    values: 1+0x30
+  - series: consul_autopilot_failure_tolerance{job="discovery",instance="follower"}
+    values: 0+0x30
+  - series: consul_server_isLeader{job="discovery",instance="follower"}
+    values: 0+0x30
+  promql_expr_test:
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+    eval_time: 20m
+    exp_samples:
+    - labels: '{alertname="DiscoveryNoFailureTolerance",instance="bad"}'
+      value: 1
+- name: DiscoveryDiskFilling
+  interval: 1m
+  input_series:
+  - series: consul_raft_disk_free_bytes{job="discovery",instance="bad"}
+    values: 5000+0x30
+  - series: consul_raft_disk_free_bytes{job="discovery",instance="good"}
+    values: 0+0x30
+  promql_expr_test:
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+    eval_time: 20m
+    exp_samples:
+    - labels: '{alertname="DiscoveryDiskFilling",instance="bad"}'
+      value: 1
+- name: DiscoveryDiskFull
+  interval: 1m
+  input_series:
+  - series: consul_raft_disk_low{job="discovery",instance="bad"}
+    values: 1+0x30
+  - series: consul_raft_disk_low{job="discovery",instance="good"}
+    values: 0+0x30
+  promql_expr_test:
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+    eval_time: 20m
+    exp_samples:
+    - labels: '{alertname="DiscoveryDiskFull",instance="bad"}'
+      value: 1
+- name: DiscoveryDiskSlow
+  interval: 1m
+  input_series:
+  - series: consul_raft_leader_dispatchLog_sum{job="discovery",instance="bad"}
+    values: 0+6000x30
+  - series: consul_raft_leader_dispatchLog_sum{job="discovery",instance="good"}
+    values: 0+4000x30
+  - series: consul_raft_leader_dispatchLog_count{job="discovery",instance="bad"}
+    values: 0+100x30
+  - series: consul_raft_leader_dispatchLog_count{job="discovery",instance="good"}
+    values: 0+100x30
+  promql_expr_test:
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+    eval_time: 20m
+    exp_samples:
+    - labels: '{alertname="DiscoveryDiskSlow",instance="bad"}'
+      value: 1
+- name: DiscoveryAgentOverloaded
+  interval: 1m
+  input_series:
+  - series: consul_runtime_loop_lag_sum{job="discovery",instance="bad"}
+    values: 0+6000x30
+  - series: consul_runtime_loop_lag_sum{job="discovery",instance="good"}
+    values: 0+100x30
+  - series: consul_runtime_loop_lag_count{job="discovery",instance="bad"}
+    values: 0+100x30
+  - series: consul_runtime_loop_lag_count{job="discovery",instance="good"}
+    values: 0+100x30
+  promql_expr_test:
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+    eval_time: 20m
+    exp_samples:
+    - labels: '{alertname="DiscoveryAgentOverloaded",instance="bad"}'
+      value: 1
+- name: DiscoveryRequestsFailing
+  interval: 1m
+  input_series:
+  - series: consul_client_rpc_failed{job="discovery",instance="bad"}
+    values: 0+10x30
+  - series: consul_client_rpc_failed{job="discovery",instance="good"}
+    values: 0+1x30
+  - series: consul_client_rpc{job="discovery",instance="bad"}
+    values: 0+100x30
+  - series: consul_client_rpc{job="discovery",instance="good"}
+    values: 0+100x30
+  promql_expr_test:
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+    eval_time: 20m
+    exp_samples:
+    - labels: '{alertname="DiscoveryRequestsFailing",instance="bad"}'
+      value: 1
+- name: DiscoveryRequestsLimited
+  interval: 1m
+  input_series:
+  - series: consul_rpc_rate_limit_exceeded{job="discovery",instance="bad"}
+    values: 0+1x30
+  - series: consul_rpc_rate_limit_exceeded{job="discovery",instance="good"}
+    values: 9+0x30
+  - series: consul_client_rpc_exceeded{job="discovery",instance="bad"}
+    values: 0+0x30
+  - series: consul_client_rpc_exceeded{job="discovery",instance="good"}
+    values: 0+0x30
+  - series: consul_client_http_exceeded{job="discovery",instance="bad"}
+    values: 0+0x30
+  - series: consul_client_http_exceeded{job="discovery",instance="good"}
+    values: 0+0x30
+  promql_expr_test:
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+    eval_time: 20m
+    exp_samples:
+    - labels: '{alertname="DiscoveryRequestsLimited",instance="bad"}'
+      value: 1
+- name: DiscoveryGossipDegraded
+  interval: 1m
+  input_series:
+  - series: consul_memberlist_health_score{job="discovery",instance="bad"}
+    values: 4+0x30
+  - series: consul_memberlist_health_score{job="discovery",instance="good"}
+    values: 1+0x30
+  promql_expr_test:
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+    eval_time: 20m
+    exp_samples:
+    - labels: '{alertname="DiscoveryGossipDegraded",instance="bad"}'
+      value: 1
+- name: DiscoveryCertificateExpiring
+  interval: 1m
+  input_series:
+  - series: consul_tls_certificate_days_left{job="discovery",instance="bad"}
+    values: 13+0x30
+  - series: consul_tls_certificate_days_left{job="discovery",instance="good"}
+    values: 90+0x30
+  promql_expr_test:
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+    eval_time: 20m
+    exp_samples:
+    - labels: '{alertname="DiscoveryCertificateExpiring",instance="bad"}'
+      value: 1
+- name: DiscoveryDescriptorsLow
+  interval: 1m
+  input_series:
+  - series: process_open_fds{job="discovery",instance="bad"}
+    values: 90+0x30
+  - series: process_open_fds{job="discovery",instance="good"}
+    values: 10+0x30
+  - series: process_max_fds{job="discovery",instance="bad"}
+    values: 100+0x30
+  - series: process_max_fds{job="discovery",instance="good"}
+    values: 100+0x30
+  promql_expr_test:
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+    eval_time: 20m
+    exp_samples:
+    - labels: '{alertname="DiscoveryDescriptorsLow",instance="bad"}'
+      value: 1

@@ -1,0 +1,73 @@
+"""The alert rules and the dashboard in `monitoring/`, with promtool and with a Prometheus that scrapes running agents."""
+
+import json
+import re
+import subprocess
+import urllib.request
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+from urllib.parse import urlencode
+
+import pytest
+import yaml
+
+from tests.transport.certificates import Authority
+from tests.transport.peers import find, needs
+
+from .agents import HTTP_PORT, Cluster, fresh_address, running, until
+from .test_tls_agents import SERVER_NAME, files
+
+FOLDER = Path(__file__).parents[2] / "monitoring"
+RULES = [rule for path in FOLDER.glob("*-alerts.yml") for rule in yaml.safe_load(path.read_text())["groups"][0]["rules"]]
+SELECTOR = re.compile(r"\w*\{[^}]*\}|\b(?:consul|raft|process)_\w+")
+
+
+@needs("promtool")
+@pytest.mark.parametrize("arguments", ["check config prometheus.yml", "test rules alert-tests.yml"])
+def test_promtool_accepts_the_files(arguments: str) -> None:
+    subprocess.run([str(find("promtool")), *arguments.split()], cwd=FOLDER, check=True)
+
+
+def test_each_alert_is_tested_and_documented() -> None:
+    names = {rule["alert"] for rule in RULES}
+    assert names == {test["name"] for test in yaml.safe_load((FOLDER / "alert-tests.yml").read_text())["tests"]}
+    assert names <= set(re.findall(r"`(\w+)`", (FOLDER.parent / "docs/monitoring.md").read_text()))
+
+
+@pytest.fixture
+def prometheus(tmp_path: Path) -> Iterator[str]:
+    """Yield the address of a Prometheus that scrapes a server and a client. Only the server has its host in names of gauges."""
+    authority = Authority(tmp_path)
+    settings = files(authority, authority.issue("agent", SERVER_NAME)) + ' telemetry { prometheus_retention_time = "1m" }'
+    cluster = Cluster(tmp_path, 1, clients=1, flags=[f"-hcl={settings}"])
+    cluster.clients[0].flags += ("-hcl=telemetry { disable_hostname = true }",)
+    (job,) = yaml.safe_load((FOLDER / "prometheus.yml").read_text())["scrape_configs"]
+    job |= {"scrape_interval": "1s", "static_configs": [{"targets": [f"{each.address}:{HTTP_PORT}" for each in cluster.agents]}]}
+    (tmp_path / "prometheus.yml").write_text(yaml.safe_dump({"scrape_configs": [job]}))
+    address = f"{fresh_address()}:9090"
+    command = [str(find("prometheus")), "--config.file=prometheus.yml", "--storage.tsdb.path=tsdb"]
+    with subprocess.Popen([*command, f"--web.listen-address={address}"], cwd=tmp_path) as process:
+        try:
+            with running(cluster):
+                yield address
+        finally:
+            process.kill()
+
+
+def query(address: str, expression: str) -> object:
+    for variable, value in {"$job": "discovery", "$instance": ".*", "$__rate_interval": "1m"}.items():
+        expression = expression.replace(variable, value)
+    with urllib.request.urlopen(f"http://{address}/api/v1/query?{urlencode({'query': expression})}", timeout=15) as response:
+        return json.load(response)["data"]["result"]
+
+
+@needs("prometheus")
+def test_agents_provide_all_series_of_rules_and_panels(prometheus: str) -> None:
+    for rule in RULES:
+        for selector in SELECTOR.findall(rule["expr"]):
+            until(partial(query, prometheus, f"count(count by (instance) ({selector})) == 2"), f"{selector} of both agents")
+        query(prometheus, rule["expr"])
+    for panel in json.loads((FOLDER / "dashboard.json").read_text())["panels"]:
+        for target in panel.get("targets", ()):
+            until(partial(query, prometheus, target["expr"]), f"data for the panel {panel['title']}")
