@@ -55,6 +55,24 @@ def test_fast_client_cannot_use_up_the_limit_for_all(tmp_path: Path) -> None:
         assert cluster.leader() is leader
 
 
+def test_reload_enables_changes_and_disables_limits(tmp_path: Path) -> None:
+    file = tmp_path / "limits.hcl"
+    file.write_text("")
+    with running(Cluster(tmp_path, 1, flags=[f"-config-file={file}"])) as cluster:
+        server = cluster.leader()
+        connection = http.client.HTTPConnection(server.address, HTTP_PORT, timeout=15)
+        for mode, rate, status in (("enforcing", 0.001, 503), ("enforcing", 100, 200), ("disabled", 0.001, 200)):
+            file.write_text(f'limits {{ request_limits {{ mode = "{mode}" write_rate = {rate} }} }}')
+            server.http("PUT", "/v1/agent/reload")
+            for _ in range(3):
+                connection.request("PUT", "/v1/kv/key")
+                response = connection.getresponse()
+                response.read()
+            assert response.status == status
+        connection.close()
+        assert "option=limits" not in server.log()
+
+
 def write_during_flood(leader: Agent, has_reached_limit: Callable[[], bool], count: int) -> None:
     """Assert that `count` writes succeed while another client sends as fast as it can."""
     flood = subprocess.Popen([sys.executable, "-c", FLOOD, leader.address, fresh_address()])
