@@ -129,8 +129,9 @@ def test_slow_consistent_read_names_the_followers(cluster: Cluster) -> None:
 def test_finding_11_restart_leaves_the_service_in_the_catalog(cluster: Cluster) -> None:
     """The client has `leave_on_terminate = false`, like `config/client.hcl`."""
     client, leader = cluster.clients[0], cluster.leader()
-    client.http("PUT", "/v1/agent/service/register", {"Name": "web", "Check": {"TTL": "1h"}})
-    client.http("PUT", "/v1/agent/check/pass/service:web")
+    check = {"TCP": f"{leader.address}:{HTTP_PORT}", "Interval": "1h", "Status": "passing"}
+    client.http("PUT", "/v1/agent/service/register", {"Name": "web", "Check": check})
+    client.http("PUT", "/v1/agent/check/run/service:web")
     until(lambda: leader.dns("web.service.consul").rr, "the service to be in DNS")
     (before,) = leader.http("GET", "/v1/catalog/service/web")
     client.signal(signal.SIGTERM)

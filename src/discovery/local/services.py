@@ -300,7 +300,7 @@ class LocalState:
             _log.debug("Check status updated", extra=fields(check=check_id, status=status))
         output = "" if self._settings.discard_check_output else output
         entry = self._registry.checks[check_id]
-        if status != entry.check.status and not isinstance(entry.runner, TtlCheck):
+        if not isinstance(entry.runner, TtlCheck):
             self._states.save(check_id, status, output)
         self._registry.set_result(check_id, status, output, asyncio.get_running_loop().time())
 

@@ -33,6 +33,7 @@ class CheckStates:
         self._results = store.states
         self._heartbeats = store.heartbeats
         self._wall = wall_clock
+        self._saved_statuses: dict[str, str] = {}
         self._boot_id = _read_boot_id()
         self._is_short_restart = self._was_alive_recently()
 
@@ -55,6 +56,7 @@ class CheckStates:
 
         A full disk is only logged: otherwise all services with such checks would become critical.
         """
+        self._saved_statuses.pop(check_id, None)
         expires = int(self._wall() + ttl)
         try:
             self._results.save(check_id, SavedState(check_id=check_id, output=output, status=status, expires=expires))
@@ -64,7 +66,10 @@ class CheckStates:
             _log.error("check result not stored, free disk space", extra=fields(check=check_id, error=error))
 
     def save(self, check_id: str, status: str, output: str) -> None:
-        """Store the result of a check without TTL, or log why this is not possible."""
+        """Store the result of a check without TTL if it is the first one or has a new status. Log a failure."""
+        if self._saved_statuses.get(check_id) == status:
+            return
+        self._saved_statuses[check_id] = status
         try:
             self._results.save(check_id, SavedState(check_id=check_id, output=output, status=status))
         except OSError as error:
@@ -73,6 +78,7 @@ class CheckStates:
             )
 
     def remove(self, check_id: str) -> None:
+        self._saved_statuses.pop(check_id, None)
         self._results.remove(check_id)
 
     def remove_except(self, check_ids: Container[str]) -> None:
