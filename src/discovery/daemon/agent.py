@@ -14,6 +14,8 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from msgspec.structs import replace
+
 from discovery.config.audit import read_audit_sinks
 from discovery.config.load import LoadedConfig, Sources, find_keys_requiring_restart, load
 from discovery.config.options import Options
@@ -470,7 +472,8 @@ class Agent:
         self._logs.set_level(options.log_level)
         self._logs.set_sublevels(settings.log_options(options).sublevels)
         self.metrics.set_filter(options.telemetry.prefix_filter, default=options.telemetry.filter_default)
-        self._http.reconfigure(settings.http_options(options))
+        # A key of a newer Consul release changes the default of `api_version`, which must not affect running clients.
+        self._http.reconfigure(replace(settings.http_options(options), has_newer_api=self._http.has_newer_api))
         self._tokens.configure(settings.token_slots(options))
         self._dns.reconfigure(settings.dns_options(options, self._tokens.slots))
         self._syncer.set_identity(settings.node_identity(options, self.node_id))

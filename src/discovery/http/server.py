@@ -135,6 +135,10 @@ class HttpServer:
         self._renew_key_requests()
 
     @property
+    def has_newer_api(self) -> bool:
+        return self._api.options.has_newer_api
+
+    @property
     def addresses(self) -> list[tuple[str, int]]:
         """IP address and port of each TCP listener."""
         return self._listeners.addresses
