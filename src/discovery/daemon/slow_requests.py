@@ -63,7 +63,7 @@ class SlowRequestLog:
             _log.warning("too many slow requests to log each", extra=fields(suppressed=suppressed))
 
     async def _fetch_delays(self) -> DelaysReply | None:
-        """Return None if there is no leader, or if it does not know the method."""
+        """Return None if there is no leader, or if a server does not know the method."""
         try:
             async with asyncio.timeout(_CALL_TIMEOUT_SECONDS):
                 return await self._delegate.call(methods.STATUS_DELAYS, Empty())

@@ -9,6 +9,7 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from .errors import RequestFailed
+from .methods import STATUS_DELAYS
 
 
 class Feature(NamedTuple):
@@ -22,7 +23,8 @@ class Feature(NamedTuple):
     """Whether a rollback may drop its data. Its commands and sections then have numbers from `commands.FIRST_DISPOSABLE` on."""
 
 
-FEATURES: Final[tuple[Feature, ...]] = ()
+DELAYS: Final = Feature("delays", methods=(STATUS_DELAYS,), disposable=True)
+FEATURES: Final[tuple[Feature, ...]] = (DELAYS,)
 
 BY_NAME: Final = {feature.name: feature for feature in FEATURES}
 BY_COMMAND: Final = {command: feature for feature in FEATURES for command in feature.commands}
