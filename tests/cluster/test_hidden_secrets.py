@@ -43,6 +43,7 @@ def secret_values() -> dict[str, Any]:
         for key in schema.known_keys().values()
         if key.value_type in samples and key.effect is not Effect.REFUSED and key.path not in schema.DEPRECATED_KEYS
     }
+    found["config_entries.bootstrap"] = [{"kind": "proxy-defaults", "name": "global", "config": {"token": f"{MARK}-entry"}}]
     cloud = f"provider=aws access_key_id={MARK} secret_access_key={MARK}"
     return found | {key: [cloud] for key in JOIN_KEYS} | {"encrypt": GOSSIP_KEY}
 

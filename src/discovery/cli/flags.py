@@ -159,7 +159,7 @@ def format_help(help_text: CommandHelp, flags: Sequence[Flag]) -> str:
 def _format_flag(flag: Flag) -> str:
     head = f"  -{flag.name}" + (f"=<{flag.value_name}>" if flag.value_name else "")
     text = flag.help if "default" in flag.help.lower() else flag.help + _format_default(flag)
-    body = textwrap.fill(text, _WIDTH, initial_indent=_INDENT, subsequent_indent=_INDENT, break_on_hyphens=False)
+    body = textwrap.fill(text.strip(), _WIDTH, initial_indent=_INDENT, subsequent_indent=_INDENT, break_on_hyphens=False)
     return f"{head}\n{body}" if body else head
 
 
