@@ -57,6 +57,7 @@ SHAPES: Final[Mapping[str, Shape]] = {
         **_fields("id name address kind socket_path namespace partition", ValueType.TEXT),
         **_fields("port", ValueType.INT),
         **_fields("enable_tag_override", ValueType.BOOL),
+        **_fields("panic_threshold", ValueType.FLOAT),
         **_fields("tags", ValueType.TEXTS),
         **_fields("meta", ValueType.MAP),
         "tagged_addresses": Nested("address", Repetition.BY_NAME),

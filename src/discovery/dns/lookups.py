@@ -17,6 +17,7 @@ from discovery.model.delegate import Watch
 from discovery.model.duration import InvalidDuration
 from discovery.model.errors import DiscoveryError, NoPathToDatacenter, NotFound
 from discovery.model.methods import Method
+from discovery.model.panic_threshold import apply_panic_threshold
 from discovery.model.records import CONSUL_SERVICE, CheckServiceNode
 from discovery.model.requests import (
     DCSpecificRequest,
@@ -68,6 +69,8 @@ MAX_ALIASES: Final = 3
 """Length of a chain of aliases within the agent's zones."""
 _MAX_RESOLVED_HOSTS: Final = 16
 """Host names that are resolved for one response."""
+_PANIC_CACHE_SECONDS: Final = 1.0
+"""Lifetime of a cached response with unhealthy instances. Their metric must continue to rise, and the cache does not count."""
 _NO_PATH_TEXT: Final = NoPathToDatacenter().text
 
 MetaT = TypeVar("MetaT", bound=QueryMeta)
@@ -207,7 +210,12 @@ class Resolver:
             **self._query_options(lookup.datacenter),
         )
         reply, watch, valid_seconds = await self._read(methods.HEALTH_SERVICE_NODES, request)
-        return filter_healthy(reply.nodes or (), only_passing=self._options.only_passing), watch, valid_seconds
+        matching = reply.nodes or ()
+        instances, is_panic = apply_panic_threshold(matching, filter_healthy(matching, only_passing=self._options.only_passing))
+        if is_panic:
+            self._metrics.health_service_panic.of(instances[0].service.service).inc()
+            valid_seconds = min(valid_seconds, _PANIC_CACHE_SECONDS)
+        return instances, watch, valid_seconds
 
     async def _resolve_prepared_query(
         self, query: Query, lookup: PreparedQueryLookup, client: str, aliases_left: int
@@ -226,6 +234,8 @@ class Resolver:
             return LookupResult(NOT_FOUND)
         if not reply.nodes:
             return LookupResult(NOT_FOUND)
+        if reply.is_panic:
+            self._metrics.health_service_panic.of(reply.service).inc()
         view = self._view(reply.datacenter or lookup.datacenter)
         ttl = self._prepared_query_ttl(reply)
         record_set, _ = await self._resolve_instances(query, reply.nodes, view, ttl, aliases_left, shuffled=False)

@@ -25,6 +25,8 @@ class Metrics(Protocol):
     """Counters of Consul's catalog endpoints, by name."""
     client_http_exceeded: Counter
     """Number of connections refused because of `max_connections_per_client`."""
+    health_service_panic: Family[Counter]
+    """Lookups that returned unhealthy instances because of the panic threshold, by service."""
 
     def as_json(self) -> Mapping[str, object]: ...
     def as_prometheus(self) -> bytes: ...

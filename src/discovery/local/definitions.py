@@ -10,6 +10,7 @@ import msgspec
 
 from discovery.model.definitions import CheckSpec, ServiceSpec
 from discovery.model.errors import InvalidRequest, RequestFailed
+from discovery.model.panic_threshold import META_KEY, is_valid_threshold
 from discovery.model.records import (
     CRITICAL,
     DEFAULT_WEIGHTS,
@@ -53,7 +54,9 @@ def validate_service(spec: ServiceSpec, source: str) -> None:
         raise InvalidRequest("Invalid service address")
     if spec.weights is not None and (problem := validate_weights(spec.weights)):
         raise InvalidRequest(f"Invalid Weights: {problem}")
-    for problem in validate_metadata(spec.meta):
+    if not is_valid_threshold(spec.panic_threshold):
+        raise InvalidRequest(f"Invalid panic_threshold {spec.panic_threshold:g}: expected a share from 0 to 1, such as 0.3")
+    for problem in validate_metadata(_build_meta(spec)):
         raise InvalidRequest(f"Invalid Service Meta: {problem}")
     if sum(map(bool, (spec.port, spec.ports, spec.socket_path))) > 1:
         raise InvalidRequest("A service cannot have more than one of Port, Ports and SocketPath. Remove the others.")
@@ -81,7 +84,7 @@ def create_node_service(spec: ServiceSpec) -> NodeService:
         tags=list(spec.tags or ()),
         address=spec.address,
         tagged_addresses=_tagged_addresses(spec),
-        meta=spec.meta or None,
+        meta=_build_meta(spec),
         port=find_port(spec),
         ports=spec.ports or None,
         socket_path=spec.socket_path,
@@ -92,6 +95,11 @@ def create_node_service(spec: ServiceSpec) -> NodeService:
         proxy=_fill_upstream_types(spec.proxy or Proxy()),
         connect=Connect(native=spec.connect is not None and spec.connect.native),
     )
+
+
+def _build_meta(spec: ServiceSpec) -> dict[str, str] | None:
+    """Return the metadata of a service, which includes its panic threshold."""
+    return {**(spec.meta or {}), META_KEY: str(spec.panic_threshold)} if spec.panic_threshold else spec.meta or None
 
 
 def _fill_upstream_types(proxy: Proxy) -> Proxy:

@@ -48,6 +48,7 @@ def create_sidecar(
         locality=spec.locality or parent.locality,
         tags=spec.tags or parent.tags,
         meta=spec.meta or parent.meta,
+        panic_threshold=spec.panic_threshold or parent.panic_threshold,
         token=spec.token or parent.token,
         proxy=_fill_proxy(parent, spec.proxy or Proxy()),
         checks=spec.checks if spec.check is not None or spec.checks else _default_checks(service_id, spec, port),

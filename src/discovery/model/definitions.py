@@ -84,3 +84,5 @@ class ServiceSpec(Record, frozen=True, kw_only=True):
     socket_path: str = ""
     locality: Locality | None = None
     ai: AiRole | None = None
+    panic_threshold: float = 0.0
+    """Share of healthy instances below which lookups return all instances. Not an option of Consul."""

@@ -482,6 +482,8 @@ class PreparedQueryExecuteResponse(QueryMeta, frozen=True, kw_only=True):
     dns: QueryDNS = always(QueryDNS)
     datacenter: str = always(str)
     failovers: int = always(int)
+    is_panic: bool = False
+    """Whether the panic threshold has added unhealthy instances. Not part of Consul's RPC."""
 
 
 class PreparedQueryExplainResponse(QueryMeta, frozen=True, kw_only=True):

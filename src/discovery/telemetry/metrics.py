@@ -215,6 +215,7 @@ class Metrics:
         self.catalog_service_not_found = self._counter_family("catalog.service.not-found", "Lookups without result", "service")
         self.health_service_query = self._counter_family("health.service.query", "Health lookups of a service", "service")
         self.health_service_not_found = self._counter_family("health.service.not-found", "Lookups without result", "service")
+        self.health_service_panic = self._counter_family("health.service.panic", "Lookups below the panic threshold", "service")
         self.fsm_persist = self._sample("fsm.persist", "Time to write the state to a snapshot")
         self.kvs_apply = self._sample("kvs.apply", "Total time of a KV write")
         self.session_apply = self._sample("session.apply", "Total time of a session write")

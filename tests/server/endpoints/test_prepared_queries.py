@@ -184,3 +184,19 @@ async def test_remote_query_is_executed_without_order_and_failover(executor: Exe
     assert (await executor.executor.execute_remote(request)).nodes == []
     assert executor.calls == []
     assert msgspec.msgpack.encode(reply, enc_hook=int)
+
+
+async def test_healthy_datacenter_is_preferred_to_instances_in_panic() -> None:
+    executor = Executor()
+    executor.make_all_critical()
+    service = NodeService(id="web", service="web", meta={"panic_threshold": "0.5"})
+    executor.store.apply([c.Register(r.RegisterRequest(node="n1", address="10.0.0.1", service=service))])
+    wanted = QueryService(service="web", failover=QueryFailover(nearest_n=2))
+    local = await executor.execute(wanted)
+    assert (local.datacenter, len(local.nodes or ()), local.is_panic) == ("dc1", 4, True)
+    executor.replies["dc2"] = msgspec.structs.replace(local, datacenter="dc2")
+    assert (await executor.execute(wanted)).datacenter == "dc1"
+    healthy = CheckServiceNode(node=Node(node="far"), service=service, checks=[])
+    executor.replies["dc3"] = r.PreparedQueryExecuteResponse(nodes=[healthy], datacenter="dc3")
+    remote = await executor.execute(wanted)
+    assert (remote.datacenter, remote.is_panic) == ("dc3", False)

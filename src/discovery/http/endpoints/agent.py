@@ -44,7 +44,7 @@ _CHECK_SNAKE_CASE: Final = (
 _service_body: Final = Decoder(
     ServiceSpec,
     {
-        ServiceSpec: FieldRules(snake_case=("enable_tag_override", "tagged_addresses", "socket_path")),
+        ServiceSpec: FieldRules(snake_case=("enable_tag_override", "tagged_addresses", "socket_path", "panic_threshold")),
         CheckSpec: FieldRules(snake_case=_CHECK_SNAKE_CASE, hidden=("id",)),
         **PROXY_RULES,
     },

@@ -1,5 +1,7 @@
 """`/v1/health/`: health checks, and services with their health checks."""
 
+from collections.abc import Sequence
+
 from discovery.filters.evaluation import apply_filter
 from discovery.filters.syntax import FilterError
 from discovery.http.openapi.operation import CHECKS, INSTANCES, READ, documented
@@ -11,6 +13,7 @@ from discovery.http.response.reply import Reply
 from discovery.model import methods
 from discovery.model.errors import InvalidRequest
 from discovery.model.go_text import parse_bool
+from discovery.model.panic_threshold import Selection, apply_panic_threshold
 from discovery.model.records import PASSING, CheckServiceNode, HealthCheck
 from discovery.model.requests import (
     ChecksInStateRequest,
@@ -19,7 +22,7 @@ from discovery.model.requests import (
     NodeSpecificRequest,
     ServiceDumpRequest,
 )
-from discovery.tasks import in_batches
+from discovery.tasks import Pauses, in_batches
 
 from .catalog import build_service_request
 from .sort_by_distance import sort_by_distance
@@ -93,11 +96,18 @@ async def _query_instances(context: RequestContext, *, connect: bool = False, in
     result = await read_cached(context, methods.HEALTH_SERVICE_NODES, request)
     reply: IndexedCheckServiceNodes = result.reply
     items = await apply_filter(context.params.get("filter"), CheckServiceNode, reply.nodes)
+    is_panic = False
     if only_passing:
-        items = [
-            item async for batch in in_batches(items) for item in batch if all(check.status == PASSING for check in item.checks)
-        ]
-    return await result.to_reply(await sort_by_distance(context, items, lambda item: item.node.node))
+        items, is_panic = await _select_passing(items)
+    items = await sort_by_distance(context, items, lambda item: item.node.node)
+    return await result.to_reply(items, services_in_panic=[items[0].service.service] if is_panic else ())
+
+
+async def _select_passing(items: Sequence[CheckServiceNode]) -> Selection:
+    passing = [
+        item async for batch in in_batches(items) for item in batch if all(check.status == PASSING for check in item.checks)
+    ]
+    return apply_panic_threshold(items, passing)
 
 
 @documented(
@@ -115,17 +125,30 @@ async def list_services(context: RequestContext) -> Reply:
         items = await apply_filter(context.params.get("filter"), CheckServiceNode, reply.nodes)
     except FilterError as error:
         raise bad_request(str(error)) from None
-    matching = [item async for batch in in_batches(items) for item in batch if _matches(item, only_passing, tags, filters or {})]
+    matching = [item async for batch in in_batches(items) for item in batch if _matches(item, tags, filters or {})]
     by_name: dict[str, list[CheckServiceNode]] = {}
     async for batch in in_batches(await sort_by_distance(context, matching, lambda item: item.node.node)):
         for item in batch:
             by_name.setdefault(item.service.service, []).append(item)
-    return await result.to_reply(by_name)
+    services_in_panic = await _remove_failing(by_name) if only_passing else []
+    return await result.to_reply(by_name, services_in_panic=services_in_panic)
 
 
-def _matches(item: CheckServiceNode, only_passing: bool, tags: list[str], node_meta: dict[str, str]) -> bool:
-    if only_passing and any(check.status != PASSING for check in item.checks):
-        return False
+async def _remove_failing(by_name: dict[str, list[CheckServiceNode]]) -> list[str]:
+    """Remove the instances that `?passing` excludes, and services without others. Return the names of the services in panic."""
+    services_in_panic = []
+    pauses = Pauses()
+    for name in list(by_name):
+        await pauses.pause_if_due()
+        by_name[name], is_panic = await _select_passing(by_name[name])
+        if is_panic:
+            services_in_panic.append(name)
+        elif not by_name[name]:
+            del by_name[name]
+    return services_in_panic
+
+
+def _matches(item: CheckServiceNode, tags: list[str], node_meta: dict[str, str]) -> bool:
     present = {tag.lower() for tag in item.service.tags} if tags else set()
     meta = item.node.meta or {}
     return all(tag.lower() in present for tag in tags) and all(meta.get(key) == value for key, value in node_meta.items())

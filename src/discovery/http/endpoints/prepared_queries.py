@@ -7,7 +7,7 @@ import msgspec
 from discovery.http.openapi.operation import COMMON, CONSISTENCY, READ, documented
 from discovery.http.request.context import DONE, RequestContext
 from discovery.http.request.json_body import DecodeError, Decoder
-from discovery.http.response.cache_policy import meta_headers
+from discovery.http.response.cache_policy import PANIC, meta_headers
 from discovery.http.response.reply import JSON, Reply
 from discovery.model import methods
 from discovery.model.errors import InvalidRequest
@@ -162,7 +162,11 @@ async def execute(context: RequestContext) -> Reply:
         known_leader=reply.known_leader,
         consistency_level=reply.consistency_level,
     )
-    return context.json_reply(body, headers=meta_headers(reply, consistency=True) + cache_headers)
+    headers = meta_headers(reply, consistency=True) + cache_headers
+    if reply.is_panic:
+        context.api.metrics.health_service_panic.of(reply.service).inc()
+        headers += PANIC
+    return context.json_reply(body, headers=headers)
 
 
 @documented(

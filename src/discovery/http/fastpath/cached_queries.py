@@ -103,6 +103,8 @@ class FastPath(msgspec.Struct):
 
     def count_hit(self, cached: CachedResponse) -> None:
         self.hits += 1
+        for counter in cached.policy.counters:
+            counter.inc()
         if cached.sample is not None:
             cached.sample.inc(0.0)
 

@@ -1,10 +1,11 @@
 """Queries that accept `?cached`. With this parameter, the agent's cache serves them."""
 
+from collections.abc import Sequence
 from typing import Any, TypeVar
 
 import msgspec
 
-from discovery.http.response.cache_policy import CachePolicy
+from discovery.http.response.cache_policy import PANIC, CachePolicy
 from discovery.http.response.reply import Reply
 from discovery.model.methods import Method
 from discovery.model.requests import QueryMeta, QueryOptions
@@ -27,11 +28,16 @@ class ReadResult(msgspec.Struct, frozen=True):
     cache_headers: bytes = b""
     cache_policy: CachePolicy | None = None
 
-    async def to_reply(self, value: Any) -> Reply:
+    async def to_reply(self, value: Any, *, services_in_panic: Sequence[str] = ()) -> Reply:
         """Return `value`, which was derived from `reply`, as JSON with the headers of the query."""
-        return await self.context.query_reply(
-            value, self.reply, consistency=True, headers=self.cache_headers, cache_policy=self.cache_policy
-        )
+        headers, policy = self.cache_headers, self.cache_policy
+        if services_in_panic:
+            counters = tuple(map(self.context.api.metrics.health_service_panic.of, services_in_panic))
+            for counter in counters:
+                counter.inc()
+            headers += PANIC
+            policy = msgspec.structs.replace(policy, counters=counters) if policy is not None else None
+        return await self.context.query_reply(value, self.reply, consistency=True, headers=headers, cache_policy=policy)
 
 
 async def read_cached(context: RequestContext, method: Method[QueryT, MetaT], request: QueryT) -> ReadResult:

@@ -7,9 +7,12 @@ import msgspec
 
 from discovery.model.delegate import NotifyingWatch
 from discovery.model.requests import QueryMeta, QueryOptions
+from discovery.telemetry import Counter
 
 RESULTS_FILTERED: Final = b"X-Consul-Results-Filtered-By-ACLs: true\r\n"
 """Header that tells that the token of a request may not see all results."""
+PANIC: Final = b"X-Discovery-Panic: true\r\n"
+"""Header of a response that contains unhealthy instances because of the panic threshold."""
 _NANOSECONDS_PER_MILLISECOND: Final = 10**6
 
 
@@ -25,6 +28,8 @@ class CachePolicy(msgspec.Struct, frozen=True, gc=False):
     consistent: bool = False
     stale: bool = False
     max_stale: int = 0
+    counters: tuple[Counter, ...] = ()
+    """Metrics to increment each time that the cache serves the response."""
 
 
 def is_too_old(request: QueryOptions, meta: QueryMeta) -> bool:

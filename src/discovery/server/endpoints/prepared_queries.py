@@ -16,6 +16,7 @@ from discovery.model import methods
 from discovery.model import requests as r
 from discovery.model.distance import sort_by_distance
 from discovery.model.errors import DiscoveryError, NotFound
+from discovery.model.panic_threshold import Selection, apply_panic_threshold
 from discovery.model.records import CheckServiceNode, PreparedQuery, QueryService
 from discovery.server.access.guard import Guard
 from discovery.server.replication.replica import Replica
@@ -103,20 +104,25 @@ class PreparedQueryExecutor:
 
     async def execute(self, query: PreparedQuery, request: r.PreparedQueryExecuteRequest) -> r.PreparedQueryExecuteResponse:
         """Return the healthy instances here or in a failover datacenter. The metadata of the response is not set."""
-        visible = await self._find_instances(query, request)
-        nodes = self._sort(visible, query.service.near, request)
-        if nodes:
-            return self._response(query, nodes, request.limit)
-        return await self._fail_over(query, request)
+        matching = await self._find_instances(query, request)
+        healthy = _filter_healthy(matching, query.service)
+        nodes, is_panic = apply_panic_threshold(matching, healthy)
+        local = self._response(query, Selection(self._sort(nodes, query.service.near, request), is_panic), request.limit)
+        return local if healthy else await self._fail_over(query, request, local)
 
     async def execute_remote(self, request: r.PreparedQueryExecuteRemoteRequest) -> r.PreparedQueryExecuteResponse:
         """Execute a query of another datacenter, in random order and without failover."""
         query = request.query
-        return self._response(query, await self._find_instances(query, request), request.limit)
+        matching = await self._find_instances(query, request)
+        return self._response(query, apply_panic_threshold(matching, _filter_healthy(matching, query.service)), request.limit)
 
-    def _response(self, query: PreparedQuery, nodes: list[CheckServiceNode], limit: int) -> r.PreparedQueryExecuteResponse:
+    def _response(self, query: PreparedQuery, selection: Selection, limit: int) -> r.PreparedQueryExecuteResponse:
         return r.PreparedQueryExecuteResponse(
-            service=query.service.service, nodes=nodes[:limit] if limit > 0 else nodes, dns=query.dns, datacenter=self._datacenter
+            service=query.service.service,
+            nodes=selection.instances[:limit] if limit > 0 else selection.instances,
+            dns=query.dns,
+            datacenter=self._datacenter,
+            is_panic=selection.is_panic,
         )
 
     # --- Local instances ---
@@ -124,7 +130,7 @@ class PreparedQueryExecutor:
     async def _find_instances(
         self, query: PreparedQuery, request: r.PreparedQueryExecuteRequest | r.PreparedQueryExecuteRemoteRequest
     ) -> list[CheckServiceNode]:
-        """Return the instances with the right health, tags and metadata, in random order.
+        """Return the instances with the right tags and metadata, in random order.
 
         The token of the query decides which are visible. If it has none, that of the request does.
         """
@@ -135,8 +141,7 @@ class PreparedQueryExecutor:
         nodes = self._store.check_service_nodes(
             wanted.service, tags=[], connect=wanted.connect or request.connect, ingress=False, meta=wanted.node_meta
         ).value
-        ignored = set(wanted.ignore_check_ids or ())
-        matching = [node for node in nodes if _matches(node, wanted, ignored)]
+        matching = [node for node in nodes if _matches(node, wanted)]
         if self._guard is not None:
             matching = await self._guard.filter_instances(matching, query.token or request.token)
         self._rng.shuffle(matching)
@@ -168,8 +173,11 @@ class PreparedQueryExecutor:
 
     # --- Failover ---
 
-    async def _fail_over(self, query: PreparedQuery, request: r.PreparedQueryExecuteRequest) -> r.PreparedQueryExecuteResponse:
-        response = self._response(query, [], 0)
+    async def _fail_over(
+        self, query: PreparedQuery, request: r.PreparedQueryExecuteRequest, local: r.PreparedQueryExecuteResponse
+    ) -> r.PreparedQueryExecuteResponse:
+        """Return the first response with a healthy instance, or else the first with instances of a service in panic."""
+        fallback = local
         tried = 0
         for datacenter in self._failover_datacenters(query.service):
             tried += 1
@@ -183,9 +191,11 @@ class PreparedQueryExecutor:
                     extra=fields(service=query.service.service, datacenter=datacenter, error=error),
                 )
                 continue
-            if response.nodes:
-                break
-        return replace(response, failovers=tried)
+            if response.nodes and (not response.is_panic or _filter_healthy(response.nodes, query.service)):
+                return replace(response, failovers=tried)
+            if not fallback.nodes:
+                fallback = response
+        return replace(fallback, failovers=tried)
 
     def _failover_datacenters(self, wanted: QueryService) -> list[str]:
         failover = wanted.failover
@@ -210,12 +220,21 @@ def _remote_request(
     )
 
 
-def _matches(node: CheckServiceNode, wanted: QueryService, ignored: set[str]) -> bool:
+def _filter_healthy(nodes: Sequence[CheckServiceNode], wanted: QueryService) -> list[CheckServiceNode]:
+    ignored = set(wanted.ignore_check_ids or ())
+    return [node for node in nodes if _is_healthy(node, wanted, ignored)]
+
+
+def _is_healthy(node: CheckServiceNode, wanted: QueryService, ignored: set[str]) -> bool:
     for check in node.checks:
         if check.check_id in ignored:
             continue
         if check.status == "critical" or (wanted.only_passing and check.status != "passing"):
             return False
+    return True
+
+
+def _matches(node: CheckServiceNode, wanted: QueryService) -> bool:
     tags = {tag.lower() for tag in node.service.tags}
     for tag in wanted.tags or ():
         if tag.startswith("!") == (tag.lstrip("!").lower() in tags):

@@ -1,0 +1,54 @@
+"""Panic threshold: if a smaller share of the instances of a service is healthy, lookups return the unhealthy ones too.
+
+The threshold is part of the metadata of the instances, which servers of every release and of Consul store unchanged.
+"""
+
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from .records import NODE_MAINTENANCE, SERVICE_MAINTENANCE_PREFIX, CheckServiceNode
+
+META_KEY: Final = "panic_threshold"
+
+
+class Selection(NamedTuple):
+    """Instances that a lookup returns. `is_panic`: whether they include unhealthy ones."""
+
+    instances: list[CheckServiceNode]
+    is_panic: bool = False
+
+
+def is_valid_threshold(threshold: float) -> bool:
+    return 0 <= threshold <= 1
+
+
+def apply_panic_threshold(matching: Sequence[CheckServiceNode], healthy: list[CheckServiceNode]) -> Selection:
+    """Choose between all instances that match a lookup and the healthy ones among them. The highest threshold applies.
+
+    An operator has removed the instances in maintenance on purpose, so they neither count nor return.
+    """
+    if len(healthy) == len(matching):
+        return Selection(healthy)
+    texts = {meta[META_KEY] for item in matching if (meta := item.service.meta) and META_KEY in meta}
+    threshold = max(map(_parse_threshold, texts), default=0.0)
+    if len(healthy) / len(matching) >= threshold:
+        return Selection(healthy)
+    # A prepared query can ignore the maintenance check, and then considers such an instance healthy.
+    accepted = set(map(id, healthy))
+    eligible = [item for item in matching if id(item) in accepted or not _is_in_maintenance(item)]
+    if eligible and len(healthy) / len(eligible) < threshold:
+        return Selection(eligible, is_panic=True)
+    return Selection(healthy)
+
+
+def _parse_threshold(text: str) -> float:
+    """Return the threshold in a value of the metadata, which is free text. 0: there is none."""
+    try:
+        threshold = float(text)
+    except ValueError:
+        return 0.0
+    return threshold if is_valid_threshold(threshold) else 0.0
+
+
+def _is_in_maintenance(instance: CheckServiceNode) -> bool:
+    return any(check.check_id.startswith((NODE_MAINTENANCE, SERVICE_MAINTENANCE_PREFIX)) for check in instance.checks)
