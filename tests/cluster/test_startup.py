@@ -49,7 +49,9 @@ def test_plain_agent_loads_only_listed_libraries(agent: Agent) -> None:
 
 def test_plain_agent_loads_no_watches_exporters_or_profilers(agent: Agent) -> None:
     assert "imported discovery.telemetry.metrics" in agent.log()
-    assert not re.findall(r"imported discovery\.(?:watches|model\.watches|profiling|telemetry\.statsd)", agent.log())
+    assert not re.findall(
+        r"imported discovery\.(?:external_checks|watches|model\.watches|profiling|telemetry\.statsd)", agent.log()
+    )
 
 
 def test_first_configuration_entry_loads_its_package_in_a_thread(agent: Agent) -> None:

@@ -273,8 +273,26 @@ class Agent:
         async with self._reload_lock:
             await self._configure_watches()
         self._start_auto_reload()
+        if self._options.enable_external_checks and not self._is_standby:
+            self._tasks.spawn(self._run_external_checks())
         if not self._options.disable_coordinates:
             self._tasks.spawn(self._send_coordinates())
+
+    async def _run_external_checks(self) -> None:
+        if isinstance(self._mode, ServerMode):
+            await self._mode.wait_for_external_node()
+        await load_module("discovery.external_checks.monitor")
+        from discovery.external_checks.monitor import ExternalMonitor
+
+        await ExternalMonitor(
+            lambda: self._options,
+            self._mode.delegate,
+            tokens=self._tokens.slots,
+            members=self._gossip.members,
+            create_probe=self._local.create_probe,
+            metrics=self.metrics,
+            rng=self._rng,
+        ).run()
 
     async def _start_metric_exporters(self) -> None:
         telemetry = self._options.telemetry

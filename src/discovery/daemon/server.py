@@ -5,6 +5,7 @@ import logging
 import random
 from collections.abc import Callable, Mapping
 from pathlib import Path
+from typing import Final
 
 from discovery.acl.resolver import Identities
 from discovery.acl.settings import AccessOptions
@@ -12,11 +13,13 @@ from discovery.config.options import Options
 from discovery.model.delegate import Delegate, DirectKeys, WatchedReply
 from discovery.model.identifiers import join_host_port
 from discovery.model.methods import Method, Reply, Request
+from discovery.model.records import EXTERNAL_NODE_META
 from discovery.model.server_members import Member
 from discovery.server.endpoints.datacenters import WanPool
 from discovery.server.replication.raft_node import Storage
 from discovery.server.request_limits import LimitedDelegate
 from discovery.server.server import Gossip, Server
+from discovery.tasks import join_in_steps
 from discovery.telemetry import Metrics
 from discovery.transport.tls import Tls
 
@@ -25,6 +28,8 @@ from .bootstrap_entries import read_bootstrap_entries
 from .consul_servers import ConsulServerDetector
 from .errors import opening
 from .gossip import GossipPools
+
+_EXTERNAL_NODE_POLL_SECONDS: Final = 2.0
 
 
 class ServerMode:
@@ -118,6 +123,16 @@ class ServerMode:
             "server": "true",
         }
         return {"consul": consul, "raft": replica.stats()}
+
+    async def wait_for_external_node(self) -> None:
+        """Wait until the own store has an external node. A query would appear in metrics and in the decisions of ACLs."""
+        index = 0
+        while True:
+            await asyncio.sleep(_EXTERNAL_NODE_POLL_SECONDS)
+            nodes = self._server.store.catalog_reads.nodes(EXTERNAL_NODE_META)
+            if nodes.index != index and await join_in_steps(nodes.value):
+                return
+            index = nodes.index
 
     def reconfigure(self, options: Options) -> None:
         self._server.set_snapshot_policy(settings.snapshot_policy(options))

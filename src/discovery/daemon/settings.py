@@ -25,7 +25,7 @@ from discovery.model.definitions import CheckSpec, ServiceSpec
 from discovery.model.duration import Duration, decode_duration
 from discovery.model.identifiers import ServerId
 from discovery.model.records import AutopilotConfig, Locality
-from discovery.model.server_members import CONNECT_CA_TAG, FEATURES_TAG, RELEASE_TAG
+from discovery.model.server_members import CONNECT_CA_TAG, EXTERNAL_CHECKS_TAG, FEATURES_TAG, RELEASE_TAG
 from discovery.raft.core import Options as RaftOptions
 from discovery.server.endpoints.operator import COORDINATE_UPDATE_PERIOD
 from discovery.server.leader.connect_ca import AuthorityOptions
@@ -86,6 +86,8 @@ def gossip_tags(options: Options, node_id: str, *, wan: bool = False) -> dict[st
         "build": f"{COMPATIBLE_VERSION}:",
         "acls": str(int(options.acl.enabled)),
     }
+    if options.enable_external_checks and not wan:
+        tags[EXTERNAL_CHECKS_TAG] = "1"
     if not options.server:
         return tags
     tags |= {"raft_vsn": "3", "port": str(options.ports.server), CONNECT_CA_TAG: "1"}

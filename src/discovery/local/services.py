@@ -26,9 +26,10 @@ from discovery.model.records import CRITICAL, NODE_MAINTENANCE, SERVICE_MAINTENA
 from discovery.tasks import BackgroundTasks
 from discovery.telemetry import fields
 
-from .checks.factory import CheckEnvironment, create_runner
+from .checks.factory import CheckEnvironment, create_probe, create_runner
 from .checks.http import HttpClient
 from .checks.periodic import MIN_INTERVAL_SECONDS, Periodic
+from .checks.result import Probe
 from .checks.ttl import TtlCheck
 from .content_hash import compute_content_hash
 from .definitions import FILE, LOCAL, REMOTE, STATUSES, create_node_service, get_check_type, require_scripts_allowed
@@ -260,7 +261,15 @@ class LocalState:
         )
 
     def _create_runner(self, spec: CheckSpec, output: str) -> Runner:
-        environment = CheckEnvironment(
+        environment = self._create_environment()
+        return create_runner(spec, output, lambda status, output: self._publish(spec.check_id, status, output), environment)
+
+    def create_probe(self, spec: CheckSpec) -> Probe:
+        """Return a probe with the settings of this agent, without registering a check. Raises `RequestFailed`."""
+        return create_probe(spec, self._create_environment())
+
+    def _create_environment(self) -> CheckEnvironment:
+        return CheckEnvironment(
             node_name=self._settings.node_name,
             datacenter=self._settings.datacenter,
             output_limit=self._settings.check_output_max_size,
@@ -272,7 +281,6 @@ class LocalState:
             tls=lambda: self._settings.check_tls,
             spawn=self._tasks.spawn,
         )
-        return create_runner(spec, output, lambda status, output: self._publish(spec.check_id, status, output), environment)
 
     def _store_check(self, entry: CheckEntry) -> None:
         check_id = entry.check.check_id

@@ -25,6 +25,8 @@ SERVICE_MAINTENANCE_PREFIX = "_service_maintenance:"
 CONSUL_SERVICE = "consul"
 EXTERNAL_SOURCE = "external-source"
 """Key in the metadata of a service that names the system which registered it."""
+EXTERNAL_NODE_META = {"external-node": "true"}
+"""Metadata of a node without an agent, whose checks other agents run."""
 
 
 class Record(msgspec.Struct, frozen=True, omit_defaults=True, rename=go_name, gc=False):

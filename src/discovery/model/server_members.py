@@ -20,6 +20,9 @@ RELEASE_TAG: Final = "release"
 FEATURES_TAG: Final = "features"
 """Gossip tags with the release of a server and the names of its features (`features.py`). Consul has no such tags."""
 
+EXTERNAL_CHECKS_TAG: Final = "ext_checks"
+"""Gossip tag of agents that offer to run the checks of external nodes. Consul has no such tag."""
+
 CONFIRMATION_TIME: Final = 0.5
 """Seconds for which gossip must report a member as failed or left before agents act on it. A live member refutes it by then."""
 

@@ -232,6 +232,7 @@ class Metrics:
         self.state_kv_entries = self._gauge("state.kv_entries", "Keys in the KV store")
 
     def _declare_agent(self, version: str) -> None:
+        self.external_checks_running = self._gauge("external_checks.running", "Checks of external nodes that this agent runs")
         self.acl_blocked_service_registration = self._acl_blocked("service", "registration")
         self.acl_blocked_service_deregistration = self._acl_blocked("service", "deregistration")
         self.acl_blocked_check_registration = self._acl_blocked("check", "registration")

@@ -92,17 +92,26 @@ class _LoadingProbe:
 def create_runner(spec: CheckSpec, output: str, publish: Publish, environment: CheckEnvironment) -> Runner:
     """Return the runner for `spec`. `output` is the last known output of the check."""
     check_type = get_check_type(spec)
-    limit = min(spec.output_max_size or environment.output_limit, environment.output_limit)
+    limit = _find_output_limit(spec, environment)
     if check_type == "ttl":
         return TtlCheck(spec.ttl.seconds, limit, publish, output)
     if check_type == "alias":
         return _create_alias(spec, limit, publish, environment)
-    probe = _create_probe(check_type, spec, limit, environment)
-    if check_type in _LAZY_MODULES:
-        probe = _LoadingProbe(_LAZY_MODULES[check_type], probe)
+    probe = create_probe(spec, environment)
     schedule = Schedule(spec.interval.seconds, spec.initial_delay.seconds)
     damping = Damping(spec, asyncio.get_running_loop().time)
     return Periodic(probe, schedule, damping.filter, publish, environment.rng, environment.spawn)
+
+
+def create_probe(spec: CheckSpec, environment: CheckEnvironment) -> Probe:
+    """Return the probe of a check that has an interval."""
+    check_type = get_check_type(spec)
+    probe = _create_probe_of_type(check_type, spec, _find_output_limit(spec, environment), environment)
+    return _LoadingProbe(_LAZY_MODULES[check_type], probe) if check_type in _LAZY_MODULES else probe
+
+
+def _find_output_limit(spec: CheckSpec, environment: CheckEnvironment) -> int:
+    return min(spec.output_max_size or environment.output_limit, environment.output_limit)
 
 
 def _create_alias(spec: CheckSpec, limit: int, publish: Publish, environment: CheckEnvironment) -> Runner:
@@ -120,7 +129,7 @@ def _create_alias(spec: CheckSpec, limit: int, publish: Publish, environment: Ch
     )
 
 
-def _create_probe(check_type: str, spec: CheckSpec, limit: int, environment: CheckEnvironment) -> Probe:
+def _create_probe_of_type(check_type: str, spec: CheckSpec, limit: int, environment: CheckEnvironment) -> Probe:
     configured = spec.timeout if spec.timeout > 0 else _SCRIPT_TIMEOUT if is_script(spec) else _TIMEOUT
     timeout, args = configured.seconds, spec.args or spec.script_args or []
     match check_type:

@@ -1,0 +1,215 @@
+"""Execution of this agent's share of the external checks. It uses only RPC methods that Consul has too."""
+
+import asyncio
+import logging
+import math
+import random
+import time
+from collections.abc import Callable, Iterable
+from typing import Any, Final
+
+from discovery.acl.settings import TokenSlots
+from discovery.config.options import Options
+from discovery.local.checks.result import Probe
+from discovery.model import methods
+from discovery.model import requests as r
+from discovery.model.definitions import CheckSpec
+from discovery.model.delegate import Delegate
+from discovery.model.duration import Duration
+from discovery.model.errors import DiscoveryError
+from discovery.model.records import ANY, EXTERNAL_NODE_META, PASSING
+from discovery.model.server_members import Member
+from discovery.tasks import BackgroundTasks, Pauses
+from discovery.telemetry import Metrics, fields
+
+from .assignment import CheckKey, choose_agent, find_agents
+from .ping import PingProbe
+from .running_check import RunningCheck
+from .targets import Target, find_targets
+
+_log = logging.getLogger(__name__)
+
+_PAUSE_SECONDS: Final = 1.0
+"""Time between two reads of the catalog, two comparisons of the members, and two rounds of writes."""
+_MAX_WAIT: Final = Duration.from_seconds(10)
+"""Duration of a blocking query. A new token takes effect with the next one."""
+_WARNING_PAUSE_SECONDS: Final = 600.0
+_CONCURRENT_WRITES: Final = 32
+_ESM_SERVICE: Final = "consul-esm"
+_CONFLICT: Final = "index is stale"
+
+
+class ExternalMonitor:
+    """Watches the external nodes, runs the checks that belong to this agent, and writes their results to the catalog."""
+
+    def __init__(
+        self,
+        options: Callable[[], Options],
+        delegate: Delegate,
+        *,
+        tokens: TokenSlots,
+        members: Callable[[], Iterable[Member]],
+        create_probe: Callable[[CheckSpec], Probe],
+        metrics: Metrics,
+        rng: random.Random,
+    ) -> None:
+        self._options = options
+        """Returns the current options, which a reload replaces."""
+        self._node_name = options().node_name
+        self._datacenter = options().datacenter
+        self._delegate = delegate
+        self._tokens = tokens
+        self._members = members
+        self._create_probe = create_probe
+        self._rng = rng
+        self._tasks = BackgroundTasks()
+        self._agents: frozenset[str] = frozenset()
+        self._targets: dict[CheckKey, Target] = {}
+        self._owners: dict[CheckKey, str] = {}
+        """Cached choices among `_agents`."""
+        self._running: dict[CheckKey, RunningCheck] = {}
+        self._has_esm = False
+        self._warned_at: dict[str, float] = {}
+        metrics.external_checks_running.read = lambda: float(len(self._running))
+
+    async def run(self) -> None:
+        """Run until the task is cancelled."""
+        try:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(self._assign_forever())
+                group.create_task(self._read_forever())
+                group.create_task(self._write_forever())
+        finally:
+            await self._tasks.cancel_all()
+
+    def _warn(self, event: str, **values: object) -> None:
+        """Log a lasting problem, unless it was logged recently."""
+        now = time.monotonic()
+        if now - self._warned_at.get(event, -math.inf) >= _WARNING_PAUSE_SECONDS:
+            self._warned_at[event] = now
+            _log.warning(event, extra=fields(**values))
+
+    def _request_options(self) -> dict[str, Any]:
+        return {"datacenter": self._datacenter, "token": self._tokens.node_token}
+
+    # --- Catalog reads -----------------------------------------------------------------------------------------------
+
+    async def _read_forever(self) -> None:
+        index = 0
+        while True:
+            try:
+                index, self._targets = await self._read(index) if self._node_name in self._agents else (0, {})
+            except DiscoveryError as error:
+                # An agent that has lost its network must not report the failures of that time afterwards.
+                index, self._targets = 0, {}
+                self._warn("external checks paused because the catalog cannot be read, will retry every second", error=error)
+            await asyncio.sleep(_PAUSE_SECONDS)
+
+    async def _read(self, index: int) -> tuple[int, dict[CheckKey, Target]]:
+        """Wait for a change of any node or check after `index`. Return the new index, and the targets of all agents."""
+        options = self._request_options() | {"node_meta_filters": EXTERNAL_NODE_META}
+        request = r.ChecksInStateRequest(state=ANY, min_query_index=index, max_query_time=int(_MAX_WAIT), **options)
+        checks = await self._delegate.call(methods.HEALTH_CHECKS_IN_STATE, request)
+        if await self._detect_esm():
+            return checks.index, {}
+        nodes = await self._delegate.call(methods.CATALOG_LIST_NODES, r.DCSpecificRequest(**options))
+        is_anonymous = self._options().acl.enabled and not self._tokens.node_token
+        if checks.results_filtered_by_acls or nodes.results_filtered_by_acls or (is_anonymous and not nodes.nodes):
+            self._warn(
+                "external checks are hidden from this agent, give acl.tokens.agent write access to their nodes and services"
+            )
+        return checks.index, await find_targets(nodes.nodes or (), checks.health_checks or ())
+
+    async def _detect_esm(self) -> bool:
+        """Return whether a healthy consul-esm is registered. Two monitors would overwrite the results of each other."""
+        request = r.ServiceSpecificRequest(service_name=_ESM_SERVICE, **self._request_options())
+        reply = await self._delegate.call(methods.HEALTH_SERVICE_NODES, request)
+        if reply.results_filtered_by_acls:
+            self._warn("consul-esm is hidden from this agent, give acl.tokens.agent read access to it and its nodes")
+        has_esm = any(all(check.status == PASSING for check in instance.checks) for instance in reply.nodes or ())
+        if has_esm != self._has_esm:
+            _log.info("external checks paused while consul-esm runs" if has_esm else "external checks resumed")
+        self._has_esm = has_esm
+        return has_esm
+
+    # --- Assignment --------------------------------------------------------------------------------------------------
+
+    async def _assign_forever(self) -> None:
+        assigned = None
+        while True:
+            agents = find_agents(self._members())
+            if agents != self._agents:
+                self._agents, self._owners, assigned = agents, {}, None
+            if assigned is not self._targets:
+                assigned = self._targets
+                await self._assign(assigned if self._node_name in agents else {})
+            await asyncio.sleep(_PAUSE_SECONDS)
+
+    async def _assign(self, targets: dict[CheckKey, Target]) -> None:
+        """Run those of the targets that belong to this agent, and stop all other checks."""
+        pauses = Pauses()
+        known, self._owners = self._owners, {}
+        for key, target in targets.items():
+            await pauses.pause_if_due()
+            self._owners[key] = known.get(key) or choose_agent(key, self._agents)
+            if self._owners[key] == self._node_name:
+                self._start_or_update(key, target)
+        for key in list(self._running):
+            await pauses.pause_if_due()
+            if self._owners.get(key) != self._node_name:
+                self._running.pop(key).stop()
+
+    def _start_or_update(self, key: CheckKey, target: Target) -> None:
+        if running := self._running.get(key):
+            if running.can_continue_as(target):
+                running.target = target
+                return
+            self._running.pop(key).stop()
+        try:
+            probe = PingProbe(target.ping_host) if target.ping_host else self._create_probe(target.spec)
+        except PermissionError:
+            self._warn("external nodes cannot be pinged, add the group of the agent to net.ipv4.ping_group_range")
+        except (DiscoveryError, OSError, ValueError) as error:
+            self._warn("external check cannot start, will retry", node=key[0], check=key[1], error=error)
+        else:
+            self._running[key] = RunningCheck(target, probe, self._rng, self._tasks.spawn)
+
+    # --- Catalog writes ----------------------------------------------------------------------------------------------
+
+    async def _write_forever(self) -> None:
+        while True:
+            await asyncio.sleep(_PAUSE_SECONDS)
+            if self._running:
+                keys, pauses = iter(list(self._running)), Pauses()
+                await asyncio.gather(*(self._write_each(keys, pauses) for _ in range(_CONCURRENT_WRITES)))
+
+    async def _write_each(self, keys: Iterable[CheckKey], pauses: Pauses) -> None:
+        for key in keys:
+            await pauses.pause_if_due()
+            if running := self._running.get(key):
+                try:
+                    await self._write(running)
+                except DiscoveryError as error:
+                    self._warn("result of an external check not stored, will retry", node=key[0], check=key[1], error=error)
+
+    async def _write(self, running: RunningCheck) -> None:
+        options, check = self._options(), running.target.check
+        ops = running.build_transaction(
+            output_interval_seconds=options.check_update_interval, discard_output=options.discard_check_output
+        )
+        if not ops:
+            return
+        reply = await self._delegate.call(methods.TXN_APPLY, r.TxnRequest(ops=ops, **self._request_options()))
+        values = {"node": check.node, "check": check.check_id}
+        if reply.errors:
+            # After a conflict, the next read brings the current version of the check.
+            if _CONFLICT not in (error := reply.errors[0].what):
+                running.result = None
+                self._warn("result of an external check refused, acl.tokens.agent needs write access", error=error, **values)
+        elif ops[-1].service is not None:
+            running.result = None
+            _log.info("external service deregistered, its check was critical for too long", extra=fields(**values))
+        elif reply.results and (written := reply.results[0].check):
+            running.target, running.written_at = running.target._replace(check=written), time.monotonic()
+            if written.status != check.status:
+                _log.info("external check changed", extra=fields(status=written.status, **values))

@@ -1,0 +1,71 @@
+"""Probe that sends ICMP echo requests (RFC 792, RFC 4443). Its outputs are those of consul-esm."""
+
+import asyncio
+import os
+import socket
+import struct
+from typing import Final
+
+from discovery.local.checks.result import Result, critical, passing
+
+_ATTEMPTS: Final = 3
+_TIMEOUT_SECONDS: Final = 1.5
+_REQUEST_TYPES: Final = {socket.AF_INET: 8, socket.AF_INET6: 128}
+_REPLY_TYPES: Final = {socket.AF_INET: 0, socket.AF_INET6: 129}
+_HEADER: Final = struct.Struct("!BxH4x")
+"""Type and checksum. The random payload identifies a request, because the kernel may replace the identifier."""
+_PAYLOAD_BYTES: Final = 16
+_MAX_PACKET_BYTES: Final = 1500
+_UNREACHABLE: Final = "Node not live or unreachable"
+
+
+class PingProbe:
+    def __init__(self, host: str) -> None:
+        """Raise `OSError` if this process cannot send pings, which says nothing about the host."""
+        self._host = host
+        _open_socket(socket.AF_INET).close()
+
+    async def run(self) -> Result:
+        try:
+            found = await asyncio.get_running_loop().getaddrinfo(self._host, 0, type=socket.SOCK_DGRAM)
+        except OSError as error:
+            return critical(f"{_UNREACHABLE}: {error}")
+        for attempt in range(_ATTEMPTS):
+            family, _, _, _, address = found[attempt % len(found)]
+            if await _is_reachable(family, address):
+                return passing("Node alive or reachable")
+        return critical(_UNREACHABLE)
+
+
+async def _is_reachable(family: socket.AddressFamily, address: tuple[object, ...]) -> bool:
+    request = _encode_request(family)
+    try:
+        with _open_socket(family) as connection:
+            connection.setblocking(False)
+            connection.connect(address)
+            connection.send(request)
+            async with asyncio.timeout(_TIMEOUT_SECONDS):
+                while True:
+                    packet = await asyncio.get_running_loop().sock_recv(connection, _MAX_PACKET_BYTES)
+                    # Some kinds of sockets put the IP header before the message.
+                    message = packet[-len(request) :]
+                    if message[_HEADER.size :] == request[_HEADER.size :] and message[0] == _REPLY_TYPES[family]:
+                        return True
+    except OSError:
+        return False
+
+
+def _open_socket(family: socket.AddressFamily) -> socket.socket:
+    """Open an ICMP socket of the kind that needs no privilege, or else a raw one."""
+    protocol = socket.IPPROTO_ICMP if family == socket.AF_INET else socket.IPPROTO_ICMPV6
+    try:
+        return socket.socket(family, socket.SOCK_DGRAM, protocol)
+    except OSError:
+        return socket.socket(family, socket.SOCK_RAW, protocol)
+
+
+def _encode_request(family: socket.AddressFamily) -> bytes:
+    """Return an echo request with the checksum of RFC 1071. For IPv6, the kernel replaces the checksum."""
+    kind, payload = _REQUEST_TYPES[family], os.urandom(_PAYLOAD_BYTES)
+    checksum = -int.from_bytes(_HEADER.pack(kind, 0) + payload) % 0xFFFF
+    return _HEADER.pack(kind, checksum) + payload
