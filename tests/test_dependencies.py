@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parent.parent
-LOCK_FILES = ("requirements.lock", "requirements-dev.lock", "requirements-fuzz.lock")
+LOCK_FILES = ("requirements.lock", "requirements-dev.lock", "requirements-fuzz.lock", "requirements-release.lock")
 
 
 def normalize(name: str) -> str:

@@ -1,0 +1,53 @@
+"""PyInstaller's description of the folder that runs without Python. It is built from the installed wheel.
+
+PyInstaller finds only import statements. It misses modules that are loaded by name or by a C extension. So the folder gets all modules
+and data files of the wheel and of its direct dependencies.
+"""
+
+import gc
+import sysconfig
+from importlib import metadata
+from inspect import getmodulename
+from pathlib import Path
+
+from packaging.requirements import Requirement
+from PyInstaller.utils.hooks import copy_metadata
+
+DEVELOPMENT_MODULES = ["distutils", "doctest", "pdb", "pydoc", "pytest", "setuptools", "tkinter", "unittest"]
+BUILD_SUFFIXES = {".c", ".h", ".pxd", ".pxi", ".pyc", ".pyi", ".pyx"}
+
+
+def list_files() -> list[metadata.PackagePath]:
+    """Return the files in the packages of the wheel and of its direct dependencies."""
+    requirements = map(Requirement, metadata.requires("discovery"))
+    names = ["discovery", *(one.name for one in requirements if not one.marker or one.marker.evaluate({"extra": ""}))]
+    files = [file for name in names for file in metadata.files(name)]
+    return [file for file in files if file.parts[0].isidentifier() and file.suffix not in BUILD_SUFFIXES]
+
+
+# The analysis creates millions of syntax tree nodes, which the collector would visit again and again.
+gc.disable()
+
+modules = []
+# The metadata contains the licenses of the libraries.
+data_files = copy_metadata("discovery", recursive=True)
+data_files += [(str(file), "python-license") for file in Path(sysconfig.get_path("stdlib")).glob("LICENSE.txt")]
+for file in list_files():
+    if module := getmodulename(file.name):
+        modules.append(".".join([*file.parent.parts, module]).removesuffix(".__init__"))
+    else:
+        data_files.append((str(file.locate()), str(file.parent)))
+
+analysis = Analysis(
+    ["entry_point.py"],
+    hiddenimports=modules,
+    datas=data_files,
+    # The program does not use readline, whose library has the GPL.
+    excludes=[*DEVELOPMENT_MODULES, "readline"],
+    # Tracebacks show source lines, and the parser generator of pyhcl reads the source of its grammar.
+    module_collection_mode={"discovery": "pyz+py", "hcl": "pyz+py"},
+)
+# Services and containers often have no locale. Names of files and arguments are then still UTF-8.
+options = [("X utf8", None, "OPTION")]
+program = EXE(PYZ(analysis.pure), analysis.scripts, options, exclude_binaries=True, name="discovery")
+COLLECT(program, analysis.binaries, analysis.datas, name="discovery")

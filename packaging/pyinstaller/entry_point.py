@@ -1,0 +1,27 @@
+"""Entry point of the program that PyInstaller builds."""
+
+import os
+import runpy
+import sys
+
+from discovery.cli.main import main
+
+
+def restore_environment() -> None:
+    """Undo the changes of PyInstaller's loader, which would make script checks load our copies of system libraries."""
+    os.environ.pop("LD_LIBRARY_PATH", None)
+    if (original := os.environ.pop("LD_LIBRARY_PATH_ORIG", None)) is not None:
+        os.environ["LD_LIBRARY_PATH"] = original
+    for name in list(os.environ):
+        if name.startswith("_PYI_"):
+            del os.environ[name]
+
+
+restore_environment()
+match sys.argv[1:]:
+    # Commands such as `migrate` start helper processes with `sys.executable -P -m MODULE`, and `sys.executable` is this program.
+    case ["-P", "-m", module, *arguments] if module.partition(".")[0] == "discovery":
+        sys.argv[1:] = arguments
+        runpy.run_module(module, run_name="__main__", alter_sys=True)
+    case _:
+        raise SystemExit(main())

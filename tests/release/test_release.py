@@ -1,0 +1,182 @@
+"""The files of `scripts/release`, installed as docs/install.md describes. All tests share one build and one Debian system."""
+
+import json
+import os
+import platform
+import re
+import shutil
+import subprocess
+import sys
+import tarfile
+import zipfile
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from discovery import __version__
+from tests.cluster.agents import Agent, until
+from tests.namespaces import package_registries
+
+from .debian_root import DebianRoot, bootstrap, find_mirror, run
+
+PROJECT = Path(__file__).parents[2]
+ARCHIVE = f"discovery-{__version__}-linux-{platform.machine()}.tar.gz"
+WHEEL = f"discovery-{__version__}-py3-none-any.whl"
+SOURCE = f"discovery-{__version__}.tar.gz"
+
+pytestmark = pytest.mark.timeout(900)
+
+
+def require(*programs: str) -> None:
+    for program in programs:
+        if not shutil.which(program):
+            pytest.skip(f"{program} is not installed")
+
+
+@pytest.fixture(scope="module")
+def build(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    """Yield a folder with the release in `dist` and a Debian system in `root`."""
+    require("mmdebstrap", "objdump", "unshare")
+    if os.getuid() != 0 or subprocess.run(["unshare", "--mount", "true"], check=False).returncode:
+        pytest.skip("mmdebstrap needs root and mount namespaces")
+    suite = platform.freedesktop_os_release().get("VERSION_CODENAME", "stable")
+    mirror = find_mirror(suite) or pytest.skip("apt has no Debian mirror")
+    folder = tmp_path_factory.mktemp("release")
+    with package_registries(), ThreadPoolExecutor() as threads:
+        system = threads.submit(bootstrap, folder / "root", suite, mirror)
+        run("env", f"PYTHON={sys.executable}", PROJECT / "scripts/release", folder / "dist")
+        system.result()
+    yield folder
+    shutil.rmtree(folder)
+
+
+@pytest.fixture
+def dist(build: Path) -> Path:
+    return build / "dist"
+
+
+@pytest.fixture
+def root(build: Path, request: pytest.FixtureRequest) -> DebianRoot:
+    return DebianRoot(build / "root", build / request.node.name)
+
+
+@contextmanager
+def started(agent: Agent, *program: str) -> Iterator[Agent]:
+    agent.program = list(program)
+    try:
+        yield agent.start().ready()
+    finally:
+        agent.kill()
+
+
+def test_release_has_all_files_with_checksums(dist: Path) -> None:
+    (package,) = dist.glob("discovery_*.deb")
+    verified = run("sha256sum", "--check", "SHA256SUMS", folder=dist).splitlines()
+    assert set(verified) == {f"{name}: OK" for name in (ARCHIVE, WHEEL, SOURCE, package.name, "Containerfile")}
+
+
+def test_release_refuses_a_folder_with_files(dist: Path) -> None:
+    done = subprocess.run([PROJECT / "scripts/release", dist], capture_output=True, text=True, check=False)
+    assert done.returncode == 1
+    assert "is not empty" in done.stderr
+
+
+def test_archives_contain_all_modules_and_data_files(dist: Path) -> None:
+    paths = [path for path in (PROJECT / "src/discovery").rglob("[!.]*") if path.is_file() and "__pycache__" not in path.parts]
+    expected = {str(path.relative_to(PROJECT / "src")) for path in paths}
+    with zipfile.ZipFile(dist / WHEEL) as wheel, tarfile.open(dist / ARCHIVE) as archive, tarfile.open(dist / SOURCE) as source:
+        assert not expected - set(wheel.namelist())
+        assert not expected - {name.removeprefix("discovery/_internal/") for name in archive.getnames()}
+        build_files = {"scripts/release", "requirements-release.lock", "packaging/Containerfile", "config/server.hcl"}
+        assert not build_files - {name.partition("/")[2] for name in source.getnames()}
+
+
+def use_lazily_loaded_features(agent: Agent) -> None:
+    assert agent.http("GET", "/v1/catalog/nodes?filter=Node+matches+%22unknown%22") == []
+    assert b"process_resident_memory_bytes" in agent.http("GET", "/v1/agent/metrics?format=prometheus")
+    assert agent.http("PUT", "/v1/config", {"Kind": "service-defaults", "Name": "web", "Protocol": "http"})
+    until(lambda: agent.http("GET", "/v1/agent/connect/ca/leaf/web")["CertPEM"], "a certificate")
+    until(lambda: agent.dns("consul.service.consul").rr, "a DNS record")
+    run_check(agent, "http", HTTP=f"http://{agent.address}:8500/v1/status/leader")
+    run_check(agent, "grpc", GRPC=f"{agent.address}:8502")
+
+
+def run_check(agent: Agent, name: str, **definition: object) -> str:
+    """Register a check, wait until it passes, and return its output."""
+    agent.http("PUT", "/v1/agent/check/register", {"Name": name, "Interval": "1s", **definition})
+    until(lambda: agent.http("GET", "/v1/agent/checks")[name]["Status"] == "passing", f"the check {name} to pass")
+    return agent.http("GET", "/v1/agent/checks")[name]["Output"]
+
+
+def test_archive_runs_without_python(dist: Path, root: DebianRoot, tmp_path: Path) -> None:
+    assert not list(root.path.glob("usr/bin/python*"))
+    run("tar", "-C", root.path / "opt", "-xzf", dist / ARCHIVE)
+    root.run("ln -s /opt/discovery/discovery /usr/bin/consul")
+    assert "-data-dir" in root.run("/opt/discovery/discovery -P -m discovery.cli.migration.server_process -help")
+    flags = ("-dev", "-grpc-port=8502", "-enable-script-checks", '-hcl=telemetry { prometheus_retention_time = "1m" }')
+    with started(Agent(tmp_path, "archive", *flags), *root.prefix(), "/opt/discovery/discovery") as agent:
+        use_lazily_loaded_features(agent)
+        assert not re.search("LD_LIBRARY_PATH|_PYI_", run_check(agent, "environment", Args=["env"]))
+        assert f"Revision {__version__} (discovery)" in run_check(agent, "link", Args=["consul", "version"])
+
+
+def test_package_runs_a_server_and_preserves_its_data(dist: Path, root: DebianRoot, tmp_path: Path) -> None:
+    shutil.copy(next(dist.glob("*.deb")), root.path / "discovery.deb")
+    root.run("dpkg --install /discovery.deb")
+    assert root.run("stat -c '%a %U:%G' /etc/discovery /var/lib/discovery") == "750 root:discovery\n750 discovery:discovery\n"
+    root.run("cd /usr/share; ls man/man1/discovery.1.gz bash-completion/*/discovery zsh/*/_discovery fish/*/discovery.fish")
+    unit = (root.path / "usr/lib/systemd/system/discovery.service").read_text()
+    agent = Agent(tmp_path, "package", "-server", "-bootstrap", *re.findall("ExecStart=.* agent (.*)", unit))
+    agent.data_dir = Path("/var/lib/discovery")
+    (root.path / "etc/discovery/agent.hcl").write_text(f'bind_addr = "{agent.address}"')
+    root.run(re.findall("ExecReload=(.* validate .*)", unit)[0], "discovery")
+    with started(agent, *root.prefix("discovery"), "/usr/bin/discovery"):
+        root.run(f"discovery kv put -http-addr={agent.address}:8500 größe 1")
+    root.run("dpkg --purge discovery; test ! -e /usr/lib/discovery; dpkg --install /discovery.deb")
+    with started(agent, *agent.program):
+        agent.wait_for_value("gr%C3%B6%C3%9Fe", b"1")
+
+
+def test_systemd_accepts_the_unit(tmp_path: Path) -> None:
+    require("systemd-analyze")
+    unit = tmp_path / "discovery.service"
+    unit.write_text((PROJECT / "packaging/discovery.service").read_text().replace("/usr/bin/discovery", sys.executable))
+    done = subprocess.run(["systemd-analyze", "verify", "--man=no", unit], capture_output=True, text=True, check=True)
+    assert unit.name not in done.stderr
+
+
+def test_container_runs_without_root_and_reports_its_health(build: Path, dist: Path, tmp_path: Path) -> None:
+    require("buildah")
+    buildah = ["env", "BUILDAH_ISOLATION=chroot", "BUILDAH_FORMAT=docker", "buildah", "--storage-driver=vfs"]
+    buildah += [f"--root={build}/images", f"--runroot={build}/containers"]
+    base = run(*buildah, "from", "scratch").strip()
+    run("cp", "--archive", "--link", "--no-target-directory", build / "root", run(*buildah, "mount", base).strip())
+    run(*buildah, "commit", "--rm", base, "base")
+    with package_registries():
+        run(*buildah, "build", "--pull-never", "--build-arg=BASE=localhost/base", "--tag=discovery", dist)
+    image = json.loads(run(*buildah, "inspect", "--type=image", "discovery"))["Docker"]["config"]
+    container = run(*buildah, "from", "--pull-never", "discovery").strip()
+    agent = Agent(tmp_path, "container", "-server", "-bootstrap", '-hcl=acl { enabled = true, default_policy = "deny" }')
+    agent.flags += tuple(image["Cmd"][1:])
+    # The end of a PID namespace ends all processes of the container.
+    inside = ["unshare", "--pid", "--kill-child", "--mount-proc", *buildah, "run"]
+    inside += [f"--env=CONSUL_HTTP_ADDR={agent.address}:8500", container, "--"]
+    health_check = [*inside, *image["Healthcheck"]["Test"][1:]]
+    assert run(*inside, "id", "-u") == "8500\n"
+    assert subprocess.run(health_check, capture_output=True, check=False).returncode == 1
+    with started(agent, *inside, *image["Entrypoint"]):
+        run(*health_check)
+
+
+def test_wheel_runs_in_a_new_environment(build: Path, dist: Path, tmp_path: Path) -> None:
+    run(sys.executable, "-m", "venv", "--without-pip", build / "venv")
+    versions = tmp_path / "versions.txt"
+    versions.write_text("\n".join(re.findall(r"(?m)^\S+==\S+", (PROJECT / "requirements.lock").read_text())))
+    pip = [sys.executable, "-m", "pip", f"--python={build}/venv/bin/python"]
+    with package_registries():
+        run(*pip, "install", "--no-compile", f"--constraint={versions}", dist / WHEEL)
+    with started(Agent(tmp_path, "wheel", "-dev"), str(build / "venv/bin/discovery")) as agent:
+        assert agent.put("greeting", b"hello")
