@@ -5,6 +5,7 @@ import http.server
 import io
 import json
 import os
+import re
 import socketserver
 import ssl
 import subprocess
@@ -19,6 +20,8 @@ from discovery.cli.main import main
 
 PROGRAM = (sys.executable, "-m", "discovery")
 TIMEOUT_SECONDS = 30.0
+PROGRESS_LINE = re.compile(r"^[\w ]+\.\.\.[\w ,]* \(\d+s\)\n", re.MULTILINE)
+"""Results omit these lines, because they depend on the speed of the machine."""
 
 
 class Result(NamedTuple):
@@ -57,7 +60,7 @@ def run(
 ) -> Result:
     process = start(*arguments, address=address, variables=variables, folder=folder)
     out, err = process.communicate(stdin, TIMEOUT_SECONDS)
-    return Result(process.returncode, out, err)
+    return Result(process.returncode, out, PROGRESS_LINE.sub("", err))
 
 
 def run_in_process(*arguments: str, address: str, variables: Mapping[str, str], folder: Path | None = None) -> Result:
@@ -75,7 +78,7 @@ def run_in_process(*arguments: str, address: str, variables: Mapping[str, str], 
         stream.flush()
         stream.seek(0)
         texts.append(stream.read())
-    return Result(code, *texts)
+    return Result(code, texts[0], PROGRESS_LINE.sub("", texts[1]))
 
 
 class ReceivedRequest(NamedTuple):

@@ -11,7 +11,7 @@ import json
 import os
 import socket
 import ssl
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from types import MappingProxyType
 from typing import IO, Any, Final, NamedTuple, TypeAlias, cast
@@ -28,6 +28,7 @@ Params: TypeAlias = Mapping[str, str | bool | int | Sequence[str] | None]
 """Query parameters. True becomes a name without a value. False, None and empty text are omitted."""
 
 _CONNECT_SECONDS: Final = 30.0
+_CHUNK_BYTES: Final = 64 * 1024
 _PATH_SAFE: Final = "/$&+,:;=@"
 _SCOPE: Final = {"datacenter": "dc", "namespace": "ns", "partition": "partition"}
 
@@ -65,6 +66,12 @@ class Client(NamedTuple):
     scope: Params = MappingProxyType({})
     """Parameters of every request: datacenter, namespace and partition."""
     stale: bool = False
+    count_bytes: Callable[[int], None] | None = None
+
+    def with_progress(self, count_bytes: Callable[[int], None]) -> "Client":
+        """Return a client that reports the size of each chunk of the files that it sends and the responses that it receives."""
+        return self._replace(count_bytes=count_bytes)
+
     timeout_seconds: float | None = None
     """Time to wait for the connection, and for each part of the response."""
 
@@ -104,13 +111,21 @@ class Client(NamedTuple):
         try:
             response = self._send(connection, method, target, body)
             with self._translate_errors(method, target):
-                data = response.read()
+                data = b"".join(self._read_chunks(response))
+                if response.length:
+                    raise http.client.IncompleteRead(data, response.length)
         finally:
             connection.close()
         if response.status not in accept:
             raise StatusError(response.status, data)
         index = response.headers.get("X-Consul-Index", "0")
         return Response(response.status, int(index) if index.isdecimal() else 0, data, response.headers.get("Date", ""))
+
+    def _read_chunks(self, source: IO[bytes]) -> Iterator[bytes]:
+        while chunk := source.read(_CHUNK_BYTES):
+            yield chunk
+            if self.count_bytes is not None:
+                self.count_bytes(len(chunk))
 
     def _build_target(self, path: str, params: Params) -> str:
         query = urlencode(sorted(_flatten_params({**self.scope, **params})))
@@ -126,7 +141,9 @@ class Client(NamedTuple):
             headers = self._headers()
             if encoded is not None and not isinstance(encoded, bytes):
                 headers["Content-Length"] = str(os.fstat(encoded.fileno()).st_size)
-            connection.request(method, target, body=encoded, headers=headers)
+                connection.request(method, target, body=self._read_chunks(encoded), headers=headers)
+            else:
+                connection.request(method, target, body=encoded, headers=headers)
             return connection.getresponse()
 
     @contextlib.contextmanager

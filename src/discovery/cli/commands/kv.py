@@ -11,6 +11,7 @@ from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import FORMAT, JSON_FORMAT, format_fields, is_json, print_json, print_result, write_bytes
+from discovery.cli.terminal import Progress
 from discovery.cli.values import read_value, require_arguments
 from discovery.model import base64_text
 
@@ -178,10 +179,11 @@ def _export(args: Arguments) -> None:
     if len(args.positional) > 1:
         raise CommandError(f"Too many arguments (expected 1, got {len(args.positional)})")
     prefix = args.positional[0].removeprefix("/") if args.positional else ""
-    with error_context(_QUERY_FAILED):
-        pairs = _read_pairs(create_client(args), prefix)
-    entries = [{"key": pair["Key"], "flags": pair["Flags"], "value": pair["Value"] or ""} for pair in pairs]
-    print(json.dumps(entries, indent="\t", ensure_ascii=False))
+    with error_context(_QUERY_FAILED), Progress("Exporting keys", "bytes") as progress:
+        pairs = _read_pairs(create_client(args).with_progress(progress.advance), prefix)
+        entries = [{"key": pair["Key"], "flags": pair["Flags"], "value": pair["Value"] or ""} for pair in pairs]
+        text = json.dumps(entries, indent="\t", ensure_ascii=False)
+    print(text)
 
 
 def _import(args: Arguments) -> None:

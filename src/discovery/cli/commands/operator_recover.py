@@ -11,6 +11,7 @@ from discovery.cli.action import Action
 from discovery.cli.errors import CommandError, UsageError
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import FORMAT, format_table, is_json, print_json
+from discovery.cli.terminal import Progress
 from discovery.model.identifiers import Address, ServerId
 from discovery.server.replication.recovery import (
     RecoveryPlan,
@@ -29,7 +30,8 @@ def _recover(args: Arguments) -> None:
     if not args.positional:
         raise UsageError("At least one data directory of a surviving server is required")
     try:
-        plan = _create_plan(args)
+        with Progress("Reading the logs and probing the other servers"):
+            plan = _create_plan(args)
         document = _create_document(plan)
         if not is_json(args):
             print(_format_plan(plan))
@@ -37,7 +39,8 @@ def _recover(args: Arguments) -> None:
             document["Done"] = False
         else:
             _confirm(args, plan)
-            copy = apply_plan(plan, datetime.now(UTC))
+            with Progress("Copying the log and writing the configuration"):
+                copy = apply_plan(plan, datetime.now(UTC))
             document |= {"Done": True, "Copy": str(copy)}
             if not is_json(args):
                 print(_format_result(plan, copy))

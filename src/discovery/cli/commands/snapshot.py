@@ -13,6 +13,7 @@ from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError, format_file_error
 from discovery.cli.flags import Arguments
 from discovery.cli.output import FORMAT, format_fields, print_result
+from discovery.cli.terminal import Progress
 from discovery.cli.values import require_arguments
 from discovery.model.errors import RequestFailed
 from discovery.wire.archive import ArchiveMeta, is_from_consul, verify
@@ -24,10 +25,11 @@ _GAP: Final = 6
 def _save(args: Arguments) -> None:
     require_arguments(1, args.positional, _MISSING_FILE)
     path = Path(args.positional[0])
-    with error_context("Error saving snapshot"):
-        archive = create_client(args).get("/v1/snapshot").body
-    meta = _verify(io.BytesIO(archive))
-    _write_atomically(path, archive)
+    with error_context("Error saving snapshot"), Progress("Saving snapshot", "bytes") as progress:
+        archive = create_client(args).with_progress(progress.advance).get("/v1/snapshot").body
+        progress.activity = "Verifying snapshot"
+        meta = _verify(io.BytesIO(archive))
+        _write_atomically(path, archive)
     print_result(args, f"Saved and verified snapshot to index {meta.index}", {"File": str(path), "Index": meta.index})
 
 
@@ -88,7 +90,8 @@ def _restore(args: Arguments) -> None:
     require_arguments(1, args.positional, _MISSING_FILE)
     name = args.positional[0]
     with _open(name) as archive, error_context("Error restoring snapshot"):
-        create_client(args).put("/v1/snapshot", archive)
+        with Progress("Restoring snapshot", "bytes sent", os.fstat(archive.fileno()).st_size) as progress:
+            create_client(args).with_progress(progress.advance).put("/v1/snapshot", archive)
         report = _report_conversion(archive)
     print_result(args, "Restored snapshot", {"File": name} | report)
 

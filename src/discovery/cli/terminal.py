@@ -1,0 +1,95 @@
+"""Colour and progress reports. Control sequences are written to terminals only."""
+
+import os
+import sys
+import threading
+import time
+from enum import IntEnum
+from typing import Final, Self, TextIO
+
+_DELAY_SECONDS: Final = 1.0
+_TERMINAL_INTERVAL_SECONDS: Final = 0.2
+_FILE_INTERVAL_SECONDS: Final = 5.0
+_DEFAULT_COLUMNS: Final = 80
+_ERASE_LINE: Final = "\r\x1b[K"
+
+
+class Colour(IntEnum):
+    """Parameters of "select graphic rendition" (ECMA-48)."""
+
+    FAINT = 2
+    RED = 31
+    GREEN = 32
+    YELLOW = 33
+    CYAN = 36
+
+
+def _is_terminal(stream: TextIO) -> bool:
+    return stream.isatty() and os.environ.get("TERM") != "dumb"
+
+
+def colourize(text: str, colour: Colour, stream: TextIO) -> str:
+    """Return `text` for `stream`: in colour if that is a terminal and `NO_COLOR` is empty, otherwise unchanged."""
+    return f"\x1b[{colour}m{text}\x1b[0m" if _is_terminal(stream) and not os.environ.get("NO_COLOR") else text
+
+
+class Progress:
+    """Context manager that reports on stderr when its block takes more than a second.
+
+    A terminal shows one line, which is erased at the end. Files and pipes receive a line every few seconds. A thread writes the
+    reports, so they continue while the command waits. `total` 0: the number of units is unknown.
+    """
+
+    def __init__(self, activity: str, unit: str = "", total: int = 0) -> None:
+        self.activity = activity
+        self._unit = unit
+        self._total = total
+        self._done = 0
+        self._is_visible = False
+        self._output_lock = threading.Lock()
+        self._finished = threading.Event()
+        self._thread = threading.Thread(target=self._report, daemon=True)
+
+    def __enter__(self) -> Self:
+        self._thread.start()
+        return self
+
+    def __exit__(self, *_exception: object) -> None:
+        self._finished.set()
+        self._thread.join()
+        self._erase()
+
+    def advance(self, units: int) -> None:
+        self._done += units
+
+    def print(self, text: str) -> None:
+        """Print a line to stdout without mixing it with the report."""
+        with self._output_lock:
+            self._erase()
+            print(text, flush=True)
+
+    def _erase(self) -> None:
+        if self._is_visible:
+            print(_ERASE_LINE, end="", file=sys.stderr, flush=True)
+            self._is_visible = False
+
+    def _report(self) -> None:
+        started, pause = time.monotonic(), _DELAY_SECONDS
+        while not self._finished.wait(pause):
+            with self._output_lock:
+                self._show(f"{self.activity}...{self._format_amount()} ({time.monotonic() - started:.0f}s)")
+            pause = _TERMINAL_INTERVAL_SECONDS if _is_terminal(sys.stderr) else _FILE_INTERVAL_SECONDS
+
+    def _format_amount(self) -> str:
+        if self._total:
+            return f" {self._done:,} of {self._total:,} {self._unit}"
+        return f" {self._done:,} {self._unit}" if self._done else ""
+
+    def _show(self, line: str) -> None:
+        if not _is_terminal(sys.stderr):
+            print(line, file=sys.stderr, flush=True)
+            return
+        # A line that wraps could not be erased.
+        columns = os.get_terminal_size(sys.stderr.fileno()).columns or _DEFAULT_COLUMNS
+        print(_ERASE_LINE + colourize(line[: columns - 1], Colour.CYAN, sys.stderr), end="", file=sys.stderr, flush=True)
+        self._is_visible = True
