@@ -444,12 +444,15 @@ def test_kv_put_reads_arguments_files_and_stdin(fake_agent: FakeAgent, tmp_path:
 
 
 def test_kv_import_writes_keys_with_their_flags(fake_agent: FakeAgent) -> None:
-    for line in ("PUT /v1/kv/imp/1?flags=3", "PUT /v1/kv/imp/2", "PUT /v1/kv/p/x"):
-        fake_agent.set_response(line, True)
+    fake_agent.set_response("PUT /v1/txn", {})
     data = '[{"key":"imp/1","flags":3,"value":"aGk="},{"key":"imp/2","flags":0,"value":""}]'
     assert fake_agent.run("kv", "import", "-", stdin=data) == (0, "Imported: imp/1\nImported: imp/2\n", "")
-    assert [one.body for one in fake_agent.requests] == [b"hi", b""]
+    assert json.loads(fake_agent.requests[0].body) == [
+        {"KV": {"Verb": "set", "Key": "imp/1", "Flags": 3, "Value": "aGk="}},
+        {"KV": {"Verb": "set", "Key": "imp/2", "Flags": 0, "Value": None}},
+    ]
     assert fake_agent.run("kv", "import", "-prefix=p", '[{"key":"x","flags":0,"value":""}]').out == "Imported: p/x\n"
+    assert json.loads(fake_agent.requests[1].body)[0]["KV"]["Key"] == "p/x"
 
 
 def test_kv_import_validates_all_entries_first(fake_agent: FakeAgent) -> None:

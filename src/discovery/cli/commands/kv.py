@@ -6,7 +6,8 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from discovery.cli.action import Action, Group
-from discovery.cli.client import Client, Response, create_client, error_context
+from discovery.cli.bulk_keys import KeyChange, decode_pairs, decode_value, key_path, read_pairs, write_changes
+from discovery.cli.client import Client, create_client, error_context
 from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType
@@ -18,23 +19,6 @@ from discovery.model import base64_text
 _QUERY_FAILED: Final = "Error querying Consul agent"
 _MISSING_KEY: Final = "Error! Missing KEY argument"
 _LABEL_GAP: Final = 6
-
-
-def _key_path(key: str) -> str:
-    return f"/v1/kv/{key}"
-
-
-def _decode_value(pair: dict[str, Any]) -> bytes:
-    return base64.b64decode(pair["Value"] or "")
-
-
-def _read_pairs(client: Client, prefix: str) -> list[dict[str, Any]]:
-    return _decode_pairs(client.get(_key_path(prefix), {"recurse": True}, accept=(200, 404)))
-
-
-def _decode_pairs(response: Response) -> list[dict[str, Any]]:
-    pairs: list[dict[str, Any]] = response.json() if response.status == 200 else []
-    return pairs
 
 
 # --- Get ------------------------------------------------------------------------------------------------------------
@@ -54,13 +38,13 @@ def _get(args: Arguments) -> None:
         if args.flag("keys"):
             _show_keys(args, client, key)
         elif args.flag("recurse"):
-            _show_pairs(args, _read_pairs(client, key))
+            _show_pairs(args, read_pairs(client, key))
         else:
-            _show_pair(args, key, _decode_pairs(client.get(_key_path(key), accept=(200, 404))))
+            _show_pair(args, key, decode_pairs(client.get(key_path(key), accept=(200, 404))))
 
 
 def _show_keys(args: Arguments, client: Client, prefix: str) -> None:
-    keys = _decode_pairs(client.get(_key_path(prefix), {"keys": True, "separator": args.text("separator")}, accept=(200, 404)))
+    keys = decode_pairs(client.get(key_path(prefix), {"keys": True, "separator": args.text("separator")}, accept=(200, 404)))
     print_result(args, "\n".join(map(str, keys)), keys)
 
 
@@ -87,7 +71,7 @@ def _show_pair(args: Arguments, key: str, pairs: list[dict[str, Any]]) -> None:
 
 
 def _format_value(pair: dict[str, Any], *, encode: bool) -> bytes:
-    value = _decode_value(pair)
+    value = decode_value(pair)
     return base64.b64encode(value) if encode else value
 
 
@@ -112,7 +96,7 @@ def _put(args: Arguments) -> None:
     if args.number("flags"):
         params["flags"] = args.number("flags")
     with error_context("Error! Failed writing data"):
-        done = create_client(args).put(_key_path(key), data, params).json()
+        done = create_client(args).put(key_path(key), data, params).json()
     if args.flag("acquire"):
         success, failure = f"Success! Lock acquired on: {key}", "Error! Did not acquire lock"
     elif args.flag("release"):
@@ -130,10 +114,14 @@ def _parse_key_and_data(args: Arguments) -> tuple[str, bytes]:
     if len(args.positional) > 2:
         raise CommandError(f"Error! Too many arguments (expected 1 or 2, got {len(args.positional)})")
     key = args.positional[0]
-    if key.startswith("/"):
-        raise CommandError(f"Error! Failed writing data: Invalid key. Key must not begin with a '/': {key}")
+    _validate_key(key)
     data = read_value(args.positional[1]) if len(args.positional) == 2 else b""
     return key, _decode_base64(data) if args.flag("base64") else data
+
+
+def _validate_key(key: str) -> None:
+    if key.startswith("/"):
+        raise CommandError(f"Error! Failed writing data: Invalid key. Key must not begin with a '/': {key}")
 
 
 def _decode_base64(data: bytes) -> bytes:
@@ -162,11 +150,11 @@ def _delete(args: Arguments) -> None:
     client = create_client(args)
     if args.flag("recurse"):
         with error_context(f"Error! Did not delete prefix {key}"):
-            client.delete(_key_path(key), params={"recurse": True})
+            client.delete(key_path(key), params={"recurse": True})
         print_result(args, f"Success! Deleted keys with prefix: {key}", {"Prefix": key})
         return
     with error_context(f"Error deleting key {key}"):
-        done = client.delete(_key_path(key), params=params).json()
+        done = client.delete(key_path(key), params=params).json()
     if not done:
         raise CommandError(f"Error! Did not delete key {key}: CAS failed")
     print_result(args, f"Success! Deleted key: {key}", {"Key": key})
@@ -180,7 +168,7 @@ def _export(args: Arguments) -> None:
         raise CommandError(f"Too many arguments (expected 1, got {len(args.positional)})")
     prefix = args.positional[0].removeprefix("/") if args.positional else ""
     with error_context(_QUERY_FAILED), Progress("Exporting keys", "bytes") as progress:
-        pairs = _read_pairs(create_client(args).with_progress(progress.advance), prefix)
+        pairs = read_pairs(create_client(args).with_progress(progress.advance), prefix)
         entries = [{"key": pair["Key"], "flags": pair["Flags"], "value": pair["Value"] or ""} for pair in pairs]
         text = json.dumps(entries, indent="\t", ensure_ascii=False)
     print(text)
@@ -188,21 +176,25 @@ def _export(args: Arguments) -> None:
 
 def _import(args: Arguments) -> None:
     require_arguments(1, args.positional, "Error! Missing DATA argument")
-    entries = _parse_entries(read_value(args.positional[0]))
-    client, prefix = create_client(args), args.text("prefix")
-    done = []
-    for key, flags, value in entries:
-        name = f"{prefix.rstrip('/')}/{key}" if prefix else key
-        with error_context(f"Error! Failed writing data for key {name}"):
-            client.put(_key_path(name), value, {"flags": flags or None})
-        done.append({"Key": name})
-        if not is_json(args):
-            print(f"Imported: {name}")
+    data = read_value(args.positional[0])
+    with Progress("Checking keys"):
+        changes = [_add_prefix(args.text("prefix"), change) for change in _parse_entries(data)]
+    with Progress("Importing keys", "keys", len(changes)) as progress:
+        for batch in write_changes(create_client(args), changes):
+            progress.advance(len(batch))
+            if not is_json(args):
+                progress.print("\n".join(f"Imported: {change.key}" for change in batch))
     if is_json(args):
-        print_json(done)
+        print_json([{"Key": change.key} for change in changes])
 
 
-def _parse_entries(data: bytes) -> Sequence[tuple[str, int, bytes]]:
+def _add_prefix(prefix: str, change: KeyChange) -> KeyChange:
+    key = f"{prefix.rstrip('/')}/{change.key}" if prefix else change.key
+    _validate_key(key)
+    return change._replace(key=key)
+
+
+def _parse_entries(data: bytes) -> Sequence[KeyChange]:
     """Return key, flags and value of all entries. Check all of them, so that an invalid import writes nothing."""
     try:
         document = json.loads(data)
@@ -213,17 +205,17 @@ def _parse_entries(data: bytes) -> Sequence[tuple[str, int, bytes]]:
         raise CommandError(f"Cannot unmarshal data: {error}") from None
 
 
-def _parse_entry(number: int, item: object) -> tuple[str, int, bytes]:
+def _parse_entry(number: int, item: object) -> KeyChange:
     """Return key, flags and value. Raise `ValueError`."""
     if not isinstance(item, dict):
         raise ValueError(f"entry {number} is not an object")
     key, flags, value = item.get("key"), item.get("flags", 0), item.get("value", "")
     if not isinstance(key, str) or not key:
         raise ValueError(f"entry {number} has no key")
-    if not isinstance(flags, int) or not isinstance(value, str | None):
-        raise ValueError(f"entry {number} ({key}): flags must be a number and value base64 text")
+    if type(flags) is not int or not 0 <= flags < 2**64 or not isinstance(value, str | None):
+        raise ValueError(f"entry {number} ({key}): flags must be an unsigned 64-bit number and value base64 text")
     try:
-        return key, flags, base64_text.decode(value or "")
+        return KeyChange(key, flags, base64_text.decode(value or ""))
     except base64_text.InvalidBase64 as error:
         raise ValueError(f"entry {number} ({key}): the value is not base64: {error}") from None
 

@@ -1,0 +1,94 @@
+"""Reads and writes of many keys. Writes use transactions, which Consul and this agent both accept."""
+
+import base64
+import json
+from collections.abc import Iterable, Iterator, Sequence
+from http import HTTPStatus
+from typing import Any, Final, NamedTuple
+
+from .client import Client, RequestError, Response, StatusError, error_context
+
+_MAX_OPERATIONS: Final = 64
+"""Limit of Consul 1.8. Later releases allow more."""
+_MAX_BODY_BYTES: Final = 512 * 1024
+"""Default of `limits.txn_max_req_len`."""
+
+
+class KeyChange(NamedTuple):
+    """New content of a key. `value` None deletes the key."""
+
+    key: str
+    flags: int = 0
+    value: bytes | None = None
+
+
+def key_path(key: str) -> str:
+    return f"/v1/kv/{key}"
+
+
+def decode_value(pair: dict[str, Any]) -> bytes:
+    return base64.b64decode(pair["Value"] or "")
+
+
+def read_pairs(client: Client, prefix: str) -> list[dict[str, Any]]:
+    return decode_pairs(client.get(key_path(prefix), {"recurse": True}, accept=(200, 404)))
+
+
+def decode_pairs(response: Response) -> list[dict[str, Any]]:
+    pairs: list[dict[str, Any]] = response.json() if response.status == 200 else []
+    return pairs
+
+
+def write_changes(client: Client, changes: Iterable[KeyChange]) -> Iterator[Sequence[KeyChange]]:
+    """Write changes in order, and yield each batch when it is stored. Raises `CommandError` at the first key that fails."""
+    for batch in _split_into_batches(changes):
+        yield from _write_batch(client, batch)
+
+
+def _split_into_batches(changes: Iterable[KeyChange]) -> Iterator[list[KeyChange]]:
+    batch: list[KeyChange] = []
+    batch_bytes = 0
+    for change in changes:
+        size = len(_encode_transaction([change]))
+        if batch and (len(batch) == _MAX_OPERATIONS or batch_bytes + size > _MAX_BODY_BYTES):
+            yield batch
+            batch, batch_bytes = [], 0
+        batch.append(change)
+        batch_bytes += size
+    if batch:
+        yield batch
+
+
+def _encode_transaction(changes: Iterable[KeyChange]) -> bytes:
+    return json.dumps([{"KV": _build_operation(change)} for change in changes]).encode()
+
+
+def _build_operation(change: KeyChange) -> dict[str, object]:
+    if change.value is None:
+        return {"Verb": "delete", "Key": change.key}
+    return {"Verb": "set", "Key": change.key, "Flags": change.flags, "Value": base64.b64encode(change.value).decode() or None}
+
+
+def _write_batch(client: Client, batch: Sequence[KeyChange]) -> Iterator[Sequence[KeyChange]]:
+    try:
+        client.put("/v1/txn", _encode_transaction(batch))
+    except RequestError as error:
+        if len(batch) > 1 and isinstance(error, StatusError) and error.status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
+            middle = len(batch) // 2
+            yield from _write_batch(client, batch[:middle])
+            yield from _write_batch(client, batch[middle:])
+        else:
+            yield from _write_separately(client, batch)
+    else:
+        yield batch
+
+
+def _write_separately(client: Client, batch: Sequence[KeyChange]) -> Iterator[Sequence[KeyChange]]:
+    """Send one request for each key. This identifies a refused key, and stores values that are too large in base64."""
+    for change in batch:
+        with error_context(f"Error! Failed writing data for key {change.key}"):
+            if change.value is None:
+                client.delete(key_path(change.key))
+            else:
+                client.put(key_path(change.key), change.value, {"flags": change.flags or None})
+        yield [change]
