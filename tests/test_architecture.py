@@ -44,7 +44,7 @@ PACKAGES: dict[str, set[str]] = {
         "server", "state", "storage", "tasks", "telemetry", "transport", "watches", "wire", "lazy_imports", "config_entries",
         "external_checks",
     },
-    "cli": {"acl", "config", "consul_snapshot", "daemon", "gossip", "local", "membership", "model", "server", "wire"},
+    "cli": {"acl", "config", "consul_snapshot", "daemon", "gossip", "local", "membership", "model", "server", "state", "wire"},
     "lazy_imports": set(),
     "tasks": set(),
     "testing": set(),

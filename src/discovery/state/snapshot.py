@@ -218,6 +218,17 @@ def iterate_sorted(keys: Iterable[Any]) -> Iterator[Any]:
     return iter(batches[0]) if len(batches) == 1 else merge(*batches)
 
 
+def read_rows(chunks: Iterable[bytes]) -> Iterator[tuple[str, list[Any]]]:
+    """Yield batches of rows with the name of their section, without building a store. Raises `InvalidSnapshot`."""
+    batches: list[tuple[str, list[Any]]] = []
+    reader = SnapshotReader(lambda section, rows: batches.append((section, rows)))
+    for chunk in chunks:
+        for _ in reader.feed(chunk):
+            yield from batches
+            batches.clear()
+    reader.finish()
+
+
 class SnapshotReader:
     """Incremental decoder. It calls `load_rows` with a section name and rows, which may raise `InvalidSnapshot`."""
 

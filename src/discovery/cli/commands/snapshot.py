@@ -11,7 +11,7 @@ from discovery.cli.action import Action, Group
 from discovery.cli.client import create_client, error_context
 from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError, format_file_error
-from discovery.cli.flags import Arguments
+from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import FORMAT, format_fields, print_result
 from discovery.cli.terminal import Progress
 from discovery.cli.values import require_arguments
@@ -89,6 +89,18 @@ def _verify(archive: BinaryIO) -> ArchiveMeta:
 def _restore(args: Arguments) -> None:
     require_arguments(1, args.positional, _MISSING_FILE)
     name = args.positional[0]
+    if args.texts("only"):
+        from discovery.cli.key_restore import restore_keys
+
+        with _open(name) as archive, error_context("Error restoring keys"):
+            restore_keys(args, archive)
+    elif args.flag("dry-run"):
+        raise CommandError('-dry-run requires -only. Use "snapshot inspect" to verify a whole snapshot.')
+    else:
+        _restore_all(args, name)
+
+
+def _restore_all(args: Arguments, name: str) -> None:
     with _open(name) as archive, error_context("Error restoring snapshot"):
         with Progress("Restoring snapshot", "bytes sent", os.fstat(archive.fileno()).st_size) as progress:
             create_client(args).with_progress(progress.advance).put("/v1/snapshot", archive)
@@ -111,7 +123,18 @@ SNAPSHOT: Final = Group(
             "snapshot restore [options] FILE",
             "Replaces the state of the servers with a snapshot",
             _restore,
-            (*SERVER_FLAGS, FORMAT),
+            (
+                *SERVER_FLAGS,
+                FORMAT,
+                Flag(
+                    "only",
+                    FlagType.LIST,
+                    "Prefix of the keys to restore. Keys with this prefix that the snapshot lacks are deleted. "
+                    "All other data remains. May be repeated.",
+                    metavar="kv/prefix",
+                ),
+                Flag("dry-run", FlagType.BOOL, "Whether to list the changes of -only without making them."),
+            ),
         ),
         "inspect": Action(
             "snapshot inspect [options] FILE",

@@ -1,0 +1,54 @@
+"""`snapshot restore -only` with real agents."""
+
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from tests.cluster.agents import HTTP_PORT, Agent
+from tests.peers.test_consul import ConsulAgent, run_agent
+from tests.transport.peers import needs
+
+from .programs import run_in_process
+
+
+@pytest.mark.parametrize("kind", [Agent, pytest.param(ConsulAgent, marks=needs("consul"))])
+def test_partial_restore_changes_only_the_prefix(tmp_path: Path, kind: type[Agent]) -> None:
+    with run_agent(kind(tmp_path, "node", "-server", "-bootstrap")) as agent:
+        run = partial(run_in_process, address=f"{agent.address}:{HTTP_PORT}", variables={}, folder=tmp_path)
+        for key in ("app/changed", "app/flags?flags=7", "app/same", "apple"):
+            agent.put(key, b"old")
+        agent.put("app/empty", b"")
+        saved = run("kv", "export", "app/")
+        assert run("snapshot", "save", "file").code == 0
+        for key in ("app/changed", "app/new", "apple"):
+            agent.put(key, b"new")
+        agent.put("app/flags", b"old")
+        agent.http("DELETE", "/v1/kv/app/empty")
+
+        assert "Would delete: app/new\n" in run("snapshot", "restore", "-only=kv/app/", "-dry-run", "file").out
+        assert agent.get("app/new") == b"new"
+        assert run("snapshot", "restore", "-only", "kv/app/", "file").out == "Restored keys: 3 written, 1 deleted, 1 unchanged\n"
+        assert (run("kv", "export", "app/"), agent.get("apple")) == (saved, b"new")
+
+
+@pytest.mark.parametrize(
+    ("arguments", "error"),
+    [
+        ("-only= file", "expected kv/PREFIX"),
+        ("-only=app/ file", "expected kv/PREFIX"),
+        ("-only=kv/a -only=kv/b file", 'no keys that begin with "b"'),
+        ("-only=kv/ damaged", "Error verifying snapshot"),
+        ("-dry-run file", "requires -only"),
+        ("file -only=kv/a", "Too many arguments"),
+    ],
+)
+def test_refused_restore_changes_nothing(agent: Agent, address: str, tmp_path: Path, arguments: str, error: str) -> None:
+    agent.put("a", b"old")
+    _, _, archive = agent.exchange("GET", "/v1/snapshot")
+    (tmp_path / "file").write_bytes(archive)
+    (tmp_path / "damaged").write_bytes(archive[:-1])
+    agent.put("a", b"new")
+    result = run_in_process("snapshot", "restore", *arguments.split(), address=address, variables={}, folder=tmp_path)
+    assert error in result.err
+    assert (result.code, agent.get("a")) == (1, b"new")
