@@ -5,11 +5,13 @@ import secrets
 from typing import Any, Final
 
 from discovery.cli.action import Action
-from discovery.cli.client import Client, create_client, error_context
+from discovery.cli.client import Client, RequestError, create_client, error_context
 from discovery.cli.endpoint import AGENT_FLAGS
 from discovery.cli.errors import CommandError, UsageError
+from discovery.cli.failed_members import find_failed_members
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import FORMAT, is_json, print_json, print_result
+from discovery.cli.terminal import Progress
 
 _KEY_BYTES: Final = 32
 _MAX_RELAYS: Final = 5
@@ -24,9 +26,48 @@ _PROGRESS_TEXTS: Final = {
 }
 
 
+def _create_key() -> str:
+    return base64.b64encode(secrets.token_bytes(_KEY_BYTES)).decode()
+
+
 def _generate_key(args: Arguments) -> None:
-    key = base64.b64encode(secrets.token_bytes(_KEY_BYTES)).decode()
+    key = _create_key()
     print_result(args, key, {"Key": key})
+
+
+def _run(args: Arguments) -> int:
+    # Consul's actions are flags, so this command cannot be a group.
+    if args.positional[:1] == ("rotate",):
+        return _ROTATE([*(f"-{name}={text}" for name, text in args.raw_flags), *args.positional[1:]])
+    _run_action(args)
+    return 0
+
+
+def _rotate(args: Arguments) -> None:
+    if args.positional:
+        raise CommandError(f"Too many arguments (expected 0, got {len(args.positional)})")
+    client, params, new_key = create_client(args), _build_relay_params(args), _create_key()
+    with Progress("Rotating the key") as progress:
+        with error_context("Rotation not started"):
+            old_keys = sorted({key for pool in client.get(_PATH, params).json() for key in pool["Keys"]})
+        for action, key in (("install", new_key), ("use", new_key), *(("remove", key) for key in old_keys)):
+            if not is_json(args):
+                progress.print(_PROGRESS_TEXTS[action])
+            _run_rotation_step(client, action, key, params)
+    print_result(args, f'All members use the new key. Set "encrypt" in their configuration to:\n{new_key}', {"Key": new_key})
+
+
+def _run_rotation_step(client: Client, action: str, key: str, params: dict[str, str]) -> None:
+    try:
+        # Keyring operations ignore failed members, which could not join again without the new key.
+        if failed := find_failed_members(client):
+            raise RequestError(f"failed members cannot confirm it: {', '.join(failed)}")
+        _change_keys(client, action, key, params)
+    except RequestError as error:
+        raise CommandError(
+            f'Rotation stopped at the step "{action}": {error}\nThe old key may still be valid. Start any failed members or '
+            'remove them with "force-leave", and run "keyring rotate" again.'
+        ) from None
 
 
 def _run_action(args: Arguments) -> None:
@@ -52,13 +93,18 @@ def _find_action(args: Arguments) -> str:
     return chosen[0]
 
 
-def _build_params(args: Arguments, action: str) -> dict[str, str]:
+def _build_relay_params(args: Arguments) -> dict[str, str]:
     relays = args.number("relay-factor")
     if not 0 <= relays <= _MAX_RELAYS:
         raise CommandError(f"Error parsing relay factor: Relay factor must be in range: [0, {_MAX_RELAYS}]")
+    return {"relay-factor": str(relays or "")}
+
+
+def _build_params(args: Arguments, action: str) -> dict[str, str]:
+    params = _build_relay_params(args)
     if args.flag("local-only") and not action.startswith("list"):
         raise CommandError("Error validating local-only: local-only can only be set for list requests")
-    return {"relay-factor": str(relays or ""), "local-only": "true" if args.flag("local-only") else ""}
+    return params | {"local-only": "true" if args.flag("local-only") else ""}
 
 
 def _change_keys(client: Client, action: str, key: str, params: dict[str, str]) -> None:
@@ -81,10 +127,19 @@ def _show_keys(args: Arguments, pools: list[dict[str, Any]], keys: str) -> None:
 
 KEYGEN: Final = Action("keygen [options]", "Generates a gossip encryption key", _generate_key, (FORMAT,))
 
+_RELAY_FACTOR: Final = Flag("relay-factor", FlagType.INT, "Number of additional nodes that relay each response, 0 to 5.")
+_ROTATE_HELP: Final = (
+    '"keyring rotate" generates a key, installs it, makes it the primary key, and removes all other keys. '
+    "It stops if a member has failed or does not confirm a step, and can be repeated."
+)
+_ROTATE: Final = Action(
+    "keyring rotate [options]", "Replaces the gossip encryption key", _rotate, (*AGENT_FLAGS, FORMAT, _RELAY_FACTOR), _ROTATE_HELP
+)
+
 KEYRING: Final = Action(
-    "keyring [options]",
+    "keyring [options] [rotate]",
     "Manages the gossip encryption keys of all agents in the LAN and WAN pools",
-    _run_action,
+    _run,
     (
         *AGENT_FLAGS,
         FORMAT,
@@ -93,7 +148,8 @@ KEYRING: Final = Action(
         Flag("install", help="New key to install. It encrypts messages only after -use."),
         Flag("use", help="Installed key that becomes the primary key, which encrypts messages."),
         Flag("remove", help="Key to remove. It must not be the primary key."),
-        Flag("relay-factor", FlagType.INT, "Number of additional nodes that relay each response, 0 to 5."),
+        _RELAY_FACTOR,
         Flag("local-only", FlagType.BOOL, "Whether -list shows only the keyring of this agent."),
     ),
+    _ROTATE_HELP,
 )

@@ -1,0 +1,55 @@
+"""`keyring rotate`."""
+
+import base64
+import json
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from tests.cli.programs import FakeAgent, run_in_process
+from tests.cluster.agents import HTTP_PORT, Cluster, running, until
+
+OLD_KEY = base64.b64encode(bytes(range(32))).decode()
+PATH = "/v1/operator/keyring"
+run = partial(run_in_process, address="", variables={})
+
+
+def test_rotation_replaces_the_key_unless_a_member_is_down(tmp_path: Path) -> None:
+    with running(Cluster(tmp_path, 1, clients=1, flags=[f"-encrypt={OLD_KEY}"])) as cluster:
+        server, client = cluster.agents
+        result = run("keyring", "-format=json", "rotate", f"-http-addr={client.address}:{HTTP_PORT}")
+        key = json.loads(result.out)["Key"]
+        assert key != OLD_KEY
+        assert [json.loads(file.read_text()) for file in tmp_path.rglob("*.keyring")] == [[key]] * 3
+
+        client.kill()
+        address = f"{server.address}:{HTTP_PORT}"
+        until(lambda: "failed" in run("members", address=address).out, "the failure of the client")
+        result = run("keyring", "rotate", address=address)
+        assert (result.code, client.name in result.err) == (1, True)
+        assert [list(pool["Keys"]) for pool in server.http("GET", PATH)] == [[key]] * 2
+
+
+@pytest.fixture
+def two_datacenters(fake_agent: FakeAgent) -> FakeAgent:
+    fake_agent.set_response("GET /v1/agent/members", [{"Name": "a", "Status": 1, "Tags": {"dc": "dc1"}}])
+    fake_agent.set_response("GET /v1/catalog/datacenters", ["dc1", "dc2"])
+    fake_agent.set_response("GET /v1/health/state/critical?dc=dc2", [])
+    for method in ("GET", "POST", "PUT", "DELETE"):
+        fake_agent.set_response(f"{method} {PATH}", [{"Keys": {OLD_KEY: 2}}])
+    return fake_agent
+
+
+@pytest.mark.parametrize("method", ["GET", "POST", "PUT", "DELETE"])
+def test_rotation_stops_at_an_unconfirmed_step(two_datacenters: FakeAgent, method: str) -> None:
+    two_datacenters.set_response(f"{method} {PATH}", b"1/2 nodes reported success", 500)
+    result = run("keyring", "rotate", address=two_datacenters.address)
+    assert "1/2 nodes" in result.err
+    assert (result.code, two_datacenters.request_lines[-1]) == (1, f"{method} {PATH}")
+
+
+def test_failed_member_of_another_datacenter_prevents_the_rotation(two_datacenters: FakeAgent) -> None:
+    two_datacenters.set_response("GET /v1/health/state/critical?dc=dc2", [{"Node": "b", "CheckID": "serfHealth"}])
+    assert "b in dc2" in run("keyring", "rotate", address=two_datacenters.address).err
+    assert all(line.startswith("GET") for line in two_datacenters.request_lines)
