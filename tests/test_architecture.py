@@ -33,6 +33,7 @@ PACKAGES: dict[str, set[str]] = {
     "http": {
         "acl", "config_entries", "connect", "filters", "lazy_imports", "listeners", "model", "profiling", "telemetry", "tasks",
     },
+    "backups": {"config", "local", "model", "state", "storage", "telemetry", "wire"},
     "profiling": {"model", "tasks"},
     "watches": {"config", "lazy_imports", "local", "model", "telemetry", "tasks"},
     "external_checks": {"acl", "config", "local", "model", "telemetry", "tasks"},
@@ -43,6 +44,7 @@ PACKAGES: dict[str, set[str]] = {
         "acl", "cloud", "config", "connect", "dns", "gossip", "grpc", "http", "listeners", "local", "membership", "model", "raft",
         "server", "state", "storage", "tasks", "telemetry", "transport", "watches", "wire", "lazy_imports", "config_entries",
         "external_checks",
+        "backups",
     },
     "cli": {"acl", "config", "consul_snapshot", "daemon", "gossip", "local", "membership", "model", "server", "state", "wire"},
     "lazy_imports": set(),

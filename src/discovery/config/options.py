@@ -286,6 +286,21 @@ class Audit(Section, frozen=True, kw_only=True):
     sink: dict[str, object] = {}
 
 
+class Backup(Section, frozen=True, kw_only=True):
+    """Scheduled backups of a server."""
+
+    directory: str = ""
+    """Directory for the files. Empty: no backups."""
+    interval: Seconds = 3600.0
+    """Time between two backups."""
+    retain: int = 30
+    """Number of backups that remain. 0: all."""
+    args: tuple[str, ...] = ()
+    """Command that runs after each backup, with the path of the file in `DISCOVERY_BACKUP_FILE`."""
+    timeout: Seconds = 600.0
+    """Time after which the command is killed."""
+
+
 class ConfigEntries(Section, frozen=True, kw_only=True):
     bootstrap: Annotated[tuple[dict[str, object], ...], ValueType.OBJECTS] = ()
     """Configuration entries that the leader creates if they do not exist."""
@@ -435,6 +450,7 @@ class Options(Section, frozen=True, kw_only=True):
     syslog_facility: str = "LOCAL0"
     telemetry: Telemetry = Telemetry()
     audit: Audit = Audit()
+    backup: Backup = Backup()
 
     acl: Acl = Acl()
     auto_encrypt: AutoEncrypt = AutoEncrypt()

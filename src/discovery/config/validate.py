@@ -48,9 +48,10 @@ _NOT_NEGATIVE: Final = (
     "autopilot.max_trailing_logs", "autopilot.min_quorum", "bootstrap_expect", "dns_config.a_record_limit",
     "dns_config.soa.expire", "dns_config.soa.min_ttl", "dns_config.soa.refresh", "dns_config.soa.retry",
     "dns_config.udp_answer_limit", "limits.kv_max_value_size", "limits.txn_max_req_len", "raft_snapshot_threshold",
-    "raft_trailing_logs", "retry_max", "retry_max_wan",
+    "raft_trailing_logs", "retry_max", "retry_max_wan", "backup.retain",
 )  # fmt: skip
 _POSITIVE: Final = (
+    "backup.timeout",
     "dns_config.recursor_timeout",
     "retry_interval",
     "retry_interval_wan",
@@ -188,6 +189,9 @@ def _validate_numbers(settings: Settings, errors: ErrorCollector) -> None:
             f"performance.raft_multiplier cannot be {multiplier}. Must be between 1 and {_MAX_RAFT_MULTIPLIER}",
             "performance.raft_multiplier",
         )
+    backup_interval = _get_setting(settings, "backup.interval", 1.0)
+    if isinstance(backup_interval, float) and 0 <= backup_interval < 1:
+        errors.add("backup.interval cannot be less than 1s. To turn backups off, remove backup.directory", "backup.interval")
     output_size = _get_setting(settings, "check_output_max_size", 1)
     if isinstance(output_size, int) and output_size < 1:
         errors.add(

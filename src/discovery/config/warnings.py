@@ -28,6 +28,7 @@ def find_warnings(options: Options, settings: Settings) -> Iterator[str]:
     yield from _check_server_count(options, settings)
     if options.config_entries.bootstrap and not options.server:
         yield "config_entries.bootstrap has no effect on a client agent. Move it to the configuration of the servers."
+    yield from _check_backup(options, settings)
     yield from _check_client_interfaces(options)
     yield from check_gossip_encryption(options)
     yield from _check_server_names(options)
@@ -43,6 +44,15 @@ def find_deprecation_warnings(settings: Settings) -> Iterator[str]:
             yield f"The '{key}' field is deprecated. Use the '{DEPRECATED_KEYS[key]}' field instead. ({setting.location})"
     if _REMOVED_KEY in settings:
         yield f'config key "{_REMOVED_KEY}" is deprecated and should be removed ({settings[_REMOVED_KEY].location})'
+
+
+def _check_backup(options: Options, settings: Settings) -> Iterator[str]:
+    if not any(key.startswith("backup.") for key in settings):
+        return
+    if not options.server:
+        yield "backup has no effect on a client agent. Move it to the configuration of the servers."
+    elif not options.backup.directory:
+        yield "backup has no effect without backup.directory. Set it to turn backups on."
 
 
 def _check_node_name(name: str) -> Iterator[str]:

@@ -10,6 +10,7 @@ from typing import Final
 from discovery.acl.resolver import Identities
 from discovery.acl.settings import AccessOptions
 from discovery.config.options import Options
+from discovery.lazy_imports import load_module
 from discovery.model.delegate import Delegate, DirectKeys, WatchedReply
 from discovery.model.identifiers import join_host_port
 from discovery.model.methods import Method, Reply, Request
@@ -19,7 +20,7 @@ from discovery.server.endpoints.datacenters import WanPool
 from discovery.server.replication.raft_node import Storage
 from discovery.server.request_limits import LimitedDelegate
 from discovery.server.server import Gossip, Server
-from discovery.tasks import join_in_steps
+from discovery.tasks import BackgroundTasks, join_in_steps
 from discovery.telemetry import Metrics
 from discovery.transport.tls import Tls
 
@@ -56,6 +57,8 @@ class ServerMode:
     ) -> None:
         self._options = options
         self._gossip = gossip
+        self._metrics = metrics
+        self._tasks = BackgroundTasks()
         self._server = Server(
             settings.server_options(options, node_id, directory, access),
             storage,
@@ -146,8 +149,21 @@ class ServerMode:
         options = self._options
         with opening(f"RPC on {join_host_port(options.bind_addr, options.ports.server)}"):
             await self._server.start()
+        if options.backup.directory:
+            self._tasks.spawn(self._run_backups())
+
+    async def _run_backups(self) -> None:
+        await load_module("discovery.backups.schedule")
+        from discovery.backups.schedule import BackupSchedule
+
+        options, server = self._options, self._server
+        owner = f"{options.datacenter}-{options.node_name}"
+        await BackupSchedule(
+            options.backup, owner, self._metrics, is_current=server.confirm_consistency, save=server.save_backup
+        ).run()
 
     async def stop(self) -> None:
+        await self._tasks.cancel_all()
         await self._consul_servers.stop()
         await self._server.finish_calls()
         await self._server.stop()

@@ -577,6 +577,11 @@ class Server:
     async def save_snapshot(self, *, datacenter: str, token: str, stale: bool) -> tuple[bytes, QueryMeta]:
         return await self._archive.save(datacenter=datacenter, token=token, stale=stale)
 
+    async def save_backup(self) -> bytes:
+        """Return an archive of the state of this server without requiring a token. Never call this for a client."""
+        data, _ = await self._archive.save_own_state()
+        return data
+
     async def restore_snapshot(self, archive: AsyncIterable[bytes], *, datacenter: str, token: str) -> None:
         await self._archive.restore(archive, datacenter=datacenter, token=token)
 

@@ -70,10 +70,14 @@ class SnapshotArchive:
                 return await as_discovery_errors(call)
             await self._replica.read_barrier()
         await self._require_permission(token)
-        async with self._save_lock:
-            return await self._save_own_state()
+        return await self.save_own_state()
 
-    async def _save_own_state(self) -> tuple[bytes, QueryMeta]:
+    async def save_own_state(self) -> tuple[bytes, QueryMeta]:
+        """Return an archive of the state of this server. The caller checks permissions and consistency."""
+        async with self._save_lock:
+            return await self._create_archive()
+
+    async def _create_archive(self) -> tuple[bytes, QueryMeta]:
         snapshot, index, chunks = await self._snapshots.capture()
         state = await asyncio.to_thread(b"".join, chunks)
         servers = [

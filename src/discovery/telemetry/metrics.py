@@ -244,6 +244,10 @@ class Metrics:
         """Gauges by the file and the subject of a certificate."""
         text, labels = "Days until a certificate expires", ("file", "subject")
         self._series.append(_Series("tls.certificate.days_left", "gauge", text, labels, self.certificate_days_left.items))
+        self.backup_last_saved = self._gauge("backup.last_saved", "Unix time of the newest backup")
+        self.backup_size_bytes = self._gauge("backup.size_bytes", "Size of the newest backup")
+        self.backup_overdue_seconds = self._gauge("backup.overdue_seconds", "Time since the next backup became due")
+        self.backup_consecutive_failures = self._gauge("backup.consecutive_failures", "Failed backups since the last success")
         self.loop_lag = self._sample("runtime.loop_lag", "Delay of the event loop")
         self.loop_delays = Delays()
         self._gauge("runtime.alloc_bytes", "Resident memory").read = _resident_bytes

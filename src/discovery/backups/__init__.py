@@ -1,0 +1,1 @@
+"""Scheduled backups of a server. `schedule.BackupSchedule` is the interface."""

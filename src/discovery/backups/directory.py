@@ -1,0 +1,76 @@
+"""Backup files of one server. All operations block, and raise `OSError`."""
+
+import os
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Final, NamedTuple
+from urllib.parse import quote
+
+from discovery.state.snapshot import read_rows
+from discovery.storage.files import fsync_dir, make_directory
+from discovery.wire import archive
+
+_TIME_FORMAT: Final = "%Y%m%dT%H%M%SZ"
+_TIME_PATTERN: Final = f"{'[0-9]' * 8}T{'[0-9]' * 6}Z"
+
+
+class BackupFile(NamedTuple):
+    path: Path
+    saved_at: float
+    """Unix time."""
+    size_bytes: int
+
+
+class BackupDirectory:
+    """Directory that may also contain other files, including the backups of other servers. `owner` begins our file names."""
+
+    def __init__(self, path: Path, owner: str) -> None:
+        self._path = path.absolute()
+        self._owner = quote(owner, safe="")
+
+    def find_newest(self) -> BackupFile | None:
+        paths = self._list()
+        return _describe(paths[-1]) if paths else None
+
+    def add(self, data: bytes) -> BackupFile:
+        """Store an archive durably. Raises `RequestFailed` if the written file is invalid, and then leaves no file."""
+        make_directory(self._path)
+        path = self._path / f"{self._owner}-{datetime.now(UTC):{_TIME_FORMAT}}.snap"
+        temporary = self._path / f".{self._owner}.unverified"
+        temporary.unlink(missing_ok=True)
+        try:
+            with os.fdopen(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
+                file.write(data)
+                file.flush()
+                os.fsync(file.fileno())
+            _verify(temporary)
+            temporary.replace(path)
+        finally:
+            temporary.unlink(missing_ok=True)
+        fsync_dir(self._path)
+        return _describe(path)
+
+    def delete_old(self, retain: int, newest: Path) -> None:
+        """Delete all but `retain` backups, or none if it is 0. `newest` remains even if the clock was set back."""
+        if retain:
+            others = [path for path in reversed(self._list()) if path != newest]
+            for path in others[retain - 1 :]:
+                path.unlink(missing_ok=True)
+
+    def _list(self) -> list[Path]:
+        """Return our backups, the oldest first."""
+        return sorted(self._path.glob(f"{self._owner}-{_TIME_PATTERN}.snap"))
+
+
+def _describe(path: Path) -> BackupFile:
+    status = path.stat()
+    return BackupFile(path, status.st_mtime, status.st_size)
+
+
+def _verify(path: Path) -> None:
+    """Check the checksums and decode all rows. Loading them into a store would double the memory of the server."""
+    with path.open("rb") as file:
+        archive.verify(file)
+        file.seek(0)
+        for _ in read_rows(archive.read_state(file)):
+            pass

@@ -1,0 +1,124 @@
+"""Loop that saves backups, deletes old ones, and runs the operator's command."""
+
+import asyncio
+import logging
+import os
+import time
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import Final
+
+from discovery.config.options import Backup
+from discovery.local.checks.program import ProgramTimeout, run_program
+from discovery.model.errors import DiscoveryError
+from discovery.telemetry import Metrics, fields
+
+from .directory import BackupDirectory, BackupFile
+
+_log = logging.getLogger(__name__)
+
+_FILE_VARIABLE: Final = "DISCOVERY_BACKUP_FILE"
+_OUTPUT_BYTES: Final = 4096
+_RETRY_SECONDS: Final = 60.0
+_LEADER_POLL_SECONDS: Final = 1.0
+
+
+class BackupSchedule:
+    """Backups of the server `owner`. `save` returns an archive of its state, and `is_current` whether that has all writes."""
+
+    def __init__(
+        self,
+        options: Backup,
+        owner: str,
+        metrics: Metrics,
+        *,
+        is_current: Callable[[], Awaitable[bool]],
+        save: Callable[[], Awaitable[bytes]],
+    ) -> None:
+        self._options = options
+        self._directory = BackupDirectory(Path(options.directory), owner)
+        self._metrics = metrics
+        self._is_current = is_current
+        self._save = save
+        self._due_at = time.monotonic()
+        metrics.backup_overdue_seconds.read = lambda: max(0.0, time.monotonic() - self._due_at)
+        metrics.backup_consecutive_failures.set(0)
+
+    async def run(self) -> None:
+        """Make backups until cancelled."""
+        await self._resume()
+        while True:
+            await asyncio.sleep(self._due_at - time.monotonic())
+            try:
+                await self._back_up()
+            except (OSError, DiscoveryError) as error:
+                self._count_failure()
+                pause = min(self._options.interval, _RETRY_SECONDS)
+                _log.error("backup failed, will retry", extra=fields(error=error, retry_seconds=pause))
+                await asyncio.sleep(pause)
+
+    async def _resume(self) -> None:
+        """Continue from the newest file, so that frequent restarts neither prevent backups nor replace all old ones."""
+        try:
+            newest = await asyncio.to_thread(self._directory.find_newest)
+        except OSError as error:
+            _log.warning("earlier backups cannot be read, making a new one", extra=fields(error=error))
+            return
+        if newest is not None:
+            self._record(newest, age_seconds=max(0.0, time.time() - newest.saved_at))
+
+    async def _back_up(self) -> None:
+        await self._wait_until_current()
+        file = await asyncio.to_thread(self._directory.add, await self._save())
+        self._record(file, age_seconds=0.0)
+        _log.info("backup saved and verified", extra=fields(file=file.path, bytes=file.size_bytes))
+        if all([await self._delete_old(file), await self._run_command(file)]):
+            self._metrics.backup_consecutive_failures.set(0)
+        else:
+            self._count_failure()
+
+    async def _wait_until_current(self) -> None:
+        """Prevent that a new or isolated server replaces good backups by its outdated state."""
+        if await self._is_current():
+            return
+        _log.info("backup waits until a leader confirms that this server is up to date")
+        while True:
+            await asyncio.sleep(_LEADER_POLL_SECONDS)
+            if await self._is_current():
+                return
+
+    async def _delete_old(self, newest: BackupFile) -> bool:
+        """Apply `retain`, and return whether that succeeded."""
+        try:
+            await asyncio.to_thread(self._directory.delete_old, self._options.retain, newest.path)
+        except OSError as error:
+            _log.error("old backup not deleted, will retry after the next backup", extra=fields(error=error))
+            return False
+        return True
+
+    async def _run_command(self, file: BackupFile) -> bool:
+        """Run the command if there is one. Return False if it failed."""
+        if not self._options.args:
+            return True
+        environment = {**os.environ, _FILE_VARIABLE: str(file.path)}
+        try:
+            code, output = await run_program(self._options.args, self._options.timeout, _OUTPUT_BYTES, environment=environment)
+        except ProgramTimeout as timeout:
+            reason = f"killed after backup.timeout, output: {timeout.output.captured()}"
+        except (OSError, ValueError) as error:
+            reason = f"cannot start {self._options.args[0]}: {error}"
+        else:
+            if code == 0:
+                return True
+            reason = f"exit status {code}, output: {output.captured()}"
+        _log.error("backup command failed, will run again for the next backup", extra=fields(file=file.path, error=reason))
+        return False
+
+    def _record(self, file: BackupFile, *, age_seconds: float) -> None:
+        self._due_at = time.monotonic() - age_seconds + self._options.interval
+        self._metrics.backup_last_saved.set(file.saved_at)
+        self._metrics.backup_size_bytes.set(file.size_bytes)
+
+    def _count_failure(self) -> None:
+        failures = self._metrics.backup_consecutive_failures
+        failures.set(failures.value + 1)
