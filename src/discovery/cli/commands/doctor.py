@@ -1,5 +1,6 @@
 """`doctor`: problems of an agent and its cluster, and what to do about them."""
 
+import sys
 from collections import Counter
 from typing import Final
 
@@ -9,14 +10,17 @@ from discovery.cli.doctor.findings import Level
 from discovery.cli.doctor.target import TARGET_FLAGS, Target
 from discovery.cli.flags import Arguments
 from discovery.cli.output import FORMAT, escape_unprintable, print_result
+from discovery.cli.terminal import Colour, Progress, colourize
 
 _ERRORS_EXIT_CODE: Final = 2
 _LEVEL_WIDTH: Final = 9
 _TOPIC_WIDTH: Final = 15
+_COLOURS: Final = {Level.OK: Colour.GREEN, Level.SKIPPED: Colour.FAINT, Level.WARNING: Colour.YELLOW, Level.ERROR: Colour.RED}
 
 
 def _diagnose(args: Arguments) -> int:
-    findings = examine(Target(args))
+    with Progress("Examining the agent"):
+        findings = examine(Target(args))
     counts = Counter(finding["Level"] for finding in findings)
     summary = f"Errors: {counts[Level.ERROR]}. Warnings: {counts[Level.WARNING]}. Skipped: {counts[Level.SKIPPED]}."
     print_result(args, "\n".join([*map(_format_finding, findings), "", summary]), findings)
@@ -25,7 +29,7 @@ def _diagnose(args: Arguments) -> int:
 
 def _format_finding(finding: dict[str, str]) -> str:
     lines = [escape_unprintable(line.strip()) for line in (*finding["Text"].splitlines(), finding["Action"]) if line.strip()]
-    level = finding["Level"].ljust(_LEVEL_WIDTH)
+    level = colourize(finding["Level"].ljust(_LEVEL_WIDTH), _COLOURS[Level(finding["Level"])], sys.stdout)
     return level + finding["Topic"].ljust(_TOPIC_WIDTH) + ("\n" + " " * (_LEVEL_WIDTH + _TOPIC_WIDTH)).join(lines)
 
 
