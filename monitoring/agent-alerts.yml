@@ -111,3 +111,19 @@ groups:
     annotations:
       summary: The agent uses more than 80% of its file descriptors
       description: Raise the limit for open files, or find the client that leaves connections open.
+  - alert: DiscoveryBackupFailing
+    expr: '{__name__=~"consul_(.+_)?backup_consecutive_failures"} > 0'
+    for: 5m
+    labels:
+      severity: warning
+    annotations:
+      summary: The last backup or its command has failed
+      description: Read the log of the server, and check the backup directory and the command.
+  - alert: DiscoveryBackupOverdue
+    expr: '{__name__=~"consul_(.+_)?backup_overdue_seconds"} > 900'
+    for: 5m
+    labels:
+      severity: warning
+    annotations:
+      summary: A backup is more than 15 minutes late
+      description: Check that the server has a leader, and read its log.

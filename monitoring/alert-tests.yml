@@ -272,3 +272,29 @@ tests:
     exp_samples:
     - labels: '{alertname="DiscoveryDescriptorsLow",instance="bad"}'
       value: 1
+- name: DiscoveryBackupFailing
+  interval: 1m
+  input_series:
+  - series: consul_backup_consecutive_failures{job="discovery",instance="bad"}
+    values: 1+0x30
+  - series: consul_backup_consecutive_failures{job="discovery",instance="good"}
+    values: 0+0x30
+  promql_expr_test:
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+    eval_time: 20m
+    exp_samples:
+    - labels: '{alertname="DiscoveryBackupFailing",instance="bad"}'
+      value: 1
+- name: DiscoveryBackupOverdue
+  interval: 1m
+  input_series:
+  - series: consul_backup_overdue_seconds{job="discovery",instance="bad"}
+    values: 1000+0x30
+  - series: consul_backup_overdue_seconds{job="discovery",instance="good"}
+    values: 0+0x30
+  promql_expr_test:
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+    eval_time: 20m
+    exp_samples:
+    - labels: '{alertname="DiscoveryBackupOverdue",instance="bad"}'
+      value: 1
