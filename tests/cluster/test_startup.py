@@ -50,7 +50,7 @@ def test_plain_agent_loads_only_listed_libraries(agent: Agent) -> None:
 def test_plain_agent_loads_no_watches_exporters_or_profilers(agent: Agent) -> None:
     assert "imported discovery.telemetry.metrics" in agent.log()
     assert not re.findall(
-        r"imported discovery\.(?:external_checks|watches|model\.watches|profiling|telemetry\.statsd)", agent.log()
+        r"imported discovery\.(?:backups|external_checks|watches|model\.watches|profiling|telemetry\.statsd)", agent.log()
     )
 
 
