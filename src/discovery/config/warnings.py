@@ -21,6 +21,9 @@ _DEPLOYMENT_TABLE: Final = "See https://www.consul.io/docs/internals/consensus.h
 _SUPPORTED_RAFT_PROTOCOL: Final = 3
 _REMOVED_KEY: Final = "acl_enforce_version_8"
 
+EXPECTED_SERVERS_NOTICE: Final = "bootstrap_expect > 0:"
+"""Start of a warning that correctly configured servers also print, as in Consul."""
+
 
 def find_warnings(options: Options, settings: Settings) -> Iterator[str]:
     """Yield the warnings about the complete configuration."""
@@ -84,7 +87,7 @@ def _check_server_count(options: Options, settings: Settings) -> Iterator[str]:
             f"tolerance. {_DEPLOYMENT_TABLE}"
         )
     if expect > 1:
-        yield f"bootstrap_expect > 0: expecting {expect} servers"
+        yield f"{EXPECTED_SERVERS_NOTICE} expecting {expect} servers"
 
 
 def _check_client_interfaces(options: Options) -> Iterator[str]:

@@ -83,6 +83,10 @@ def test_invalid_configuration_is_reported_with_its_line(tmp_path: Path, fake_ag
     assert "a.hcl:2" in result.out
 
 
+def test_three_expected_servers_get_no_warning(tmp_path: Path) -> None:
+    assert "warning configuration" not in examine(Agent(tmp_path, "new", "-server", "-bootstrap-expect=3"))
+
+
 def test_taken_ports_and_foreign_addresses_are_named(tmp_path: Path) -> None:
     agent = Agent(tmp_path, "new", "-server", "-serf-wan-bind=192.0.2.1")
     with socket.create_server((agent.address, SERVER_PORT)), socket.socket(type=socket.SOCK_DGRAM) as udp:

@@ -5,6 +5,7 @@ from pathlib import Path
 
 from discovery.cli.client import StatusError
 from discovery.config.tree import ConfigError
+from discovery.config.warnings import EXPECTED_SERVERS_NOTICE
 from discovery.daemon.certificate_monitor import WARNING_DAYS, Expiry, read_expiry
 from discovery.daemon.certificates import read_certificates
 
@@ -18,7 +19,8 @@ def check_configuration(target: Target) -> Findings:
     elif target.config:
         yield Finding(Level.OK, "The configuration is valid.")
         for warning in target.config.warnings:
-            yield Finding(Level.WARNING, warning, "Change the setting unless this is intended.")
+            if not warning.startswith(EXPECTED_SERVERS_NOTICE):
+                yield Finding(Level.WARNING, warning, "Change the setting unless this is intended.")
     else:
         yield Finding(Level.SKIPPED, "No configuration was given.", "Pass the options of the agent, such as -config-dir.")
 
