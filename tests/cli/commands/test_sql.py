@@ -47,7 +47,7 @@ def _data(agent: Agent) -> None:
 )
 def test_query_returns_rows(address: str, statement: str, rows: list) -> None:
     result = sql(address, "-format=json", statement)
-    assert (result.code, result.err) == (0, "")
+    assert result.code == 0, result.err
     assert [list(row.values()) for row in json.loads(result.out)] == rows
 
 
@@ -117,4 +117,4 @@ def test_invalid_statement_fails_before_any_request(fake_agent: FakeAgent, state
 
 
 def test_failed_request_names_the_table(address: str) -> None:
-    assert sql(address, "-datacenter=unknown", "SELECT * FROM nodes").err.startswith("Error reading the table nodes: ")
+    assert "Error reading the table nodes: " in sql(address, "-datacenter=unknown", "SELECT * FROM nodes").err

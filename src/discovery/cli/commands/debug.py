@@ -17,6 +17,7 @@ from discovery.cli.doctor.target import TARGET_FLAGS, Target
 from discovery.cli.errors import CommandError, format_file_error
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import FORMAT, escape_unprintable, print_result
+from discovery.cli.terminal import Progress
 from discovery.model.duration import Duration
 
 _EXTENSION: Final = ".tar.gz"
@@ -27,7 +28,7 @@ def _create_bundle(args: Arguments) -> None:
     seconds, interval_seconds = _read_seconds(args, "duration"), _read_seconds(args, "interval")
     recording = Recording(Target(args), captures, seconds, interval_seconds)
     try:
-        with subprocesses.raise_on_interrupt():
+        with subprocesses.raise_on_interrupt(), Progress("Recording"):
             print(f"Recording for {args.duration('duration')}. Press Ctrl-C to end it early.", file=sys.stderr)
             recording.run()
     except KeyboardInterrupt:

@@ -10,6 +10,7 @@ from typing import Final, NamedTuple
 
 from discovery.cli.client import error_context
 from discovery.cli.errors import CommandError
+from discovery.cli.terminal import Progress
 
 from .tables import TABLES, Source, Value, describe_tables
 
@@ -80,7 +81,7 @@ def _find_join_columns(statement: str) -> dict[str, set[str]]:
 
 def _fill_table(database: sqlite3.Connection, source: Source, name: str, columns: set[str]) -> None:
     table = TABLES[name]
-    with error_context(f"Error reading the table {name}"):
+    with error_context(f"Error reading the table {name}"), Progress(f"Reading the table {name}"):
         records = table.read(source, columns)
     getters = [column.get_value if key in columns else None for key, column in table.columns.items()]
     rows = ([get(record) if get else None for get in getters] for record in records)
