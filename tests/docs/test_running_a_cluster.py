@@ -1,0 +1,93 @@
+"""The commands of docs/running-a-cluster.md on fresh machines, from the installation to a restored backup.
+
+Each machine has its own network, host name and system folders. The folder `machine` has replacements for ssh, scp and systemctl.
+The machines cannot reach a package registry, so their pip finds the dependencies among the libraries of the tests.
+"""
+
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from discovery import __version__
+from tests.cluster.network import Network, network
+from tests.transport.peers import needs
+from tests.upgrade.releases import FILES
+
+from .pages import CLUSTER_PAGE, ROOT, needs_namespaces, read_commands, run_commands
+
+pytestmark = [needs_namespaces, needs("curl"), needs("dig"), needs("jq")]
+
+[PREVIOUS_WHEEL] = FILES.glob("*.whl")
+
+HELPERS = """
+https() { curl -sS --cacert "$CONSUL_CACERT" --cert "$CONSUL_CLIENT_CERT" --key "$CONSUL_CLIENT_KEY" "$@"; }
+get() { https --fail --retry 30 --retry-delay 1 -H "X-Consul-Token: $CONSUL_HTTP_TOKEN" "https://${2:-10.77.0.1}:8501/v1/$1"; }
+expect_voters() { test "$(get operator/raft/configuration | jq -r '.Servers[] | select(.Voter).Node' | sort | xargs)" = "$*"; }
+expect_release() { for host in $servers; do test "$(get agent/version "$host" | jq -r .HumanVersion)" = "$1"; done; }
+expect_color() { test "$(get 'kv/app/color?raw')" = "$1"; }
+"""
+RESULTS = {
+    "Create tokens": f"""
+        expect_voters host1 host2 host3
+        expect_release {PREVIOUS_WHEEL.name.split("-")[1]}
+        get agent/self | jq -e '.Stats.serf_lan.encrypted == "true"'
+        https -X PUT "$CONSUL_HTTP_ADDR/v1/kv/without-token" | grep 'Permission denied'
+        if curl --cacert "$CONSUL_CACERT" "$CONSUL_HTTP_ADDR/v1/status/leader"; then exit 1; fi
+    """,
+    "Lose a server": "expect_color green",
+    "Replace a server": "expect_voters host1 host2 host4",
+    "Upgrade": f"expect_release {__version__}; expect_voters host1 host2 host4; expect_color green",
+    "Restore a backup": "expect_color blue; get catalog/service/web | jq -e 'length == 1'",
+    "Restore after a total loss": """
+        expect_color blue
+        expect_voters host1 host2 host4
+        node_id=$(get agent/self | jq .Config.NodeID)
+        until get 'health/service/web?passing' | jq -e "map(.Node.ID) == [$node_id]"; do sleep 1; done
+    """,
+    "Lose the majority": "expect_voters host1; expect_color blue",
+}
+"""Commands that check the result of a section, by its heading. They change nothing."""
+
+
+def read_commands_with_checks() -> str:
+    sections = {text.partition("\n")[0]: text for text in re.split(r"(?m)^## ", CLUSTER_PAGE.read_text())}
+    assert RESULTS.keys() <= sections.keys()
+    return HELPERS + "".join(f"{read_commands(text)}{RESULTS.get(heading, '')}\n" for heading, text in sections.items())
+
+
+def provide_releases(work: Path, source: Path) -> None:
+    """Create the files that the page expects in `work`. The build uses a copy in `source`, because it writes there."""
+    (work / "release").mkdir(parents=True)
+    shutil.copy(PREVIOUS_WHEEL, work / "release")
+    shutil.copy(ROOT / "packaging/discovery.service", work)
+    shutil.copytree(ROOT / "src/discovery", source / "src/discovery", ignore=shutil.ignore_patterns("__pycache__"))
+    for name in ("pyproject.toml", "README.md", "LICENSE"):
+        shutil.copy(ROOT / name, source)
+    build = "import sys, setuptools.build_meta as backend; backend.build_wheel(sys.argv[1])"
+    subprocess.run([sys.executable, "-c", build, work / "next-release"], cwd=source, stdout=subprocess.DEVNULL, check=True)
+
+
+def prepare_machines(folder: Path, hosts: Network) -> str:
+    """Return the commands that start machines with Python and libraries, but without `discovery`."""
+    (folder / "bin").mkdir(parents=True)
+    (folder / "bin/python3.11").symlink_to(Path(sys.executable).resolve())
+    (folder / "libraries").mkdir()
+    for library in Path(pytest.__file__).parents[1].iterdir():
+        if "discovery" not in library.name:
+            (folder / "libraries" / library.name).symlink_to(library)
+    commands = [f"export MACHINES={shlex.quote(str(folder))} PATH={shlex.quote(str(Path(__file__).parent))}/machine:$PATH"]
+    for host, address in enumerate(hosts.addresses):
+        commands.append(shlex.join([*hosts.prefix(host), "unshare", "--mount", "--uts", "boot", f"host{host + 1}", address]))
+    return "\n".join(commands)
+
+
+@pytest.mark.timeout(700)
+def test_page_leads_from_fresh_machines_to_restored_backup(tmp_path: Path) -> None:
+    provide_releases(tmp_path / "work", tmp_path / "source")
+    with network(4) as hosts:
+        run_commands(prepare_machines(tmp_path / "machines", hosts) + read_commands_with_checks(), tmp_path, timeout_seconds=600)
