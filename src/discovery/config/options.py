@@ -2,7 +2,7 @@
 
 Each field has the name of its key: `options.dns_config.max_stale` is `dns_config { max_stale }`. Durations are in seconds.
 Defaults are defined only here; `schema` derives the known keys, their types and defaults from these structs. When a key gets an
-effect, add a field here and remove the key from the tables in `schema`.
+effect, add a field here, remove the key from the tables in `schema`, and describe it in docs/configuration-keys.yml.
 
 Source: Consul documentation (agent configuration reference).
 """

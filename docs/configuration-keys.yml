@@ -1,0 +1,271 @@
+# Meaning of each configuration key with an effect, by topic. The site adds types and defaults from the schema.
+# If the agent computes the default, end the text with "Defaults to ...".
+
+Node:
+  datacenter: Name of the agent's datacenter.
+  primary_datacenter: Datacenter that owns ACL policies, roles and global tokens. Defaults to `datacenter`.
+  data_dir: Folder for all data of the agent. Required, except with `-dev`.
+  node_name: Name of the node, unique in its datacenter. Defaults to the host name.
+  node_id: UUID of the node. Defaults to the ID in `data_dir`, or a new one.
+  disable_host_node_id: Whether a new node ID is random instead of derived from the machine.
+  node_meta: Metadata of the node, by which queries can filter.
+  locality.region: Region that the catalog shows with the node.
+  locality.zone: Zone that the catalog shows with the node.
+  pid_file: File to which the agent writes its process ID.
+  auto_reload_config: Whether the agent reloads its configuration when the files change.
+
+Addresses and ports:
+  bind_addr: Address on which the agent listens for other agents.
+  advertise_addr: Address at which other agents reach this one. Defaults to `bind_addr`, or the only private address.
+  advertise_addr_ipv4: Tagged address `lan_ipv4` of the node.
+  advertise_addr_ipv6: Tagged address `lan_ipv6` of the node.
+  advertise_addr_wan: Address at which other datacenters reach this agent. Defaults to `advertise_addr`.
+  advertise_addr_wan_ipv4: Tagged address `wan_ipv4` of the node.
+  advertise_addr_wan_ipv6: Tagged address `wan_ipv6` of the node.
+  tagged_addresses: Additional addresses of the node in the catalog, by name.
+  translate_wan_addrs: Whether lookups in other datacenters return WAN addresses.
+  serf_lan: Listen address of gossip within the datacenter. Defaults to `bind_addr`.
+  serf_wan: Listen address of gossip between datacenters. Defaults to `bind_addr`.
+  client_addr: Listen addresses of DNS, HTTP, HTTPS and gRPC.
+  addresses.dns: Listen addresses of DNS. Defaults to `client_addr`.
+  addresses.http: Listen addresses of HTTP, or `unix://PATH`. Defaults to `client_addr`.
+  addresses.https: Listen addresses of HTTPS, or `unix://PATH`. Defaults to `client_addr`.
+  addresses.grpc: Listen addresses of gRPC, or `unix://PATH`. Defaults to `client_addr`.
+  addresses.grpc_tls: Listen addresses of gRPC with TLS, or `unix://PATH`. Defaults to `client_addr`.
+  unix_sockets.user: Owner of socket files, as a name or number. Defaults to the agent's user.
+  unix_sockets.group: Group of socket files, as a name or number. Defaults to the agent's group.
+  unix_sockets.mode: Octal permissions of socket files, such as `"770"`. Defaults to what the umask allows.
+  ports.dns: Port of DNS, for UDP and TCP. -1 disables it.
+  ports.http: Port of the HTTP API. -1 disables it.
+  ports.https: Port of the HTTP API with TLS. -1 disables it.
+  ports.grpc: Port of the gRPC health service. -1 disables it.
+  ports.grpc_tls: Port of the gRPC health service with TLS. -1 disables it.
+  ports.serf_lan: Port of gossip within the datacenter, for UDP and TCP.
+  ports.serf_wan: Port of gossip between the servers of all datacenters. -1 disables it.
+  ports.server: Port of a server for Raft and for requests of other agents.
+  ports.sidecar_min_port: Lowest port that the agent assigns to a sidecar service.
+  ports.sidecar_max_port: Highest port that the agent assigns to a sidecar service.
+
+Joining and leaving:
+  retry_join: Agents to join, or [cloud queries](cloud-join.md) for them. The agent retries until one responds.
+  retry_interval: Longest time between two attempts of `retry_join`.
+  retry_max: Number of failed retries after which the agent stops. 0 means no limit.
+  start_join: Agents to join at the start, which fails if none responds.
+  retry_join_wan: Servers of other datacenters to join. The server retries until one responds.
+  retry_interval_wan: Longest time between two attempts of `retry_join_wan`.
+  retry_max_wan: Number of failed retries of `retry_join_wan` after which the server stops. 0 means no limit.
+  start_join_wan: Servers of other datacenters to join at the start, which fails if none responds.
+  rejoin_after_leave: Whether an agent that has left joins its former members at the next start.
+  leave_on_terminate: Whether the agent leaves the cluster on SIGTERM. Defaults to `true` only on client agents.
+  skip_leave_on_interrupt: Whether the agent remains a member on Ctrl-C. Defaults to `true` only on servers.
+  reconnect_timeout: Time after which a failed member is removed.
+  reconnect_timeout_wan: Time after which a failed server is removed from the WAN pool.
+
+Gossip:
+  encrypt: Gossip key from `discovery keygen`. A keyring in `data_dir` takes precedence.
+  encrypt_verify_incoming: Whether an agent with a key refuses unencrypted gossip.
+  encrypt_verify_outgoing: Whether an agent with a key encrypts the gossip that it sends.
+  disable_keyring_file: Whether gossip keys stay only in memory, so that a restart discards their changes.
+  serf_lan_allowed_cidrs: Networks from which LAN gossip is accepted. Defaults to all.
+  serf_wan_allowed_cidrs: Networks from which WAN gossip is accepted. Defaults to all.
+  disable_coordinates: Whether the agent stops publishing its network coordinate, which `?near` and `rtt` use.
+  gossip_lan.gossip_interval: Time between two rounds of gossip messages in the LAN pool.
+  gossip_lan.gossip_nodes: Number of LAN members that receive each round.
+  gossip_lan.probe_interval: Time between two probes for failed LAN members.
+  gossip_lan.probe_timeout: Time in which a LAN member must respond to a probe.
+  gossip_lan.suspicion_mult: Factor for the time until a suspected LAN member counts as failed.
+  gossip_lan.retransmit_mult: Factor for the number of times that a LAN message is repeated.
+  gossip_wan.gossip_interval: Time between two rounds of gossip messages in the WAN pool.
+  gossip_wan.gossip_nodes: Number of WAN members that receive each round.
+  gossip_wan.probe_interval: Time between two probes for failed WAN members.
+  gossip_wan.probe_timeout: Time in which a WAN member must respond to a probe.
+  gossip_wan.suspicion_mult: Factor for the time until a suspected WAN member counts as failed.
+  gossip_wan.retransmit_mult: Factor for the number of times that a WAN message is repeated.
+
+Servers:
+  server: Whether the agent is a server.
+  bootstrap: Whether this server forms a new cluster alone. Set it on at most one server.
+  bootstrap_expect: Number of servers that must join before a new cluster elects its first leader.
+  performance.raft_multiplier: Factor from 1 to 10 for Raft's timeouts. 1 detects a failed leader in about a second.
+  performance.leave_drain_time: Time for which a leaving server continues to serve requests.
+  performance.rpc_hold_timeout: Time for which a request waits for a leader before it fails.
+  raft_protocol: Version of the Raft protocol. The agent always uses 3.
+  raft_snapshot_threshold: Number of new log entries from which a server writes a snapshot.
+  raft_snapshot_interval: Time between two checks of `raft_snapshot_threshold`.
+  raft_trailing_logs: Number of log entries that remain after a snapshot, for slow followers.
+  session_ttl_min: Shortest TTL that a session may have.
+  config_entries.bootstrap: List of [configuration entries](config-entries.md) that the leader creates if they do not exist.
+
+Autopilot of a new cluster:
+  autopilot.cleanup_dead_servers: Whether the leader removes failed servers.
+  autopilot.last_contact_threshold: Longest time without contact to the leader for a healthy server.
+  autopilot.max_trailing_logs: Largest number of log entries that a healthy server may lack.
+  autopilot.min_quorum:
+    Number of voters that must remain when failed servers are removed.
+    Defaults to `bootstrap_expect`; 0 with redundancy zones or fewer than 3 servers.
+  autopilot.server_stabilization_time: Time for which a new server must be healthy before it votes.
+  autopilot.redundancy_zone_tag: Key in `node_meta` with a server's [zone](running-a-cluster.md#several-zones).
+
+Backups:
+  backup.directory: Folder in which this server saves [scheduled backups](backups.md). Without it, the server saves none.
+  backup.interval: Time between two backups.
+  backup.retain: Number of backups that remain. 0 means all.
+  backup.args: Command that runs after each backup, with the path of the file in `DISCOVERY_BACKUP_FILE`.
+  backup.timeout: Time after which the command is killed.
+
+Services and checks:
+  services: Services of this node, with the fields of [a registration](http-reference.md#put-v1agentserviceregister).
+  checks: Checks of this node, with the fields of [a registration](http-reference.md#put-v1agentcheckregister).
+  watches: Programs and HTTP requests that [run when data changes](watches.md).
+  enable_script_checks: Whether checks may run programs, even checks from the HTTP API. Dangerous without ACLs.
+  enable_local_script_checks: Whether checks from configuration files may run programs.
+  enable_external_checks:
+    Whether this agent may run the checks of [nodes without an agent](external-services.md). Defaults to `true` only on servers.
+  check_update_interval: Approximate delay before the catalog gets the new output of a check with an unchanged status.
+  check_output_max_size: Size in bytes to which the output of a check is shortened.
+  discard_check_output: Whether the output of checks is dropped, which saves writes.
+  enable_agent_tls_for_checks: Whether checks use the agent's authorities and certificate.
+
+DNS:
+  domain: Domain of the names that the agent resolves.
+  alt_domain: Second domain with the same names.
+  recursors: DNS servers to which queries for other domains are forwarded.
+  dns_config.allow_stale: Whether any server may respond to a lookup, instead of only the leader.
+  dns_config.max_stale: Age of a follower's data from which the lookup is repeated at the leader.
+  dns_config.node_ttl: TTL of the records of nodes.
+  dns_config.service_ttl: TTL of the records of services, by name. A name may end in `*`.
+  dns_config.enable_truncate: Whether a shortened UDP response has the flag that makes clients retry over TCP.
+  dns_config.only_passing: Whether instances with a warning are omitted, like critical ones.
+  dns_config.disable_compression: Whether names in responses stay uncompressed.
+  dns_config.udp_answer_limit: Largest number of records in a UDP response to a client without EDNS.
+  dns_config.udp_size_limit: Size in bytes of the largest UDP response to a public address.
+  dns_config.udp_size_limit_private: Size in bytes of the largest UDP response to a loopback or private address.
+  dns_config.a_record_limit: Largest number of A and AAAA records in a response. 0 means no limit.
+  dns_config.recursor_timeout: Time in which a recursor must respond.
+  dns_config.recursor_strategy: Order in which recursors are tried, `sequential` or `random`.
+  dns_config.enable_additional_node_meta_txt: Whether responses include node metadata as additional TXT records.
+  dns_config.use_cache: Whether lookups use the agent's [cache](dns.md#caching).
+  dns_config.cache_max_age: Age from which `use_cache` reads a result again. 0 means no limit.
+  dns_config.serve_stale_for: Largest age of a cached response during an [outage](dns.md#outages). 0 disables such responses.
+  dns_config.serve_stale_ttl: TTL of the records in a response from `serve_stale_for`.
+  dns_config.soa.refresh: Refresh time of the SOA record in seconds.
+  dns_config.soa.retry: Retry time of the SOA record in seconds.
+  dns_config.soa.expire: Expiry time of the SOA record in seconds.
+  dns_config.soa.min_ttl: Seconds for which resolvers may cache that a name does not exist.
+
+HTTP:
+  http_config.api_version:
+    Release of Consul whose responses apply where releases differ, `"1.8"` or `"2.1"`.
+    Defaults to `"2.1"` if a file has a key of a release after 1.8, otherwise `"1.8"`.
+  http_config.block_endpoints: Path prefixes that get status 403.
+  http_config.response_headers: Headers that are added to every response.
+  http_config.allow_write_http_from: Networks in CIDR notation from which writes are accepted. Defaults to all.
+  http_config.allowed_origins: Origins whose web pages may write.
+  http_config.use_cache: Whether requests with `?cached` use the agent's cache.
+  disable_http_unprintable_char_filter: Whether paths may contain unprintable characters.
+  default_query_time: Time for which a blocking query without `?wait` waits.
+  max_query_time: Longest time for which a blocking query waits.
+  discovery_max_stale: Age up to which followers serve catalog and health reads without `?stale`. 0 sends them to the leader.
+
+Limits:
+  limits.http_max_conns_per_client: Largest number of HTTP connections from one address.
+  limits.https_handshake_timeout: Time in which an HTTPS client must complete the handshake.
+  limits.rpc_handshake_timeout: Time in which a new connection to the server port must complete its handshake.
+  limits.rpc_max_conns_per_client: Largest number of connections to the server port from one address.
+  limits.rpc_rate: Requests per second that this agent sends to servers. -1 means no limit.
+  limits.rpc_max_burst: Number of requests that may exceed `limits.rpc_rate` at once.
+  limits.request_limits.mode: Treatment of requests above the next two rates, `disabled`, `permissive` (log) or `enforcing`.
+  limits.request_limits.read_rate: Reads per second that this server executes. -1 means no limit.
+  limits.request_limits.write_rate: Writes per second that this server executes. -1 means no limit.
+  limits.client_request_rate: Requests per second from one address. Further requests wait. -1 means no limit.
+  limits.kv_max_value_size: Size in bytes of the largest value of a key.
+  limits.txn_max_req_len: Size in bytes of the largest transaction.
+
+Access control:
+  acl.enabled: Whether [access control lists](access-control.md) apply.
+  acl.mode: Whether requests without permission are refused (`enforce`) or only recorded (`report`).
+  acl.default_policy: Decision if no rule matches, `allow` or `deny`.
+  acl.down_policy: Decision if no server can resolve a token, `allow`, `deny`, `extend-cache` or `async-cache`.
+  acl.token_ttl: Time for which the agent caches the permissions of a token. The shortest of the three TTLs applies.
+  acl.policy_ttl: Upper limit for `acl.token_ttl`, because policies are cached with their tokens.
+  acl.role_ttl: Upper limit for `acl.token_ttl`, because roles are cached with their tokens.
+  acl.enable_key_list_policy: Whether listing keys needs the permission `list`.
+  acl.enable_token_persistence: Whether tokens from `acl set-agent-token` are stored in `data_dir`.
+  acl.enable_token_replication: Whether a secondary datacenter copies the global tokens.
+  acl.tokens.default: Token for requests that have none.
+  acl.tokens.agent: Token for the agent's own requests. Defaults to `acl.tokens.default`.
+  acl.tokens.agent_master: Token with which an operator manages this agent, even while no server responds.
+  acl.tokens.master: Secret of a management token that the leader creates.
+  acl.tokens.replication: Token with which a secondary datacenter copies from the primary one.
+  acl.tokens.config_file_service_registration: Token for services and checks from files that have none.
+  acl.tokens.dns: Token for DNS lookups. Defaults to `acl.tokens.default`.
+  audit.enabled: Whether the agent [records each HTTP request](access-control.md#record-who-did-what).
+  audit.sink: Files of the audit log and their rotation, by name.
+
+TLS:
+  ca_file: PEM file with the trusted certificate authorities.
+  ca_path: Folder of PEM files with trusted certificate authorities.
+  cert_file: PEM file with the agent's [certificate](certificates.md).
+  key_file: PEM file with the private key of `cert_file`.
+  verify_incoming: Whether the server port and HTTPS require client certificates.
+  verify_incoming_rpc: Whether the server port requires client certificates.
+  verify_incoming_https: Whether HTTPS requires client certificates.
+  verify_outgoing: Whether connections to servers require TLS and a trusted certificate.
+  verify_server_hostname: Whether servers need a certificate for `server.DATACENTER.DOMAIN`. Implies `verify_outgoing`.
+  verify_raft_hostname: Whether `verify_incoming` requires server certificates for Raft.
+  tls_min_version: Oldest accepted TLS version.
+  tls_cipher_suites: Cipher suites for TLS up to 1.2, separated by commas. Defaults to a built-in list.
+  tls.internal_rpc.ca_file: File with the trusted authorities for the server port. Defaults to `ca_file`.
+  tls.internal_rpc.ca_path: Folder with the trusted authorities for the server port. Defaults to `ca_path`.
+  tls.internal_rpc.cert_file: Certificate for the server port. Defaults to `cert_file`.
+  tls.internal_rpc.key_file: Private key for the server port. Defaults to `key_file`.
+  tls.internal_rpc.verify_incoming: Whether the server port requires client certificates. Defaults to `verify_incoming`.
+  tls.internal_rpc.tls_min_version: Oldest TLS version for the server port. Defaults to `tls_min_version`.
+  tls.internal_rpc.tls_cipher_suites: Cipher suites for the server port. Defaults to `tls_cipher_suites`.
+  tls.internal_rpc.verify_outgoing: Whether connections to servers require TLS. Defaults to `verify_outgoing`.
+  tls.internal_rpc.verify_server_hostname: Whether the names of servers are verified. Defaults to `verify_server_hostname`.
+  tls.https.ca_file: File with the trusted authorities for HTTPS. Defaults to `ca_file`.
+  tls.https.ca_path: Folder with the trusted authorities for HTTPS. Defaults to `ca_path`.
+  tls.https.cert_file: Certificate for HTTPS. Defaults to `cert_file`.
+  tls.https.key_file: Private key for HTTPS. Defaults to `key_file`.
+  tls.https.verify_incoming: Whether HTTPS requires client certificates. Defaults to `verify_incoming`.
+  tls.https.tls_min_version: Oldest TLS version for HTTPS. Defaults to `tls_min_version`.
+  tls.https.tls_cipher_suites: Cipher suites for HTTPS. Defaults to `tls_cipher_suites`.
+  tls.grpc.ca_file: File with the trusted authorities for gRPC. Defaults to `ca_file`.
+  tls.grpc.ca_path: Folder with the trusted authorities for gRPC. Defaults to `ca_path`.
+  tls.grpc.cert_file: Certificate for gRPC. Defaults to `cert_file`.
+  tls.grpc.key_file: Private key for gRPC. Defaults to `key_file`.
+  tls.grpc.verify_incoming: Whether gRPC requires client certificates. Defaults to `tls.defaults.verify_incoming`.
+  tls.grpc.tls_min_version: Oldest TLS version for gRPC. Defaults to `tls_min_version`.
+  tls.grpc.tls_cipher_suites: Cipher suites for gRPC. Defaults to `tls_cipher_suites`.
+  tls.grpc.use_auto_cert: Whether gRPC uses the certificate from `auto_encrypt` if it has no `cert_file`.
+
+Issued certificates:
+  auto_encrypt.allow_tls: Whether this server issues certificates to client agents. Implies `connect.enabled`.
+  auto_encrypt.tls: Whether this client agent requests its certificate from the servers.
+  auto_encrypt.dns_san: Additional DNS names in the requested certificate.
+  auto_encrypt.ip_san: Additional IP addresses in the requested certificate.
+  connect.enabled: Whether the servers run a certificate authority. Defaults to `true` only with `-dev`.
+  connect.ca_provider: Implementation of the authority. Only `consul`, the built-in one, is available.
+  connect.ca_config: Initial settings of the authority. Later, only the HTTP API changes them.
+
+Logs and metrics:
+  log_level: Lowest level that is logged, `TRACE`, `DEBUG`, `INFO`, `WARN` or `ERROR`.
+  log_sublevels: Levels that replace `log_level` for subsystems such as `agent.http`.
+  log_json: Whether each log line is a JSON object.
+  log_file: File or folder to which the log is also written.
+  log_rotate_bytes: Size in bytes at which a new log file begins. 0 means no limit.
+  log_rotate_duration: Time after which a new log file begins.
+  log_rotate_max_files: Number of old log files that remain. 0 means all, and -1 none.
+  enable_syslog: Whether the log is also sent to syslog.
+  syslog_facility: Facility of the messages to syslog.
+  enable_debug: Whether the agent serves profiles at `/debug/pprof/`.
+  telemetry.metrics_prefix: First part of the names of [metrics](monitoring.md).
+  telemetry.disable_hostname: Whether the names of gauges omit the host name.
+  telemetry.prometheus_retention_time: Any time above 0 enables the metrics for Prometheus.
+  telemetry.filter_default: Whether metrics that match no rule of `prefix_filter` are reported.
+  telemetry.prefix_filter: Rules that allow (`+prefix`) or block (`-prefix`) metrics.
+  telemetry.statsd_address: Host and port of a StatsD server (UDP).
+  telemetry.statsite_address: Host and port of a statsite server (TCP).
+  telemetry.dogstatsd_addr: Address of a DogStatsD server.
+  telemetry.dogstatsd_tags: Tags of the form `name:value` for all metrics to DogStatsD.

@@ -1,0 +1,60 @@
+"""The documentation site. Its build fails for a broken link, a page outside the navigation, and a key without a description."""
+
+import html
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from discovery.config import schema
+from discovery.http.openapi.document import build_document
+from discovery.http.routes import documented_routes
+
+from .pages import DOCS, ROOT
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    folder = tmp_path_factory.mktemp("site")
+    command = [sys.executable, "-m", "mkdocs", "build", "--strict", f"--site-dir={folder}"]
+    build = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert build.returncode == 0, build.stderr
+    return folder
+
+
+def read_rows(page: Path) -> dict[str, list[str]]:
+    """Return the text of the cells in each table row, by its first cell."""
+    rows = [re.findall(r"<td>(.*?)</td>", row) for row in page.read_text().split("<tr>")]
+    texts = [[html.unescape(re.sub(r"<.*?>", "", cell)) for cell in row] for row in rows if row]
+    return {first: others for first, *others in texts}
+
+
+@pytest.mark.parametrize("name", ["mkdocs.yml", "README.md"])
+def test_navigation_and_readme_list_every_page(name: str) -> None:
+    listed = set(re.findall(r"[\w-]+\.md", (ROOT / name).read_text()))
+    assert {page.name for page in DOCS.rglob("*.md")} - listed == set()
+
+
+def test_configuration_reference_lists_every_key(site: Path) -> None:
+    keys = {*schema.known_keys(), *schema.KEY_ALIASES, *schema.REMOVED_KEYS}
+    assert keys - read_rows(site / "configuration.html").keys() == set()
+
+
+def test_configuration_reference_shows_type_default_and_reload(site: Path) -> None:
+    rows = read_rows(site / "configuration.html")
+    assert rows["dns_config.max_stale"][:3] == ["duration", '"87600h"', "yes"]
+    assert rows["client_addr"][:3] == ["addresses", '"127.0.0.1"', "no"]
+    assert rows["server"][:3] == ["boolean", "false", "no"]
+    assert rows["node_name"][:3] == ["string", "the host name", "no"]
+
+
+def test_http_reference_lists_every_operation(site: Path) -> None:
+    headings = set(re.findall(r"<h3[^>]*><code>(.*?)</code>", (site / "http-reference.html").read_text()))
+    paths = build_document(documented_routes())["paths"]
+    assert {f"{method.upper()} {path}" for path, methods in paths.items() for method in methods} - headings == set()
+
+
+def test_site_loads_nothing_from_other_hosts(site: Path) -> None:
+    assert not re.findall(r'<(?:script|link|img)[^>]*"(?:https?:)?//.*', (site / "index.html").read_text())
