@@ -16,6 +16,7 @@ from discovery.model.redaction import Redactor, hide_credentials
         ("secret_access_key=abc", "secret_access_key=hidden"),
         ("X-Consul-Token: abc", "X-Consul-Token: hidden"),
         ("{'Authorization': 'Bearer abc', 'Accept': 'x'}", "{'Authorization': 'hidden', 'Accept': 'x'}"),
+        ("requests that require authorization: ACL not found", "requests that require authorization: ACL not found"),
         ("(b'authorization', b'Basic abc')", "(b'authorization', b'hidden')"),
         ("a -----BEGIN EC PRIVATE KEY-----\nMHcC+/Q==\n-----END", "a -----BEGIN EC PRIVATE KEY-----hidden-----END"),
         (r'{"PrivateKey": "-----BEGIN PRIVATE KEY-----\nMHcC\n-----', '{"PrivateKey": "-----BEGIN PRIVATE KEY-----hidden-----'),

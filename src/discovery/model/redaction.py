@@ -19,7 +19,8 @@ _ASSIGNED: Final = re.compile(
 )
 _HEADER: Final = re.compile(
     r"((?:authorization|cookie|x-(?:consul|vault|auth)-token)[\"']?\s*[:=,]\s*(?:b?[\"'])?)"
-    r"(?:(?:bearer|basic|digest|token)\s+)?[^\s\"',;)\]}]+",
+    # Consul's error before the bootstrap ends with "require authorization: ACL not found".
+    r"(?!ACL not found)(?:(?:bearer|basic|digest|token)\s+)?[^\s\"',;)\]}]+",
     re.IGNORECASE,
 )
 
