@@ -19,7 +19,8 @@ def find_mirror(suite: str) -> str | None:
 
 def bootstrap(path: Path, suite: str, mirror: str) -> None:
     """Install the essential packages, apt and passwd, which every Debian image has."""
-    options = ["--variant=apt", "--include=passwd", "--dpkgopt=force-unsafe-io", "--dpkgopt=path-exclude=/usr/share/locale/*"]
+    options = ["--variant=apt", "--include=passwd", "--dpkgopt=force-unsafe-io"]
+    options += [f"--dpkgopt=path-exclude=/usr/share/{name}/*" for name in ("doc", "info", "locale", "man/??", "zoneinfo/right")]
     run("unshare", "--mount", "mmdebstrap", "--mode=root", *options, suite, path, f"deb {mirror} {suite} main")
 
 

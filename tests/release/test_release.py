@@ -36,9 +36,20 @@ def require(*programs: str) -> None:
             pytest.skip(f"{program} is not installed")
 
 
+def run_pip(build: Path, *arguments: str | Path) -> None:
+    run(sys.executable, "-m", "pip", "--disable-pip-version-check", f"--python={build}/venv/bin/python", *arguments)
+
+
+def prepare_targets(build: Path, suite: str, mirror: str) -> None:
+    """Create a Debian system in `root`, and a Python environment with the libraries of the agent in `venv`."""
+    bootstrap(build / "root", suite, mirror)
+    run(sys.executable, "-m", "venv", "--without-pip", build / "venv")
+    run_pip(build, "install", "--no-compile", "--requirement", PROJECT / "requirements.lock")
+
+
 @pytest.fixture(scope="module")
 def build(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    """Yield a folder with the release in `dist` and a Debian system in `root`."""
+    """Yield a folder with the release in `dist`, and the results of `prepare_targets`."""
     require("mmdebstrap", "objdump", "unshare")
     if os.getuid() != 0 or subprocess.run(["unshare", "--mount", "true"], check=False).returncode:
         pytest.skip("mmdebstrap needs root and mount namespaces")
@@ -46,9 +57,9 @@ def build(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     mirror = find_mirror(suite) or pytest.skip("apt has no Debian mirror")
     folder = tmp_path_factory.mktemp("release")
     with package_registries(), ThreadPoolExecutor() as threads:
-        system = threads.submit(bootstrap, folder / "root", suite, mirror)
+        targets = threads.submit(prepare_targets, folder, suite, mirror)
         run("env", f"PYTHON={sys.executable}", PROJECT / "scripts/release", folder / "dist")
-        system.result()
+        targets.result()
     yield folder
     shutil.rmtree(folder)
 
@@ -172,11 +183,6 @@ def test_container_runs_without_root_and_reports_its_health(build: Path, dist: P
 
 
 def test_wheel_runs_in_a_new_environment(build: Path, dist: Path, tmp_path: Path) -> None:
-    run(sys.executable, "-m", "venv", "--without-pip", build / "venv")
-    versions = tmp_path / "versions.txt"
-    versions.write_text("\n".join(re.findall(r"(?m)^\S+==\S+", (PROJECT / "requirements.lock").read_text())))
-    pip = [sys.executable, "-m", "pip", f"--python={build}/venv/bin/python"]
-    with package_registries():
-        run(*pip, "install", "--no-compile", f"--constraint={versions}", dist / WHEEL)
+    run_pip(build, "install", "--no-compile", "--no-index", dist / WHEEL)
     with started(Agent(tmp_path, "wheel", "-dev"), str(build / "venv/bin/discovery")) as agent:
         assert agent.put("greeting", b"hello")
