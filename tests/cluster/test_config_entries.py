@@ -108,3 +108,33 @@ def test_chain_has_failover_targets_and_the_trust_domain(server: Agent) -> None:
     targets = chain["Nodes"][chain["StartNode"]]["Resolver"]["Failover"]["Targets"]
     assert targets == ["b.default.default.dc2", "a.default.default.external.p"]
     assert chain["Targets"][targets[0]]["SNI"] == f"b.default.dc2.internal.{domain}"
+
+
+def test_other_letter_case_does_not_evade_a_rule(server: Agent) -> None:
+    rules = 'service_prefix "" { policy = "write" intentions = "write" } service "vault" { policy = "deny" intentions = "deny" }'
+    call(server, "PUT", "acl/policy", {"Name": "others", "Rules": rules})
+    token = call(server, "PUT", "acl/token", {"Policies": [{"Name": "others"}]})[1]["SecretID"]
+    call(server, "POST", "connect/intentions", {"SourceName": "web", "DestinationName": "vault", "Action": "deny"})
+    call(server, "PUT", "config", {"Kind": "service-resolver", "Name": "vault"})
+    requests = [
+        ("GET", "config/service-intentions/VAULT", None),
+        ("GET", "config/service-resolver/VAULT", None),
+        ("PUT", "connect/intentions/exact?source=web&destination=VAULT", {"Action": "allow"}),
+        ("DELETE", "connect/intentions/exact?source=web&destination=VAULT", None),
+        ("POST", "connect/intentions", {"SourceName": "api", "DestinationName": "VAULT", "Action": "allow"}),
+        ("PUT", "config", {"Kind": "service-intentions", "Name": "VAULT", "Sources": [{"Name": "*", "Action": "allow"}]}),
+        ("PUT", "config", {"Kind": "service-resolver", "Name": "VAULT", "Redirect": {"Service": "web"}}),
+        ("DELETE", "config/service-intentions/VAULT", None),
+        ("DELETE", "config/service-resolver/VAULT", None),
+    ]
+    assert [call(server, *request, token=token)[0] for request in requests] == [403] * len(requests)
+    assert [call(server, *request)[0] for request in requests] == [200] * len(requests)
+
+
+def test_source_in_other_letter_case_does_not_replace_a_denial(server: Agent) -> None:
+    path = "connect/intentions/exact?destination=billing&source="
+    for source, action in (("*", "allow"), ("web", "allow"), ("web", "deny")):
+        assert call(server, "PUT", path + source, {"Action": action}) == (200, True)
+    _, error = call(server, "PUT", path + "Web", {"Action": "deny"})
+    assert call(server, "GET", "connect/intentions/check?source=web&destination=billing")[1] == {"Allowed": False}
+    assert "duplicate intention found" in error

@@ -475,6 +475,11 @@ class StateStore:
     def intention_list(self) -> QueryResult[list[Intention]]:
         return self._database.intentions.list_all()
 
+    def intentions_to(self, destination: str) -> list[Intention]:
+        """Return the intentions in the entry of `destination`, whose letter case does not matter."""
+        intentions = self._database.intentions
+        return [*intentions.with_id(destination), *intentions.without_id(destination)]
+
     def intention_match(self, by: str, services: Sequence[ServiceName]) -> QueryResult[list[list[Intention]]]:
         return self._database.intentions.match(by, services)
 

@@ -30,11 +30,14 @@ def check_entry_change(call: Call) -> None:
     """Require write access to the service of an entry, and read access to the others that it names."""
     request: r.ConfigEntryRequest = call.request
     if request.kind == SERVICE_INTENTIONS:
-        _require_intention(call, WRITE, request.name)
+        _require_destination_write(call, request.name)
     elif request.kind not in _SERVICE_KINDS:
         call.require(OPERATOR if request.kind in _OPERATOR_KINDS else MESH, WRITE)
     else:
         require_service_write(call, request.name)
+        stored = call.store.config_entry_get(request.kind, request.name).value
+        if stored is not None and stored["Name"] != request.name:
+            call.require(SERVICE, WRITE, stored["Name"])
         if request.kind in CHAIN_KINDS:
             for service in _find_services({**(request.entry or {}), "Meta": None}):
                 if service != request.name:
@@ -57,6 +60,14 @@ def check_entry_read(call: Call) -> None:
     request: r.ConfigEntryQuery = call.request
     if request.kind not in _PUBLIC_KINDS:
         call.require(*_find_read_permission(request.kind, request.name))
+
+
+async def filter_entry(call: Call, reply: r.IndexedConfigEntries) -> r.IndexedConfigEntries:
+    """Require read access to the stored name too, which may differ in letter case from the requested one."""
+    for entry in reply.entries:
+        if entry["Name"] != call.request.name and entry["Kind"] not in _PUBLIC_KINDS:
+            call.require(*_find_read_permission(entry["Kind"], entry["Name"]))
+    return reply
 
 
 def _find_read_permission(kind: str, name: str) -> tuple[str, Access, str]:
@@ -85,6 +96,13 @@ def _require_intention(call: Call, access: Access, destination: str) -> None:
         call.require(INTENTION, access, name)
 
 
+def _require_destination_write(call: Call, destination: str) -> None:
+    """Require write access to all stored spellings of `destination`: rules distinguish letter case, but the store does not."""
+    _require_intention(call, WRITE, destination)
+    for name in sorted({intention.destination_name for intention in call.store.intentions_to(destination)} - {destination}):
+        call.require(INTENTION, WRITE, name)
+
+
 def check_intention_change(call: Call) -> None:
     """Require write access to the new destination and the present one. The store refuses to delete an unknown intention."""
     intention: Intention | None = call.request.intention
@@ -94,7 +112,7 @@ def check_intention_change(call: Call) -> None:
     if present is not None:
         _require_intention(call, WRITE, present.destination_name)
     if call.request.op != "delete" or call.request.is_by_name:
-        _require_intention(call, WRITE, intention.destination_name)
+        _require_destination_write(call, intention.destination_name)
 
 
 def sees_intention(call: Call, intention: Intention) -> bool:

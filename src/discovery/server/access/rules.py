@@ -132,7 +132,7 @@ RULES: Final[dict[str, Rule]] = {
     methods.PREPARED_QUERY_EXECUTE_REMOTE: Rule(),
     methods.PREPARED_QUERY_EXPLAIN: Rule(filter=queries.filter_explanation),
     methods.CONFIG_ENTRY_APPLY: Rule(check=mesh.check_entry_change),
-    methods.CONFIG_ENTRY_GET: Rule(check=mesh.check_entry_read),
+    methods.CONFIG_ENTRY_GET: Rule(check=mesh.check_entry_read, filter=mesh.filter_entry),
     methods.CONFIG_ENTRY_LIST: Rule(filter=mesh.filter_entries),
     methods.DISCOVERY_CHAIN_GET: Rule(check=requires(SERVICE, READ, lambda request: request.name)),
     methods.INTENTION_APPLY: Rule(check=mesh.check_intention_change),

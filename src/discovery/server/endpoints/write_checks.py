@@ -18,7 +18,7 @@ from discovery.model.errors import RequestFailed
 from discovery.model.records import HealthCheck, Intention, PreparedQuery, Session
 from discovery.model.service_rules import format_errors
 from discovery.server.timestamps import current_time
-from discovery.state.lookup import require_uuid, validate_node_id
+from discovery.state.lookup import fold, require_uuid, validate_node_id
 from discovery.state.services import validate_service
 from discovery.state.store import StateStore
 from discovery.state.templates import is_template, validate_template_syntax
@@ -140,6 +140,19 @@ class WriteValidator:
 
     def validate_autopilot(self, request: r.AutopilotSetRequest) -> c.AutopilotChange:
         return c.AutopilotChange(request.config, request.cas)
+
+
+def require_same_source(store: StateStore, request: r.IntentionRequest) -> None:
+    """Refuse to replace the intention of `web` by one of `Web`, which does not apply to the connections of `web`."""
+    intention = request.intention
+    if intention is None or request.op != "upsert":
+        return
+    source = intention.source_name
+    for other in store.intentions_to(intention.destination_name):
+        if other.source_name != source and fold(other.source_name) == fold(source) and other.has_local_source:
+            raise RequestFailed(
+                f'duplicate intention found for the source "{other.source_name}": use this spelling, or delete it'
+            )
 
 
 def _normalize_named_intention(intention: Intention) -> Intention:

@@ -17,7 +17,7 @@ from discovery.tasks import join_in_steps
 from discovery.telemetry import Metrics
 
 from .lock_delays import LockDelays
-from .write_checks import WriteValidator
+from .write_checks import WriteValidator, require_same_source
 
 _VALIDATED_IN_THREAD: Final = frozenset({methods.CONFIG_ENTRY_APPLY, methods.INTENTION_APPLY})
 """Methods whose validators import modules at their first use. They must not read the store."""
@@ -57,7 +57,12 @@ class WriteExecutor:
         if self._replica.is_applying:
             await self._replica.finish_entry()
         validate = self.validators[method]
-        command = await asyncio.to_thread(validate, request) if method in _VALIDATED_IN_THREAD else validate(request)
+        if method in _VALIDATED_IN_THREAD:
+            if method == methods.INTENTION_APPLY:
+                require_same_source(self._store, request)
+            command = await asyncio.to_thread(validate, request)
+        else:
+            command = validate(request)
         if isinstance(command, c.Register) and await self._is_registered(command.request):
             return Empty()
         refusal = self._lock_delays.refuse(method, request)
