@@ -114,3 +114,30 @@ def test_difference_gives_same_state_as_whole_snapshot(removed: bytes, is_revers
     assert list_rows(store) == list_rows(expected)
     assert store.usage() == expected.usage()
     assert min(store.kv_list("app/").index, store.node_checks("printer").index) > old.meta.index
+
+
+def test_difference_restores_check_of_session_that_expired_in_the_copy() -> None:
+    check = {"Node": "a", "CheckID": "lead", "Status": "passing", "Type": "session", "Definition": {"SessionName": "lead"}}
+    records = [
+        encode_record(RecordType.REGISTRATION, {"Node": "a"}),
+        encode_record(RecordType.REGISTRATION, {"Node": "a", "Check": check}),
+        encode_record(RecordType.SESSION, {"ID": "5561906d-753d-9785-5291-1a8fc212e6cb", "Node": "a", "Name": "lead"}),
+    ]
+    conversion = Conversion(build_archive(records))
+    store = restore(StateStore(), conversion.encode())
+    store.apply([c.SessionChange(SessionRequest(op="destroy", session=store.session_list().value[0]))])
+    assert store.node_checks("a").value[0].status == "critical"
+    restore(store, encode_difference(conversion, conversion))
+    assert store.node_checks("a").value[0].status == "passing"
+
+
+@pytest.mark.parametrize("field", ["Namespace", "Partition"])
+@pytest.mark.parametrize("legacy_id", ["", "5561906d-753d-9785-5291-1a8fc212e6cb"])
+def test_source_in_other_scope_does_not_allow_local_service(field: str, legacy_id: str) -> None:
+    sources = [
+        {"Name": "web", "Action": "allow", field: "team", "LegacyID": legacy_id},
+        {"Name": "*", "Action": "deny", field: "*" if field == "Namespace" else "default"},
+    ]
+    conversion = Conversion(build_archive([encode_entry("service-intentions", Name="db", Sources=sources)]))
+    assert restore(StateStore(), conversion.encode()).intention_allows(("default", "web"), ("default", "db")) is False
+    assert conversion.describe_losses() == ["field ServiceIntentions.Sources of 'db' in another namespace or partition"]

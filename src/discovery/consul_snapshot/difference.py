@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
 
 from discovery.state.lookup import fold
+from discovery.state.session import is_session_check
 from discovery.state.snapshot import SECTIONS, ScopeRow
 
 from .conversion import Conversion
@@ -18,9 +19,9 @@ def encode_difference(old: Conversion, new: Conversion) -> Iterator[bytes]:
     """Return a snapshot that brings a cluster from the state `old` to `new`. It is whole if rarely changed tables differ."""
     if any(old.sections[name] != new.sections[name] for name in _NEVER_REPLACED):
         return new.encode()
-    # The leader may have changed the restored state: it ends sessions, which releases locks, and removes failed nodes.
+    # The leader may have changed the restored state: it ends sessions with their locks and checks, and removes failed nodes.
     keys = {entry.key for entry in old.sections["kv"] if entry.session}
-    nodes = set(map(fold, old.failed_nodes))
+    nodes = set(map(fold, old.failed_nodes)) | {fold(check.node) for check in old.sections["checks"] if is_session_check(check)}
     keys |= _find_changed(old.sections["kv"], new.sections["kv"], lambda entry: entry.key)
     for name in _CATALOG:
         nodes |= _find_changed(old.sections[name], new.sections[name], lambda row: fold(row.node))

@@ -162,8 +162,11 @@ def _convert_config_entry(encoded: bytes, unknown: list[str]) -> Iterator[Row]:
         split[b"Weight"] = round(split[b"Weight"], 2)
     entry = convert_struct(value, KINDS[kind.decode()], unknown)
     if isinstance(entry, ServiceIntentions):
+        # Our store would apply the other sources to the local services with the same names.
+        sources = [source for source in entry.sources or () if source.namespace in ("", "*") and not source.partition]
+        if len(sources) < len(entry.sources or ()):
+            unknown.append(f"ServiceIntentions.Sources of {quote(value[b'Name'])} in another namespace or partition")
         # Our store has intentions with an ID in a table of their own.
-        sources = entry.sources or []
         yield from [("intentions", _build_intention(entry, source)) for source in sources if source.legacy_id]
         entry = msgspec.structs.replace(entry, sources=[source for source in sources if not source.legacy_id])
         if not entry.sources:
