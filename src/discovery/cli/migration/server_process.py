@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from discovery.cli.commands.agent import FLAGS, create_sources
 from discovery.cli.flags import CommandHelp, parse
 from discovery.config.load import load
-from discovery.config.options import ListenAddresses, Options, Ports
+from discovery.config.options import Backup, ListenAddresses, Options, Ports
 
 LOADED_LINE = "==> Waiting for the migration to start this server"
 
@@ -57,6 +57,8 @@ def apply_overrides(options: Options, overrides: Overrides) -> Options:
             addresses=ListenAddresses(http=(listener,)),
             pid_file="",
             watches=(),
+            # The first backup would have the empty state, and would postpone the next one by a whole interval.
+            backup=Backup(),
             auto_reload_config=False,
             # The restart then loads one snapshot, instead of applying all copies in the log again.
             raft_snapshot_threshold=1,
