@@ -1,15 +1,29 @@
 """A new feature in a cluster that still has a server of the previous release."""
 
+import io
 import sys
 from pathlib import Path
 
-from tests.cluster.agents import Cluster, until
+from msgspec.structs import replace
+
+from discovery.state.store import StateStore
+from discovery.wire import archive
+from tests.cluster.agents import Agent, Cluster, until
 
 from . import later_agent
 from .releases import CURRENT, FREQUENT_SNAPSHOTS, Release, list_snapshots, stop
 
 QUERY = {"Name": "web", "Service": {"Service": "web"}}
 REFUSAL = b'"trial" is not available until all servers support it: upgrade and start these servers, or remove them: s3'
+
+
+def build_archive(server: Agent, feature: str) -> bytes:
+    """Return an archive of an empty state that needs `feature`."""
+    store = StateStore()
+    store.used_features.add(feature)
+    state = b"".join(store.capture().chunks())
+    meta = archive.verify(io.BytesIO(server.exchange("GET", "/v1/snapshot")[2]))
+    return archive.pack(replace(meta, size=len(state)), state)
 
 
 def test_feature_needs_all_servers_and_then_prevents_rollback(tmp_path: Path, previous: Release) -> None:
@@ -23,11 +37,16 @@ def test_feature_needs_all_servers_and_then_prevents_rollback(tmp_path: Path, pr
         assert REFUSAL in first.status_of("GET", "/v1/query")[2]
         stop(last)
         assert REFUSAL in cluster.leader().status_of("POST", "/v1/query", QUERY)[2]
+        assert first.put("kept", b"1")
+        assert REFUSAL in first.status_of("PUT", "/v1/snapshot", build_archive(first, "trial"))[2]
+        assert b"it needs unknown features: other" in first.status_of("PUT", "/v1/snapshot", build_archive(first, "other"))[2]
+        assert first.get("kept") == b"1"
 
         last.program = later
         CURRENT.start(last)
         until(lambda: first.http("POST", "/v1/query", QUERY), "the feature")
         assert len(until(lambda: last.http("GET", "/v1/query?stale"), "the query")) == 1
+        first.http("PUT", "/v1/snapshot", first.exchange("GET", "/v1/snapshot")[2])
         earlier = list_snapshots(last)
         until(lambda: first.put("filler", b"") and len(list_snapshots(last) - earlier) > 1, "a snapshot with the query")
 

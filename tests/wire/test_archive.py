@@ -9,8 +9,9 @@ import tracemalloc
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
-from discovery.model.errors import RequestFailed
+from discovery.model.errors import NewerFormat, RequestFailed
 from discovery.wire import archive
 
 META = archive.ArchiveMeta(
@@ -42,6 +43,12 @@ def replace_member(replaced_name: str, data: bytes) -> bytes:
 
 def test_unpack_returns_packed_metadata_and_state() -> None:
     assert unpack(archive.pack(META, b"state")) == (META, b"state")
+
+
+def test_archive_of_later_release_is_refused() -> None:
+    later = archive.VERSION + 1
+    with pytest.raises(NewerFormat, match=f"has version {later}, expected {archive.VERSION}; use the release that wrote it"):
+        unpack(archive.pack(replace(META, version=later), b"state"))
 
 
 def test_archive_ends_with_two_empty_blocks() -> None:
