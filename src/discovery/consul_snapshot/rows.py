@@ -9,7 +9,7 @@ import msgspec
 
 from discovery.config_entries.intentions import ServiceIntentions, SourceIntention
 from discovery.config_entries.kinds import KINDS
-from discovery.model.acl import AclPolicy, AclRole, AclToken, AuthMethod, BindingRule, TokenRow
+from discovery.model.acl import AclPolicy, AclRole, AclToken, AuthMethod, BindingRule, build_token_row
 from discovery.model.connect import CaConfiguration, CaRoot
 from discovery.model.records import DirEntry, HealthCheck, Intention, Node, NodeCoordinate, NodeService, PreparedQuery, Session
 from discovery.state.acl import BOOTSTRAP
@@ -113,22 +113,9 @@ def _convert_token(value: GoStruct, unknown: list[str]) -> Iterator[Row]:
     token = convert_struct(value, AclToken, unknown)
     if not token.accessor_id:
         raise _Unsupported(f"legacy token {token.description!r}, to which Consul has not given an accessor yet")
-    row = TokenRow(
-        accessor=token.accessor_id,
-        secret=token.secret_id,
-        name=token.name,
-        description=token.description,
-        policies=tuple(link.id for link in token.policies or ()),
-        roles=tuple(link.id for link in token.roles or ()),
-        service_identities=tuple(token.service_identities or ()),
-        node_identities=tuple(token.node_identities or ()),
-        templated_policies=tuple(token.templated_policies or ()),
-        local=token.local,
-        auth_method=token.auth_method,
-        expires=int(token.expiration_time or 0),
-        created=int(token.create_time),
+    row = msgspec.structs.replace(
+        build_token_row(token),
         legacy_type="" if token.policies and not token.rules else legacy_type,
-        legacy_rules=token.rules,
         create_index=token.create_index,
         modify_index=token.modify_index,
     )

@@ -103,6 +103,27 @@ class AclToken(Record, frozen=True, kw_only=True):
     modify_index: int = always(int)
 
 
+def build_token_row(token: AclToken) -> TokenRow:
+    """Return the row of a token from another datacenter or from Consul, without its indexes."""
+    return TokenRow(
+        token.accessor_id,
+        token.secret_id,
+        token.description,
+        name=token.name,
+        policies=tuple(link.id for link in token.policies or ()),
+        roles=tuple(link.id for link in token.roles or ()),
+        service_identities=tuple(token.service_identities or ()),
+        node_identities=tuple(token.node_identities or ()),
+        templated_policies=tuple(token.templated_policies or ()),
+        local=token.local,
+        auth_method=token.auth_method,
+        expires=int(token.expiration_time or 0),
+        created=int(token.create_time),
+        legacy_type="client" if token.rules else "",
+        legacy_rules=token.rules,
+    )
+
+
 class AclTokenStub(Record, frozen=True, kw_only=True):
     """Token in a list. It has a secret only if the request asks for it."""
 

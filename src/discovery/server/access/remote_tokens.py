@@ -19,7 +19,6 @@ from discovery.model.methods import Method, Reply, Request
 from discovery.state.acl import ANONYMOUS_SECRET
 
 from .resolver import ServerIdentityResolver, is_expired
-from .tokens import read_row
 
 _CAPACITY: Final = 16_384
 
@@ -79,7 +78,7 @@ class RemoteTokens:
             if secret == ANONYMOUS_SECRET:
                 return _Known(TokenRow(ANONYMOUS_ACCESSOR, ANONYMOUS_SECRET), self._clock())
             raise
-        found = _Known(None if reply.token is None else read_row(reply.token), self._clock())
+        found = _Known(None if reply.token is None else a.build_token_row(reply.token), self._clock())
         if len(self._known) >= _CAPACITY:
             del self._known[next(iter(self._known))]
         self._known[secret] = found

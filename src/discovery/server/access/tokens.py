@@ -55,27 +55,6 @@ def create_management_token(secret: str, description: str, now: int) -> TokenRow
     return TokenRow(str(uuid.uuid4()), secret, description, policies=(GLOBAL_MANAGEMENT.id,), created=now)
 
 
-def read_row(token: AclToken) -> TokenRow:
-    """Return the row of a token that another datacenter has returned."""
-    return TokenRow(
-        token.accessor_id,
-        token.secret_id,
-        token.description,
-        name=token.name,
-        policies=tuple(link.id for link in token.policies or ()),
-        roles=tuple(link.id for link in token.roles or ()),
-        service_identities=tuple(token.service_identities or ()),
-        node_identities=tuple(token.node_identities or ()),
-        templated_policies=tuple(token.templated_policies or ()),
-        local=token.local,
-        auth_method=token.auth_method,
-        expires=int(token.expiration_time or 0),
-        created=int(token.create_time),
-        legacy_type="client" if token.rules else "",
-        legacy_rules=token.rules,
-    )
-
-
 def _check_new_id(field: str, value: str, *, exists: bool) -> None:
     if not is_uuid(value):
         raise RequestFailed(f"Invalid Token: {field} is not a valid UUID")

@@ -17,7 +17,6 @@ from discovery.model.commands import AclDelete, AclSet, Command
 from discovery.model.errors import DiscoveryError, NoLeader, RequestFailed
 from discovery.model.timestamp import Timestamp
 from discovery.server.access.remote_tokens import CallDatacenter
-from discovery.server.access.tokens import read_row
 from discovery.server.replication.replica import Replica
 from discovery.state.acl import AccessControl, content_hash
 from discovery.state.store import StateStore
@@ -163,7 +162,7 @@ class AclReplicator:
             )
             if reply.redacted:
                 raise RequestFailed(_HIDDEN)
-            await self._write(AclSet(tokens=[read_row(token) for token in reply.tokens or ()]))
+            await self._write(AclSet(tokens=[a.build_token_row(token) for token in reply.tokens or ()]))
         await self._delete(local.keys() - remote.keys(), lambda ids: AclDelete(tokens=ids))
         self._finish("tokens", listed.index, remote)
         # Each change sends the whole list, so there are fewer rounds if it is long.
