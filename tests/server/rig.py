@@ -13,12 +13,12 @@ from unittest import mock
 
 import msgspec
 
-from discovery.model import methods
+from discovery.model import features, methods
 from discovery.model import requests as r
 from discovery.model.identifiers import ServerId
 from discovery.model.methods import Method, Reply, Request
 from discovery.model.records import DirEntry, HealthCheck, NodeService
-from discovery.model.server_members import ALIVE, FAILED, LEFT
+from discovery.model.server_members import ALIVE, FAILED, FEATURES_TAG, LEFT
 from discovery.raft.core import Options
 from discovery.server.replication.raft_node import open_storage
 from discovery.server.replication.snapshots import SnapshotPolicy
@@ -153,6 +153,7 @@ class Node:
             "raft_vsn": "3",
             "build": "1.8.7:x",
             "ca": "1",
+            FEATURES_TAG: features.encode_known(),
         }
         acls = {"acls": "1"} if "access" in self.cluster.options else {}
         return FakeMember(name=self.name, address=self.host, tags=tags | expect | acls | self.tags)
