@@ -138,3 +138,9 @@ def test_source_in_other_letter_case_does_not_replace_a_denial(server: Agent) ->
     _, error = call(server, "PUT", path + "Web", {"Action": "deny"})
     assert call(server, "GET", "connect/intentions/check?source=web&destination=billing")[1] == {"Allowed": False}
     assert "duplicate intention found" in error
+
+
+def test_number_of_sources_is_limited(server: Agent) -> None:
+    sources = [{"Name": f"web-{number}", "Action": "allow"} for number in range(5001)]
+    _, error = call(server, "PUT", "config", {"Kind": "service-intentions", "Name": "shared", "Sources": sources})
+    assert "Sources has 5001 items, expected at most 5000" in error

@@ -23,6 +23,8 @@ from .base import (
 from .jwt_provider import JWTRequirement
 
 _ACTIONS: Final = ("allow", "deny")
+_MAX_SOURCES: Final = 5000
+"""Limit for one entry. All servers apply it in one step, which must be much shorter than the election timeout."""
 
 
 class PermissionHeader(Part, frozen=True, kw_only=True):
@@ -95,6 +97,8 @@ class ServiceIntentions(NewerEntry, frozen=True, kw_only=True):
 
     def validate(self) -> None:
         require(self.sources, "At least one source is required")
+        count = len(self.sources or ())
+        require(count <= _MAX_SOURCES, f'Sources has {count} items, expected at most {_MAX_SOURCES}. Use the source "*".')
         seen = set()
         for number, source in enumerate(self.sources or ()):
             location, key = f"Sources[{number}]", (source.name.lower(), source.peer, source.sameness_group)
