@@ -12,6 +12,7 @@ COMMANDS: Final[Mapping[str, LazyCommand]] = {
     "check": LazyCommand("check:CHECK", "Runs health checks of the agent"),
     "completion": LazyCommand("completion:COMPLETION", "Prints a completion script for bash, zsh or fish"),
     "config": LazyCommand("config_entries:CONFIG", "Manages central configuration entries"),
+    "connect": LazyCommand("connect:CONNECT", "Runs proxies of the service mesh and manages its certificate authority"),
     "debug": LazyCommand("debug:DEBUG", "Collects a bundle for a bug report, without secrets"),
     "doctor": LazyCommand("doctor:DOCTOR", "Finds problems of an agent and its cluster"),
     "event": LazyCommand("event:EVENT", "Fires a user event"),

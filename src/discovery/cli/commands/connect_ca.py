@@ -1,0 +1,69 @@
+"""`connect ca`: settings of the certificate authority for services."""
+
+import json
+from typing import Final
+
+from discovery.cli.action import Action, Group
+from discovery.cli.client import create_client, error_context
+from discovery.cli.endpoint import SERVER_FLAGS
+from discovery.cli.errors import CommandError
+from discovery.cli.flags import Arguments, Flag, FlagType
+from discovery.cli.output import FORMAT, print_result
+from discovery.cli.values import read_file, require_arguments
+
+_PATH: Final = "/v1/connect/ca/configuration"
+
+
+def _get_config(args: Arguments) -> None:
+    require_arguments(0, args.positional)
+    with error_context("Error querying CA configuration"):
+        configuration = create_client(args).get(_PATH).json()
+    print_result(args, json.dumps(configuration, indent="\t"), configuration)
+
+
+def _set_config(args: Arguments) -> None:
+    require_arguments(0, args.positional)
+    if not args.text("config-file"):
+        raise CommandError("The -config-file flag is required")
+    try:
+        configuration = json.loads(read_file(args.text("config-file"), "Error reading config file"))
+    except ValueError as error:
+        raise CommandError(f"Error parsing config file: {error}") from None
+    if not isinstance(configuration, dict):
+        raise CommandError("Error parsing config file: expected a JSON object with Provider and Config")
+    if args.flag("force-without-cross-signing"):
+        configuration["ForceWithoutCrossSigning"] = True
+    with error_context("Error setting CA configuration"):
+        create_client(args).put(_PATH, configuration)
+    print_result(args, "Configuration updated!", {"Updated": True})
+
+
+CA: Final = Group(
+    "connect ca",
+    "Manages the certificate authority of the service mesh",
+    {
+        "get-config": Action(
+            "connect ca get-config [options]",
+            "Shows the settings of the certificate authority",
+            _get_config,
+            (*SERVER_FLAGS, FORMAT),
+        ),
+        "set-config": Action(
+            "connect ca set-config [options]",
+            "Replaces the settings of the certificate authority",
+            _set_config,
+            (
+                *SERVER_FLAGS,
+                FORMAT,
+                Flag("config-file", help="JSON file with the new settings, in the format of `get-config`."),
+                Flag(
+                    "force-without-cross-signing",
+                    FlagType.BOOL,
+                    "Whether to rotate the root without a signature of the old one. Some connections can then fail.",
+                ),
+            ),
+            "A new private key rotates the root certificate.",
+        ),
+    },
+    examples=("connect ca get-config", "connect ca set-config -config-file=ca.json"),
+)
