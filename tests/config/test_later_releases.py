@@ -38,7 +38,6 @@ def test_server_configuration_for_kubernetes_loads() -> None:
         ('http_config { read_timeout = "15m" }', "http_config.read_timeout"),
         ("telemetry { certificate { enabled = true info_threshold_days = 90 } }", "telemetry.certificate.info_threshold_days"),
         ("disable_kv_key_validation = false", "disable_kv_key_validation"),
-        (f'{DENY} default_intention_policy = "allow"', "default_intention_policy"),
         ('log_sublevels { "agent.proxycfg" = "debug" }', 'log_sublevels: "agent.proxycfg"'),
     ],
 )

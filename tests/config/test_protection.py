@@ -9,9 +9,13 @@ from .helpers import BASE, load_fragments, read_error
     ("text", "message"),
     [
         (
-            'default_intention_policy = "deny"',
-            'default_intention_policy = "deny" can\'t be granted: acl.default_policy decides on connections without an '
-            'intention. Remove it, or enable ACLs with default_policy = "deny". (flags-1.hcl:1:1)',
+            "auto_config { enabled = true }",
+            "auto_config.enabled = true can't be granted: servers do not configure clients. Remove it, and give each agent its "
+            "own configuration and certificate. (flags-1.hcl:1:15)",
+        ),
+        (
+            'default_intention_policy = "Deny"',
+            "Unsupported default_intention_policy: Deny; expected allow or deny (flags-1.hcl:1:1)",
         ),
     ],
 )
@@ -20,8 +24,8 @@ def test_missing_protection_is_refused_with_key_place_and_remedy(text: str, mess
 
 
 def test_all_missing_protection_is_named_at_once() -> None:
-    message = read_error('default_intention_policy = "deny" auto_config { enabled = true authorization { enabled = true } }')
-    assert message.startswith("3 errors occurred:\n")
+    message = read_error("auto_config { enabled = true authorization { enabled = true } }")
+    assert message.startswith("2 errors occurred:\n")
 
 
 @pytest.mark.parametrize(
@@ -39,7 +43,7 @@ def test_protection_that_is_switched_off_does_not_stop_the_start(text: str) -> N
 
 
 def test_a_later_source_decides_whether_protection_is_wanted() -> None:
-    assert load_fragments(BASE, 'default_intention_policy = "deny"', 'default_intention_policy = "allow"').options
+    assert load_fragments(BASE, "auto_config { enabled = true }", "auto_config { enabled = false }").options
 
 
 def test_default_deny_without_enabled_stops_the_start() -> None:

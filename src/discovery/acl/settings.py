@@ -2,6 +2,8 @@
 
 import msgspec
 
+from .authorizer import Authorizer
+
 
 class TokenSlots(msgspec.Struct):
     """Tokens that an agent uses itself. They can change at any time, so read them for each request."""
@@ -40,6 +42,8 @@ class AccessOptions(msgspec.Struct, frozen=True, kw_only=True):
     enabled: bool = False
     allow_by_default: bool = True
     """Whether a request is allowed if its token has no rule that matches."""
+    default_intention_policy: str = ""
+    """`allow` or `deny`, also without access control lists. Empty: their default policy decides."""
     report_only: bool = False
     """Whether requests without permission are allowed and recorded."""
     down_policy: str = "extend-cache"
@@ -60,3 +64,9 @@ class AccessOptions(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def default_policy(self) -> str:
         return "allow" if self.allow_by_default else "deny"
+
+    def connects_by_default(self, authorizer: Authorizer) -> bool:
+        """Return whether a connection between services is allowed if no intention matches. `authorizer` is the caller's."""
+        if self.default_intention_policy:
+            return self.default_intention_policy == "allow"
+        return authorizer.connects_by_default

@@ -85,7 +85,7 @@ def load(sources: Sources, interfaces: Callable[[], list[InterfaceAddress]] = li
     errors.raise_if_any()
     validate(options, settings, errors)
     errors.raise_if_any()
-    refuse_missing_protection(options, settings, errors)
+    refuse_missing_protection(settings, errors)
     errors.raise_if_any()
     warnings += [*find_deprecation_warnings(merged), *find_warnings(options, settings)]
     locations = {key: setting.location for key, setting in settings.items()}

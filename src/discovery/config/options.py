@@ -259,7 +259,7 @@ class Acl(Section, frozen=True, kw_only=True):
     tokens: AclTokens = AclTokens()
 
     def is_denying_by_default(self) -> bool:
-        """Return whether requests and connections without a matching rule are refused."""
+        """Return whether requests without a matching rule are refused."""
         return self.enabled and self.default_policy == "deny" and self.mode == "enforce"
 
 
@@ -335,6 +335,8 @@ class Options(Section, frozen=True, kw_only=True):
     datacenter: str = "dc1"
     primary_datacenter: str = ""
     """Default: `datacenter`."""
+    default_intention_policy: str = ""
+    """Empty: `acl.default_policy` decides."""
     data_dir: str = ""
     node_name: str = ""
     node_id: str = ""

@@ -10,8 +10,7 @@ import msgspec
 
 from .decode import Settings
 from .error_collector import ErrorCollector
-from .options import Options
-from .schema import Effect, Key, known_keys
+from .schema import Effect, known_keys
 
 
 class _Missing(msgspec.Struct, frozen=True, kw_only=True):
@@ -24,31 +23,21 @@ class _Missing(msgspec.Struct, frozen=True, kw_only=True):
 _AUTO_CONFIG: Final = _Missing(
     reason="servers do not configure clients", remedy="Remove it, and give each agent its own configuration and certificate."
 )
-_INTENTIONS: Final = _Missing(
-    reason="acl.default_policy decides on connections without an intention",
-    remedy='Remove it, or enable ACLs with default_policy = "deny".',
-)
 
 _BY_KEY: Final[Mapping[str, _Missing]] = {
     "auto_config.": _AUTO_CONFIG,
-    "default_intention_policy": _INTENTIONS,
 }
 """Missing protection by key. A dot at the end stands for a whole section. `schema` lists the keys with the effect `REFUSED`."""
 
 
-def refuse_missing_protection(options: Options, settings: Settings, errors: ErrorCollector) -> None:
+def refuse_missing_protection(settings: Settings, errors: ErrorCollector) -> None:
     """Add an error for each setting that asks for protection which is not available."""
     for key, setting in settings.items():
         known = known_keys()[key]
-        if known.effect is not Effect.REFUSED or setting.value in (known.default, find_effective_value(known, options)):
+        if known.effect is not Effect.REFUSED or setting.value == known.default:
             continue
         missing = next(missing for name, missing in _BY_KEY.items() if key == name or key.startswith(name))
         errors.add(f"{key} = {_format_value(setting.value)} can't be granted: {missing.reason}. {missing.remedy}", key)
-
-
-def find_effective_value(key: Key, options: Options) -> object:
-    """Return the value that describes what the agent does, for a key without effect."""
-    return "deny" if key.path == "default_intention_policy" and options.acl.is_denying_by_default() else key.default
 
 
 def _format_value(value: object) -> str:

@@ -96,7 +96,6 @@ _NO_EFFECT_YET: Final[Mapping[ValueType, str]] = {
 
 _REFUSED: Final[Mapping[ValueType, str]] = {
     ValueType.BOOL: "auto_config.enabled auto_config.authorization.enabled",
-    ValueType.TEXT: "default_intention_policy",
 }
 _OPTIONS_WITHOUT_EFFECT_YET: Final = frozenset(
     [
@@ -112,7 +111,6 @@ _OPTIONS_WITHOUT_EFFECT_YET: Final = frozenset(
 """Fields of `Options` whose default is used, but for which other values have no effect."""
 
 _FIXED_VALUES: Final[Mapping[str, object]] = {
-    "default_intention_policy": "allow",
     "disable_kv_key_validation": None,
     "disable_remote_exec": True,
     "protocol": 2,

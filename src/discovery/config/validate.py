@@ -71,6 +71,7 @@ def validate(options: Options, settings: Settings, errors: ErrorCollector) -> No
     _validate_numbers(settings, errors)
     _validate_log_levels(options, errors)
     _validate_enumerations(options, errors)
+    _validate_intention_policy(options.default_intention_policy, errors)
     _validate_acl(options.acl, settings, errors)
     validate_tls(options, errors)
     _validate_ui(options, errors)
@@ -243,6 +244,11 @@ def _validate_enumerations(options: Options, errors: ErrorCollector) -> None:
                 f"allowed_origins: invalid origin: {origin}; expected a scheme and a host, such as https://ui.example.com, or *",
                 "http_config.allowed_origins",
             )
+
+
+def _validate_intention_policy(policy: str, errors: ErrorCollector) -> None:
+    if policy and policy not in _ACL_POLICIES:
+        errors.add(f"Unsupported default_intention_policy: {policy}; expected allow or deny", "default_intention_policy")
 
 
 def _validate_acl(acl: Acl, settings: Settings, errors: ErrorCollector) -> None:

@@ -12,7 +12,6 @@ from .decode import Settings
 from .gossip_encryption import check_gossip_encryption
 from .log_subsystems import find_logger_name
 from .options import Options
-from .protection import find_effective_value
 from .schema import DEPRECATED_KEYS, Effect, known_keys
 
 _DNS_LABEL: Final = re.compile(r"[A-Za-z0-9-]+")
@@ -129,7 +128,7 @@ def _find_options_without_effect(options: Options, settings: Settings) -> Iterat
         known = known_keys()[key]
         if known.effect is Effect.ENTERPRISE:
             yield f'"{key}" is a Consul Enterprise configuration and will have no effect ({setting.location})'
-        elif known.effect in (Effect.NONE, Effect.REFUSED) and setting.value != find_effective_value(known, options):
+        elif known.effect in (Effect.NONE, Effect.REFUSED) and setting.value != known.default:
             yield f"{key} has no effect yet ({setting.location})"
     if options.telemetry.dogstatsd_tags and not options.telemetry.dogstatsd_addr:
         yield "telemetry.dogstatsd_tags has no effect without telemetry.dogstatsd_addr"

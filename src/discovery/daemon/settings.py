@@ -141,6 +141,7 @@ def access_options(options: Options, tokens: TokenSlots) -> AccessOptions:
         requires_key_list=acl.enable_key_list_policy,
         initial_management=acl.tokens.master,
         primary_datacenter=options.primary_datacenter,
+        default_intention_policy=options.default_intention_policy,
         reports_missing_bootstrap=options.http_config.has_newer_api,
         replicate_tokens=acl.enable_token_replication,
         tokens=tokens,

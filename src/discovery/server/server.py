@@ -388,7 +388,7 @@ class Server:
             SessionEndpoint(replica, store, self.duties.sessions),
             TxnEndpoint(replica, store),
             PreparedQueryEndpoints(replica, store, blocking_queries, query_executor),
-            IntentionEndpoints(replica, store, blocking_queries),
+            IntentionEndpoints(replica, store, blocking_queries, self.identities, self._options.access),
             EventEndpoint(replica, gossip.fire),
             EventStreamEndpoint(replica, store, blocking_queries),
             KeyringEndpoint(gossip.keyring, self._datacenters),

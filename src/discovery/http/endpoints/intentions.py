@@ -241,12 +241,18 @@ async def authorize(context: RequestContext) -> Reply:
     reply: IndexedIntentionMatches = cached.reply
     is_newer = context.api.options.has_newer_api
     decision = _find_decision(source, reply.matches[0] if reply.matches else [], is_newer=is_newer)
-    if decision is None and (context.api.identities.enabled or is_newer):
-        allowed = identity.authorizer.connects_by_default
-        decision = AuthorizationReply(authorized=allowed, reason="Default behavior configured by ACLs")
-    elif decision is None:
-        decision = AuthorizationReply(authorized=True, reason="ACLs disabled, access is allowed by default")
+    if decision is None:
+        allowed = context.api.access.connects_by_default(identity.authorizer)
+        decision = AuthorizationReply(authorized=allowed, reason=_describe_default(context))
     return context.json_reply(decision, headers=cached.headers())
+
+
+def _describe_default(context: RequestContext) -> str:
+    if context.api.access.default_intention_policy:
+        return "Default intention policy"
+    if context.api.identities.enabled or context.api.options.has_newer_api:
+        return "Default behavior configured by ACLs"
+    return "ACLs disabled, access is allowed by default"
 
 
 def _find_decision(source: IntentionMatchEntry, matches: list[Intention], *, is_newer: bool) -> AuthorizationReply | None:

@@ -3,8 +3,6 @@
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
-from msgspec.structs import replace
-
 from discovery.acl.permissions import INTENTION, MESH, OPERATOR, SERVICE, Access
 from discovery.model import requests as r
 from discovery.model.config_entries import SERVICE_INTENTIONS
@@ -139,11 +137,3 @@ def check_connection(call: Call) -> None:
     check: r.IntentionQueryCheck | None = call.request.check
     if check is not None:
         call.require(SERVICE, READ, check.destination_name)
-
-
-async def apply_default(call: Call, reply: r.IntentionCheckResponse) -> r.IntentionCheckResponse:
-    """Without a matching intention, the default policy decides."""
-    check: r.IntentionQueryCheck = call.request.check
-    if call.store.intention_allows(check.source, check.destination) is not None:
-        return reply
-    return replace(reply, allowed=call.identity.authorizer.connects_by_default)

@@ -139,7 +139,7 @@ RULES: Final[dict[str, Rule]] = {
     methods.INTENTION_GET: Rule(filter=mesh.filter_intention),
     methods.INTENTION_LIST: Rule(filter=keep("intentions", mesh.sees_intention, INTENTION)),
     methods.INTENTION_MATCH: Rule(check=mesh.check_match),
-    methods.INTENTION_CHECK: Rule(check=mesh.check_connection, filter=mesh.apply_default),
+    methods.INTENTION_CHECK: Rule(check=mesh.check_connection),
     methods.CONNECT_CA_ROOTS: OPEN,
     # The endpoint finds the name of the service or the agent in the certificate.
     methods.CONNECT_CA_SIGN: SELF_CHECKED,

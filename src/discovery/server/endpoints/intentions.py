@@ -1,5 +1,6 @@
 """Endpoints for intentions, except the list (`store_reads`) and the writes (`writes`)."""
 
+from discovery.acl.settings import AccessOptions
 from discovery.model import methods
 from discovery.model.errors import DiscoveryError, RequestFailed
 from discovery.model.requests import (
@@ -8,6 +9,7 @@ from discovery.model.requests import (
     IntentionCheckResponse,
     IntentionQueryRequest,
 )
+from discovery.server.access.resolver import ServerIdentityResolver
 from discovery.server.replication.replica import Replica
 from discovery.state.lookup import require_uuid
 from discovery.state.store import StateStore
@@ -18,7 +20,16 @@ from .replies import build_reply
 
 
 class IntentionEndpoints:
-    def __init__(self, replica: Replica, store: StateStore, blocking_queries: BlockingQueries) -> None:
+    def __init__(
+        self,
+        replica: Replica,
+        store: StateStore,
+        blocking_queries: BlockingQueries,
+        resolver: ServerIdentityResolver,
+        access: AccessOptions,
+    ) -> None:
+        self._resolver = resolver
+        self._access = access
         self._replica = replica
         self._store = store
         self._blocking_queries = blocking_queries
@@ -44,11 +55,13 @@ class IntentionEndpoints:
         return build_reply(self._replica, IndexedIntentionMatches, request, result.index or 1, matches=result.value)
 
     async def _check(self, request: IntentionQueryRequest) -> IntentionCheckResponse:
-        """Return whether a connection is allowed. It is if no intention matches and there are no access control lists."""
+        """Return whether a connection is allowed."""
         check = request.check
         if check is None:
             raise RequestFailed("must provide check criteria")
         if check.source_type not in ("", "consul"):
             raise RequestFailed(f'unsupported SourceType: "{check.source_type}"')
         allowed = self._store.intention_allows(check.source, check.destination)
-        return build_reply(self._replica, IntentionCheckResponse, request, 0, allowed=True if allowed is None else allowed)
+        if allowed is None:
+            allowed = self._access.connects_by_default((await self._resolver.resolve(request.token)).authorizer)
+        return build_reply(self._replica, IntentionCheckResponse, request, 0, allowed=allowed)
