@@ -76,6 +76,8 @@ LAYERS: dict[str, tuple[str, ...]] = {
         "snapshot_archive",
         "options",
         "request_limits",
+        "ui_endpoints",
+        "ui_reads",
         "endpoints",
         "auth_methods",
         "leader",

@@ -44,6 +44,7 @@ from discovery.http.endpoints import (
     snapshot,
     status,
     txn,
+    ui_reads,
 )
 from discovery.http.openapi import document
 from discovery.http.openapi.operation import Handler
@@ -218,6 +219,10 @@ _ROUTES: Final = (
     _get("/v1/agent/connect/ca/roots", connect_ca.list_cached_roots),
     _get("/v1/agent/connect/ca/leaf/", connect_ca.read_leaf),
     Route("/v1/discovery-chain/", {"GET": discovery_chain.read, "POST": discovery_chain.read_with_overrides}, meta_on_error=True),
+    _get("/v1/internal/ui/service-health", ui_reads.list_service_health),
+    _get("/v1/internal/ui/node-health", ui_reads.list_node_health),
+    _get("/v1/internal/ui/changes", ui_reads.list_changes),
+    _get("/v1/internal/ui/kv-search", ui_reads.search_keys),
     _query("/v1/internal/ui/nodes", internal_ui.list_nodes),
     _query("/v1/internal/ui/node/", internal_ui.read_node),
     _query("/v1/internal/ui/services", internal_ui.list_services),

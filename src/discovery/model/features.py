@@ -8,8 +8,8 @@ addition is missing here. `docs/changing-formats.md` has the rules.
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
+from . import methods as m
 from .errors import RequestFailed
-from .methods import STATUS_DELAYS
 
 
 class Feature(NamedTuple):
@@ -23,8 +23,11 @@ class Feature(NamedTuple):
     """Whether a rollback may drop its data. Its commands and sections then have numbers from `commands.FIRST_DISPOSABLE` on."""
 
 
-DELAYS: Final = Feature("delays", methods=(STATUS_DELAYS,), disposable=True)
-FEATURES: Final[tuple[Feature, ...]] = (DELAYS,)
+DELAYS: Final = Feature("delays", methods=(m.STATUS_DELAYS,), disposable=True)
+UI: Final = Feature(
+    "ui", methods=(m.INTERNAL_SERVICE_HEALTH, m.INTERNAL_NODE_HEALTH, m.INTERNAL_RECENT_CHANGES, m.KVS_SEARCH), disposable=True
+)
+FEATURES: Final[tuple[Feature, ...]] = (DELAYS, UI)
 
 BY_NAME: Final = {feature.name: feature for feature in FEATURES}
 BY_COMMAND: Final = {command: feature for feature in FEATURES for command in feature.commands}

@@ -7,6 +7,7 @@ import msgspec
 from . import acl as a
 from . import connect as ca
 from . import requests as r
+from . import ui_reads as ui
 from .access_decisions import AccessDecisions, AccessDecisionsRequest
 from .records import AutopilotConfig
 from .token_use import TokenUse, TokenUseRequest
@@ -78,6 +79,9 @@ INTERNAL_NODE_INFO: Final = Method("Internal.NodeInfo", r.NodeSpecificRequest, r
 INTERNAL_NODE_DUMP: Final = Method("Internal.NodeDump", r.DCSpecificRequest, r.IndexedNodeDump)
 INTERNAL_SERVICE_DUMP: Final = Method("Internal.ServiceDump", r.ServiceDumpRequest, r.IndexedCheckServiceNodes)
 INTERNAL_SERVICE_SUMMARIES: Final = Method("Internal.ServiceSummaries", r.QueryOptions, r.IndexedServiceSummaries)
+INTERNAL_SERVICE_HEALTH: Final = Method("Internal.ServiceHealth", ui.HealthRowsRequest, ui.HealthRows)
+INTERNAL_NODE_HEALTH: Final = Method("Internal.NodeHealth", ui.HealthRowsRequest, ui.HealthRows)
+INTERNAL_RECENT_CHANGES: Final = Method("Internal.RecentChanges", ui.RecentChangesRequest, ui.RecentChanges)
 INTERNAL_USAGE: Final = Method("Internal.Usage", r.QueryOptions, IndexedUsage)
 INTERNAL_CHANGES: Final = Method("Internal.Changes", r.ChangesRequest, r.ChangesReply)
 INTERNAL_ACCESS_DECISIONS: Final = Method("Internal.AccessDecisions", AccessDecisionsRequest, AccessDecisions)
@@ -85,6 +89,7 @@ INTERNAL_TOKEN_USE: Final = Method("Internal.TokenUse", TokenUseRequest, TokenUs
 INTERNAL_EVENT_FIRE: Final = Method("Internal.EventFire", r.EventFireRequest, r.QueryMeta)
 INTERNAL_KEYRING_OPERATION: Final = Method("Internal.KeyringOperation", r.KeyringRequest, r.KeyringResponses)
 KVS_APPLY: Final = Method("KVS.Apply", r.KVSRequest, bool, write=True, batched=True)
+KVS_SEARCH: Final = Method("KVS.Search", ui.KeySearchRequest, ui.KeyMatches)
 KVS_GET: Final = Method("KVS.Get", r.KeyRequest, r.IndexedDirEntries)
 KVS_LIST: Final = Method("KVS.List", r.KeyRequest, r.IndexedDirEntries)
 KVS_LIST_KEYS: Final = Method("KVS.ListKeys", r.KeyListRequest, r.IndexedKeyList)

@@ -17,6 +17,8 @@ PASSING = "passing"
 WARNING = "warning"
 CRITICAL = "critical"
 ANY = "any"
+MAINTENANCE = "maintenance"
+"""State of an instance in maintenance mode. The status of its check is critical."""
 
 SERF_CHECK_ID = "serfHealth"
 SERF_CHECK_NAME = "Serf Health Status"

@@ -139,10 +139,14 @@ class ServiceSpecificRequest(SourcedQuery, frozen=True, kw_only=True):
     tag_filter: bool = always(bool)
     connect: bool = always(bool)
     ingress: bool = always(bool)
+    with_times: bool = False
+    """As in `ServiceDumpRequest`, for `Health.ServiceNodes`."""
 
 
 class NodeSpecificRequest(QueryOptions, frozen=True, kw_only=True):
     node: str = always(str)
+    with_times: bool = False
+    """As in `ServiceDumpRequest`, for `Health.NodeChecks`."""
 
 
 class ChecksInStateRequest(SourcedQuery, frozen=True, kw_only=True):

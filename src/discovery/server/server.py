@@ -80,6 +80,7 @@ from .replication.raft_node import RaftNode, Storage
 from .replication.snapshots import SnapshotPolicy
 from .request_limits import RequestLimitOptions, RequestLimits, wait_for_client
 from .snapshot_archive import SnapshotArchive
+from .ui_endpoints import UiEndpoints
 
 __all__ = ["Gossip", "Server", "ServerOptions"]
 
@@ -391,6 +392,7 @@ class Server:
             IntentionEndpoints(replica, store, blocking_queries, self.identities, self._options.access),
             EventEndpoint(replica, gossip.fire),
             EventStreamEndpoint(replica, store, blocking_queries),
+            UiEndpoints(replica, store, blocking_queries, self.identities),
             KeyringEndpoint(gossip.keyring, self._datacenters),
             self._connect_ca_endpoints,
             AccessRecordEndpoints(self.identities.log, self.identities.uses, self._find_other_servers, self._leader_link),

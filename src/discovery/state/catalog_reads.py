@@ -212,11 +212,12 @@ class CatalogReads:
             for key in sorted(keys)
         ]
 
-    def large_service(self, name: str) -> QueryResult[Chunks[CheckServiceNode]]:
+    def large_service(self, name: str, *, with_times: bool = False) -> QueryResult[Chunks[CheckServiceNode]]:
         """Return the health of all instances of a service with thousands of them."""
         folded = fold(name)
         return self._scan(
-            lambda rows: [row for row in list_instances(rows) if fold(row.service.service) == folded], service_topic(folded)
+            lambda rows: [row for row in list_instances(rows, with_times=with_times) if fold(row.service.service) == folded],
+            service_topic(folded),
         )
 
     def large_service_nodes(self, name: str) -> QueryResult[Chunks[ServiceNode]]:
@@ -245,6 +246,11 @@ class CatalogReads:
 
     def _list_checks(self, keys: Iterable[Key]) -> list[HealthCheck]:
         return [self._checks.rows[key] for key in keys]
+
+    def add_status_times(self, checks: Iterable[HealthCheck]) -> list[HealthCheck]:
+        """Return the checks with the field `status_changed_at`."""
+        times = self._catalog.status_times.rows
+        return [with_status_time(check, times.get((fold(check.node), fold(check.check_id)))) for check in checks]
 
     def node_checks(self, node: str) -> QueryResult[list[HealthCheck]]:
         return self._topics.read(self._list_checks(self._checks.by_node[fold(node)]), node_checks_topic(fold(node)))

@@ -2,20 +2,24 @@
 
 The feed records which items changed, not their content. A client gets the current content of each item once, at the index of its
 last change. If the feed no longer has all changes that a client missed, the result is marked as incomplete.
+
+The latest transitions of the catalog are stored separately with their content, so that frequent changes do not displace them.
 """
 
+from bisect import bisect_right
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import islice
 from typing import Any, Final
 
 import msgspec
 
 from discovery.model.query import Topic
-from discovery.model.records import HealthCheck, NodeService
+from discovery.model.records import PASSING, HealthCheck, Node, NodeService
 from discovery.model.requests import Change, ChangesRequest
 
 from .catalog import CHECKS, NODES, SERVICES, Catalog
-from .catalog_tables import with_status_time
+from .catalog_tables import Key, with_status_time
 from .kv import KVStore
 from .lookup import fold
 from .tables import Steps
@@ -26,6 +30,7 @@ CAPACITY: Final = 16_384
 BATCH_SIZE: Final = 1_000
 """Approximate number of changes in one response. The changes of one command are never split."""
 
+_MAX_TRANSITIONS: Final = 2_048
 _STEP_MASK: Final = 0x3FF
 
 KEY: Final = "key"
@@ -39,11 +44,29 @@ ItemKey = tuple[str, ...]
 
 
 class ChangeRecord(msgspec.Struct, frozen=True, gc=False):
-    """Change of an item. `services` has the service names of an instance or check before and after the change."""
+    """Change of an item. `services` has the service names of an instance or check before and after the change.
+
+    `service_ids` has the same for a check by ID. `former_node` is the name that a changed node had, as it was spelled.
+    """
 
     index: int
     item: ItemKey
     services: tuple[str, ...] = ()
+    service_ids: tuple[str, ...] = ()
+    former_node: str = ""
+
+
+_Row = Node | NodeService | HealthCheck | None
+
+
+class Transition(msgspec.Struct, frozen=True, gc=False):
+    """Change of a node, of an instance, or of the status of a check. A check that does not exist counts as passing."""
+
+    index: int
+    time: str
+    node: str
+    old: _Row
+    new: _Row
 
 
 _KeyRecord = tuple[int, str]
@@ -63,15 +86,24 @@ class ChangeFeed:
 
     def __init__(self, index: int) -> None:
         self._records: deque[ChangeRecord | _KeyRecord] = deque(maxlen=CAPACITY)
-        self._complete_after = index
+        self._complete_after = self.started_at = index
+        self.transitions: deque[Transition] = deque(maxlen=_MAX_TRANSITIONS)
+        self.time = ""
+        """Time (RFC 3339) for the next commands that have none of their own. The server sets it. Empty: it is not known."""
+        self._key_times: deque[tuple[int, str]] = deque(maxlen=CAPACITY)
+        """Times at which keys changed, each with the index of the first change."""
 
     def reset(self, index: int) -> None:
         """Drop all changes, because the state was replaced."""
         self._records.clear()
-        self._complete_after = index
+        self.transitions.clear()
+        self._key_times.clear()
+        self._complete_after = self.started_at = index
 
     def add_keys(self, indexes: Sequence[int], keys: Sequence[str], start: int = 0) -> None:
         """Add the changed keys from position `start` on. `indexes` has the state index of each change, in ascending order."""
+        if not self._key_times or self._key_times[-1][1] != self.time:
+            self._key_times.append((indexes[start], self.time))
         count = len(self._records)
         dropped = count + len(keys) - start - CAPACITY
         if dropped > 0:
@@ -81,17 +113,35 @@ class ChangeFeed:
         start = max(start, len(keys) - CAPACITY)
         self._records.extend(zip(indexes[start:], keys[start:], strict=True))
 
-    def add_rows(self, index: int, journal: Iterable[tuple[Any, Any, Any]], catalog: Catalog) -> Steps[None]:
-        """Add the catalog changes of the command at `index`. `journal` is `Changes.journal`."""
+    def add_rows(self, index: int, time: str, journal: Sequence[tuple[Any, Any, Any]], catalog: Catalog) -> Steps[None]:
+        """Add the catalog changes of the command at `index`. `time` and `journal` are those of `Changes`."""
+        time = time or self.time
+        former_nodes: dict[str, Node] | None = None
         for position, (table, key, old) in enumerate(journal):
             if position & _STEP_MASK == _STEP_MASK:
                 yield
             if table is catalog.services:
-                self._add(ChangeRecord(index, (SERVICE, *key), _service_names(old, table.rows.get(key))))
+                new, node = table.rows.get(key), catalog.nodes.rows.get(key[0])
+                if node is None:
+                    former_nodes = former_nodes or (yield from _find_former_nodes(journal, catalog))
+                    node = former_nodes.get(key[0])
+                self._add(ChangeRecord(index, (SERVICE, *key), _service_names(old, new)))
+                if node and (old or new):
+                    self.transitions.append(Transition(index, time, node.node, old, new))
             elif table is catalog.checks:
-                self._add(ChangeRecord(index, (CHECK, *key), _service_names(old, table.rows.get(key))))
+                self._add_check(index, time, key, old, table.rows.get(key))
             elif table is catalog.nodes:
-                self._add(ChangeRecord(index, (NODE, key)))
+                new = table.rows.get(key)
+                self._add(ChangeRecord(index, (NODE, key), former_node=old.node if old else ""))
+                if old or new:
+                    self.transitions.append(Transition(index, time, (new or old).node, old, new))
+
+    def _add_check(self, index: int, time: str, key: Key, old: HealthCheck | None, new: HealthCheck | None) -> None:
+        first, last = old or new, new or old
+        service_ids = (first.service_id, last.service_id) if first and last else ()
+        self._add(ChangeRecord(index, (CHECK, *key), _service_names(old, new), service_ids))
+        if last and (old.status if old else PASSING) != (new.status if new else PASSING):
+            self.transitions.append(Transition(index, time, last.node, old, new))
 
     def _add(self, record: ChangeRecord) -> None:
         if len(self._records) == CAPACITY:
@@ -105,13 +155,41 @@ class ChangeFeed:
         """
         item_filter = _Filter(request)
         last_changes: dict[ItemKey, ChangeRecord] = {}
-        for entry in reversed(self._records):
-            if _index(entry) <= index:
-                break
-            record = entry if isinstance(entry, ChangeRecord) else ChangeRecord(entry[0], (KEY, entry[1]))
+        for record in _take_after(index, reversed(self._records)):
             if record.item not in last_changes and item_filter.matches(record):
                 last_changes[record.item] = record
-        return _first_batch([*reversed(last_changes.values())]), index >= self._complete_after
+        return _first_batch([*reversed(last_changes.values())]), self.is_complete_after(index)
+
+    def is_complete_after(self, index: int) -> bool:
+        return index >= self._complete_after
+
+    def iterate_after(self, index: int) -> Iterator[ChangeRecord]:
+        """Iterate over the present changes after `index`, newest first. The feed may change meanwhile."""
+        count = len(self._records) - bisect_right(self._records, index, key=_index)
+        return _take_after(index, list(islice(reversed(self._records), count)))
+
+    def find_key_time(self, index: int) -> str:
+        """Return the time of a key's change, or an empty text."""
+        position = bisect_right(self._key_times, index, key=lambda mark: mark[0])
+        return self._key_times[position - 1][1] if position else ""
+
+
+def _find_former_nodes(journal: Iterable[tuple[Any, Any, Any]], catalog: Catalog) -> Steps[dict[str, Node]]:
+    """Return the nodes that a command has changed or removed, as they were before, by folded name."""
+    nodes = {}
+    for position, (table, key, old) in enumerate(journal):
+        if position & _STEP_MASK == _STEP_MASK:
+            yield
+        if table is catalog.nodes and old is not None:
+            nodes[key] = old
+    return nodes
+
+
+def _take_after(index: int, newest_first: Iterable[ChangeRecord | _KeyRecord]) -> Iterator[ChangeRecord]:
+    for entry in newest_first:
+        if _index(entry) <= index:
+            return
+        yield entry if isinstance(entry, ChangeRecord) else ChangeRecord(entry[0], (KEY, entry[1]))
 
 
 def _index(record: ChangeRecord | _KeyRecord) -> int:

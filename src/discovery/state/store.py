@@ -49,12 +49,12 @@ from discovery.model.requests import (
 )
 
 from .acl import AccessControl, AclRow
-from .catalog import Catalog
+from .catalog import CHECKS, NODES, SERVICES, Catalog
 from .catalog_reads import CatalogReads, MetaFilters
 from .change_feed import ChangeBatch, ChangeFeed, to_change, watched_topics
 from .chunks import Chunks, join_chunks
 from .connect_ca import ConnectCa
-from .database import Database, SnapshotLoader
+from .database import ALL_KEYS, Database, SnapshotLoader
 from .discovery_chain import ChainFormat, ConfigEntry
 from .intentions import ServiceName
 from .lookup import fold
@@ -70,6 +70,8 @@ Result = None | bool | int | str | TxnResponse | TxnOutcome | RegisterManyRespon
 
 LONG_LIST: Final = 4096
 """Number of rows from which on a list is read in chunks."""
+_LONG_LIST_WITH_TIMES: Final = 1024
+"""The same for instances whose checks are copied to add their times."""
 _KV_STEP_MASK: Final = 0x7F
 """A KV operation ends a step if these bits of its index are zero. All other commands are steps of their own."""
 _MAX_CHECKS: Final = 100
@@ -95,7 +97,7 @@ class StateStore:
         """State index: the number of commands applied so far, or higher after a restore."""
         self.watches = Watches()
         self._changes = Changes()
-        self._feed = ChangeFeed(0)
+        self.feed = ChangeFeed(0)
         self._restore: _PendingRestore | None = None
         self._set_database(Database(self._changes))
 
@@ -172,7 +174,7 @@ class StateStore:
                         yield from self._database.catalog.destroy_ended_sessions()
                     results.append(result)
                     self._database.catalog.finish_command()
-                    yield from self._feed.add_rows(self.index, changes.journal, self._database.catalog)
+                    yield from self.feed.add_rows(self.index, changes.time, changes.journal, self._database.catalog)
                     if len(changes.journal) > LONG_LIST:
                         yield from changes.release_journal()
                     yield
@@ -205,7 +207,7 @@ class StateStore:
         """Add the changed keys of this block to the change feed, from position `start` on. Return the next position."""
         keys = self._changes.keys
         if len(keys) > start:
-            self._feed.add_keys(self._changes.key_indexes, keys, start)
+            self.feed.add_keys(self._changes.key_indexes, keys, start)
         return len(keys)
 
     def _apply_txn(self, command: c.Txn) -> Steps[TxnOutcome]:
@@ -244,12 +246,20 @@ class StateStore:
         min_index = request.min_query_index
         if min_index > self.index:
             return QueryResult(min_index + 1, ChangeBatch([], self.index, complete=False), _NO_TOPICS)
-        found, complete = self._feed.changes_after(min_index, request) if min_index else ([], True)
+        found, complete = self.feed.changes_after(min_index, request) if min_index else ([], True)
         if not complete and not found:
             return QueryResult(min_index + 1, ChangeBatch([], self.index, complete=False), _NO_TOPICS)
         last_index = found[-1].index if found else min_index or self.index
         changes = [to_change(record, self._database.kv, self._database.catalog) for record in found]
         return QueryResult(last_index, ChangeBatch(changes, last_index, complete=complete), watched_topics(request))
+
+    def read_last_change(self, *, with_keys: bool) -> QueryResult[None]:
+        """Return the index of the last restore or change of the catalog, optionally also of the keys."""
+        topics = (NODES, SERVICES, CHECKS)
+        index = max(self.feed.started_at, self._database.topics.latest_index(*topics))
+        if with_keys:
+            return QueryResult(max(index, self._database.kv.latest_index), None, (*topics, ALL_KEYS))
+        return QueryResult(index, None, topics)
 
     def is_registered(self, request: RegisterRequest) -> bool:
         """Return whether `request` would change nothing, so that it need not be written to the log."""
@@ -292,6 +302,10 @@ class StateStore:
 
     def kv_list(self, prefix: str) -> QueryResult[list[DirEntry]]:
         return self._database.kv.list_under(prefix)
+
+    def iterate_kv(self, prefix: str) -> Iterator[DirEntry]:
+        """Iterate over the present entries under `prefix`. The store may change meanwhile."""
+        return self._database.kv.ordered.view(prefix).rows()
 
     def kv_is_large(self, prefix: str) -> bool:
         """Return whether `kv_list` and `kv_keys` would block the event loop for long. If so, read them in chunks."""
@@ -368,9 +382,9 @@ class StateStore:
         """Sort the tags that `services` returns, like `prepare_catalog_reads`."""
         return self._database.catalog.summaries.build_tags()
 
-    def service_is_large(self, name: str) -> bool:
+    def service_is_large(self, name: str, *, with_times: bool = False) -> bool:
         """Return whether a service has so many instances that they should be read in chunks."""
-        return len(self._database.catalog.services.by_name[fold(name)]) >= LONG_LIST
+        return len(self._database.catalog.services.by_name[fold(name)]) >= (_LONG_LIST_WITH_TIMES if with_times else LONG_LIST)
 
     def nodes(self, meta_filters: MetaFilters = None) -> QueryResult[list[Node]]:
         return _join(self._database.reads.nodes(meta_filters))
@@ -538,7 +552,7 @@ class StateStore:
         replaced = self._database
         self._set_database(database)
         self._restore = None
-        self._feed.reset(self.index)
+        self.feed.reset(self.index)
         return _notify_and_release(self.watches.fire_all(), replaced)
 
     def _restore_partially(self, loader: SnapshotLoader) -> Steps[None]:
@@ -546,7 +560,7 @@ class StateStore:
         self._changes.index = self.index
         for scope in loader.scopes:
             yield from restore_scope(self._database, loader.database, scope, self.index)
-        self._feed.reset(self.index)
+        self.feed.reset(self.index)
         yield from _notify_and_release(self.watches.fire_all(), loader.database)
 
     def _continue_restore(self, restore: "_PendingRestore | None", restore_id: str) -> "_PendingRestore":

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from discovery.acl.identity import PermissionDenied, TokenUnknown
 from discovery.model import methods
 from discovery.model import requests as r
+from discovery.model import ui_reads as ui
 from discovery.model.access_decisions import AccessDecisionsRequest
 from discovery.model.connect import CaConfiguration, CaConfigurationRequest
 from discovery.model.methods import METHODS, Method
@@ -66,6 +67,11 @@ CASES: Final = (
     Case(methods.INTERNAL_NODE_DUMP, r.DCSpecificRequest(), ("node:read:n1",), "dump"),
     Case(methods.INTERNAL_SERVICE_DUMP, r.ServiceDumpRequest(), INSTANCE, "nodes"),
     Case(methods.INTERNAL_SERVICE_SUMMARIES, r.QueryOptions(), INSTANCE, "services"),
+    Case(methods.INTERNAL_SERVICE_HEALTH, ui.HealthRowsRequest(), INSTANCE, "rows"),
+    Case(methods.INTERNAL_NODE_HEALTH, ui.HealthRowsRequest(), ("node:read:n1",), "rows"),
+    Case(methods.INTERNAL_RECENT_CHANGES, ui.RecentChangesRequest(service="web"), INSTANCE, "changes"),
+    Case(methods.INTERNAL_RECENT_CHANGES, ui.RecentChangesRequest(), ("key:read:k/1",), "changes"),
+    Case(methods.KVS_SEARCH, ui.KeySearchRequest(text="v"), ("key:read:k/1",), "matches"),
     Case(methods.INTERNAL_CHANGES, r.ChangesRequest(min_query_index=1, kinds=["key"]), ("key:read:k*",), "changes"),
     Case(methods.CONNECT_CA_CONFIGURATION_GET, r.DCSpecificRequest(), ("operator:write",)),
     Case(

@@ -11,6 +11,7 @@ from discovery.model.errors import RequestFailed
 from discovery.model.naming import always, null
 from discovery.model.records import (
     CRITICAL,
+    MAINTENANCE,
     NODE_MAINTENANCE,
     PASSING,
     SERVICE_MAINTENANCE_PREFIX,
@@ -21,7 +22,6 @@ from discovery.model.records import (
 )
 from discovery.tasks import in_batches
 
-MAINTENANCE: Final = "maintenance"
 _HTTP_STATUSES: Final = {PASSING: 200, WARNING: 429, CRITICAL: 503, MAINTENANCE: 503}
 _SEVERITY: Final = (PASSING, WARNING, CRITICAL, MAINTENANCE)
 _TEXT: Final = b"Content-Type: text/plain\r\n"

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -60,16 +60,19 @@ async def stream(context: RequestContext) -> StreamResponse:
         reply = changes
 
 
-def _build_request(context: RequestContext) -> ChangesRequest:
+def parse_change_filters(context: RequestContext) -> dict[str, Any]:
+    """Return the fields of `ChangesRequest` that select changes."""
     kinds = context.params.get_all("kind")
     for kind in kinds:
         if kind not in KINDS:
             raise InvalidRequest(f"Invalid kind '{kind}', must be one of: {', '.join(KINDS)}")
+    params = context.params
+    return {"kinds": kinds, "key_prefix": params.get("prefix"), "node": params.get("node"), "service": params.get("service")}
+
+
+def _build_request(context: RequestContext) -> ChangesRequest:
     return ChangesRequest(
-        kinds=kinds,
-        key_prefix=context.params.get("prefix"),
-        node=context.params.get("node"),
-        service=context.params.get("service"),
+        **parse_change_filters(context),
         min_query_index=_parse_last_index(context),
         max_query_time=_KEEPALIVE_INTERVAL_NS,
         **consistency_options(context.params, "", use_cache=False, max_stale=0),

@@ -2,6 +2,8 @@
 
 from collections.abc import Sequence
 
+from msgspec.structs import replace
+
 from discovery.filters.evaluation import apply_filter
 from discovery.filters.syntax import FilterError
 from discovery.http.openapi.operation import CHECKS, INSTANCES, READ, documented
@@ -28,9 +30,10 @@ from .catalog import build_service_request
 from .sort_by_distance import sort_by_distance
 
 
-@documented("Lists the checks of a node.", subpath="{node}", params=(*READ, "filter"), reply=list[HealthCheck])
+@documented("Lists the checks of a node.", subpath="{node}", params=(*READ, "filter", "status-times"), reply=list[HealthCheck])
 async def list_node_checks(context: RequestContext) -> Reply:
-    request = NodeSpecificRequest(node=context.require_subpath("Missing node name"), **context.query_options())
+    node = context.require_subpath("Missing node name")
+    request = NodeSpecificRequest(node=node, with_times="status-times" in context.params, **context.query_options())
     return await _query_checks(context, methods.HEALTH_NODE_CHECKS, request)
 
 
@@ -63,7 +66,7 @@ async def _query_checks(context: RequestContext, method: methods.Method[QueryT, 
 @documented(
     "Lists the instances of a service with their checks.",
     subpath="{service}",
-    params=(*INSTANCES, "passing"),
+    params=(*INSTANCES, "passing", "status-times"),
     reply=list[CheckServiceNode],
 )
 async def list_instances(context: RequestContext) -> Reply:
@@ -92,6 +95,8 @@ async def list_ingress_instances(context: RequestContext) -> Reply:
 
 async def _query_instances(context: RequestContext, *, connect: bool = False, ingress: bool = False) -> Reply:
     request = build_service_request(context, connect=connect, ingress=ingress)
+    if "status-times" in context.params:
+        request = replace(request, with_times=True)
     only_passing = _parse_passing(context)
     result = await read_cached(context, methods.HEALTH_SERVICE_NODES, request)
     reply: IndexedCheckServiceNodes = result.reply

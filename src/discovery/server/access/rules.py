@@ -103,6 +103,10 @@ RULES: Final[dict[str, Rule]] = {
     methods.INTERNAL_NODE_DUMP: Rule(filter=catalog_reads.filter_node_dump),
     methods.INTERNAL_SERVICE_DUMP: Rule(filter=keep("nodes", catalog_reads.sees_instance, NODE, SERVICE)),
     methods.INTERNAL_SERVICE_SUMMARIES: Rule(filter=catalog_reads.filter_summaries),
+    # These endpoints filter their results themselves, before they count them. So does `KVS.Search`.
+    methods.INTERNAL_SERVICE_HEALTH: Rule(),
+    methods.INTERNAL_NODE_HEALTH: Rule(),
+    methods.INTERNAL_RECENT_CHANGES: Rule(),
     methods.INTERNAL_USAGE: _OPERATOR_READ,
     methods.INTERNAL_CHANGES: Rule(filter=keep("changes", _sees_change, KEY, NODE, SERVICE)),
     methods.INTERNAL_ACCESS_DECISIONS: Rule(check=requires(ACL, READ)),
@@ -110,6 +114,7 @@ RULES: Final[dict[str, Rule]] = {
     methods.INTERNAL_EVENT_FIRE: Rule(check=requires(EVENT, WRITE, lambda request: request.name)),
     methods.INTERNAL_KEYRING_OPERATION: Rule(check=_check_keyring),
     methods.KVS_APPLY: Rule(check=keys.check_apply),
+    methods.KVS_SEARCH: Rule(check=keys.check_list_keys),
     methods.KVS_GET: Rule(check=keys.check_get),
     methods.KVS_LIST: Rule(check=keys.check_list, filter=keys.filter_entries),
     methods.KVS_LIST_KEYS: Rule(check=keys.check_list_keys, prepare=keys.prepare_list_keys, filter=keys.filter_keys),

@@ -15,6 +15,7 @@ from discovery.model.discovery_chain import Chain, ChainOverrides
 from discovery.model.duration import Duration
 from discovery.model.errors import RequestFailed
 from discovery.model.query import QueryResult
+from discovery.model.records import CheckServiceNode
 from discovery.model.usage import IndexedUsage
 from discovery.state.catalog_reads import CatalogReads
 from discovery.state.chunks import Chunks
@@ -80,9 +81,21 @@ def _service_nodes(store: StateStore, q: r.ServiceSpecificRequest) -> QueryResul
 
 def _check_service_nodes(store: StateStore, q: r.ServiceSpecificRequest) -> QueryResult[Any]:
     _require(q.service_name, "Must provide service name")
-    return store.check_service_nodes(
+    result = store.check_service_nodes(
         q.service_name, tags=_service_tags(q), connect=q.connect, ingress=q.ingress, meta=q.node_meta_filters
     )
+    if not q.with_times:
+        return result
+    add_times = store.catalog_reads.add_status_times
+    instances = [CheckServiceNode(row.node, row.service, add_times(row.checks)) for row in result.value]
+    return QueryResult(result.index, instances, result.topics)
+
+
+def _node_checks(store: StateStore, q: r.NodeSpecificRequest) -> QueryResult[Any]:
+    result = store.node_checks(q.node)
+    if not q.with_times:
+        return result
+    return QueryResult(result.index, store.catalog_reads.add_status_times(result.value), result.topics)
 
 
 def _as_list_or_none(result: QueryResult[Any]) -> QueryResult[Any]:
@@ -154,7 +167,7 @@ def _prepare_services(store: StateStore, q: r.DCSpecificRequest) -> Steps[None]:
 
 def _is_large_service(store: StateStore, q: r.ServiceSpecificRequest) -> bool:
     is_plain = not (q.connect or q.ingress or q.tag_filter or q.node_meta_filters or q.service_address)
-    return is_plain and store.service_is_large(q.service_name)
+    return is_plain and store.service_is_large(q.service_name, with_times=q.with_times)
 
 
 STORE_READS: Final[dict[str, StoreRead]] = {
@@ -177,7 +190,7 @@ STORE_READS: Final[dict[str, StoreRead]] = {
         "health_checks",
         long=_catalog_read(lambda reads, q: reads.checks_in_state(q.state, q.node_meta_filters, with_times=q.with_times)),
     ),
-    methods.HEALTH_NODE_CHECKS: StoreRead(r.IndexedHealthChecks, "health_checks", lambda s, q: s.node_checks(q.node)),
+    methods.HEALTH_NODE_CHECKS: StoreRead(r.IndexedHealthChecks, "health_checks", _node_checks),
     methods.HEALTH_SERVICE_CHECKS: StoreRead(
         r.IndexedHealthChecks, "health_checks", lambda s, q: s.service_checks(q.service_name, q.node_meta_filters)
     ),
@@ -185,7 +198,7 @@ STORE_READS: Final[dict[str, StoreRead]] = {
         r.IndexedCheckServiceNodes,
         "nodes",
         _check_service_nodes,
-        _catalog_read(lambda reads, q: reads.large_service(q.service_name), _is_large_service),
+        _catalog_read(lambda reads, q: reads.large_service(q.service_name, with_times=q.with_times), _is_large_service),
     ),
     methods.INTERNAL_NODE_INFO: StoreRead(r.IndexedNodeDump, "dump", lambda s, q: s.node_info(q.node)),
     methods.INTERNAL_NODE_DUMP: StoreRead(r.IndexedNodeDump, "dump", long=_catalog_read(lambda reads, q: reads.node_dump())),

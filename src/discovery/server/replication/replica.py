@@ -39,6 +39,7 @@ from discovery.raft.messages import (
     TimeoutNow,
     encode,
 )
+from discovery.server.timestamps import current_time
 from discovery.state.store import Result, StateStore
 from discovery.storage.log import LogStore
 from discovery.telemetry import Metrics, fields
@@ -101,6 +102,8 @@ class _PendingChange(msgspec.Struct):
     done: asyncio.Future[None]
 
 
+_CATCH_UP_SECONDS: Final = 30.0
+"""Time after its start in which a follower usually receives the entries that it has missed."""
 _FINISH_WRITES_SECONDS: Final = 1.0
 _NO_ADDRESS: Final = Address("")
 
@@ -663,10 +666,16 @@ class Replica:
             self._ready_term = entry.term
         return True
 
+    def _may_be_old(self, entry: Entry) -> bool:
+        """Return whether an entry may have been written before this server started."""
+        is_catching_up = not self.is_leader and time.monotonic() - self._started_at < _CATCH_UP_SECONDS
+        return is_catching_up or entry.index <= self._last_recovered_index
+
     def _continue_application(self, entry: Entry, deadline: float) -> bool:
         """Begin or continue to execute the commands of an entry. Return whether it is finished."""
         application = self._application or _Application(self._store, self._received_blocks.take(entry))
         self._application = application
+        self._store.feed.time = "" if self._may_be_old(entry) else current_time()
         for _ in application.steps:
             if time.monotonic() >= deadline:
                 return False

@@ -1,0 +1,108 @@
+"""Requests and replies of the reads for the web interface. Consul does not have them. Times are in the format of RFC 3339."""
+
+from .naming import always, new_list
+from .records import Record
+from .requests import ChangesRequest, QueryMeta, QueryOptions
+
+MAX_RESULTS = 1000
+"""Highest `limit` of a request."""
+
+
+class Problem(Record, frozen=True, kw_only=True):
+    """Check that is not passing, with the beginning of its output. `status` may also be `maintenance`."""
+
+    node: str
+    service_id: str = ""
+    check_id: str
+    name: str = ""
+    status: str
+    output: str = ""
+    since: str = ""
+
+
+class HealthRow(Record, frozen=True, kw_only=True):
+    """Service or node, with the number of its instances in each state.
+
+    `meta` has texts `key=value`. `on_failed_nodes` is a part of `critical`. `changed_at` is the latest change of a check's
+    status. Only nodes have `address`, and `status`, which is that of their own checks.
+    """
+
+    name: str
+    kind: str = ""
+    address: str = ""
+    status: str = ""
+    tags: list[str] | None = None
+    meta: list[str] | None = None
+    passing: int = 0
+    warning: int = 0
+    critical: int = 0
+    maintenance: int = 0
+    on_failed_nodes: int = 0
+    changed_at: str = ""
+    problem: Problem | None = None
+
+
+class HealthRowsRequest(QueryOptions, frozen=True, kw_only=True):
+    """Query for the rows that have changed after the index `since`. 0: for all rows."""
+
+    since: int = 0
+
+
+class HealthRows(QueryMeta, frozen=True, kw_only=True):
+    """Rows by name. `complete`: these are all rows, and not only the changed ones."""
+
+    complete: bool = False
+    rows: list[HealthRow] = always(new_list)
+    removed: list[str] = always(new_list)
+    failed_nodes: list[Problem] = always(new_list)
+
+
+class RecentChangesRequest(ChangesRequest, frozen=True, kw_only=True):
+    """Query for the latest changes after the index `since`."""
+
+    since: int = 0
+    limit: int = MAX_RESULTS
+
+
+class RecentChange(Record, frozen=True, kw_only=True):
+    """Change of a key, node, service or check. `action` is `created`, `modified` or `deleted`. `name` is that of the check."""
+
+    index: int
+    time: str = ""
+    kind: str
+    action: str
+    key: str = ""
+    node: str = ""
+    service_name: str = ""
+    service_id: str = ""
+    check_id: str = ""
+    name: str = ""
+    status: str = ""
+    previous_status: str = ""
+    output: str = ""
+
+
+class RecentChanges(QueryMeta, frozen=True, kw_only=True):
+    changes: list[RecentChange] = always(new_list)
+
+
+class KeySearchRequest(QueryOptions, frozen=True, kw_only=True):
+    """Query for the keys below `prefix` whose name or value contains `text`, in any letter case."""
+
+    prefix: str = ""
+    text: str = ""
+    limit: int = MAX_RESULTS
+
+
+class KeyMatch(Record, frozen=True, kw_only=True):
+    """Key that a search has found. `size` is in bytes. `excerpt` is the text around the first match in the value."""
+
+    key: str
+    size: int = 0
+    in_name: bool = False
+    excerpt: str = ""
+
+
+class KeyMatches(QueryMeta, frozen=True, kw_only=True):
+    matches: list[KeyMatch] = always(new_list)
+    truncated: bool = False

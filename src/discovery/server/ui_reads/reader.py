@@ -1,0 +1,105 @@
+"""Execution of the reads: blocking, permissions and pauses."""
+
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import Final, TypeVar
+
+from msgspec.structs import replace
+
+from discovery.acl.authorizer import Authorizer
+from discovery.acl.permissions import KEY, NODE, SERVICE, Access
+from discovery.acl.resolver import Identities
+from discovery.model import ui_reads as ui
+from discovery.model.requests import QueryMeta, QueryOptions
+from discovery.server.endpoints.blocking_queries import BlockingQueries
+from discovery.server.endpoints.long_reads import LongReadLimit
+from discovery.server.endpoints.replies import build_reply
+from discovery.server.replication.replica import Replica
+from discovery.state.store import StateStore
+from discovery.state.tables import Steps
+from discovery.tasks import MAX_WORK_SECONDS, get_scheduler
+
+from .health_rows import NodeRowCache, RowCache, ServiceRowCache
+from .key_search import search_keys
+from .recent_changes import includes_keys, list_changes
+
+ReplyT = TypeVar("ReplyT", bound=QueryMeta)
+
+_MAX_CACHES: Final = 8
+"""Each set of permissions needs a cache for services and one for nodes. 10,000 rows take about 5 MB."""
+
+
+class UiReader:
+    def __init__(self, replica: Replica, store: StateStore, blocking_queries: BlockingQueries, identities: Identities) -> None:
+        self._replica = replica
+        self._store = store
+        self._blocking_queries = blocking_queries
+        self._identities = identities
+        self._searches = LongReadLimit()
+        self._caches: dict[tuple[type[RowCache], str | None], RowCache] = {}
+        """Caches by their type and the key of their authorizer. The last one was used last."""
+
+    async def list_services(self, request: ui.HealthRowsRequest) -> ui.HealthRows:
+        return await self._list_rows(ServiceRowCache, request)
+
+    async def list_nodes(self, request: ui.HealthRowsRequest) -> ui.HealthRows:
+        return await self._list_rows(NodeRowCache, request)
+
+    async def _list_rows(self, kind: type[RowCache], request: ui.HealthRowsRequest) -> ui.HealthRows:
+        await self._wait_for_change(request, with_keys=False)
+        cache = self._find_cache(kind, await self._find_authorizer(request, NODE, SERVICE))
+        async with cache.lock:
+            return await self._run(request, lambda: cache.read(request.since))
+
+    def _find_cache(self, kind: type[RowCache], authorizer: Authorizer | None) -> RowCache:
+        key = (kind, authorizer.key if authorizer is not None else None)
+        cache = self._caches[key] = self._caches.pop(key, None) or kind(self._store, authorizer)
+        if len(self._caches) > _MAX_CACHES:
+            del self._caches[next(iter(self._caches))]
+        return cache
+
+    async def list_changes(self, request: ui.RecentChangesRequest) -> ui.RecentChanges:
+        await self._wait_for_change(request, with_keys=includes_keys(request))
+        may_read = partial(_may_read, await self._find_authorizer(request, KEY, NODE, SERVICE))
+        return await self._run(request, lambda: list_changes(self._store, request, may_read))
+
+    async def search_keys(self, request: ui.KeySearchRequest) -> ui.KeyMatches:
+        async with self._searches.acquire():
+            may_read = partial(_may_read, await self._find_authorizer(request, KEY), KEY)
+            return await self._run(request, lambda: search_keys(self._store, request, may_read))
+
+    async def _wait_for_change(self, request: QueryOptions, *, with_keys: bool) -> None:
+        # A higher index than the own one belongs to a different state, so the client must not wait for it.
+        if request.min_query_index <= self._store.index:
+            await self._blocking_queries.run_request(request, lambda: self._store.read_last_change(with_keys=with_keys))
+
+    async def _find_authorizer(self, request: QueryOptions, *resources: str) -> Authorizer | None:
+        """Return the permissions of the token, or None if it may read everything of these resources."""
+        if not self._identities.enabled:
+            return None
+        authorizer = (await self._identities.resolve(request.token)).authorizer
+        return None if all(authorizer.allows_all(resource, Access.READ) for resource in resources) else authorizer
+
+    async def _run(self, request: QueryOptions, start: Callable[[], Steps[ReplyT]]) -> ReplyT:
+        """Run a read with pauses. It never sees a half applied entry, and starts again if a restore replaces the state."""
+        steps, feed, scheduler = start(), self._store.feed, get_scheduler()
+        restored_at = feed.started_at
+        if not scheduler.has_time():
+            await scheduler.wait()
+        while True:
+            await self._replica.finish_entry()
+            if restored_at != feed.started_at:
+                steps, restored_at = start(), feed.started_at
+            deadline = time.monotonic() + MAX_WORK_SECONDS
+            try:
+                while time.monotonic() < deadline:
+                    next(steps)
+            except StopIteration as end:
+                reply: ReplyT = end.value
+                return build_reply(self._replica, partial(replace, reply), request, reply.index or 1)
+            await scheduler.wait()
+
+
+def _may_read(authorizer: Authorizer | None, resource: str, name: str) -> bool:
+    return authorizer is None or authorizer.allows(resource, Access.READ, name)

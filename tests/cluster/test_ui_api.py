@@ -1,0 +1,98 @@
+"""Endpoints for the web interface, with access control lists, through a client agent and from another datacenter."""
+
+import contextlib
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any, NamedTuple
+
+import pytest
+
+from .agents import Agent, until
+from .test_acl_datacenters import MANAGEMENT, RAFT, call
+
+
+class Agents(NamedTuple):
+    server: Agent
+    client: Agent
+    remote: Agent
+
+
+@pytest.fixture(scope="module")
+def agents(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agents]:
+    folder = tmp_path_factory.mktemp("ui_api")
+    tokens = " ".join(f'{slot} = "{MANAGEMENT}"' for slot in ("master", "agent", "replication"))
+    acl = f'-hcl=primary_datacenter = "dc1" acl {{ enabled = true default_policy = "deny" tokens {{ {tokens} }} }}'
+    flags = (acl, RAFT, "-retry-interval=1s", "-retry-interval-wan=1s")
+    server = Agent(folder, "s1", "-server", "-bootstrap", *flags)
+    client = Agent(folder, "Client", f"-retry-join={server.address}", *flags)
+    remote = Agent(folder, "s2", "-server", "-bootstrap", "-datacenter=dc2", f"-retry-join-wan={server.address}", *flags)
+    with contextlib.ExitStack() as stack:
+        for agent in (server, client, remote):
+            stack.callback(agent.start().kill)
+        client.ready()
+        until(lambda: "serfHealth" in str(call(remote, "GET", "health/node/Client?dc=dc1")), "the datacenters to be joined")
+        yield Agents(server, client, remote)
+
+
+def succeed(agent: Agent, method: str, path: str, body: Any = None, token: str = MANAGEMENT) -> Any:
+    status, reply = call(agent, method, path, body, token)
+    assert status == 200, reply
+    return reply
+
+
+def create_token(agents: Agents, name: str, rules: str) -> str:
+    succeed(agents.server, "PUT", "acl/policy", {"Name": name, "Rules": rules})
+    return str(succeed(agents.server, "PUT", "acl/token", {"Policies": [{"Name": name}]})["SecretID"])
+
+
+def register(agents: Agents, node: str, service: str, status: str) -> None:
+    check = {"CheckID": service, "ServiceID": service, "Status": status}
+    body = {"Node": node, "Address": "127.0.0.9", "Service": {"Service": service}, "Check": check}
+    succeed(agents.server, "PUT", "catalog/register", body)
+
+
+def test_reads_show_only_permitted_objects_through_all_agents(agents: Agents) -> None:
+    token = create_token(
+        agents, "reader", " ".join(f'{kind} "open" {{ policy = "read" }}' for kind in ("node", "service", "key"))
+    )
+    register(agents, "open", "open", "warning")
+    register(agents, "open", "hidden", "critical")
+    register(agents, "hidden", "open", "critical")
+    for key in ("open", "hidden"):
+        succeed(agents.server, "PUT", f"kv/{key}", "Needle")
+    paths = ("service-health?", "node-health?", "changes?limit=2&", "kv-search?q=needle&limit=1&")
+    for agent in agents:
+        assert all("hidden" in str(succeed(agent, "GET", f"internal/ui/{path}dc=dc1")) for path in paths)
+        replies = [succeed(agent, "GET", f"internal/ui/{path}dc=dc1", token=token) for path in paths]
+        assert "hidden" not in str(replies)
+        assert "Critical" not in str(replies)
+        services, nodes, changes, search = replies
+        assert services["Services"][0]["Warning"] == nodes["Nodes"][0]["Warning"] == 1
+        assert [change["Kind"] for change in changes["Changes"] if change["Time"]] == ["key", "check"]
+        assert search == {"Matches": [{"Key": "open", "Size": 8, "Excerpt": '"Needle"'}], "Truncated": False}
+
+
+def test_blocking_read_returns_only_changed_rows(agents: Agents) -> None:
+    register(agents, "n1", "unchanged", "passing")
+    index = succeed(agents.client, "GET", "internal/ui/service-health")["Index"]
+
+    def read_names() -> list[str]:
+        reply = succeed(agents.client, "GET", f"internal/ui/service-health?since={index}&index={index}")
+        return [row["Name"] for row in reply["Services"] if row["Name"] != "consul"]
+
+    with ThreadPoolExecutor() as pool:
+        waiting = pool.submit(until, read_names, "a changed row")
+        register(agents, "n1", "changed", "critical")
+        assert waiting.result() == ["changed"]
+
+
+@pytest.mark.parametrize("path", ["health/service/timed", "health/node/n2"])
+def test_status_times_are_returned_on_request(agents: Agents, path: str) -> None:
+    register(agents, "n2", "timed", "critical")
+    assert "StatusChangedAt" in str(succeed(agents.client, "GET", f"{path}?status-times"))
+    assert "StatusChangedAt" not in str(succeed(agents.client, "GET", path))
+
+
+@pytest.mark.parametrize("path", ["kv-search", "kv-search?q=a&limit=1001", "changes?kind=x", "node-health?since=-1"])
+def test_invalid_parameters_are_refused(agents: Agents, path: str) -> None:
+    assert call(agents.client, "GET", f"internal/ui/{path}")[0] == 400

@@ -1,0 +1,112 @@
+"""Reads for the web interface on a store, also while it changes."""
+
+import random
+from typing import Any
+
+import pytest
+
+from discovery.model import commands as c
+from discovery.model.records import HealthCheck, NodeService
+from discovery.model.requests import DeregisterRequest, RegisterRequest
+from discovery.model.ui_reads import HealthRow, KeySearchRequest, RecentChangesRequest
+from discovery.server.ui_reads.health_rows import NodeRowCache, RowCache, ServiceRowCache
+from discovery.server.ui_reads.key_search import search_keys
+from discovery.server.ui_reads.recent_changes import list_changes
+from discovery.state.change_feed import CAPACITY
+from discovery.state.store import StateStore
+
+
+def finish(steps: Any, pause: Any = lambda: None) -> Any:
+    while True:
+        try:
+            next(steps)
+        except StopIteration as end:
+            return end.value
+        pause()
+
+
+def register(node: str, service: str = "", service_id: str = "", time: str = "", **statuses: str) -> c.Register:
+    instance = NodeService(id=service_id or service, service=service) if service else None
+    checks = [
+        HealthCheck(node=node, check_id=key, status=value, service_id=service_id or service) for key, value in statuses.items()
+    ]
+    return c.Register(RegisterRequest(node=node, address="10.0.0.1", service=instance, checks=checks), time)
+
+
+def draw_command(rng: random.Random) -> c.Command:
+    node, service_id, check_id = rng.choice(["n1", "N1", "Db"]), rng.choice(["", "a", "B"]), rng.choice(["x", "y", "serfHealth"])
+    if rng.random() < 0.25:
+        return c.Deregister(DeregisterRequest(node=node, service_id=service_id, check_id=rng.choice(["", check_id])))
+    service = rng.choice(["", "web", "Web", "db"]) if service_id else ""
+    return register(
+        node, service, service_id, str(rng.random()), **{check_id: rng.choice(["passing", "warning", "critical", "?"])}
+    )
+
+
+@pytest.mark.parametrize("kind", [ServiceRowCache, NodeRowCache])
+def test_changed_rows_add_up_to_all_rows(kind: type[RowCache]) -> None:
+    store, rng = StateStore(), random.Random(1)
+    cache, index = kind(store, None), 0
+    rows: dict[str, HealthRow] = {}
+    for _ in range(1000):
+        store.apply([draw_command(rng)])
+        for pause in (lambda: rng.random() < 0.1 and store.apply([draw_command(rng)]), lambda: None):
+            reply = finish(cache.read(index), pause)
+            assert reply.complete == (index == 0)
+            rows = {name: row for name, row in rows.items() if name not in reply.removed} | {row.name: row for row in reply.rows}
+            index = reply.index
+        assert rows == {row.name: row for row in finish(kind(store, None).read(0)).rows}
+
+
+def test_each_instance_counts_for_one_state() -> None:
+    store = StateStore()
+    store.apply([register("n1", "web"), register("n2", "web", a="warning", b="warning")])
+    store.apply([register("n3", "web", a="critical"), register("n3", _node_maintenance="critical")])
+    store.apply([register("n4", "web", a="critical"), register("n4", time="T", disk="critical", serfHealth="critical")])
+    reply = finish(ServiceRowCache(store, None).read(0))
+    (row,) = reply.rows
+    assert (row.passing, row.warning, row.maintenance, row.critical, row.on_failed_nodes) == (1, 1, 1, 1, 1)
+    assert reply.failed_nodes == [row.problem]
+    assert (row.problem.node, row.problem.since, row.changed_at) == ("n4", "T", "T")
+
+
+def test_all_rows_are_returned_if_changes_are_unknown() -> None:
+    store = StateStore()
+    cache = ServiceRowCache(store, None)
+    store.apply([register("n1", "web")])
+    index = finish(cache.read(0)).index
+    store.apply([register("n1", "web", a="critical"), *[c.KV("set", str(number)) for number in range(CAPACITY)]])
+    for since in (index, store.index + 1):
+        reply = finish(cache.read(since))
+        assert (reply.complete, reply.rows[0].critical) == (True, 1)
+
+
+def test_recent_changes_have_times_and_former_states() -> None:
+    store = StateStore()
+    store.apply([c.KV("set", "old"), register("Db", "web", time="1", a="passing"), register("Db", "web", time="2", a="critical")])
+    store.feed.time = "3"
+    store.apply([c.KV("set", "k"), c.KV("set", "k", b"v"), c.Deregister(DeregisterRequest(node="db"))])
+    changes = finish(list_changes(store, RecentChangesRequest(), lambda _resource, _name: True)).changes
+    found = [(each.time, each.kind, each.action, each.node or each.key, each.previous_status) for each in changes]
+    assert sorted(found[:3]) == [
+        ("3", "check", "deleted", "Db", "critical"),
+        ("3", "node", "deleted", "Db", ""),
+        ("3", "service", "deleted", "Db", ""),
+    ]
+    assert found[3:] == [
+        ("3", "key", "modified", "k", ""),
+        ("2", "check", "modified", "Db", "passing"),
+        ("1", "service", "created", "Db", ""),
+        ("1", "node", "created", "Db", ""),
+        ("", "key", "created", "old", ""),
+    ]
+
+
+def test_search_ignores_case_and_hidden_keys() -> None:
+    store = StateStore()
+    values = {"a": b"\xff" + ("İ" * 99 + "ÄRGER").encode(), "b/Ärger": None, "c": b"other", "hidden": "ärger".encode()}
+    store.apply([c.KV("set", key, value) for key, value in values.items()])
+    reply = finish(search_keys(store, KeySearchRequest(text="ärGer", limit=2), lambda key: key != "hidden"))
+    assert [(each.in_name, each.excerpt) for each in reply.matches] == [(False, "İ" * 40 + "ÄRGER"), (True, "")]
+    assert not reply.truncated
+    assert finish(search_keys(store, KeySearchRequest(text="ärGer", limit=2), lambda _key: True)).truncated
