@@ -26,7 +26,7 @@ from discovery.model.delegate import Delegate
 from discovery.model.deregister_everywhere import MARKER_LIFETIME_SECONDS, build_marker_prefix, parse_marker
 from discovery.model.errors import DiscoveryError, NoLeader
 from discovery.model.rate_limit import TokenBucket
-from discovery.model.records import DirEntry, HealthCheck, Node
+from discovery.model.records import NODE_MAINTENANCE, DirEntry, HealthCheck, Node
 from discovery.model.requests import (
     DeregisterRequest,
     KeyRequest,
@@ -419,6 +419,9 @@ class Syncer:
 
     def _choose_token(self, entry: ServiceEntry | CheckEntry) -> str:
         """Return the token for the registration of a service or check."""
+        if isinstance(entry, CheckEntry) and entry.check.check_id == NODE_MAINTENANCE and not entry.check.service_id:
+            # The caller has shown node:write, which the default token usually lacks.
+            return entry.token or self._tokens.node_token
         return entry.token or (self._tokens.file_token if entry.source == FILE else self._tokens.default)
 
     def _create_registration(self, token: str, *, with_node: bool) -> RegisterRequest:
