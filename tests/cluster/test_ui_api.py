@@ -1,6 +1,7 @@
 """Endpoints for the web interface, with access control lists, through a client agent and from another datacenter."""
 
 import contextlib
+import subprocess
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, NamedTuple
@@ -96,3 +97,58 @@ def test_status_times_are_returned_on_request(agents: Agents, path: str) -> None
 @pytest.mark.parametrize("path", ["kv-search", "kv-search?q=a&limit=1001", "changes?kind=x", "node-health?since=-1"])
 def test_invalid_parameters_are_refused(agents: Agents, path: str) -> None:
     assert call(agents.client, "GET", f"internal/ui/{path}")[0] == 400
+
+
+# --- Commands through other agents ---
+
+
+def add_service(agent: Agent, name: str) -> None:
+    succeed(agent, "PUT", "agent/service/register", {"Name": name, "Check": {"TCP": f"{agent.address}:8500", "Interval": "1h"}})
+    until(lambda: succeed(agent, "GET", f"health/checks/{name}"), "the service to be in the catalog")
+
+
+def test_cli_reaches_an_agent_in_another_datacenter(agents: Agents) -> None:
+    def run(command: str, *arguments: str) -> str:
+        flags = (f"-http-addr={agents.remote.address}:8500", f"-token={MANAGEMENT}", "-datacenter=dc1", "-node=client")
+        return subprocess.check_output([*agents.remote.program, *command.split(), *flags, *arguments], text=True, timeout=60)
+
+    add_service(agents.client, "cli")
+    assert run("check run", "service:cli").startswith("service:cli: passing")
+    run("maint", "-enable", "-reason=new disk")
+    assert succeed(agents.client, "GET", "agent/checks")["_node_maintenance"]["Notes"] == "new disk"
+    until(lambda: "new disk" in run("maint"), "the catalog to show the maintenance")
+    run("maint", "-disable")
+    assert "Deregistered service: cli" in run("services drain", "-wait=10ms", "cli")
+    assert not {"_node_maintenance", "service:cli"} & set(succeed(agents.client, "GET", "agent/checks"))
+
+
+def test_command_needs_the_permission_for_its_service(agents: Agents) -> None:
+    token = create_token(agents, "writer", 'service "mine" { policy = "write" }')
+    for name in ("mine", "other"):
+        add_service(agents.server, name)
+
+    def send(service_id: str) -> Any:
+        return call(agents.client, "PUT", "agent-command/s1", {"Action": "enable-maintenance", "ServiceID": service_id}, token)[0]
+
+    assert [send("mine"), send("other"), send("")] == [200, 403, 403]
+    false_entry = {"Node": "s1", "SkipNodeUpdate": True, "Service": {"ID": "other", "Service": "mine"}}
+    until(lambda: succeed(agents.server, "PUT", "catalog/register", false_entry) and send("other") == 409, "the agent to refuse")
+    assert [each for each in succeed(agents.server, "GET", "agent/checks") if "maint" in each] == ["_service_maintenance:mine"]
+
+
+@pytest.mark.parametrize(
+    ("node", "body", "status", "text"),
+    [
+        ("s1", {"Action": "exec"}, 400, "must be one of"),
+        ("s1", {"Action": "enable-maintenance", "Service": "web"}, 400, "unknown field"),
+        ("s1", {"Action": "drain", "ServiceID": "a", "Wait": "-1s"}, 400, "negative"),
+        ("s1", {"Action": "run-check", "CheckID": "none"}, 404, "Unknown check"),
+        ("none", {"Action": "enable-maintenance"}, 404, "Unknown node"),
+        ("external", {"Action": "enable-maintenance"}, 400, "has no agent"),
+    ],
+)
+def test_failed_command_names_the_cause(agents: Agents, node: str, body: Any, status: int, text: str) -> None:
+    register(agents, "external", "external", "passing")
+    reply = call(agents.client, "PUT", f"agent-command/{node}", body)
+    assert reply[0] == status
+    assert text in reply[1]

@@ -20,6 +20,7 @@ from discovery.config.options import (
 )
 from discovery.daemon import certificates, settings
 from discovery.model.duration import Duration
+from discovery.model.features import encode_known
 
 NODE_ID = "11111111-1111-1111-1111-111111111111"
 
@@ -29,7 +30,7 @@ def options(**changed: object) -> Options:
     return msgspec.structs.replace(base, **changed)
 
 
-def test_client_gossip_tags_match_consul() -> None:
+def test_client_gossip_tags_are_those_of_consul_and_features() -> None:
     assert settings.gossip_tags(options(), NODE_ID) == {
         "role": "node",
         "dc": "dc1",
@@ -40,6 +41,7 @@ def test_client_gossip_tags_match_consul() -> None:
         "vsn_max": "3",
         "build": "1.8.7:",
         "acls": "0",
+        "features": encode_known(),
     }
 
 

@@ -37,6 +37,7 @@ from discovery.tasks import BackgroundTasks
 from discovery.telemetry import Logs, Metrics, fields
 
 from . import open_files, settings
+from .agent_commands import CommandReceiver
 from .agent_tokens import AgentIdentities, AgentTokens
 from .audit import open_audit_files
 from .auto_encrypt import CertificateRequester, needs_certificate, trust_issued_certificates
@@ -264,6 +265,7 @@ class Agent:
         self._mode.on_gossip_started()
         if not self._is_standby:
             self._start_local_state()
+            self._tasks.spawn(self._receive_commands())
         await self._start_listeners()
         self._certificate_monitor.start()
         self._cleanup.push_async_callback(self._certificate_monitor.stop)
@@ -277,6 +279,18 @@ class Agent:
             self._tasks.spawn(self._run_external_checks())
         if not self._options.disable_coordinates:
             self._tasks.spawn(self._send_coordinates())
+
+    async def _receive_commands(self) -> None:
+        await CommandReceiver(
+            self._local,
+            self._mode.call_unmetered,
+            node=self._options.node_name,
+            datacenter=self._options.datacenter,
+            tokens=self._tokens.slots,
+            members=self._gossip.members,
+            wait_for_sync=self._syncer.wait_for_sync,
+            tasks=self._tasks,
+        ).run()
 
     async def _run_external_checks(self) -> None:
         if isinstance(self._mode, ServerMode):

@@ -165,6 +165,9 @@ class ClientMode:
     async def call(self, method: Method[Request, Reply], request: Request) -> Reply:
         return await self._execute(self._forwarder.call, method, request)
 
+    async def call_unmetered(self, method: Method[Request, Reply], request: Request) -> Reply:
+        return await self._forwarder.call(method, request)
+
     async def look_up(self, method: Method[Request, Reply], request: Request) -> WatchedReply[Reply]:
         return WatchedReply(await self._execute(self._forwarder.look_up, method, request))
 

@@ -24,6 +24,9 @@ class AgentMode(Protocol):
     def client_delegate(self) -> Delegate:
         """Executor of RPC methods for clients of the HTTP interface."""
 
+    async def call_unmetered(self, method: Method[Request, Reply], request: Request) -> Reply:
+        """Execute a method like `delegate`, but outside the limit and the metrics for the RPC calls of a client agent."""
+
     async def look_up(self, method: Method[Request, Reply], request: Request) -> WatchedReply[Reply]:
         """Execute a read like `delegate`, but do not wait for servers that cannot be reached. Raises `DiscoveryError`."""
 

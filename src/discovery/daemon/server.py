@@ -108,6 +108,9 @@ class ServerMode:
     def identities(self) -> Identities:
         return self._server.identities
 
+    async def call_unmetered(self, method: Method[Request, Reply], request: Request) -> Reply:
+        return await self.delegate.call(method, request)
+
     async def look_up(self, method: Method[Request, Reply], request: Request) -> WatchedReply[Reply]:
         return await self._server.call_watched(method, request)
 

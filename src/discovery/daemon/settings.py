@@ -85,13 +85,14 @@ def gossip_tags(options: Options, node_id: str, *, wan: bool = False) -> dict[st
         "vsn_max": "3",
         "build": f"{COMPATIBLE_VERSION}:",
         "acls": str(int(options.acl.enabled)),
+        FEATURES_TAG: features.encode_known(),
     }
     if options.enable_external_checks and not wan:
         tags[EXTERNAL_CHECKS_TAG] = "1"
     if not options.server:
         return tags
     tags |= {"raft_vsn": "3", "port": str(options.ports.server), CONNECT_CA_TAG: "1"}
-    tags |= {RELEASE_TAG: __version__, FEATURES_TAG: features.encode_known()}
+    tags |= {RELEASE_TAG: __version__}
     if options.ports.serf_wan > 0 and not wan:
         tags["wan_join_port"] = str(options.ports.serf_wan)
     if is_bootstrap_server(options):

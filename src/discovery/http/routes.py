@@ -149,6 +149,7 @@ _ROUTES: Final = (
     _put("/v1/agent/check/warn/", agent.set_check_warning),
     _put("/v1/agent/check/fail/", agent.set_check_critical),
     _put("/v1/agent/check/update/", agent.update_check),
+    _put("/v1/agent-command/", agent_actions.send_command),
     _put("/v1/agent/check/run/", agent_actions.run_check),
     Route("/v1/agent/connect/authorize", {"POST": intentions.authorize}),
     _put("/v1/event/fire/", event.fire),

@@ -13,6 +13,7 @@ from typing import Any, Final, get_args
 import msgspec
 
 from .acl import AclPolicy, AclRole, AuthMethod, BindingRule, TokenRow
+from .agent_commands import StoredCommand
 from .connect import CaAuthority, CaRoot
 from .errors import NEWER_FORMAT_ADVICE
 from .records import AutopilotConfig, Coordinate
@@ -164,6 +165,13 @@ class CaSerial(msgspec.Struct, array_like=True, tag=18, frozen=True):
     """Request for the serial number of a new certificate."""
 
 
+class AgentCommandChange(msgspec.Struct, array_like=True, tag=130, frozen=True):
+    """Change of the commands that wait for their agents. `removed` has IDs."""
+
+    removed: list[str]
+    added: StoredCommand | None = None
+
+
 class Skipped(msgspec.Struct, array_like=True, tag=0, frozen=True):
     """Replacement for a disposable command of a later release. It only takes its state index, as on the other servers."""
 
@@ -188,6 +196,7 @@ Command = (
     | AclBootstrap
     | CaChange
     | CaSerial
+    | AgentCommandChange
 )
 
 

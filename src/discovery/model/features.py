@@ -9,6 +9,7 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from . import methods as m
+from .commands import AgentCommandChange
 from .errors import RequestFailed
 
 
@@ -27,7 +28,14 @@ DELAYS: Final = Feature("delays", methods=(m.STATUS_DELAYS,), disposable=True)
 UI: Final = Feature(
     "ui", methods=(m.INTERNAL_SERVICE_HEALTH, m.INTERNAL_NODE_HEALTH, m.INTERNAL_RECENT_CHANGES, m.KVS_SEARCH), disposable=True
 )
-FEATURES: Final[tuple[Feature, ...]] = (DELAYS, UI)
+AGENT_COMMANDS: Final = Feature(
+    "commands",
+    commands=(AgentCommandChange,),
+    methods=(m.AGENT_COMMAND_SEND, m.AGENT_COMMAND_WAIT, m.AGENT_COMMAND_TAKE, m.AGENT_COMMAND_REPORT),
+    sections=("agent_commands",),
+    disposable=True,
+)
+FEATURES: Final[tuple[Feature, ...]] = (DELAYS, UI, AGENT_COMMANDS)
 
 BY_NAME: Final = {feature.name: feature for feature in FEATURES}
 BY_COMMAND: Final = {command: feature for feature in FEATURES for command in feature.commands}

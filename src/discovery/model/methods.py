@@ -5,6 +5,7 @@ from typing import Any, Final, Generic, TypeVar
 import msgspec
 
 from . import acl as a
+from . import agent_commands as ac
 from . import connect as ca
 from . import requests as r
 from . import ui_reads as ui
@@ -88,6 +89,10 @@ INTERNAL_ACCESS_DECISIONS: Final = Method("Internal.AccessDecisions", AccessDeci
 INTERNAL_TOKEN_USE: Final = Method("Internal.TokenUse", TokenUseRequest, TokenUse)
 INTERNAL_EVENT_FIRE: Final = Method("Internal.EventFire", r.EventFireRequest, r.QueryMeta)
 INTERNAL_KEYRING_OPERATION: Final = Method("Internal.KeyringOperation", r.KeyringRequest, r.KeyringResponses)
+AGENT_COMMAND_SEND: Final = Method("AgentCommand.Send", ac.SendRequest, ac.CommandResult, write=True)
+AGENT_COMMAND_WAIT: Final = Method("AgentCommand.Wait", r.NodeSpecificRequest, r.QueryMeta)
+AGENT_COMMAND_TAKE: Final = Method("AgentCommand.Take", ac.TakeRequest, ac.TakenCommands, write=True)
+AGENT_COMMAND_REPORT: Final = Method("AgentCommand.Report", ac.ReportRequest, r.Empty)
 KVS_APPLY: Final = Method("KVS.Apply", r.KVSRequest, bool, write=True, batched=True)
 KVS_SEARCH: Final = Method("KVS.Search", ui.KeySearchRequest, ui.KeyMatches)
 KVS_GET: Final = Method("KVS.Get", r.KeyRequest, r.IndexedDirEntries)

@@ -18,7 +18,7 @@ CONNECT_CA_TAG: Final = "ca"
 
 RELEASE_TAG: Final = "release"
 FEATURES_TAG: Final = "features"
-"""Gossip tags with the release of a server and the names of its features (`features.py`). Consul has no such tags."""
+"""Gossip tags with the release of a server and the names of an agent's features (`features.py`). Consul has no such tags."""
 
 EXTERNAL_CHECKS_TAG: Final = "ext_checks"
 """Gossip tag of agents that offer to run the checks of external nodes. Consul has no such tag."""
@@ -67,6 +67,10 @@ class ServerMember(msgspec.Struct, frozen=True):
         return join_host_port(self.host, self.port)
 
 
+def parse_features(member: Member) -> frozenset[str]:
+    return frozenset(member.tags.get(FEATURES_TAG, "").split())
+
+
 def parse_server(member: Member) -> ServerMember | None:
     """Return the server that a member describes, or None for clients and for invalid tags."""
     tags = member.tags
@@ -90,7 +94,7 @@ def parse_server(member: Member) -> ServerMember | None:
         status=int(member.status),
         access_control=tags.get("acls") == "1",
         connect_ca=tags.get(CONNECT_CA_TAG) == "1",
-        features=frozenset(tags.get(FEATURES_TAG, "").split()),
+        features=parse_features(member),
     )
 
 

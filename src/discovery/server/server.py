@@ -43,6 +43,7 @@ from .endpoints.acl_login import LoginEndpoints
 from .endpoints.acl_policies import PolicyEndpoints, RoleEndpoints
 from .endpoints.acl_system import SystemEndpoints
 from .endpoints.acl_tokens import TokenEndpoints
+from .endpoints.agent_commands import AgentCommandEndpoints
 from .endpoints.blocking_queries import BlockingQueries
 from .endpoints.connect_ca import ConnectCaEndpoints
 from .endpoints.datacenters import Datacenters
@@ -382,6 +383,8 @@ class Server:
             members=gossip.members,
             hold_time=self._options.rpc_hold_time,
         )
+        # Every agent waits for commands all the time, which must not count in the metric of blocking queries.
+        command_queries = BlockingQueries(store, self._rng, finish_entry=replica.finish_entry)
         for endpoints in (
             StatusEndpoints(replica, self._leader_link),
             self._coordinates,
@@ -393,6 +396,7 @@ class Server:
             EventEndpoint(replica, gossip.fire),
             EventStreamEndpoint(replica, store, blocking_queries),
             UiEndpoints(replica, store, blocking_queries, self.identities),
+            AgentCommandEndpoints(replica, store, command_queries, gossip.members),
             KeyringEndpoint(gossip.keyring, self._datacenters),
             self._connect_ca_endpoints,
             AccessRecordEndpoints(self.identities.log, self.identities.uses, self._find_other_servers, self._leader_link),

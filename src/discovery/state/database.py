@@ -7,6 +7,7 @@ from itertools import chain
 from typing import Any, Final
 
 from .acl import AccessControl
+from .agent_commands import AgentCommands
 from .autopilot import Autopilot
 from .catalog import Catalog
 from .catalog_reads import CatalogReads
@@ -61,6 +62,7 @@ class Database:
         self.autopilot = Autopilot(changes, self.topics)
         self.acl = AccessControl(changes, self.topics)
         self.connect_ca = ConnectCa(changes, self.topics)
+        self.agent_commands = AgentCommands(changes)
         self.reads = CatalogReads(self.catalog, self.topics, self.config_entries)
 
     def reap(self, index: int) -> Steps[None]:
@@ -103,6 +105,7 @@ class Database:
             "queries": dict(self.queries.table.rows),
             "config_entries": dict(self.config_entries.table.rows),
             "intentions": dict(self.intentions.table.rows),
+            "agent_commands": dict(self.agent_commands.table.rows),
             "autopilot": dict(self.autopilot.table.rows),
             **{name: dict(table.rows) for name, table in self.acl.tables().items()},
             **{name: dict(table.rows) for name, table in self.connect_ca.tables().items()},
@@ -180,6 +183,7 @@ class SnapshotLoader:
             "queries": database.queries.load,
             "config_entries": database.config_entries.load,
             "intentions": database.intentions.load,
+            "agent_commands": database.agent_commands.load,
             "autopilot": database.autopilot.load,
             **database.acl.loaders(),
             **database.connect_ca.loaders(),

@@ -19,6 +19,7 @@ from typing import Any, Final
 import msgspec
 
 from discovery.model.acl import AclPolicy, AclRole, AuthMethod, BindingRule, TokenRow
+from discovery.model.agent_commands import StoredCommand
 from discovery.model.commands import FIRST_DISPOSABLE
 from discovery.model.connect import CaAuthority, CaRoot
 from discovery.model.errors import NEWER_FORMAT_ADVICE, NewerFormat, RequestFailed
@@ -133,6 +134,7 @@ SECTIONS: Final[Mapping[int, tuple[str, Any]]] = {
     22: ("ca_roots", CaRoot),
     23: ("ca_authority", CaAuthority),
     24: ("scope", ScopeRow),
+    130: ("agent_commands", StoredCommand),
 }
 """Name and row type of each section by its number. The order is the order in the snapshot.
 

@@ -49,6 +49,7 @@ from discovery.model.requests import (
 )
 
 from .acl import AccessControl, AclRow
+from .agent_commands import AgentCommands
 from .catalog import CHECKS, NODES, SERVICES, Catalog
 from .catalog_reads import CatalogReads, MetaFilters
 from .change_feed import ChangeBatch, ChangeFeed, to_change, watched_topics
@@ -123,6 +124,7 @@ class StateStore:
             c.AclBootstrap: database.acl.create_first_token,
             c.CaChange: database.connect_ca.apply,
             c.CaSerial: database.connect_ca.next_serial,
+            c.AgentCommandChange: database.agent_commands.apply,
         }
 
     @property
@@ -512,6 +514,11 @@ class StateStore:
     def connect_ca(self) -> ConnectCa:
         """Certificate authority. Do not keep the object: a restore replaces it."""
         return self._database.connect_ca
+
+    @property
+    def agent_commands(self) -> AgentCommands:
+        """Commands that wait for their agents. Do not keep the object: a restore replaces it."""
+        return self._database.agent_commands
 
     # --- Snapshots ----------------------------------------------------------------------------------------------------
 

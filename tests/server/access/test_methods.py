@@ -14,6 +14,7 @@ from discovery.model import methods
 from discovery.model import requests as r
 from discovery.model import ui_reads as ui
 from discovery.model.access_decisions import AccessDecisionsRequest
+from discovery.model.agent_commands import AgentCommand, ReportRequest, SendRequest, TakeRequest
 from discovery.model.connect import CaConfiguration, CaConfigurationRequest
 from discovery.model.methods import METHODS, Method
 from discovery.model.records import (
@@ -81,6 +82,11 @@ CASES: Final = (
     ),
     Case(methods.INTERNAL_ACCESS_DECISIONS, AccessDecisionsRequest(), ("acl:read",)),
     Case(methods.INTERNAL_TOKEN_USE, TokenUseRequest(), ("acl:read",)),
+    Case(methods.AGENT_COMMAND_SEND, SendRequest(node="n1"), ("node:write:n1",)),
+    Case(methods.AGENT_COMMAND_SEND, SendRequest(node="n1", command=AgentCommand(service_id="w")), ("service:write:web",)),
+    Case(methods.AGENT_COMMAND_SEND, SendRequest(node="n1", command=AgentCommand(check_id="c")), ("service:write:web",)),
+    Case(methods.AGENT_COMMAND_TAKE, TakeRequest(node="n1"), ("node:write:n1",)),
+    Case(methods.AGENT_COMMAND_REPORT, ReportRequest(node="n1"), ("node:write:n1",)),
     Case(methods.INTERNAL_EVENT_FIRE, r.EventFireRequest(name="e"), ("event:write:e",)),
     Case(methods.INTERNAL_KEYRING_OPERATION, r.KeyringRequest(operation="list"), ("keyring:read",)),
     Case(methods.INTERNAL_KEYRING_OPERATION, r.KeyringRequest(operation="remove"), ("keyring:write",)),

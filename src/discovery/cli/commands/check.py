@@ -3,7 +3,8 @@
 from typing import Final
 
 from discovery.cli.action import Action, Group
-from discovery.cli.client import create_client, error_context
+from discovery.cli.agent_commands import NODE_FLAGS, create_node_client, send_command
+from discovery.cli.client import error_context
 from discovery.cli.endpoint import AGENT_FLAGS
 from discovery.cli.flags import Arguments
 from discovery.cli.output import FORMAT, print_result
@@ -12,8 +13,12 @@ from discovery.cli.values import require_arguments
 
 def _run(args: Arguments) -> int:
     require_arguments(1, args.positional, "Missing CHECK_ID argument")
-    with error_context(f'Error running check "{args.positional[0]}"'):
-        result = create_client(args).put(f"/v1/agent/check/run/{args.positional[0]}").json()
+    client, check_id = create_node_client(args), args.positional[0]
+    with error_context(f'Error running check "{check_id}"'):
+        if node := args.text("node"):
+            result = send_command(client, node, "run-check", CheckID=check_id)["Check"]
+        else:
+            result = client.put(f"/v1/agent/check/run/{check_id}").json()
     text = f"{result['CheckID']}: {result['Status']}"
     if result["Published"] != result["Status"]:
         text += f" (the catalog shows {result['Published']} because of the check's thresholds)"
@@ -29,7 +34,7 @@ CHECK: Final = Group(
             "check run [options] CHECK_ID",
             "Runs a check immediately and shows the result",
             _run,
-            (*AGENT_FLAGS, FORMAT),
+            (*AGENT_FLAGS, *NODE_FLAGS, FORMAT),
             "The exit code is 2 if the check is critical.",
         ),
     },

@@ -3,7 +3,8 @@
 from typing import Any, Final
 
 from discovery.cli.action import Action
-from discovery.cli.client import Client, create_client, error_context
+from discovery.cli.agent_commands import NODE_FLAGS, create_node_client, read_node, send_command
+from discovery.cli.client import Client, error_context
 from discovery.cli.endpoint import AGENT_FLAGS
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType
@@ -21,7 +22,7 @@ def _run_maint(args: Arguments) -> None:
     changes = args.flag("enable") or args.flag("disable")
     if args.text("service") and not changes:
         raise CommandError("Service requires either -enable or -disable")
-    client = create_client(args)
+    client = create_node_client(args)
     if changes:
         _change_maintenance(args, client)
     else:
@@ -34,16 +35,26 @@ def _change_maintenance(args: Arguments, client: Client) -> None:
     verb, kind = "enabling" if enable else "disabling", "service" if service else "node"
     path = f"/v1/agent/service/maintenance/{service}" if service else "/v1/agent/maintenance"
     with error_context(f"Error {verb} {kind} maintenance"):
-        client.put(path, params=params)
+        if node := args.text("node"):
+            action = "enable-maintenance" if enable else "disable-maintenance"
+            send_command(client, node, action, ServiceID=service, Reason=args.text("reason"))
+        else:
+            client.put(path, params=params)
     target = f' for "{service}"' if service else ""
     text = f"{kind.capitalize()} maintenance is now {'enabled' if enable else 'disabled'}{target}"
     print_result(args, text, {kind.capitalize(): service or True, "Maintenance": enable, "Reason": args.text("reason")})
 
 
-def _show_status(args: Arguments, client: Client) -> None:
+def _read_checks(client: Client, node: str) -> tuple[str, dict[str, Any]]:
+    """Return the name of a node and its checks by ID. Without `node`, return those of the agent."""
+    if node:
+        return node, {check["CheckID"]: check for check in read_node(client, node)["Checks"]}
     with error_context("Error querying Consul agent"):
-        node = client.get("/v1/agent/self").json()["Config"]["NodeName"]
-        checks: dict[str, dict[str, Any]] = client.get("/v1/agent/checks").json()
+        return client.get("/v1/agent/self").json()["Config"]["NodeName"], client.get("/v1/agent/checks").json()
+
+
+def _show_status(args: Arguments, client: Client) -> None:
+    node, checks = _read_checks(client, args.text("node"))
     reasons = {check_id: check["Notes"] for check_id, check in sorted(checks.items())}
     services = {
         check_id.removeprefix(_SERVICE_CHECK): reason
@@ -65,6 +76,7 @@ MAINT: Final = Action(
     _run_maint,
     (
         *AGENT_FLAGS,
+        *NODE_FLAGS,
         FORMAT,
         Flag("enable", FlagType.BOOL, "Whether to enable maintenance mode."),
         Flag("disable", FlagType.BOOL, "Whether to disable maintenance mode."),

@@ -2,10 +2,11 @@
 
 import time
 from collections.abc import Sequence
-from typing import Final
+from typing import Any, Final
 
 from discovery.cli.action import Action
-from discovery.cli.client import Client, create_client, error_context
+from discovery.cli.agent_commands import NODE_FLAGS, create_node_client, read_node, send_command
+from discovery.cli.client import Client, error_context
 from discovery.cli.endpoint import AGENT_FLAGS
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType
@@ -18,35 +19,45 @@ _POLL_SECONDS: Final = 0.25
 
 def _drain(args: Arguments) -> None:
     require_arguments(1, args.positional, "Missing SERVICE argument: the name of a service or the ID of an instance")
-    client, wait = create_client(args), args.duration("wait")
-    ids = _find_instances(client, args.positional[0])
+    client, wait = create_node_client(args), args.duration("wait")
+    node, reason = args.text("node"), args.text("reason")
+    ids = _find_instances(client, node, args.positional[0])
     for service_id in ids:
         with error_context(f'Error draining "{service_id}"'):
-            client.put(f"/v1/agent/service/drain/{service_id}", params={"wait": f"{wait}", "reason": args.text("reason")})
+            if node:
+                send_command(client, node, "drain", ServiceID=service_id, Wait=f"{wait}", Reason=reason)
+            else:
+                client.put(f"/v1/agent/service/drain/{service_id}", params={"wait": f"{wait}", "reason": reason})
         if not is_json(args):
             print(f"Draining: {service_id} (deregistered in {wait})", flush=True)
     if not args.flag("detach"):
-        _wait_until_deregistered(client, ids)
+        _wait_until_deregistered(client, node, ids)
     if is_json(args):
         print_json([{"ID": service_id, "Deregistered": not args.flag("detach")} for service_id in ids])
     elif not args.flag("detach"):
         print("\n".join(f"Deregistered service: {service_id}" for service_id in ids))
 
 
-def _find_instances(client: Client, name: str) -> list[str]:
-    """Return the IDs of the agent's instances of a service, or the one instance with this ID."""
+def _read_services(client: Client, node: str) -> Any:
+    """Return the services of a node by ID. Without `node`, return those of the agent."""
+    if node:
+        return {service["ID"]: service for service in read_node(client, node)["Services"]}
     with error_context("Error reading the agent's services"):
-        services = client.get("/v1/agent/services").json()
+        return client.get("/v1/agent/services").json()
+
+
+def _find_instances(client: Client, node: str, name: str) -> list[str]:
+    """Return the IDs of the agent's instances of a service, or the one instance with this ID."""
+    services = _read_services(client, node)
     ids = sorted(service_id for service_id, service in services.items() if name in (service["Service"], service_id))
     if not ids:
         raise CommandError(f'The agent has no service "{name}"')
     return ids
 
 
-def _wait_until_deregistered(client: Client, ids: Sequence[str]) -> None:
+def _wait_until_deregistered(client: Client, node: str, ids: Sequence[str]) -> None:
     while True:
-        with error_context("Error reading the agent's services"):
-            present = client.get("/v1/agent/services").json()
+        present = _read_services(client, node)
         if not any(service_id in present for service_id in ids):
             return
         time.sleep(_POLL_SECONDS)
@@ -67,6 +78,7 @@ DRAIN: Final = _DrainAction(
     _drain,
     (
         *AGENT_FLAGS,
+        *NODE_FLAGS,
         FORMAT,
         Flag(
             "wait",

@@ -153,7 +153,7 @@ WRITE_SERVICE: Final = on_service_id(Access.WRITE)
 _BY_SERVERS: Final = (
     "/v1/kv/", "/v1/txn", "/v1/session/", "/v1/catalog/", "/v1/health/", "/v1/events/stream", "/v1/event/fire/",
     "/v1/coordinate/", "/v1/operator/", "/v1/snapshot", "/v1/query", "/v1/config", "/v1/connect/", "/v1/discovery-chain/",
-    "/v1/internal/", "/v1/acl/", "/v1/status/",
+    "/v1/internal/", "/v1/acl/", "/v1/status/", "/v1/agent-command/",
 )  # fmt: skip
 """Paths whose handlers only pass the request to servers. The table of RPC methods names the permissions."""
 

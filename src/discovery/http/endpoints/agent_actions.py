@@ -1,19 +1,21 @@
-"""`/v1/agent/`: actions on services and checks that Consul's API does not have."""
+"""`/v1/agent/` and `/v1/agent-command/`: actions on services and checks that Consul's API does not have."""
 
 from typing import Final
 
-from discovery.http.openapi.operation import documented
+from discovery.http.openapi.operation import COMMON, documented
 from discovery.http.request.context import DONE, RequestContext
+from discovery.http.request.json_body import Decoder
 from discovery.http.response.reply import Reply
-from discovery.model.duration import Duration, InvalidDuration
-from discovery.model.errors import InvalidRequest
-from discovery.model.records import HealthCheck
+from discovery.model import methods
+from discovery.model.agent import CheckRun
+from discovery.model.agent_commands import AgentCommand, SendRequest, parse_drain_seconds, validate_command
+from discovery.model.errors import DiscoveryError, RemoteError, RequestFailed
 
-DEFAULT_DRAIN_TIME: Final = Duration.from_seconds(30)
-"""Time between the removal from health results and DNS and the deregistration."""
+_ERROR_STATUSES: Final = (400, 404, 409, 429, 503, 504)
+_command_body: Final = Decoder(AgentCommand)
 
 
-@documented("Runs a check immediately and returns its result.", subpath="{check}", reply=HealthCheck)
+@documented("Runs a check immediately and returns its result.", subpath="{check}", reply=CheckRun)
 async def run_check(context: RequestContext) -> Reply:
     return context.json_reply(await context.api.services.run_check(context.require_subpath("Missing check ID")))
 
@@ -25,12 +27,31 @@ async def run_check(context: RequestContext) -> Reply:
 )
 async def drain_service(context: RequestContext) -> Reply:
     service_id = context.require_subpath("Missing service ID")
-    text = context.params.get("wait")
-    try:
-        wait = Duration.parse(text) if text else DEFAULT_DRAIN_TIME
-    except InvalidDuration as error:
-        raise InvalidRequest(f"Invalid wait: {error}") from None
-    if wait < 0:
-        raise InvalidRequest(f"Invalid wait: {text} is negative")
-    context.api.services.drain_service(service_id, wait.seconds, context.params.get("reason"))
+    context.api.services.drain_service(service_id, parse_drain_seconds(context.params.get("wait")), context.params.get("reason"))
     return DONE
+
+
+@documented(
+    "Lets the agent of any node run a check, change the maintenance mode or drain a service.",
+    subpath="{node}",
+    params=COMMON,
+    body=AgentCommand,
+    reply=dict[str, CheckRun],
+)
+async def send_command(context: RequestContext) -> Reply:
+    node, command = context.require_subpath("Missing node name"), await context.decode_body(_command_body)
+    validate_command(command)
+    try:
+        result = await context.call(
+            methods.AGENT_COMMAND_SEND, SendRequest(node=node, command=command, **context.request_fields())
+        )
+    except RemoteError as error:
+        if "rpc: can't find" not in error.text:
+            raise
+        raise RequestFailed(
+            "The servers run Consul or an older release, which passes no commands to agents. "
+            "Run the command on its node, or upgrade the servers."
+        ) from None
+    if result.error:
+        raise DiscoveryError(result.error, status=result.status if result.status in _ERROR_STATUSES else 500)
+    return context.json_reply({"Check": result.check} if result.check is not None else {})

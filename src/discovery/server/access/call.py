@@ -59,7 +59,7 @@ class Rule(msgspec.Struct, frozen=True, kw_only=True):
 
     `check` raises `PermissionDenied`. So may `find_refusals`, which pauses in long requests. It returns the reply to a request
     with refused operations, or None if there are none. `filter` removes from a reply what the token may not see. `prepare`
-    returns the request to execute, if `filter` needs a different reply than the client. For methods that are open, not even the
+    returns the request to execute, if `filter` or the endpoint needs a different one. For methods that are open, not even the
     token is checked. `servers_only`: only servers of this datacenter may call the method. `checks_itself`: the endpoint checks
     the token, because the permission depends on the object that it finds. This applies to the methods of the access control
     lists.

@@ -10,7 +10,7 @@ from discovery.model import methods
 from discovery.model import requests as r
 from discovery.model.records import Session
 
-from . import catalog_reads, catalog_writes, keys, mesh, queries, transactions
+from . import agent_commands, catalog_reads, catalog_writes, keys, mesh, queries, transactions
 from .call import OPEN, Call, Rule, keep, requires
 from .catalog_writes import require_on_node
 
@@ -113,6 +113,11 @@ RULES: Final[dict[str, Rule]] = {
     methods.INTERNAL_TOKEN_USE: Rule(check=requires(ACL, READ)),
     methods.INTERNAL_EVENT_FIRE: Rule(check=requires(EVENT, WRITE, lambda request: request.name)),
     methods.INTERNAL_KEYRING_OPERATION: Rule(check=_check_keyring),
+    methods.AGENT_COMMAND_SEND: Rule(check=agent_commands.check_send, prepare=agent_commands.add_owner),
+    # The reply has only an index. Agents without a token would otherwise be refused all the time.
+    methods.AGENT_COMMAND_WAIT: OPEN,
+    methods.AGENT_COMMAND_TAKE: Rule(check=agent_commands.check_node),
+    methods.AGENT_COMMAND_REPORT: Rule(check=agent_commands.check_node),
     methods.KVS_APPLY: Rule(check=keys.check_apply),
     methods.KVS_SEARCH: Rule(check=keys.check_list_keys),
     methods.KVS_GET: Rule(check=keys.check_get),

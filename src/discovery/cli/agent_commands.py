@@ -1,0 +1,33 @@
+"""`-node`: commands for a different agent than the one that receives the request."""
+
+from typing import Any, Final
+
+from .client import Client, create_client, error_context
+from .errors import CommandError
+from .flags import Arguments, Flag
+
+NODE_FLAGS: Final = (
+    Flag("node", help="Node whose agent executes the command. Default: the agent that receives the request."),
+    Flag("datacenter", help="Datacenter of -node. Default: the datacenter of the agent."),
+)
+
+
+def create_node_client(args: Arguments) -> Client:
+    """Return the client for a command with `NODE_FLAGS`."""
+    if args.text("datacenter") and not args.text("node"):
+        raise CommandError("-datacenter may only be provided with -node")
+    return create_client(args)
+
+
+def send_command(client: Client, node: str, action: str, **fields: str) -> Any:
+    """Let the agent of a node execute a command, and return its result. Raises `RequestError`."""
+    return client.put(f"/v1/agent-command/{node}", {"Action": action, **fields}).json()
+
+
+def read_node(client: Client, node: str) -> Any:
+    """Return a node of the catalog with its services and checks. Raises `CommandError`."""
+    with error_context(f'Error reading node "{node}"'):
+        response = client.get(f"/v1/internal/ui/node/{node}", accept=(200, 404))
+        if response.status == 404:
+            raise CommandError(f'Node "{node}" does not exist, or the token lacks node:read for it')
+        return response.json()

@@ -1,0 +1,123 @@
+"""Commands for one agent that are sent through any other. Consul does not have them.
+
+1. `AgentCommand.Send`: the leader checks the permission, stores the command, and waits for its result.
+2. `AgentCommand.Wait`: the blocking query of the agent returns.
+3. `AgentCommand.Take`: the leader removes the commands of the node, and returns those whose result it still waits for. So a
+   command that a restart, a restore or a former leader has left in the table is never executed, and none is executed twice.
+4. `AgentCommand.Report`: the agent sends the result.
+
+The leader and the agent exchange only durations, so their clocks may differ.
+"""
+
+from typing import Final
+
+from .agent import CheckRun
+from .duration import Duration, InvalidDuration
+from .errors import InvalidRequest
+from .naming import always, new_list
+from .records import Record
+from .requests import Request
+
+RUN_CHECK: Final = "run-check"
+ENABLE_MAINTENANCE: Final = "enable-maintenance"
+DISABLE_MAINTENANCE: Final = "disable-maintenance"
+DRAIN: Final = "drain"
+_ACTIONS: Final = (RUN_CHECK, ENABLE_MAINTENANCE, DISABLE_MAINTENANCE, DRAIN)
+
+MAX_AGE_SECONDS: Final = 30.0
+NO_COMMANDS_INDEX: Final = 1
+"""Index of `AgentCommand.Wait` for a node without commands."""
+_DEFAULT_DRAIN_SECONDS: Final = 30.0
+_MAX_TEXT_LENGTH: Final = 4096
+
+
+class AgentCommand(Record, frozen=True, kw_only=True):
+    """Command for an agent: `run-check`, `enable-maintenance`, `disable-maintenance` or `drain`.
+
+    Maintenance without a service ID applies to the node. `wait` is the duration of a drain, such as `30s`.
+    """
+
+    action: str = ""
+    service_id: str = ""
+    check_id: str = ""
+    reason: str = ""
+    wait: str = ""
+
+
+class SendRequest(Request, frozen=True, kw_only=True):
+    """Command for the agent of `node`.
+
+    The server sets `owner` to the service for which it has checked the token. Empty: for the node. None: ACLs are disabled.
+    """
+
+    node: str = ""
+    command: AgentCommand = always(AgentCommand)
+    owner: str | None = None
+
+
+class StoredCommand(Record, frozen=True, kw_only=True):
+    """Row of the table. `node` is folded, and `owner` is as in `SendRequest`."""
+
+    id: str
+    node: str
+    command: AgentCommand
+    owner: str | None = None
+    index: int = 0
+
+
+class TakeRequest(Request, frozen=True, kw_only=True):
+    node: str = ""
+
+
+class TakenCommand(Record, frozen=True, kw_only=True):
+    """Command with the time in which the agent may still begin it."""
+
+    stored: StoredCommand
+    remaining_seconds: float
+
+
+class TakenCommands(Record, frozen=True, kw_only=True):
+    commands: list[TakenCommand] = always(new_list)
+
+
+class CommandResult(Record, frozen=True, kw_only=True):
+    """Result of a command. It contains an error with its HTTP status, because errors of RPC have only a text."""
+
+    check: CheckRun | None = None
+    error: str = ""
+    status: int = 0
+
+
+class ReportRequest(Request, frozen=True, kw_only=True):
+    node: str = ""
+    id: str = ""
+    result: CommandResult = always(CommandResult)
+
+
+def validate_command(command: AgentCommand) -> None:
+    """Raise `InvalidRequest` unless the command has a known action and names exactly what this action needs."""
+    action = command.action
+    if max(map(len, (action, command.service_id, command.check_id, command.reason, command.wait))) > _MAX_TEXT_LENGTH:
+        raise InvalidRequest(f"Command is too long: each field may have {_MAX_TEXT_LENGTH} characters")
+    if action not in _ACTIONS:
+        raise InvalidRequest(f'Invalid Action "{action}", must be one of: {", ".join(_ACTIONS)}')
+    if action == RUN_CHECK and (not command.check_id or command.service_id):
+        raise InvalidRequest(f'Action "{action}" needs a CheckID, and takes no ServiceID')
+    if action != RUN_CHECK and command.check_id:
+        raise InvalidRequest(f'Action "{action}" takes no CheckID')
+    if action == DRAIN and not command.service_id:
+        raise InvalidRequest(f'Action "{action}" needs a ServiceID')
+    if action != DRAIN and command.wait:
+        raise InvalidRequest(f'Action "{action}" takes no Wait')
+    parse_drain_seconds(command.wait)
+
+
+def parse_drain_seconds(text: str) -> float:
+    """Return the time between the removal from health results and DNS and the deregistration. Raises `InvalidRequest`."""
+    try:
+        seconds = Duration.parse(text).seconds if text else _DEFAULT_DRAIN_SECONDS
+    except InvalidDuration as error:
+        raise InvalidRequest(f"Invalid wait: {error}") from None
+    if seconds < 0:
+        raise InvalidRequest(f"Invalid wait: {text} is negative")
+    return seconds
