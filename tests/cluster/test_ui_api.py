@@ -99,6 +99,19 @@ def test_invalid_parameters_are_refused(agents: Agents, path: str) -> None:
     assert call(agents.client, "GET", f"internal/ui/{path}")[0] == 400
 
 
+def test_locks_are_listed(agents: Agents) -> None:
+    session = succeed(agents.client, "PUT", "session/create", {})["ID"]
+    succeed(agents.client, "PUT", f"kv/lock?acquire={session}")
+    assert succeed(agents.client, "GET", "internal/ui/locks") == {"Locks": [{"Key": "lock", "Session": session}]}
+
+
+def test_one_rule_is_enough_for_write_access(agents: Agents) -> None:
+    for access in ("read", "write"):
+        token = create_token(agents, access, f'key "a" {{ policy = "{access}" }}')
+        assert succeed(agents.client, "GET", "internal/ui/permissions", token=token) == {"CanWrite": access == "write"}
+    assert call(agents.client, "GET", "internal/ui/permissions", token="unknown")[0] == 403
+
+
 # --- Commands through other agents ---
 
 

@@ -188,6 +188,10 @@ class Authorizer:
         """Return whether the rules grant `access` to every name, so that a list needs no filter."""
         return min(self._resources[resource].all_levels()) >= access
 
+    def allows_any(self, access: Access) -> bool:
+        """Return whether the rules grant `access` to anything."""
+        return any(max(self._resources[resource].all_levels()) >= access for resource in RESOURCES)
+
     def allows_tree(self, access: Access, prefix: str) -> bool:
         """Return whether the rules grant `access` to every possible key below `prefix`, whether or not it exists."""
         keys = self._resources[KEY]

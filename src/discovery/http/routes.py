@@ -224,6 +224,8 @@ _ROUTES: Final = (
     _get("/v1/internal/ui/node-health", ui_reads.list_node_health),
     _get("/v1/internal/ui/changes", ui_reads.list_changes),
     _get("/v1/internal/ui/kv-search", ui_reads.search_keys),
+    _get("/v1/internal/ui/locks", ui_reads.list_locks),
+    _get("/v1/internal/ui/permissions", ui_reads.read_permissions),
     _query("/v1/internal/ui/nodes", internal_ui.list_nodes),
     _query("/v1/internal/ui/node/", internal_ui.read_node),
     _query("/v1/internal/ui/services", internal_ui.list_services),

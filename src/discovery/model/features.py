@@ -26,7 +26,16 @@ class Feature(NamedTuple):
 
 DELAYS: Final = Feature("delays", methods=(m.STATUS_DELAYS,), disposable=True)
 UI: Final = Feature(
-    "ui", methods=(m.INTERNAL_SERVICE_HEALTH, m.INTERNAL_NODE_HEALTH, m.INTERNAL_RECENT_CHANGES, m.KVS_SEARCH), disposable=True
+    "ui",
+    methods=(
+        m.INTERNAL_SERVICE_HEALTH,
+        m.INTERNAL_NODE_HEALTH,
+        m.INTERNAL_RECENT_CHANGES,
+        m.INTERNAL_WRITE_ACCESS,
+        m.KVS_SEARCH,
+        m.KVS_LOCKS,
+    ),
+    disposable=True,
 )
 AGENT_COMMANDS: Final = Feature(
     "commands",

@@ -106,3 +106,20 @@ class KeyMatch(Record, frozen=True, kw_only=True):
 class KeyMatches(QueryMeta, frozen=True, kw_only=True):
     matches: list[KeyMatch] = always(new_list)
     truncated: bool = False
+
+
+class HeldLock(Record, frozen=True):
+    """Key with the session that has locked it."""
+
+    key: str
+    session: str
+
+
+class HeldLocks(QueryMeta, frozen=True, kw_only=True):
+    locks: list[HeldLock] = always(new_list)
+
+
+class WriteAccess(Record, frozen=True):
+    """Whether a token may write anything."""
+
+    can_write: bool

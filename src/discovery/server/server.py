@@ -395,7 +395,7 @@ class Server:
             IntentionEndpoints(replica, store, blocking_queries, self.identities, self._options.access),
             EventEndpoint(replica, gossip.fire),
             EventStreamEndpoint(replica, store, blocking_queries),
-            UiEndpoints(replica, store, blocking_queries, self.identities),
+            UiEndpoints(replica, store, blocking_queries, self.identities, self._options.access),
             AgentCommandEndpoints(replica, store, command_queries, gossip.members),
             KeyringEndpoint(gossip.keyring, self._datacenters),
             self._connect_ca_endpoints,

@@ -5,6 +5,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from discovery.acl.resolver import Identities
+from discovery.acl.settings import AccessOptions
 from discovery.lazy_imports import load_module
 from discovery.model import methods
 from discovery.state.store import StateStore
@@ -22,13 +23,22 @@ _HANDLERS: Final[dict[methods.Method[Any, Any], _Handler]] = {
     methods.INTERNAL_SERVICE_HEALTH: lambda reader, request: reader.list_services(request),
     methods.INTERNAL_NODE_HEALTH: lambda reader, request: reader.list_nodes(request),
     methods.INTERNAL_RECENT_CHANGES: lambda reader, request: reader.list_changes(request),
+    methods.INTERNAL_WRITE_ACCESS: lambda reader, request: reader.read_write_access(request),
+    methods.KVS_LOCKS: lambda reader, request: reader.list_locks(request),
     methods.KVS_SEARCH: lambda reader, request: reader.search_keys(request),
 }
 
 
 class UiEndpoints:
-    def __init__(self, replica: Replica, store: StateStore, blocking_queries: BlockingQueries, identities: Identities) -> None:
-        self._reader_arguments = (replica, store, blocking_queries, identities)
+    def __init__(
+        self,
+        replica: Replica,
+        store: StateStore,
+        blocking_queries: BlockingQueries,
+        identities: Identities,
+        access: AccessOptions,
+    ) -> None:
+        self._reader_arguments = (replica, store, blocking_queries, identities, access)
         self._reader: UiReader | None = None
 
     def add_to(self, dispatcher: Dispatcher) -> None:

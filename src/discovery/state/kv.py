@@ -175,6 +175,11 @@ class KVStore:
             yield from self.graveyard.add_tree(prefix, keys)
         return True
 
+    def iterate_locks(self) -> Iterator[tuple[str, str]]:
+        """Yield each locked key with its session. The store may change meanwhile."""
+        for session in list(self._locks):
+            yield from ((key, session) for key in list(self._locks.get(session, ())))
+
     def release_locks(self, session: Session) -> Steps[None]:
         """Release or delete the keys that a destroyed session had locked, as its behavior says, and start their lock-delay."""
         for key in sorted(self._locks.get(session.id, ())):

@@ -309,6 +309,9 @@ class StateStore:
         """Iterate over the present entries under `prefix`. The store may change meanwhile."""
         return self._database.kv.ordered.view(prefix).rows()
 
+    def iterate_locks(self) -> Iterator[tuple[str, str]]:
+        return self._database.kv.iterate_locks()
+
     def kv_is_large(self, prefix: str) -> bool:
         """Return whether `kv_list` and `kv_keys` would block the event loop for long. If so, read them in chunks."""
         return self._database.kv.ordered.is_large(prefix, LONG_LIST)

@@ -72,6 +72,7 @@ CASES: Final = (
     Case(methods.INTERNAL_NODE_HEALTH, ui.HealthRowsRequest(), ("node:read:n1",), "rows"),
     Case(methods.INTERNAL_RECENT_CHANGES, ui.RecentChangesRequest(service="web"), INSTANCE, "changes"),
     Case(methods.INTERNAL_RECENT_CHANGES, ui.RecentChangesRequest(), ("key:read:k/1",), "changes"),
+    Case(methods.KVS_LOCKS, r.QueryOptions(), ("key:read:locked",), "locks"),
     Case(methods.KVS_SEARCH, ui.KeySearchRequest(text="v"), ("key:read:k/1",), "matches"),
     Case(methods.INTERNAL_CHANGES, r.ChangesRequest(min_query_index=1, kinds=["key"]), ("key:read:k*",), "changes"),
     Case(methods.CONNECT_CA_CONFIGURATION_GET, r.DCSpecificRequest(), ("operator:write",)),
@@ -226,6 +227,7 @@ async def _create_objects(server: Server) -> None:
     await server.call(methods.COORDINATE_UPDATE, r.CoordinateUpdateRequest(node="n1", coord=COORDINATE))
     session = Session(node="n1", ttl="1h")
     server.ids["session"] = await server.call(methods.SESSION_APPLY, r.SessionRequest(op="create", session=session))
+    await server.call(methods.KVS_APPLY, r.KVSRequest(op="lock", dir_ent=DirEntry(key="locked", session=server.ids["session"])))
     server.ids["query"] = await server.call(methods.PREPARED_QUERY_APPLY, r.PreparedQueryRequest(op="create", query=QUERY))
     public = replace(QUERY, name="public", token="")
     await server.call(methods.PREPARED_QUERY_APPLY, r.PreparedQueryRequest(op="create", query=public))

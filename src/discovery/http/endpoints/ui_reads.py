@@ -10,6 +10,7 @@ from discovery.model import methods
 from discovery.model import ui_reads as ui
 from discovery.model.errors import InvalidRequest, RequestFailed
 from discovery.model.records import Record
+from discovery.model.requests import QueryOptions
 
 from .event_stream import parse_change_filters
 
@@ -87,6 +88,18 @@ async def search_keys(context: RequestContext) -> Reply:
     request = ui.KeySearchRequest(text=text, prefix=prefix, limit=_parse_limit(context), **context.query_options())
     reply = await context.call(methods.KVS_SEARCH, request)
     return await context.query_reply(KeyMatchList(reply.matches, reply.truncated), reply)
+
+
+@documented("Lists the locked keys with their sessions.", params=(*COMMON, *CONSISTENCY), reply=dict[str, list[ui.HeldLock]])
+async def list_locks(context: RequestContext) -> Reply:
+    reply = await context.call(methods.KVS_LOCKS, QueryOptions(**context.query_options()))
+    return await context.query_reply({"Locks": reply.locks}, reply)
+
+
+@documented("Returns whether the token may write anything.", params=COMMON, reply=ui.WriteAccess)
+async def read_permissions(context: RequestContext) -> Reply:
+    request = QueryOptions(allow_stale=True, **context.request_fields())
+    return context.json_reply(await context.call(methods.INTERNAL_WRITE_ACCESS, request))
 
 
 def _parse_limit(context: RequestContext) -> int:

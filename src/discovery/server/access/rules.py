@@ -103,10 +103,11 @@ RULES: Final[dict[str, Rule]] = {
     methods.INTERNAL_NODE_DUMP: Rule(filter=catalog_reads.filter_node_dump),
     methods.INTERNAL_SERVICE_DUMP: Rule(filter=keep("nodes", catalog_reads.sees_instance, NODE, SERVICE)),
     methods.INTERNAL_SERVICE_SUMMARIES: Rule(filter=catalog_reads.filter_summaries),
-    # These endpoints filter their results themselves, before they count them. So does `KVS.Search`.
+    # These endpoints filter their results themselves, before they count them. So do `KVS.Search` and `KVS.Locks`.
     methods.INTERNAL_SERVICE_HEALTH: Rule(),
     methods.INTERNAL_NODE_HEALTH: Rule(),
     methods.INTERNAL_RECENT_CHANGES: Rule(),
+    methods.INTERNAL_WRITE_ACCESS: SELF_CHECKED,
     methods.INTERNAL_USAGE: _OPERATOR_READ,
     methods.INTERNAL_CHANGES: Rule(filter=keep("changes", _sees_change, KEY, NODE, SERVICE)),
     methods.INTERNAL_ACCESS_DECISIONS: Rule(check=requires(ACL, READ)),
@@ -120,6 +121,7 @@ RULES: Final[dict[str, Rule]] = {
     methods.AGENT_COMMAND_REPORT: Rule(check=agent_commands.check_node),
     methods.KVS_APPLY: Rule(check=keys.check_apply),
     methods.KVS_SEARCH: Rule(check=keys.check_list_keys),
+    methods.KVS_LOCKS: Rule(),
     methods.KVS_GET: Rule(check=keys.check_get),
     methods.KVS_LIST: Rule(check=keys.check_list, filter=keys.filter_entries),
     methods.KVS_LIST_KEYS: Rule(check=keys.check_list_keys, prepare=keys.prepare_list_keys, filter=keys.filter_keys),

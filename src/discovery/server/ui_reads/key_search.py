@@ -1,15 +1,24 @@
-"""Search for a text in the names and values of keys."""
+"""Search for keys: by a text in their names and values, or for those that are locked."""
 
 from collections.abc import Callable
 from typing import Final
 
 from discovery.model.records import DirEntry
-from discovery.model.ui_reads import MAX_RESULTS, KeyMatch, KeyMatches, KeySearchRequest
+from discovery.model.ui_reads import MAX_RESULTS, HeldLock, HeldLocks, KeyMatch, KeyMatches, KeySearchRequest
 from discovery.state.store import StateStore
 from discovery.state.tables import Steps
 
 _CONTEXT_CHARACTERS: Final = 40
 """Length of an excerpt before and after the match."""
+
+
+def list_locks(store: StateStore, may_read: Callable[[str], bool]) -> Steps[HeldLocks]:
+    index, locks = store.index, []
+    for key, session in store.iterate_locks():
+        if may_read(key):
+            locks.append(HeldLock(key, session))
+        yield
+    return HeldLocks(index=index, locks=locks)
 
 
 def search_keys(store: StateStore, request: KeySearchRequest, may_read: Callable[[str], bool]) -> Steps[KeyMatches]:

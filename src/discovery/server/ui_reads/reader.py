@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from discovery.acl.authorizer import Authorizer
 from discovery.acl.permissions import KEY, NODE, SERVICE, Access
 from discovery.acl.resolver import Identities
+from discovery.acl.settings import AccessOptions
 from discovery.model import ui_reads as ui
 from discovery.model.requests import QueryMeta, QueryOptions
 from discovery.server.endpoints.blocking_queries import BlockingQueries
@@ -21,7 +22,7 @@ from discovery.state.tables import Steps
 from discovery.tasks import MAX_WORK_SECONDS, get_scheduler
 
 from .health_rows import NodeRowCache, RowCache, ServiceRowCache
-from .key_search import search_keys
+from .key_search import list_locks, search_keys
 from .recent_changes import includes_keys, list_changes
 
 ReplyT = TypeVar("ReplyT", bound=QueryMeta)
@@ -31,11 +32,21 @@ _MAX_CACHES: Final = 8
 
 
 class UiReader:
-    def __init__(self, replica: Replica, store: StateStore, blocking_queries: BlockingQueries, identities: Identities) -> None:
+    def __init__(
+        self,
+        replica: Replica,
+        store: StateStore,
+        blocking_queries: BlockingQueries,
+        identities: Identities,
+        access: AccessOptions,
+    ) -> None:
         self._replica = replica
         self._store = store
         self._blocking_queries = blocking_queries
         self._identities = identities
+        self._is_report_mode = access.report_only
+        self._key_access = Access.LIST if access.requires_key_list else Access.READ
+        """Access that a token needs to learn the name of a key from a list without a prefix."""
         self._searches = LongReadLimit()
         self._caches: dict[tuple[type[RowCache], str | None], RowCache] = {}
         """Caches by their type and the key of their authorizer. The last one was used last."""
@@ -48,11 +59,13 @@ class UiReader:
 
     async def _list_rows(self, kind: type[RowCache], request: ui.HealthRowsRequest) -> ui.HealthRows:
         await self._wait_for_change(request, with_keys=False)
-        cache = self._find_cache(kind, await self._find_authorizer(request, NODE, SERVICE))
+        cache = self._find_cache(kind, await self._find_authorizer(request))
         async with cache.lock:
             return await self._run(request, lambda: cache.read(request.since))
 
     def _find_cache(self, kind: type[RowCache], authorizer: Authorizer | None) -> RowCache:
+        if authorizer is not None and all(authorizer.allows_all(resource, Access.READ) for resource in (NODE, SERVICE)):
+            authorizer = None
         key = (kind, authorizer.key if authorizer is not None else None)
         cache = self._caches[key] = self._caches.pop(key, None) or kind(self._store, authorizer)
         if len(self._caches) > _MAX_CACHES:
@@ -61,25 +74,31 @@ class UiReader:
 
     async def list_changes(self, request: ui.RecentChangesRequest) -> ui.RecentChanges:
         await self._wait_for_change(request, with_keys=includes_keys(request))
-        may_read = partial(_may_read, await self._find_authorizer(request, KEY, NODE, SERVICE))
+        may_read = partial(_may_read, await self._find_authorizer(request), self._key_access)
         return await self._run(request, lambda: list_changes(self._store, request, may_read))
 
     async def search_keys(self, request: ui.KeySearchRequest) -> ui.KeyMatches:
         async with self._searches.acquire():
-            may_read = partial(_may_read, await self._find_authorizer(request, KEY), KEY)
+            may_read = partial(_may_read, await self._find_authorizer(request), Access.READ, KEY)
             return await self._run(request, lambda: search_keys(self._store, request, may_read))
+
+    async def list_locks(self, request: QueryOptions) -> ui.HeldLocks:
+        async with self._searches.acquire():
+            may_read = partial(_may_read, await self._find_authorizer(request), self._key_access, KEY)
+            return await self._run(request, lambda: list_locks(self._store, may_read))
+
+    async def read_write_access(self, request: QueryOptions) -> ui.WriteAccess:
+        authorizer = await self._find_authorizer(request)
+        return ui.WriteAccess(authorizer is None or self._is_report_mode or authorizer.allows_any(Access.WRITE))
 
     async def _wait_for_change(self, request: QueryOptions, *, with_keys: bool) -> None:
         # A higher index than the own one belongs to a different state, so the client must not wait for it.
         if request.min_query_index <= self._store.index:
             await self._blocking_queries.run_request(request, lambda: self._store.read_last_change(with_keys=with_keys))
 
-    async def _find_authorizer(self, request: QueryOptions, *resources: str) -> Authorizer | None:
-        """Return the permissions of the token, or None if it may read everything of these resources."""
-        if not self._identities.enabled:
-            return None
-        authorizer = (await self._identities.resolve(request.token)).authorizer
-        return None if all(authorizer.allows_all(resource, Access.READ) for resource in resources) else authorizer
+    async def _find_authorizer(self, request: QueryOptions) -> Authorizer | None:
+        """Return the permissions of the token, or None if ACLs are disabled. Raises `TokenUnknown`."""
+        return (await self._identities.resolve(request.token)).authorizer if self._identities.enabled else None
 
     async def _run(self, request: QueryOptions, start: Callable[[], Steps[ReplyT]]) -> ReplyT:
         """Run a read with pauses. It never sees a half applied entry, and starts again if a restore replaces the state."""
@@ -101,5 +120,5 @@ class UiReader:
             await scheduler.wait()
 
 
-def _may_read(authorizer: Authorizer | None, resource: str, name: str) -> bool:
-    return authorizer is None or authorizer.allows(resource, Access.READ, name)
+def _may_read(authorizer: Authorizer | None, key_access: Access, resource: str, name: str) -> bool:
+    return authorizer is None or authorizer.allows(resource, key_access if resource == KEY else Access.READ, name)
