@@ -131,10 +131,10 @@ class ChangeFeed:
             elif table is catalog.checks:
                 self._add_check(index, time, key, old, table.rows.get(key))
             elif table is catalog.nodes:
-                new = table.rows.get(key)
+                node = table.rows.get(key)
                 self._add(ChangeRecord(index, (NODE, key), former_node=old.node if old else ""))
-                if old or new:
-                    self.transitions.append(Transition(index, time, (new or old).node, old, new))
+                if old or node:
+                    self.transitions.append(Transition(index, time, (node or old).node, old, node))
 
     def _add_check(self, index: int, time: str, key: Key, old: HealthCheck | None, new: HealthCheck | None) -> None:
         first, last = old or new, new or old

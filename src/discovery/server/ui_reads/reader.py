@@ -67,7 +67,7 @@ class UiReader:
         if authorizer is not None and all(authorizer.allows_all(resource, Access.READ) for resource in (NODE, SERVICE)):
             authorizer = None
         key = (kind, authorizer.key if authorizer is not None else None)
-        cache = self._caches[key] = self._caches.pop(key, None) or kind(self._store, authorizer)
+        cache = self._caches[key] = self._caches.pop(key) if key in self._caches else kind(self._store, authorizer)
         if len(self._caches) > _MAX_CACHES:
             del self._caches[next(iter(self._caches))]
         return cache
