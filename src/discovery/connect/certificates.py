@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from discovery.model.connect import CaRoot, IssuedCertificate
+from discovery.model.connect import CaAuthority, CaRoot, IssuedCertificate
 from discovery.model.errors import RequestFailed
 from discovery.model.timestamp import Timestamp
 
@@ -33,6 +33,7 @@ from .identity import (
     service_uri,
     trust_domain,
 )
+from .roots import intermediate_id
 from .settings import InvalidSettings
 
 _ROOT_NAME: Final = "Consul CA Root Cert"
@@ -167,10 +168,10 @@ def _has_names(certificate: x509.Certificate) -> bool:
 
 
 def _add_authority_extensions(
-    builder: x509.CertificateBuilder, key_id: bytes, issuer_key_id: bytes, domain: str
+    builder: x509.CertificateBuilder, key_id: bytes, issuer_key_id: bytes, domain: str, path_length: int | None = None
 ) -> x509.CertificateBuilder:
     builder = (
-        builder.add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
+        builder.add_extension(x509.BasicConstraints(ca=True, path_length=path_length), critical=True)
         .add_extension(_create_key_usage(is_authority=True), critical=True)
         .add_extension(x509.SubjectKeyIdentifier(key_id), critical=False)
         .add_extension(x509.AuthorityKeyIdentifier(issuer_key_id, None, None), critical=False)
@@ -179,6 +180,41 @@ def _add_authority_extensions(
         names = x509.SubjectAlternativeName([x509.UniformResourceIdentifier(authority_uri(domain))])
         builder = builder.add_extension(names, critical=False)
     return builder
+
+
+# --- Intermediates of secondary datacenters ---------------------------------------------------------------------------
+
+
+def create_intermediate_request(private_key: str, domain: str) -> str:
+    builder = x509.CertificateSigningRequestBuilder().subject_name(x509.Name([]))
+    builder = builder.add_extension(_create_alternative_names(authority_uri(domain)), critical=True)
+    return builder.sign(_load_key(private_key), hashes.SHA256()).public_bytes(serialization.Encoding.PEM).decode()
+
+
+def sign_intermediate(request: str, root: CaRoot, authority: CaAuthority, serial: int, now: int, lifetime: int) -> str:
+    """Return the certificate of an authority that can only sign leaf certificates. Raises `RequestFailed`."""
+    public_key, names = _load_signing_request(request)
+    domain = trust_domain(authority.cluster_id)
+    if names.get_values_for_type(x509.UniformResourceIdentifier) != [authority_uri(domain)]:
+        raise RequestFailed(f"incoming CSR is not for our trust domain: expected the URI {authority_uri(domain)}")
+    issuer, identifier = x509.load_pem_x509_certificate(root.root_cert.encode()), _key_id(public_key)
+    name = _create_name(f"sec-{identifier.hex()[:8]}.consul.ca.{authority.cluster_id[:8]}.consul")
+    builder = _begin_certificate(issuer, serial, now, lifetime).subject_name(name).public_key(public_key)
+    builder = _add_authority_extensions(builder, identifier, _get_key_id(issuer), domain, path_length=0)
+    return _to_pem(builder.sign(_load_key(authority.private_key), hashes.SHA256()))
+
+
+def describe_intermediate(certificate: str, private_key: str, root: CaRoot, cross_signed: Sequence[str]) -> CaRoot:
+    """Return the row of an intermediate (`roots`). Raises `RequestFailed` unless `root` has signed it for this key."""
+    try:
+        issuer = x509.load_pem_x509_certificate(root.root_cert.encode())
+        x509.load_pem_x509_certificate(certificate.encode()).verify_directly_issued_by(issuer)
+    except (ValueError, TypeError, InvalidSignature):
+        raise RequestFailed(
+            f"the intermediate certificate is not from the root {root.id}, which may have been replaced"
+        ) from None
+    row = describe_root(certificate, private_key, root.external_trust_domain)
+    return msgspec.structs.replace(row, id=intermediate_id(root), intermediate_certs=[*cross_signed, row.root_cert])
 
 
 # --- Leaf certificates ------------------------------------------------------------------------------------------------
@@ -195,8 +231,8 @@ def create_signing_request(uri: str, dns_names: Sequence[str] = (), ip_addresses
     return request.public_bytes(serialization.Encoding.PEM).decode(), _format_key(key)
 
 
-def parse_signing_request(text: str) -> SigningRequest:
-    """Check a request, including its signature. Raises `RequestFailed`."""
+def _load_signing_request(text: str) -> tuple[CertificatePublicKeyTypes, x509.SubjectAlternativeName]:
+    """Return the key and the names in a request with a correct signature. Raises `RequestFailed`."""
     if len(text) > _MAX_REQUEST_LENGTH:
         raise RequestFailed(f"the certificate signing request has {len(text)} characters, expected at most {_MAX_REQUEST_LENGTH}")
     if "-----BEGIN" not in text:
@@ -214,6 +250,12 @@ def parse_signing_request(text: str) -> SigningRequest:
         raise RequestFailed("the certificate signing request is damaged") from None
     if not is_valid:
         raise RequestFailed("the certificate signing request has a wrong signature")
+    return public_key, names
+
+
+def parse_signing_request(text: str) -> SigningRequest:
+    """Check a request, including its signature. Raises `RequestFailed`."""
+    public_key, names = _load_signing_request(text)
     uris = names.get_values_for_type(x509.UniformResourceIdentifier)
     identity = parse_uri(uris[0]) if len(uris) == 1 else None
     if identity is None:
@@ -239,16 +281,10 @@ def sign(request: SigningRequest, root: CaRoot, private_key: str, serial: int, n
     else:
         uri = agent_uri(identity.trust_domain, identity.datacenter, identity.node)
         names = _create_alternative_names(uri, request.dns_names, request.ip_addresses)
-    start = _to_datetime(now)
-    end = min(start + timedelta(microseconds=lifetime // 1000), issuer.not_valid_after_utc)
     certificate = (
-        x509.CertificateBuilder()
+        _begin_certificate(issuer, serial, now, lifetime)
         .subject_name(_create_name(common_name(identity)))
-        .issuer_name(issuer.subject)
         .public_key(request.public_key)
-        .serial_number(serial)
-        .not_valid_before(start - _CLOCK_DRIFT)
-        .not_valid_after(end)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(_create_key_usage(is_authority=False), critical=True)
         .add_extension(x509.ExtendedKeyUsage([ExtendedKeyUsageOID.CLIENT_AUTH, ExtendedKeyUsageOID.SERVER_AUTH]), critical=False)
@@ -285,6 +321,23 @@ def _create_alternative_names(
 
 
 # --- Parts of certificates --------------------------------------------------------------------------------------------
+
+
+def _begin_certificate(issuer: x509.Certificate, serial: int, now: int, lifetime: int) -> x509.CertificateBuilder:
+    """Begin a certificate that is not valid for longer than its issuer. Raises `RequestFailed` if that has expired."""
+    start, latest = _to_datetime(now), issuer.not_valid_after_utc
+    if latest <= start:
+        raise RequestFailed(
+            f"the certificate of the authority expired at {latest.isoformat()}: rotate the root, or restore the connection to "
+            "the primary datacenter"
+        )
+    return (
+        x509.CertificateBuilder()
+        .issuer_name(issuer.subject)
+        .serial_number(serial)
+        .not_valid_before(start - _CLOCK_DRIFT)
+        .not_valid_after(min(start + timedelta(microseconds=lifetime // 1000), latest))
+    )
 
 
 def _create_name(common_name: str) -> x509.Name:

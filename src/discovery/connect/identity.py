@@ -36,6 +36,10 @@ def trust_domain(cluster_id: str) -> str:
     return f"{cluster_id}.consul"
 
 
+def cluster_id_of(domain: str) -> str:
+    return domain.removesuffix(trust_domain(""))
+
+
 def authority_uri(domain: str) -> str:
     return f"{_SCHEME}://{domain}"
 

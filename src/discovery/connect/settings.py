@@ -86,6 +86,10 @@ def without_private_key(config: Mapping[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in config.items() if name.lower() != PRIVATE_KEY.lower()}
 
 
+def without_root(config: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in config.items() if name.lower() != "rootcert"}
+
+
 def parse_settings(config: Mapping[str, Any]) -> AuthoritySettings:
     """Check settings with the names of the HTTP API, whose case does not matter. Raises `InvalidSettings`."""
     values = {name.lower(): value for name, value in config.items()}

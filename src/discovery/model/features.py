@@ -44,7 +44,8 @@ AGENT_COMMANDS: Final = Feature(
     sections=("agent_commands",),
     disposable=True,
 )
-FEATURES: Final[tuple[Feature, ...]] = (DELAYS, UI, AGENT_COMMANDS)
+INTERMEDIATES: Final = Feature("subca", methods=(m.CONNECT_CA_SIGN_INTERMEDIATE,), disposable=True)
+FEATURES: Final[tuple[Feature, ...]] = (DELAYS, UI, AGENT_COMMANDS, INTERMEDIATES)
 
 BY_NAME: Final = {feature.name: feature for feature in FEATURES}
 BY_COMMAND: Final = {command: feature for feature in FEATURES for command in feature.commands}

@@ -130,6 +130,7 @@ INTENTION_MATCH: Final = Method("Intention.Match", r.IntentionQueryRequest, r.In
 INTENTION_CHECK: Final = Method("Intention.Check", r.IntentionQueryRequest, r.IntentionCheckResponse)
 CONNECT_CA_ROOTS: Final = Method("ConnectCA.Roots", r.DCSpecificRequest, ca.CaRoots)
 CONNECT_CA_SIGN: Final = Method("ConnectCA.Sign", ca.CaSignRequest, ca.IssuedCertificate, write=True)
+CONNECT_CA_SIGN_INTERMEDIATE: Final = Method("ConnectCA.SignIntermediate", ca.CaSignRequest, str, write=True)
 CONNECT_CA_CONFIGURATION_GET: Final = Method("ConnectCA.ConfigurationGet", r.DCSpecificRequest, ca.CaConfiguration)
 CONNECT_CA_CONFIGURATION_SET: Final = Method("ConnectCA.ConfigurationSet", ca.CaConfigurationRequest, r.Empty, write=True)
 OPERATOR_RAFT_GET_CONFIGURATION: Final = Method("Operator.RaftGetConfiguration", r.DCSpecificRequest, r.RaftConfigurationResponse)

@@ -71,6 +71,7 @@ from .leader.cluster_id import ClusterIdCreator
 from .leader.connect_ca import CertificateAuthority
 from .leader.duties import LeaderDuties
 from .leader.new_servers import NewServers
+from .leader.primary import PrimaryDatacenter
 from .leader.reconcile import Reconciler
 from .options import Gossip, ServerOptions
 from .replication.bootstrap import Bootstrap
@@ -150,6 +151,7 @@ class Server:
 
         self._remote_tokens = RemoteTokens(self.identities, options.access, self._datacenters.call)
         is_primary = options.access.primary_datacenter in ("", options.datacenter)
+        self._primary = None if is_primary else PrimaryDatacenter(options.access, self._datacenters.call, log)
         if not is_primary and not options.access.replicate_tokens:
             self.identities.resolve_elsewhere = self._remote_tokens.resolve
 
@@ -175,6 +177,7 @@ class Server:
             if options.connect_ca is None
             else CertificateAuthority(
                 options.connect_ca,
+                primary=self._primary,
                 replica=self.replica,
                 store=self.store,
                 datacenter=options.datacenter,

@@ -155,6 +155,7 @@ RULES: Final[dict[str, Rule]] = {
     methods.CONNECT_CA_ROOTS: OPEN,
     # The endpoint finds the name of the service or the agent in the certificate.
     methods.CONNECT_CA_SIGN: SELF_CHECKED,
+    methods.CONNECT_CA_SIGN_INTERMEDIATE: _OPERATOR_WRITE,
     # Consul requires this also for reads, because the settings may contain a private key.
     methods.CONNECT_CA_CONFIGURATION_GET: _OPERATOR_WRITE,
     methods.CONNECT_CA_CONFIGURATION_SET: _OPERATOR_WRITE,

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from discovery.acl.permissions import NODE, SERVICE, Access
 from discovery.connect.identity import AgentIdentity, ServiceIdentity, trust_domain
+from discovery.connect.roots import to_public
 from discovery.connect.settings import hide_private_key
 from discovery.model import methods
 from discovery.model.connect import (
@@ -24,6 +25,7 @@ from discovery.model.query import QueryResult
 from discovery.model.requests import DCSpecificRequest, Empty
 from discovery.server.access.resolver import ServerIdentityResolver
 from discovery.server.leader.connect_ca import CertificateAuthority
+from discovery.server.leader.primary import NotPrimary
 from discovery.state.store import StateStore
 from discovery.transport.tls import Tls
 
@@ -64,6 +66,7 @@ class ConnectCaEndpoints:
         is_enabled = self._authority is not None
         dispatcher.add_endpoint(methods.CONNECT_CA_ROOTS, self.read_roots if is_enabled else _refuse, allow_stale=True)
         dispatcher.add_endpoint(methods.CONNECT_CA_SIGN, self._sign if is_enabled else _refuse)
+        dispatcher.add_endpoint(methods.CONNECT_CA_SIGN_INTERMEDIATE, self._sign_intermediate if is_enabled else _refuse)
         dispatcher.add_endpoint(methods.CONNECT_CA_CONFIGURATION_GET, self._read_configuration if is_enabled else _refuse)
         dispatcher.add_endpoint(methods.CONNECT_CA_CONFIGURATION_SET, self._configure if is_enabled else _refuse)
 
@@ -71,10 +74,10 @@ class ConnectCaEndpoints:
         """Return the roots. As in Consul, the reply does not tell the contact to the leader."""
         authority = await self._read_authority()
         result = await self._blocking_queries.run_request(request, lambda: self._store.connect_ca.roots())
-        active = next((root.id for root in result.value if root.active), "")
-        return CaRoots(
-            index=result.index, active_root_id=active, trust_domain=trust_domain(authority.cluster_id), roots=result.value
-        )
+        # The trust domain may have changed while the query waited.
+        authority, roots = self._read_settings().value or authority, to_public(result.value)
+        active = next((root.id for root in roots if root.active), "")
+        return CaRoots(index=result.index, active_root_id=active, trust_domain=trust_domain(authority.cluster_id), roots=roots)
 
     async def _read_authority(self) -> CaAuthority:
         """Return the authority. Right after the first election, wait until it has a root."""
@@ -85,7 +88,11 @@ class ConnectCaEndpoints:
             self._authority.request_creation()
             remaining = deadline - asyncio.get_running_loop().time()
             if remaining <= 0:
-                raise RequestFailed("cluster has no CA bootstrapped yet")
+                primary = self._authority.primary
+                reason = (
+                    f": the primary datacenter {primary.name} has not signed it, see the log of the leader" if primary else ""
+                )
+                raise RequestFailed(f"cluster has no CA bootstrapped yet{reason}")
             found = await self._blocking_queries.run(self._read_settings, found.index, remaining)
         return found.value
 
@@ -117,7 +124,9 @@ class ConnectCaEndpoints:
         subject, domain = parsed.identity, trust_domain(authority.cluster_id)
         if isinstance(subject, AgentIdentity):
             _check_agent_names(parsed.dns_names)
-            # An agent that requests its first certificate does not know the trust domain yet.
+        former = {trust_domain(root.external_trust_domain) for root in self._store.connect_ca.roots().value}
+        if isinstance(subject, AgentIdentity) or subject.trust_domain in former:
+            # An agent does not know the trust domain before its first certificate, and learns of a change a moment later.
             subject = replace(subject, trust_domain=domain)
             parsed = replace(parsed, identity=subject)
         if subject.trust_domain.lower() != domain:
@@ -127,6 +136,13 @@ class ConnectCaEndpoints:
             raise RequestFailed(f"SPIFFE ID in CSR from a different datacenter: {subject.datacenter}, we are {self._datacenter}")
         assert self._authority is not None
         return await self._authority.sign(parsed)
+
+    async def _sign_intermediate(self, request: CaSignRequest) -> str:
+        assert self._authority is not None
+        if self._authority.primary is not None:
+            raise NotPrimary(self._authority.primary.name)
+        await self._read_authority()
+        return await self._authority.sign_intermediate(request.csr)
 
     async def issue_to_agent(self, request: CaSignRequest, tls: Tls) -> AgentCertificate:
         """Issue the certificate of a client agent that has none yet."""

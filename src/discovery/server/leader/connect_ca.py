@@ -1,7 +1,7 @@
 """Certificate authority of Connect on the leader: creation, changes of its settings, rotation of the root, and signatures.
 
 Its state is in the log, so every later leader can continue. Work with keys runs in threads, and the package for it is loaded at
-the first use, because it takes long.
+the first use, because it takes long. A secondary datacenter has no root of its own: the primary one signs its key.
 """
 
 import asyncio
@@ -9,12 +9,14 @@ import logging
 import time
 import uuid
 from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 from msgspec.structs import replace
 
-from discovery.connect.identity import trust_domain
+from discovery.connect.identity import cluster_id_of, trust_domain
+from discovery.connect.roots import find_signer, is_intermediate, merge, needs_intermediate, retire, without_unused
 from discovery.connect.settings import (
     PRIVATE_KEY,
     PROVIDER,
@@ -24,17 +26,19 @@ from discovery.connect.settings import (
     find_unknown,
     parse_settings,
     without_private_key,
+    without_root,
 )
 from discovery.model import commands as c
-from discovery.model.connect import CaAuthority, CaConfiguration, CaRoot, IssuedCertificate
+from discovery.model import features, methods
+from discovery.model.connect import CaAuthority, CaConfiguration, CaRoot, CaRoots, CaSignRequest, IssuedCertificate
 from discovery.model.errors import DiscoveryError, NoLeader, OutcomeUnknown, RequestFailed
 from discovery.model.redaction import HIDDEN
 from discovery.model.server_members import LEFT, Member, find_servers
-from discovery.model.timestamp import Timestamp
 from discovery.server.replication.replica import Replica
 from discovery.state.store import StateStore
 from discovery.telemetry import fields
 
+from .primary import PrimaryDatacenter
 from .signing_limit import SigningLimit
 
 if TYPE_CHECKING:
@@ -47,6 +51,10 @@ _RETRY_SETTINGS_SECONDS: Final = 60.0
 _WARN_AFTER_SECONDS: Final = 60.0
 _PRUNE_INTERVAL_SECONDS: Final = 3600.0
 _CLUSTER_ID: Final = "ClusterID"
+_NO_OWN_ROOT: Final = (
+    "this datacenter has only an intermediate certificate: correct primary_datacenter, or create a root with "
+    '"PUT /v1/connect/ca/configuration" in the primary datacenter'
+)
 
 
 class AuthorityOptions(msgspec.Struct, frozen=True):
@@ -56,7 +64,7 @@ class AuthorityOptions(msgspec.Struct, frozen=True):
 
 
 class CertificateAuthority:
-    """The authority, as the leader uses it. `members` returns the LAN pool."""
+    """The authority, as the leader uses it. `members` returns the LAN pool. `primary` is None in the primary datacenter."""
 
     def __init__(
         self,
@@ -65,6 +73,7 @@ class CertificateAuthority:
         replica: Replica,
         store: StateStore,
         datacenter: str,
+        primary: PrimaryDatacenter | None,
         members: Callable[[], Iterable[Member]],
         log: logging.Logger,
     ) -> None:
@@ -72,6 +81,7 @@ class CertificateAuthority:
         self._replica = replica
         self._store = store
         self._datacenter = datacenter
+        self.primary = primary
         self._members = members
         self._log = log
         self._requested = asyncio.Event()
@@ -86,12 +96,21 @@ class CertificateAuthority:
     # --- Task of the leader -------------------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Store the settings at once, and create the first root soon. Then remove old roots, until cancelled."""
+        """Store the settings at once, and create the first root soon. Then remove old roots, until cancelled.
+
+        In a secondary datacenter, follow the roots of the primary one instead.
+        """
         await self._replica.finish_entry()
         if self._store.connect_ca.authority().value is None:
             await self._wait_for_servers()
             await self._store_initial_settings()
         self._compare_with_file()
+        if self.primary is not None:
+            await self.primary.follow(
+                partial(self._follow_roots, self.primary),
+                "certificate authority not updated from the primary datacenter, will retry: it must be reachable, upgraded "
+                "and have Connect enabled, and the replication token needs operator:write",
+            )
         while not self._read_settings().private_key:
             await self._wait_for_request()
             try:
@@ -106,6 +125,8 @@ class CertificateAuthority:
                 await asyncio.sleep(_RETRY_SETTINGS_SECONDS)
         while True:
             await self._remove_old_roots()
+            if is_intermediate(_find_active(self._read()[1])):
+                self._log.warning(_NO_OWN_ROOT)
             await asyncio.sleep(_PRUNE_INTERVAL_SECONDS)
 
     async def _wait_for_request(self) -> None:
@@ -158,6 +179,8 @@ class CertificateAuthority:
     def _compare_with_file(self) -> None:
         """Warn if the settings in the file differ from those in use, because a change of the file has no effect."""
         authority = self._read_settings()
+        if self.primary is not None and self._options.config.get(PRIVATE_KEY):
+            self._log.warning("private_key and root_cert of connect.ca_config have no effect in a secondary datacenter")
         ignored = {_CLUSTER_ID, PRIVATE_KEY}
         differing = [name for name, value in self._options.config.items() if authority.config.get(name) != value]
         if differing := sorted(set(differing) - ignored):
@@ -168,12 +191,10 @@ class CertificateAuthority:
             )
 
     async def _remove_old_roots(self) -> None:
-        """Remove the roots that were replaced so long ago that no certificate of them is valid."""
         async with self._change_lock:
             await self._replica.finish_entry()
             authority, roots = self._read()
-            oldest = time.time_ns() - 2 * _parse_stored(authority).leaf_ttl
-            remaining = [root for root in roots if root.active or (root.rotated_out_at or 0) > oldest]
+            remaining = without_unused(roots, _parse_stored(authority).leaf_ttl, time.time_ns())
             if len(remaining) < len(roots):
                 await self._propose(c.CaChange(authority, remaining, authority.version))
                 self._log.info("old root certificates removed", extra=fields(count=len(roots) - len(remaining)))
@@ -186,6 +207,53 @@ class CertificateAuthority:
 
     def _read(self) -> tuple[CaAuthority, list[CaRoot]]:
         return self._read_settings(), self._store.connect_ca.roots().value
+
+    # --- Secondary datacenter -----------------------------------------------------------------------------------------
+
+    async def _follow_roots(self, primary: PrimaryDatacenter, index: int) -> int:
+        """Wait for roots after `index`, store them, and renew the intermediate if it is due. Return their index."""
+        self._replica.hooks.require_feature(features.INTERMEDIATES)
+        remote = await primary.read(methods.CONNECT_CA_ROOTS, index)
+        root = find_signer(remote.roots or ())
+        if root is None:
+            raise RequestFailed("the primary datacenter has no active root")
+        async with self._change_lock:
+            await self._replica.finish_entry()
+            authority, rows = self._read()
+            signer = find_signer(rows)
+            if signer is not None and is_intermediate(signer):
+                # Services must trust a new root even if it then refuses to sign.
+                await self._store_signer(authority, signer, remote)
+            if needs_intermediate(signer, root, time.time_ns()):
+                await self._renew_intermediate(primary, remote)
+        return remote.index
+
+    async def _renew_intermediate(self, primary: PrimaryDatacenter, remote: CaRoots) -> None:
+        await self._replica.finish_entry()
+        current, rows = self._read()
+        root, previous = _find_active(remote.roots or ()), find_signer(rows)
+        config = without_root(current.config)
+        key, csr = await asyncio.to_thread(_create_intermediate_request, parse_settings(config), remote.trust_domain)
+        certificate = await primary.call(methods.CONNECT_CA_SIGN_INTERMEDIATE, CaSignRequest(csr=csr))
+        cross_signed = root.intermediate_certs or []
+        if previous is not None and not is_intermediate(previous):
+            # For a moment, some services still trust only the former root of this datacenter.
+            cross_signed = [await self._cross_sign(root, previous, current)]
+        signer = await asyncio.to_thread(_describe_intermediate, certificate, key, root, cross_signed)
+        cluster_id = cluster_id_of(remote.trust_domain)
+        authority = replace(current, cluster_id=cluster_id, config=config, private_key=key, has_configured_key=False)
+        await self._store_signer(authority, signer, remote)
+        self._log.info(
+            "intermediate certificate received from the primary datacenter",
+            extra=fields(root=root.id, trust_domain=remote.trust_domain, valid_until=signer.not_after),
+        )
+
+    async def _store_signer(self, authority: CaAuthority, signer: CaRoot, remote: CaRoots) -> None:
+        await self._replica.finish_entry()
+        rows, now = self._store.connect_ca.roots().value, time.time_ns()
+        merged = without_unused(merge(rows, remote.roots or (), signer, now), _parse_stored(authority).leaf_ttl, now)
+        if merged != rows:
+            await self._propose(c.CaChange(authority, merged, authority.version))
 
     # --- Settings and rotation ----------------------------------------------------------------------------------------
 
@@ -221,6 +289,10 @@ class CertificateAuthority:
             self._log.warning("unknown settings of the certificate authority stored", extra=fields(settings=", ".join(unknown)))
 
     async def _needs_new_root(self, settings: AuthoritySettings, current: CaAuthority, active: CaRoot) -> bool:
+        if is_intermediate(active):
+            if self.primary is not None and settings.private_key:
+                raise InvalidSettings(f"a secondary datacenter has no root of its own: set PrivateKey in {self.primary.name}")
+            return self.primary is None
         if not settings.private_key:
             return current.has_configured_key
         if not await asyncio.to_thread(_is_same_key, settings.private_key, current.private_key):
@@ -236,10 +308,13 @@ class CertificateAuthority:
         """Return all roots with `new` as the active one. The old root signs it, so that clients accept both at any time."""
         if any(root.id == new.id for root in roots):
             raise InvalidSettings("this root certificate was used before: create a new one")
-        serial, now = await self._propose(c.CaSerial()), time.time_ns()
-        cross_signed = await asyncio.to_thread(_cross_sign, new, old, current.private_key, serial, now)
-        retired = replace(old, active=False, rotated_out_at=Timestamp(now))
-        return [*(retired if root is old else root for root in roots), replace(new, intermediate_certs=[cross_signed])]
+        # An intermediate cannot sign another authority.
+        cross_signed = None if is_intermediate(old) else [await self._cross_sign(new, old, current)]
+        return [*(retire(root, time.time_ns()) for root in roots), replace(new, intermediate_certs=cross_signed)]
+
+    async def _cross_sign(self, new: CaRoot, old: CaRoot, current: CaAuthority) -> str:
+        serial = await self._propose(c.CaSerial())
+        return await asyncio.to_thread(_cross_sign, new, old, current.private_key, serial, time.time_ns())
 
     # --- Signatures ---------------------------------------------------------------------------------------------------
 
@@ -254,6 +329,16 @@ class CertificateAuthority:
             lifetime = int(settings.leaf_ttl)
             return await asyncio.to_thread(_sign, request, _find_active(roots), authority, serial, time.time_ns(), lifetime)
 
+    async def sign_intermediate(self, csr: str) -> str:
+        """Return the certificate for the authority of a secondary datacenter. Raises `RequestFailed`."""
+        serial = await self._propose(c.CaSerial())
+        await self._replica.finish_entry()
+        authority, roots = self._read()
+        root = _find_active(roots)
+        if is_intermediate(root):
+            raise RequestFailed(_NO_OWN_ROOT)
+        return await asyncio.to_thread(_sign_intermediate, csr, root, authority, serial, time.time_ns())
+
     async def _propose(self, command: c.Command) -> Any:
         result = await self._replica.propose(command)
         if isinstance(result, DiscoveryError):
@@ -262,7 +347,9 @@ class CertificateAuthority:
 
 
 def _find_active(roots: Iterable[CaRoot]) -> CaRoot:
-    return next(root for root in roots if root.active)
+    root = find_signer(roots)
+    assert root is not None
+    return root
 
 
 def _parse_stored(authority: CaAuthority) -> AuthoritySettings:
@@ -293,6 +380,26 @@ def _cross_sign(new: CaRoot, old: CaRoot, old_key: str, serial: int, now: int) -
     from discovery.connect import certificates
 
     return certificates.cross_sign(new.root_cert, old.root_cert, old_key, serial, now)
+
+
+def _create_intermediate_request(settings: AuthoritySettings, domain: str) -> tuple[str, str]:
+    """Return a new private key, and the request to sign it."""
+    from discovery.connect import certificates
+
+    key = certificates.create_key(settings.key_type, settings.key_bits)
+    return key, certificates.create_intermediate_request(key, domain)
+
+
+def _sign_intermediate(csr: str, root: CaRoot, authority: CaAuthority, serial: int, now: int) -> str:
+    from discovery.connect import certificates
+
+    return certificates.sign_intermediate(csr, root, authority, serial, now, int(_parse_stored(authority).intermediate_ttl))
+
+
+def _describe_intermediate(certificate: str, key: str, root: CaRoot, cross_signed: list[str]) -> CaRoot:
+    from discovery.connect import certificates
+
+    return certificates.describe_intermediate(certificate, key, root, cross_signed)
 
 
 def _sign(

@@ -1,0 +1,66 @@
+"""Requests of the leader of a secondary datacenter to the primary one."""
+
+import asyncio
+import logging
+import time
+from collections.abc import Awaitable, Callable
+from typing import Any, Final, NoReturn
+
+from msgspec.structs import replace
+
+from discovery.acl.settings import AccessOptions
+from discovery.model.errors import DiscoveryError, NoLeader, RequestFailed
+from discovery.model.methods import Method, Reply
+from discovery.model.requests import DCSpecificRequest, Request
+from discovery.server.access.remote_tokens import CallDatacenter
+from discovery.telemetry import fields
+
+_WAIT_NS: Final = 60 * 10**9
+_FIRST_RETRY_SECONDS: Final = 0.25
+_MAX_RETRY_SECONDS: Final = 4.0
+_WARNING_INTERVAL_SECONDS: Final = 600.0
+
+
+class NotPrimary(RequestFailed):
+    """Request for the primary datacenter that has reached another one."""
+
+    def __init__(self, primary: str) -> None:
+        super().__init__(f"not the primary datacenter, which is {primary}: set the same primary_datacenter on all servers")
+
+
+class PrimaryDatacenter:
+    """The primary datacenter, as another one sees it. All requests raise `DiscoveryError`."""
+
+    def __init__(self, options: AccessOptions, call: CallDatacenter, log: logging.Logger) -> None:
+        self.name = options.primary_datacenter
+        self._tokens = options.tokens
+        self._call = call
+        self._log = log
+
+    async def forward(self, method: Method[Any, Reply], request: Request) -> Reply:
+        """Execute the request of a client, with its token."""
+        return await self._call(self.name, method, replace(request, datacenter=self.name))
+
+    async def call(self, method: Method[Any, Reply], request: Request) -> Reply:
+        """Execute a request with the replication token."""
+        return await self.forward(method, replace(request, token=self._tokens.replication))
+
+    async def read(self, method: Method[DCSpecificRequest, Reply], index: int = 0) -> Reply:
+        """Execute a query that waits up to a minute for a change after `index`."""
+        return await self.call(method, DCSpecificRequest(min_query_index=index, max_query_time=_WAIT_NS))
+
+    async def follow(self, update: Callable[[int], Awaitable[int]], warning: str) -> NoReturn:
+        """Repeat `update`, which takes and returns the index of a query. Log `warning` regularly while it fails."""
+        index, delay, last_error, warn_at = 0, _FIRST_RETRY_SECONDS, "", 0.0
+        while True:
+            try:
+                index = await update(index)
+                delay, last_error = _FIRST_RETRY_SECONDS, ""
+            except NoLeader:
+                raise
+            except DiscoveryError as error:
+                if error.text != last_error or time.monotonic() >= warn_at:
+                    self._log.warning(warning, extra=fields(primary_datacenter=self.name, error=error))
+                    last_error, warn_at = error.text, time.monotonic() + _WARNING_INTERVAL_SECONDS
+                await asyncio.sleep(delay)
+                index, delay = 0, min(2 * delay, _MAX_RETRY_SECONDS)
