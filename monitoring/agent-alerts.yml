@@ -103,6 +103,30 @@ groups:
     annotations:
       summary: A certificate expires within 14 days
       description: Renew the certificate in the label "file", and reload the agent.
+  - alert: DiscoveryMeshRootExpiring
+    expr: '{__name__=~"consul_(.+_)?mesh_active_root_ca_expiry"} != 0 < 30 * 86400'
+    for: 10m
+    labels:
+      severity: warning
+    annotations:
+      summary: The root certificate of the mesh expires within 30 days
+      description: Rotate the root in the primary datacenter.
+  - alert: DiscoveryMeshIntermediateOverdue
+    expr: '{__name__=~"consul_(.+_)?mesh_intermediate_overdue_seconds"} > 0'
+    for: 10m
+    labels:
+      severity: warning
+    annotations:
+      summary: A secondary datacenter cannot renew its intermediate certificate
+      description: Check the connection to the primary datacenter and the replication token. The log of the leader has the reason.
+  - alert: DiscoveryMeshLeafOverdue
+    expr: '{__name__=~"consul_(.+_)?mesh_leaf_overdue_seconds"} > 120'
+    for: 1m
+    labels:
+      severity: warning
+    annotations:
+      summary: An agent cannot renew the certificate of a service
+      description: Check the servers, the token of the service and CSRMaxPerSecond. The log of the agent has the reason.
   - alert: DiscoveryDescriptorsLow
     expr: process_open_fds{job="discovery"} / process_max_fds > 0.8
     for: 5m

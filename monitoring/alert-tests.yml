@@ -255,6 +255,45 @@ tests:
     exp_samples:
     - labels: '{alertname="DiscoveryCertificateExpiring",instance="bad"}'
       value: 1
+- name: DiscoveryMeshRootExpiring
+  interval: 1m
+  input_series:
+  - series: consul_mesh_active_root_ca_expiry{job="discovery",instance="bad"}
+    values: 86400+0x30
+  - series: consul_mesh_active_root_ca_expiry{job="discovery",instance="good"}
+    values: 0+0x30
+  promql_expr_test:
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+    eval_time: 20m
+    exp_samples:
+    - labels: '{alertname="DiscoveryMeshRootExpiring",instance="bad"}'
+      value: 1
+- name: DiscoveryMeshIntermediateOverdue
+  interval: 1m
+  input_series:
+  - series: consul_mesh_intermediate_overdue_seconds{job="discovery",instance="bad"}
+    values: 600+0x30
+  - series: consul_mesh_intermediate_overdue_seconds{job="discovery",instance="good"}
+    values: 0+0x30
+  promql_expr_test:
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+    eval_time: 20m
+    exp_samples:
+    - labels: '{alertname="DiscoveryMeshIntermediateOverdue",instance="bad"}'
+      value: 1
+- name: DiscoveryMeshLeafOverdue
+  interval: 1m
+  input_series:
+  - series: consul_mesh_leaf_overdue_seconds{job="discovery",instance="bad"}
+    values: 600+0x30
+  - series: consul_mesh_leaf_overdue_seconds{job="discovery",instance="good"}
+    values: 0+0x30
+  promql_expr_test:
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+    eval_time: 20m
+    exp_samples:
+    - labels: '{alertname="DiscoveryMeshLeafOverdue",instance="bad"}'
+      value: 1
 - name: DiscoveryDescriptorsLow
   interval: 1m
   input_series:

@@ -76,6 +76,7 @@ LAYERS: dict[str, tuple[str, ...]] = {
         "snapshot_archive",
         "options",
         "request_limits",
+        "authority_metrics",
         "ui_endpoints",
         "ui_reads",
         "endpoints",

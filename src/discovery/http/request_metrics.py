@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from typing import Final, Protocol
 
-from discovery.telemetry import ClientApi, Counter, Family, Sample
+from discovery.telemetry import ClientApi, Counter, Family, Gauge, Sample
 
 _CATALOG_COUNTERS: Final = {
     "/v1/catalog/register": "catalog_register",
@@ -27,6 +27,8 @@ class Metrics(Protocol):
     """Number of connections refused because of `max_connections_per_client`."""
     health_service_panic: Family[Counter]
     """Lookups that returned unhealthy instances because of the panic threshold, by service."""
+    mesh_leaf_expiry: Gauge
+    mesh_leaf_overdue: Gauge
 
     def as_json(self) -> Mapping[str, object]: ...
     def as_prometheus(self) -> bytes: ...

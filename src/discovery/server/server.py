@@ -36,6 +36,7 @@ from .access.guard import Guard
 from .access.remote_tokens import RemoteTokens
 from .access.resolver import ServerIdentityResolver
 from .access.token_use import TokenUseLog
+from .authority_metrics import report_authority
 from .endpoints.access_decisions import AccessRecordEndpoints
 from .endpoints.acl_base import AclService
 from .endpoints.acl_legacy import LegacyEndpoints
@@ -185,6 +186,8 @@ class Server:
                 log=log,
             )
         )
+        if self._connect_ca is not None:
+            report_authority(metrics, self.store)
         self.duties = self._create_leader_duties()
 
         self._guard = self._create_guard(tls) if self.identities.enabled else None

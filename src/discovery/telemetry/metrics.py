@@ -244,6 +244,13 @@ class Metrics:
         """Gauges by the file and the subject of a certificate."""
         text, labels = "Days until a certificate expires", ("file", "subject")
         self._series.append(_Series("tls.certificate.days_left", "gauge", text, labels, self.certificate_days_left.items))
+        self.mesh_root_expiry = self._gauge("mesh.active-root-ca.expiry", "Seconds until the active root expires")
+        self.mesh_signer_expiry = self._gauge("mesh.active-signing-ca.expiry", "Seconds until the signing certificate expires")
+        self.mesh_leaf_expiry = self._gauge("mesh.leaf.expiry", "Seconds until the first certificate of a service expires")
+        self.mesh_leaf_overdue = self._gauge("mesh.leaf.overdue_seconds", "Longest time since the renewal of a leaf became due")
+        self.mesh_intermediate_overdue = self._gauge(
+            "mesh.intermediate.overdue_seconds", "Time since the renewal of the intermediate became due"
+        )
         self.backup_last_saved = self._gauge("backup.last_saved", "Unix time of the newest backup")
         self.backup_size_bytes = self._gauge("backup.size_bytes", "Size of the newest backup")
         self.backup_overdue_seconds = self._gauge("backup.overdue_seconds", "Time since the next backup became due")

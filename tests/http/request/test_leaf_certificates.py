@@ -14,7 +14,7 @@ from discovery.http.request.leaf_certificates import LeafCertificates
 from discovery.http.request.read_cache import ReadCache
 from discovery.model import methods
 from discovery.model.connect import CaConfiguration, CaConfigurationRequest, IssuedCertificate
-from discovery.model.errors import DiscoveryError, RequestFailed
+from discovery.model.errors import CertificateRateExceeded, RequestFailed
 from discovery.model.requests import DCSpecificRequest
 from discovery.server.leader.connect_ca import AuthorityOptions
 from tests.server.rig import start_cluster, wait_until
@@ -34,7 +34,7 @@ class Rig:
 
     def __init__(self, delegate: Any) -> None:
         self.delegate = delegate
-        self.error: DiscoveryError | None = None
+        self.error: Exception | None = None
         self.signed = 0
         self.now = time.time()
         self.cache = ReadCache(self)  # type: ignore[arg-type]
@@ -107,3 +107,25 @@ async def test_error_of_the_first_request_is_returned(rig: Rig) -> None:
     rig.error = None
     roots = await rig.delegate.call(methods.CONNECT_CA_ROOTS, DCSpecificRequest())
     assert (await rig.get()).service_uri == f"spiffe://{roots.trust_domain}/ns/default/dc/dc1/svc/web"
+
+
+@pytest.mark.parametrize("error", [CertificateRateExceeded(), OSError("unexpected")], ids=["rate limit", "unexpected error"])
+async def test_pitfall_silent_expiry_is_reported_and_renewal_recovers(
+    rig: Rig, error: Exception, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The clock jumps past the expiry, as after a suspension, and servers do not sign at first."""
+    monkeypatch.setattr("discovery.http.request.leaf_certificates._MAX_SLEEP_SECONDS", 0.05)
+    before = await rig.get()
+    assert rig.certificates.seconds_left() > rig.certificates.seconds_overdue() == 0
+    rig.error, rig.now = error, before.valid_before / 1e9 + 1
+    await wait_until(lambda: rig.signed > 2, "a repeated attempt")
+    with pytest.raises(type(error)):
+        await rig.get()
+    assert rig.certificates.seconds_left() < 0 < rig.certificates.seconds_overdue()
+    assert "certificate not renewed" in caplog.text
+
+    # The clock of the server has not jumped, so only a longer lifetime reaches beyond the time of the agent.
+    configuration = CaConfiguration(provider="consul", config={"LeafCertTTL": "200h"})
+    await rig.delegate.call(methods.CONNECT_CA_CONFIGURATION_SET, CaConfigurationRequest(config=configuration))
+    rig.error = None
+    await wait_until(lambda: rig.certificates.seconds_left() > rig.certificates.seconds_overdue() == 0, "the renewal")

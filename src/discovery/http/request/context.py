@@ -74,6 +74,8 @@ class ApiServices:
         self.access = access or AccessOptions()
         self.cache = ReadCache(delegate, identities)
         self.leaf_certificates = LeafCertificates(delegate, self.cache, agent.datacenter, random.Random())
+        metrics.mesh_leaf_expiry.read = self.leaf_certificates.seconds_left
+        metrics.mesh_leaf_overdue.read = self.leaf_certificates.seconds_overdue
         self.true_reply = Reply(200, to_json(True, pretty=agent.dev), JSON)
         self.false_reply = Reply(200, to_json(False, pretty=agent.dev), JSON)
 

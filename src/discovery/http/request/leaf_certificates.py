@@ -64,7 +64,7 @@ class LeafCertificates:
         """Return the certificate of a service. With `min_index`, wait for a newer one. Raises `DiscoveryError`."""
         entry = self._entries.get(service)
         if entry is not None and entry.certificate.valid_before <= self._clock() * 1e9:
-            self._remove(service, entry)
+            # The entry stays until it is replaced, so that the metrics show it.
             entry = None
         is_new = entry is None
         if entry is None:
@@ -74,6 +74,14 @@ class LeafCertificates:
             await _wait_for_change(entry, wait_seconds)
             is_new = True
         return CachedReply(entry.certificate, None if is_new else int(time.monotonic() - entry.issued_at))
+
+    def seconds_left(self) -> float:
+        """Return the time until the first certificate expires, or 0 if there is none."""
+        return min((entry.certificate.valid_before / 1e9 - self._clock() for entry in self._entries.values()), default=0.0)
+
+    def seconds_overdue(self) -> float:
+        """Return the longest time for which a renewal has been due."""
+        return max([0.0, *(self._clock() - entry.renew_at for entry in self._entries.values())])
 
     def close(self) -> None:
         """Remove all certificates and stop renewing them."""
@@ -106,6 +114,8 @@ class LeafCertificates:
         certificate, root_id = await self._issue(service, token)
         entry = _Entry(certificate, root_id, choose_renewal_time(certificate, self._rng) / 1e9)
         entry.token = token
+        if expired := self._entries.get(service):
+            self._remove(service, expired)
         self._entries[service] = entry
         entry.renewal = asyncio.create_task(self._renew(service, entry))
         return entry
@@ -134,11 +144,13 @@ class LeafCertificates:
             try:
                 await self._wait_until_due(entry)
                 certificate, entry.root_id = await self._issue(service, entry.token)
-            except DiscoveryError as error:
+            except Exception as error:
+                # If any error ended this task, the certificate would expire without a message.
                 delay = self._rng.uniform(0, ROTATION_SECONDS)
                 _log.warning(
                     "certificate not renewed, will retry",
                     extra=fields(service=service, error=error, retry_seconds=round(delay, 1)),
+                    exc_info=not isinstance(error, DiscoveryError),
                 )
                 await asyncio.sleep(delay)
                 continue
@@ -146,6 +158,9 @@ class LeafCertificates:
             entry.renew_at = choose_renewal_time(certificate, self._rng) / 1e9
             entry.changed.set()
             entry.changed = asyncio.Event()
+            if entry.renew_at <= self._clock():
+                # With a wrong clock, or just before the authority expires, each new certificate is due at once.
+                await asyncio.sleep(ROTATION_SECONDS)
         self._remove(service, entry)
 
     async def _wait_until_due(self, entry: _Entry) -> None:
@@ -156,7 +171,9 @@ class LeafCertificates:
             if remaining <= 0:
                 return
             roots = await self._read_roots(roots.index, min(remaining, _MAX_SLEEP_SECONDS))
-        await asyncio.sleep(self._rng.uniform(0, ROTATION_SECONDS))
+        if entry.renew_at > self._clock():
+            await asyncio.sleep(self._rng.uniform(0, ROTATION_SECONDS))
+            entry.renew_at = self._clock()
 
 
 def _create_signing_request(uri: str) -> tuple[str, str]:
