@@ -172,6 +172,12 @@ class AgentCommandChange(msgspec.Struct, array_like=True, tag=130, frozen=True):
     added: StoredCommand | None = None
 
 
+class ReplicationStart(msgspec.Struct, array_like=True, tag=131, frozen=True):
+    """Record that the configuration entries and intentions are copies of those in `datacenter` from now on."""
+
+    datacenter: str
+
+
 class Skipped(msgspec.Struct, array_like=True, tag=0, frozen=True):
     """Replacement for a disposable command of a later release. It only takes its state index, as on the other servers."""
 
@@ -197,6 +203,7 @@ Command = (
     | CaChange
     | CaSerial
     | AgentCommandChange
+    | ReplicationStart
 )
 
 

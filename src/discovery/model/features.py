@@ -9,8 +9,8 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from . import methods as m
-from .commands import AgentCommandChange
-from .errors import RequestFailed
+from .commands import AgentCommandChange, ReplicationStart
+from .errors import DiscoveryError, RequestFailed
 
 
 class Feature(NamedTuple):
@@ -45,11 +45,20 @@ AGENT_COMMANDS: Final = Feature(
     disposable=True,
 )
 INTERMEDIATES: Final = Feature("subca", methods=(m.CONNECT_CA_SIGN_INTERMEDIATE,), disposable=True)
-FEATURES: Final[tuple[Feature, ...]] = (DELAYS, UI, AGENT_COMMANDS, INTERMEDIATES)
+ENTRY_REPLICATION: Final = Feature(
+    "entries",
+    commands=(ReplicationStart,),
+    methods=(m.INTERNAL_MESH_CONFIGURATION,),
+    sections=("replication_source",),
+    disposable=True,
+)
+FEATURES: Final[tuple[Feature, ...]] = (DELAYS, UI, AGENT_COMMANDS, INTERMEDIATES, ENTRY_REPLICATION)
 
 BY_NAME: Final = {feature.name: feature for feature in FEATURES}
 BY_COMMAND: Final = {command: feature for feature in FEATURES for command in feature.commands}
 BY_METHOD: Final = {method: feature for feature in FEATURES for method in feature.methods}
+
+_UNAVAILABLE: Final = "is not available until all servers support it"
 
 
 class FeatureUnavailable(RequestFailed):
@@ -57,9 +66,13 @@ class FeatureUnavailable(RequestFailed):
 
     def __init__(self, feature: Feature, servers: Iterable[str]) -> None:
         super().__init__(
-            f'feature "{feature.name}" is not available until all servers support it: '
-            f"upgrade and start these servers, or remove them: {', '.join(servers)}"
+            f'feature "{feature.name}" {_UNAVAILABLE}: upgrade and start these servers, or remove them: {", ".join(servers)}'
         )
+
+
+def is_unavailable(error: DiscoveryError) -> bool:
+    """Return whether a request failed because a server is too old for it. Errors of other servers arrive as text."""
+    return _UNAVAILABLE in error.text or "rpc: can't find" in error.text
 
 
 def encode_known() -> str:

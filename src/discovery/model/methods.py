@@ -123,6 +123,7 @@ CONFIG_ENTRY_APPLY: Final = Method("ConfigEntry.Apply", r.ConfigEntryRequest, bo
 CONFIG_ENTRY_GET: Final = Method("ConfigEntry.Get", r.ConfigEntryQuery, r.IndexedConfigEntries)
 CONFIG_ENTRY_LIST: Final = Method("ConfigEntry.List", r.ConfigEntryQuery, r.IndexedConfigEntries)
 DISCOVERY_CHAIN_GET: Final = Method("DiscoveryChain.Get", r.DiscoveryChainRequest, r.DiscoveryChainResponse)
+INTERNAL_MESH_CONFIGURATION: Final = Method("Internal.MeshConfiguration", r.DCSpecificRequest, r.MeshConfiguration)
 INTENTION_APPLY: Final = Method("Intention.Apply", r.IntentionRequest, str, write=True)
 INTENTION_GET: Final = Method("Intention.Get", r.IntentionQueryRequest, r.IndexedIntentions)
 INTENTION_LIST: Final = Method("Intention.List", r.DCSpecificRequest, r.IndexedIntentions)

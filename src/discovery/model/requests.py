@@ -519,6 +519,13 @@ class IndexedConfigEntries(QueryMeta, frozen=True, kw_only=True):
     entries: list[dict[str, Any]] = always(new_list)
 
 
+class MeshConfiguration(QueryMeta, frozen=True, kw_only=True):
+    """All stored entries and all intentions at one moment. Intentions without an ID are also sources in the entries."""
+
+    entries: list[dict[str, Any]] = always(new_list)
+    intentions: list[Intention] = always(new_list)
+
+
 class DiscoveryChainRequest(QueryOptions, frozen=True, kw_only=True):
     """Query for a compiled discovery chain. The overrides are those of `ChainOverrides`."""
 

@@ -56,6 +56,7 @@ from .endpoints.follower_reads import FollowerReads
 from .endpoints.intentions import IntentionEndpoints
 from .endpoints.keyrings import KeyringEndpoint
 from .endpoints.lock_delays import LockDelays
+from .endpoints.mesh_configuration import MeshConfigurationEndpoint
 from .endpoints.operator import CoordinateEndpoints, OperatorEndpoints
 from .endpoints.prepared_queries import PreparedQueryEndpoints, PreparedQueryExecutor
 from .endpoints.register_bulk import BulkRegistrationEndpoint
@@ -213,6 +214,8 @@ class Server:
             datacenter=options.datacenter,
         )
         self._add_endpoints()
+        if self._primary is not None:
+            self._add_entry_replication(self._primary)
         self._archive = self._create_snapshot_archive()
         self._listener = self._create_listener(tls)
         self._request_limits = RequestLimits(RequestLimitOptions(), metrics.rpc_rate_limit_exceeded, log)
@@ -304,7 +307,11 @@ class Server:
             acl_replicator=self._acl_replicator,
             connect_ca=self._connect_ca,
             entry_bootstrap=EntryBootstrap(
-                self._options.bootstrap_entries, replica=self.replica, store=self.store, log=self._log
+                self._options.bootstrap_entries,
+                is_primary=self._primary is None,
+                replica=self.replica,
+                store=self.store,
+                log=self._log,
             ),
             metrics=self._metrics,
             log=self._log,
@@ -369,6 +376,16 @@ class Server:
             metrics=self._metrics,
         )
 
+    def _add_entry_replication(self, primary: PrimaryDatacenter) -> None:
+        from .leader.entry_replication import EntryReplicator
+
+        replicator = EntryReplicator(
+            primary, replica=self.replica, store=self.store, datacenter=self._options.datacenter, log=self._log
+        )
+        self.duties.add(replicator.run)
+        self.dispatcher.route_write(methods.CONFIG_ENTRY_APPLY, replicator.write)
+        self.dispatcher.route_write(methods.INTENTION_APPLY, replicator.write)
+
     def _add_endpoints(self) -> None:
         replica, store, blocking_queries, gossip = self.replica, self.store, self.blocking_queries, self._gossip
         query_executor = PreparedQueryExecutor(
@@ -399,6 +416,7 @@ class Server:
             TxnEndpoint(replica, store),
             PreparedQueryEndpoints(replica, store, blocking_queries, query_executor),
             IntentionEndpoints(replica, store, blocking_queries, self.identities, self._options.access),
+            MeshConfigurationEndpoint(store, blocking_queries, self._primary),
             EventEndpoint(replica, gossip.fire),
             EventStreamEndpoint(replica, store, blocking_queries),
             UiEndpoints(replica, store, blocking_queries, self.identities, self._options.access),

@@ -43,6 +43,10 @@ def entry_topic(kind: str, name: str) -> Topic:
     return ("config-entry", kind, name)
 
 
+def without_indexes(entry: ConfigEntry) -> dict[str, Any]:
+    return {name: value for name, value in entry.items() if name not in _INDEXES}
+
+
 def has_expected_index(request: ConfigEntryRequest, existing: ConfigEntry | None) -> bool:
     """Return False if the index of a `cas` operation does not match. Raises `RequestFailed` for an unknown operation."""
     if request.op in ("upsert", "delete"):
@@ -72,13 +76,13 @@ class ConfigEntries:
             self._delete(key, request.datacenter)
             return True
         content = {"Kind": request.kind, "Name": request.name, **(request.entry or {})}
-        self._put(key, {name: value for name, value in content.items() if name not in _INDEXES}, existing)
+        self._put(key, without_indexes(content), existing)
         self._validate(key, request.datacenter)
         return True
 
     def _put(self, key: tuple[str, str], content: dict[str, Any], existing: ConfigEntry | None) -> None:
         index = self._changes.index
-        if existing is not None and content == {name: value for name, value in existing.items() if name not in _INDEXES}:
+        if existing is not None and content == without_indexes(existing):
             return
         created = existing["CreateIndex"] if existing is not None else index
         self.table.put(key, {**content, "CreateIndex": created, "ModifyIndex": index})

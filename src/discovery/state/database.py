@@ -18,6 +18,7 @@ from .coordinate import Coordinates
 from .intentions import Intentions
 from .kv import KVStore
 from .prepared_queries import PreparedQueries
+from .replication_source import ReplicationSource
 from .service_intentions import ServiceIntentions
 from .session import Sessions, SessionTable
 from .snapshot import (
@@ -59,6 +60,7 @@ class Database:
         self.config_entries = ConfigEntries(changes, self.topics)
         self.intentions = Intentions(changes, self.topics, self.config_entries)
         self.service_intentions = ServiceIntentions(self.topics, self.config_entries, self.intentions)
+        self.replication_source = ReplicationSource(changes)
         self.autopilot = Autopilot(changes, self.topics)
         self.acl = AccessControl(changes, self.topics)
         self.connect_ca = ConnectCa(changes, self.topics)
@@ -106,6 +108,7 @@ class Database:
             "config_entries": dict(self.config_entries.table.rows),
             "intentions": dict(self.intentions.table.rows),
             "agent_commands": dict(self.agent_commands.table.rows),
+            "replication_source": dict(self.replication_source.table.rows),
             "autopilot": dict(self.autopilot.table.rows),
             **{name: dict(table.rows) for name, table in self.acl.tables().items()},
             **{name: dict(table.rows) for name, table in self.connect_ca.tables().items()},
@@ -184,6 +187,7 @@ class SnapshotLoader:
             "config_entries": database.config_entries.load,
             "intentions": database.intentions.load,
             "agent_commands": database.agent_commands.load,
+            "replication_source": database.replication_source.load,
             "autopilot": database.autopilot.load,
             **database.acl.loaders(),
             **database.connect_ca.loaders(),

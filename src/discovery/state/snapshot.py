@@ -135,6 +135,7 @@ SECTIONS: Final[Mapping[int, tuple[str, Any]]] = {
     23: ("ca_authority", CaAuthority),
     24: ("scope", ScopeRow),
     130: ("agent_commands", StoredCommand),
+    131: ("replication_source", str),
 }
 """Name and row type of each section by its number. The order is the order in the snapshot.
 

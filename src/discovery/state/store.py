@@ -38,6 +38,7 @@ from discovery.model.records import (
 )
 from discovery.model.requests import (
     ChangesRequest,
+    MeshConfiguration,
     NodeInfo,
     NodeServiceList,
     NodeServices,
@@ -122,6 +123,7 @@ class StateStore:
             c.AclSet: database.acl.set,
             c.AclDelete: database.acl.delete,
             c.AclBootstrap: database.acl.create_first_token,
+            c.ReplicationStart: lambda command: database.replication_source.set(command.datacenter),
             c.CaChange: database.connect_ca.apply,
             c.CaSerial: database.connect_ca.next_serial,
             c.AgentCommandChange: database.agent_commands.apply,
@@ -487,6 +489,16 @@ class StateStore:
         if kind == SERVICE_INTENTIONS:
             return self._database.service_intentions.list_all()
         return self._database.config_entries.list_kind(kind)
+
+    def mesh_configuration(self) -> QueryResult[MeshConfiguration]:
+        entries, intentions = self.config_entry_list(""), self.intention_list()
+        both = MeshConfiguration(entries=list(map(dict, entries.value)), intentions=intentions.value)
+        return QueryResult(max(entries.index, intentions.index), both, (*entries.topics, *intentions.topics))
+
+    @property
+    def replication_source(self) -> str:
+        """Datacenter from which the entries and intentions are copied. Empty: there is none."""
+        return self._database.replication_source.get()
 
     def intention_get(self, intention_id: str) -> QueryResult[Intention | None]:
         return self._database.intentions.get(intention_id)

@@ -10,12 +10,13 @@ import pytest
 from msgspec.structs import replace
 
 from discovery.acl.identity import PermissionDenied, TokenUnknown
+from discovery.connect.certificates import create_intermediate_request, create_key
 from discovery.model import methods
 from discovery.model import requests as r
 from discovery.model import ui_reads as ui
 from discovery.model.access_decisions import AccessDecisionsRequest
 from discovery.model.agent_commands import AgentCommand, ReportRequest, SendRequest, TakeRequest
-from discovery.model.connect import CaConfiguration, CaConfigurationRequest
+from discovery.model.connect import CaConfiguration, CaConfigurationRequest, CaSignRequest
 from discovery.model.methods import METHODS, Method
 from discovery.model.records import (
     AutopilotConfig,
@@ -53,6 +54,8 @@ class Case(msgspec.Struct, frozen=True):
     field: str = ""
 
 
+CLUSTER_ID: Final = "11111111-2222-3333-4444-555555555555"
+INTERMEDIATE_REQUEST: Final = create_intermediate_request(create_key("ec", 256), f"{CLUSTER_ID}.consul")
 INSTANCE: Final = ("node:read:n1", "service:read:web")
 CASES: Final = (
     Case(methods.CATALOG_LIST_NODES, r.DCSpecificRequest(), ("node:read:n1",), "nodes"),
@@ -75,6 +78,8 @@ CASES: Final = (
     Case(methods.KVS_LOCKS, r.QueryOptions(), ("key:read:locked",), "locks"),
     Case(methods.KVS_SEARCH, ui.KeySearchRequest(text="v"), ("key:read:k/1",), "matches"),
     Case(methods.INTERNAL_CHANGES, r.ChangesRequest(min_query_index=1, kinds=["key"]), ("key:read:k*",), "changes"),
+    Case(methods.INTERNAL_MESH_CONFIGURATION, r.DCSpecificRequest(), ("operator:write",)),
+    Case(methods.CONNECT_CA_SIGN_INTERMEDIATE, CaSignRequest(csr=INTERMEDIATE_REQUEST), ("operator:write",)),
     Case(methods.CONNECT_CA_CONFIGURATION_GET, r.DCSpecificRequest(), ("operator:write",)),
     Case(
         methods.CONNECT_CA_CONFIGURATION_SET,
@@ -209,7 +214,9 @@ def _fill_in(value: Any, ids: dict[str, str], token: str = "") -> Any:
 @pytest.fixture
 async def server(tmp_path: Path) -> AsyncIterator[Server]:
     """Start a server with one object of each kind."""
-    async with start_protected_cluster(tmp_path, coordinate_update_period=0.01, connect_ca=AuthorityOptions()) as (
+    async with start_protected_cluster(
+        tmp_path, coordinate_update_period=0.01, connect_ca=AuthorityOptions({"ClusterID": CLUSTER_ID})
+    ) as (
         cluster,
         tokens,
     ):

@@ -147,6 +147,8 @@ RULES: Final[dict[str, Rule]] = {
     methods.CONFIG_ENTRY_GET: Rule(check=mesh.check_entry_read, filter=mesh.filter_entry),
     methods.CONFIG_ENTRY_LIST: Rule(filter=mesh.filter_entries),
     methods.DISCOVERY_CHAIN_GET: Rule(check=requires(SERVICE, READ, lambda request: request.name)),
+    # A filtered reply would make a secondary datacenter delete the intentions that its token cannot see.
+    methods.INTERNAL_MESH_CONFIGURATION: _OPERATOR_WRITE,
     methods.INTENTION_APPLY: Rule(check=mesh.check_intention_change),
     methods.INTENTION_GET: Rule(filter=mesh.filter_intention),
     methods.INTENTION_LIST: Rule(filter=keep("intentions", mesh.sees_intention, INTENTION)),

@@ -48,6 +48,9 @@ from .writes import WriteExecutor
 RPC_HOLD_TIME = 7.0
 """Seconds for which a request waits for a leader (Consul's `rpc_hold_timeout`)."""
 
+WriteRoute = Callable[[Method[Any, Any], Any, Callable[[], Awaitable[Any]]], Awaitable[Any]]
+"""Executes a write, given its method, its request, and a function that executes it in this datacenter."""
+
 
 class LeaderLink(Protocol):
     """Connection of a follower to its leader."""
@@ -108,6 +111,7 @@ class Dispatcher:
         }
         self._local_handlers: dict[str, Callable[[Any], Awaitable[Any]]] = {}
         self._leader_handlers: dict[str, Callable[[Any], Awaitable[Any]]] = {}
+        self._write_routes: dict[str, WriteRoute] = {}
         self._stale_methods = set(STORE_READS)
         self._long_reads = LongReadLimit()
 
@@ -127,6 +131,10 @@ class Dispatcher:
         (self._local_handlers if any_server else self._leader_handlers)[method] = handler
         if allow_stale:
             self._stale_methods.add(method)
+
+    def route_write(self, method: Method[Any, Any], route: WriteRoute) -> None:
+        """Let `route` decide on the leader in which datacenter a plain write is executed."""
+        self._write_routes[method] = route
 
     # --- Delegate (`model.delegate.Delegate`) ---
 
@@ -262,6 +270,8 @@ class Dispatcher:
 
     async def _execute_as_leader(self, method: Method[Any, Reply], request: Any) -> WatchedReply[Reply]:
         if method in self._writes.validators:
+            if route := self._write_routes.get(method):
+                return WatchedReply(await route(method, request, partial(self._writes.execute, method, request)))
             return WatchedReply(await self._writes.execute(method, request))
         if getattr(request, "require_consistent", False):
             await self._confirm_leadership()

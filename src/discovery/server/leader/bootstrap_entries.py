@@ -16,9 +16,16 @@ class EntryBootstrap:
     """Creates the entries that do not exist, after an election and after a reload. `requests` have been validated."""
 
     def __init__(
-        self, requests: Sequence[ConfigEntryRequest], *, replica: Replica, store: StateStore, log: logging.Logger
+        self,
+        requests: Sequence[ConfigEntryRequest],
+        *,
+        is_primary: bool,
+        replica: Replica,
+        store: StateStore,
+        log: logging.Logger,
     ) -> None:
         self._requests = requests
+        self._is_primary = is_primary
         self._replica = replica
         self._store = store
         self._log = log
@@ -42,6 +49,9 @@ class EntryBootstrap:
     async def _create_all(self) -> list[tuple[ConfigEntryRequest, DiscoveryError]]:
         """Return the refused requests. Repeat them while others succeed, because an entry may depend on a later one."""
         pending = self._requests
+        if pending and not self._is_primary:
+            self._log.warning("config_entries.bootstrap has no effect in a secondary datacenter, set it in the primary one")
+            return []
         while True:
             refused = [(request, error) for request in pending if (error := await self._create(request)) is not None]
             if len(refused) == len(pending):

@@ -67,8 +67,13 @@ class LeaderDuties:
         self._log = log
         self.sessions = SessionTimers(store, self._destroy_session, log)
         metrics.session_ttl_active.read = lambda: float(self.sessions.active)
+        self._added: list[Callable[[], Awaitable[None]]] = []
         self._tasks = BackgroundTasks()
         self._running: list[asyncio.Task[None]] = []
+
+    def add(self, duty: Callable[[], Awaitable[None]]) -> None:
+        """Add a task that runs until it is cancelled. Call this before `start`."""
+        self._added.append(duty)
 
     def start(self) -> None:
         """Start all tasks. If they are running already, restart them."""
@@ -84,6 +89,7 @@ class LeaderDuties:
             self._autopilot.run,
             self._watch_sessions,
             self._reap_tombstones,
+            *self._added,
         )
         self._running = [self._tasks.spawn(self._run_forever(duty)) for duty in duties]
 
