@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from discovery.connect.settings import PROVIDER, InvalidSettings, parse_settings, to_api_names
+from discovery.connect.settings import PROVIDER, InvalidSettings, parse_settings, refuse_misplaced_key, to_api_names
 from discovery.model import base64_text
 from discovery.model.identifiers import join_host_port
 from discovery.model.records import Weights
@@ -271,7 +271,9 @@ def _validate_connect(connect: Connect, errors: ErrorCollector) -> None:
         errors.add(f'connect.ca_provider "{connect.ca_provider}" is not supported, expected "{PROVIDER}"', "connect.ca_provider")
         return
     try:
-        parse_settings(to_api_names(connect.ca_config))
+        config = to_api_names(connect.ca_config)
+        refuse_misplaced_key(connect.ca_provider, config)
+        parse_settings(config)
     except InvalidSettings as error:
         errors.add(f"connect.ca_config: {error.text}", "connect.ca_config")
 

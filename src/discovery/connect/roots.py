@@ -11,6 +11,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from discovery.model.connect import CaRoot
+from discovery.model.redaction import remove_private_keys
 from discovery.model.timestamp import Timestamp
 
 _INTERMEDIATE_SUFFIX: Final = "/intermediate"
@@ -44,11 +45,8 @@ def needs_intermediate(signer: CaRoot | None, root: CaRoot, now: int) -> bool:
 def to_public(rows: Sequence[CaRoot]) -> list[CaRoot]:
     """Return the roots as Consul shows them: an intermediate is a part of its root."""
     signer = find_signer(rows)
-    return [
-        _attach(row, signer) if signer is not None and signer.id == intermediate_id(row) else row
-        for row in rows
-        if not is_intermediate(row)
-    ]
+    roots = [replace(row, root_cert=remove_private_keys(row.root_cert)) for row in rows if not is_intermediate(row)]
+    return [_attach(root, signer) if signer is not None and signer.id == intermediate_id(root) else root for root in roots]
 
 
 def _attach(root: CaRoot, intermediate: CaRoot) -> CaRoot:

@@ -10,7 +10,7 @@ import msgspec
 
 from discovery.model.duration import Duration, InvalidDuration
 from discovery.model.errors import RequestFailed
-from discovery.model.redaction import HIDDEN
+from discovery.model.redaction import HIDDEN, has_private_key, remove_private_keys
 
 PROVIDER: Final = "consul"
 """Name of the built-in authority."""
@@ -79,7 +79,14 @@ def find_unknown(config: Mapping[str, object]) -> list[str]:
 
 def hide_private_key(config: Mapping[str, Any], *, is_set: bool) -> dict[str, Any]:
     """Return the settings as clients see them. A client may send the replacement of the key back, to keep the key."""
-    return {**config, PRIVATE_KEY: HIDDEN} if is_set else dict(config)
+    shown = {name: remove_private_keys(value) if isinstance(value, str) else value for name, value in config.items()}
+    return {**shown, PRIVATE_KEY: HIDDEN} if is_set else shown
+
+
+def refuse_misplaced_key(provider: str, config: Mapping[str, Any]) -> None:
+    """Raise `InvalidSettings` if a private key is in a setting that responses and errors would show."""
+    if has_private_key([provider, without_root(without_private_key(config))]):
+        raise InvalidSettings(f"found a private key in another setting than {PRIVATE_KEY}: check the names of the settings")
 
 
 def without_private_key(config: Mapping[str, Any]) -> dict[str, Any]:

@@ -25,6 +25,17 @@ _HEADER: Final = re.compile(
 )
 
 _PRIVATE_KEY: Final = re.compile(r"(PRIVATE KEY-----)(?:[A-Za-z0-9+/=\s]|\\[nr])+")
+_KEY_BLOCK: Final = re.compile(r"-----BEGIN [A-Z ]{0,20}PRIVATE KEY-----.*?(?:-----END [A-Z ]{0,40}-----\s*|\Z)", re.DOTALL)
+
+
+def remove_private_keys(pem: str) -> str:
+    """Return PEM text without its private keys. Files often have a certificate together with its key."""
+    return _KEY_BLOCK.sub("", pem)
+
+
+def has_private_key(value: object) -> bool:
+    """Return whether a text, or any part of a decoded JSON value, contains a private key in PEM."""
+    return "PRIVATE KEY-----" in str(value)
 
 
 def hide_credentials(text: str) -> str:
@@ -32,7 +43,7 @@ def hide_credentials(text: str) -> str:
     text = _PASSWORD_IN_URL.sub(r"\1***", text)
     text = _SECRET_IN_PATH.sub(rf"\1{HIDDEN}", text)
     text = _ASSIGNED.sub(rf"\1{HIDDEN}", text)
-    if "PRIVATE KEY-----" in text:
+    if has_private_key(text):
         text = _PRIVATE_KEY.sub(rf"\1{HIDDEN}", text)
     return _HEADER.sub(rf"\1{HIDDEN}", text)
 

@@ -9,7 +9,7 @@ from discovery.model.config_entries import SERVICE_INTENTIONS, WILDCARD
 from discovery.model.discovery_chain import Chain, ChainOverrides
 from discovery.model.errors import RequestFailed
 from discovery.model.query import QueryResult, Topic
-from discovery.model.redaction import HIDDEN
+from discovery.model.redaction import HIDDEN, remove_private_keys
 from discovery.model.requests import ConfigEntryRequest
 from discovery.model.service_rules import INGRESS_GATEWAY, TERMINATING_GATEWAY
 
@@ -183,7 +183,10 @@ class ConfigEntries:
 
 
 def _hide_private_key(entry: ConfigEntry) -> ConfigEntry:
-    return {**entry, "PrivateKey": HIDDEN} if entry["Kind"] == "inline-certificate" else entry
+    if entry["Kind"] != "inline-certificate":
+        return entry
+    shown = {name: remove_private_keys(value) if isinstance(value, str) else value for name, value in entry.items()}
+    return {**shown, "PrivateKey": HIDDEN}
 
 
 def _linked_services(gateway: ConfigEntry) -> Iterable[str]:

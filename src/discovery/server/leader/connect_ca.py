@@ -25,6 +25,7 @@ from discovery.connect.settings import (
     InvalidSettings,
     find_unknown,
     parse_settings,
+    refuse_misplaced_key,
     without_private_key,
     without_root,
 )
@@ -32,7 +33,7 @@ from discovery.model import commands as c
 from discovery.model import features, methods
 from discovery.model.connect import CaAuthority, CaConfiguration, CaRoot, CaRoots, CaSignRequest, IssuedCertificate
 from discovery.model.errors import DiscoveryError, NoLeader, OutcomeUnknown, RequestFailed
-from discovery.model.redaction import HIDDEN
+from discovery.model.redaction import HIDDEN, remove_private_keys
 from discovery.model.server_members import LEFT, Member, find_servers
 from discovery.server.replication.replica import Replica
 from discovery.state.store import StateStore
@@ -259,6 +260,7 @@ class CertificateAuthority:
 
     async def configure(self, configuration: CaConfiguration) -> None:
         """Replace the settings. If they result in a different root, rotate to it. Raises `RequestFailed`."""
+        refuse_misplaced_key(configuration.provider, configuration.config or {})
         if configuration.provider != PROVIDER:
             raise RequestFailed(f'could not initialize provider: unknown CA provider "{configuration.provider}"')
         async with self._change_lock:
@@ -297,7 +299,8 @@ class CertificateAuthority:
             return current.has_configured_key
         if not await asyncio.to_thread(_is_same_key, settings.private_key, current.private_key):
             return True
-        return bool(settings.root_cert) and settings.root_cert.strip() != active.root_cert.strip()
+        wanted, present = (remove_private_keys(pem).strip() for pem in (settings.root_cert, active.root_cert))
+        return bool(settings.root_cert) and wanted != present
 
     async def _create_root(self, settings: AuthoritySettings, cluster_id: str) -> tuple[str, CaRoot]:
         """Return the private key and the new root."""
