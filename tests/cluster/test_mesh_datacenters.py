@@ -1,0 +1,184 @@
+"""The mesh in two datacenters with access control lists: one trust domain, and one set of entries and intentions."""
+
+import contextlib
+import itertools
+import ssl
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from discovery.connect.certificates import create_key, create_root
+
+from .agents import Agent, until
+from .test_acl_datacenters import MANAGEMENT, RAFT, call
+
+CONFIGURATION = "connect/ca/configuration"
+_numbers = itertools.count()
+
+
+def create_servers(folder: Path, *flags: str) -> tuple[Agent, Agent]:
+    """Return the servers of the primary datacenter dc1, and of dc2."""
+    flags += ("-server", "-bootstrap", RAFT, '-hcl=primary_datacenter = "dc1" connect { enabled = true }')
+    primary = Agent(folder, "s1", *flags)
+    return primary, Agent(folder, "s2", *flags, "-datacenter=dc2", f"-retry-join-wan={primary.address}", "-retry-interval-wan=1s")
+
+
+def send(agent: Agent, method: str, path: str, body: object = None) -> Any:
+    status, reply = call(agent, method, path, body)
+    assert status == 200, reply
+    return reply
+
+
+def read_roots(agent: Agent) -> Any:
+    return agent.http("GET", "/v1/connect/ca/roots")
+
+
+def wait_for_same_root(primary: Agent, secondary: Agent) -> None:
+    until(lambda: read_roots(primary)["ActiveRootID"] == read_roots(secondary)["ActiveRootID"], "the root of the primary")
+
+
+def is_allowed(agent: Agent, source: str, destination: str) -> bool:
+    return bool(send(agent, "GET", f"connect/intentions/check?source={source}&destination={destination}")["Allowed"])
+
+
+class Service:
+    """Service that keeps the certificate and the roots which it has received at its start."""
+
+    def __init__(self, agent: Agent) -> None:
+        name = f"service{next(_numbers)}"
+        self.leaf = send(agent, "GET", f"agent/connect/ca/leaf/{name}")
+        self._roots = "".join(root["RootCert"] for root in read_roots(agent)["Roots"])
+        self._file = agent.data_dir.parent / f"{name}.pem"
+        self._file.write_text(self.leaf["CertPEM"] + self.leaf["PrivateKeyPEM"])
+
+    def wrap(self, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO, *, is_server: bool) -> ssl.SSLObject:
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if is_server else ssl.PROTOCOL_TLS_CLIENT)
+        context.check_hostname, context.verify_mode = False, ssl.CERT_REQUIRED
+        context.load_verify_locations(cadata=self._roots)
+        context.load_cert_chain(self._file)
+        return context.wrap_bio(incoming, outgoing, server_side=is_server)
+
+
+def connect_all(*services: Service) -> None:
+    """Complete a handshake of mutual TLS between each two services."""
+    for client, server in itertools.combinations(services, 2):
+        there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
+        ends = client.wrap(back, there, is_server=False), server.wrap(there, back, is_server=True)
+        for end in ends * 3:
+            with contextlib.suppress(ssl.SSLWantReadError):
+                end.do_handshake()
+        assert all(end.getpeercert() for end in ends)
+
+
+@pytest.fixture(scope="module")
+def servers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Agent, Agent]]:
+    tokens = " ".join(f'{name} = "{MANAGEMENT}"' for name in ("master", "agent", "replication"))
+    acl = f'acl {{ enabled = true default_policy = "deny" enable_token_replication = true tokens {{ {tokens} }} }}'
+    agents = create_servers(tmp_path_factory.mktemp("mesh"), f'-hcl={acl} default_intention_policy = "allow"', "-log-level=trace")
+    with contextlib.ExitStack() as stack:
+        for agent in agents:
+            stack.callback(agent.start().kill)
+        wait_for_same_root(*agents)
+        until(lambda: call(agents[1], "GET", CONFIGURATION)[0] == 200, "the management token in dc2")
+        yield agents
+
+
+def test_no_handshake_between_datacenters_fails_during_a_rotation(servers: tuple[Agent, Agent]) -> None:
+    primary, secondary = servers
+    wait_for_same_root(*servers)
+    assert read_roots(primary)["TrustDomain"] == read_roots(secondary)["TrustDomain"]
+    services = [*map(Service, servers)]
+    settings = {"Provider": "consul", "Config": {"PrivateKey": create_key("ec", 256)}}
+    assert "set PrivateKey in dc1" in call(secondary, "PUT", CONFIGURATION, settings)[1]
+    send(primary, "PUT", CONFIGURATION, settings)
+    services += map(Service, servers)
+    wait_for_same_root(*servers)
+    connect_all(*services, Service(secondary))
+    assert [root["ID"] for root in read_roots(primary)["Roots"]] == [root["ID"] for root in read_roots(secondary)["Roots"]]
+
+
+def test_writes_go_to_the_primary_and_are_replicated(servers: tuple[Agent, Agent]) -> None:
+    primary, secondary = servers
+    permissions = [{"Action": "allow", "HTTP": {"PathPrefix": "/v1"}}]
+    entries: list[dict[str, Any]] = [
+        {"Kind": "service-defaults", "Name": "db", "Protocol": "http"},
+        {"Kind": "service-splitter", "Name": "db", "Splits": [{"Weight": 100}]},
+        {"Kind": "service-intentions", "Name": "db", "Sources": [{"Name": "api", "Permissions": permissions}]},
+    ]
+    for entry in entries:
+        assert call(secondary, "PUT", "config", entry, token="")[0] == 403
+        send(secondary, "PUT", "config", entry)
+    created = send(secondary, "POST", "connect/intentions", {"SourceName": "web", "DestinationName": "db", "Action": "deny"})
+    assert not is_allowed(primary, "web", "db")
+    until(lambda: not is_allowed(secondary, "web", "db"), "the intention with an ID")
+    send(primary, "PUT", "connect/intentions/exact?source=job&destination=db", {"Action": "deny"})
+    until(lambda: not is_allowed(secondary, "job", "db"), "the intention without an ID")
+    assert send(secondary, "GET", f"connect/intentions/{created['ID']}")["Action"] == "deny"
+    path = "config/service-intentions/db"
+    assert send(secondary, "GET", path)["Sources"] == send(primary, "GET", path)["Sources"]
+    assert send(secondary, "GET", "config/service-splitter/db")["Splits"] == [{"Weight": 100}]
+
+    for entry in reversed(entries):
+        send(secondary, "DELETE", f"config/{entry['Kind']}/db")
+    until(lambda: not send(secondary, "GET", "config/service-defaults"), "the deletions")
+    assert send(secondary, "GET", "connect/intentions") == []
+    until(lambda: "web => db (deny)" in secondary.log(), "the warning about the removed intention")
+
+
+def decide_by_default(agent: Agent) -> set[bool]:
+    """Return the decisions of `authorize` and `check` about services without intentions."""
+    body = {"Target": "b", "ClientCertURI": f"spiffe://{read_roots(agent)['TrustDomain']}/ns/default/dc/dc1/svc/a"}
+    return {send(agent, "POST", "agent/connect/authorize", body)["Authorized"], is_allowed(agent, "a", "b")}
+
+
+def test_default_intention_policy_overrides_that_of_the_acls(servers: tuple[Agent, Agent]) -> None:
+    assert decide_by_default(servers[0]) == {True}
+
+
+def test_default_intention_policy_denies_without_acls(tmp_path: Path) -> None:
+    agent = Agent(tmp_path, "alone", "-dev", '-hcl=default_intention_policy = "deny"').start()
+    try:
+        assert decide_by_default(agent.ready()) == {False}
+    finally:
+        agent.kill()
+
+
+def test_private_keys_are_in_no_response_log_line_or_error(servers: tuple[Agent, Agent]) -> None:
+    key = create_key("ec", 256)
+    bundle = key + create_root(key, "11111111", 1, time.time_ns(), 10**17).root_cert
+    wrong: list[dict[str, Any]] = [{name: key} for name in ("private_key", "LeafCertTTL", "PrivateKeyBits", "RootCert")]
+    wrong += [{"PrivateKey": key[:-40]}, {"PrivateKey": [key]}, {"PrivateKey": key, "RootCert": key}, {"Other": {key: 1}}]
+    bodies = [{"Provider": key}, {"Config": key}, *({"Provider": "consul", "Config": config} for config in wrong)]
+    replies = [call(agent, "PUT", CONFIGURATION, body) for agent in servers for body in bodies]
+    assert all(status >= 400 for status, _ in replies)
+    send(servers[0], "PUT", CONFIGURATION, {"Provider": "consul", "Config": {"PrivateKey": key, "RootCert": bundle}})
+    send(servers[0], "PUT", "config", {"Kind": "inline-certificate", "Name": "c", "Certificate": bundle, "PrivateKey": key})
+    wait_for_same_root(*servers)
+    keys = [key, *(Service(agent).leaf["PrivateKeyPEM"] for agent in servers)]
+    paths = (
+        CONFIGURATION,
+        "connect/ca/roots",
+        "agent/connect/ca/roots",
+        "agent/self",
+        "agent/metrics",
+        "config/inline-certificate",
+    )
+    replies += [send(agent, "GET", path) for agent in servers for path in paths]
+    replies += [agent.http("GET", "/v1/connect/ca/roots?pem=true") for agent in servers]
+    for text in (*map(str, replies), *(agent.log() for agent in servers)):
+        assert "PRIVATE KEY" not in text
+        assert not [each for each in keys if each.splitlines()[1] in text]
+
+
+def test_secondary_signs_while_the_primary_is_away(servers: tuple[Agent, Agent]) -> None:
+    """This test is the last one, because the primary datacenter stays down."""
+    primary, secondary = servers
+    remote = Service(primary)
+    primary.kill()
+    secondary.kill()
+    connect_all(remote, Service(secondary.start().ready()))
+    assert call(secondary, "PUT", "config", {"Kind": "service-defaults", "Name": "late"})[0] == 500
+    assert call(secondary, "GET", "config/service-defaults/late")[0] == 404

@@ -1,0 +1,115 @@
+"""Leader of a secondary datacenter. The primary one is a real server too, and only the link between them is simulated."""
+
+import time
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from discovery.acl.settings import AccessOptions
+from discovery.model import methods
+from discovery.model.errors import DiscoveryError, NoPathToDatacenter, RequestFailed
+from discovery.model.requests import ConfigEntryRequest
+from discovery.server.endpoints.datacenters import Datacenters
+from discovery.server.leader.connect_ca import AuthorityOptions
+from tests.connect.test_certificates import verify
+from tests.server.rig import Node, start_cluster, wait_until
+
+from .test_connect_ca import active, configure, read_roots, sign
+
+DAY = 86400
+
+
+class Link:
+    """Link to the primary datacenter. Calls fail with `error`, which is set at first."""
+
+    def __init__(self, primary: Node, secondary: Node) -> None:
+        self.primary, self.secondary = primary, secondary
+        self.error: DiscoveryError | None = NoPathToDatacenter()
+
+    async def call(self, _datacenter: str, method: Any, request: Any) -> Any:
+        reply = None if self.error else await self.primary.call(method, replace(request, datacenter=""))
+        if self.error:
+            raise self.error
+        return reply
+
+
+@pytest.fixture
+async def link(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Link]:
+    monkeypatch.setattr("discovery.server.leader.primary._WAIT_NS", 10**8)
+    async with (
+        start_cluster(tmp_path / "a", 1, connect_ca=AuthorityOptions()) as first,
+        start_cluster(tmp_path / "b", connect_ca=AuthorityOptions(), access=AccessOptions(primary_datacenter="main")) as second,
+    ):
+        link = Link(first.nodes[0], second.add_node(expect=1))
+        monkeypatch.setattr(Datacenters, "call", link.call)
+        await link.secondary.start()
+        await second.leader()
+        yield link
+
+
+async def write(node: Node, kind: str, op: str = "upsert", **fields: Any) -> None:
+    entry = {"Kind": kind, "Name": "db", **fields}
+    await node.call(methods.CONFIG_ENTRY_APPLY, ConfigEntryRequest(op=op, kind=kind, name="db", entry=entry))
+
+
+def read(node: Node, kind: str) -> dict[str, Any]:
+    return dict(node.server.store.config_entry_get(kind, "db").value or {})
+
+
+async def test_pitfall_silent_expiry_of_the_intermediate(link: Link, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    link.error, metrics = None, link.secondary.metrics
+    before = active(await read_roots(link.secondary))
+    assert metrics.mesh_root_expiry.value > metrics.mesh_signer_expiry.value > metrics.mesh_intermediate_overdue.value == 0
+    link.error, days, clock = NoPathToDatacenter(), 183, time.time_ns
+    monkeypatch.setattr(time, "time_ns", lambda: clock() + days * DAY * 10**9)
+    monkeypatch.setattr(time, "time", lambda: time.time_ns() / 1e9)
+    assert metrics.mesh_intermediate_overdue.value > 0
+    link.error = None
+    await wait_until(lambda: metrics.mesh_intermediate_overdue.value == 0, "the renewal after half of the lifetime")
+    assert active(await read_roots(link.secondary)).signing_key_id != before.signing_key_id
+
+    link.error, days = NoPathToDatacenter(), 600
+    with pytest.raises(RequestFailed, match="the certificate of the authority expired"):
+        await sign(link.secondary)
+    link.error = None
+    await wait_until(lambda: metrics.mesh_signer_expiry.value > 0, "the renewal after the expiry")
+    assert "chain.pem: OK" in verify(tmp_path, before.root_cert, (await sign(link.secondary)).cert_pem, time.time_ns())
+
+
+async def test_secondary_that_becomes_primary_can_create_a_root(link: Link, tmp_path: Path) -> None:
+    link.error, node = None, link.secondary
+    before = await read_roots(node)
+    del node.cluster.options["access"]
+    await configure(await node.restart())
+    after = await read_roots(node)
+    assert (after.trust_domain, len(after.roots or ())) == (before.trust_domain, 2)
+    assert "chain.pem: OK" in verify(tmp_path, active(after).root_cert, (await sign(node)).cert_pem, time.time_ns())
+
+
+async def test_write_stays_local_only_if_the_primary_is_too_old(link: Link) -> None:
+    with pytest.raises(RequestFailed, match="has not started: No path"):
+        await write(link.secondary, "service-defaults")
+    link.error = RequestFailed("rpc: can't find method Internal.MeshConfiguration")
+    await write(link.secondary, "service-defaults")
+    assert read(link.secondary, "service-defaults")
+
+
+async def test_dependent_changes_arrive_after_an_outage_and_a_restore(link: Link) -> None:
+    await write(link.primary, "service-defaults", Protocol="http")
+    permissions = [{"Action": "deny", "HTTP": {"PathPrefix": "/"}}]
+    await write(link.primary, "service-intentions", Sources=[{"Name": "web", "Permissions": permissions}])
+    link.error = None
+    await wait_until(lambda: read(link.secondary, "service-intentions"), "the first copy")
+    link.error = NoPathToDatacenter()
+    await write(link.primary, "service-intentions", Sources=[{"Name": "web", "Action": "deny"}])
+    await write(link.primary, "service-defaults", Protocol="tcp")
+
+    async def save() -> AsyncIterator[bytes]:
+        yield await link.secondary.server.save_backup()
+
+    await link.secondary.server.restore_snapshot(save(), datacenter="", token="")
+    link.error = None
+    await wait_until(lambda: read(link.secondary, "service-defaults")["Protocol"] == "tcp", "the new protocol")
