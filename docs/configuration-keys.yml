@@ -4,7 +4,7 @@
 Node:
   datacenter: Name of the agent's datacenter.
   default_intention_policy: Decision, `allow` or `deny`, about connections without a matching intention. Set it on all agents. Defaults to the default policy of the ACLs.
-  primary_datacenter: Datacenter that owns ACL policies, roles and global tokens. Defaults to `datacenter`.
+  primary_datacenter: Datacenter that owns ACL policies, roles, global tokens, intentions, configuration entries and the roots of the mesh. Defaults to `datacenter`.
   data_dir: Folder for all data of the agent. Required, except with `-dev`.
   node_name: Name of the node, unique in its datacenter. Defaults to the host name.
   node_id: UUID of the node. Defaults to the ID in `data_dir`, or a new one.
