@@ -5,7 +5,7 @@ Source: Consul documentation, "sidecar service registration".
 
 from collections.abc import Collection, Mapping
 from types import NoneType, UnionType
-from typing import Any, Union, get_args, get_origin, get_type_hints
+from typing import Any, Final, Union, get_args, get_origin, get_type_hints
 
 import msgspec
 
@@ -17,6 +17,8 @@ from discovery.model.service_rules import CONNECT_PROXY, format_errors
 
 from .definitions import find_port
 from .settings import Settings
+
+LISTENING_CHECK_NAME: Final = "Connect Sidecar Listening"
 
 
 def sidecar_id(service_id: str) -> str:
@@ -77,7 +79,7 @@ def _default_checks(service_id: str, sidecar: ServiceSpec, port: int) -> list[Ch
     if sidecar.socket_path:
         return [alias]
     address = f"{sidecar.address or '127.0.0.1'}:{port}"
-    return [CheckSpec(name="Connect Sidecar Listening", tcp=address, interval=Duration.from_seconds(10)), alias]
+    return [CheckSpec(name=LISTENING_CHECK_NAME, tcp=address, interval=Duration.from_seconds(10)), alias]
 
 
 def _find_free_port(settings: Settings, used_ports: Collection[int]) -> int:

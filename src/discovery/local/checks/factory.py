@@ -16,6 +16,7 @@ from discovery.model.duration import Duration
 
 from ..definitions import get_check_type, is_script
 from ..entries import Runner
+from ..sidecar import LISTENING_CHECK_NAME
 from .alias import Checks, LocalAlias, RemoteAlias
 from .damping import Damping
 from .docker import DockerProbe
@@ -33,6 +34,8 @@ from .udp import UdpProbe
 
 _TIMEOUT: Final = Duration.from_seconds(10)
 _SCRIPT_TIMEOUT: Final = Duration.from_seconds(30)
+_SIDECAR_PAUSES: Final = (0.5, 0.5, 1.0, 1.0, 2.0, 2.0)
+"""Seconds between the first runs of a sidecar's default check. The sidecar gets no connections until it passes."""
 _LAZY_MODULES: Final = {"http": "aiohttp", "docker": "aiohttp", "grpc": f"{__package__}.http2", "h2ping": f"{__package__}.http2"}
 """Modules that probes import when they run, by check type."""
 
@@ -98,7 +101,8 @@ def create_runner(spec: CheckSpec, output: str, publish: Publish, environment: C
     if check_type == "alias":
         return _create_alias(spec, limit, publish, environment)
     probe = create_probe(spec, environment)
-    schedule = Schedule(spec.interval.seconds, spec.initial_delay.seconds)
+    is_sidecar_check = spec.name == LISTENING_CHECK_NAME and not spec.initial_delay
+    schedule = Schedule(spec.interval.seconds, spec.initial_delay.seconds, _SIDECAR_PAUSES if is_sidecar_check else ())
     damping = Damping(spec, asyncio.get_running_loop().time)
     return Periodic(probe, schedule, damping.filter, publish, environment.rng, environment.spawn)
 

@@ -13,6 +13,7 @@ from typing import Final
 import msgspec
 
 from discovery.model.errors import RequestFailed
+from discovery.model.records import PASSING
 
 from .result import Probe, Publish, Result, Spawn
 
@@ -24,6 +25,8 @@ class Schedule(msgspec.Struct, frozen=True):
 
     interval: float
     delay: float = 0.0
+    early_pauses: tuple[float, ...] = ()
+    """Pauses before additional runs at the start. They end with the first success, and their failures are not published."""
 
 
 class Periodic:
@@ -41,6 +44,7 @@ class Periodic:
         self._probe = probe
         self._interval = max(schedule.interval, MIN_INTERVAL_SECONDS)
         self._delay = schedule.delay
+        self._early_pauses = schedule.early_pauses
         self._filter = filter
         self._publish = publish
         self._rng = rng
@@ -69,6 +73,7 @@ class Periodic:
     async def _run(self) -> None:
         loop = asyncio.get_running_loop()
         due = loop.time() + self._delay + self._rng.random() * self._interval
+        await self._run_early()
         while True:
             on_demand = await self._wait_for_request(due)
             # Requests that arrive during the run get the result of the next one.
@@ -77,6 +82,15 @@ class Periodic:
             if not on_demand:
                 ended = loop.time()
                 due = (due if ended - due < self._interval / 2 else ended) + self._interval
+
+    async def _run_early(self) -> None:
+        for pause in self._early_pauses:
+            if await self._wait_for_request(asyncio.get_running_loop().time() + pause):
+                return
+            result = await self._probe.run()
+            if result.status == PASSING:
+                self._handle_result(result, 0)
+                return
 
     async def _wait_for_request(self, due: float) -> bool:
         """Wait until `due`. Return early, with True, if `run_now` requests a run."""
