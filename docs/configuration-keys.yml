@@ -120,6 +120,8 @@ Services and checks:
   watches: Programs and HTTP requests that [run when data changes](watches.md).
   enable_script_checks: Whether checks may run programs, even checks from the HTTP API. Dangerous without ACLs.
   enable_local_script_checks: Whether checks from configuration files may run programs.
+  enable_central_service_config:
+    Whether `proxy-defaults` and `service-defaults` are [merged into proxies](mesh.md#settings). Defaults to `true` with `api_version` 2.1.
   enable_external_checks:
     Whether this agent may run the checks of [nodes without an agent](external-services.md). Defaults to `true` only on servers.
   check_update_interval: Approximate delay before the catalog gets the new output of a check with an unchanged status.

@@ -74,6 +74,8 @@ def apply_defaults(settings: Settings, errors: ErrorCollector, resolver: Address
         http_config=msgspec.structs.replace(raw.http_config, api_version=_find_api_version(raw, settings)),
         autopilot=msgspec.structs.replace(raw.autopilot, min_quorum=_find_min_quorum(raw, settings)),
     )
+    if "enable_central_service_config" not in settings:
+        options = msgspec.structs.replace(options, enable_central_service_config=options.http_config.has_newer_api)
     options = _resolve_addresses(complete_tls(options, settings), errors, resolver)
     return _resolve_hosts(protect_grpc_port(options, settings), resolver)
 

@@ -320,6 +320,7 @@ def local_settings(options: Options, check_tls: CheckContexts, tokens: TokenSlot
         datacenter=options.datacenter,
         has_newer_api=options.http_config.has_newer_api,
         enable_script_checks=options.enable_script_checks,
+        enable_central_service_config=options.enable_central_service_config,
         enable_local_script_checks=options.enable_local_script_checks,
         check_output_max_size=options.check_output_max_size,
         discard_check_output=options.discard_check_output,

@@ -28,6 +28,12 @@ class ServiceEntry(msgspec.Struct, frozen=True):
     token: str
     source: str
     sidecar: bool = False
+    unmerged: "ServiceEntry | None" = None
+    """Original registration, if central configuration is merged into `service`."""
+
+    @property
+    def as_registered(self) -> "ServiceEntry":
+        return self.unmerged or self
 
 
 class CheckEntry(msgspec.Struct):
@@ -51,9 +57,12 @@ class Change(msgspec.Struct, frozen=True):
     output_only: bool = False
 
 
+def is_proxy(service: NodeService) -> bool:
+    return service.kind == CONNECT_PROXY or service.kind in GATEWAYS
+
+
 def service_to_api(service: NodeService, datacenter: str) -> AgentService:
     """Return `service` in the form of the agent API, without content hash."""
-    is_proxy = service.kind == CONNECT_PROXY or service.kind in GATEWAYS
     return AgentService(
         kind=service.kind,
         id=service.id,
@@ -65,7 +74,7 @@ def service_to_api(service: NodeService, datacenter: str) -> AgentService:
         tagged_addresses=service.tagged_addresses,
         weights=service.weights or AgentService().weights,
         enable_tag_override=service.enable_tag_override,
-        proxy=_proxy_to_api(service.proxy) if is_proxy else None,
+        proxy=_proxy_to_api(service.proxy) if is_proxy(service) else None,
         connect=service.connect if service.connect.native else None,
         ports=service.ports,
         socket_path=service.socket_path,

@@ -1,8 +1,10 @@
 """Storage of registrations in the data directory: one JSON file each, named after the MD5 of its ID.
 
-The layout and the field names are Consul's, so that both can use the same data directory. Only the folders `alive` and `draining`
-are additions. Files are replaced atomically but not fsynced: a crash of the process loses nothing, and a write for each TTL
-heartbeat stays cheap. If a power failure damages a file, the agent renames it, logs it and starts without it.
+The layout and the field names are Consul's, so that both can use the same data directory. Only the folders `alive`, `draining`
+and `defaults` are additions.
+
+Files are replaced atomically but not fsynced: a crash of the process loses nothing, and a write for each TTL heartbeat stays
+cheap. If a power failure damages a file, the agent renames it, logs it and starts without it.
 """
 
 import hashlib
@@ -16,7 +18,7 @@ import msgspec
 
 from discovery.model.definitions import CheckSpec
 from discovery.model.duration import Duration, decode_duration
-from discovery.model.naming import always, null
+from discovery.model.naming import always, new_dict, null
 from discovery.model.records import HealthCheck, NodeService, Record
 from discovery.telemetry import fields
 
@@ -63,7 +65,13 @@ class SavedDrain(Record, frozen=True, kw_only=True):
     until: float = always(float)
 
 
-T = TypeVar("T", SavedService, SavedCheck, SavedState, SavedHeartbeat, SavedDrain)
+class SavedDefaults(Record, frozen=True, kw_only=True):
+    """Configuration entry that applies to a proxy. Empty if it does not exist."""
+
+    entry: dict[str, Any] = always(new_dict)
+
+
+T = TypeVar("T", SavedService, SavedCheck, SavedState, SavedHeartbeat, SavedDrain, SavedDefaults)
 
 
 class RegistrationStore:

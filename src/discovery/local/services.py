@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -35,13 +35,16 @@ from .content_hash import compute_content_hash
 from .definitions import FILE, LOCAL, REMOTE, STATUSES, create_node_service, get_check_type, require_scripts_allowed
 from .diff import normalize_service
 from .draining import DrainTimers
-from .entries import Change, CheckEntry, Runner, ServiceEntry
+from .entries import Change, CheckEntry, Runner, ServiceEntry, is_proxy
 from .persist import RegistrationStore, SavedCheck, SavedService
 from .registration import PreparedService, prepare_check, prepare_file_definitions, prepare_service
 from .registry import Registry
 from .settings import Settings
 from .sidecar import sidecar_id
 from .states import CheckStates
+
+if TYPE_CHECKING:
+    from .central_config import CentralConfig
 
 _log = logging.getLogger(__name__)
 
@@ -80,6 +83,9 @@ class LocalState:
         self._registered_at: dict[str, float] = {}
         self._wall = wall_clock
         self._tasks = BackgroundTasks()
+        self._data_dir = data_dir
+        self._has_central_config = settings.enable_central_service_config
+        self._central_config: CentralConfig | None = None
 
     # --- Start and stop ----------------------------------------------------------------------------------------------
 
@@ -171,9 +177,30 @@ class LocalState:
             self._put_check(check, source)
 
     def _put_service(self, entry: ServiceEntry) -> None:
-        if self._registry.services.get(entry.service.id) != entry:
+        present = self._registry.services.get(entry.service.id)
+        if present is None or present.as_registered != entry:
             self._save_service(entry)
-            self._registry.put_service(entry)
+            self._registry.put_service(self._merge_central_config(entry))
+
+    def _merge_central_config(self, entry: ServiceEntry) -> ServiceEntry:
+        if not (self._has_central_config and is_proxy(entry.service)):
+            self._release_central_config(entry.service.id)
+            return entry
+        if self._central_config is None:
+            from .central_config import CentralConfig
+
+            with _refusing_unstorable():
+                self._central_config = CentralConfig(
+                    self._settings, self._delegate, self._data_dir, self._tasks, self._merge_again
+                )
+        return self._central_config.merge(entry)
+
+    def _merge_again(self, service_id: str) -> None:
+        self._registry.put_service(self._merge_central_config(self._registry.services[service_id].as_registered))
+
+    def _release_central_config(self, service_id: str) -> None:
+        if self._central_config is not None:
+            self._central_config.remove(service_id)
 
     def _save_service(self, entry: ServiceEntry) -> None:
         if entry.source == FILE:
@@ -198,13 +225,14 @@ class LocalState:
         for check_id in list(self._registry.check_ids_of(service_id)):
             self.remove_check(check_id)
         self._registry.remove_service(service_id)
+        self._release_central_config(service_id)
         sidecar = self._registry.services.get(sidecar_id(service_id))
         if sidecar is not None and sidecar.sidecar:
             self.remove_service(sidecar.service.id)
 
     def adopt_tags(self, service_id: str, tags: list[str]) -> None:
         """Replace the tags of a service with `enable_tag_override` by those of the catalog."""
-        entry = self._registry.services[service_id]
+        entry = self._registry.services[service_id].as_registered
         self._put_service(msgspec.structs.replace(entry, service=msgspec.structs.replace(entry.service, tags=tags)))
 
     # --- Checks ------------------------------------------------------------------------------------------------------
@@ -423,7 +451,7 @@ class LocalState:
         entry = ServiceEntry(
             normalize_service(saved.service), saved.token, saved.source or REMOTE, saved.locally_registered_as_sidecar
         )
-        self._registry.put_service(entry)
+        self._registry.put_service(self._merge_central_config(entry))
 
     def _restore_check(self, saved: SavedCheck) -> None:
         check = saved.check

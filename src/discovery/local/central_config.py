@@ -1,0 +1,139 @@
+"""Watches of the configuration entries that apply to the proxies of this agent. The first such proxy loads this module.
+
+The entries are stored in the data directory, so that proxies have the same settings after a restart without servers.
+"""
+
+import asyncio
+import logging
+from collections.abc import Callable, Set
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from discovery.acl.identity import is_refusal
+from discovery.model import methods
+from discovery.model.delegate import Delegate
+from discovery.model.errors import DiscoveryError
+from discovery.model.requests import ConfigEntryQuery
+from discovery.tasks import BackgroundTasks, Pauses
+from discovery.telemetry.rate_limited_log import RateLimitedLog
+
+from .central_merge import EntryName, list_entry_names, merge_defaults
+from .definitions import FILE
+from .entries import ServiceEntry
+from .persist import Folder, SavedDefaults
+from .settings import Settings
+
+_log = RateLimitedLog(logging.getLogger(__name__))
+
+_RETRY_SECONDS: Final = 2.0
+_REFUSAL_RETRY_SECONDS: Final = 30.0
+_MIN_QUERY_SECONDS: Final = 1.0
+"""Minimum time between two queries that return the same index."""
+
+
+class _Key(NamedTuple):
+    """Entry, and the fields of a registration that select the token to read it with."""
+
+    name: EntryName
+    token: str
+    is_from_file: bool
+
+    @property
+    def storage_key(self) -> str:
+        return msgspec.json.encode(self).decode()
+
+
+class _Watch(msgspec.Struct):
+    entry: dict[str, Any]
+    task: asyncio.Task[None]
+    service_ids: set[str]
+
+
+class CentralConfig:
+    """Entries for all proxies. `on_change` receives the ID of a service that must be merged again."""
+
+    def __init__(
+        self,
+        settings: Settings,
+        delegate: Delegate,
+        data_dir: Path | None,
+        tasks: BackgroundTasks,
+        on_change: Callable[[str], None],
+    ) -> None:
+        """Create the folder in the data directory. Raises `OSError`."""
+        self._settings = settings
+        self._delegate = delegate
+        self._folder: Folder[SavedDefaults] = Folder(data_dir and data_dir / "services" / "defaults", SavedDefaults)
+        self._tasks = tasks
+        self._on_change = on_change
+        self._watches: dict[_Key, _Watch] = {}
+        self._keys: dict[str, Set[_Key]] = {}
+
+    def merge(self, registered: ServiceEntry) -> ServiceEntry:
+        """Return a registration with the known entries merged in, and watch them from now on."""
+        service = registered.service
+        keys = {_Key(name, registered.token, registered.source == FILE) for name in list_entry_names(service)}
+        self._release(service.id, self._keys.get(service.id, set()) - keys)
+        self._keys[service.id] = keys
+        for key in keys:
+            if key not in self._watches:
+                saved = self._folder.load(key.storage_key) or SavedDefaults()
+                self._watches[key] = _Watch(saved.entry, self._tasks.spawn(self._watch(key)), set())
+            self._watches[key].service_ids.add(service.id)
+        proxy = merge_defaults(service, {key.name: self._watches[key].entry for key in keys})
+        return msgspec.structs.replace(registered, service=msgspec.structs.replace(service, proxy=proxy), unmerged=registered)
+
+    def remove(self, service_id: str) -> None:
+        self._release(service_id, self._keys.pop(service_id, set()))
+
+    def _release(self, service_id: str, keys: Set[_Key]) -> None:
+        for key in keys:
+            self._watches[key].service_ids.discard(service_id)
+            if not self._watches[key].service_ids:
+                self._watches.pop(key).task.cancel()
+                self._folder.remove(key.storage_key)
+
+    async def _watch(self, key: _Key) -> None:
+        index = 0
+        while True:
+            try:
+                index = await self._read(key, index)
+            except DiscoveryError as error:
+                index, pause = 0, _REFUSAL_RETRY_SECONDS if is_refusal(error) else _RETRY_SECONDS
+                _log.warning(
+                    "central configuration not read, will retry", entry="/".join(key.name), error=error, retry_seconds=pause
+                )
+                await asyncio.sleep(pause)
+
+    async def _read(self, key: _Key, index: int) -> int:
+        """Wait for an entry that is newer than `index`, apply it, and return its index."""
+        tokens, loop = self._settings.tokens, asyncio.get_running_loop()
+        token = key.token or (tokens.file_token if key.is_from_file else tokens.default)
+        kind, name = key.name
+        query = ConfigEntryQuery(
+            datacenter=self._settings.datacenter, token=token, kind=kind, name=name, allow_stale=True, min_query_index=index
+        )
+        started = loop.time()
+        reply = await self._delegate.call(methods.CONFIG_ENTRY_GET, query)
+        await self._apply(key, reply.entries[0] if reply.entries else {})
+        new_index = reply.index or 1
+        if new_index == index:
+            await asyncio.sleep(started + _MIN_QUERY_SECONDS - loop.time())
+        return new_index
+
+    async def _apply(self, key: _Key, entry: dict[str, Any]) -> None:
+        watch = self._watches[key]
+        if entry == watch.entry:
+            return
+        watch.entry = entry
+        try:
+            self._folder.save(key.storage_key, SavedDefaults(entry=entry))
+        except OSError as error:
+            _log.warning("central configuration not stored in the data directory", error=error)
+        pauses = Pauses()
+        for service_id in sorted(watch.service_ids):
+            if service_id in watch.service_ids:
+                self._on_change(service_id)
+            await pauses.pause_if_due()

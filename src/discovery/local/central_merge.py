@@ -1,0 +1,99 @@
+"""Merge of `proxy-defaults` and `service-defaults` into the registration of a proxy, which takes precedence over both.
+
+Source: Consul documentation, "service defaults" and "proxy defaults".
+"""
+
+import re
+from collections.abc import Mapping
+from typing import Any, Final, TypeAlias
+
+import msgspec
+
+from discovery.model.records import MeshGateway, NodeService, Proxy, Upstream
+
+Entry: TypeAlias = Mapping[str, Any]
+EntryName: TypeAlias = tuple[str, str]
+"""Kind and name of a configuration entry."""
+
+_PROXY_DEFAULTS: Final = ("proxy-defaults", "global")
+_SERVICE_DEFAULTS: Final = "service-defaults"
+_PROXY_FIELDS: Final = ("MeshGateway", "Expose", "Mode", "TransparentProxy", "MutualTLSMode", "AccessLogs")
+_CONFIG_FIELDS: Final = (
+    "Protocol", "MaxInboundConnections", "LocalConnectTimeoutMs", "LocalRequestTimeoutMs", "BalanceInboundConnections",
+    "MaxRequestHeadersKB",
+)  # fmt: skip
+_UPSTREAM_CONFIG_FIELDS: Final = (
+    "Protocol", "ConnectTimeoutMs", "Limits", "PassiveHealthCheck", "BalanceOutboundConnections", "EnvoyListenerJSON",
+    "EnvoyClusterJSON",
+)  # fmt: skip
+_WORD_START: Final = re.compile(r"(?<=[a-z])(?=[A-Z0-9])")
+
+
+def list_entry_names(service: NodeService) -> set[EntryName]:
+    """Return the entries that `merge_defaults` needs for a proxy or a gateway."""
+    upstreams = [upstream.destination_name for upstream in service.proxy.upstreams or () if _is_service(upstream)]
+    return {_PROXY_DEFAULTS, *((_SERVICE_DEFAULTS, name) for name in (_get_name(service), *upstreams))}
+
+
+def merge_defaults(service: NodeService, entries: Mapping[EntryName, Entry]) -> Proxy:
+    """Return the effective settings of a proxy. An entry that does not exist is empty in `entries`."""
+    common, own = entries[_PROXY_DEFAULTS], entries[_SERVICE_DEFAULTS, _get_name(service)]
+    registered = msgspec.to_builtins(service.proxy)
+    merged = _overlay(_select(common, _PROXY_FIELDS), _select(own, _PROXY_FIELDS), registered)
+    merged["EnvoyExtensions"] = [
+        each for layer in (common, own, registered) for each in layer.get("EnvoyExtensions") or ()
+    ] or None
+    proxy = msgspec.convert(merged, Proxy)
+    config = {**(common.get("Config") or {}), **_to_config(_select(own, _CONFIG_FIELDS)), **(service.proxy.config or {})}
+    upstreams = [_merge_upstream(upstream, service, proxy.mesh_gateway, entries) for upstream in service.proxy.upstreams or ()]
+    return msgspec.structs.replace(proxy, config=config or service.proxy.config, upstreams=upstreams or service.proxy.upstreams)
+
+
+def _merge_upstream(
+    upstream: Upstream, service: NodeService, gateway: MeshGateway, entries: Mapping[EntryName, Entry]
+) -> Upstream:
+    if not _is_service(upstream):
+        return upstream
+    own = entries[_SERVICE_DEFAULTS, _get_name(service)].get("UpstreamConfig") or {}
+    destination = (upstream.destination_name, upstream.destination_peer)
+    central = _overlay(
+        {"Protocol": (entries[_PROXY_DEFAULTS].get("Config") or {}).get("protocol")},
+        {"Protocol": entries[_SERVICE_DEFAULTS, upstream.destination_name].get("Protocol")},
+        own.get("Defaults") or {},
+        *(each for each in own.get("Overrides") or () if (each["Name"], each.get("Peer", "")) == destination),
+    )
+    config = {**_to_config(_select(central, _UPSTREAM_CONFIG_FIELDS)), **(upstream.config or {})}
+    mode = upstream.mesh_gateway.mode or service.proxy.mesh_gateway.mode or central.get("MeshGateway", {}).get("Mode")
+    return msgspec.structs.replace(upstream, config=config or upstream.config, mesh_gateway=MeshGateway(mode or gateway.mode))
+
+
+def _get_name(service: NodeService) -> str:
+    return service.proxy.destination_service_name or service.service
+
+
+def _is_service(upstream: Upstream) -> bool:
+    return upstream.destination_type != "prepared_query"
+
+
+def _select(entry: Entry, names: tuple[str, ...]) -> Entry:
+    return {name: entry[name] for name in names if entry.get(name)}
+
+
+def _overlay(*layers: Entry) -> dict[str, Any]:
+    """Combine objects field by field. The last value that is not empty applies."""
+    result: dict[str, Any] = {}
+    for layer in layers:
+        for name, value in layer.items():
+            if isinstance(value, dict) and isinstance(result.get(name), dict):
+                result[name] = _overlay(result[name], value)
+            elif value or (value is not None and name not in result):
+                result[name] = value
+    return result
+
+
+def _to_config(entry: Entry) -> dict[str, Any]:
+    """Rename fields to the keys of `Proxy.Config`, such as `ConnectTimeoutMs` to `connect_timeout_ms`."""
+    return {
+        _WORD_START.sub("_", name).lower(): _to_config(value) if isinstance(value, dict) else value
+        for name, value in entry.items()
+    }
