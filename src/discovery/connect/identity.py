@@ -44,6 +44,10 @@ def authority_uri(domain: str) -> str:
     return f"{_SCHEME}://{domain}"
 
 
+def is_authority_uri(uri: str) -> bool:
+    return re.fullmatch(rf"{_SCHEME}://[^/.]+\.[^/]*", uri) is not None
+
+
 def service_uri(domain: str, datacenter: str, service: str) -> str:
     return f"{_SCHEME}://{domain}/ns/{_NAMESPACE}/dc/{_escape(datacenter)}/svc/{_escape(service)}"
 

@@ -1,13 +1,14 @@
 """`/v1/connect/intentions`: rules that allow or deny connections between services."""
 
 from typing import Any, Final
-from urllib.parse import unquote, urlsplit
 
 import msgspec
 
 from discovery.acl.permissions import SERVICE, Access
+from discovery.connect.identity import ServiceIdentity, is_authority_uri, parse_uri
 from discovery.filters.evaluation import apply_filter
 from discovery.http.openapi.operation import COMMON, READ, documented
+from discovery.http.request.cached_reads import read_cached
 from discovery.http.request.context import RequestContext
 from discovery.http.request.json_body import DecodeError, Decoder, run_decoder
 from discovery.http.response.errors import bad_request
@@ -127,7 +128,9 @@ def _parse_service(parameter: str, text: str) -> IntentionMatchEntry:
 
 
 @documented(
-    "Lists the intentions that apply to a service.", params=(*READ, "by", "name"), reply=dict[str, list[Intention] | None]
+    "Lists the intentions that apply to a service.",
+    params=(*READ, "by", "name", "cached"),
+    reply=dict[str, list[Intention] | None],
 )
 async def list_matches(context: RequestContext) -> Reply:
     by = _read_single_parameter(context, "by")
@@ -137,10 +140,11 @@ async def list_matches(context: RequestContext) -> Reply:
     if not names:
         raise _missing_parameter_error("name")
     query = IntentionQueryMatch(type=by, entries=[_parse_service("name", name) for name in names])
-    reply = await context.call(methods.INTENTION_MATCH, IntentionQueryRequest(match=query, **context.query_options()))
+    result = await read_cached(context, methods.INTENTION_MATCH, IntentionQueryRequest(match=query, **context.query_options()))
+    reply: IndexedIntentionMatches = result.reply
     found = {name: await _list_to_api(context, matches) for name, matches in zip(names, reply.matches, strict=True)}
-    if context.api.options.has_newer_api:
-        return await context.query_reply(found, reply)
+    if context.api.options.has_newer_api or "cached" in context.params or "index" in context.params:
+        return await context.query_reply(found, reply, headers=result.cache_headers)
     return context.json_reply({name: matches or None for name, matches in found.items()})
 
 
@@ -229,9 +233,11 @@ async def authorize(context: RequestContext) -> Reply:
     body = await context.decode_body(_authorization_body, "Bad request: Request decode failed: ")
     if not body.target:
         raise bad_request("Target service must be specified")
-    source = parse_spiffe_id(body.client_cert_uri)
-    if source is None:
+    source = parse_uri(body.client_cert_uri)
+    if source is None and not is_authority_uri(body.client_cert_uri):
         raise bad_request("ClientCertURI not a valid Connect identifier")
+    if not isinstance(source, ServiceIdentity):
+        raise bad_request("ClientCertURI not a valid Service identifier")
     identity = await context.identify()
     identity.require(SERVICE, Access.WRITE, body.target)
     query = IntentionQueryMatch(type="destination", entries=[IntentionMatchEntry(_NAMESPACE, body.target)])
@@ -255,13 +261,13 @@ def _describe_default(context: RequestContext) -> str:
     return "ACLs disabled, access is allowed by default"
 
 
-def _find_decision(source: IntentionMatchEntry, matches: list[Intention], *, is_newer: bool) -> AuthorizationReply | None:
+def _find_decision(source: ServiceIdentity, matches: list[Intention], *, is_newer: bool) -> AuthorizationReply | None:
     """Return the decision of the first intention that matches, or None."""
     for intention in matches:
         if (
             intention.has_local_source
             and intention.source_ns in (source.namespace, _WILDCARD)
-            and intention.source_name in (source.name, _WILDCARD)
+            and intention.source_name in (source.service, _WILDCARD)
         ):
             return AuthorizationReply(authorized=intention.action == "allow", reason=_format_reason(intention, is_newer=is_newer))
     return None
@@ -276,18 +282,3 @@ def _format_reason(intention: Intention, *, is_newer: bool) -> str:
     if is_newer or not intention.id:
         return f"Matched L4 intention: {source} => {destination} ({details}, Action: {intention.action.upper()})"
     return f"Matched intention: {intention.action.upper()} {source} => {destination} ({details})"
-
-
-def parse_spiffe_id(uri: str) -> IntentionMatchEntry | None:
-    """Return the service in a SPIFFE ID, or None if the ID is not valid.
-
-    The format is `spiffe://<trust-domain>/ns/<ns>/dc/<dc>/svc/<service>`.
-    """
-    try:
-        parts = urlsplit(uri)
-    except ValueError:
-        return None
-    path = parts.path.split("/")
-    if parts.scheme != "spiffe" or len(path) != 7 or (path[1], path[3], path[5]) != ("ns", "dc", "svc"):
-        return None
-    return IntentionMatchEntry(unquote(path[2]), unquote(path[6]))
