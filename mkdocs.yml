@@ -37,6 +37,7 @@ nav:
       - security.md
       - certificates.md
       - access-control.md
+      - mesh.md
   - Use:
       - checks.md
       - external-services.md

@@ -1,4 +1,4 @@
-"""TLS handshakes of the listeners, and descriptions of failed ones.
+"""TLS handshakes of the listeners, descriptions of failed ones, and certificates that exist only in memory.
 
 A description states what is wrong with which certificate, and the setting that decides. So that the peer can log it too,
 `accept_tls` sends the alert of a failed handshake, which the event loop would discard.
@@ -6,10 +6,13 @@ A description states what is wrong with which certificate, and the setting that 
 
 import asyncio
 import contextlib
+import os
 import socket
 import ssl
+import tempfile
 from collections.abc import Callable
 from contextvars import ContextVar
+from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 
@@ -96,6 +99,24 @@ async def accept_tls(sock: socket.socket, create: Callable[[], asyncio.BaseProto
         await asyncio.get_running_loop().connect_accepted_socket(create, sock, ssl=context)
     except ssl.SSLError as error:
         raise HandshakeRefused(describe_tls_error(error, verified_by="verify_incoming")) from None
+
+
+def load_issued_certificate(context: ssl.SSLContext, certificate: str, key: str) -> None:
+    """Use a certificate that a server has issued. The key is only in memory, if the system allows it."""
+    text = f"{certificate}\n{key}".encode()
+    if hasattr(os, "memfd_create") and Path("/proc/self/fd").exists():
+        descriptor = os.memfd_create("certificate")
+        try:
+            os.write(descriptor, text)
+            context.load_cert_chain(f"/proc/self/fd/{descriptor}")
+        finally:
+            os.close(descriptor)
+        return
+    # OpenSSL reads only files. This one can be read by the present user only, and exists for a moment.
+    with tempfile.NamedTemporaryFile() as file:
+        file.write(text)
+        file.flush()
+        context.load_cert_chain(file.name)
 
 
 def describe_tls_error(error: ssl.SSLError, *, verified_by: str, expected_name: str = "") -> TlsFailure:

@@ -16,13 +16,13 @@ from discovery.config.tree import ConfigError
 from discovery.local.checks.tls import AgentTls
 from discovery.local.checks.tls import TlsContexts as CheckContexts
 from discovery.model.errors import DiscoveryError
+from discovery.tls_handshake import load_issued_certificate
 from discovery.transport.tls import (
     InvalidTls,
     Tls,
     TlsContexts,
     TlsOptions,
     list_certificate_files,
-    load_issued_certificate,
     read_contexts,
 )
 

@@ -11,9 +11,7 @@ servers may have old certificates without this name, unless `verify_server_hostn
 Source: Consul documentation, agent encryption with TLS.
 """
 
-import os
 import ssl
-import tempfile
 from pathlib import Path
 from typing import Final
 
@@ -241,24 +239,6 @@ def list_certificate_files(directory: Path) -> list[Path]:
     if not found:
         raise InvalidTls("ca_path", f"ca_path {directory} holds no certificate in PEM")
     return found
-
-
-def load_issued_certificate(context: ssl.SSLContext, certificate: str, key: str) -> None:
-    """Use a certificate that a server has issued. The key is only in memory, if the system allows it."""
-    text = f"{certificate}\n{key}".encode()
-    if hasattr(os, "memfd_create") and Path("/proc/self/fd").exists():
-        descriptor = os.memfd_create("certificate")
-        try:
-            os.write(descriptor, text)
-            context.load_cert_chain(f"/proc/self/fd/{descriptor}")
-        finally:
-            os.close(descriptor)
-        return
-    # OpenSSL reads only files. This one can be read by the present user only, and exists for a moment.
-    with tempfile.NamedTemporaryFile() as file:
-        file.write(text)
-        file.flush()
-        context.load_cert_chain(file.name)
 
 
 def _load_certificate(context: ssl.SSLContext, options: TlsOptions) -> None:

@@ -9,6 +9,10 @@ CONNECT: Final = Group(
     "Runs proxies of the service mesh and manages its certificate authority",
     {
         "ca": LazyCommand("connect_ca:CA", "Manages the certificate authority of the service mesh"),
+        "proxy": LazyCommand("connect_proxy:PROXY", "Runs the built-in proxy, which connects services with mutual TLS"),
     },
-    examples=("connect ca get-config",),
+    examples=(
+        "connect proxy -sidecar-for web",
+        "connect ca get-config",
+    ),
 )

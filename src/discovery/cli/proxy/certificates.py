@@ -1,0 +1,77 @@
+"""TLS contexts with the current roots and the current certificate of the service."""
+
+import asyncio
+import logging
+import ssl
+from typing import Any
+
+from discovery.cli.client import Client
+from discovery.connect.identity import parse_uri, service_uri
+from discovery.telemetry import fields
+from discovery.tls_handshake import load_issued_certificate
+
+from .watches import Watch
+
+_log = logging.getLogger(__name__)
+
+
+class Certificates:
+    """Certificates of one service. The contexts exist once `loaded` is set. A change does not affect open connections."""
+
+    server_context: ssl.SSLContext
+    client_context: ssl.SSLContext
+
+    def __init__(self, client: Client, service: str) -> None:
+        self._client = client
+        self._service = service
+        self._roots: dict[str, Any] = {}
+        self._leaf: dict[str, Any] = {}
+        self.loaded = asyncio.Event()
+
+    def build_uri(self, service: str, datacenter: str) -> str:
+        """Return the URI that the certificate of a service must have. An empty `datacenter` is that of this proxy."""
+        own = parse_uri(self._leaf["ServiceURI"])
+        assert own is not None
+        return service_uri(self._roots["TrustDomain"], datacenter or own.datacenter, service)
+
+    async def watch_roots(self) -> None:
+        watch = Watch(self._client, "/v1/agent/connect/ca/roots")
+        while True:
+            roots = await watch.read_with_retries()
+            if roots.get("Roots") and roots != self._roots:
+                self._roots = roots
+                self._replace_contexts()
+
+    async def watch_leaf(self) -> None:
+        watch = Watch(self._client, f"/v1/agent/connect/ca/leaf/{self._service}")
+        while True:
+            leaf = await watch.read_with_retries()
+            if leaf != self._leaf:
+                self._leaf = leaf
+                self._replace_contexts()
+
+    def _replace_contexts(self) -> None:
+        if not (self._roots and self._leaf):
+            return
+        try:
+            self.server_context, self.client_context = self._create_context(is_server=True), self._create_context(is_server=False)
+        except OSError as error:
+            _log.error("certificates cannot be loaded, will retry when they change", extra=fields(error=error))
+            return
+        values = fields(serial=self._leaf["SerialNumber"], expires=self._leaf["ValidBefore"], roots=len(self._roots["Roots"]))
+        _log.info("certificates loaded", extra=values)
+        self.loaded.set()
+
+    def _create_context(self, *, is_server: bool) -> ssl.SSLContext:
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if is_server else ssl.PROTOCOL_TLS_CLIENT)
+        context.minimum_version = ssl.TLSVersion.TLSv1_2
+        # The identity is a URI, which the caller compares after the handshake.
+        context.check_hostname = False
+        context.verify_mode = ssl.CERT_REQUIRED
+        # A session that is resumed with a ticket would skip the verification of the certificate.
+        context.options |= ssl.OP_NO_TICKET | ssl.OP_NO_RENEGOTIATION
+        if is_server:
+            context.num_tickets = 0
+        context.load_verify_locations(cadata="\n".join(root["RootCert"] for root in self._roots["Roots"]))
+        load_issued_certificate(context, self._leaf["CertPEM"], self._leaf["PrivateKeyPEM"])
+        return context

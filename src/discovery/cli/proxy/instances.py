@@ -1,0 +1,80 @@
+"""Instances of an upstream that accept mutual TLS. The last known ones apply while the agent is unavailable."""
+
+import asyncio
+import logging
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+from discovery.cli.client import Client, Params, RequestError, StatusError
+from discovery.telemetry.rate_limited_log import RateLimitedLog
+
+from .settings import Address, Upstream
+from .watches import Watch, run_in_thread
+
+_log = RateLimitedLog(logging.getLogger(__name__))
+
+
+class Instance(NamedTuple):
+    """Proxy or native service, and the names that its certificate must contain."""
+
+    address: Address
+    service: str
+    datacenter: str
+
+
+class Instances:
+    def __init__(self, client: Client, upstream: Upstream) -> None:
+        self._client = client
+        self._upstream = upstream
+        self._params: Params = {"dc": upstream.datacenter, "stale": True}
+        self._known: list[Instance] = []
+        self._loaded = asyncio.Event()
+
+    async def find(self) -> list[Instance]:
+        """Return the usable instances. Raises `TimeoutError` if the agent has not returned any list yet."""
+        if self._upstream.is_query:
+            await self._execute_query()
+        elif not self._loaded.is_set():
+            await asyncio.wait_for(self._loaded.wait(), self._upstream.connect_seconds)
+        return self._known
+
+    async def watch(self) -> None:
+        """Refresh the instances of a service. Prepared queries cannot block, so `find` executes them for each connection."""
+        if self._upstream.is_query:
+            return
+        path = f"/v1/health/connect/{self._upstream.name}"
+        watch = Watch(self._client, path, {**self._params, "passing": 1})
+        while True:
+            try:
+                entries = await watch.read() or await run_in_thread(self._read_with_failed_agent, path)
+            except RequestError as error:
+                watch.record_failure(error)
+                continue
+            self._known = list(map(self._parse_instance, entries))
+            self._loaded.set()
+
+    def _read_with_failed_agent(self, path: str) -> list[Any]:
+        """Return the instances that were healthy when their agent failed. Their proxies work without it."""
+        return [
+            entry
+            for entry in self._client.get(path, self._params).json() or ()
+            if all(check["Status"] == "passing" or check["CheckID"] == "serfHealth" for check in entry["Checks"] or ())
+        ]
+
+    async def _execute_query(self) -> None:
+        path = f"/v1/query/{self._upstream.name}/execute"
+        try:
+            result = (await run_in_thread(self._client.get, path, {**self._params, "connect": "true"})).json()
+            self._known = list(map(self._parse_instance, result["Nodes"] or ()))
+        except RequestError as error:
+            _log.warning("prepared query failed", upstream=self._upstream.name, error=error)
+            if isinstance(error, StatusError) and error.status == 404:
+                self._known = []
+
+    def _parse_instance(self, entry: Mapping[str, Any]) -> Instance:
+        node, service = entry["Node"], entry["Service"]
+        return Instance(
+            Address(service.get("Address") or node["Address"], service.get("Port", 0)),
+            service["Proxy"]["DestinationServiceName"] if service.get("Kind") == "connect-proxy" else service["Service"],
+            node.get("Datacenter") or self._upstream.datacenter,
+        )

@@ -1,0 +1,27 @@
+"""Lookup of the proxy that `-sidecar-for` selects."""
+
+from .client import Client, error_context
+from .errors import CommandError
+
+
+def find_sidecar_id(client: Client, service_id: str) -> str:
+    """Return the ID of the only proxy for a service of the agent. Raise `CommandError` with Consul's texts."""
+    with error_context(f"Failed looking up sidecar proxy info for {service_id}"):
+        services = client.get("/v1/agent/services").json()
+    ids: list[str] = sorted(
+        service["ID"]
+        for service in services.values()
+        if service.get("Kind") == "connect-proxy"
+        and service["Proxy"].get("DestinationServiceID", "").lower() == service_id.lower()
+    )
+    if not ids:
+        raise CommandError(
+            f"No sidecar proxy registered for {service_id}\n"
+            "    Register the service with `connect { sidecar_service {} }`, and use a token that can read the sidecar."
+        )
+    if len(ids) > 1:
+        raise CommandError(
+            f"More than one sidecar proxy registered for {service_id}.\n"
+            f"    Start proxy with -proxy-id and one of the following IDs: {', '.join(ids)}"
+        )
+    return ids[0]
