@@ -39,6 +39,7 @@ nav:
       - access-control.md
       - mesh.md
   - Use:
+      - ui.md
       - checks.md
       - external-services.md
       - panic-threshold.md

@@ -165,6 +165,10 @@ HTTP:
   http_config.allow_write_http_from: Networks in CIDR notation from which writes are accepted. Defaults to all.
   http_config.allowed_origins: Origins whose web pages may write.
   http_config.use_cache: Whether requests with `?cached` use the agent's cache.
+  ui: Whether the agent serves the [web interface](ui.md). `-dev` turns it on.
+  ui_content_path: Path of the web interface.
+  ui_dir: Folder whose files are served instead of the web interface.
+  ui_config.dashboard_url_templates: The entry `service` is the address of a dashboard, to which the page of each service links.
   disable_http_unprintable_char_filter: Whether paths may contain unprintable characters.
   default_query_time: Time for which a blocking query without `?wait` waits.
   max_query_time: Longest time for which a blocking query waits.

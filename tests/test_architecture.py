@@ -61,6 +61,7 @@ PACKAGES: dict[str, set[str]] = {
 LAYERS: dict[str, tuple[str, ...]] = {
     "http": (
         "server",
+        "ui",
         "audit",
         "browser_requests",
         "routes",

@@ -117,8 +117,6 @@ def _format_setting(path: str, value: str) -> str:
 )
 def test_option_without_effect_causes_one_warning(key: schema.Key) -> None:
     value = "false" if key.default is True else _SAMPLES[key.value_type]
-    if key.path == "ui_content_path":
-        value = '"/x/"'
     key_path = schema.DEPRECATED_KEYS.get(key.path, key.path)
     warnings = load_fragments(BASE, _format_setting(key.path, value)).warnings
     assert [warning for warning in warnings if "no effect" in warning and re.search(rf'^"?{re.escape(key_path)}"? ', warning)]

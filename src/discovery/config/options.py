@@ -211,6 +211,11 @@ class GossipLan(Section, frozen=True, kw_only=True):
     retransmit_mult: int = 4
 
 
+class UiConfig(Section, frozen=True, kw_only=True):
+    dashboard_url_templates: dict[str, str] = {}
+    """The entry `service` is the address of a dashboard, with the placeholders `{{Service.Name}}` and `{{Datacenter}}`."""
+
+
 class HttpConfig(Section, frozen=True, kw_only=True):
     block_endpoints: tuple[str, ...] = ()
     """Path prefixes that get status 403."""
@@ -439,6 +444,7 @@ class Options(Section, frozen=True, kw_only=True):
     ui: bool = False
     ui_dir: str = ""
     ui_content_path: str = "/ui/"
+    ui_config: UiConfig = UiConfig()
 
     log_level: str = "INFO"
     log_sublevels: dict[str, str] = {}

@@ -89,7 +89,6 @@ _NO_EFFECT_YET: Final[Mapping[ValueType, str]] = {
         auto_config.server_addresses auto_config.dns_sans auto_config.ip_sans
         ui_config.metrics_provider_files ui_config.metrics_proxy.path_allowlist
     """,
-    ValueType.MAP: "ui_config.dashboard_url_templates",
     ValueType.OBJECT: "auto_config.authorization.static cloud consul feature_gates",
     ValueType.OBJECTS: "ui_config.metrics_proxy.add_headers",
 }
@@ -103,9 +102,6 @@ _OPTIONS_WITHOUT_EFFECT_YET: Final = frozenset(
         "autopilot.upgrade_version_tag",
         "limits.rpc_client_timeout",
         "server_name",
-        "ui",
-        "ui_content_path",
-        "ui_dir",
     ]
 )
 """Fields of `Options` whose default is used, but for which other values have no effect."""

@@ -315,6 +315,10 @@ def _validate_ui(options: Options, errors: ErrorCollector) -> None:
         errors.add(f"ui-content-path can only contain alphanumeric, -, _, or /. received: {path}", "ui_content_path")
     elif _UI_VERSION.fullmatch(path):
         errors.add(f"ui-content-path cannot have 'v[0-9]'. received: {path}", "ui_content_path")
+    for name, template in options.ui_config.dashboard_url_templates.items():
+        if not template.startswith(("http://", "https://")):
+            key = "ui_config.dashboard_url_templates"
+            errors.add(f"{key}.{name} is not a web address; expected one that starts with http:// or https://", key)
     if options.ui and options.ui_dir and not options.dev_mode:
         errors.add(
             "Both the ui and ui-dir flags were specified, please provide only one.\n"

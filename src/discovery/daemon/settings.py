@@ -1,5 +1,6 @@
 """Translation of the configuration into the settings of each package."""
 
+import re
 import ssl
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -236,6 +237,9 @@ def http_options(options: Options) -> HttpOptions:
         coordinates=not options.disable_coordinates,
         filter_unprintable_paths=not options.disable_http_unprintable_char_filter,
         dns_domain=options.domain,
+        ui_path=re.sub("/+", "/", f"/{options.ui_content_path}/") if options.ui or options.ui_dir else "",
+        ui_dir=options.ui_dir,
+        ui_service_dashboard=options.ui_config.dashboard_url_templates.get("service", ""),
     )
 
 

@@ -40,6 +40,12 @@ class HttpOptions(msgspec.Struct, frozen=True, kw_only=True):
     coordinates: bool = True
     dns_domain: str = "consul"
     filter_unprintable_paths: bool = True
+    ui_path: str = ""
+    """Path of the web interface, with a slash at both ends. Empty: the web interface is off."""
+    ui_dir: str = ""
+    """Folder whose files replace those of the web interface."""
+    ui_service_dashboard: str = ""
+    """Template for the address of a service's dashboard."""
     response_cache_entries: int = 16384
     """Maximum number of encoded responses in the cache of the fast path. 0 disables the cache."""
     response_cache_bytes: int = 32 * KIB * KIB

@@ -16,6 +16,7 @@ from discovery.http.connection.connection import ConnectionFactory, EncodedRespo
 from discovery.http.connection.connection_limit import ConnectionLimit
 from discovery.http.connection.key_requests import KeyRequests
 from discovery.http.connection.parser import create_get_request
+from discovery.http.endpoints.access import anyone
 from discovery.http.fastpath.cached_queries import FastPath
 from discovery.http.fastpath.permissions import RequestPermissions
 from discovery.http.fastpath.response_cache import CachedResponse, ResponseCache
@@ -25,6 +26,7 @@ from discovery.http.request.http_request import HttpRequest
 from discovery.http.request.query_string import BAD_ESCAPE
 from discovery.http.response.errors import error_reply, internal_error_reply, text_reply
 from discovery.http.response.reply import Reply, compress_in_thread, date_header, encode_response, header, is_compressed_in_thread
+from discovery.lazy_imports import load_module
 from discovery.listeners.listener_set import ListenerSet
 from discovery.listeners.options import Listener
 from discovery.model.agent import AgentControl, LocalServices
@@ -371,7 +373,7 @@ class HttpServer:
             path = decoded if decoded.startswith("/") else "/" + decoded
             if (cleaned := clean_path(path)) != path:
                 return _redirect(cleaned + "/" if self._router.lacks_slash(cleaned) else cleaned, query, request.method)
-        found = self._router.find(path)
+        found = self._router.find(path) or self._find_ui_route(path)
         if found is None:
             return self._reply_without_route(path, query, request.method)
         route, subpath = found
@@ -380,6 +382,19 @@ class HttpServer:
             if refusal is not None:
                 return refusal
         return route, path, subpath, query
+
+    def _find_ui_route(self, path: str) -> tuple[Route, str] | None:
+        """Return the route of the web interface and the rest of `path`. Its files contain no data, so they need no token."""
+        ui_path = self._api.options.ui_path
+        if not ui_path or not path.startswith(ui_path) or path.startswith("/v1/"):
+            return None
+        return Route(ui_path, {"GET": self._serve_ui, "HEAD": self._serve_ui}, rule=anyone), path.removeprefix(ui_path)
+
+    async def _serve_ui(self, context: RequestContext) -> Reply:
+        await load_module("discovery.http.ui")
+        from . import ui
+
+        return await ui.serve(context, can_write=not self._write_networks or self._can_write(context.request.remote))
 
     def _check_access(self, method: str, client_address: str | None, path: str, *, has_handler: bool) -> Reply | None:
         """Return the 403 reply if the configuration forbids the request, else None.
@@ -405,6 +420,9 @@ class HttpServer:
         return any(address in network for network in self._write_networks)
 
     def _reply_without_route(self, path: str, query: str, method: str) -> Reply:
+        ui_path = self._api.options.ui_path
+        if ui_path and path in ("/", ui_path.rstrip("/")):
+            return _redirect(ui_path, query, method)
         if path == "/":
             return Reply(200, b"Consul Agent", b"Content-Type: text/plain; charset=utf-8\r\n")
         if self._router.lacks_slash(path):

@@ -1,0 +1,140 @@
+/** @file Actions on instances of services. */
+import { Actions } from "../components/actions.js";
+import { notify } from "../components/dialog.js";
+import { path, read, send } from "../core/api.js";
+import { count, listNames, number, unique } from "../core/format.js";
+import { html } from "../core/html.js";
+import { instancesTarget, isHealthy, toInstances } from "../core/instances.js";
+import { rule } from "../core/permissions.js";
+import { setParams } from "../core/router.js";
+import { cli, confirmAction, shell } from "./confirm.js";
+
+/** Types of checks that the agent does not execute. */
+const PASSIVE_TYPES = ["", "ttl", "alias", "maintenance"];
+export const REASON_FIELD = { name: "reason", label: "Reason" };
+
+export const clearSelection = () => setParams({ selected: [] });
+const sendCommand = (node, command) => send("PUT", path`agent-command/${node}`, command);
+const serviceNames = (instances) => unique(instances.map((instance) => instance.name));
+const nameInstances = (instances) => `${count(instances.length, "instance")} of ${listNames(serviceNames(instances))}`;
+const listInstances = (instances) => instances.map(({ id, node }) => `${id} on ${node}`);
+
+export async function readInstances(names) {
+  const lists = [];
+  for (const name of names) lists.push(toInstances(await read(instancesTarget(name))));
+  return lists.flat();
+}
+
+/** Return the fields of a plan that takes `instances` away from clients. `all` has all instances of their services. */
+export async function describeRemoval(instances, all) {
+  const keys = new Set(instances.map((instance) => instance.key));
+  const remaining = (all ?? (await readInstances(serviceNames(instances)))).filter((instance) => !keys.has(instance.key));
+  const passing = remaining.filter((instance) => instance.state === "passing");
+  const stillPassing = new Set(serviceNames(passing));
+  return {
+    items: listInstances(instances),
+    remains: `${count(remaining.length, "instance remains", "instances remain")}, ${number(passing.length)} passing.`,
+    needsNumber: instances.some((instance) => isHealthy(instance) && !stillPassing.has(instance.name)),
+    onDone: clearSelection,
+  };
+}
+
+export async function deregister(instances, all) {
+  const toStep = ({ id, node }) => ({
+    command: cli("services deregister", shell`-id ${id} -node ${node}`),
+    run: () => send("PUT", "catalog/deregister-everywhere", { Node: node, ServiceID: id }),
+  });
+  confirmAction({
+    ...(await describeRemoval(instances, all)),
+    title: `Deregister ${nameInstances(instances)}?`,
+    text: "These instances leave the catalog and DNS now, and their agents remove them too.",
+    verb: `Deregister ${count(instances.length, "instance")}`,
+    isDestructive: true,
+    steps: () => instances.map(toStep),
+  });
+}
+
+export async function deregisterCritical(names) {
+  const all = await readInstances(names);
+  const critical = all.filter((instance) => instance.state === "critical");
+  if (critical.length) await deregister(critical, all);
+  else notify("No instance is critical. Open a service to deregister other instances.");
+}
+
+/** Return the step that starts or ends the maintenance of an instance, or of the node if there is no `id`. */
+export function maintenanceStep({ node, id = "" }, enable, reason = "") {
+  const verb = enable ? "enable" : "disable";
+  return {
+    command: cli("maint", shell`-node ${node} -${verb}` + (id && shell` -service ${id}`) + (reason && shell` -reason ${reason}`)),
+    run: () => sendCommand(node, { Action: `${verb}-maintenance`, ServiceID: id, Reason: reason }),
+  };
+}
+
+async function startMaintenance(instances) {
+  confirmAction({
+    ...(await describeRemoval(instances)),
+    title: `Start maintenance for ${nameInstances(instances)}?`,
+    text: "Clients are not sent to these instances until the maintenance ends.",
+    verb: "Start maintenance",
+    fields: [REASON_FIELD],
+    steps: ({ reason }) => instances.map((instance) => maintenanceStep(instance, true, reason)),
+  });
+}
+
+function endMaintenance(instances) {
+  confirmAction({
+    title: `End maintenance for ${nameInstances(instances)}?`,
+    text: "Clients are sent to these instances again if their checks pass.",
+    verb: "End maintenance",
+    items: listInstances(instances),
+    steps: () => instances.map((instance) => maintenanceStep(instance, false)),
+    onDone: clearSelection,
+  });
+}
+
+export async function drain(instances) {
+  const toStep = ({ id, node }, wait) => ({
+    command: cli("services drain", shell`-node ${node} -wait ${wait} ${id}`),
+    run: () => sendCommand(node, { Action: "drain", ServiceID: id, Wait: wait }),
+  });
+  confirmAction({
+    ...(await describeRemoval(instances)),
+    title: `Drain ${nameInstances(instances)}?`,
+    text: "These instances get no new clients, and are deregistered after the wait time.",
+    verb: `Drain ${count(instances.length, "instance")}`,
+    isDestructive: true,
+    fields: [{ name: "wait", label: "Wait time", value: "30s", required: true }],
+    steps: ({ wait }) => instances.map((instance) => toStep(instance, wait)),
+  });
+}
+
+export function runChecks(candidates) {
+  const checks = candidates.filter((check) => !PASSIVE_TYPES.includes(check.Type ?? ""));
+  const toStep = ({ Node, CheckID }) => ({
+    command: cli("check run", shell`-node ${Node} ${CheckID}`),
+    run: () => sendCommand(Node, { Action: "run-check", CheckID }),
+  });
+  if (!checks.length) return notify("No agent executes these checks, so there is nothing to run.");
+  return confirmAction({
+    title: `Run ${count(checks.length, "check")} now?`,
+    verb: "Run now",
+    items: checks.map((check) => `${check.Name} on ${check.Node}`),
+    steps: () => checks.map(toStep),
+  });
+}
+
+export function InstanceActions({ instances }) {
+  const ownChecks = instances.flatMap((instance) => instance.checks).filter((check) => check.ServiceID);
+  const inMaintenance = instances.every(({ id, checks }) =>
+    checks.some((check) => check.CheckID === `_service_maintenance:${id}`),
+  );
+  const actions = [
+    { label: "Run checks now", shortcut: "r", run: () => runChecks(ownChecks) },
+    inMaintenance
+      ? { label: "End maintenance", shortcut: "m", run: () => endMaintenance(instances) }
+      : { label: "Maintenance", shortcut: "m", run: () => startMaintenance(instances) },
+    { label: "Drain", shortcut: "d", run: () => drain(instances) },
+    { label: "Deregister", shortcut: "Delete", run: () => deregister(instances) },
+  ];
+  return html`<${Actions} actions=${actions} needs=${serviceNames(instances).map((name) => rule("service", name))} />`;
+}

@@ -1,0 +1,53 @@
+/** @file Instances, grouped by state. Equal outputs are shown once. */
+import { capitalize, count, number } from "../core/format.js";
+import { checkOutput, STATES } from "../core/health.js";
+import { html, useMemo } from "../core/html.js";
+import { link } from "../core/router.js";
+import { CopyButton } from "./dialog.js";
+import { List } from "./list.js";
+import { Age, Shape } from "./marks.js";
+import { Empty } from "./page.js";
+
+/** Return the rows for one state: a heading, and the instances with each output followed by that output. */
+function listGroup(instances, state) {
+  const members = instances.filter((instance) => instance.state === state);
+  if (!members.length) return [];
+  const byOutput = Map.groupBy(members, ({ problem }) => (problem ? checkOutput(problem) : ""));
+  const hasOneReason = members.length > 1 && byOutput.size === 1 && !byOutput.has("");
+  const rows = [...byOutput].flatMap(([text, group]) =>
+    text ? [...group, { key: `output ${group[0].key}`, caption: "output", text }] : group,
+  );
+  return [
+    { key: state, caption: "group", text: number(members.length) + (hasOneReason ? ", all for the same reason" : "") },
+    ...rows,
+  ];
+}
+
+function describePassingChecks({ checks, problem }) {
+  const passing = checks.filter((check) => check.Status === "passing").length;
+  if (!problem) return passing ? count(passing, "check passes", "checks pass") : "No checks";
+  return passing ? count(passing, "other check passes", "other checks pass") : "";
+}
+
+function renderRow(row, isOnNode) {
+  if (row.caption === "group") return html`<h2>${capitalize(row.key)}</h2><span class="quiet">${row.text}</span>`;
+  if (row.caption) return html`<pre class="clamp">${row.text.slice(0, 1000)}</pre><${CopyButton} text=${row.text} />`;
+  const { id, name, node, state, problem } = row;
+  return html`
+    <${Shape} state=${state} />
+    <a class="name cut" href=${link("services", name, "instances", node, id, "health-checks")} title=${id}>${id}</a>
+    <a class="owner cut quiet" href=${isOnNode ? link("services", name) : link("nodes", node)}>${isOnNode ? name : node}</a>
+    <span class="address cut">${row.address}</span>
+    <span class="checks cut quiet">${problem && html`<b class=${state}>${problem.Name}</b>`}${describePassingChecks(row)}</span>
+    <span class="version cut quiet">${row.service.Meta?.version}</span>
+    ${problem && html`<${Age} since=${problem.StatusChangedAt} />`}`;
+}
+
+/** `isOnNode`: the instances share a node, so the rows name their service instead. */
+export function InstanceList({ instances, isOnNode, ...props }) {
+  const items = useMemo(() => STATES.flatMap((state) => listGroup(instances, state)), [instances]);
+  return html`
+    <${List} items=${items} label="Instances" kind="instance" renderRow=${(row) => renderRow(row, isOnNode)} ...${props}>
+      <${Empty} text="There are no instances to show." needs="service:read" />
+    <//>`;
+}

@@ -1,0 +1,131 @@
+/** @file Parts of a page: its first sentence, tabs, side column, and the states of loading and failure. */
+import { token } from "../core/api.js";
+import { clockTime, number } from "../core/format.js";
+import { classes, html, useEffect, useLayoutEffect, useRef, useState, useStore } from "../core/html.js";
+import { isIdle, useKeys } from "../core/keyboard.js";
+import { navigate, route, setParams } from "../core/router.js";
+import { agent } from "../core/settings.js";
+import { Code, loadDialog } from "./dialog.js";
+import { Shape } from "./marks.js";
+
+const ANNOUNCE_MS = 10_000;
+
+export function useTitle(title) {
+  useEffect(() => {
+    document.title = `${title} · ${route.value.datacenter} · discovery`;
+  }, [title]);
+}
+
+/** Live region that repeats the text of an element for screen readers, at most every ten seconds. */
+function Announcement({ source }) {
+  const [text, setText] = useState("");
+  useEffect(() => {
+    const timer = setInterval(() => setText(source.current.textContent), ANNOUNCE_MS);
+    return () => clearInterval(timer);
+  }, []);
+  return html`<div class="hidden" aria-live="polite">${text}</div>`;
+}
+
+/** Return the ref for an element whose height stays while the user is active, so that the rows below it do not move. */
+function useSteadyHeight() {
+  const element = useRef(null);
+  const idle = useStore(isIdle);
+  useLayoutEffect(() => {
+    element.current.style.setProperty("--steady-height", idle ? "auto" : `${element.current.offsetHeight}px`);
+  }, [idle]);
+  return element;
+}
+
+/** First sentence: `bold`, then `text`, and the children below. `parents` has label and address of the pages above. */
+export function Headline({ title, bold, text, parents = [], actions, children }) {
+  const heading = useRef(null);
+  useTitle(title);
+  useKeys({ Escape: parents.length && (() => navigate(parents.at(-1)[1])) });
+  return html`
+    <div class="headline" ref=${useSteadyHeight()}>
+      <div>
+        <div class="parents">${parents.map(([label, href]) => html`<a href=${href}>${label}</a>`)}</div>
+        <h1 ref=${heading}><b>${bold}</b>${text}</h1>
+        <p>${children}</p>
+      </div>
+      ${actions}
+      <${Announcement} source=${heading} />
+    </div>`;
+}
+
+const LoginButton = () => html`<button class="button" onClick=${() => loadDialog("login")}>Log in</button>`;
+
+export function ErrorNotice({ query: { error, data, readAt, reload } }) {
+  if (!error) return null;
+  return html`
+    <div class="notice" role="alert">
+      <${Shape} state="critical" />
+      <p>
+        <b>${error.message}</b><br />
+        <code>${error.request}</code>${data !== undefined && ` The page shows data as of ${clockTime(readAt)}.`}
+      </p>
+      ${error.status === 403 && agent.hasAcls && html`<${LoginButton} />`}
+      <button class="button" onClick=${reload}>Try again</button>
+    </div>`;
+}
+
+/** Content that needs a query. The child is a function of its data. `isPart`: the page already has a headline. */
+export function Loaded({ query, isPart, children: renderData }) {
+  function renderPlaceholder() {
+    if (!query.error) return html`<div class="loading" role="status" aria-label="Loading" />`;
+    return !isPart && html`<${Headline} title="Error" text="This page could not be read." />`;
+  }
+  return html`<${ErrorNotice} query=${query} />${query.data === undefined ? renderPlaceholder() : renderData(query.data)}`;
+}
+
+/** Advice for a list without items. `needs` is the rule without which the list is always empty. */
+export function Empty({ text, command, needs }) {
+  const subject = token.value ? "The token shows" : "Without a token, you see";
+  return html`
+    <div class="empty">
+      ${needs && agent.hasAcls && html`<p>${subject} only what <code>${needs}</code> allows. <${LoginButton} /></p>`}
+      <p>${text}</p>
+      ${command && html`<${Code} text=${command} />`}
+    </div>`;
+}
+
+/** Links to the views of a page. A tab has `id` and `label`, and optionally `total` and `state`. */
+export function Tabs({ tabs, current, href, children }) {
+  const renderTab = ({ id, label, total, state }) => html`
+    <a href=${href(id)} aria-current=${id === current && "page"}>
+      ${state && total > 0 && html`<${Shape} state=${state} />`}${label}
+      ${total !== undefined && html` <span class="quiet">${number(total)}</span>`}
+    </a>`;
+  return html`<div class="toolbar"><nav class="tabs" aria-label="Views">${tabs.map(renderTab)}</nav>${children}</div>`;
+}
+
+/** Input for the parameter `filter`. */
+export function FilterInput({ label }) {
+  const input = useRef(null);
+  useKeys({ f: () => input.current.focus() });
+  return html`
+    <input ref=${input} type="search" aria-label=${label} placeholder=${label} spellcheck=${false} autocapitalize="off"
+      value=${useStore(route).params.get("filter") ?? ""} onInput=${(event) => setParams({ filter: event.target.value })} />`;
+}
+
+/** Main column and side column. On narrow screens, a button or a new value of `opensFor` opens the side column. */
+export function Columns({ sideTitle, side, opensFor, children }) {
+  const [isOpen, setOpen] = useState(false);
+  useLayoutEffect(() => setOpen(Boolean(opensFor)), [opensFor]);
+  return html`
+    <div class="columns">
+      <section>${children}</section>
+      <section class=${classes("side", isOpen && "open")} aria-label=${sideTitle}>
+        <h2>${sideTitle}</h2>
+        <button class="link" aria-expanded=${isOpen} onClick=${() => setOpen(!isOpen)}>${sideTitle}</button>
+        <div class="scroll" tabindex="0">${side}</div>
+      </section>
+    </div>`;
+}
+
+/** List of `[name, value, remark]`. Entries without a value are omitted. */
+export function Facts({ facts }) {
+  const renderFact = ([name, value, remark]) => html`
+    <dt>${name}</dt><dd>${value}</dd>${remark && html`<dd class="quiet">${remark}</dd>`}`;
+  return html`<dl>${facts.filter(([, value]) => value).map(renderFact)}</dl>`;
+}

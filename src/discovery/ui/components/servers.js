@@ -1,0 +1,76 @@
+/** @file Servers with their log positions, or advice while they have no leader. */
+import { cli, confirmAction, shell } from "../actions/confirm.js";
+import { path, send } from "../core/api.js";
+import { MEMBER_STATES } from "../core/cluster.js";
+import { count, number } from "../core/format.js";
+import { compareStates } from "../core/health.js";
+import { html } from "../core/html.js";
+import { rule } from "../core/permissions.js";
+import { link } from "../core/router.js";
+import { Actions } from "./actions.js";
+import { List } from "./list.js";
+import { Shape } from "./marks.js";
+import { Empty } from "./page.js";
+
+function transferLeadership({ key, id }) {
+  const command = cli("operator raft transfer-leader", shell`-id ${key}`);
+  confirmAction({
+    title: `Make ${id} the leader?`,
+    text: "Writes wait briefly during the transfer.",
+    verb: "Transfer leadership",
+    steps: () => [{ command, run: () => send("POST", path`operator/raft/transfer-leader?id=${key}`) }],
+  });
+}
+
+function describeRole(server, leader) {
+  if (!server.answers) return "Does not answer";
+  if (!leader) return "Answers";
+  return server.isLeader ? "Leader" : server.isVoter ? "Follower" : "Non-voter";
+}
+
+function LogPosition({ server: { index = 0, state, isLeader }, leaderIndex }) {
+  const behind = leaderIndex - index;
+  const text = behind > 0 ? `${count(behind, "entry", "entries")} behind` : state === "passing" ? "in step" : "not healthy";
+  return html`
+    <div class="log ${isLeader ? "leader" : state}" style=${{ "--share": `${(100 * index) / leaderIndex}%` }} />
+    <span class="position cut ${state === "warning" ? state : "quiet"}">${isLeader ? `index ${number(index)}` : text}</span>`;
+}
+
+function renderRow(server, leader) {
+  const canLead = leader && server.answers && server.isVoter && !server.isLeader;
+  const actions = [{ label: "Make leader", run: () => transferLeadership(server) }];
+  return html`
+    <${Shape} state=${server.state} />
+    <a class="name cut bold" href=${link("nodes", server.id)}>${server.id}</a>
+    <span class=${server.answers ? "" : "critical"}>${describeRole(server, leader)}</span>
+    <span class="address cut quiet">${server.address}</span>
+    ${leader && html`<${LogPosition} server=${server} leaderIndex=${leader.index} />`}
+    ${canLead && html`<${Actions} actions=${actions} needs=${[rule("operator")]} />`}`;
+}
+
+function RecoveryAdvice({ voters, quorum }) {
+  if (!voters.length) return html`<${Empty} text="Start and join as many servers as bootstrap_expect names." />`;
+  const silent = voters.filter((server) => !server.answers);
+  const needed = quorum - (voters.length - silent.length);
+  if (needed <= 0) {
+    return html`<${Empty} text="Enough servers answer. If they elect no leader soon, check them:" command="discovery doctor" />`;
+  }
+  const text = `Bring ${needed} of the ${silent.length} back, and the cluster continues by itself.`;
+  return html`<${Empty} text="${text} If their disks are lost for good:" command="discovery operator recover -h" />`;
+}
+
+function Numbers({ servers, members }) {
+  const states = members.map((member) => MEMBER_STATES[member.Status]).filter((state) => state !== "left");
+  return html`
+    <div class="numbers quiet">
+      <div><b>${servers.filter((server) => server.state === "passing").length} of ${servers.length}</b> servers healthy</div>
+      <div><b>${number(states.filter((state) => state === "alive").length)} of ${number(states.length)}</b> members alive</div>
+    </div>`;
+}
+
+export function Servers({ cluster }) {
+  const items = cluster.servers.toSorted((a, b) => b.isLeader - a.isLeader || compareStates(a, b) || a.id.localeCompare(b.id));
+  return html`
+    <${List} items=${items} label="Servers" kind="server" renderRow=${(server) => renderRow(server, cluster.leader)} />
+    <${cluster.leader ? Numbers : RecoveryAdvice} ...${cluster} />`;
+}

@@ -1,0 +1,76 @@
+/** @file List of services or nodes with their health. */
+import { filterRows } from "../core/filter.js";
+import { capitalize, count, number } from "../core/format.js";
+import { compareStates, hasFailedNode, PROBLEMS, shortReason, stateWords } from "../core/health.js";
+import { html, useMemo } from "../core/html.js";
+import { setParams, withParams } from "../core/router.js";
+import { SelectionBar } from "./actions.js";
+import { Changes } from "./changes.js";
+import { List, useSelection } from "./list.js";
+import { Age, Comb, Shape } from "./marks.js";
+import { Columns, Empty, FilterInput, Tabs } from "./page.js";
+
+/** Rows arrive sorted by name, and sorting is stable. */
+const ORDERS = new Map([
+  ["status", (a, b) => compareStates(a, b) || Number(hasFailedNode(b)) - Number(hasFailedNode(a))],
+  ["name", () => 0],
+  ["change", (a, b) => (Date.parse(b.since) || 0) - (Date.parse(a.since) || 0)],
+  ["size", (a, b) => b.total - a.total],
+]);
+
+/** Return the cells of a row. `remark` is shown if there is no problem. */
+export function renderSummary({ key, state, counts, total, problem, since }, href, remark) {
+  const isWell = state === "passing";
+  const share = html`<b class=${state}>${number(counts[state])} of ${number(total)}</b> ${stateWords(state)}`;
+  return html`
+    <${Shape} state=${state} />
+    <a class="name cut ${isWell ? "" : "bold"}" href=${href} title=${key}>${key}</a>
+    <${Comb} counts=${counts} total=${total} />
+    <span class="count cut ${isWell ? "quiet" : ""}">${isWell || !counts[state] ? count(total, "instance") : share}</span>
+    <span class="reason cut ${isWell ? "quiet" : ""}">${problem ? shortReason(problem) : remark}</span>
+    ${!isWell && html`<${Age} since=${since} />`}`;
+}
+
+/** Return the view that the address selects. Consul writes `sort=Name:asc` and `status=critical,warning`. */
+function readView(params) {
+  const [sort, direction] = (params.get("sort") ?? "").toLowerCase().split(":");
+  const status = params.get("status") ?? "";
+  return { filter: params.get("filter"), status, sort: ORDERS.has(sort) ? sort : "status", isReversed: direction === "desc" };
+}
+
+function applyView(rows, { filter, status, sort, isReversed }) {
+  const matches = filterRows(rows, filter);
+  const items = matches.filter((row) => !status || status.includes(row.state)).sort(ORDERS.get(sort));
+  const toTab = (state) => ({
+    id: state,
+    state,
+    label: capitalize(state),
+    total: matches.filter((row) => row.state === state).length,
+  });
+  return {
+    items: isReversed ? items.reverse() : items,
+    tabs: [{ id: "", label: "All", total: matches.length }, ...PROBLEMS.map(toTab)],
+  };
+}
+
+export function SummaryList({ rows, params, kind, filterLabel, renderRow, renderActions, children }) {
+  const view = readView(params);
+  const viewKey = JSON.stringify(view);
+  const { items, tabs } = useMemo(() => applyView(rows, view), [rows, viewKey]);
+  const selection = useSelection(items);
+  return html`
+    <${Columns} sideTitle="What changed" side=${html`<${Changes} />`}>
+      <${Tabs} tabs=${tabs} current=${view.status} href=${(status) => withParams({ status })}>
+        <${FilterInput} label=${filterLabel} />
+        <select aria-label="Order" value=${view.sort} onChange=${(event) => setParams({ sort: event.target.value })}>
+          ${[...ORDERS.keys()].map((name) => html`<option value=${name}>By ${name}</option>`)}
+        </select>
+      <//>
+      ${children}
+      <${List} items=${items} label="${kind}s" kind="${kind} summary" view=${viewKey}
+        selection=${selection} renderRow=${renderRow}>
+        ${rows.length > 0 && html`<${Empty} text="No ${kind} matches. Filters are words, tag:, meta:, status: and -word." />`}
+      <//>
+    <//>
+    <${SelectionBar} selection=${selection}>${renderActions(selection.items)}<//>`;
+}

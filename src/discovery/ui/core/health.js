@@ -1,0 +1,66 @@
+/** @file States of checks, and short reasons for them. */
+
+export const PROBLEMS = ["critical", "warning", "maintenance"];
+/** All states, in the order of lists. */
+export const STATES = [...PROBLEMS, "passing"];
+export const AGENT_CHECK = "serfHealth";
+const MAX_REASON_LENGTH = 300;
+
+/**
+ * Known outputs of checks and their short forms. All that match are applied, in this order.
+ * @type {[RegExp, string][]}
+ */
+const SHORT_FORMS = [
+  [/^HTTP \w+ (\S+): (\d+) .*?Output: ?/, "$1: $2, "],
+  [/^[A-Z]\w+ "(http\S+)": /, "$1: "],
+  [/^https?:\/\/[^/\s]+(\/[^?\s]*)\S*: /, "$1: "],
+  [/(context deadline exceeded|i\/o timeout|Timed out \().*/, "no answer in time"],
+  [/(?:dial|read) (?:tcp|udp) \S+:(\d+): (?:connect: |read: )?(.*)/, "$2 on port $1"],
+  [/dial \w+: lookup (\S+): no such host/, "unknown host $1"],
+  [/^TTL expired.*/, "No report in time (TTL expired)"],
+  [/^rpc error: code = (\w+) desc = /, "gRPC $1: "],
+  [/^gRPC \S+ serving status: /, "gRPC: "],
+  [/^Maintenance mode is enabled .* no reason was provided.*/, "No reason given"],
+  [/, $/, ""],
+];
+
+export const compareStates = (a, b) => STATES.indexOf(a.state) - STATES.indexOf(b.state);
+
+/** Return whether the problem of a row is a node that does not answer. */
+export const hasFailedNode = (row) => row.problem?.CheckID === AGENT_CHECK;
+
+/** Return the words that follow "2 of 6". */
+export const stateWords = (state) => (state === "maintenance" ? "in maintenance" : state);
+
+/** Return the words that follow a subject, such as "are critical". */
+export function statePredicate(state, subjects) {
+  if (state === "warning") return subjects === 1 ? "has a warning" : "have warnings";
+  return `${subjects === 1 ? "is" : "are"} ${stateWords(state)}`;
+}
+
+export const checkOutput = (check) => check.Output || check.Notes || "";
+
+/** Return the reason for the state of a check in a few words. */
+export function shortReason(check) {
+  if (check.CheckID === AGENT_CHECK) return `Node ${check.Node} does not answer`;
+  const [line] = checkOutput(check).trim().slice(0, MAX_REASON_LENGTH).split(/\r?\n/);
+  return SHORT_FORMS.reduce((text, [pattern, short]) => text.replace(pattern, short), line) || `Check “${check.Name}”`;
+}
+
+/** Return the row of a list for the summary of a service or node. */
+export function toSummaryRow(summary) {
+  const { Critical: critical = 0, Warning: warning = 0, Maintenance: maintenance = 0, Passing: passing = 0 } = summary;
+  const counts = { critical, warning, maintenance, passing };
+  return {
+    key: summary.Name,
+    summary,
+    counts,
+    total: critical + warning + maintenance + passing,
+    state: PROBLEMS.find((state) => state === summary.Status) ?? PROBLEMS.find((state) => counts[state]) ?? "passing",
+    problem: summary.Problem,
+    since: summary.Problem?.Since ?? summary.ChangedAt,
+    tags: summary.Tags ?? [],
+    meta: summary.Meta ?? [],
+    address: summary.Address,
+  };
+}

@@ -1,0 +1,56 @@
+/** @file Templates, hooks, and state that components share. */
+import { useLayoutEffect, useState } from "../vendor/hooks.js";
+import htm from "../vendor/htm.js";
+import { h } from "../vendor/preact.js";
+
+export { useEffect, useLayoutEffect, useMemo, useRef, useState } from "../vendor/hooks.js";
+export { render } from "../vendor/preact.js";
+
+/** Control characters except tabs and line ends, and characters that change the direction of text. */
+const INVISIBLE = /(?![\t\n]|\r\n)[\p{Cc}\u202a-\u202e\u2066-\u2069]/gu;
+
+function escapeInvisible(child) {
+  if (typeof child !== "string") return child;
+  return child.replace(INVISIBLE, (character) => `\\u${character.charCodeAt(0).toString(16).padStart(4, "0")}`);
+}
+
+/** Template tag for elements. Strings always become text, in which invisible characters are escaped. */
+export const html = htm.bind((type, props, ...children) => h(type, props, ...children.map(escapeInvisible)));
+
+/** Join the class names that are not empty or false. */
+export const classes = (...names) => names.filter(Boolean).join(" ");
+
+/**
+ * Value that notifies its listeners when it is replaced.
+ * @template T
+ */
+export class Store {
+  listeners = new Set();
+
+  /** @param {T} value */
+  constructor(value) {
+    this.value = value;
+  }
+
+  /** @param {T} value */
+  set(value) {
+    if (value === this.value) return;
+    this.value = value;
+    for (const listener of this.listeners) listener(value);
+  }
+}
+
+/**
+ * Return the value of a store, and render again when it changes.
+ * @template T
+ * @param {Store<T>} store
+ */
+export function useStore(store) {
+  const [, setValue] = useState(store.value);
+  useLayoutEffect(() => {
+    store.listeners.add(setValue);
+    setValue(store.value);
+    return () => store.listeners.delete(setValue);
+  }, [store]);
+  return store.value;
+}

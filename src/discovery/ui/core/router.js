@@ -1,0 +1,73 @@
+/** @file Addresses of the pages, which are those of Consul's interface. */
+import { Store } from "./html.js";
+import { agent } from "./settings.js";
+
+const toPath = (segments) => agent.contentPath + segments.map(encodeURIComponent).join("/");
+
+/** Return the current route, and replace old and short addresses by the usual ones. */
+function readRoute() {
+  const path = location.hash.startsWith("#/") ? location.hash.slice(2) : location.pathname.slice(agent.contentPath.length);
+  const parts = path
+    .replace(/^(_default(\/|$))?(~default(\/|$))?/, "")
+    .split("/")
+    .map(decodeURIComponent);
+  const datacenter = (parts.join() !== "settings" && parts.shift()) || agent.datacenter;
+  const segments = parts[0] ? parts : ["services"];
+  const usualPath = toPath([datacenter, ...segments]);
+  if (usualPath !== location.pathname) history.replaceState(null, "", usualPath + location.search);
+  return { datacenter, segments, params: new URLSearchParams(location.search) };
+}
+
+export const route = new Store(readRoute());
+
+/** Address of the page that has unsaved changes, or empty. */
+export const unsavedPage = new Store("");
+
+export const confirmDiscard = () => !unsavedPage.value || confirm("Discard your unsaved changes?");
+
+/** Return the address of a page in the current datacenter. */
+export const link = (...segments) => toPath([route.value.datacenter, ...segments]);
+
+/** Return whether browser and agent accept the name in a path, and leave it unchanged. */
+export const fitsInPath = (name) => !/^\/|\/\/|(^|\/)\.\.?(\/|$)|(?! )[\p{C}\p{Z}]/u.test(name);
+
+/** Return the address of a key or folder. */
+export function keyLink(key) {
+  if (!fitsInPath(key)) return `${link("kv")}?${new URLSearchParams({ key })}`;
+  return link("kv", ...key.split("/")) + (key && !key.endsWith("/") ? "/edit" : "");
+}
+
+/**
+ * Return the address with changed query parameters. Empty values remove a parameter.
+ * @param {Record<string, string | string[]>} changes
+ */
+export function withParams(changes, address = location.href) {
+  const url = new URL(address, location.href);
+  for (const [name, values] of Object.entries(changes)) {
+    url.searchParams.delete(name);
+    for (const value of [values].flat().filter(Boolean)) url.searchParams.append(name, value);
+  }
+  return url.pathname + url.search;
+}
+
+/** Change query parameters without a new entry in the history. */
+export function setParams(changes) {
+  history.replaceState(null, "", withParams(changes));
+  route.set(readRoute());
+}
+
+export function navigate(address) {
+  if (!confirmDiscard()) return;
+  history.pushState(null, "", address);
+  route.set(readRoute());
+  scrollTo(0, 0);
+}
+
+addEventListener("popstate", () => (confirmDiscard() ? route.set(readRoute()) : history.pushState(null, "", unsavedPage.value)));
+addEventListener("beforeunload", (event) => unsavedPage.value && event.preventDefault());
+addEventListener("click", (event) => {
+  const anchor = /** @type {Element} */ (event.target).closest("a");
+  if (!anchor || anchor.target || event.ctrlKey || event.metaKey || event.shiftKey || event.altKey) return;
+  event.preventDefault();
+  navigate(anchor.href);
+});

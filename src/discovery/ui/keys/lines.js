@@ -1,0 +1,31 @@
+/** @file Display of a key's name and of its lines. */
+import { number } from "../core/format.js";
+import { html, useState } from "../core/html.js";
+import { keyLink } from "../core/router.js";
+import { parentFolder } from "./requests.js";
+
+const PAGE_LINES = 1000;
+
+export function KeyHeader({ name, children }) {
+  const folder = parentFolder(name);
+  return html`
+    <header>
+      <h1>${folder && html`<a class="quiet" href=${keyLink(folder)}>${folder}</a>`}${name.slice(folder.length) || "Keys"}</h1>
+      ${children}
+    </header>`;
+}
+
+function renderLine({ label, kind, text }) {
+  const property = /^\s*"[^"]*"(?=:)/.exec(text)?.[0] ?? "";
+  return html`
+    <div class=${kind} data-label=${label}>
+      <span>${property && html`<span class="property">${property}</span>`}${text.slice(property.length)}</span>
+    </div>`;
+}
+
+export function Lines({ lines }) {
+  const [limit, setLimit] = useState(PAGE_LINES);
+  const more = html`
+    <button class="link" onClick=${() => setLimit(limit * 2)}>Show more of the ${number(lines.length)} lines</button>`;
+  return html`<div class="lines" tabindex="0">${lines.slice(0, limit).map(renderLine)}${lines.length > limit && more}</div>`;
+}

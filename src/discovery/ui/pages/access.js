@@ -1,0 +1,97 @@
+/** @file Access: tokens, policies and roles. */
+import { deleteObject, editObject, linkNames } from "../actions/access.js";
+import { Actions } from "../components/actions.js";
+import { List } from "../components/list.js";
+import { Columns, Empty, Facts, FilterInput, Headline, Loaded, Tabs } from "../components/page.js";
+import { path, read } from "../core/api.js";
+import { capitalize, count } from "../core/format.js";
+import { html } from "../core/html.js";
+import { useLoad, useWatch } from "../core/live.js";
+import { rule, useMissingRule } from "../core/permissions.js";
+import { link } from "../core/router.js";
+import { agent } from "../core/settings.js";
+
+const KINDS = { tokens: "token", policies: "policy", roles: "role" };
+const TABS = Object.keys(KINDS).map((id) => ({ id, label: capitalize(id) }));
+
+function toRow(object) {
+  const key = object.AccessorID ?? object.ID;
+  const grants = linkNames(
+    [object.Policies, object.Roles, object.ServiceIdentities, object.NodeIdentities].flatMap((links) => links ?? []),
+  );
+  return {
+    key,
+    name: object.Name || object.Description || key,
+    remark: grants || (object.Name ? object.Description : ""),
+    object,
+  };
+}
+
+const listFacts = (object) => [
+  ["Name", object.Name],
+  ["Description", object.Description],
+  [object.AccessorID ? "Accessor" : "ID", html`<code>${object.AccessorID ?? object.ID}</code>`],
+  ["Policies", linkNames(object.Policies)],
+  ["Roles", linkNames(object.Roles)],
+  ["Service identities", linkNames(object.ServiceIdentities)],
+  ["Node identities", linkNames(object.NodeIdentities)],
+  ["Datacenters", object.Local ? "Only this one" : object.Datacenters?.join(", ")],
+  ["Expires", object.ExpirationTime],
+  ["Rules", object.Rules && html`<pre>${object.Rules}</pre>`],
+];
+
+function Details({ kind, row: { key, name, object } }) {
+  // The list of policies lacks their rules.
+  const query = useLoad(`${key} ${object.ModifyIndex}`, (signal) =>
+    kind === "policy" ? read(path`acl/policy/${key}`, signal) : object,
+  );
+  const actions = [
+    { label: "Edit", shortcut: "e", run: () => editObject(kind, key) },
+    { label: "Delete", shortcut: "Delete", run: () => deleteObject(kind, key, name) },
+  ];
+  return html`
+    <${Loaded} query=${query} isPart>${(details) => html`<${Facts} facts=${listFacts(details ?? object)} />`}<//>
+    <${Actions} actions=${actions} needs=${[rule("acl")]} />`;
+}
+
+function AccessView({ tab, id, rows, filter }) {
+  const kind = KINDS[tab];
+  const opened = rows.find((row) => row.key === id);
+  const items = rows.filter((row) => `${row.name} ${row.remark} ${row.key}`.toLowerCase().includes(filter));
+  const create = { label: `New ${kind}`, shortcut: "n", kind: "main", run: () => editObject(kind) };
+  const side = opened
+    ? html`<${Details} kind=${kind} row=${opened} />`
+    : html`<p class="quiet">Open a ${kind} to see it here.</p>`;
+  const renderRow = ({ key, name, remark }) => html`
+    <a class="name cut" href=${link("acls", tab, key) + location.search} aria-current=${key === id && "page"}>${name}</a>
+    <span class="cut quiet">${remark}</span>
+    <code class="cut quiet">${key}</code>`;
+  return html`
+    <${Headline} title="Access" text="This datacenter has ${count(rows.length, kind, tab)}."
+      actions=${html`<${Actions} actions=${[create]} needs=${[rule("acl")]} />`}>
+      A token has the permissions of its policies, roles and identities.
+    <//>
+    <${Columns} sideTitle="Details" side=${side} opensFor=${id}>
+      <${Tabs} tabs=${TABS} current=${tab} href=${(other) => link("acls", other)}>
+        <${FilterInput} label="Filter by name or policy" />
+      <//>
+      <${List} items=${items} label=${tab} kind="plain" view=${filter} renderRow=${renderRow}>
+        <${Empty} text="There are no ${tab} to show." />
+      <//>
+    <//>`;
+}
+
+export default function Access({ segments: [requested, id], params }) {
+  const tab = Object.hasOwn(KINDS, requested) ? requested : "tokens";
+  const missing = useMissingRule([rule("acl", "", "read")]);
+  const query = useWatch(agent.hasAcls && missing === "" ? `acl/${tab}` : "");
+  if (!agent.hasAcls)
+    return html`<${Headline} title="Access" text="Access control is off.">The setting acl.enabled turns it on.<//>`;
+  if (missing) return html`<${Headline} title="Access" text="This page needs ${missing}." /><${Empty} needs=${missing} />`;
+  const filter = (params.get("filter") ?? "").toLowerCase();
+  const toRows = (objects) => objects.map(toRow).sort((a, b) => a.name.localeCompare(b.name));
+  return html`
+    <${Loaded} query=${query}>
+      ${(objects) => html`<${AccessView} tab=${tab} id=${id} rows=${toRows(objects)} filter=${filter} />`}
+    <//>`;
+}

@@ -1,0 +1,96 @@
+/** @file Cluster: which server leads, and how many may still fail. */
+import { Changes } from "../components/changes.js";
+import { List } from "../components/list.js";
+import { Shape } from "../components/marks.js";
+import { Columns, Empty, Headline, Loaded, Tabs } from "../components/page.js";
+import { Servers } from "../components/servers.js";
+import { Sessions } from "../components/sessions.js";
+import { read } from "../core/api.js";
+import { MEMBER_STATES, readCluster } from "../core/cluster.js";
+import { clockTime, count, hostAndPort, number } from "../core/format.js";
+import { compareStates } from "../core/health.js";
+import { html } from "../core/html.js";
+import { useLoad, usePoll } from "../core/live.js";
+import { link } from "../core/router.js";
+
+function ClusterHeadline({ leader, voters, quorum, tolerance, lastContact }) {
+  const servers = count(voters.length, "server");
+  if (!leader) {
+    const answering = voters.filter((server) => server.answers).length;
+    return html`
+      <${Headline} title="Cluster" bold="The cluster has no leader"
+        text=${lastContact ? ` since ${clockTime(lastContact)}.` : "."}>
+        ${voters.length > 0 && `${answering} of ${servers} ${answering === 1 ? "answers" : "answer"}, a leader needs ${quorum}. `}
+        Nothing can be written. Stale reads and DNS continue with the last known data.
+      <//>`;
+  }
+  const spare = ["No server", "One more server"][tolerance] ?? `${tolerance} more servers`;
+  return html`
+    <${Headline} title="Cluster" bold="${leader.id} leads." text=" ${spare} may fail without harm.">
+      Writes need ${quorum} of ${servers}.
+    <//>`;
+}
+
+function Members({ members }) {
+  const toRow = (member) => ({
+    ...member,
+    key: member.Name,
+    state: MEMBER_STATES[member.Status] === "failed" ? "critical" : "passing",
+  });
+  const items = members.map(toRow).sort((a, b) => compareStates(a, b) || a.key.localeCompare(b.key));
+  const renderRow = ({ key, state, Status, Addr, Port, Tags }) => html`
+    <${Shape} state=${state} />
+    <a class="name cut" href=${link("nodes", key.replace(`.${Tags.dc}`, ""))}>${key}</a>
+    <span class=${state === "critical" ? state : "quiet"}>
+      ${Tags.role === "consul" ? "Server" : "Client"}, ${MEMBER_STATES[Status]}
+    </span>
+    <span class="cut quiet">${hostAndPort(Addr, Port)}</span>`;
+  return html`<${List} items=${items} label="Members" kind="plain" renderRow=${renderRow} />`;
+}
+
+/** Return one row for each key of each pool. The keyring endpoint fails without encryption. */
+async function readGossipKeys(signal) {
+  const { Stats } = await read("agent/self", signal);
+  const pools = Stats.serf_lan.encrypted === "true" ? await read("operator/keyring", signal) : [];
+  return pools.flatMap((pool) => {
+    const name = pool.WAN ? "WAN" : pool.Datacenter;
+    // The first characters distinguish the keys without revealing them.
+    return Object.entries(pool.Keys).map(([secret, members], position) => ({
+      key: `${name} ${position}`,
+      id: `${secret.slice(0, 4)}…`,
+      use: `${name}: on ${number(members)} of ${count(pool.NumNodes, "member")}${pool.PrimaryKeys?.[secret] ? ", primary" : ""}`,
+    }));
+  });
+}
+
+function GossipKeys() {
+  const renderRow = ({ id, use }) => html`<code class="name">${id}</code><span class="cut quiet">${use}</span>`;
+  const renderList = (items) => html`
+    <${List} items=${items} label="Gossip keys" kind="plain" renderRow=${renderRow}>
+      <${Empty} text="Gossip is not encrypted. Create a key for the setting “encrypt”:" command="discovery keygen" />
+    <//>`;
+  // Listing the keys queries all members, so it is not repeated.
+  return html`<${Loaded} query=${useLoad("keyring", readGossipKeys)} isPart>${renderList}<//>`;
+}
+
+export default function Cluster({ segments: [tab] }) {
+  function renderPage(cluster) {
+    const tabs = [
+      { id: "server-status", label: "Servers", total: cluster.servers.length },
+      { id: "members", label: "Members", total: cluster.members.length },
+      { id: "sessions", label: "Sessions" },
+      { id: "gossip-keys", label: "Gossip keys" },
+    ];
+    const current = tabs.some(({ id }) => id === tab) ? tab : "server-status";
+    return html`
+      <${ClusterHeadline} ...${cluster} />
+      <${Columns} sideTitle="What changed" side=${html`<${Changes} filter="kind=node&kind=check" />`}>
+        <${Tabs} tabs=${tabs} current=${current} href=${(id) => link("overview", id)} />
+        ${current === "server-status" && html`<${Servers} cluster=${cluster} />`}
+        ${current === "members" && html`<${Members} members=${cluster.members} />`}
+        ${current === "sessions" && html`<${Sessions} target="session/list" />`}
+        ${current === "gossip-keys" && html`<${GossipKeys} />`}
+      <//>`;
+  }
+  return html`<${Loaded} query=${usePoll("cluster", readCluster)}>${renderPage}<//>`;
+}

@@ -1,0 +1,49 @@
+/** @file Instance: its checks, addresses and metadata. */
+import { InstanceActions } from "../actions/instances.js";
+import { Checks } from "../components/checks.js";
+import { Columns, Facts, Headline, Loaded, Tabs } from "../components/page.js";
+import { hostAndPort } from "../core/format.js";
+import { statePredicate } from "../core/health.js";
+import { html } from "../core/html.js";
+import { selectServed, useInstances } from "../core/instances.js";
+import { link } from "../core/router.js";
+
+function listFacts({ node, address, service, tags }) {
+  const tagged = Object.entries(service.TaggedAddresses ?? {});
+  return [
+    ["Node", html`<a class="link" href=${link("nodes", node)}>${node}</a>`],
+    ["Address", address],
+    ...tagged.map(([name, { Address, Port }]) => [`Address ${name}`, hostAndPort(Address, Port)]),
+    ["Kind", service.Kind],
+    ["Tags", tags.join(", ")],
+    ...Object.entries(service.Meta ?? {}),
+  ];
+}
+
+export default function Instance({ segments: [name, ...rest] }) {
+  const [node, id] = rest[0] === "instances" && rest.length > 2 ? rest.slice(1) : rest;
+  const heading = {
+    title: id,
+    bold: id,
+    parents: [
+      ["Services", link("services")],
+      [name, link("services", name)],
+    ],
+  };
+
+  function renderPage(instances) {
+    const instance = instances.find((candidate) => candidate.node === node && candidate.id === id);
+    if (!instance) return html`<${Headline} ...${heading} text=" is not registered on ${node}." />`;
+    const tabs = [{ id: "checks", label: "Checks", total: instance.checks.length }];
+    return html`
+      <${Headline} ...${heading} text=" on ${node} ${statePredicate(instance.state, 1)}."
+        actions=${html`<${InstanceActions} instances=${[instance]} />`}>
+        Clients are ${selectServed(instances).includes(instance) ? "sent" : "not sent"} to ${instance.address}.
+      <//>
+      <${Columns} sideTitle="Addresses and metadata" side=${html`<${Facts} facts=${listFacts(instance)} />`}>
+        <${Tabs} tabs=${tabs} current="checks" href=${() => location.pathname} />
+        <${Checks} checks=${instance.checks} />
+      <//>`;
+  }
+  return html`<${Loaded} query=${useInstances(name)}>${renderPage}<//>`;
+}

@@ -1,0 +1,114 @@
+/** @file Keys: search and folders on the left, the value on the right. Opening an address never writes. */
+import { shell } from "../actions/confirm.js";
+import { exportKeys, listKeyActions } from "../actions/keys.js";
+import { Actions, Button } from "../components/actions.js";
+import { Changes } from "../components/changes.js";
+import { copy } from "../components/dialog.js";
+import { Empty, Loaded, useTitle } from "../components/page.js";
+import { path, read } from "../core/api.js";
+import { count, number } from "../core/format.js";
+import { html, useMemo, useState } from "../core/html.js";
+import { useKeys } from "../core/keyboard.js";
+import { useLoad } from "../core/live.js";
+import { rule } from "../core/permissions.js";
+import { keyLink, link, navigate } from "../core/router.js";
+import { Editor } from "../keys/editor.js";
+import { KeyHeader, Lines } from "../keys/lines.js";
+import { isFolder, parentFolder, useEntry, useFolder } from "../keys/requests.js";
+import { Tree } from "../keys/tree.js";
+import { describeValue } from "../keys/values.js";
+
+/** Return the key or folder of an address. Only the last segment is a verb. */
+function parseAddress(segments, params) {
+  if (params.has("key")) return { key: params.get("key") };
+  const last = segments.at(-1);
+  if (last === "edit" && segments.length > 1) return { key: segments.slice(0, -1).join("/") };
+  const folders = last === "create" || last === "" ? segments.slice(0, -1) : segments;
+  return { key: folders.map((name) => `${name}/`).join(""), isCreating: last === "create" };
+}
+
+function LockHolder({ id }) {
+  const session = useLoad(id, (signal) => read(path`session/info/${id}`, signal)).data?.[0];
+  if (!session) return html`<span>${id ? `Locked by session ${id}` : "No lock"}</span>`;
+  return html`
+    <a class="link" href=${link("nodes", session.Node, "lock-sessions")}>Locked by ${session.Name || id} on ${session.Node}</a>`;
+}
+
+function Value({ entry, onEdit }) {
+  const { size, format, text, lines } = useMemo(() => describeValue(entry.Value), [entry.Value]);
+  const edit = format === "binary" ? [] : [{ label: "Edit", shortcut: "e", kind: "main", run: onEdit }];
+  return html`
+    <${KeyHeader} name=${entry.Key}>
+      <${Button} label=${format === "binary" ? "Copy Base64" : "Copy"} shortcut="y" run=${() => copy(text ?? entry.Value)} />
+      <${Button} label="Export" run=${() => exportKeys(entry.Key)} />
+      <${Actions} actions=${[...listKeyActions(entry.Key), ...edit]} needs=${[rule("key", entry.Key)]} />
+    <//>
+    <div class="details">
+      <span>Changed at index ${number(entry.ModifyIndex)}</span>
+      <span>${count(size, "byte")}, ${format}</span>
+      ${entry.Flags !== "0" && html`<span>Flags ${entry.Flags}</span>`}
+      <${LockHolder} id=${entry.Session} />
+    </div>
+    <${Lines} lines=${lines} />`;
+}
+
+function MissingKey({ name, onEdit }) {
+  const create = { label: "Create", shortcut: "e", kind: "main", run: onEdit };
+  return html`
+    <${KeyHeader} name=${name}><${Actions} actions=${[create]} needs=${[rule("key", name)]} /><//>
+    <p class="details">This key does not exist.</p>`;
+}
+
+function Key({ name }) {
+  const query = useEntry(name);
+  const [isEditing, setEditing] = useState(false);
+  const entry = query.data?.[0];
+  if (isEditing) return html`<${Editor} entry=${entry ?? { Key: name }} onClose=${() => setEditing(false)} />`;
+  return html`
+    <${Loaded} query=${query}>
+      ${() => html`<${entry ? Value : MissingKey} name=${name} entry=${entry} onEdit=${() => setEditing(true)} />`}
+    <//>`;
+}
+
+function Folder({ name, listing }) {
+  const children = (listing.data ?? []).filter((key) => key !== name);
+  const folders = children.filter(isFolder).length;
+  const create = {
+    label: "New key",
+    shortcut: "n",
+    kind: "main",
+    run: () => navigate(link("kv", ...`${name}create`.split("/"))),
+  };
+  const command = shell`curl -X PUT -d hello ${`${location.origin}/v1/kv/${encodeURI(name)}greeting`}`;
+  const content = children.length
+    ? html`
+      <p class="details">This folder contains ${count(children.length - folders, "key")} and ${count(folders, "folder")}.</p>
+      <h2 class="recent">What changed</h2>
+      <div class="recent scroll" tabindex="0"><${Changes} filter=${path`kind=key&prefix=${name}`} /></div>`
+    : html`<${Empty} text="No keys yet. Write one:" command=${command} needs="key:read" />`;
+  return html`
+    <${KeyHeader} name=${name}>
+      <${Button} label="Export" run=${() => exportKeys(name)} />
+      ${name && listing.data && html`<${Actions} actions=${listKeyActions(name)} needs=${[rule("key", name)]} />`}
+      <${Actions} actions=${[create]} needs=${[]} />
+    <//>
+    ${listing.data !== undefined && content}`;
+}
+
+export default function Keys({ segments, params }) {
+  const { key, isCreating } = parseAddress(segments, params);
+  const folder = isFolder(key) ? key : parentFolder(key);
+  const listing = useFolder(folder);
+  useTitle(key || "Keys");
+  useKeys({ Escape: key && (() => navigate(keyLink(parentFolder(key)))) });
+
+  function renderContent() {
+    if (isCreating) return html`<${Editor} entry=${{ Key: folder }} onClose=${(name) => navigate(keyLink(name ?? folder))} />`;
+    return isFolder(key) ? html`<${Folder} name=${key} listing=${listing} />` : html`<${Key} name=${key} />`;
+  }
+  return html`
+    <div class="keys ${isCreating || !isFolder(key) ? "has-value" : ""}">
+      <${Tree} folder=${folder} current=${key} listing=${listing} params=${params} />
+      <section class="value" key=${key}>${renderContent()}</section>
+    </div>`;
+}

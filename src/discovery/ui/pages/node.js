@@ -1,0 +1,78 @@
+/** @file Node: its checks, instances, sessions, addresses and metadata. */
+import { InstanceActions, runChecks } from "../actions/instances.js";
+import { NodeActions } from "../actions/nodes.js";
+import { SelectionBar } from "../components/actions.js";
+import { Changes } from "../components/changes.js";
+import { Checks } from "../components/checks.js";
+import { InstanceList } from "../components/instance-list.js";
+import { useSelection } from "../components/list.js";
+import { Columns, Facts, Headline, Loaded, Tabs } from "../components/page.js";
+import { Sessions } from "../components/sessions.js";
+import { path } from "../core/api.js";
+import { atTime, count, number } from "../core/format.js";
+import { AGENT_CHECK, statePredicate } from "../core/health.js";
+import { html, useMemo } from "../core/html.js";
+import { evaluateChecks, toInstances } from "../core/instances.js";
+import { useWatch } from "../core/live.js";
+import { link } from "../core/router.js";
+
+const listFacts = (node) => [
+  ["Address", node.Address],
+  ...Object.entries(node.TaggedAddresses ?? {}).filter(([, address]) => address !== node.Address),
+  ["ID", node.ID && html`<code>${node.ID}</code>`],
+  ...Object.entries(node.Meta ?? {}),
+];
+
+function listInstances({ Node, Services }, checks) {
+  const byService = Map.groupBy(checks, (check) => check.ServiceID);
+  const checksOf = (service) => ["", service.ID].flatMap((id) => byService.get(id) ?? []);
+  return toInstances(Object.values(Services ?? {}).map((Service) => ({ Node, Service, Checks: checksOf(Service) })));
+}
+
+function NodeHeadline({ name, checks, instances }) {
+  const { state, problem } = evaluateChecks(checks.filter((check) => !check.ServiceID));
+  const agentCheck = checks.find((check) => check.CheckID === AGENT_CHECK);
+  const hasFailed = agentCheck?.Status === "critical";
+  const condition = problem ? statePredicate(state, 1) : agentCheck ? "answers" : "is registered without an agent";
+  const critical = instances.filter((instance) => instance.state === "critical").length;
+  const nodes = [{ key: name, problem: hasFailed ? agentCheck : problem }];
+  const more = [{ label: "Run checks now", shortcut: "r", run: () => runChecks(checks) }];
+  return html`
+    <${Headline} title=${name} bold=${name} parents=${[["Nodes", link("nodes")]]}
+      text=" ${hasFailed ? `stopped answering${atTime(agentCheck.StatusChangedAt)}` : condition}."
+      actions=${agentCheck && html`<${NodeActions} nodes=${nodes} more=${more} />`}>
+      It has ${count(instances.length, "instance")}${critical > 0 && `, ${number(critical)} critical`}.
+    <//>`;
+}
+
+function NodeView({ name, tab, catalog, checks }) {
+  const instances = useMemo(() => listInstances(catalog, checks), [catalog, checks]);
+  const selection = useSelection(instances);
+  const tabs = [
+    { id: "health-checks", label: "Checks", total: checks.length },
+    { id: "service-instances", label: "Instances", total: instances.length },
+    { id: "lock-sessions", label: "Sessions and locks" },
+    { id: "history", label: "History" },
+  ];
+  const current = tabs.some(({ id }) => id === tab) ? tab : "health-checks";
+  return html`
+    <${NodeHeadline} name=${name} checks=${checks} instances=${instances} />
+    <${Columns} sideTitle="Addresses and metadata" side=${html`<${Facts} facts=${listFacts(catalog.Node)} />`}>
+      <${Tabs} tabs=${tabs} current=${current} href=${(id) => link("nodes", name, id)} />
+      ${current === "health-checks" && html`<${Checks} checks=${checks} />`}
+      ${current === "service-instances" && html`<${InstanceList} instances=${instances} selection=${selection} isOnNode />`}
+      ${current === "lock-sessions" && html`<${Sessions} target=${path`session/node/${name}`} />`}
+      ${current === "history" && html`<div class="scroll" tabindex="0"><${Changes} filter=${path`node=${name}`} /></div>`}
+    <//>
+    <${SelectionBar} selection=${selection}><${InstanceActions} instances=${selection.items} /><//>`;
+}
+
+export default function NodePage({ segments: [name, tab] }) {
+  const checks = useWatch(path`health/node/${name}?status-times`);
+  const catalog = useWatch(path`catalog/node/${name}`, { isSecondary: true });
+  const renderPage = () =>
+    catalog.data
+      ? html`<${NodeView} name=${name} tab=${tab} catalog=${catalog.data} checks=${checks.data} />`
+      : html`<${Headline} title=${name} bold=${name} text=" is not in the catalog." parents=${[["Nodes", link("nodes")]]} />`;
+  return html`<${Loaded} query=${catalog.data === undefined ? catalog : checks}>${renderPage}<//>`;
+}

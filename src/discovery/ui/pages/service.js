@@ -1,0 +1,149 @@
+/** @file Service: its instances, and what clients receive. */
+import { InstanceActions } from "../actions/instances.js";
+import { SelectionBar } from "../components/actions.js";
+import { Changes } from "../components/changes.js";
+import { InstanceList } from "../components/instance-list.js";
+import { ServiceIntentions } from "../components/intention-list.js";
+import { List, useSelection } from "../components/list.js";
+import { Columns, Empty, Facts, FilterInput, Headline, Loaded, Tabs } from "../components/page.js";
+import { path } from "../core/api.js";
+import { filterRows } from "../core/filter.js";
+import { count, listNames, number, unique } from "../core/format.js";
+import { PROBLEMS, shortReason, statePredicate } from "../core/health.js";
+import { html, useMemo } from "../core/html.js";
+import { isHealthy, selectServed, useInstances } from "../core/instances.js";
+import { link, route, withParams } from "../core/router.js";
+import { agent } from "../core/settings.js";
+
+const MAX_VALUES = 4;
+
+function describeState(instances, affected) {
+  const total = instances.length;
+  if (!total) return " has no instances.";
+  if (total === 1) return `: the only instance ${statePredicate(instances[0].state, 1)}.`;
+  if (!affected.length) return `: all ${number(total)} instances are passing.`;
+  return `: ${number(affected.length)} of ${number(total)} instances ${statePredicate(affected[0].state, affected.length)}.`;
+}
+
+function describeClients(instances, affected) {
+  const served = selectServed(instances);
+  if (!served.length) return "Clients get no address.";
+  const share = `Clients are sent to ${number(served.length)} of ${number(instances.length)}`;
+  if (!served.every(isHealthy)) return `${share}, because the service is below its panic threshold.`;
+  const areOthers = affected.length && !isHealthy(affected[0]) && served.length + affected.length === instances.length;
+  return areOthers ? `Clients are sent to the other ${number(served.length)}.` : `${share}.`;
+}
+
+function DashboardLink({ name }) {
+  const href = agent.serviceDashboard
+    .replace(/{{\s*Service\.Name\s*}}/g, encodeURIComponent(name))
+    .replace(/{{\s*Service\.(Namespace|Partition)\s*}}/g, "default")
+    .replace(/{{\s*Datacenter\s*}}/g, encodeURIComponent(route.value.datacenter));
+  return href && html`<a href=${href} target="_blank" rel="noreferrer">Open dashboard</a>`;
+}
+
+function ServiceHeadline({ name, instances }) {
+  const worst = PROBLEMS.find((state) => instances.some((instance) => instance.state === state));
+  const affected = instances.filter((instance) => instance.state === worst);
+  const reasons = unique(affected.map((instance) => shortReason(instance.problem)));
+  return html`
+    <${Headline} title=${name} bold=${name} text=${describeState(instances, affected)}
+      parents=${[["Services", link("services")]]}>
+      ${reasons.length === 1 && `The reason is “${reasons[0]}”. `}
+      ${describeClients(instances, affected)} <${DashboardLink} name=${name} />
+    <//>`;
+}
+
+/** Return each value of `field` ("tags" or "meta") with the instances that have it, the most frequent first. */
+function listLabels(instances, field) {
+  const served = new Set(selectServed(instances));
+  const pairs = instances.flatMap((instance) => unique(instance[field]).map((text) => ({ text, instance })));
+  const labels = [...Map.groupBy(pairs, (pair) => pair.text)].map(([text, group]) => ({
+    key: `${field === "tags" ? "tag" : "meta"}:${text}`,
+    text,
+    ids: group.map(({ instance }) => instance.id),
+    inUse: group.filter(({ instance }) => served.has(instance)).length,
+  }));
+  return labels.sort((a, b) => b.ids.length - a.ids.length);
+}
+
+const describeUse = ({ ids, inUse }) =>
+  `on ${ids.length === 1 ? ids[0] : count(ids.length, "instance")}, ${number(inUse)} in use`;
+
+/** Return the labels that all instances share, and then the most frequent ones that differ. */
+function renderLabels(instances, field) {
+  const labels = listLabels(instances, field);
+  if (!labels.length) return null;
+  const shared = labels.filter((label) => label.ids.length === instances.length).map((label) => label.text);
+  const differing = labels.slice(shared.length);
+  const renderLabel = (text, remark) => html`<div class="label">${text}<div class="quiet">${remark}</div></div>`;
+  return html`
+    ${shared.length > 0 && renderLabel(listNames(shared, MAX_VALUES), "on all instances")}
+    ${differing.slice(0, MAX_VALUES).map((label) => renderLabel(label.text, describeUse(label)))}
+    ${differing.length > MAX_VALUES && `and ${number(differing.length - MAX_VALUES)} more`}`;
+}
+
+function ClientFacts({ name, instances }) {
+  const served = selectServed(instances);
+  const remote = route.value.datacenter === agent.datacenter ? "" : route.value.datacenter;
+  const addresses = count(unique(served.map((instance) => instance.host)).length, "address", "addresses");
+  const ports = listNames(unique(served.map(({ service }) => service.Port).filter(Boolean)));
+  const weights = instances.map(
+    ({ service: { Weights } }) => `${Weights?.Passing ?? 1} passing, ${Weights?.Warning ?? 1} warning`,
+  );
+  const facts = [
+    [
+      "DNS",
+      html`<code>${name}.service.${remote && `${remote}.`}${agent.domain}</code>`,
+      `gives ${addresses}${ports && `, port ${ports}`}`,
+    ],
+    ["HTTP", html`<code>${path`/v1/health/service/${name}?passing`}${remote && `&dc=${remote}`}</code>`],
+    ["Tags", renderLabels(instances, "tags")],
+    ["Metadata", renderLabels(instances, "meta")],
+    ["Weight", listNames(unique(weights))],
+  ];
+  return html`<${Facts} facts=${facts} />`;
+}
+
+function LabelList({ name, instances }) {
+  const labels = [...listLabels(instances, "tags"), ...listLabels(instances, "meta")];
+  const renderRow = (label) => html`
+    <a class="name cut" href=${withParams({ filter: label.key }, link("services", name))}>${label.text}</a>
+    <span class="quiet">${label.key.startsWith("tag:") ? "Tag" : "Metadata"}</span>
+    <span class="cut quiet">${describeUse(label)}</span>`;
+  return html`
+    <${List} items=${labels} label="Tags and metadata" kind="plain" renderRow=${renderRow}>
+      <${Empty} text="No instance has tags or metadata." />
+    <//>`;
+}
+
+function ServiceView({ name, tab, instances, filter }) {
+  const matches = useMemo(() => filterRows(instances, filter), [instances, filter]);
+  const selection = useSelection(matches);
+  const tabs = [
+    { id: "instances", label: "Instances", total: instances.length },
+    { id: "tags", label: "Tags and metadata" },
+    { id: "intentions", label: "Intentions" },
+    { id: "history", label: "History" },
+  ];
+  const current = tabs.some(({ id }) => id === tab) ? tab : "instances";
+  return html`
+    <${ServiceHeadline} name=${name} instances=${instances} />
+    <${Columns} sideTitle="What clients get" side=${html`<${ClientFacts} name=${name} instances=${instances} />`}>
+      <${Tabs} tabs=${tabs} current=${current} href=${(id) => link("services", name, id)}>
+        ${current === "instances" && html`<${FilterInput} label="Filter by node, tag or metadata" />`}
+      <//>
+      ${current === "instances" && html`<${InstanceList} instances=${matches} selection=${selection} view=${filter} />`}
+      ${current === "tags" && html`<${LabelList} name=${name} instances=${instances} />`}
+      ${current === "intentions" && html`<${ServiceIntentions} name=${name} />`}
+      ${current === "history" && html`<div class="scroll" tabindex="0"><${Changes} filter=${path`service=${name}`} /></div>`}
+    <//>
+    <${SelectionBar} selection=${selection}><${InstanceActions} instances=${selection.items} /><//>`;
+}
+
+export default function Service({ segments: [name, tab], params }) {
+  return html`
+    <${Loaded} query=${useInstances(name)}>
+      ${(instances) => html`<${ServiceView} name=${name} tab=${tab} instances=${instances} filter=${params.get("filter")} />`}
+    <//>`;
+}

@@ -1,0 +1,86 @@
+"""Serving of the web interface by real agents."""
+
+import contextlib
+import gzip
+import http.client
+import re
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.cluster.agents import HTTP_PORT, Agent
+
+
+@contextlib.contextmanager
+def run_server(folder: Path, *flags: str) -> Iterator[Agent]:
+    agent = Agent(folder, "s1", "-server", "-bootstrap", *flags).start()
+    try:
+        yield agent.ready()
+    finally:
+        agent.kill()
+
+
+@pytest.fixture(scope="module")
+def agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
+    settings = """
+        ui_config { enabled = true  content_path = "tools/ui" }
+        http_config { response_headers { referrer-policy = "same-origin" } }
+        acl { enabled = true  default_policy = "deny" }
+    """
+    with run_server(tmp_path_factory.mktemp("ui"), f"-hcl={settings}") as server:
+        yield server
+
+
+def get(agent: Agent, path: str, encoding: str = "identity") -> tuple[int, http.client.HTTPMessage, bytes]:
+    """Send a request without following a redirect."""
+    with contextlib.closing(http.client.HTTPConnection(agent.address, HTTP_PORT)) as connection:
+        connection.request("GET", path, headers={"Accept-Encoding": encoding})
+        response = connection.getresponse()
+        return response.status, response.headers, response.read()
+
+
+@pytest.mark.parametrize("path", ["/", "/tools/ui"])
+def test_root_redirects_to_content_path(agent: Agent, path: str) -> None:
+    status, headers, _ = get(agent, path)
+    assert (status, headers["Location"]) == (301, "/tools/ui/")
+
+
+@pytest.mark.parametrize("name", ["", "index.html", "dc1/kv/app.js/edit"])
+def test_unknown_names_return_page_with_strict_policy(agent: Agent, name: str) -> None:
+    status, headers, body = get(agent, f"/tools/ui/{name}")
+    assert (status, headers["Cache-Control"], headers["X-Content-Type-Options"]) == (200, "no-cache", "nosniff")
+    assert headers["Content-Security-Policy"].startswith("default-src 'none'; script-src 'self';")
+    assert b"<title>discovery</title>" in body
+
+
+def test_configured_header_replaces_that_of_interface(agent: Agent) -> None:
+    assert get(agent, "/tools/ui/")[1].get_all("Referrer-Policy") == ["same-origin"]
+
+
+def test_files_of_page_are_compressed_and_immutable(agent: Agent) -> None:
+    paths = re.findall(r'href="([^"]+)"', get(agent, "/tools/ui/")[2].decode())
+    assert any(path.endswith("/vendor/preact.js") for path in paths)
+    for path in paths:
+        _, headers, body = get(agent, path, "gzip")
+        assert headers["Cache-Control"] == "max-age=31536000, immutable"
+        assert gzip.decompress(body) == get(agent, path)[2]
+
+
+def test_interface_is_off_by_default(tmp_path: Path) -> None:
+    with run_server(tmp_path) as server:
+        assert get(server, "/ui/")[0] == 404
+
+
+def test_ui_dir_serves_only_files_inside_it(tmp_path: Path) -> None:
+    folder = tmp_path / "files"
+    folder.mkdir()
+    (folder / "index.html").write_text("page")
+    (folder / "app.js").write_text("code")
+    (tmp_path / "secret").write_text("secret")
+    (folder / "link").symlink_to(tmp_path / "secret")
+    with run_server(tmp_path, f"-ui-dir={folder}", "-ui-content-path=/") as server:
+        assert server.http("GET", "/app.js") == b"code"
+        for path in ("/", "/dc1/nodes", "/link", "/../secret", "/%2e%2e%2fsecret", f"/{tmp_path}/secret"):
+            assert server.http("GET", path) == b"page"
+        assert get(server, "/v1/nothing")[0] == 404
