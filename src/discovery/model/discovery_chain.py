@@ -50,8 +50,11 @@ class ChainRoute(Record, frozen=True, kw_only=True):
 
 
 class ChainSplit(Record, frozen=True, kw_only=True):
+    """Share of the requests. `definition` has `RequestHeaders` and `ResponseHeaders`, if the split changes any."""
+
     weight: int | float
     next_node: str
+    definition: dict[str, Any] | None = None
 
 
 class ChainNode(Record, frozen=True, kw_only=True):

@@ -244,7 +244,8 @@ class _Compiler:
         self._needs_http = True
         splits = self._splits[node] = []
         for split in entry.get("Splits") or ():
-            splits.append(ChainSplit(weight=split.get("Weight", 0), next_node=self._add_split_target(service, split)))
+            target = self._add_split_target(service, split)
+            splits.append(ChainSplit(weight=split.get("Weight", 0), next_node=target, definition=_merge_header_changes(split)))
         return node
 
     def _add_split_target(self, service: str, split: ConfigEntry) -> str:
@@ -393,7 +394,10 @@ class _Compiler:
     def _leaves(self, node: str, share: float) -> Iterator[ChainSplit]:
         for split in self._splits[node]:
             if split.next_node in self._splits:
-                yield from self._leaves(split.next_node, share * split.weight / 100)
+                for leaf in self._leaves(split.next_node, share * split.weight / 100):
+                    if split.definition:
+                        leaf = replace(leaf, definition=_merge_header_changes(split.definition, leaf.definition or {}))
+                    yield leaf
             elif share == 100:
                 yield split
             else:
@@ -424,6 +428,17 @@ class _Compiler:
         used = {resolver.target for resolver in resolvers}
         used |= {target for resolver in resolvers if resolver.failover is not None for target in resolver.failover.targets}
         return {target: self._targets[target] for target in sorted(used)}
+
+
+def _merge_header_changes(*splits: ConfigEntry) -> dict[str, Any] | None:
+    """Return the header changes of nested splits, or None. Later splits take precedence."""
+    merged: dict[str, Any] = {}
+    for field in ("RequestHeaders", "ResponseHeaders"):
+        for split in splits:
+            for operation, headers in (split.get(field) or {}).items():
+                before = merged.setdefault(field, {}).get(operation, {})
+                merged[field][operation] = sorted({*before, *headers}) if operation == "Remove" else before | headers
+    return merged or None
 
 
 def _validate_external_service(service: str, entry: ConfigEntry) -> None:
