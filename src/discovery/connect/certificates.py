@@ -48,12 +48,14 @@ PrivateKey = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey
 
 
 class SigningRequest(msgspec.Struct, frozen=True):
-    """Checked request to sign a certificate. The names besides the URI are those of an agent."""
+    """Checked request to sign a certificate. `dns_names` and `ip_addresses` are signed only for an agent."""
 
     identity: ServiceIdentity | AgentIdentity
     public_key: CertificatePublicKeyTypes
     dns_names: tuple[str, ...] = ()
     ip_addresses: tuple[str, ...] = ()
+    gateway_names: tuple[str, ...] = ()
+    """DNS names that the server has approved for a service."""
 
 
 # --- Keys -------------------------------------------------------------------------------------------------------------
@@ -277,7 +279,7 @@ def sign(request: SigningRequest, root: CaRoot, private_key: str, serial: int, n
     identity = request.identity
     if isinstance(identity, ServiceIdentity):
         uri = service_uri(identity.trust_domain, identity.datacenter, identity.service)
-        names = _create_alternative_names(uri)
+        names = _create_alternative_names(uri, request.gateway_names)
     else:
         uri = agent_uri(identity.trust_domain, identity.datacenter, identity.node)
         names = _create_alternative_names(uri, request.dns_names, request.ip_addresses)

@@ -9,7 +9,7 @@ import logging
 import random
 import time
 from collections.abc import Callable
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -30,6 +30,13 @@ UNUSED_SECONDS: Final = 3 * 86400.0
 """Time without requests after which a certificate is no longer renewed: three days, as in Consul."""
 _MAX_SLEEP_SECONDS: Final = 600.0
 """Time after which the clock is read again. It may have been set, or the machine suspended."""
+
+
+class _Subject(NamedTuple):
+    """Names in a certificate. Only ingress gateways have `dns_names`."""
+
+    service: str
+    dns_names: tuple[str, ...]
 
 
 class _Entry:
@@ -56,19 +63,22 @@ class LeafCertificates:
         self._datacenter = datacenter
         self._rng = rng
         self._clock = clock
-        self._entries: dict[str, _Entry] = {}
-        self._pending: dict[str, asyncio.Task[_Entry]] = {}
+        self._entries: dict[_Subject, _Entry] = {}
+        self._pending: dict[_Subject, asyncio.Task[_Entry]] = {}
         """First certificates that are being created. Concurrent requests for the same name share one."""
 
-    async def get(self, service: str, token: str, *, min_index: int = 0, wait_seconds: float = 0.0) -> CachedReply:
+    async def get(
+        self, service: str, token: str, *, min_index: int = 0, wait_seconds: float = 0.0, dns_names: tuple[str, ...] = ()
+    ) -> CachedReply:
         """Return the certificate of a service. With `min_index`, wait for a newer one. Raises `DiscoveryError`."""
-        entry = self._entries.get(service)
+        subject = _Subject(service, dns_names)
+        entry = self._entries.get(subject)
         if entry is not None and entry.certificate.valid_before <= self._clock() * 1e9:
             # The entry stays until it is replaced, so that the metrics show it.
             entry = None
         is_new = entry is None
         if entry is None:
-            entry = await self._create(service, token)
+            entry = await self._create(subject, token)
         entry.used_at, entry.token = time.monotonic(), token
         if 0 < min_index >= entry.certificate.modify_index:
             await _wait_for_change(entry, wait_seconds)
@@ -87,44 +97,44 @@ class LeafCertificates:
         """Remove all certificates and stop renewing them."""
         for task in self._pending.values():
             task.cancel()
-        for service, entry in list(self._entries.items()):
-            self._remove(service, entry)
+        for subject, entry in list(self._entries.items()):
+            self._remove(subject, entry)
 
-    def _remove(self, service: str, entry: _Entry) -> None:
-        if self._entries.get(service) is entry:
-            del self._entries[service]
+    def _remove(self, subject: _Subject, entry: _Entry) -> None:
+        if self._entries.get(subject) is entry:
+            del self._entries[subject]
         if entry.renewal is not None:
             entry.renewal.cancel()
         entry.changed.set()
 
-    async def _create(self, service: str, token: str) -> _Entry:
-        task = self._pending.get(service)
+    async def _create(self, subject: _Subject, token: str) -> _Entry:
+        task = self._pending.get(subject)
         if task is None:
-            task = self._pending[service] = asyncio.create_task(self._create_entry(service, token))
-            task.add_done_callback(lambda done: self._finish(service, done))
+            task = self._pending[subject] = asyncio.create_task(self._create_entry(subject, token))
+            task.add_done_callback(lambda done: self._finish(subject, done))
         return await asyncio.shield(task)
 
-    def _finish(self, service: str, task: asyncio.Task[_Entry]) -> None:
-        self._pending.pop(service, None)
+    def _finish(self, subject: _Subject, task: asyncio.Task[_Entry]) -> None:
+        self._pending.pop(subject, None)
         if not task.cancelled():
             # Without this, asyncio reports the error as unhandled if all clients have disconnected.
             task.exception()
 
-    async def _create_entry(self, service: str, token: str) -> _Entry:
-        certificate, root_id = await self._issue(service, token)
+    async def _create_entry(self, subject: _Subject, token: str) -> _Entry:
+        certificate, root_id = await self._issue(subject, token)
         entry = _Entry(certificate, root_id, choose_renewal_time(certificate, self._rng) / 1e9)
         entry.token = token
-        if expired := self._entries.get(service):
-            self._remove(service, expired)
-        self._entries[service] = entry
-        entry.renewal = asyncio.create_task(self._renew(service, entry))
+        if expired := self._entries.get(subject):
+            self._remove(subject, expired)
+        self._entries[subject] = entry
+        entry.renewal = asyncio.create_task(self._renew(subject, entry))
         return entry
 
-    async def _issue(self, service: str, token: str) -> tuple[IssuedCertificate, str]:
+    async def _issue(self, subject: _Subject, token: str) -> tuple[IssuedCertificate, str]:
         """Return a new certificate with its key, and the id of the root that was active before."""
         roots = await self._read_roots()
-        uri = service_uri(roots.trust_domain, self._datacenter, service)
-        csr, private_key = await asyncio.to_thread(_create_signing_request, uri)
+        uri = service_uri(roots.trust_domain, self._datacenter, subject.service)
+        csr, private_key = await asyncio.to_thread(_create_signing_request, uri, subject.dns_names)
         request = CaSignRequest(datacenter=self._datacenter, token=token, csr=csr)
         certificate = await self._delegate.call(methods.CONNECT_CA_SIGN, request)
         return msgspec.structs.replace(certificate, private_key_pem=private_key), roots.active_root_id
@@ -138,18 +148,18 @@ class LeafCertificates:
 
     # --- Renewal ------------------------------------------------------------------------------------------------------
 
-    async def _renew(self, service: str, entry: _Entry) -> None:
+    async def _renew(self, subject: _Subject, entry: _Entry) -> None:
         """Renew a certificate whenever it is due, until it is no longer used."""
         while time.monotonic() - entry.used_at < UNUSED_SECONDS:
             try:
                 await self._wait_until_due(entry)
-                certificate, entry.root_id = await self._issue(service, entry.token)
+                certificate, entry.root_id = await self._issue(subject, entry.token)
             except Exception as error:
                 # If any error ended this task, the certificate would expire without a message.
                 delay = self._rng.uniform(0, ROTATION_SECONDS)
                 _log.warning(
                     "certificate not renewed, will retry",
-                    extra=fields(service=service, error=error, retry_seconds=round(delay, 1)),
+                    extra=fields(service=subject.service, error=error, retry_seconds=round(delay, 1)),
                     exc_info=not isinstance(error, DiscoveryError),
                 )
                 await asyncio.sleep(delay)
@@ -161,7 +171,7 @@ class LeafCertificates:
             if entry.renew_at <= self._clock():
                 # With a wrong clock, or just before the authority expires, each new certificate is due at once.
                 await asyncio.sleep(ROTATION_SECONDS)
-        self._remove(service, entry)
+        self._remove(subject, entry)
 
     async def _wait_until_due(self, entry: _Entry) -> None:
         """Wait until the time of the renewal, or until a random moment after a change of the root."""
@@ -176,10 +186,10 @@ class LeafCertificates:
             entry.renew_at = self._clock()
 
 
-def _create_signing_request(uri: str) -> tuple[str, str]:
+def _create_signing_request(uri: str, dns_names: tuple[str, ...]) -> tuple[str, str]:
     from discovery.connect import certificates
 
-    return certificates.create_signing_request(uri)
+    return certificates.create_signing_request(uri, dns_names)
 
 
 async def _wait_for_change(entry: _Entry, wait_seconds: float) -> None:

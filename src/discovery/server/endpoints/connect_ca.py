@@ -129,6 +129,8 @@ class ConnectCaEndpoints:
             # An agent does not know the trust domain before its first certificate, and learns of a change a moment later.
             subject = replace(subject, trust_domain=domain)
             parsed = replace(parsed, identity=subject)
+        if isinstance(subject, ServiceIdentity) and parsed.dns_names:
+            parsed = replace(parsed, gateway_names=self._select_gateway_names(subject.service, parsed.dns_names))
         if subject.trust_domain.lower() != domain:
             raise RequestFailed(f"SPIFFE ID in CSR from a different trust domain: {subject.trust_domain}, we are {domain}")
         await self._require_write(request.token, subject)
@@ -143,6 +145,16 @@ class ConnectCaEndpoints:
             raise NotPrimary(self._authority.primary.name)
         await self._read_authority()
         return await self._authority.sign_intermediate(request.csr)
+
+    def _select_gateway_names(self, service: str, names: Iterable[str]) -> tuple[str, ...]:
+        """Return the requested DNS names that the service has as an ingress gateway."""
+        entry = self._store.config_entry_get("ingress-gateway", service).value
+        if entry is None or entry["Name"] != service:
+            return ()
+        services = [item for listener in entry.get("Listeners") or () for item in listener.get("Services") or ()]
+        hosts = {host.partition(":")[0] for item in services for host in item.get("Hosts") or () if not _may_name_server(host)}
+        # In a datacenter named `ingress`, the wildcard would match its servers.
+        return tuple(name for name in names if name in hosts or (name.startswith("*.ingress.") and self._datacenter != "ingress"))
 
     async def issue_to_agent(self, request: CaSignRequest, tls: Tls) -> AgentCertificate:
         """Issue the certificate of a client agent that has none yet."""
@@ -167,10 +179,14 @@ class ConnectCaEndpoints:
             identity.require(NODE, Access.WRITE, subject.node)
 
 
+def _may_name_server(name: str) -> bool:
+    return "*" in name or name.lower().startswith("server.")
+
+
 def _check_agent_names(names: Iterable[str]) -> None:
     """Refuse the names of servers: with such a certificate, a client could act as one, and write into the Raft log."""
     for name in names:
-        if "*" in name or name.lower().startswith("server."):
+        if _may_name_server(name):
             raise RequestFailed(f"auto_encrypt.dns_san: {name!r:.100} is reserved for servers, choose a different name")
 
 
