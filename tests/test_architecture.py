@@ -34,6 +34,8 @@ PACKAGES: dict[str, set[str]] = {
         "acl", "config_entries", "connect", "filters", "lazy_imports", "listeners", "model", "profiling", "telemetry", "tasks",
     },
     "backups": {"config", "local", "model", "state", "storage", "telemetry", "wire"},
+    "envoy_config": {"connect", "model"},
+    "xds": {"acl", "envoy_config", "filters", "grpc", "local", "model", "tasks", "telemetry"},
     "profiling": {"model", "tasks"},
     "watches": {"config", "lazy_imports", "local", "model", "telemetry", "tasks"},
     "external_checks": {"acl", "config", "local", "model", "telemetry", "tasks"},
@@ -44,11 +46,11 @@ PACKAGES: dict[str, set[str]] = {
         "acl", "cloud", "config", "connect", "dns", "gossip", "grpc", "http", "listeners", "local", "membership", "model", "raft",
         "server", "state", "storage", "tasks", "telemetry", "transport", "watches", "wire", "lazy_imports", "config_entries",
         "external_checks",
-        "backups", "tls_handshake",
+        "backups", "tls_handshake", "xds",
     },
     "cli": {
         "acl", "config", "connect", "consul_snapshot", "daemon", "gossip", "local", "membership", "model", "server", "state",
-        "tasks", "telemetry", "tls_handshake", "wire",
+        "tasks", "telemetry", "tls_handshake", "wire", "envoy_config",
     },
     "lazy_imports": set(),
     "tasks": set(),
@@ -93,7 +95,7 @@ LAYERS: dict[str, tuple[str, ...]] = {
 }
 """Modules and folders inside a package. Each may import only those to its right."""
 
-PURE = ("model", "raft", "gossip", "state", "wire", "acl", "connect", "config_entries", "consul_snapshot")
+PURE = ("model", "raft", "gossip", "state", "wire", "acl", "connect", "config_entries", "consul_snapshot", "envoy_config")
 IMPURE_MODULES = {
     "aiohttp", "asyncio", "concurrent", "multiprocessing", "os", "pathlib", "select", "selectors", "shutil", "signal", "socket",
     "sqlite3", "ssl", "subprocess", "tempfile", "threading", "time", "uuid", "secrets", "uvloop",

@@ -49,7 +49,17 @@ def is_authority_uri(uri: str) -> bool:
 
 
 def service_uri(domain: str, datacenter: str, service: str) -> str:
-    return f"{_SCHEME}://{domain}/ns/{_NAMESPACE}/dc/{_escape(datacenter)}/svc/{_escape(service)}"
+    return service_uri_prefix(domain) + _escape(datacenter) + service_uri_suffix(service)
+
+
+def service_uri_prefix(domain: str) -> str:
+    """Return the beginning of the URIs of all services."""
+    return f"{_SCHEME}://{domain}/ns/{_NAMESPACE}/dc/"
+
+
+def service_uri_suffix(service: str) -> str:
+    """Return the end of the URIs of a service in all datacenters."""
+    return f"/svc/{_escape(service)}"
 
 
 def agent_uri(domain: str, datacenter: str, node: str) -> str:

@@ -1,0 +1,152 @@
+"""Bootstrap configuration: the connection to the agent, the admin interface, and metrics."""
+
+import json
+import re
+from collections.abc import Iterator, Mapping
+from string import Template
+from typing import Final, NamedTuple
+from urllib.parse import urlsplit
+
+from discovery.model.duration import Duration
+
+from .clusters import build_static_cluster
+from .listeners import build_http_manager, build_listener
+from .matchers import match_methods
+from .routes import build_route_table
+from .values import ALL_ADDRESSES, FROM_AGENT, LOOPBACK, Json, build_address, build_extension, format_duration, omit_unset, pack
+
+_AGENT_CLUSTER: Final = "local_agent"
+_ADMIN_CLUSTER: Final = "self_admin"
+_CLUSTER_NAME: Final = (
+    r"^cluster\.((?:{custom_hash}~)?(?:{service_subset}\.)?{service}\.{namespace}"
+    r"\.{datacenter}\.{routing_type}\.{trust_domain}\.consul\.)"
+)
+_LISTENER_NAME: Final = r"^(?:tcp|http)\.upstream\.({service}\.{namespace}\.{partition}\.{datacenter}\.)"
+
+
+class Bootstrap(NamedTuple):
+    """Inputs of the bootstrap configuration. Addresses and `agent_tls` are in Envoy's format. `config` is `Proxy.Config`."""
+
+    proxy_id: str
+    service: str
+    datacenter: str
+    token: str
+    agent_address: Json
+    agent_tls: Json | None
+    admin_address: Json
+    admin_log: str
+    prometheus_path: str
+    config: Json
+    environment: Mapping[str, str]
+
+
+def parse_address(text: str, default_host: str = LOOPBACK) -> Json:
+    """Convert `[scheme://][host]:port` or `unix://path` to an address. Raises `ValueError`."""
+    if text.startswith("unix://"):
+        return {"pipe": {"path": text.removeprefix("unix://")}}
+    return build_address(*split_address(text, default_host))
+
+
+def split_address(text: str, default_host: str) -> tuple[str, int]:
+    """Return the host and port of `[scheme://][host]:port`. Raises `ValueError`."""
+    try:
+        parts = urlsplit(text if "://" in text else f"//{text}")
+        port = parts.port
+    except ValueError:
+        port = None
+    if port is None:
+        raise ValueError(f"{text!r} is not a valid address, expected host:port")
+    return LOOPBACK if parts.hostname == "localhost" else parts.hostname or default_host, port
+
+
+def build_bootstrap(inputs: Bootstrap) -> Json:
+    """Return the configuration. Raises `ValueError` for an invalid setting."""
+    config = inputs.config
+    if config.get("envoy_bootstrap_json_tpl"):
+        raise ValueError("envoy_bootstrap_json_tpl is not supported, remove it and edit the output of -bootstrap")
+    log = build_extension("access_loggers.file", "access_loggers.file.v3.FileAccessLog", path=inputs.admin_log)
+    interval = config.get("envoy_stats_flush_interval")
+    return omit_unset(
+        admin={"address": inputs.admin_address, "access_log": [log]},
+        node={"id": inputs.proxy_id, "cluster": inputs.service, "metadata": {"namespace": "default", "partition": "default"}},
+        layered_runtime={"layers": [{"name": "base", "static_layer": {"re2.max_program_size.error_level": 1048576}}]},
+        static_resources=_build_static_resources(inputs),
+        dynamic_resources=_build_dynamic_resources(inputs.token),
+        stats_config=next(iter(_parse_objects(config, "envoy_stats_config_json")), None) or _build_stats_config(inputs),
+        stats_sinks=[*_build_stats_sinks(inputs), *_parse_objects(config, "envoy_extra_stats_sinks_json")],
+        stats_flush_interval=format_duration(Duration.parse(str(interval))) if interval else None,
+        tracing=next(iter(_parse_objects(config, "envoy_tracing_json")), None),
+    )
+
+
+def _parse_objects(config: Json, name: str) -> list[Json]:
+    """Parse a setting that contains JSON objects, separated by commas."""
+    try:
+        return list(json.loads(f"[{config.get(name) or ''}]"))
+    except ValueError as error:
+        raise ValueError(f"{name} is not valid JSON: {error}") from None
+
+
+def _build_dynamic_resources(token: str) -> Json:
+    source = {**FROM_AGENT, "initial_fetch_timeout": "0s"}
+    # By default, Envoy waits up to 30 s before it connects to a restarted agent, and uses outdated intentions meanwhile.
+    retries = {"retry_back_off": {"base_interval": "0.5s", "max_interval": "3s"}}
+    service = {
+        "envoy_grpc": {"cluster_name": _AGENT_CLUSTER, "retry_policy": retries},
+        "initial_metadata": [{"key": "x-consul-token", "value": token}],
+    }
+    stream = {"api_type": "DELTA_GRPC", "transport_api_version": "V3", "set_node_on_first_message_only": True}
+    return {"lds_config": source, "cds_config": source, "ads_config": {**stream, "grpc_services": [service]}}
+
+
+def _build_static_resources(inputs: Bootstrap) -> Json:
+    agent = build_static_cluster(_AGENT_CLUSTER, inputs.agent_address, "grpc") | omit_unset(transport_socket=inputs.agent_tls)
+    listeners = list(_build_admin_listeners(inputs))
+    clusters = [agent, build_static_cluster(_ADMIN_CLUSTER, inputs.admin_address)] if listeners else [agent]
+    return {
+        "clusters": clusters + _parse_objects(inputs.config, "envoy_extra_static_clusters_json"),
+        "listeners": listeners + _parse_objects(inputs.config, "envoy_extra_static_listeners_json"),
+    }
+
+
+def _build_admin_listeners(inputs: Bootstrap) -> Iterator[Json]:
+    """Yield the listeners that each publish one read-only part of the admin interface."""
+    for name, match, admin_path in (
+        ("envoy_prometheus", {"path": inputs.prometheus_path}, "/stats/prometheus"),
+        ("envoy_stats", {"prefix": "/stats"}, "/stats"),
+        ("envoy_ready", {"path": "/ready"}, "/ready"),
+    ):
+        if address := inputs.config.get(f"{name}_bind_addr"):
+            route = {
+                "match": {**match, "headers": [match_methods(["GET", "HEAD"])]},
+                "route": {"cluster": _ADMIN_CLUSTER, "prefix_rewrite": admin_path},
+            }
+            manager = build_http_manager(name, build_route_table(name, [route]), normalize_path=True)
+            yield from build_listener(name, parse_address(str(address), ALL_ADDRESSES), [manager]).values()
+
+
+def _build_stats_sinks(inputs: Bootstrap) -> Iterator[Json]:
+    for setting, name, message in (("statsd", "statsd", "StatsdSink"), ("dogstatsd", "dog_statsd", "DogStatsdSink")):
+        url = Template(str(inputs.config.get(f"envoy_{setting}_url") or "")).safe_substitute(inputs.environment)
+        if url:
+            sink = pack(f"config.metrics.v3.{message}", address=parse_address(url))
+            yield {"name": f"envoy.stat_sinks.{name}", "typed_config": sink}
+
+
+def _build_stats_config(inputs: Bootstrap) -> Json:
+    source = {"service": inputs.service, "namespace": "default", "partition": "default", "datacenter": inputs.datacenter}
+    fixed = {"local_cluster": inputs.service} | {f"consul.source.{name}": value for name, value in source.items() if value}
+    configured = inputs.config.get("envoy_stats_tags") or []
+    for tag in configured if isinstance(configured, list) else [configured]:
+        name, _, value = str(tag).partition("=")
+        fixed[name] = value or "1"
+    tags = [{"tag_name": name, "fixed_value": value} for name, value in fixed.items()]
+    tags += [*_extract_tags("consul.destination", _CLUSTER_NAME), *_extract_tags("consul.upstream", _LISTENER_NAME)]
+    return {"use_all_default_tags": True, "stats_tags": tags}
+
+
+def _extract_tags(prefix: str, pattern: str) -> Iterator[Json]:
+    """Yield a tag for each placeholder. Envoy removes the first group from the metric's name, and the second one is the value."""
+    labels = dict.fromkeys(re.findall(r"\{(\w+)\}", pattern), "[^.]+")
+    for label in labels:
+        yield {"tag_name": f"{prefix}.{label}", "regex": pattern.format(**{**labels, label: "([^.]+)"})}

@@ -1,0 +1,151 @@
+"""Clusters and their endpoints: one for each resolver of a discovery chain, and static ones."""
+
+from ipaddress import ip_address
+from typing import Final
+
+from discovery.model.discovery_chain import Chain, ChainNode
+from discovery.model.duration import Duration
+from discovery.model.records import CRITICAL, DEFAULT_WEIGHTS, WARNING, CheckServiceNode
+
+from .inputs import Destination, Endpoint, Inputs, Resources
+from .tls import build_outbound_tls
+from .values import FROM_AGENT, HTTP2_PROTOCOLS, Json, build_address, format_duration, get_number, get_setting, omit_unset, pack
+
+_HTTP_OPTIONS: Final = "extensions.upstreams.http.v3.HttpProtocolOptions"
+_OVERPROVISIONING_PERCENT: Final = 1_000_000
+"""So high that Envoy uses a failover target only if no instance of the earlier targets is healthy."""
+_MAX_WEIGHT: Final = 65535
+
+
+def is_ip_address(host: str) -> bool:
+    try:
+        ip_address(host)
+    except ValueError:
+        return False
+    return True
+
+
+def build_static_cluster(name: str, address: Json, protocol: str = "", timeout_ms: int | None = None) -> Json:
+    """Return a cluster with one endpoint: an IP address, a host name, or a socket file."""
+    has_host_name = "pipe" not in address and not is_ip_address(address["socket_address"]["address"])
+    return {
+        "name": name,
+        **({"type": "LOGICAL_DNS", "dns_lookup_family": "V4_PREFERRED"} if has_host_name else {"type": "STATIC"}),
+        "connect_timeout": format_duration((timeout_ms or 5000) * 10**6),
+        "load_assignment": {"cluster_name": name, "endpoints": [{"lb_endpoints": [{"endpoint": {"address": address}}]}]},
+        **_build_protocol_options(protocol),
+    }
+
+
+def get_cluster_name(chain: Chain, node: ChainNode) -> str:
+    """Return the name of a resolver's cluster. Chains with overrides have clusters of their own."""
+    assert node.resolver is not None
+    target = chain.targets[node.resolver.target]
+    return (f"{chain.customization_hash}~" if chain.customization_hash else "") + (target.name or target.id)
+
+
+def build_clusters(inputs: Inputs, destination: Destination, config: Json | None) -> Resources:
+    """Return the clusters and endpoints of a chain. `config` is that of the upstream. Raises `ValueError`."""
+    chain, resources = destination.chain, Resources()
+    for node in chain.nodes.values():
+        if (resolver := node.resolver) is None:
+            continue
+        name = get_cluster_name(chain, node)
+        targets = [chain.targets[key] for key in (resolver.target, *(resolver.failover.targets if resolver.failover else ()))]
+        resources.clusters[name] = {
+            "name": name,
+            "type": "EDS",
+            "eds_cluster_config": {"eds_config": FROM_AGENT},
+            "connect_timeout": format_duration(resolver.connect_timeout),
+            # By default, Envoy uses unhealthy instances too if they are the majority.
+            "common_lb_config": {"healthy_panic_threshold": {"value": 0}},
+            "circuit_breakers": _build_circuit_breakers(get_setting(config, "limits")),
+            "outlier_detection": _build_outlier_detection(get_setting(config, "passive_health_check")),
+            "transport_socket": build_outbound_tls(inputs, targets[0].sni, targets),
+            **_build_load_balancer(node.load_balancer or {}),
+            **_build_protocol_options(chain.protocol),
+        }
+        if destination.endpoints[resolver.target] is not None:
+            _add_endpoints(resources, name, [destination.endpoints[target.id] or [] for target in targets])
+    return resources
+
+
+def _build_protocol_options(protocol: str) -> Json:
+    if protocol not in HTTP2_PROTOCOLS:
+        return {}
+    options = pack(_HTTP_OPTIONS, explicit_http_config={"http2_protocol_options": {}})
+    return {"typed_extension_protocol_options": {f"envoy.{_HTTP_OPTIONS}": options}}
+
+
+def _build_circuit_breakers(limits: object) -> Json:
+    thresholds = omit_unset(
+        max_connections=get_number(limits, "max_connections") or None,
+        max_pending_requests=get_number(limits, "max_pending_requests") or None,
+        max_requests=get_number(limits, "max_concurrent_requests") or None,
+    )
+    return {"thresholds": [thresholds]}
+
+
+def _build_outlier_detection(check: object) -> Json:
+    detection: Json = {"consecutive_5xx": get_number(check, "consecutive_5xx") or get_number(check, "max_failures") or None}
+    numbers = ("enforcing_consecutive_5xx", "consecutive_gateway_failure", "enforcing_consecutive_gateway_failure")
+    detection |= {name: get_number(check, name) for name in (*numbers, "max_ejection_percent")}
+    for name in ("interval", "base_ejection_time"):
+        value = get_setting(check, name) or 0
+        detection[name] = format_duration((int(value) if isinstance(value, int | float) else Duration.parse(str(value))) or None)
+    return omit_unset(**detection)
+
+
+def _build_load_balancer(balancer: Json) -> Json:
+    fields: Json = {"lb_policy": (balancer.get("Policy") or "round_robin").upper()}
+    if ring := balancer.get("RingHashConfig"):
+        fields["ring_hash_lb_config"] = omit_unset(
+            minimum_ring_size=ring.get("MinimumRingSize"), maximum_ring_size=ring.get("MaximumRingSize")
+        )
+    if choices := get_number(balancer.get("LeastRequestConfig"), "choice_count"):
+        fields["least_request_lb_config"] = {"choice_count": max(2, choices)}
+    return fields
+
+
+# --- Endpoints --------------------------------------------------------------------------------------------------------
+
+
+def to_endpoint(instance: CheckServiceNode, *, only_passing: bool, is_remote: bool) -> Endpoint:
+    """Return the address and health of an instance. `is_remote`: it is in another datacenter, so its WAN address applies."""
+    service, node = instance.service, instance.node
+    host, port = service.address or node.address, service.port
+    if is_remote and (wan := (service.tagged_addresses or {}).get("wan")):
+        host, port = wan.address or host, wan.port or port
+    elif is_remote and not service.address:
+        host = (node.tagged_addresses or {}).get("wan") or host
+    statuses = {check.status for check in instance.checks}
+    weights = service.weights or DEFAULT_WEIGHTS
+    weight = weights.warning if WARNING in statuses else weights.passing
+    is_healthy = weight > 0 and CRITICAL not in statuses and not (only_passing and WARNING in statuses)
+    return Endpoint(host, port, is_healthy, min(max(1, weight), _MAX_WEIGHT))
+
+
+def _add_endpoints(resources: Resources, cluster: str, targets: list[list[Endpoint]]) -> None:
+    """Add the endpoints of a cluster. Each failover target has the next priority."""
+    # Envoy uses only the first occurrence of an address. That must be a healthy one, if there is any.
+    candidates = [(priority, endpoint) for priority, endpoints in enumerate(targets) for endpoint in endpoints]
+    unique: dict[tuple[str, int], tuple[int, Endpoint]] = {}
+    for priority, endpoint in sorted(candidates, key=lambda candidate: not candidate[1].is_healthy):
+        unique.setdefault((endpoint.host, endpoint.port), (priority, endpoint))
+    groups: list[Json] = [{"priority": priority, "lb_endpoints": []} for priority in range(len(targets))]
+    for priority, endpoint in sorted(unique.values()):
+        # One invalid address would make Envoy reject all endpoints.
+        if is_ip_address(endpoint.host) and 0 < endpoint.port < 2**16:
+            groups[priority]["lb_endpoints"].append(_build_endpoint(endpoint))
+        else:
+            resources.problems.append(f"an instance of {cluster} is not used, register it with an IP address and a port")
+    policy = {"overprovisioning_factor": _OVERPROVISIONING_PERCENT}
+    resources.endpoints[cluster] = {"cluster_name": cluster, "endpoints": groups, "policy": policy}
+
+
+def _build_endpoint(endpoint: Endpoint) -> Json:
+    return {
+        "endpoint": {"address": build_address(endpoint.host, endpoint.port)},
+        "health_status": "HEALTHY" if endpoint.is_healthy else "UNHEALTHY",
+        "load_balancing_weight": endpoint.weight,
+    }

@@ -1,0 +1,112 @@
+"""Resources of an ingress gateway: a listener for each port of its config entry."""
+
+from collections.abc import Iterator
+
+from discovery.model.config_entries import WILDCARD
+
+from .clusters import build_clusters, get_cluster_name
+from .inputs import IngressInputs, Inputs, Resources
+from .listeners import build_http_manager, build_listener, build_tcp_proxy
+from .routes import build_header_changes, build_routes
+from .tls import build_gateway_tls, build_secrets
+from .values import ALL_ADDRESSES, HTTP_PROTOCOLS, Json, build_address, get_setting
+
+
+def list_services(entry: Json) -> list[Json]:
+    """Return the services of all listeners in an `ingress-gateway` entry."""
+    return [service for listener in entry.get("Listeners") or () for service in listener.get("Services") or ()]
+
+
+def list_certificate_names(entry: Json, datacenter: str, dns_domain: str) -> tuple[str, ...]:
+    """Return the DNS names that the certificate of the gateway needs."""
+    if not any(_merge_tls(entry, listener).get("Enabled") for listener in entry.get("Listeners") or ()):
+        return ()
+    hosts = {host.partition(":")[0] for service in list_services(entry) for host in service.get("Hosts") or () if host.isascii()}
+    return tuple(sorted({f"*.ingress.{dns_domain}", f"*.ingress.{datacenter}.{dns_domain}", *hosts}))
+
+
+def build_ingress(inputs: IngressInputs) -> Resources:
+    resources = Resources(secrets=build_secrets(inputs.common))
+    if inputs.common.refusals:
+        return resources
+    for listener in inputs.entry.get("Listeners") or ():
+        try:
+            resources.add(_build_port(inputs, listener))
+        except ValueError as error:
+            resources.problems.append(f"the port {listener['Port']} is closed: {error}")
+    return resources
+
+
+def _build_port(inputs: IngressInputs, listener: Json) -> Resources:
+    resources, port, protocol = Resources(), listener["Port"], listener["Protocol"]
+    tls = _build_tls(inputs.entry, listener)
+    services = list(_select_services(inputs, listener))
+    for service in services:
+        limits = (inputs.entry.get("Defaults") or {}) | {name: value for name, value in service.items() if value}
+        config = {"limits": limits, "passive_health_check": limits.get("PassiveHealthCheck")}
+        resources.add(build_clusters(inputs.common, inputs.destinations[service["Name"]], config))
+    if protocol in HTTP_PROTOCOLS:
+        resources.routes[str(port)] = {"name": str(port), "virtual_hosts": list(_build_virtual_hosts(inputs, services, port))}
+        # Clients are outside the mesh, so Envoy must not trust their headers for addresses, retries and timeouts.
+        proxy = build_http_manager(f"ingress_upstream_{port}", str(port), use_remote_address=True)
+    elif services:
+        chain = inputs.destinations[services[0]["Name"]].chain
+        if chain.nodes[chain.start_node].resolver is None:
+            raise ValueError(
+                f"{chain.service_name} has a router or splitter, set the Protocol of the listener to {chain.protocol}"
+            )
+        proxy = build_tcp_proxy(f"ingress_upstream_{port}", get_cluster_name(chain, chain.nodes[chain.start_node]))
+    else:
+        return resources
+    for host in _list_bind_addresses(inputs.common):
+        resources.listeners |= build_listener("ingress", build_address(host, port), [proxy], tls, traffic_direction="OUTBOUND")
+    return resources
+
+
+def _list_bind_addresses(inputs: Inputs) -> set[str]:
+    config = inputs.proxy.config
+    hosts = set() if get_setting(config, "envoy_gateway_no_default_bind") else {inputs.service.address or ALL_ADDRESSES}
+    named = get_setting(config, "envoy_gateway_bind_addresses")
+    for block in named if isinstance(named, list) else [named]:
+        if isinstance(block, dict):
+            hosts |= {str(get_setting(address, "address")) for address in block.values()}
+    return hosts
+
+
+def _merge_tls(entry: Json, listener: Json) -> Json:
+    """Return the TLS settings of a listener. It can replace those of the gateway, but cannot disable TLS."""
+    return {name: value for owner in (entry, listener) for name, value in (owner.get("TLS") or {}).items() if value}
+
+
+def _build_tls(entry: Json, listener: Json) -> Json | None:
+    settings = _merge_tls(entry, listener)
+    if settings.get("SDS") or any(get_setting(service.get("TLS"), "sds") for service in listener.get("Services") or ()):
+        raise ValueError("TLS.SDS is not supported, remove it and set TLS.Enabled")
+    return build_gateway_tls(settings, listener["Protocol"]) if settings.get("Enabled") else None
+
+
+def _select_services(inputs: IngressInputs, listener: Json) -> Iterator[Json]:
+    """Yield the known services of a listener. A wildcard stands for all others that have the protocol of the listener."""
+    services = listener.get("Services") or ()
+    named = {service["Name"] for service in services}
+    yield from (service for service in services if service["Name"] in inputs.destinations)
+    for wildcard in (service for service in services if service["Name"] == WILDCARD):
+        for name, destination in inputs.destinations.items():
+            if name not in named and destination.chain.protocol == listener["Protocol"]:
+                yield {**wildcard, "Name": name}
+
+
+def _build_virtual_hosts(inputs: IngressInputs, services: list[Json], port: int) -> Iterator[Json]:
+    # Envoy rejects all routes if a domain occurs twice, in any letter case.
+    used: set[str] = set()
+    for service in services:
+        hosts = {host.lower() for host in service.get("Hosts") or [f"{service['Name']}.ingress.*"] if host.isprintable()}
+        domains = (hosts | {f"{host}:{port}" for host in hosts if ":" not in host and not host.endswith("*")}) - used
+        used |= domains
+        if domains:
+            yield {
+                "name": service["Name"],
+                "domains": sorted(domains),
+                "routes": build_routes(inputs.destinations[service["Name"]].chain),
+                **build_header_changes(service),
+            }

@@ -1,0 +1,171 @@
+"""Resources of a sidecar: the public listener, a listener for each upstream, and exposed paths."""
+
+from typing import Final
+
+from discovery.model.records import ExposePath, Upstream
+
+from .clusters import build_clusters, build_static_cluster, get_cluster_name
+from .inputs import Destination, Inputs, Resources, SidecarInputs
+from .listeners import build_http_manager, build_listener, build_network_filter, build_tcp_proxy
+from .rbac import DENY_ALL, build_rules
+from .routes import ALL_PATHS, build_route_table, build_routes
+from .tls import build_inbound_tls, build_secrets
+from .values import (
+    ALL_ADDRESSES,
+    HTTP_PROTOCOLS,
+    LOOPBACK,
+    Json,
+    build_address,
+    build_extension,
+    get_number,
+    get_protocol,
+    get_setting,
+    get_timeout,
+    omit_unset,
+    pack,
+)
+
+PUBLIC_LISTENER: Final = "public_listener"
+_LOCAL_APP: Final = "local_app"
+
+
+def build_sidecar(inputs: SidecarInputs) -> Resources:
+    """Return all resources. Raises `ValueError` for an invalid setting of the public listener."""
+    common = inputs.common
+    resources = _build_inbound(inputs)
+    resources.secrets = build_secrets(common)
+    if common.refusals:
+        return resources
+    for upstream, destination in inputs.upstreams:
+        try:
+            resources.add(_build_upstream(common, upstream, destination))
+        except ValueError as error:
+            resources.problems.append(f"the upstream {upstream.destination_name} is closed: {error}")
+    for path in common.proxy.expose.paths or ():
+        resources.add(_build_exposed_path(common, path))
+    return resources
+
+
+def build_closed_sidecar() -> Resources:
+    """Return resources without listeners. They also refuse the requests on HTTP connections that are still open."""
+    return Resources(routes={PUBLIC_LISTENER: _build_inbound_routes(DENY_ALL, None)})
+
+
+# --- Inbound ----------------------------------------------------------------------------------------------------------
+
+
+def _build_inbound(inputs: SidecarInputs) -> Resources:
+    common, config = inputs.common, inputs.common.proxy.config
+    protocol = get_protocol(config)
+    is_http = protocol in HTTP_PROTOCOLS
+    rules = DENY_ALL
+    if not common.refusals and not inputs.intentions.requires_jwt:
+        rules = build_rules(inputs.intentions.matches, allows_by_default=inputs.allows_by_default, is_http=is_http)
+    filters = [_build_inbound_http(common)] if is_http else _build_inbound_tcp(rules, config)
+    if limit := get_number(config, "max_inbound_connections"):
+        filters.insert(
+            0, build_network_filter("connection_limit", "ConnectionLimit", stat_prefix="inbound", max_connections=limit)
+        )
+    listener = build_listener(
+        PUBLIC_LISTENER,
+        build_address(_get_bind_address(common), get_number(config, "bind_port") or common.service.port),
+        filters,
+        build_inbound_tls(common, protocol),
+        traffic_direction="INBOUND",
+        connection_balance_config=_build_balancing(config, "balance_inbound_connections"),
+    )
+    return Resources(
+        clusters={_LOCAL_APP: _build_local_cluster(common, protocol)},
+        listeners=listener,
+        # After a change of the protocol to TCP, open HTTP connections still use these routes.
+        routes={PUBLIC_LISTENER: _build_inbound_routes(rules, config)},
+    )
+
+
+def _get_bind_address(inputs: Inputs) -> str:
+    return str(get_setting(inputs.proxy.config, "bind_address") or inputs.service.address or ALL_ADDRESSES)
+
+
+def _build_balancing(config: Json | None, setting: str) -> Json | None:
+    return {"exact_balance": {}} if get_setting(config, setting) == "exact_balance" else None
+
+
+def _build_local_cluster(inputs: Inputs, protocol: str) -> Json:
+    proxy = inputs.proxy
+    address = build_address(proxy.local_service_address or LOOPBACK, proxy.local_service_port)
+    if proxy.local_service_socket_path:
+        address = {"pipe": {"path": proxy.local_service_socket_path}}
+    return build_static_cluster(_LOCAL_APP, address, protocol, get_number(proxy.config, "local_connect_timeout_ms"))
+
+
+def _build_inbound_tcp(rules: Json, config: Json | None) -> list[Json]:
+    return [
+        build_network_filter("rbac", "RBAC", stat_prefix="connect_authz", rules=rules),
+        build_tcp_proxy(PUBLIC_LISTENER, _LOCAL_APP, idle_timeout=get_timeout(config, "local_idle_timeout_ms")),
+    ]
+
+
+def _build_inbound_http(inputs: Inputs) -> Json:
+    http = inputs.mesh.get("HTTP") or {}
+    normalization = get_setting(http.get("Incoming"), "request_normalization") or {}
+    return build_http_manager(
+        PUBLIC_LISTENER,
+        PUBLIC_LISTENER,
+        [build_extension("filters.http.rbac", "filters.http.rbac.v3.RBAC", rules=DENY_ALL)],
+        # Without this, `/public/../admin` would avoid a permission for `/admin`.
+        normalize_path=not normalization.get("InsecureDisablePathNormalization"),
+        merge_slashes=normalization.get("MergeSlashes"),
+        path_with_escaped_slashes_action=normalization.get("PathWithEscapedSlashesAction"),
+        common_http_protocol_options=omit_unset(
+            headers_with_underscores_action=normalization.get("HeadersWithUnderscoresAction")
+        ),
+        forward_client_cert_details="SANITIZE" if get_setting(http, "sanitize_x_forwarded_client_cert") else "APPEND_FORWARD",
+        set_current_client_cert_details=dict.fromkeys(("subject", "cert", "chain", "dns", "uri"), True),
+        max_request_headers_kb=get_number(inputs.proxy.config, "max_request_headers_kb") or None,
+    )
+
+
+def _build_inbound_routes(rules: Json, config: Json | None) -> Json:
+    """Return the route to the service with the RBAC rules. Unlike a new listener, a new route applies to open connections."""
+    action = omit_unset(
+        cluster=_LOCAL_APP,
+        timeout=get_timeout(config, "local_request_timeout_ms"),
+        idle_timeout=get_timeout(config, "local_idle_timeout_ms"),
+    )
+    filters = {"envoy.filters.http.rbac": pack("extensions.filters.http.rbac.v3.RBACPerRoute", rbac={"rules": rules})}
+    return build_route_table(PUBLIC_LISTENER, [{"match": ALL_PATHS, "route": action, "typed_per_filter_config": filters}])
+
+
+def _build_exposed_path(inputs: Inputs, path: ExposePath) -> Resources:
+    """Return a listener without TLS for one path of the service."""
+    name = f"exposed_path_{path.listener_port}"
+    local = build_address(inputs.proxy.local_service_address or LOOPBACK, path.local_path_port)
+    address = build_address(_get_bind_address(inputs), path.listener_port)
+    return Resources(
+        clusters={name: build_static_cluster(name, local, path.protocol)},
+        listeners=build_listener(name, address, [build_http_manager(name, name)], traffic_direction="INBOUND"),
+        routes={name: build_route_table(name, [{"match": {"path": path.path}, "route": {"cluster": name}}])},
+    )
+
+
+# --- Outbound ---------------------------------------------------------------------------------------------------------
+
+
+def _build_upstream(inputs: Inputs, upstream: Upstream, destination: Destination) -> Resources:
+    chain, resources = destination.chain, build_clusters(inputs, destination, upstream.config)
+    host, path = upstream.local_bind_address or LOOPBACK, upstream.local_bind_socket_path
+    address = build_address(host, upstream.local_bind_port)
+    if path:
+        address = {"pipe": {"path": path, "mode": int(upstream.local_bind_socket_mode or "0", 8)}}
+    stat_prefix = f"upstream.{chain.service_name}.default.default.{chain.datacenter}"
+    if chain.protocol in HTTP_PROTOCOLS:
+        table = f"{upstream.destination_name}:{path or host}:{upstream.local_bind_port}"
+        resources.routes[table] = build_route_table(table, build_routes(chain))
+        proxy = build_http_manager(stat_prefix, table)
+    else:
+        proxy = build_tcp_proxy(stat_prefix, get_cluster_name(chain, chain.nodes[chain.start_node]))
+    balancing = _build_balancing(upstream.config, "balance_outbound_connections")
+    resources.listeners = build_listener(
+        upstream.destination_name, address, [proxy], traffic_direction="OUTBOUND", connection_balance_config=balancing
+    )
+    return resources

@@ -1,0 +1,67 @@
+"""Small values of Envoy's API, and typed access to the free-form `Config` of proxies and upstreams."""
+
+from collections.abc import Mapping
+from typing import Any, Final, TypeAlias
+
+Json: TypeAlias = dict[str, Any]
+
+LOOPBACK: Final = "127.0.0.1"
+ALL_ADDRESSES: Final = "0.0.0.0"
+HTTP2_PROTOCOLS: Final = ("http2", "grpc")
+HTTP_PROTOCOLS: Final = ("http", *HTTP2_PROTOCOLS)
+FROM_AGENT: Final[Json] = {"ads": {}, "resource_api_version": "V3"}
+"""Source of resources that arrive on the xDS stream."""
+MAX_NUMBER: Final = 2**32 - 1
+
+
+def pack(message: str, **fields: Any) -> Json:
+    """Return a `google.protobuf.Any`. `message` is the name of its type after `envoy.`."""
+    return {"@type": f"type.googleapis.com/envoy.{message}", **omit_unset(**fields)}
+
+
+def build_extension(name: str, message: str, /, **fields: Any) -> Json:
+    """Return a filter or another extension. `name` follows `envoy.`, and `message` follows `envoy.extensions.`."""
+    return {"name": f"envoy.{name}", "typed_config": pack(f"extensions.{message}", **fields)}
+
+
+def omit_unset(**fields: Any) -> Json:
+    return {name: value for name, value in fields.items() if value is not None}
+
+
+def build_address(host: str, port: int) -> Json:
+    return {"socket_address": {"address": host, "port_value": port}}
+
+
+def format_duration(nanoseconds: int | None) -> str | None:
+    """Return a protobuf duration. A negative one becomes zero, which disables a timeout."""
+    return None if nanoseconds is None else f"{max(0, int(nanoseconds)) / 1e9:.9f}s"
+
+
+def get_setting(config: object, name: str) -> Any:
+    """Return a setting or None. As in Consul, `max_failures` and `MaxFailures` are equal, and an HCL block may be a list."""
+    if isinstance(config, list) and config:
+        config = config[0]
+    if not isinstance(config, Mapping):
+        return None
+    return next((value for key, value in config.items() if key.replace("_", "").lower() == name.replace("_", "")), None)
+
+
+def get_number(config: object, name: str) -> int | None:
+    """Return a setting that is a number, also in quotes. Raises `ValueError`."""
+    value = get_setting(config, name)
+    if value is None:
+        return None
+    text = str(value).removesuffix(".0")
+    if not text.isdecimal() or int(text) > MAX_NUMBER:
+        raise ValueError(f"{name} is {value!r:.50}, expected a whole number from 0 to {MAX_NUMBER}")
+    return int(text)
+
+
+def get_timeout(config: object, name: str) -> str | None:
+    """Return a setting in milliseconds as a protobuf duration. Raises `ValueError`."""
+    milliseconds = get_number(config, name)
+    return None if milliseconds is None else format_duration(milliseconds * 10**6)
+
+
+def get_protocol(config: object) -> str:
+    return str(get_setting(config, "protocol") or "").lower()
