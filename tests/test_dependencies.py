@@ -41,6 +41,7 @@ def test_lock_files_contain_the_packages_of_the_project() -> None:
     configuration = tomllib.loads((ROOT / "pyproject.toml").read_text())
     needed = {
         "requirements.lock": configuration["project"]["dependencies"],
+        "requirements-release.lock": configuration["project"]["optional-dependencies"]["mesh"],
         "requirements-dev.lock": [
             *configuration["project"]["optional-dependencies"]["dev"],
             *configuration["build-system"]["requires"],
@@ -56,7 +57,8 @@ def test_agent_imports_only_packages_that_production_installs() -> None:
     distributions = packages_distributions()
     imported: set[str] = set()
     loaded_only_by_pytest = ROOT / "src/discovery/testing/pytest_plugin.py"
-    for path in set((ROOT / "src").rglob("*.py")) - {loaded_only_by_pytest}:
+    needs_extra_mesh = ROOT / "src/discovery/xds/messages.py"
+    for path in set((ROOT / "src").rglob("*.py")) - {loaded_only_by_pytest, needs_extra_mesh}:
         for node in ast.walk(ast.parse(path.read_text())):
             if isinstance(node, ast.Import):
                 imported |= {alias.name.split(".")[0] for alias in node.names}

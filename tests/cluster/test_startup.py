@@ -9,6 +9,9 @@ from pathlib import Path
 
 import pytest
 
+from discovery.xds.messages import LISTENERS
+from tests.xds.proxies import subscribe
+
 from .agents import HTTP_PORT, TIMEOUT_SECONDS, Agent, until
 
 LIBRARIES_AT_START = {"dnslib", "hcl", "httptools", "msgpack", "msgspec", "multidict", "re2", "uvloop"}
@@ -50,7 +53,8 @@ def test_plain_agent_loads_only_listed_libraries(agent: Agent) -> None:
 def test_plain_agent_loads_no_watches_exporters_or_profilers(agent: Agent) -> None:
     assert "imported discovery.telemetry.metrics" in agent.log()
     assert not re.findall(
-        r"imported discovery\.(?:backups|external_checks|watches|model\.watches|profiling|telemetry\.statsd)", agent.log()
+        r"imported discovery\.(?:xds|envoy_config|backups|external_checks|watches|model\.watches|profiling|telemetry\.statsd)",
+        agent.log(),
     )
 
 
@@ -77,6 +81,14 @@ def test_first_grpc_connection_waits_for_http2(agent: Agent) -> None:
     with socket.create_connection((agent.address, GRPC_PORT), TIMEOUT_SECONDS) as connection:
         assert connection.recv(1)
     assert_loaded_in_thread(agent, "h2")
+
+
+def test_first_xds_stream_loads_its_messages_in_a_thread(agent: Agent) -> None:
+    agent.http("PUT", "/v1/agent/service/register", {"Name": "web", "Port": 80, "Connect": {"SidecarService": {}}})
+    with subscribe(agent, "web-sidecar-proxy", LISTENERS) as (_, responses):
+        assert next(responses).resources
+    assert_loaded_in_thread(agent, "envoy")
+    assert "grpc" not in list_libraries(agent)
 
 
 @pytest.mark.parametrize(

@@ -22,6 +22,7 @@ _DEV_SETTINGS: Final[Mapping[str, object]] = {
     "disable_keyring_file": True,
     "log_level": "DEBUG",
     "performance.raft_multiplier": 1,
+    "ports.grpc": 8502,
     "server": True,
     "ui": True,
     **{f"{pool}.{name}": value for pool in ("gossip_lan", "gossip_wan") for name, value in _DEV_GOSSIP_SETTINGS.items()},

@@ -62,6 +62,7 @@ from .mode import AgentMode
 from .server import ServerMode
 from .slow_requests import SlowRequestLog
 from .systemd import SystemdNotifier
+from .xds import XDS_PATH, XdsHandler
 
 if TYPE_CHECKING:
     from discovery.watches.runner import WatchRunner
@@ -363,7 +364,8 @@ class Agent:
         with opening(f"DNS on {_format_addresses(dns_addresses)}"):
             await self._dns.start(dns_addresses)
         self._cleanup.push_async_callback(self._dns.stop)
-        grpc = GrpcServer(max_connections=open_files.get_limit() // 8)
+        xds = XdsHandler(self._options, self._mode, self._local, self._http.leaf_certificates, self._access)
+        grpc = GrpcServer(max_connections=open_files.get_limit() // 8, handlers={XDS_PATH: xds})
         grpc_listeners = settings.grpc_listeners(self._options, self._certificates.grpc)
         with opening(f"gRPC on {_format_listeners(grpc_listeners)}"):
             await grpc.start(grpc_listeners)

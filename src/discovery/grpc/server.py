@@ -1,7 +1,7 @@
 """Listeners of the gRPC interface, and the limit for their connections."""
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 from discovery.lazy_imports import is_loaded, load_module
@@ -9,6 +9,8 @@ from discovery.listeners.listener_set import ListenerSet
 from discovery.listeners.options import Listener
 from discovery.listeners.waiting_protocol import WaitingProtocol
 from discovery.tasks import BackgroundTasks
+
+from .streams import StreamHandler
 
 _CONNECTION_MODULE: Final = f"{__package__}.connection"
 
@@ -47,9 +49,10 @@ class _EarlyConnection(WaitingProtocol):
 
 
 class GrpcServer:
-    """Serves gRPC on any number of listeners, with at most `max_connections` open connections."""
+    """Serves gRPC on any number of listeners, with at most `max_connections` open connections. `handlers` are by path."""
 
-    def __init__(self, max_connections: int) -> None:
+    def __init__(self, max_connections: int, handlers: Mapping[str, StreamHandler]) -> None:
+        self._handlers = handlers
         self._max_connections = max_connections
         self._listeners = ListenerSet("gRPC TLS")
         self._transports: set[asyncio.Transport] = set()
@@ -72,4 +75,4 @@ class GrpcServer:
             return _EarlyConnection(self._accept, self._early_transports, self._tasks)
         from .connection import GrpcConnection
 
-        return GrpcConnection(self._transports, self._max_connections)
+        return GrpcConnection(self._transports, self._max_connections, self._handlers)

@@ -23,6 +23,7 @@ from discovery.http.fastpath.response_cache import CachedResponse, ResponseCache
 from discovery.http.openapi.operation import Handler
 from discovery.http.request.context import ApiServices, RequestContext
 from discovery.http.request.http_request import HttpRequest
+from discovery.http.request.leaf_certificates import LeafCertificates
 from discovery.http.request.query_string import BAD_ESCAPE
 from discovery.http.response.errors import error_reply, internal_error_reply, text_reply
 from discovery.http.response.reply import Reply, compress_in_thread, date_header, encode_response, header, is_compressed_in_thread
@@ -135,6 +136,10 @@ class HttpServer:
         self._api.delegate = self._api.cache.delegate = delegate
         self._direct_keys = direct_keys if self._audit is None else None
         self._renew_key_requests()
+
+    @property
+    def leaf_certificates(self) -> LeafCertificates:
+        return self._api.leaf_certificates
 
     @property
     def has_newer_api(self) -> bool:

@@ -22,7 +22,7 @@ from discovery.model.agent import AgentService, CheckRun, Permit, permit_all
 from discovery.model.definitions import CheckSpec, ServiceSpec
 from discovery.model.delegate import Delegate
 from discovery.model.errors import DiscoveryError, InvalidRequest, NotFound, RequestFailed
-from discovery.model.records import CRITICAL, NODE_MAINTENANCE, SERVICE_MAINTENANCE_PREFIX, HealthCheck
+from discovery.model.records import CRITICAL, NODE_MAINTENANCE, SERVICE_MAINTENANCE_PREFIX, HealthCheck, NodeService
 from discovery.tasks import BackgroundTasks
 from discovery.telemetry import fields
 
@@ -147,6 +147,11 @@ class LocalState:
     def registered_at(self, service_id: str) -> float:
         """Return when the service was last registered through the API, in seconds since the epoch. 0: not since the start."""
         return self._registered_at.get(service_id, 0.0)
+
+    def registration(self, service_id: str) -> NodeService | None:
+        """Return a service without the central configuration, or None if it does not exist."""
+        entry = self._registry.services.get(service_id)
+        return None if entry is None else entry.as_registered.service
 
     async def wait_for_service_change(self, service_id: str) -> None:
         """Return when the definition of the service has changed or was removed."""

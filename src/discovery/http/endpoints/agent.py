@@ -91,7 +91,7 @@ async def read_self(context: RequestContext) -> Reply:
         member=agent.local_member(),
         stats={name: dict(section) for name, section in agent.stats().items()},
         meta=dict(agent.node_meta()),
-        xds={"SupportedProxies": {"envoy": []}},
+        xds={"SupportedProxies": {"envoy": ["1.40.2"]}},
     )
     return context.json_reply(reply)
 

@@ -1,0 +1,111 @@
+"""Blocking queries that proxies share. Each retains its last value while the servers are away."""
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Hashable
+from typing import Any, Concatenate, Final, Generic, ParamSpec, TypeAlias, TypeVar
+
+from discovery.acl.identity import is_refusal
+from discovery.model.errors import DiscoveryError, RequestFailed
+
+_log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+P = ParamSpec("P")
+
+_RETRY_SECONDS: Final = 2.0
+_REFUSAL_RETRY_SECONDS: Final = 15.0
+_UNCHANGED_INDEX_SECONDS: Final = 1.0
+"""Minimum time between two reads that return the same index. Without it, a read that does not block would use a whole core."""
+_CHANGED_INDEX_SECONDS: Final = 0.05
+"""Minimum time between any two reads, so that a burst of changes causes few updates."""
+
+
+class Query(Generic[T]):
+    """Latest result of a read. `value` is None before the first success. `error` is None if the last read succeeded.
+
+    `read` receives the index to wait for, and returns the next index and the value.
+    """
+
+    def __init__(self, read: Callable[[int], Awaitable[tuple[int, T]]]) -> None:
+        self.value: T | None = None
+        self.error: DiscoveryError | None = None
+        self.subscribers: set[asyncio.Event] = set()
+        self._task = asyncio.create_task(self._run(read))
+
+    @property
+    def is_refused(self) -> bool:
+        return self.error is not None and is_refusal(self.error)
+
+    def stop(self) -> None:
+        self._task.cancel()
+        # The exception of the cancelled task refers to this object, and old objects are never garbage collected.
+        del self._task
+
+    async def _run(self, read: Callable[[int], Awaitable[tuple[int, T]]]) -> None:
+        index, loop = 0, asyncio.get_running_loop()
+        while True:
+            started, previous = loop.time(), index
+            try:
+                index, value = await read(index)
+            except Exception as error:
+                if not isinstance(error, DiscoveryError):
+                    _log.exception("query for a proxy failed, will retry")
+                self._publish(self.value, RequestFailed(str(error)))
+                index, pause = 0, _REFUSAL_RETRY_SECONDS if self.is_refused else _RETRY_SECONDS
+            else:
+                self._publish(value, None)
+                index = max(1, index)
+                pause = _UNCHANGED_INDEX_SECONDS if index == previous else _CHANGED_INDEX_SECONDS
+            await asyncio.sleep(started + pause - loop.time())
+
+    def _publish(self, value: T | None, error: DiscoveryError | None) -> None:
+        if value != self.value or str(error) != str(self.error):
+            self.value, self.error = value, error
+            for subscriber in self.subscribers:
+                subscriber.set()
+
+
+SharedQueries: TypeAlias = dict[Hashable, Query[Any]]
+
+
+class QuerySet:
+    """Queries of one proxy. `changed` is set when one of them has a new result."""
+
+    def __init__(self, shared: SharedQueries) -> None:
+        self.changed = asyncio.Event()
+        self._shared = shared
+        self._subscribed: set[Hashable] = set()
+        self._used: set[Hashable] = set()
+
+    def watch(self, read: Callable[Concatenate[int, P], Awaitable[tuple[int, T]]], *args: P.args, **kwargs: P.kwargs) -> Query[T]:
+        """Return the query with this function and these arguments. Start it if no proxy uses it yet."""
+        key = (read, args, *kwargs.items())
+        if key not in self._shared:
+            self._shared[key] = Query(lambda index: read(index, *args, **kwargs))
+        self._shared[key].subscribers.add(self.changed)
+        self._subscribed.add(key)
+        self._used.add(key)
+        return self._shared[key]
+
+    def list_errors(self) -> set[str]:
+        return {error.text for key in self._subscribed if (error := self._shared[key].error)}
+
+    def is_loading(self) -> bool:
+        """Return whether a query has neither succeeded nor failed yet."""
+        return any(self._shared[key].value is None and self._shared[key].error is None for key in self._subscribed)
+
+    def mark_unused(self) -> None:
+        self._used = set()
+
+    def release_unused(self) -> None:
+        """Unsubscribe from the queries for which `watch` was not called since `mark_unused`."""
+        for key in self._subscribed - self._used:
+            self._shared[key].subscribers.discard(self.changed)
+            if not self._shared[key].subscribers:
+                self._shared.pop(key).stop()
+        self._subscribed &= self._used
+
+    def close(self) -> None:
+        self.mark_unused()
+        self.release_unused()
