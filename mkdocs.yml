@@ -38,6 +38,7 @@ nav:
       - certificates.md
       - access-control.md
       - mesh.md
+      - envoy.md
   - Use:
       - ui.md
       - checks.md

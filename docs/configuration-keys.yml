@@ -39,8 +39,8 @@ Addresses and ports:
   ports.dns: Port of DNS, for UDP and TCP. -1 disables it.
   ports.http: Port of the HTTP API. -1 disables it.
   ports.https: Port of the HTTP API with TLS. -1 disables it.
-  ports.grpc: Port of the gRPC health service. -1 disables it.
-  ports.grpc_tls: Port of the gRPC health service with TLS. -1 disables it.
+  ports.grpc: Port of gRPC, for Envoy and health checks. 8502 with `-dev`. -1 disables it.
+  ports.grpc_tls: Port of gRPC with TLS. -1 disables it.
   ports.serf_lan: Port of gossip within the datacenter, for UDP and TCP.
   ports.serf_wan: Port of gossip between the servers of all datacenters. -1 disables it.
   ports.server: Port of a server for Raft and for requests of other agents.

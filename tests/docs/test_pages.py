@@ -14,7 +14,7 @@ from .pages import CLUSTER_PAGE, DOCS, needs_namespaces, read_commands, run_comm
 pytestmark = needs_namespaces
 
 PAGES = [page for page in sorted(DOCS.rglob("*.md")) if page != CLUSTER_PAGE and read_commands(page.read_text())]
-OUTSIDE_PROGRAMS = re.compile(r"(?<![\w./=-])(consul|curl|dig|jq|promtool) ")
+OUTSIDE_PROGRAMS = re.compile(r"(?<![\w./=-])(consul|curl|dig|envoy|jq|promtool) ")
 
 
 def add_programs_to_path(commands: str) -> str:

@@ -253,7 +253,7 @@ def _create_tls_context(files: TlsFiles) -> ssl.SSLContext:
     try:
         if files.ca_file or files.ca_path:
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-            for certificates in (*([files.ca_file] if files.ca_file else ()), *_list_certificates(files.ca_path)):
+            for certificates in (*([files.ca_file] if files.ca_file else ()), *list_certificates(files.ca_path)):
                 context.load_verify_locations(certificates)
         else:
             context = ssl.create_default_context()
@@ -267,7 +267,7 @@ def _create_tls_context(files: TlsFiles) -> ssl.SSLContext:
     return context
 
 
-def _list_certificates(directory: str) -> list[str]:
+def list_certificates(directory: str) -> list[str]:
     """Return all files of a CA directory. OpenSSL alone reads only those whose names are hashes."""
     if not directory:
         return []

@@ -92,6 +92,11 @@ def resolve_endpoint(args: Arguments) -> Endpoint:
     return Endpoint(host=host, port=port, authority=rest.rstrip("/"), tls=tls, token=token, user=user)
 
 
+def resolve_tls_files(args: Arguments) -> TlsFiles:
+    """Return the TLS settings from flags and environment, also if the HTTP API does not use them."""
+    return _Settings(args, os.environ).tls()
+
+
 def _split_host_port(authority: str, default: int) -> tuple[str, int]:
     try:
         parts = urlsplit(f"//{authority}")

@@ -10,9 +10,11 @@ CONNECT: Final = Group(
     {
         "ca": LazyCommand("connect_ca:CA", "Manages the certificate authority of the service mesh"),
         "proxy": LazyCommand("connect_proxy:PROXY", "Runs the built-in proxy, which connects services with mutual TLS"),
+        "envoy": LazyCommand("connect_envoy:ENVOY", "Runs Envoy as a sidecar or an ingress gateway"),
     },
     examples=(
         "connect proxy -sidecar-for web",
+        "connect envoy -sidecar-for web",
         "connect ca get-config",
     ),
 )
