@@ -11,7 +11,7 @@ from inspect import getmodulename
 from pathlib import Path
 
 from packaging.requirements import Requirement
-from PyInstaller.utils.hooks import copy_metadata
+from PyInstaller.utils.hooks import collect_submodules, copy_metadata
 
 DEVELOPMENT_MODULES = ["distutils", "doctest", "pdb", "pydoc", "pytest", "setuptools", "tkinter", "unittest"]
 BUILD_SUFFIXES = {".c", ".h", ".pxd", ".pxi", ".pyc", ".pyi", ".pyx"}
@@ -28,9 +28,10 @@ def list_files() -> list[metadata.PackagePath]:
 # The analysis creates millions of syntax tree nodes, which the collector would visit again and again.
 gc.disable()
 
-modules = []
+# Of the extra `mesh`, the folder gets only the imported messages. Protobuf loads its implementation by name.
+modules = ["google._upb._message", *collect_submodules("google.protobuf.internal")]
 # The metadata contains the licenses of the libraries.
-data_files = copy_metadata("discovery", recursive=True)
+data_files = copy_metadata("discovery", recursive=True) + copy_metadata("protobuf") + copy_metadata("xds-protos")
 data_files += [(str(file), "python-license") for file in Path(sysconfig.get_path("stdlib")).glob("LICENSE.txt")]
 for file in list_files():
     if module := getmodulename(file.name):

@@ -17,8 +17,10 @@ from pathlib import Path
 import pytest
 
 from discovery import __version__
+from discovery.xds.messages import LISTENERS
 from tests.cluster.agents import Agent, until
 from tests.namespaces import package_registries
+from tests.xds.proxies import subscribe
 
 from .debian_root import DebianRoot, bootstrap, find_mirror, run
 
@@ -130,6 +132,10 @@ def test_archive_runs_without_python(dist: Path, root: DebianRoot, tmp_path: Pat
     flags = ("-dev", "-grpc-port=8502", "-enable-script-checks", '-hcl=telemetry { prometheus_retention_time = "1m" }')
     with started(Agent(tmp_path, "archive", *flags), *root.prefix(), "/opt/discovery/discovery") as agent:
         use_lazily_loaded_features(agent)
+        agent.http("PUT", "/v1/agent/service/register", {"Name": "web", "Port": 80, "Connect": {"SidecarService": {}}})
+        assert "DELTA_GRPC" in root.run(f"consul connect envoy -http-addr={agent.address}:8500 -sidecar-for=web -bootstrap")
+        with subscribe(agent, "web-sidecar-proxy", LISTENERS) as (_, responses):
+            assert next(responses).resources
         assert not re.search("LD_LIBRARY_PATH|_PYI_", run_check(agent, "environment", Args=["env"]))
         assert f"Revision {__version__} (discovery)" in run_check(agent, "link", Args=["consul", "version"])
 
