@@ -58,6 +58,18 @@ def test_changed_rows_add_up_to_all_rows(kind: type[RowCache]) -> None:
         assert rows == {row.name: row for row in finish(kind(store, None).read(0)).rows}
 
 
+@pytest.mark.parametrize("kind", [ServiceRowCache, NodeRowCache])
+def test_cached_rows_are_current_after_overflows_and_restores(kind: type[RowCache], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("discovery.state.change_feed.CAPACITY", 1)
+    store, rng = StateStore(), random.Random(2)
+    store.apply([draw_command(rng) for _ in range(20)])
+    cache, restore = kind(store, None), c.RestoreChunk("1", b"".join(store.capture().chunks()), last=True)
+    for _ in range(500):
+        command = restore if rng.random() < 0.05 else draw_command(rng)
+        store.apply([command, c.KV("set", "k", rng.randbytes(8)), c.ReapTombstones(store.index + 1)])
+        assert finish(cache.read(0)) == finish(kind(store, None).read(0))
+
+
 def test_each_instance_counts_for_one_state() -> None:
     store = StateStore()
     store.apply([register("n1", "web"), register("n2", "web", a="warning", b="warning")])

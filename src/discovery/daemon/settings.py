@@ -156,6 +156,7 @@ def access_options(options: Options, tokens: TokenSlots) -> AccessOptions:
 def server_options(options: Options, node_id: str, directory: Path, access: AccessOptions) -> ServerOptions:
     raft = _DEV_RAFT if options.dev_mode else RaftOptions(raft_multiplier=options.performance.raft_multiplier)
     return ServerOptions(
+        serves_ui=options.ui,
         node_id=ServerId(node_id),
         node_name=options.node_name,
         datacenter=options.datacenter,

@@ -50,6 +50,8 @@ class ServerOptions(msgspec.Struct, frozen=True, kw_only=True):
     coordinate_update_period: float = COORDINATE_UPDATE_PERIOD
     request_limits: RequestLimitOptions | None = None
     """Limits for the requests of all clients together. None: no limits."""
+    serves_ui: bool = False
+    """Whether the agent of this server serves the web interface."""
     client_request_rate: float = -1.0
     """Requests per second from one agent, beyond which they wait. A negative value means no limit."""
     access: AccessOptions = AccessOptions()

@@ -213,6 +213,7 @@ class Server:
             resolver=self.identities,
             datacenter=options.datacenter,
         )
+        self._ui_endpoints = UiEndpoints(self.replica, self.store, self.blocking_queries, self.identities, options.access)
         self._add_endpoints()
         if self._primary is not None:
             self._add_entry_replication(self._primary)
@@ -419,7 +420,7 @@ class Server:
             MeshConfigurationEndpoint(store, blocking_queries, self._primary),
             EventEndpoint(replica, gossip.fire),
             EventStreamEndpoint(replica, store, blocking_queries),
-            UiEndpoints(replica, store, blocking_queries, self.identities, self._options.access),
+            self._ui_endpoints,
             AgentCommandEndpoints(replica, store, command_queries, gossip.members),
             KeyringEndpoint(gossip.keyring, self._datacenters),
             self._connect_ca_endpoints,
@@ -500,6 +501,8 @@ class Server:
         self._tasks.spawn(self._repeat_bootstrap())
         self._tasks.spawn(self._quorum.run())
         self._tasks.spawn(self._catch_up.run())
+        if self._options.serves_ui:
+            self._tasks.spawn(self._ui_endpoints.prepare_first_visit())
         self._tasks.spawn(self._rebalance_datacenters())
         self._tasks.spawn(self.identities.uses.save_regularly(lambda: self.store.acl.tokens.rows))
 

@@ -1,5 +1,6 @@
 """RPC methods for the web interface. They load `ui_reads` with the first call."""
 
+import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
@@ -16,6 +17,10 @@ from .replication.replica import Replica
 
 if TYPE_CHECKING:
     from .ui_reads.reader import UiReader
+
+_POLL_SECONDS: Final = 0.5
+_MANY_INSTANCES: Final = 5000
+"""Number of instances whose rows would noticeably delay a page."""
 
 _Handler = Callable[["UiReader", Any], Awaitable[Any]]
 
@@ -38,6 +43,7 @@ class UiEndpoints:
         identities: Identities,
         access: AccessOptions,
     ) -> None:
+        self._store = store
         self._reader_arguments = (replica, store, blocking_queries, identities, access)
         self._reader: UiReader | None = None
 
@@ -45,9 +51,22 @@ class UiEndpoints:
         for method, handler in _HANDLERS.items():
             dispatcher.add_endpoint(method, partial(self._execute, handler), allow_stale=True)
 
+    async def prepare_first_visit(self) -> None:
+        """Build the rows of the services whenever many instances have been added, until cancelled."""
+        prepared = count = 0
+        while True:
+            await asyncio.sleep(_POLL_SECONDS)
+            previous, count = count, len(self._store.catalog.services.rows)
+            if count == previous and count - prepared >= _MANY_INSTANCES:
+                prepared = count
+                await (await self._load_reader()).build_service_rows()
+
     async def _execute(self, handler: _Handler, request: Any) -> Any:
+        return await handler(await self._load_reader(), request)
+
+    async def _load_reader(self) -> "UiReader":
         await load_module("discovery.server.ui_reads.reader")
         from .ui_reads.reader import UiReader
 
         self._reader = self._reader or UiReader(*self._reader_arguments)
-        return await handler(self._reader, request)
+        return self._reader

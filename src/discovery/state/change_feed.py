@@ -165,8 +165,15 @@ class ChangeFeed:
 
     def iterate_after(self, index: int) -> Iterator[ChangeRecord]:
         """Iterate over the present changes after `index`, newest first. The feed may change meanwhile."""
+        return _take_after(index, self._list_after(index))
+
+    def list_keys_after(self, index: int) -> list[_KeyRecord]:
+        """Return the index and the key of each change of a key after `index`, newest first."""
+        return [record for record in self._list_after(index) if type(record) is tuple] if self._key_times else []
+
+    def _list_after(self, index: int) -> list[ChangeRecord | _KeyRecord]:
         count = len(self._records) - bisect_right(self._records, index, key=_index)
-        return _take_after(index, list(islice(reversed(self._records), count)))
+        return list(islice(reversed(self._records), count))
 
     def find_key_time(self, index: int) -> str:
         """Return the time of a key's change, or an empty text."""

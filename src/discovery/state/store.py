@@ -22,7 +22,7 @@ from discovery.model import features
 from discovery.model.config_entries import SERVICE_INTENTIONS
 from discovery.model.discovery_chain import Chain, ChainOverrides
 from discovery.model.errors import RequestFailed
-from discovery.model.query import QueryResult
+from discovery.model.query import QueryResult, Topic
 from discovery.model.records import (
     AutopilotConfig,
     CheckServiceNode,
@@ -264,6 +264,11 @@ class StateStore:
         if with_keys:
             return QueryResult(max(index, self._database.kv.latest_index), None, (*topics, ALL_KEYS))
         return QueryResult(index, None, topics)
+
+    def is_unchanged(self, topics: Iterable[Topic], index: int) -> bool:
+        """Return whether the data of all topics exists and is as it was at `index`."""
+        indexes = self._database.topics.indexes
+        return self.feed.started_at <= index and all(0 < indexes.get(topic, 0) <= index for topic in topics)
 
     def is_registered(self, request: RegisterRequest) -> bool:
         """Return whether `request` would change nothing, so that it need not be written to the log."""

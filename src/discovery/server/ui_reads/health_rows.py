@@ -9,15 +9,16 @@ from msgspec.structs import replace
 
 from discovery.acl.authorizer import Authorizer
 from discovery.acl.permissions import NODE, SERVICE, Access
+from discovery.model.query import Topic
 from discovery.model.records import CRITICAL, MAINTENANCE, PASSING, SERF_CHECK_ID, WARNING
 from discovery.model.ui_reads import HealthRow, HealthRows, Problem
 from discovery.state import change_feed
-from discovery.state.catalog import Catalog
+from discovery.state.catalog import Catalog, node_checks_topic, node_topic, service_topic
 from discovery.state.catalog_tables import Key
 from discovery.state.change_feed import ChangeRecord
 from discovery.state.lookup import fold
 from discovery.state.store import StateStore
-from discovery.state.tables import Steps, release_dict
+from discovery.state.tables import Steps
 
 from .checks import find_state, shorten_output
 
@@ -26,6 +27,7 @@ _PRECEDENCE: Final = {PASSING: 0, WARNING: 1, CRITICAL: 2, MAINTENANCE: 3}
 _URGENCY: Final = {PASSING: 0, MAINTENANCE: 1, WARNING: 2, CRITICAL: 3}
 """The instance with the highest number is the problem of its row."""
 _SERF_CHECK: Final = fold(SERF_CHECK_ID)
+_CACHED_ROWS_PER_STEP: Final = 256
 _MAX_LABELS: Final = 1000
 """Approximate limit for the tags and for the metadata of a row. Each instance may have different ones."""
 
@@ -123,6 +125,10 @@ class RowCache(ABC):
         """Return the names of the rows that a change affects. The store may change during the iteration."""
 
     @abstractmethod
+    def _list_topics(self, name: str) -> tuple[Topic, ...]:
+        """Return the topics of a row. They decide about it if the feed no longer has all changes."""
+
+    @abstractmethod
     def _build(self, name: str) -> Steps[HealthRow | None]:
         """Return a row, or None if it does not exist."""
 
@@ -131,26 +137,29 @@ class RowCache(ABC):
         yield from self._drop_outdated()
         changed = yield from self._find_changed(since)
         rows, removed = [], []
-        for name in sorted(self._list_names() if changed is None else changed):
-            yield
-            row = self._rows.get(name)
-            if row is None and self._may_read(self._resource, name):
-                row = yield from self._build(name)
-                if row is None and changed is not None:
-                    removed.append(name)
-            if row is not None:
-                self._rows[name] = row
+        names = sorted(self._list_names() if changed is None else changed)
+        yield
+        for name in names:
+            if row := self._rows.get(name):
                 rows.append(row)
+                if len(rows) % _CACHED_ROWS_PER_STEP:
+                    continue
+            elif self._may_read(self._resource, name):
+                if row := (yield from self._build(name)):
+                    self._rows[name] = row
+                    rows.append(row)
+                elif changed is not None:
+                    removed.append(name)
+            yield
         failed_nodes = yield from self._list_failed_nodes()
         return HealthRows(index=self._index, complete=changed is None, rows=rows, removed=removed, failed_nodes=failed_nodes)
 
     def _drop_outdated(self) -> Steps[None]:
         index = self._store.index
         changed = yield from self._find_changed(self._index)
-        if changed is None:
-            yield from release_dict(self._rows)
-        for name in changed or ():
-            self._rows.pop(name, None)
+        for name in list(self._rows) if changed is None else changed:
+            if changed is not None or not self._store.is_unchanged(self._list_topics(name), self._index):
+                self._rows.pop(name, None)
             yield
         self._node_health.clear()
         self._index = index
@@ -192,6 +201,9 @@ class ServiceRowCache(RowCache):
     def _list_names(self) -> Iterable[str]:
         return self._store.catalog.services.tag_counts
 
+    def _list_topics(self, name: str) -> tuple[Topic, ...]:
+        return (service_topic(fold(name)),)
+
     def _list_affected(self, record: ChangeRecord) -> Iterable[str]:
         kind, node = record.item[:2]
         if kind == change_feed.SERVICE:
@@ -226,6 +238,9 @@ class NodeRowCache(RowCache):
 
     def _list_names(self) -> Iterable[str]:
         return [node.node for node in self._store.catalog.nodes.rows.values()]
+
+    def _list_topics(self, name: str) -> tuple[Topic, ...]:
+        return node_topic(fold(name)), node_checks_topic(fold(name))
 
     def _list_affected(self, record: ChangeRecord) -> Iterable[str]:
         node = self._store.catalog.nodes.rows.get(record.item[1])

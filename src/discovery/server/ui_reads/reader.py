@@ -1,9 +1,10 @@
 """Execution of the reads: blocking, permissions and pauses."""
 
+import asyncio
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
 from msgspec.structs import replace
 
@@ -29,6 +30,7 @@ ReplyT = TypeVar("ReplyT", bound=QueryMeta)
 
 _MAX_CACHES: Final = 8
 """Each set of permissions needs a cache for services and one for nodes. 10,000 rows take about 5 MB."""
+_MAX_SHARED_REPLIES: Final = 64
 
 
 class UiReader:
@@ -50,6 +52,15 @@ class UiReader:
         self._searches = LongReadLimit()
         self._caches: dict[tuple[type[RowCache], str | None], RowCache] = {}
         """Caches by their type and the key of their authorizer. The last one was used last."""
+        self._changes_lock = asyncio.Lock()
+        self._shared_changes: dict[tuple[object, ...], ui.RecentChanges] = {}
+        """Latest replies by permissions and request. One change wakes all open pages, which need the same reply."""
+
+    async def build_service_rows(self) -> None:
+        """Fill the cache for tokens that see everything."""
+        cache = self._find_cache(ServiceRowCache, None)
+        async with cache.lock:
+            await self._run(QueryOptions(), lambda: cache.read(0))
 
     async def list_services(self, request: ui.HealthRowsRequest) -> ui.HealthRows:
         return await self._list_rows(ServiceRowCache, request)
@@ -68,14 +79,22 @@ class UiReader:
             authorizer = None
         key = (kind, authorizer.key if authorizer is not None else None)
         cache = self._caches[key] = self._caches.pop(key) if key in self._caches else kind(self._store, authorizer)
-        if len(self._caches) > _MAX_CACHES:
-            del self._caches[next(iter(self._caches))]
+        _drop_oldest(self._caches, _MAX_CACHES)
         return cache
 
     async def list_changes(self, request: ui.RecentChangesRequest) -> ui.RecentChanges:
         await self._wait_for_change(request, with_keys=includes_keys(request))
-        may_read = partial(_may_read, await self._find_authorizer(request), self._key_access)
-        return await self._run(request, lambda: list_changes(self._store, request, may_read))
+        authorizer, index = await self._find_authorizer(request), self._store.index
+        may_read = partial(_may_read, authorizer, self._key_access)
+        filters = (request.since, request.limit, request.key_prefix, request.node, request.service, *request.kinds)
+        key = (authorizer and authorizer.key, *filters)
+        async with self._changes_lock:
+            reply = self._shared_changes.pop(key, None)
+            if reply is None or reply.index < index:
+                reply = await self._run(request, lambda: list_changes(self._store, request, may_read))
+            self._shared_changes[key] = reply
+            _drop_oldest(self._shared_changes, _MAX_SHARED_REPLIES)
+        return build_reply(self._replica, ui.RecentChanges, request, reply.index, changes=list(reply.changes))
 
     async def search_keys(self, request: ui.KeySearchRequest) -> ui.KeyMatches:
         async with self._searches.acquire():
@@ -118,6 +137,11 @@ class UiReader:
                 reply: ReplyT = end.value
                 return build_reply(self._replica, partial(replace, reply), request, reply.index or 1)
             await scheduler.wait()
+
+
+def _drop_oldest(entries: dict[Any, Any], limit: int) -> None:
+    if len(entries) > limit:
+        del entries[next(iter(entries))]
 
 
 def _may_read(authorizer: Authorizer | None, key_access: Access, resource: str, name: str) -> bool:

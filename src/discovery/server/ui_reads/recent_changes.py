@@ -1,8 +1,8 @@
 """Latest changes of keys, nodes, services and checks, with their times and former states."""
 
-from collections.abc import Callable, Iterator
-from heapq import merge
+from collections.abc import Callable, Iterable
 from itertools import takewhile
+from operator import attrgetter
 
 from msgspec.structs import replace
 
@@ -24,57 +24,59 @@ def list_changes(store: StateStore, request: RecentChangesRequest, may_read: May
     """Return the latest changes that match the request, newest first."""
     index, limit = store.index, min(request.limit, MAX_RESULTS)
     since = request.since if request.since <= index else 0
-    catalog_changes, key_changes = _iterate_catalog(store, since), _iterate_keys(store, since, index)
-    found: list[list[RecentChange]] = []
-    for candidates in (catalog_changes, key_changes) if includes_keys(request) else (catalog_changes,):
-        found.append([])
-        for change in candidates:
-            if len(found[-1]) >= limit:
-                break
-            if change is not None and _matches(change, request) and _is_visible(change, may_read):
-                found[-1].append(change)
-            yield
-    return RecentChanges(index=index, changes=list(merge(*found, key=lambda change: -change.index))[:limit])
+    keys = store.feed.list_keys_after(since) if includes_keys(request) else []
+    transitions = takewhile(lambda transition: transition.index > since, reversed(list(store.feed.transitions)))
+    catalog_changes = yield from _select_transitions(transitions, request, may_read, limit)
+    key_changes = yield from _select_keys(store, keys, request.key_prefix, may_read, limit)
+    changes = sorted(catalog_changes + key_changes, key=attrgetter("index"), reverse=True)
+    return RecentChanges(index=index, changes=changes[:limit])
 
 
 def includes_keys(request: RecentChangesRequest) -> bool:
     return KEY in (request.kinds or KINDS) and not request.node and not request.service
 
 
-def _matches(change: RecentChange, request: RecentChangesRequest) -> bool:
-    if change.kind == KEY:
-        return change.key.startswith(request.key_prefix)
-    return (
-        change.kind in (request.kinds or KINDS)
-        and fold(request.node) in ("", fold(change.node))
-        and fold(request.service) in ("", fold(change.service_name))
-    )
-
-
-def _is_visible(change: RecentChange, may_read: MayRead) -> bool:
-    if change.kind == KEY:
-        return may_read(permissions.KEY, change.key)
-    return may_read(permissions.NODE, change.node) and (
-        not change.service_name or may_read(permissions.SERVICE, change.service_name)
-    )
-
-
-def _iterate_keys(store: StateStore, since: int, until: int) -> Iterator[RecentChange | None]:
-    """Yield the last change of each key, and None for all other records, so that the caller can pause."""
+def _select_keys(
+    store: StateStore, keys: list[tuple[int, str]], prefix: str, may_read: MayRead, limit: int
+) -> Steps[list[RecentChange]]:
+    """Return the last change of each key."""
+    changes: list[RecentChange] = []
     seen: set[str] = set()
-    for record in store.feed.iterate_after(since):
-        kind, key = record.item[:2]
-        if kind != KEY or key in seen or record.index > until:
-            yield None
+    for index, key in keys:
+        if key in seen or not key.startswith(prefix):
             continue
+        if len(changes) >= limit:
+            break
         seen.add(key)
-        (entry,) = store.kv_get_all([key])
-        action = _name_action(is_new=entry is not None and entry.create_index == record.index, exists=entry is not None)
-        yield RecentChange(index=record.index, time=store.feed.find_key_time(record.index), kind=KEY, action=action, key=key)
+        if may_read(permissions.KEY, key):
+            (entry,) = store.kv_get_all([key])
+            action = _name_action(is_new=entry is not None and entry.create_index == index, exists=entry is not None)
+            changes.append(RecentChange(index=index, time=store.feed.find_key_time(index), kind=KEY, action=action, key=key))
+        yield
+    return changes
 
 
-def _iterate_catalog(store: StateStore, since: int) -> Iterator[RecentChange | None]:
-    return map(_describe, takewhile(lambda transition: transition.index > since, reversed(list(store.feed.transitions))))
+def _select_transitions(
+    transitions: Iterable[Transition], request: RecentChangesRequest, may_read: MayRead, limit: int
+) -> Steps[list[RecentChange]]:
+    changes: list[RecentChange] = []
+    kinds, node, service = request.kinds or KINDS, fold(request.node), fold(request.service)
+    for transition in transitions:
+        if len(changes) >= limit:
+            break
+        name = _find_service_name(transition)
+        if (node and fold(transition.node) != node) or (service and fold(name) != service):
+            continue
+        is_visible = may_read(permissions.NODE, transition.node) and (not name or may_read(permissions.SERVICE, name))
+        if is_visible and (change := _describe(transition)).kind in kinds:
+            changes.append(change)
+        yield
+    return changes
+
+
+def _find_service_name(transition: Transition) -> str:
+    row = transition.new or transition.old
+    return row.service if isinstance(row, NodeService) else row.service_name if isinstance(row, HealthCheck) else ""
 
 
 def _describe(transition: Transition) -> RecentChange:
