@@ -72,6 +72,9 @@ class Certificates:
         context.options |= ssl.OP_NO_TICKET | ssl.OP_NO_RENEGOTIATION
         if is_server:
             context.num_tickets = 0
+        else:
+            # On some processors, OpenSSL's default X25519 is several times slower. Every proxy supports P-256 for its own key.
+            context.set_ecdh_curve("prime256v1")
         context.load_verify_locations(cadata="\n".join(root["RootCert"] for root in self._roots["Roots"]))
         load_issued_certificate(context, self._leaf["CertPEM"], self._leaf["PrivateKeyPEM"])
         return context

@@ -67,12 +67,14 @@ class Stream(asyncio.Protocol):
         if self._on_connected is not None:
             self._on_connected(self)
 
-    def data_received(self, data: bytes) -> None:
+    def _forward(self, data: bytes) -> None:
         if self._peer is not None:
             self._peer._send(data)
         else:
             self._early_data += data
             self._set_reading(False)
+
+    data_received = _forward
 
     def eof_received(self) -> bool:
         self._has_ended = True
@@ -189,7 +191,7 @@ class TlsStream(Stream):
             if not data:
                 super().eof_received()
                 return
-            super().data_received(data)
+            self._forward(data)
 
     def _fail(self, error: ssl.SSLError) -> None:
         if self._is_established:
