@@ -2,6 +2,7 @@
 
 import contextlib
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -13,7 +14,6 @@ from .builtin import Host, always, fresh_port
 ROOT = "root-secret"
 SETTINGS = f"""
 connect {{ enabled = true }}
-enable_central_service_config = true
 gossip_lan {{ suspicion_mult = 2 }}
 acl {{ enabled = true default_policy = "deny" tokens {{ master = "{ROOT}" agent = "{ROOT}" }} }}
 """
@@ -59,7 +59,6 @@ def test_proxy_with_deleted_token_denies_connections(hosts: list[Host]) -> None:
 def test_decisions_stay_the_same_without_servers_and_agent(hosts: list[Host]) -> None:
     server, client = hosts
     allowed, denied = fresh_port(), fresh_port()
-    client.http("PUT", "config", {"Kind": "service-defaults", "Name": "api", "Protocol": "http"})
     client.register("api", {"api": denied})
     server.register("web", {"api": allowed})
     client.set_intention("web", "api", Action="allow")
@@ -77,7 +76,6 @@ def test_decisions_stay_the_same_without_servers_and_agent(hosts: list[Host]) ->
         until(lambda: server.http("GET", "health/connect/api?passing") == [], "the failure of the agent to be detected")
         client.agent.start().ready()
         until(lambda: server.http("GET", "health/connect/api?passing"), "the agent to return")
-        assert client.http("GET", "agent/service/api-sidecar-proxy")["Proxy"]["Config"] == {"protocol": "http"}
         check_authorize()
         server.agent.kill()
         web.wait_for_log("connection refused")
@@ -88,3 +86,14 @@ def test_decisions_stay_the_same_without_servers_and_agent(hosts: list[Host]) ->
         until(lambda: server.http("GET", "health/connect/api?passing"), "the server to return")
     server.set_intention("api", "api", Action="allow")
     client.wait_until_allowed(denied)
+
+
+def test_central_configuration_survives_restart_without_servers(tmp_path: Path) -> None:
+    with running(Cluster(tmp_path, 1, clients=1, flags=["-hcl=enable_central_service_config = true"])) as cluster:
+        client, path = cluster.clients[0], "/v1/agent/service/api-sidecar-proxy"
+        client.http("PUT", "/v1/config", {"Kind": "service-defaults", "Name": "api", "Protocol": "http"})
+        client.http("PUT", "/v1/agent/service/register", {"Name": "api", "Port": 1, "Connect": {"SidecarService": {}}})
+        until(lambda: client.http("GET", path)["Proxy"].get("Config"), "the merged registration")
+        cluster.stop()
+        client.start()
+        assert until(lambda: client.http("GET", path), "the agent to start")["Proxy"]["Config"] == {"protocol": "http"}
