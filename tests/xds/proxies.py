@@ -101,8 +101,8 @@ class Mesh(ExitStack):
         self.callback(server.shutdown)
         return server.server_port
 
-    def command(self, *flags: str) -> list[str]:
-        return [*self.agent.program, "connect", "envoy", f"-http-addr={self.agent.address}:{HTTP_PORT}", *flags]
+    def command(self, *flags: str, proxy: str = "envoy") -> list[str]:
+        return [*self.agent.program, "connect", proxy, f"-http-addr={self.agent.address}:{HTTP_PORT}", *flags]
 
     def start_envoy(self, name: str, *flags: str) -> None:
         self.admin_ports[name] = new_port()

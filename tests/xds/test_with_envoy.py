@@ -6,6 +6,7 @@
 import http.client
 import json
 import ssl
+import subprocess
 import threading
 from collections import Counter
 from collections.abc import Iterator
@@ -30,7 +31,7 @@ from .proxies import ACL, REFUSED, Mesh, new_port, request, subscribe
 
 pytestmark = needs("envoy")
 
-DB, API, IMPOSTOR, QUERY, GRPC, METRICS = (new_port() for _ in range(6))
+DB, API, IMPOSTOR, QUERY, GRPC, CACHE, METRICS = (new_port() for _ in range(7))
 SUBSETS = {"DefaultSubset": "v1", "Subsets": {name: {"Filter": f"Service.Meta.version == {name}"} for name in ("v1", "v2")}}
 INTENTIONS = "service-intentions"
 ALLOW_ALL = [{"Name": "*", "Action": "allow"}]
@@ -49,7 +50,12 @@ def shared_mesh(cluster: Cluster) -> Iterator[Mesh]:
     with Mesh(cluster.clients[0]) as mesh:
         until(lambda: mesh.api("PUT", "config", {"Kind": INTENTIONS, "Name": "*", "Sources": ALLOW_ALL}), "the first write")
         mesh.write("service-defaults", "api", Protocol="http")
-        upstreams = [mesh.upstream("db", DB), mesh.upstream("api", API), mesh.upstream("bank", IMPOSTOR)]
+        upstreams = [
+            mesh.upstream("db", DB),
+            mesh.upstream("api", API),
+            mesh.upstream("bank", IMPOSTOR),
+            mesh.upstream("cache", CACHE),
+        ]
         upstreams += [mesh.upstream("nearest", QUERY, DestinationType="prepared_query"), mesh.upstream("rpc", GRPC)]
         mesh.add_service("web", Upstreams=upstreams, Config={"envoy_prometheus_bind_addr": f"{mesh.agent.address}:{METRICS}"})
         for service in ("db", "api-v1", "api-v2"):
@@ -126,6 +132,14 @@ def test_sidecar_refuses_clients_without_a_certificate(mesh: Mesh) -> None:
     context.check_hostname, context.maximum_version = False, ssl.TLSVersion.TLSv1_2
     with pytest.raises(ssl.SSLError, match="HANDSHAKE_FAILURE"):
         http.client.HTTPSConnection(mesh.agent.address, mesh.public_ports["db"], context=context).connect()
+
+
+def test_envoy_and_the_built_in_proxy_accept_each_other(mesh: Mesh) -> None:
+    mesh.add_service("cache", Upstreams=[mesh.upstream("api", port := new_port())])
+    command = mesh.command("-sidecar-for=cache", f"-token={mesh.create_token('cache')}", proxy="proxy")
+    mesh.callback(mesh.enter_context(subprocess.Popen(command)).kill)
+    mesh.expect("cache", CACHE)
+    mesh.expect("api-v1", port)
 
 
 def test_pitfall_uri_san_of_the_upstream_is_compared_exactly(mesh: Mesh) -> None:
@@ -227,6 +241,12 @@ def test_router_selects_subset_and_rewrites_the_request(mesh: Mesh) -> None:
         mesh.expect("api-v2/x?a=1", API, "/new?a=1", Beta="yes")
         assert mesh.get(API, "/new?a=1") == "api-v1/new?a=1"
         assert mesh.get(API, "/new?a=3", Beta="yes") == "api-v1/new?a=3"
+
+
+def test_invalid_route_of_one_upstream_does_not_close_the_others(mesh: Mesh) -> None:
+    with mesh.entry("service-router", "api", Routes=[{"Destination": {"RetryOnStatusCodes": [2**40]}}]):
+        until(lambda: "is not sent, correct its settings" in mesh.agent.log(), "the warning")
+        assert (mesh.get(DB), mesh.get(API)) == ("db", "api-v1")
 
 
 def test_pitfall_critical_sidecar_is_not_used_and_failover_takes_over(mesh: Mesh) -> None:

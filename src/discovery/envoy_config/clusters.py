@@ -22,7 +22,8 @@ def is_ip_address(host: str) -> bool:
         ip_address(host)
     except ValueError:
         return False
-    return True
+    # A zone names an interface of the other machine.
+    return "%" not in host
 
 
 def build_static_cluster(name: str, address: Json, protocol: str = "", timeout_ms: int | None = None) -> Json:

@@ -98,12 +98,16 @@ def encode_response(response: Response) -> bytes:
 
 
 def encode_resources(resources: Resources, previous: Snapshot) -> Snapshot:
-    """Encode the resources that differ from those in `previous`. Raises `ValueError` if a value does not fit its field."""
+    """Encode the resources that differ from those in `previous`. Omit invalid ones, and add them to the problems."""
     groups = (resources.clusters, resources.endpoints, resources.secrets, resources.listeners, resources.routes)
-    return {
-        kind: {name: _encode(kind, content, previous.get(kind, {}).get(name)) for name, content in group.items()}
-        for kind, group in zip(TYPES, groups, strict=True)
-    }
+    snapshot: dict[str, dict[str, Resource]] = {kind: {} for kind in TYPES}
+    for kind, group in zip(TYPES, groups, strict=True):
+        for name, content in group.items():
+            try:
+                snapshot[kind][name] = _encode(kind, content, previous.get(kind, {}).get(name))
+            except ParseError as error:
+                resources.problems.append(f"{name} is not sent, correct its settings: {error}")
+    return snapshot
 
 
 def _encode(kind: str, content: Json, previous: Resource | None) -> Resource:
@@ -111,10 +115,7 @@ def _encode(kind: str, content: Json, previous: Resource | None) -> Resource:
     version = hashlib.sha256(json.encode(content, order="deterministic")).hexdigest()[:32]
     if previous is not None and previous.version == version:
         return previous
-    try:
-        return Resource(version, ParseDict({"@type": kind, **content}, Any()).value, _list_needs(content))
-    except ParseError as error:
-        raise ValueError(str(error)) from None
+    return Resource(version, ParseDict({"@type": kind, **content}, Any()).value, _list_needs(content))
 
 
 def _list_needs(content: Json) -> tuple[str, ...]:

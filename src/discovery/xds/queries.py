@@ -35,7 +35,8 @@ class Query(Generic[T]):
 
     @property
     def is_refused(self) -> bool:
-        return self.error is not None and is_refusal(self.error)
+        """Whether the token was never allowed to read the value. A later refusal concerns the token, which its stream checks."""
+        return self.value is None and self.error is not None and is_refusal(self.error)
 
     def stop(self) -> None:
         self._task.cancel()

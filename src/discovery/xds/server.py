@@ -196,7 +196,8 @@ def _build(inputs: SidecarInputs | IngressInputs, previous: Snapshot) -> tuple[S
     """Return the encoded resources and their problems."""
     try:
         resources = build_sidecar(inputs) if isinstance(inputs, SidecarInputs) else build_ingress(inputs)
-        return encode_resources(resources, previous), resources.problems
     except ValueError as error:
         # With its previous resources, the proxy would also continue with its previous intentions.
-        return encode_resources(build_closed_sidecar(), previous), [f"all traffic is refused: {error}"]
+        resources = build_closed_sidecar()
+        resources.problems.append(f"all traffic is refused: {error}")
+    return encode_resources(resources, previous), resources.problems
