@@ -38,9 +38,13 @@ async function deleteKeys(key) {
 }
 
 function copyCommand(entry, Key, isMove) {
-  const get = cli("kv get", shell`-base64 ${entry.Key}`);
-  const put = cli("kv put", shell`-base64 -flags ${entry.Flags} ${Key} -`);
-  return `${get} | ${put}${isMove ? ` && ${cli("kv delete", shell`${entry.Key}`)}` : ""}`;
+  const commands = [
+    `! ${cli("kv get", shell`${Key}`)} 2>/dev/null`,
+    `value=$(${cli("kv get", shell`-base64 ${entry.Key}`)})`,
+    cli("kv put", shell`-base64 -flags ${entry.Flags} ${Key} "$value"`),
+    isMove && cli("kv delete", shell`${entry.Key}`),
+  ];
+  return commands.filter(Boolean).join(" &&\n  ");
 }
 
 /** Copy an entry. A move deletes the original afterwards, so an interruption loses nothing. */

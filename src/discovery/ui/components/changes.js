@@ -19,10 +19,18 @@ function describeEvent(change) {
   return status === "passing" ? `passing, was ${previous}` : `${stateWords(status)}: ${shortReason(change)}`;
 }
 
+/** Remove what only accompanies a deregistration: its marker, and the removal of its checks. */
+function omitSideEffects(changes) {
+  const deletions = changes.filter((change) => change.Action === "deleted");
+  const indexes = new Set(deletions.filter((change) => change.Kind !== "check").map((change) => change.Index));
+  const checks = deletions.filter((change) => change.Kind === "check" && indexes.has(change.Index));
+  return changes.filter((change) => !checks.includes(change) && !change.Key?.startsWith(MARKER_PREFIX));
+}
+
 /** Combine consecutive changes that differ only in their node. */
 function groupChanges(changes) {
   const groups = [];
-  for (const change of changes.filter(({ Key }) => !Key?.startsWith(MARKER_PREFIX))) {
+  for (const change of omitSideEffects(changes)) {
     const subject = change.Key ? `Key ${change.Key}` : change.ServiceName ? `${change.ServiceName} on` : "Node";
     const event = describeEvent(change);
     const last = groups.at(-1);

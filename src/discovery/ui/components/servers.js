@@ -53,7 +53,8 @@ function RecoveryAdvice({ voters, quorum }) {
   const silent = voters.filter((server) => !server.answers);
   const needed = quorum - (voters.length - silent.length);
   if (needed <= 0) {
-    return html`<${Empty} text="Enough servers answer. If they elect no leader soon, check them:" command="discovery doctor" />`;
+    const text = "A failed server can take half a minute to show here. If there is still no leader then, check the servers:";
+    return html`<${Empty} text=${text} command="discovery doctor" />`;
   }
   const text = `Bring ${needed} of the ${silent.length} back, and the cluster continues by itself.`;
   return html`<${Empty} text="${text} If their disks are lost for good:" command="discovery operator recover -h" />`;

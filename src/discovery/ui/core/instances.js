@@ -37,7 +37,7 @@ export function toInstance({ Node: node, Service: service, Checks }) {
 /** Return the endpoint with the instances of a service. */
 export function instancesTarget(name) {
   if (fitsInPath(name)) return path`health/service/${name}?status-times`;
-  return path`health/services?filter=${`Service.Service == ${JSON.stringify(name)}`}`;
+  return path`health/services?filter=${`Service.Service == "${name.replace(/["\\]/g, "\\$&")}"`}`;
 }
 
 const collator = new Intl.Collator("en", { numeric: true });

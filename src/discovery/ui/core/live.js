@@ -20,6 +20,19 @@ const BYTES_PER_MS = 1000;
 const isVisible = new Store(!document.hidden);
 document.addEventListener("visibilitychange", () => isVisible.set(!document.hidden));
 
+// Of several visible windows, only the one that was used last has more than one blocking query.
+const windows = new BroadcastChannel("discovery.windows");
+let isLatestWindow = false;
+function claimConnections() {
+  if (document.hidden) return;
+  isLatestWindow = true;
+  windows.postMessage("claimed");
+}
+windows.addEventListener("message", () => (isLatestWindow = false));
+addEventListener("focus", claimConnections);
+isVisible.listeners.add(claimConnections);
+claimConnections();
+
 const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 
 /** Call `step` with its previous result until the signal aborts or a result has no `pauseMs`. */
@@ -66,12 +79,12 @@ export const usePoll = (target, load = (signal) => read(target, signal)) => useL
  * Watch an endpoint with blocking queries.
  * @param {string} target
  * @param {object} [options]
- * @param {boolean} [options.isSecondary] Poll while the window has no focus, to leave a connection for other windows.
+ * @param {boolean} [options.isSecondary] Poll while a different window is in use, to leave it a connection.
  * @param {(data: any, changes: any) => any} [options.merge] Request only the changes, and add them with this function.
  */
 export function useWatch(target, { isSecondary, merge } = {}) {
   return useRepeated(target, async (previous, signal) => {
-    const blocks = !isSecondary || document.hasFocus();
+    const blocks = !isSecondary || isLatestWindow;
     const params = {
       stale: "",
       ...(previous.index && blocks && { index: previous.index, wait: "10s" }),

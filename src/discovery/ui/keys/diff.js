@@ -45,7 +45,7 @@ function omitDistant(lines) {
 
 /** Return the lines to show, and how many of them change. */
 export function compareTexts(oldText, newText) {
-  const [before, after] = [oldText, newText].map((text) => (text ? text.split("\n") : []));
+  const [before, after] = [oldText, newText].map((text) => (text ? text.split(/\r?\n/) : []));
   const { deleted, added } = findEdits(before, after);
   const lines = [];
   for (let x = 0, y = 0; x < before.length || y < after.length;) {

@@ -84,7 +84,7 @@ export default function Cluster({ segments: [tab] }) {
     const current = tabs.some(({ id }) => id === tab) ? tab : "server-status";
     return html`
       <${ClusterHeadline} ...${cluster} />
-      <${Columns} sideTitle="What changed" side=${html`<${Changes} filter="kind=node&kind=check" />`}>
+      <${Columns} sideTitle="What changed" side=${html`<${Changes} filter="kind=node&kind=service&kind=check" />`}>
         <${Tabs} tabs=${tabs} current=${current} href=${(id) => link("overview", id)} />
         ${current === "server-status" && html`<${Servers} cluster=${cluster} />`}
         ${current === "members" && html`<${Members} members=${cluster.members} />`}

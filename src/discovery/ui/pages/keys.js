@@ -6,7 +6,7 @@ import { Changes } from "../components/changes.js";
 import { copy } from "../components/dialog.js";
 import { Empty, Loaded, useTitle } from "../components/page.js";
 import { path, read } from "../core/api.js";
-import { count, number } from "../core/format.js";
+import { count, listNames, number } from "../core/format.js";
 import { html, useMemo, useState } from "../core/html.js";
 import { useKeys } from "../core/keyboard.js";
 import { useLoad } from "../core/live.js";
@@ -73,6 +73,7 @@ function Key({ name }) {
 function Folder({ name, listing }) {
   const children = (listing.data ?? []).filter((key) => key !== name);
   const folders = children.filter(isFolder).length;
+  const totals = [folders && count(folders, "folder"), children.length > folders && count(children.length - folders, "key")];
   const create = {
     label: "New key",
     shortcut: "n",
@@ -82,7 +83,7 @@ function Folder({ name, listing }) {
   const command = shell`curl -X PUT -d hello ${`${location.origin}/v1/kv/${encodeURI(name)}greeting`}`;
   const content = children.length
     ? html`
-      <p class="details">This folder contains ${count(children.length - folders, "key")} and ${count(folders, "folder")}.</p>
+      <p class="details">This folder contains ${listNames(totals.filter(Boolean))}.</p>
       <h2 class="recent">What changed</h2>
       <div class="recent scroll" tabindex="0"><${Changes} filter=${path`kind=key&prefix=${name}`} /></div>`
     : html`<${Empty} text="No keys yet. Write one:" command=${command} needs="key:read" />`;
