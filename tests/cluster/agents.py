@@ -203,3 +203,13 @@ def running(cluster: Cluster) -> Iterator[Cluster]:
         yield cluster.start()
     finally:
         cluster.stop()
+
+
+@contextlib.contextmanager
+def run_agent(folder: Path, name: str, *flags: str) -> Iterator[Agent]:
+    """Start an agent, wait until it knows a leader, and kill it afterwards."""
+    agent = Agent(folder, name, *flags).start()
+    try:
+        yield agent.ready()
+    finally:
+        agent.kill()

@@ -9,16 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.agents import HTTP_PORT, Agent
+from tests.cluster.agents import HTTP_PORT, Agent, run_agent
 
-
-@contextlib.contextmanager
-def run_server(folder: Path, *flags: str) -> Iterator[Agent]:
-    agent = Agent(folder, "s1", "-server", "-bootstrap", *flags).start()
-    try:
-        yield agent.ready()
-    finally:
-        agent.kill()
+_SERVER = ("s1", "-server", "-bootstrap")
 
 
 @pytest.fixture(scope="module")
@@ -28,7 +21,7 @@ def agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
         http_config { response_headers { referrer-policy = "same-origin" } }
         acl { enabled = true  default_policy = "deny" }
     """
-    with run_server(tmp_path_factory.mktemp("ui"), f"-hcl={settings}") as server:
+    with run_agent(tmp_path_factory.mktemp("ui"), *_SERVER, f"-hcl={settings}") as server:
         yield server
 
 
@@ -68,7 +61,7 @@ def test_files_of_page_are_compressed_and_immutable(agent: Agent) -> None:
 
 
 def test_interface_is_off_by_default(tmp_path: Path) -> None:
-    with run_server(tmp_path) as server:
+    with run_agent(tmp_path, *_SERVER) as server:
         assert get(server, "/ui/")[0] == 404
 
 
@@ -79,7 +72,7 @@ def test_ui_dir_serves_only_files_inside_it(tmp_path: Path) -> None:
     (folder / "app.js").write_text("code")
     (tmp_path / "secret").write_text("secret")
     (folder / "link").symlink_to(tmp_path / "secret")
-    with run_server(tmp_path, f"-ui-dir={folder}", "-ui-content-path=/") as server:
+    with run_agent(tmp_path, *_SERVER, f"-ui-dir={folder}", "-ui-content-path=/") as server:
         assert server.http("GET", "/app.js") == b"code"
         for path in ("/", "/dc1/nodes", "/link", "/../secret", "/%2e%2e%2fsecret", f"/{tmp_path}/secret"):
             assert server.http("GET", path) == b"page"

@@ -1,0 +1,67 @@
+"""One browser and two agents for the tests of this folder."""
+
+import shutil
+import subprocess
+from collections.abc import Iterator
+
+import pytest
+from playwright.sync_api import BrowserContext, expect, sync_playwright
+
+from tests.cluster.agents import Agent, run_agent
+from tests.namespaces import package_registries
+
+from .browser import ROOT, Tab
+from .example import fail_database, fill_shop
+
+_TIMEOUT_MS = 60_000
+_FLAGS = ["--disable-gpu", "--disable-software-rasterizer"]
+"""Emulating a graphics processor is slower than drawing without one."""
+_DASHBOARD = 'ui_config { dashboard_url_templates { service = "https://example.com/{{Datacenter}}?s={{Service.Name}}" } }'
+
+
+@pytest.fixture(scope="package")
+def npm_packages(tmp_path_factory: pytest.TempPathFactory) -> None:
+    if not shutil.which("npm"):
+        pytest.skip("needs npm")
+    with package_registries():
+        subprocess.run([ROOT / "scripts/vendor-ui", tmp_path_factory.mktemp("vendor")], check=True)
+
+
+# Playwright occupies the event loop of the thread, so it must stop before asynchronous tests of other folders run.
+@pytest.fixture(scope="package")
+def browser(npm_packages: None) -> Iterator[BrowserContext]:
+    chromium = shutil.which("chromium") or pytest.skip("needs chromium")
+    expect.set_options(timeout=_TIMEOUT_MS)
+    with sync_playwright() as playwright, playwright.chromium.launch(executable_path=chromium, args=_FLAGS) as process:
+        context = process.new_context(viewport={"width": 1440, "height": 900}, reduced_motion="reduce")
+        context.set_default_timeout(_TIMEOUT_MS)
+        yield context
+
+
+@pytest.fixture
+def tab(browser: BrowserContext) -> Iterator[Tab]:
+    """Return a new tab. Fail after a console message, or a request to another host."""
+    with browser.new_page() as page:
+        opened = Tab(page)
+        yield opened
+        page.evaluate("localStorage.clear()")
+    assert not opened.messages, "\n".join(opened.messages)
+    assert [url for _, url in opened.requests if not url.startswith(tuple(opened.origins))] == []
+
+
+@pytest.fixture(scope="package")
+def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
+    """Return an agent with the example data, which tests must not change."""
+    folder = tmp_path_factory.mktemp("shop")
+    with run_agent(folder, "server-1", "-dev", "-log-level=info", f"-hcl={_DASHBOARD}") as server:
+        fill_shop(server)
+        with run_agent(folder, "db-03", f"-retry-join={server.address}") as database:
+            fail_database(server, database)
+        yield server
+
+
+@pytest.fixture(scope="package")
+def agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
+    """Return an agent on which each test uses names of its own."""
+    with run_agent(tmp_path_factory.mktemp("agent"), "s1", "-server", "-bootstrap", "-ui") as server:
+        yield server

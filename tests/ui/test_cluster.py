@@ -1,0 +1,77 @@
+"""Actions across agents, and the loss of the leader."""
+
+from collections.abc import Iterator
+
+import pytest
+from playwright.sync_api import expect
+
+from tests.cluster.agents import HTTP_PORT, Cluster, running
+
+from .browser import Tab
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    # The browser competes for the processor, which must not cause elections.
+    flags = ["-ui", "-log-level=info", "-hcl=performance { raft_multiplier = 3 }", f"-encrypt={'A' * 43}="]
+    flags.append('-hcl=gossip_lan { probe_interval = "500ms"  probe_timeout = "400ms" }')
+    with running(Cluster(tmp_path_factory.mktemp("cluster"), 3, clients=1, flags=flags)) as started:
+        yield started
+
+
+def test_actions_reach_agent_of_different_node(tab: Tab, cluster: Cluster) -> None:
+    owner = cluster.servers[0]
+    check = {"TCP": f"{owner.address}:{HTTP_PORT}", "Interval": "1000h"}
+    owner.http("PUT", "/v1/agent/service/register", {"Name": "web", "Check": check})
+    tab.open(cluster.clients[0], "dc1/services/web/instances/s1/web")
+    tab.expect_text("web on s1 is")
+    for key, verb, result in (
+        ("r", "Run now", "is passing"),
+        ("m", "Start maintenance", "is in maintenance"),
+        ("m", "End maintenance", "is passing"),
+        ("d", "Drain 1 instance", "is not registered"),
+    ):
+        tab.press(key)
+        if key == "d":
+            tab.fill("Wait time", "10ms")
+        if result != "is passing":
+            tab.fill("Type 1 to confirm", "1")
+        tab.confirm(verb)
+        expect(tab.sentence).to_contain_text(result)
+
+
+def test_gossip_keys_are_listed_without_their_secret(tab: Tab, cluster: Cluster) -> None:
+    tab.open(cluster.servers[0], "dc1/overview/gossip-keys")
+    tab.expect_text("AAAA…dc1: on 4 of 4 members")
+    assert "AAAAA" not in tab.page.content()
+
+
+def test_node_enters_maintenance_and_is_removed_after_failure(tab: Tab, cluster: Cluster) -> None:
+    tab.open(cluster.servers[0], "dc1/nodes/c1")
+    expect(tab.sentence).to_have_text("c1 answers.")
+    tab.press("m")
+    tab.confirm("Start maintenance")
+    expect(tab.sentence).to_have_text("c1 is in maintenance.")
+    cluster.clients[0].kill()
+    expect(tab.sentence).to_contain_text("c1 stopped answering")
+    tab.press("Delete")
+    tab.confirm("Remove 1 node")
+    expect(tab.names).to_have_text(["s1", "s2", "s3"])
+
+
+def test_leadership_is_transferred_and_its_loss_explained(tab: Tab, cluster: Cluster) -> None:
+    tab.expected_failures = ["500"]
+    old, (survivor, new) = cluster.leader(), cluster.followers()
+    tab.open(survivor, "dc1/overview/server-status")
+    expect(tab.sentence).to_have_text(f"{old.name} leads. One more server may fail without harm.")
+    tab.activate("Make leader")
+    tab.confirm("Transfer leadership")
+    expect(tab.sentence).to_contain_text(f"{new.name} leads.")
+    old.kill()
+    new.kill()
+    tab.expect_text("has no leader since", "1 of 3 servers answers, a leader needs 2.", "discovery operator recover")
+    expect(tab.page.get_by_text("Does not answer", exact=True)).to_have_count(2)
+    tab.check_accessibility()
+    tab.open(survivor, "dc1/services")
+    tab.expect_text("The cluster has no leader.")
+    expect(tab.names).to_contain_text(["consul"])

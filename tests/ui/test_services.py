@@ -1,0 +1,119 @@
+"""Live updates and actions on services, sessions and intentions."""
+
+from pathlib import Path
+
+import pytest
+from playwright.sync_api import expect
+
+from tests.cluster.agents import Agent, run_agent, until
+
+from .browser import Tab
+from .example import instance, register
+
+
+def test_rows_change_at_once_but_move_only_when_idle(tab: Tab, agent: Agent) -> None:
+    register(agent, instance("live-a"), instance("live-b"), instance("live-c"))
+    tab.open(agent, "dc1/services?filter=live-")
+    # Events from the test process could be more than two seconds apart on a busy machine.
+    timer = tab.page.evaluate("const move = () => dispatchEvent(new Event('pointermove')); move(); setInterval(move, 50)")
+    agent.http("PUT", "/v1/catalog/deregister", {"Node": "web-01", "ServiceID": "live-a-1"})
+    register(agent, instance("live-c", 1, "critical", "disk full"))
+    expect(tab.rows.nth(2)).to_contain_text("disk full")
+    tab.expect_text("live-c on web-01critical: disk full")
+    expect(tab.names).to_have_text(["live-a", "live-b", "live-c"])
+    tab.page.evaluate(f"clearInterval({timer})")
+    expect(tab.names).to_have_text(["live-c", "live-b"])
+
+
+def test_hidden_tab_resumes_from_its_index(tab: Tab, agent: Agent) -> None:
+    # A headless browser never hides a tab.
+    set_hidden = """value => {
+        Object.defineProperty(document, "hidden", { value, configurable: true });
+        document.dispatchEvent(new Event("visibilitychange"));
+    }"""
+    tab.open(agent, "dc1/services?filter=late")
+    tab.page.evaluate(set_hidden, True)
+    register(agent, instance("late"))
+    tab.page.evaluate(set_hidden, False)
+    expect(tab.names).to_have_text(["late"])
+    assert sum("service-health" in url and "since=" not in url for _, url in tab.requests) == 1
+
+
+def test_cleanup_permanently_removes_only_critical_instances(tab: Tab, agent: Agent) -> None:
+    register(agent, instance("zombie"))
+    agent.http("PUT", "/v1/agent/service/register", {"Name": "zombie", "Check": {"TTL": "1h"}})
+    tab.open(agent, "dc1/services?status=critical&filter=zombie")
+    expect(tab.names).to_have_text(["zombie"])
+    tab.press("j", "x", ".", "Enter")
+    tab.expect_text("1 instance remains, 1 passing.", "discovery services deregister -id zombie -node s1")
+    expect(tab.button("Cancel")).to_be_focused()
+    tab.check_accessibility()
+    tab.confirm("Deregister 1 instance")
+    # A change makes the agent synchronize at once.
+    agent.status_of("PUT", "/v1/agent/check/pass/service:zombie")
+    until(lambda: "zombie" not in agent.http("GET", "/v1/agent/services"), "the agent to remove the service")
+    assert [entry["ServiceID"] for entry in agent.http("GET", "/v1/catalog/service/zombie")] == ["zombie-1"]
+
+
+@pytest.mark.parametrize(("status", "size"), [("passing", 2), ("critical", 21)])
+def test_last_passing_or_many_instances_need_their_number(tab: Tab, agent: Agent, status: str, size: int) -> None:
+    register(agent, *(instance(status, number, status) for number in range(size)))
+    tab.open(agent, f"dc1/services/{status}")
+    tab.press("a", "Delete")
+    expect(tab.button(f"Deregister {size} instances")).to_be_disabled()
+    tab.fill(f"Type {size} to confirm", str(size))
+    tab.press("Enter")
+    expect(tab.sentence).to_have_text(f"{status} has no instances.")
+
+
+@pytest.mark.parametrize("suffix", ["", "\x07"])
+def test_markup_and_control_characters_are_shown_as_text(tab: Tab, agent: Agent, suffix: str) -> None:
+    name = f"<img src=x{len(suffix)}>a/b?c#%'\""
+    register(agent, instance(name + suffix, 1, "warning", "<script>alert(1)</script>\x1b[31m\u202e"))
+    tab.open(agent, f"dc1/services?filter=src=x{len(suffix)}")
+    for sentence in ("the only instance has a warning", "on web-01 has a warning"):
+        tab.press("j", "Enter")
+        expect(tab.sentence).to_contain_text(sentence)
+        tab.expect_text(name, r"<script>alert(1)</script>\u001b[31m\u202e")
+    expect(tab.page.locator("#app img, #app script")).to_have_count(0)
+
+
+def test_session_can_be_destroyed(tab: Tab, agent: Agent) -> None:
+    session = until(lambda: agent.http("PUT", "/v1/session/create", {"Name": "worker"}), "the node to be registered")
+    agent.put(f"lock?acquire={session['ID']}", b"")
+    tab.open(agent, "dc1/overview/sessions")
+    tab.activate("Destroy")
+    tab.expect_text("This releases 1 locked key.")
+    tab.confirm("Destroy session")
+    assert agent.http("GET", "/v1/session/list") == []
+
+
+def test_intention_can_be_created_changed_and_deleted(tab: Tab, agent: Agent) -> None:
+    tab.open(agent, "dc1/intentions")
+    tab.press("n", *"web", "Tab", *"db", "Enter")
+    tab.expect_text("web may connect to db")
+    expect(tab.dialog).to_have_count(0)
+    tab.activate("Edit")
+    tab.press("End")
+    tab.confirm("Save")
+    tab.expect_text("web may not connect to db")
+    tab.activate("Delete")
+    tab.confirm("Delete intention")
+    assert agent.http("GET", "/v1/connect/intentions") == []
+
+
+def test_empty_read_only_page_survives_restart_of_agent(tab: Tab, tmp_path: Path) -> None:
+    tab.expected_failures = ["net::ERR_"]
+    with run_agent(tmp_path, "s1", "-dev", '-hcl=http_config { allow_write_http_from = ["192.0.2.0/24"] }') as server:
+        tab.open(server, "dc1/services?selected=consul")
+        tab.expect_text("No services yet. Register one:curl -X PUT", "Read only. Your address is not in allow_write_http_from.")
+        expect(tab.page.locator(".selection button")).to_have_text(["ClearEsc"])
+        server.kill()
+        tab.expect_text("Not live, last news", "GET /v1/internal/ui/service-health", "data as of")
+        expect(tab.names).to_have_text(["consul"])
+        tab.check_accessibility()
+        tab.activate("Try again")
+        server.flags = ("-dev",)
+        register(server.start().ready(), instance("web"))
+        expect(tab.sentence).to_have_text("All 2 services are well.")
+        expect(tab.page.locator(".not-live, .notice")).to_have_count(0)
