@@ -1,5 +1,6 @@
 /** @file Requests to the HTTP API. */
 import { Store } from "./html.js";
+import { takePrefetched } from "./prefetch.js";
 import { route } from "./router.js";
 
 const TOKEN_ITEM = "discovery.token";
@@ -47,7 +48,8 @@ export async function request(method, target, { body, params, signal, secret = t
   for (const [name, value] of Object.entries({ dc: route.value.datacenter, ...params })) url.searchParams.set(name, value);
   const description = `${method} /v1/${target}`;
   const failWithoutResponse = (error) => Promise.reject(new ApiError(`No response: ${error.message}`, description, 0));
-  const response = await fetch(url, {
+  /** @type {RequestInit} */
+  const options = {
     method,
     signal,
     headers: secret ? { "X-Consul-Token": secret } : {},
@@ -55,7 +57,8 @@ export async function request(method, target, { body, params, signal, secret = t
     cache: "no-store",
     // The agent redirects `a//b` to `a/b`, which is a different key.
     redirect: "error",
-  }).catch(failWithoutResponse);
+  };
+  const response = await (takePrefetched(url.href) ?? fetch(url, options)).catch(failWithoutResponse);
   const offsetMs = Date.parse(response.headers.get("Date")) - Date.now();
   if (Math.abs(offsetMs - clockOffsetMs) > CLOCK_TOLERANCE_MS) clockOffsetMs = offsetMs;
   const text = await response.text().catch(failWithoutResponse);

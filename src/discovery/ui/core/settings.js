@@ -1,12 +1,13 @@
 /** @file Parameters from the agent, and preferences of the user. */
 import { Store } from "./html.js";
+import { parameters } from "./prefetch.js";
 
 /**
  * `canWrite` is false if `allow_write_http_from` excludes the address of the browser.
  * @type {{contentPath: string, datacenter: string, node: string, version: string, domain: string, hasAcls: boolean,
  *   canWrite: boolean, serviceDashboard: string}}
  */
-export const agent = JSON.parse(document.querySelector("meta[name=discovery]").getAttribute("content"));
+export const agent = parameters;
 
 function createPreference(name, initial) {
   const store = new Store(localStorage.getItem(`discovery.${name}`) ?? initial);
