@@ -340,6 +340,8 @@ def _make_converter(info: inspect.Type) -> Converter:
         return _make_struct_converter(info.cls)
     if isinstance(info, inspect.ListType | inspect.VarTupleType | inspect.SetType | inspect.FrozenSetType):
         return _make_sequence_converter(_COLLECTIONS[type(info)], info.item_type)
+    if isinstance(info, inspect.TupleType):
+        return _make_tuple_converter(info)
     if isinstance(info, inspect.DictType):
         return _make_dict_converter(info.key_type, info.value_type)
     if isinstance(info, inspect.UnionType):
@@ -358,6 +360,9 @@ def _get_zero_factory(info: inspect.Type) -> ZeroFactory:
         return _SCALARS[type(info)][1]
     if type(info) in _COLLECTIONS:
         return _COLLECTIONS[type(info)]
+    if isinstance(info, inspect.TupleType):
+        zeros = [_get_zero_factory(item_type) for item_type in info.item_types]
+        return lambda: tuple(make_zero() for make_zero in zeros)
     if isinstance(info, inspect.DictType):
         return dict
     if isinstance(info, inspect.StructType):
@@ -383,6 +388,17 @@ def _make_sequence_converter(collection_type: type, item_type: inspect.Type) -> 
         return items if collection_type is list else collection_type(items)
 
     return to_sequence
+
+
+def _make_tuple_converter(info: inspect.TupleType) -> Converter:
+    converters = [_make_converter(item_type) for item_type in info.item_types]
+
+    def to_tuple(value: object) -> object:
+        if type(value) is not list or len(value) != len(converters):
+            _raise_mismatch(f"list of {len(converters)} items", value)
+        return tuple(convert(item) for convert, item in zip(converters, value, strict=True))
+
+    return to_tuple
 
 
 def _make_dict_converter(key_type: inspect.Type, value_type: inspect.Type) -> Converter:
