@@ -34,7 +34,14 @@ def test_write_requests_contain_datacenter_and_token(name: str) -> None:
     assert issubclass(METHODS[name].request_type, Request)
 
 
-WITHOUT_INDEX = ("Operator.", "Status.", "Catalog.ListDatacenters", "ACL.Authorize", "ConnectCA.ConfigurationGet")
+WITHOUT_INDEX = (
+    "Operator.",
+    "Status.",
+    "Catalog.ListDatacenters",
+    "ACL.Authorize",
+    "ConnectCA.ConfigurationGet",
+    "Internal.WriteAccess",
+)
 """Methods that do not support blocking queries, although their requests have the fields for them."""
 READS = [
     name

@@ -122,4 +122,4 @@ class HeldLocks(QueryMeta, frozen=True, kw_only=True):
 class WriteAccess(Record, frozen=True):
     """Whether a token may write anything."""
 
-    can_write: bool
+    can_write: bool = always(bool)
