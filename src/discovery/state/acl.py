@@ -31,7 +31,7 @@ from discovery.model.timestamp import Timestamp
 from .chunks import Chunks, sort_in_chunks
 from .lookup import fold
 from .snapshot import IndexRow
-from .tables import Changes, Indexed, Steps, Table, Topics
+from .tables import Changes, Indexed, Steps, Table, Topics, with_indexes
 
 TOKENS: Final = ("acl-tokens",)
 POLICIES: Final = ("acl-policies",)
@@ -129,8 +129,7 @@ class AccessControl:
         """Store a row with its indexes. Those of its creation remain."""
         existing, index = table.rows.get(key), self._changes.index
         created = index if existing is None else existing.create_index
-        # `replace` requires a struct, which a protocol cannot express.
-        stored: Row = replace(row, create_index=created, modify_index=index)  # type: ignore[type-var]
+        stored = with_indexes(row, created, index)
         table.put(key, stored)
         self._topics.touch(topic)
         return stored

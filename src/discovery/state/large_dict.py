@@ -7,10 +7,11 @@ the entries over several dicts, which are small and seldom grow at the same time
 from collections.abc import Iterable, Iterator, MutableMapping
 from itertools import chain, repeat
 from operator import rshift
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeVar, overload
 
 K = TypeVar("K")
 R = TypeVar("R")
+Default = TypeVar("Default")
 
 HASH_SHIFT: Final = 60
 """The dicts themselves use the low bits of the hash, so the part is selected by the high ones. It may be negative."""
@@ -27,8 +28,11 @@ class LargeDict(MutableMapping[K, R]):
         self.parts: list[dict[K, R]] = [{} for _ in range(_PARTS)]
         """The part of a key is `parts[hash(key) >> HASH_SHIFT]`."""
 
-    # `Mapping.get` also accepts a default of any other type, which no caller needs.
-    def get(self, key: K, default: R | None = None) -> R | None:  # type: ignore[override]
+    @overload
+    def get(self, key: K, /) -> R | None: ...
+    @overload
+    def get(self, key: K, /, default: R | Default) -> R | Default: ...
+    def get(self, key: K, /, default: object = None) -> object:
         return self.parts[hash(key) >> HASH_SHIFT].get(key, default)
 
     def get_all(self, keys: Iterable[K]) -> list[R | None]:

@@ -8,6 +8,7 @@ from bisect import bisect_left
 from collections.abc import Callable, Collection, Generator, Hashable, Iterable, Iterator, Mapping, MutableMapping, Sequence
 from typing import Any, Final, Generic, Protocol, TypeVar
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from discovery.model.query import QueryResult, Topic
@@ -280,6 +281,12 @@ class Indexed(Protocol):
 IndexedRow = TypeVar("IndexedRow", bound=Indexed)
 
 
+def with_indexes(row: IndexedRow, create_index: int, modify_index: int) -> IndexedRow:
+    """Return a copy of `row` with these indexes."""
+    assert isinstance(row, Struct)
+    return replace(row, create_index=create_index, modify_index=modify_index)
+
+
 def with_shared_index(row: IndexedRow) -> IndexedRow:
     """Return `row` with one integer object for both indexes if they are equal.
 
@@ -287,9 +294,7 @@ def with_shared_index(row: IndexedRow) -> IndexedRow:
     """
     if row.modify_index != row.create_index:
         return row
-    # `replace` requires a struct, which a protocol cannot express.
-    shared: IndexedRow = replace(row, modify_index=row.create_index)  # type: ignore[type-var]
-    return shared
+    return with_indexes(row, row.create_index, row.create_index)
 
 
 class _TopicUndo:
