@@ -92,8 +92,7 @@ def _schema_of_other_type(kind: type) -> dict[str, Any]:
         return {"type": "string", "format": "date-time"}
     if kind is object:
         return {"description": "Anything."}
-    # This is how a schema hook tells msgspec that it does not support a type.
-    raise NotImplementedError
+    raise TypeError(f"{kind} has no JSON schema: add one to _schema_of_other_type")
 
 
 def _is_json(kind: Any) -> bool:
