@@ -61,7 +61,7 @@ def _parse(text: str) -> Table:
         return Table(_create_parser().parse(text), 0)
 
 
-# pyhcl has no type annotations, so its classes have unknown types.
+# mypy refuses base classes without types, and pyhcl ships none. Inheriting is how its token rules are reused.
 class _Lexer(Lexer):  # type: ignore[misc]
     """Lexer of HCL 1. `open_brackets` contains the offsets of brackets that are not yet closed."""
 
@@ -237,7 +237,7 @@ def _read_heredoc(text: str, start: int, opening: str) -> tuple[str, int]:
     return body, closing.end()
 
 
-# pyhcl has no type annotations.
+# mypy refuses base classes without types, and pyhcl ships none. Inheriting is how its grammar is reused.
 class _Parser(HclParser):  # type: ignore[misc]
     """Parser of HCL 1. The docstrings of its methods are the grammar."""
 

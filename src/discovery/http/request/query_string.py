@@ -34,7 +34,8 @@ class Params(dict[str, list[str]]):
                 name, _, value = part.partition("=")
                 self.setdefault(_unescape(name), []).append(_unescape(value))
 
-    # Handlers need one value almost always. `dict.get` would return a list, so the type checker objects.
+    # This returns one value like Go's `url.Values.Get`, where `dict.get` returns the list. A wrapper around a dict would satisfy
+    # mypy, but would turn each of the many `name in params` of a request into a Python call.
     def get(self, name: str) -> str:  # type: ignore[override]
         """Return the first value, or an empty string if there is none."""
         return self[name][0] if name in self else ""
