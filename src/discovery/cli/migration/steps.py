@@ -52,6 +52,7 @@ class Migration:
         try:
             self._prepare()
         except (*FAILURES, KeyboardInterrupt) as error:
+            _ignore_interrupts()
             self._undo()
             raise CommandError(f"{str(error) or 'interrupted'}\nThe migration is undone. Consul's data is unchanged.") from None
         _ignore_interrupts()
@@ -178,4 +179,5 @@ class Migration:
 
 def _ignore_interrupts() -> None:
     for number in (signal.SIGINT, signal.SIGTERM):
-        signal.signal(number, signal.SIG_IGN)
+        # With SIG_IGN, the servers that are started from here on would ignore these signals too.
+        signal.signal(number, lambda _number, _frame: None)
