@@ -13,6 +13,7 @@ from discovery.cli.flags import Arguments, Flag, FlagType, program_name
 from discovery.cli.migration.consul import ConsulAgent
 from discovery.cli.migration.new_server import NewServer
 from discovery.cli.migration.plan import Plan, create_plan
+from discovery.cli.migration.polling import TIMEOUT_SECONDS
 from discovery.cli.migration.report import format_conversion, print_detail, print_step
 from discovery.cli.migration.steps import FAILURES, Choices, Migration
 from discovery.cli.migration.takeover import ConsulCommands
@@ -44,7 +45,8 @@ def _check_and_run(args: Arguments) -> None:
         print_detail(f"Warning: {warning}")
     with error_context("cannot read from Consul. Check -http-addr, and with ACLs pass a management token"):
         # -datacenter is an option of the new server here.
-        plan = create_plan(loaded.options, ConsulAgent(create_client(args)._replace(scope={})))
+        client = create_client(args)._replace(scope={}, timeout_seconds=TIMEOUT_SECONDS)
+        plan = create_plan(loaded.options, ConsulAgent(client))
         conversion = plan.consul.read_state()
     _review(args, plan, conversion)
     if args.flag("dry-run"):

@@ -74,7 +74,8 @@ class ConsulAgent:
             return self
         host, endpoint = find_host(server), self.client.endpoint
         try:
-            agent = ConsulAgent(Client(endpoint._replace(host=host, authority=join_host_port(host, endpoint.port))))
+            at_host = endpoint._replace(host=host, authority=join_host_port(host, endpoint.port))
+            agent = ConsulAgent(self.client._replace(endpoint=at_host))
             if agent.config["NodeID"] == server.id:
                 return agent
             reason = f"the agent there is {agent.config['NodeName']}"

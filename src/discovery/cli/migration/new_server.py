@@ -22,7 +22,7 @@ from discovery.model.identifiers import join_host_port
 from . import server_process
 from .consul import find_host, format_gossip_address
 from .plan import Plan
-from .polling import wait_until
+from .polling import TIMEOUT_SECONDS, wait_until
 from .server_process import LOADED_LINE, Overrides
 
 _AGENT_FILES: Final = ("services", "checks", LAN_KEYRING, "serf/remote.keyring", TOKENS_FILE)
@@ -39,7 +39,8 @@ class NewServer:
         self._data_dir = Path(plan.options.data_dir)
         self.log_file = self._data_dir / "agent.log"
         self.client = Client(
-            Endpoint(socket_path=str(socket_path), authority="new-server", token=plan.consul.client.endpoint.token)
+            Endpoint(socket_path=str(socket_path), authority="new-server", token=plan.consul.client.endpoint.token),
+            timeout_seconds=TIMEOUT_SECONDS,
         )
         self._processes: list[subprocess.Popen[bytes]] = []
         """The running server, then the process that waits to replace it on Consul's ports."""
