@@ -68,6 +68,7 @@ class IntentionEndpoints:
             raise RequestFailed("must provide check criteria")
         if check.source_type not in ("", "consul"):
             raise RequestFailed(f'unsupported SourceType: "{check.source_type}"')
+        await self._wait_for_replay()
         allowed = self._store.intention_allows(check.source, check.destination)
         if allowed is None:
             allowed = self._access.connects_by_default((await self._resolver.resolve(request.token)).authorizer)
