@@ -205,7 +205,9 @@ class ExternalMonitor:
             # After a conflict, the next read brings the current version of the check.
             if _CONFLICT not in (error := reply.errors[0].what):
                 running.result = None
-                self._warn("result of an external check refused, acl.tokens.agent needs write access", error=error, **values)
+                self._warn(
+                    "result of an external check refused; with ACLs, acl.tokens.agent needs write access", error=error, **values
+                )
         elif ops[-1].service is not None:
             running.result = None
             _log.info("external service deregistered, its check was critical for too long", extra=fields(**values))
