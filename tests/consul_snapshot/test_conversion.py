@@ -74,6 +74,13 @@ def test_checks_and_named_tokens_of_newer_releases_lose_nothing() -> None:
     assert [row.name for row in conversion.sections["acl_tokens"]] == ["deploy"]
 
 
+def test_struct_with_only_a_meaningful_zero_is_kept() -> None:
+    check = {"EnforcingConsecutive5xx": 0}
+    record = encode_entry("service-defaults", Name="web", UpstreamConfig={"Defaults": {"PassiveHealthCheck": check}})
+    (entry,) = Conversion(build_archive([record])).sections["config_entries"]
+    assert entry["UpstreamConfig"]["Defaults"]["PassiveHealthCheck"]["EnforcingConsecutive5xx"] == 0
+
+
 def test_intentions_in_entries_keep_their_effect_and_id() -> None:
     legacy_id, created = "5561906d-753d-9785-5291-1a8fc212e6cb", Timestamp.parse("2024-05-06T07:08:09Z")
     legacy = {"Name": "web", "Action": "allow", "LegacyID": legacy_id, "LegacyCreateTime": created.to_go()}

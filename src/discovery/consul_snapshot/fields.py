@@ -59,8 +59,11 @@ def _select_fields(value: GoStruct, struct_type: Hashable, path: str, unknown: l
         if field is None:
             if name not in _DERIVED and not _is_unset(name, item):
                 unknown.append(f"{path}.{quote(name)[1:-1]}")
-        elif item is not None and (not _is_unset(name, item) or _has_meaningful_zero(field.type)):
-            selected[field.encode_name.encode()] = _select(item, field.type, f"{path}.{field.encode_name}", unknown)
+        elif item is not None:
+            kept = _select(item, field.type, f"{path}.{field.encode_name}", unknown)
+            has_kept_fields = type(kept) is dict and bool(kept)
+            if has_kept_fields or not _is_unset(name, item) or _has_meaningful_zero(field.type):
+                selected[field.encode_name.encode()] = kept
     return selected
 
 
