@@ -58,3 +58,22 @@ async def test_each_write_of_a_batch_needs_its_own_permission(tmp_path: Path) ->
         assert isinstance(await write(leader, "a"), PermissionDenied)
         await tokens.revoke("writer")
         assert not any(keys.read_keys(["a"], "writer", needs_lease=True))
+
+
+async def test_writes_of_a_group_have_their_own_outcomes(tmp_path: Path) -> None:
+    def create(op: str, key: str, value: bytes = b"v", flags: int = 0) -> KVSRequest:
+        return KVSRequest(datacenter="dc1", op=op, dir_ent=DirEntry(key=key, value=value, flags=flags))
+
+    async with start_cluster(tmp_path, 1) as cluster:
+        server = (await cluster.leader()).server
+        mixed, unencodable, plain = await asyncio.gather(
+            server.direct_keys.write_keys(
+                [create("cas", "a"), create("set", ""), create("set", "b", bytes(9000)), create("cas", "a")]
+            ),
+            server.direct_keys.write_keys([create("set", "c", flags=1 << 70), create("set", "d")]),
+            server.direct_keys.write_keys([create("cas", "a"), create("cas", "e")]),
+        )
+        assert list(map(str, mixed)) == ["True", "Must provide key", "True", "False"]
+        assert "can't be stored" in str(unencodable[0])
+        assert [unencodable[1], *plain] == [True, False, True]
+        assert [entry.key for entry in server.store.kv_list("").value] == ["a", "b", "d", "e"]

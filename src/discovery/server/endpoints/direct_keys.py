@@ -1,11 +1,11 @@
 """Reads and writes of the keys of several requests at once. All unusual cases are left to the dispatcher."""
 
-import asyncio
 import time
 from collections.abc import Sequence
 from typing import Any, Final
 
 from discovery.model import methods
+from discovery.model.commands import KV
 from discovery.model.errors import DiscoveryError, NoLeader
 from discovery.model.records import DirEntry
 from discovery.model.requests import KVSRequest
@@ -20,6 +20,8 @@ from .dispatch import Dispatcher
 from .write_checks import WriteValidator
 
 _NOT_EXECUTED: Final = (NoLeader, type(None))
+_MAX_VALUE_BYTES: Final = 4096
+"""Limit for the values that are proposed together, so that the largest group of requests fits into a block."""
 
 
 class ServerKeys:
@@ -62,6 +64,8 @@ class ServerKeys:
             outcomes = await self._apply(requests)
         elif replica.leader_address and not (replica.is_leader or replica.stopped):
             outcomes = await self._leader_link.call_many(replica.leader_address, methods.KVS_APPLY, requests)
+        if set(map(type, outcomes)) == {bool}:
+            return outcomes
         remaining = [position for position, outcome in enumerate(outcomes) if isinstance(outcome, _NOT_EXECUTED)]
         return await replace_outcomes(
             outcomes, {each: self._dispatcher.call(methods.KVS_APPLY, requests[each]) for each in remaining}
@@ -69,27 +73,36 @@ class ServerKeys:
 
     async def _apply(self, requests: Sequence[KVSRequest]) -> list[Any]:
         """Execute the writes as the leader. Return the reply or the error of each, or None if the dispatcher must execute it."""
-        started = time.monotonic()
-        outcomes: list[Any] = list(map(self._propose, requests))
-        count = 0
-        for position, proposal in enumerate(outcomes):
-            if isinstance(proposal, asyncio.Future):
-                try:
-                    outcomes[position] = await proposal
-                    count += 1
-                except DiscoveryError as error:
-                    outcomes[position] = error.with_traceback(None)
-        self._metrics.kvs_apply.observe_many(time.monotonic() - started, count)
-        return outcomes
+        checked = list(map(self._check, requests))
+        commands = [each for each in checked if type(each) is KV]
+        if len(commands) == len(checked):
+            return await self._execute(commands)
+        outcomes = iter(await self._execute(commands) if commands else ())
+        return [next(outcomes) if type(each) is KV else each for each in checked]
 
-    def _propose(self, request: KVSRequest) -> asyncio.Future[Any] | DiscoveryError | None:
-        if request.op == "lock":
-            # It may be subject to a lock-delay.
+    async def _execute(self, commands: list[KV]) -> list[Any]:
+        started = time.monotonic()
+        try:
+            proposal = self._replica.propose_keys(commands)
+        except DiscoveryError:
+            # The dispatcher finds out which of the writes are affected.
+            return [None] * len(commands)
+        try:
+            results = await proposal
+        except DiscoveryError as error:
+            return [error.with_traceback(None)] * len(commands)
+        self._metrics.kvs_apply.observe_many(time.monotonic() - started, len(commands))
+        return results
+
+    def _check(self, request: KVSRequest) -> KV | DiscoveryError | None:
+        """Return the command for a write, its error, or None if the dispatcher must execute it."""
+        # A lock may be subject to a lock-delay.
+        if request.op == "lock" or len(request.dir_ent.value or b"") > _MAX_VALUE_BYTES:
             return None
         try:
             if self._guard is not None and (self._replica.is_applying or not self._guard.check_now(methods.KVS_APPLY, request)):
                 return None
-            return self._replica.propose(self._validator.validate_kv(request))
+            return self._validator.validate_kv(request)
         except DiscoveryError as error:
             # With its traceback, the error would refer to the list that contains it, and both would remain in memory.
             return error.with_traceback(None)

@@ -11,6 +11,8 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
+import msgspec
+
 from discovery.model import commands as c
 from discovery.model.errors import DiscoveryError, NoLeader, OutcomeUnknown, RequestFailed
 from discovery.raft.core import Raft
@@ -25,8 +27,6 @@ MAX_BLOCK_BYTES: Final = 1 << 20
 MAX_BLOCKS_IN_FLIGHT: Final = 2
 """A higher limit would lead to smaller blocks, and each block has a fixed cost."""
 
-Waiter = asyncio.Future[Result]
-
 IsCommitted = Callable[[int, int], bool]
 """Returns whether the entry with this index and term is known to be committed."""
 
@@ -35,15 +35,21 @@ def nothing_committed(_index: int, _term: int) -> bool:
     return False
 
 
-class _Block:
+class _Proposal(msgspec.Struct):
+    """Encoded commands of one caller, with `size` bytes. `future` receives the only result, or the list of those of a group."""
+
+    commands: list[bytes]
+    size: int
+    is_group: bool
+    future: asyncio.Future[Any]
+
+
+class _Block(msgspec.Struct):
     """Block that is in the log but not applied yet. `started` is monotonic time in seconds."""
 
-    __slots__ = ("started", "term", "waiters")
-
-    def __init__(self, term: int, started: float, waiters: list[Waiter]) -> None:
-        self.term = term
-        self.started = started
-        self.waiters = waiters
+    term: int
+    started: float
+    proposals: list[_Proposal]
 
 
 class Proposals:
@@ -52,7 +58,7 @@ class Proposals:
     def __init__(self, loop: asyncio.AbstractEventLoop, metrics: Metrics) -> None:
         self._loop = loop
         self._metrics = metrics
-        self._waiting: deque[tuple[bytes, Waiter]] = deque()
+        self._waiting: deque[_Proposal] = deque()
         self._blocks: dict[int, _Block] = {}
         self._is_paused = False
 
@@ -61,38 +67,43 @@ class Proposals:
         """Whether there are commands to propose."""
         return bool(self._waiting) and not self._is_paused
 
-    def add(self, command: c.Command) -> Waiter:
+    def add(self, command: c.Command) -> asyncio.Future[Result]:
         """Queue a command, and return a future of its result. Raises `RequestFailed` if the command cannot be encoded.
 
         The future fails with `NoLeader` if the command was certainly not executed, and with `OutcomeUnknown` if it may still be.
         """
+        return self._add((command,), is_group=False)
+
+    def add_group(self, commands: Sequence[c.Command]) -> asyncio.Future[list[Result]]:
+        """Queue commands like `add`, all or none. They share a block, so the caller must keep them within its limits."""
+        return self._add(commands, is_group=True)
+
+    def _add(self, commands: Sequence[c.Command], *, is_group: bool) -> asyncio.Future[Any]:
         try:
-            encoded = c.encode_command(command)
+            encoded = list(map(c.encode_command, commands))
         except (ValueError, OverflowError) as error:
             raise RequestFailed(f"the request can't be stored: {error}") from None
-        waiter: Waiter = self._loop.create_future()
-        self._waiting.append((encoded, waiter))
-        return waiter
+        future = self._loop.create_future()
+        self._waiting.append(_Proposal(encoded, sum(map(len, encoded)), is_group, future))
+        return future
 
     def propose_to(self, raft: Raft) -> None:
         """Propose the waiting commands in blocks. During a transfer of leadership they continue to wait."""
         while self._waiting and len(self._blocks) < MAX_BLOCKS_IN_FLIGHT and not self._is_paused:
-            size = self._next_block_size()
-            block = c.join_block([self._waiting[position][0] for position in range(size)])
+            count, commands = self._next_block()
             try:
-                index, term = raft.propose(block)
+                index, term = raft.propose(c.join_block(commands))
             except NotLeader:
                 self._fail_queued()
                 return
             except ProposalRefused:
                 return
-            waiters = [self._waiting.popleft()[1] for _ in range(size)]
-            self._blocks[index] = _Block(term, time.monotonic(), waiters)
-            self._metrics.raft_apply.inc(size)
+            self._blocks[index] = _Block(term, time.monotonic(), [self._waiting.popleft() for _ in range(count)])
+            self._metrics.raft_apply.inc(len(commands))
 
     async def finish_blocks(self, timeout: float) -> None:
         """Wait up to `timeout` seconds for the results of the commands in the log, and propose no others meanwhile."""
-        waiters = [waiter for block in self._blocks.values() for waiter in block.waiters]
+        waiters = [each.future for block in self._blocks.values() for each in block.proposals]
         if not waiters:
             return
         self._is_paused = True
@@ -101,26 +112,31 @@ class Proposals:
         finally:
             self._is_paused = False
 
-    def _next_block_size(self) -> int:
-        total = 0
-        for count, (encoded, _) in enumerate(self._waiting):
-            total += len(encoded)
-            if count == MAX_BLOCK_COMMANDS or (count and total > MAX_BLOCK_BYTES):
-                return count
-        return len(self._waiting)
+    def _next_block(self) -> tuple[int, list[bytes]]:
+        """Return how many of the waiting proposals fit into a block, and their commands."""
+        commands: list[bytes] = []
+        size = 0
+        for count, proposal in enumerate(self._waiting):
+            size += proposal.size
+            if count and (size > MAX_BLOCK_BYTES or len(commands) + len(proposal.commands) > MAX_BLOCK_COMMANDS):
+                return count, commands
+            commands += proposal.commands
+        return len(self._waiting), commands
 
-    def applied(self, entry: Entry, results: Sequence[Result]) -> None:
+    def applied(self, entry: Entry, results: list[Result]) -> None:
         """Return the results of an applied entry to the callers."""
         block = self._blocks.pop(entry.index, None)
         if block is None:
             return
         if block.term != entry.term:
-            _fail_all(block.waiters, OutcomeUnknown())
+            _fail_all(block.proposals, OutcomeUnknown())
             return
         self._metrics.raft_commit_duration.observe(time.monotonic() - block.started)
-        for waiter, result in zip(block.waiters, results, strict=True):
-            if not waiter.done():
-                waiter.set_result(result)
+        end = 0
+        for proposal in block.proposals:
+            start, end = end, end + len(proposal.commands)
+            if not proposal.future.done():
+                proposal.future.set_result(results[start:end] if proposal.is_group else results[start])
 
     def fail(self, error: DiscoveryError, is_committed: IsCommitted = nothing_committed) -> None:
         """Fail the waiting calls when this server no longer leads.
@@ -131,11 +147,11 @@ class Proposals:
         self._fail_queued()
         for index, block in list(self._blocks.items()):
             if not is_committed(index, block.term):
-                _fail_all(self._blocks.pop(index).waiters, error)
+                _fail_all(self._blocks.pop(index).proposals, error)
 
     def _fail_queued(self) -> None:
         waiting, self._waiting = self._waiting, deque()
-        _fail_all([waiter for _, waiter in waiting], NoLeader())
+        _fail_all(waiting, NoLeader())
 
 
 def fail_future(future: "asyncio.Future[Any]", error: Exception) -> None:
@@ -146,6 +162,6 @@ def fail_future(future: "asyncio.Future[Any]", error: Exception) -> None:
         future.exception()
 
 
-def _fail_all(waiters: Sequence[Waiter], error: DiscoveryError) -> None:
-    for waiter in waiters:
-        fail_future(waiter, error)
+def _fail_all(proposals: Sequence[_Proposal], error: DiscoveryError) -> None:
+    for proposal in proposals:
+        fail_future(proposal.future, error)

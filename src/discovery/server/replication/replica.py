@@ -327,6 +327,17 @@ class Replica:
         self._schedule()
         return waiter
 
+    def propose_keys(self, commands: Sequence[c.KV]) -> "asyncio.Future[list[Result]]":
+        """Propose commands that fit into a block together, at the cost of one. If the call raises, none was proposed."""
+        if not self.is_leader:
+            raise NoLeader
+        if self.space.is_low or self.space.is_full:
+            for command in commands:
+                self._check_space(command)
+        waiter = self._proposals.add_group(commands)
+        self._schedule()
+        return waiter
+
     def _check_space(self, command: c.Command) -> None:
         """Refuse a command for which there is no space. Raise `NoLeader` if another server can take over and execute it."""
         if not self.space.is_full:
