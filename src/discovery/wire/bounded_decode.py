@@ -57,12 +57,12 @@ _LENGTH_WIDTHS: Final = {0xD9: 1, 0xDA: 2, 0xDB: 4, 0xC4: 1, 0xC5: 2, 0xC6: 4, 0
 """Bytes that encode the length of text, bytes and extensions, by the first byte."""
 _EXTENSIONS: Final = (0xC7, 0xC8, 0xC9)
 _CONTAINER_STARTS: Final = bytes((*range(0x80, 0xA0), *range(0xDC, 0xE0)))
-_OTHER_BYTES: Final = bytes(set(range(256)) - set(_CONTAINER_STARTS))
+_IS_CONTAINER_START: Final = bytes(byte in _CONTAINER_STARTS for byte in range(256))
 
 
 def is_simple(data: bytes) -> bool:
     """Return whether a request is so small and flat that it can be decoded at once."""
-    return len(data) <= _SMALL_BYTES and len(data.translate(None, _OTHER_BYTES)) <= _MAX_DEPTH
+    return len(data) <= _SMALL_BYTES and data.translate(_IS_CONTAINER_START).count(1) <= _MAX_DEPTH
 
 
 def decode_in_steps(data: bytes, value_type: type[T], limits: Limits = REQUEST) -> Generator[None, None, T]:

@@ -9,7 +9,7 @@ fields are ignored, and raw data becomes text or bytes. msgspec alone can decode
 path. All other messages are unpacked and then converted by functions that are built once for each type.
 """
 
-from collections.abc import Callable, Generator, Hashable, Iterator
+from collections.abc import Callable, Generator, Hashable, Iterable, Iterator, Sequence
 from functools import cache
 from types import UnionType
 from typing import Any, Final, NoReturn, TypeVar, Union, cast, get_args, get_origin
@@ -40,6 +40,11 @@ class DecodeError(ValueError):
 def encode(value: object) -> bytes:
     """Encode a Struct, or a value of a built-in type."""
     return _encoder.encode(value)
+
+
+def encode_each(values: Iterable[object]) -> list[bytes]:
+    """Encode values like `encode`, but without sorting their fields as Go does, which takes most of the time."""
+    return list(map(_unsorted_encoder.encode, values))
 
 
 def encode_in_chunks(value: object) -> Iterator[bytes]:
@@ -84,6 +89,8 @@ def _to_builtin(value: object) -> int | str | bytes:
 
 
 _encoder: Final = msgspec.msgpack.Encoder(enc_hook=_to_builtin, order="sorted")
+_unsorted_encoder: Final = msgspec.msgpack.Encoder(enc_hook=_to_builtin)
+_FAST_DECODER_ERRORS: Final = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 _ITEMS_PER_CHUNK: Final = 64
 _PLACEHOLDER: Final = "\x00placeholder for a long list\x00"
 """Value that replaces a long list while the rest of its Struct is encoded."""
@@ -98,16 +105,29 @@ def decode(data: Buffer, value_type: type[T]) -> T:
     return cast(T, make_decoder(cast(Hashable, value_type))(data))
 
 
+def decode_each(objects: Sequence[Buffer], value_type: type[T]) -> list[T]:
+    """Decode several objects like `decode`, but faster."""
+    try:
+        return list(map(_make_fast_decoder(cast(Hashable, value_type)).decode, objects))
+    except _FAST_DECODER_ERRORS:
+        return [decode(data, value_type) for data in objects]
+
+
+@cache
+def _make_fast_decoder(value_type: Hashable) -> msgspec.msgpack.Decoder[Any]:
+    return msgspec.msgpack.Decoder(cast(type, value_type), dec_hook=_from_builtin)
+
+
 @cache
 def make_decoder(value_type: Hashable) -> Callable[[Buffer], Any]:
     """Return the function that decodes objects of a type. Callers on a hot path should store it."""
     decode_slowly = make_fallback_decoder(value_type)
-    fast_decoder: msgspec.msgpack.Decoder[Any] = msgspec.msgpack.Decoder(cast(type, value_type), dec_hook=_from_builtin)
+    fast_decoder = _make_fast_decoder(value_type)
 
     def decode_data(data: Buffer) -> Any:
         try:
             return fast_decoder.decode(data)
-        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        except _FAST_DECODER_ERRORS:
             return decode_slowly(data)
 
     return decode_data

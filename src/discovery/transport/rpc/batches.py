@@ -95,7 +95,7 @@ class BatchClient:
         """Execute one or more writes. Return the outcome of each: its reply, an `RpcError` or a `NoReply`."""
         batch = self._open.get((address, method)) or self._open_batch(address, method)
         batches, start = [batch], len(batch.bodies)
-        for body in map(go_msgpack.encode, requests):
+        for body in go_msgpack.encode_each(requests):
             if batch.bodies and (batch.size + len(body) > MAX_BYTES or len(batch.bodies) == MAX_WRITES):
                 batch = self._open_batch(address, method)
                 batches.append(batch)
@@ -142,6 +142,8 @@ def _decode_outcomes(reply: BatchReply, method: Method[Any, Any], count: int) ->
         raise RpcError(f"the reply to a batch has {len(reply.bodies)} results, expected {count}")
     decode = go_msgpack.make_decoder(cast(Hashable, method.reply_type))
     try:
+        if not any(reply.errors):
+            return go_msgpack.decode_each(reply.bodies, method.reply_type)
         return [RpcError(error) if error else decode(body) for body, error in zip(reply.bodies, reply.errors, strict=True)]
     except go_msgpack.DecodeError as error:
         raise RpcError(f"codec.decoder: {error}") from None
@@ -168,6 +170,8 @@ class BatchServer:
         async with self._slots.setdefault(client_address.get(), asyncio.Semaphore(_MAX_BATCHES_PER_CLIENT)):
             requests = await self._decode(method, request.bodies)
             outcomes = await self._dispatch_many(method, requests)
+        if set(map(type, outcomes)) == {bool}:
+            return BatchReply(go_msgpack.encode_each(outcomes), [""] * len(outcomes))
         errors = [_describe_error(outcome, method) if isinstance(outcome, Exception) else "" for outcome in outcomes]
         return BatchReply(
             [b"" if error else go_msgpack.encode(each) for each, error in zip(outcomes, errors, strict=True)], errors
@@ -176,6 +180,8 @@ class BatchServer:
     async def _decode(self, method: Method[Any, Any], bodies: list[bytes]) -> list[Any]:
         """Decode the writes within the limits of single calls. Raises `RequestFailed`."""
         try:
+            if all(map(bounded_decode.is_simple, bodies)):
+                return go_msgpack.decode_each(bodies, method.request_type)
             async with self._decoding:
                 return await run_in_steps(_decode_in_steps(method, bodies))
         except go_msgpack.DecodeError as error:
