@@ -158,3 +158,26 @@ async def test_write_in_progress_is_answered_first(paths: Paths, stops: bool) ->
     await following
     client.writer.close()
     other.writer.close()
+
+
+@pytest.mark.parametrize(("in_progress", "limit", "is_queued"), [(7, 3600, False), (8, 3600, True), (8, 0.01, False)])
+async def test_write_queues_only_behind_a_large_group_and_not_for_long(
+    paths: Paths, monkeypatch: pytest.MonkeyPatch, in_progress: int, limit: float, is_queued: bool
+) -> None:
+    monkeypatch.setattr("discovery.http.connection.key_requests._MAX_QUEUE_SECONDS", limit)
+    first, second = (asyncio.get_running_loop().create_future() for _ in range(2))
+    write_keys = paths.keys.write_keys = mock.Mock(side_effect=[first, second])
+    reader, *writers = [await connect(paths.short) for _ in range(in_progress + 2)]
+    await writers[-1].request("GET", "/v1/kv/a")
+    for client in writers[1:]:
+        client.send(encode_request("PUT", "/v1/kv/x", b"v"))
+    await wait_until(lambda: write_keys.called, "the first group")
+    writers[0].send(encode_request("PUT", "/v1/kv/y", b"v"))
+    for _ in range(10):
+        await reader.request("GET", "/v1/kv/a")
+    await wait_until(lambda: write_keys.call_count == (1 if is_queued else 2), "the expected number of groups")
+    first.set_result([True] * in_progress)
+    second.set_result([True])
+    assert {(await client.receive()).text for client in writers} == {"true"}
+    for client in (reader, *writers):
+        client.writer.close()

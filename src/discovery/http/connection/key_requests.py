@@ -48,6 +48,10 @@ _MAX_HEAD_BYTES: Final = 2048
 _MAX_TEMPLATES: Final = 1024
 _MAX_GROUP: Final = 128
 """Number of requests that are executed together, and answered without a pause."""
+_LARGE_GROUP: Final = 8
+"""Number of simultaneous writes from which the fixed cost of each RPC call and log entry limits the rate."""
+_MAX_QUEUE_SECONDS: Final = 0.025
+"""Time for which writes queue behind a large group in progress. A slow disk or a lost server delays them no further."""
 _MAX_READ_BYTES: Final = 4096
 """Size of a value from which it is faster to cache its response than to encode it again."""
 _AT_LEADER: Final = LeaderContact(known=True, age=0)
@@ -119,6 +123,8 @@ class KeyRequests:
         self._writes: dict[bytes, _Template | None] = {}
         """The same by the head without its path."""
         self._waiting_writes: list[_Write] = []
+        self._large_group: asyncio.Task[None] | None = None
+        """Task of the latest large group of writes."""
 
     # --- Reads -------------------------------------------------------------------------------------------------------
 
@@ -210,11 +216,22 @@ class KeyRequests:
         self._waiting_writes.append((client, template, request))
         return template.request
 
-    async def _execute_writes(self, writes: list[_Write]) -> None:
-        started = perf_counter()
+    async def _close_group(self, writes: list[_Write]) -> None:
+        """Wait until the group may start, however few writes it has by then (group commit).
+
+        Without the queue behind a large group, busy clients would remain divided into small groups that delay each other.
+        """
+        if self._large_group is not None and not self._large_group.done():
+            await asyncio.wait([self._large_group], timeout=_MAX_QUEUE_SECONDS)
         await wait_while_growing(writes, _MAX_GROUP)
         if self._waiting_writes is writes:
             self._waiting_writes = []
+        if _LARGE_GROUP <= len(writes) < _MAX_GROUP:
+            self._large_group = asyncio.current_task()
+
+    async def _execute_writes(self, writes: list[_Write]) -> None:
+        started = perf_counter()
+        await self._close_group(writes)
         clients, templates, requests = zip(*writes, strict=True)
         try:
             outcomes = await self._keys.write_keys(requests)
