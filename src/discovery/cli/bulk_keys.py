@@ -3,11 +3,11 @@
 import base64
 import json
 from collections.abc import Iterable, Iterator, Sequence
-from http import HTTPStatus
 from typing import Any, Final, NamedTuple
 
 from .client import Client, RequestError, Response, StatusError, error_context
 
+_STATUS_TOO_LARGE: Final = 413
 _MAX_OPERATIONS: Final = 64
 """Limit of Consul 1.8. Later releases allow more."""
 _MAX_BODY_BYTES: Final = 512 * 1024
@@ -73,7 +73,7 @@ def _write_batch(client: Client, batch: Sequence[KeyChange]) -> Iterator[Sequenc
     try:
         client.put("/v1/txn", _encode_transaction(batch))
     except RequestError as error:
-        if len(batch) > 1 and isinstance(error, StatusError) and error.status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
+        if len(batch) > 1 and isinstance(error, StatusError) and error.status == _STATUS_TOO_LARGE:
             middle = len(batch) // 2
             yield from _write_batch(client, batch[:middle])
             yield from _write_batch(client, batch[middle:])

@@ -1,28 +1,26 @@
 """HTTP client for the agent's API, over TCP, TLS or a Unix socket, with one connection per request.
 
-It uses the standard library's client, because commands must start quickly. Errors are worded like those of Go's client, because
-scripts match them.
+Commands must start quickly, so TLS and the wording of errors are imported when they are needed. Errors are worded like those of
+Go's client, because scripts match them.
 """
 
 import base64
 import contextlib
-import http.client
+import io
 import json
 import os
 import socket
-import ssl
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from pathlib import Path
 from types import MappingProxyType
 from typing import IO, Any, Final, NamedTuple, TypeAlias, cast
 from urllib.parse import quote, urlencode
 
 from discovery.model.identifiers import join_host_port
-from discovery.model.redaction import hide_credentials
 
-from .endpoint import Endpoint, TlsFiles, resolve_endpoint
+from .endpoint import Endpoint, resolve_endpoint
 from .errors import CommandError
 from .flags import Arguments
+from .http_exchange import ProtocolError, ResponseReader, send_request
 
 Params: TypeAlias = Mapping[str, str | bool | int | Sequence[str] | None]
 """Query parameters. True becomes a name without a value. False, None and empty text are omitted."""
@@ -93,33 +91,24 @@ class Client(NamedTuple):
         return self._request("DELETE", path, params or {}, body, (200,))
 
     @contextlib.contextmanager
-    def stream(self, path: str, params: Params | None = None) -> Iterator[http.client.HTTPResponse]:
-        """Yield a response whose body is still arriving. Reading it can raise the exceptions of `http.client`."""
-        connection = _connect(self.endpoint)
-        try:
-            target = self._build_target(path, {"stale": self.stale, **(params or {})})
-            response = self._send(connection, "GET", target, None)
-            if response.status != 200:
-                raise StatusError(response.status, response.read())
-            yield response
-        finally:
-            connection.close()
+    def stream(self, path: str, params: Params | None = None) -> Iterator[IO[bytes]]:
+        """Yield the body of a response while it is still arriving. Reading it can raise `OSError`."""
+        target = self._build_target(path, {"stale": self.stale, **(params or {})})
+        with contextlib.ExitStack() as cleanup:
+            with self._translate_errors("GET", target):
+                response = cleanup.enter_context(self._send("GET", target, None))
+                if response.status != 200:
+                    raise StatusError(response.status, response.readall())
+            yield io.BufferedReader(response)
 
     def _request(self, method: str, path: str, params: Params, body: object, accept: Sequence[int]) -> Response:
-        connection = _connect(self.endpoint)
         target = self._build_target(path, params)
-        try:
-            response = self._send(connection, method, target, body)
-            with self._translate_errors(method, target):
-                data = b"".join(self._read_chunks(response))
-                if response.length:
-                    raise http.client.IncompleteRead(data, response.length)
-        finally:
-            connection.close()
+        with self._translate_errors(method, target), self._send(method, target, body) as response:
+            data = b"".join(self._read_chunks(io.BufferedReader(response)))
         if response.status not in accept:
             raise StatusError(response.status, data)
-        index = response.headers.get("X-Consul-Index", "0")
-        return Response(response.status, int(index) if index.isdecimal() else 0, data, response.headers.get("Date", ""))
+        index = response.headers.get("x-consul-index", "0")
+        return Response(response.status, int(index) if index.isdecimal() else 0, data, response.headers.get("date", ""))
 
     def _read_chunks(self, source: IO[bytes]) -> Iterator[bytes]:
         while chunk := source.read(_CHUNK_BYTES):
@@ -131,36 +120,38 @@ class Client(NamedTuple):
         query = urlencode(sorted(_flatten_params({**self.scope, **params})))
         return quote(path, safe=_PATH_SAFE, errors="surrogateescape") + (f"?{query}" if query else "")
 
-    def _send(self, connection: http.client.HTTPConnection, method: str, target: str, body: object) -> http.client.HTTPResponse:
-        with self._translate_errors(method, target):
-            connection.timeout = self.timeout_seconds or _CONNECT_SECONDS
-            connection.connect()
+    @contextlib.contextmanager
+    def _send(self, method: str, target: str, body: object) -> Iterator[ResponseReader]:
+        """Send a request over a new connection, and yield the response. Raise `OSError`."""
+        encoded = _encode_body(body)
+        length = len(encoded) if isinstance(encoded, bytes) else os.fstat(encoded.fileno()).st_size
+        headers = self._headers()
+        if length or method in ("PUT", "POST"):
+            headers["Content-Length"] = str(length)
+        chunks = [encoded] if isinstance(encoded, bytes) else self._read_chunks(encoded)
+        with _connect(self.endpoint, self.timeout_seconds or _CONNECT_SECONDS) as connection:
             # By default, only connecting has a timeout, because the agent decides how long a blocking query takes.
-            connection.sock.settimeout(self.timeout_seconds)
-            encoded = _encode_body(body)
-            headers = self._headers()
-            if encoded is not None and not isinstance(encoded, bytes):
-                headers["Content-Length"] = str(os.fstat(encoded.fileno()).st_size)
-                connection.request(method, target, body=self._read_chunks(encoded), headers=headers)
-            else:
-                connection.request(method, target, body=encoded, headers=headers)
-            return connection.getresponse()
+            connection.settimeout(self.timeout_seconds)
+            send_request(connection, method, target, headers, chunks if length else ())
+            yield ResponseReader(connection)
 
     @contextlib.contextmanager
     def _translate_errors(self, method: str, target: str) -> Iterator[None]:
         try:
             yield
-        except (OSError, http.client.HTTPException) as error:
+        except OSError as error:
+            from discovery.model.redaction import hide_credentials
+
             url = hide_credentials(f"{self.endpoint.url}{target}")
             raise RequestError(f'{method.capitalize()} "{url}": {self._describe_error(error)}') from None
 
-    def _describe_error(self, error: Exception) -> str:
-        if isinstance(error, http.client.RemoteDisconnected | http.client.IncompleteRead):
-            return "EOF"
-        if isinstance(error, ssl.SSLError):
-            return f"tls: {getattr(error, 'verify_message', '') or (error.reason or str(error)).lower().replace('_', ' ')}"
-        if isinstance(error, http.client.HTTPException):
-            return f"malformed HTTP response: {error}"
+    def _describe_error(self, error: OSError) -> str:
+        from .client_tls import describe_tls_error
+
+        if isinstance(error, ProtocolError):
+            return str(error)
+        if text := describe_tls_error(error):
+            return text
         if self.endpoint.socket_path:
             address = f"unix {self.endpoint.socket_path}"
         else:
@@ -173,7 +164,7 @@ class Client(NamedTuple):
         return f"dial {address}: connect: {reason[0].lower()}{reason[1:]}"
 
     def _headers(self) -> dict[str, str]:
-        headers = {"User-Agent": "discovery"}
+        headers = {"Host": _format_host(self.endpoint), "Accept-Encoding": "identity", "User-Agent": "discovery"}
         if self.endpoint.token:
             headers["X-Consul-Token"] = self.endpoint.token
         if self.endpoint.user is not None:
@@ -208,9 +199,9 @@ def _flatten_params(params: Params) -> Iterator[tuple[str, str]]:
             yield from ((name, item) for item in value)
 
 
-def _encode_body(body: object) -> bytes | IO[bytes] | None:
+def _encode_body(body: object) -> bytes | IO[bytes]:
     if body is None or isinstance(body, bytes):
-        return body
+        return body or b""
     if hasattr(body, "read"):
         return cast(IO[bytes], body)
     return json.dumps(body).encode()
@@ -219,56 +210,37 @@ def _encode_body(body: object) -> bytes | IO[bytes] | None:
 # --- Connections ----------------------------------------------------------------------------------------------------
 
 
-def _connect(endpoint: Endpoint) -> http.client.HTTPConnection:
+def _connect(endpoint: Endpoint, timeout_seconds: float) -> socket.socket:
     if endpoint.socket_path:
-        return _UnixConnection(endpoint.socket_path)
-    if endpoint.tls is not None:
-        return _TlsConnection(endpoint.host, endpoint.port, endpoint.tls)
-    return http.client.HTTPConnection(endpoint.host, endpoint.port, timeout=_CONNECT_SECONDS)
+        return _connect_unix(endpoint.socket_path)
+    if endpoint.tls is None:
+        return _connect_tcp(endpoint, timeout_seconds)
+    from .client_tls import create_tls_context
+
+    context = create_tls_context(endpoint.tls)
+    return context.wrap_socket(_connect_tcp(endpoint, timeout_seconds), server_hostname=endpoint.tls.server_name or endpoint.host)
 
 
-class _UnixConnection(http.client.HTTPConnection):
-    def __init__(self, path: str) -> None:
-        super().__init__("localhost", timeout=_CONNECT_SECONDS)
-        self._path = path
-
-    def connect(self) -> None:
-        self.sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-        self.sock.settimeout(_CONNECT_SECONDS)
-        self.sock.connect(self._path)
+def _connect_tcp(endpoint: Endpoint, timeout_seconds: float) -> socket.socket:
+    connection = socket.create_connection((endpoint.host, endpoint.port), timeout_seconds)
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    return connection
 
 
-class _TlsConnection(http.client.HTTPSConnection):
-    def __init__(self, host: str, port: int, files: TlsFiles) -> None:
-        self._tls = _create_tls_context(files)
-        self._server_name = files.server_name or host
-        super().__init__(host, port, timeout=_CONNECT_SECONDS, context=self._tls)
-
-    def connect(self) -> None:
-        http.client.HTTPConnection.connect(self)
-        self.sock = self._tls.wrap_socket(self.sock, server_hostname=self._server_name)
-
-
-def _create_tls_context(files: TlsFiles) -> ssl.SSLContext:
+def _connect_unix(path: str) -> socket.socket:
+    connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+    connection.settimeout(_CONNECT_SECONDS)
     try:
-        if files.ca_file or files.ca_path:
-            context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-            for certificates in (*([files.ca_file] if files.ca_file else ()), *list_certificates(files.ca_path)):
-                context.load_verify_locations(certificates)
-        else:
-            context = ssl.create_default_context()
-        if files.cert:
-            context.load_cert_chain(files.cert, files.key or None)
-    except (OSError, ssl.SSLError) as error:
-        raise CommandError(f"Error connecting to Consul agent: TLS files cannot be used: {error}") from None
-    if not files.verify:
-        context.check_hostname = False
-        context.verify_mode = ssl.CERT_NONE
-    return context
+        connection.connect(path)
+    except OSError:
+        connection.close()
+        raise
+    return connection
 
 
-def list_certificates(directory: str) -> list[str]:
-    """Return all files of a CA directory. OpenSSL alone reads only those whose names are hashes."""
-    if not directory:
-        return []
-    return [str(path) for path in sorted(Path(directory).iterdir()) if path.is_file()]
+def _format_host(endpoint: Endpoint) -> str:
+    """Return the value of the header `Host`, which has neither a default port nor the zone of an IPv6 address."""
+    if endpoint.socket_path:
+        return "localhost"
+    host = endpoint.host.partition("%")[0].encode("idna").decode()
+    return join_host_port(host, endpoint.port).removesuffix(":80" if endpoint.tls is None else ":443")

@@ -1,8 +1,7 @@
 """`monitor`: stream of the agent's log."""
 
-import http.client
 import sys
-from typing import Final
+from typing import IO, Final
 
 from discovery.cli import subprocesses
 from discovery.cli.action import Action
@@ -32,11 +31,11 @@ def _print_lines(client: Client, params: Params) -> None:
             sys.stdout.flush()
 
 
-def _read_line(lines: http.client.HTTPResponse) -> bytes:
+def _read_line(lines: IO[bytes]) -> bytes:
     """Return the next line, or empty bytes when the stream has ended or failed."""
     try:
         return lines.readline()
-    except (OSError, http.client.HTTPException):
+    except OSError:
         return b""
 
 

@@ -1,6 +1,5 @@
 """Collection of the files of a bundle. A source that fails or hangs does not affect the others."""
 
-import http.client
 import json
 import math
 import platform
@@ -98,7 +97,7 @@ class Recording:
     def _run_source(self, record: Callable[[str], None], file: str) -> None:
         try:
             record(file)
-        except (RequestError, CommandError, OSError, ValueError, http.client.HTTPException) as error:
+        except (RequestError, CommandError, OSError, ValueError) as error:
             self._errors[file] = self._target.redact(str(error))
 
     def _record_findings(self, file: str) -> None:
