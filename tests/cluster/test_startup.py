@@ -2,6 +2,7 @@
 
 import re
 import socket
+import subprocess
 import sys
 from collections.abc import Iterator
 from importlib.metadata import packages_distributions
@@ -9,19 +10,35 @@ from pathlib import Path
 
 import pytest
 
+from discovery.http.routes import list_handler_modules
 from discovery.xds.messages import LISTENERS
 from tests.xds.proxies import subscribe
 
 from .agents import HTTP_PORT, TIMEOUT_SECONDS, Agent, until
 
-LIBRARIES_AT_START = {"dnslib", "hcl", "httptools", "msgpack", "msgspec", "multidict", "re2", "uvloop"}
+LIBRARIES_AT_START = {"httptools", "msgpack", "msgspec", "multidict", "uvloop"}
 """Each further library delays every start. Consider `lazy_imports.load_module` before adding one."""
+PRELOADED_LIBRARIES = {"dnslib", "re2"}
+"""Loaded by a thread soon after the start, or by an earlier request."""
+PACKAGES_AT_START = {
+    "acl", "cli", "config", "connect", "daemon", "dns", "gossip", "grpc", "http", "lazy_imports", "listeners", "local",
+    "membership", "model", "raft", "server", "state", "storage", "tasks", "telemetry", "tls_handshake", "transport", "wire",
+}  # fmt: skip
+MAX_OWN_MODULES_AT_START = 435
+"""Each module adds about half a millisecond."""
+NOT_AT_START = {
+    "ctypes", "difflib", "email", "gzip", "logging.handlers", "statistics", "tarfile", "discovery.daemon.client",
+    "discovery.http.endpoints.catalog", "discovery.http.openapi.document", "discovery.listeners.tls_listener",
+    "discovery.local.checks.probes", "discovery.server.access.guard", "discovery.server.endpoints.acl_base",
+}  # fmt: skip
 GRPC_PORT = 8502
 
 
 @pytest.fixture
 def agent(tmp_path: Path) -> Iterator[Agent]:
-    agent = Agent(tmp_path, "plain", "-dev", f"-grpc-port={GRPC_PORT}", '-hcl=telemetry { prometheus_retention_time = "1m" }')
+    # JSON needs no HCL parser.
+    config = '{"telemetry": {"prometheus_retention_time": "1m"}}'
+    agent = Agent(tmp_path, "plain", "-dev", f"-grpc-port={GRPC_PORT}", f"-hcl={config}")
     agent.program = [sys.executable, "-m", "tests.cluster.reporting_agent"]
     try:
         yield agent.start().ready()
@@ -38,16 +55,46 @@ def list_libraries(agent: Agent, thread: str = "") -> set[str]:
 
 def assert_loaded_in_thread(agent: Agent, library: str) -> None:
     assert library in list_libraries(agent)
-    assert list_libraries(agent, "MainThread") == LIBRARIES_AT_START
+    assert list_libraries(agent, "MainThread") - PRELOADED_LIBRARIES == LIBRARIES_AT_START
 
 
 def test_plain_agent_loads_only_listed_libraries(agent: Agent) -> None:
     assert agent.put("key", b"value")
     assert agent.get("key") == b"value"
     agent.dns("consul.service.consul")
-    assert list_libraries(agent, "MainThread") == LIBRARIES_AT_START
+    assert list_libraries(agent, "MainThread") - PRELOADED_LIBRARIES == LIBRARIES_AT_START
     # A thread creates the certificate authority soon after the start.
-    assert list_libraries(agent) - {"cryptography", "_cffi_backend", "bcrypt"} == LIBRARIES_AT_START
+    assert list_libraries(agent) - {"cryptography", "_cffi_backend", "bcrypt"} - PRELOADED_LIBRARIES == LIBRARIES_AT_START
+
+
+def test_start_loads_only_listed_packages(agent: Agent) -> None:
+    until(lambda: "agent running!" in agent.log(), "the banner")
+    modules = set(re.findall(r"imported (\S+)", agent.log().partition("agent running!")[0]))
+    own = [name.split(".")[1] for name in modules if name.startswith("discovery.")]
+    assert set(own) == PACKAGES_AT_START
+    assert not modules & (NOT_AT_START | PRELOADED_LIBRARIES)
+    assert len(own) <= MAX_OWN_MODULES_AT_START
+
+
+def test_requests_import_nothing_after_the_preload(agent: Agent) -> None:
+    until(lambda: f"imported {list_handler_modules()[-1]} " in agent.log(), "the last preloaded module")
+    start = len(agent.log())
+    agent.dns("consul.service.consul")
+    agent.http("PUT", "/v1/agent/check/register", {"Name": "self", "Interval": "1s", "TCP": f"{agent.address}:{HTTP_PORT}"})
+    agent.http("PUT", "/v1/event/fire/deploy?node=pl.*")
+    assert agent.http("GET", "/v1/catalog/datacenters") == ["dc1"]
+    assert not re.findall(r"imported (\S+) MainThread", agent.log()[start:])
+
+
+def test_kv_get_loads_few_modules(agent: Agent) -> None:
+    assert agent.put("key", b"value")
+    command = [*agent.program, "kv", "get", f"-http-addr={agent.address}:{HTTP_PORT}", "key"]
+    result = subprocess.run(command, capture_output=True, text=True, check=True, timeout=TIMEOUT_SECONDS)
+    assert result.stdout == "value\n"
+    packages = set(re.findall(r"imported (\w+)", result.stderr))
+    assert (packages & packages_distributions().keys()) - {"discovery"} == {"httptools"}
+    assert not packages & {"asyncio", "dataclasses", "email", "http", "inspect", "logging", "ssl"}
+    assert set(re.findall(r"imported discovery\.(\w+)", result.stderr)) == {"cli", "model"}
 
 
 def test_plain_agent_loads_no_watches_exporters_or_profilers(agent: Agent) -> None:

@@ -4,7 +4,6 @@ Consul accepts unknown resources and fields without effect, so that a typing err
 are errors, which name the position and the most similar valid name. Source: Consul's documentation of ACL rules.
 """
 
-import difflib
 import re
 from bisect import bisect_right
 from collections.abc import Iterable
@@ -266,5 +265,7 @@ def _levels(resource: str) -> str:
 
 def _suggest(word: str, known: Iterable[str]) -> str:
     """Return a hint with the valid name that is most similar to `word`, or with all of them."""
+    import difflib
+
     matches = difflib.get_close_matches(word, known, n=1)
     return f'; did you mean "{matches[0]}"?' if matches else f"; expected one of: {', '.join(sorted(known))}"

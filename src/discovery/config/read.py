@@ -10,7 +10,7 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-from . import hcl, json_text
+from . import json_text
 from .tree import ConfigError, Document, format_location
 
 HCL: Final = "hcl"
@@ -87,6 +87,8 @@ def parse(source: SourceText) -> Document:
     if not source.text.strip():
         return Document.empty(source.name)
     if source.format == HCL and not source.text.lstrip().startswith("{"):
+        from . import hcl
+
         return Document(source.name, source.text, hcl.parse(source.name, source.text))
     try:
         return Document(source.name, source.text, json_text.parse(source.name, source.text))

@@ -1,6 +1,5 @@
 """Suggestions for unknown configuration keys."""
 
-import difflib
 from collections.abc import Iterable
 from typing import Final
 
@@ -21,6 +20,8 @@ def suggest_key(name: str, known: Iterable[str], all_paths: Iterable[str] = ()) 
     elsewhere = [path for path in all_paths if path.rpartition(".")[2] == name]
     if len(elsewhere) == 1:
         return elsewhere[0]
+    import difflib
+
     is_prefix = len(normalized) >= _MIN_PREFIX_LENGTH
     longer = sorted((key for key in candidates if is_prefix and key.startswith(normalized)), key=len)
     matches = (

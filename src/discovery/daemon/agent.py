@@ -45,7 +45,6 @@ from .auto_reload import reload_on_changes, require_same_verification
 from .bootstrap_entries import read_bootstrap_entries
 from .certificate_monitor import CertificateMonitor
 from .certificates import Certificates, Contexts, read_certificates
-from .client import ClientMode
 from .consul_servers import refuse_consul_data_dir
 from .control import AgentParts, Control
 from .coordinates import send_coordinates
@@ -59,6 +58,7 @@ from .lookups import LookupDelegate
 from .loop_lag import LoopLagMonitor
 from .memory_limit import MemoryLimitMonitor
 from .mode import AgentMode
+from .preload import preload_modules
 from .server import ServerMode
 from .slow_requests import SlowRequestLog
 from .systemd import SystemdNotifier
@@ -230,6 +230,8 @@ class Agent:
                 on_failure=self._on_server_failure,
                 on_consul_cluster=lambda: self._tasks.spawn(self._leave_consul_cluster()),
             )
+        from .client import ClientMode
+
         return ClientMode(
             options,
             self._gossip.members,
@@ -278,6 +280,7 @@ class Agent:
         self._start_auto_reload()
         if self._options.enable_external_checks and not self._is_standby:
             self._tasks.spawn(self._run_external_checks())
+        self._tasks.spawn(preload_modules(is_server=self._options.server))
         if not self._options.disable_coordinates:
             self._tasks.spawn(self._send_coordinates())
 

@@ -8,12 +8,12 @@ module. Names are tuples of labels without the root, in the sender's letter case
 import functools
 import struct
 from collections.abc import Iterable
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
-from dnslib import DNSError, DNSRecord
-from dnslib.buffer import BufferError as DNSBufferError
-from dnslib.label import DNSBuffer, DNSLabelError
+
+if TYPE_CHECKING:
+    from dnslib import DNSRecord
 
 A: Final = 1
 NS: Final = 2
@@ -169,16 +169,18 @@ def _parse_plain_name(encoded: bytes) -> Name | None:
     return tuple(labels) if encoded == b"\0" else None
 
 
-def _parse_message(packet: bytes) -> DNSRecord:
+def _parse_message(packet: bytes) -> "DNSRecord":
+    import dnslib
+
     if len(packet) > MAX_MESSAGE_BYTES:
         raise MalformedMessage(f"message has {len(packet)} bytes, expected at most {MAX_MESSAGE_BYTES}")
     try:
-        return DNSRecord.parse(packet)
-    except (DNSError, DNSLabelError, ValueError, IndexError, struct.error, RecursionError) as error:
+        return dnslib.DNSRecord.parse(packet)
+    except (dnslib.DNSError, dnslib.DNSLabelError, ValueError, IndexError, struct.error, RecursionError) as error:
         raise MalformedMessage(f"{type(error).__name__}: {error}") from None
 
 
-def _parse_edns(message: DNSRecord) -> Edns | None:
+def _parse_edns(message: "DNSRecord") -> Edns | None:
     for record in message.ar:
         if record.rtype == OPT:
             options = record.rdata if isinstance(record.rdata, list) else []
@@ -206,12 +208,14 @@ def parse_answer_section(packet: bytes) -> list[Record]:
 
     `DNSRecord` is not used, because it decodes the data of a record without regard to the length that the record states.
     """
+    import dnslib
+
     if len(packet) > MAX_MESSAGE_BYTES:
         raise MalformedMessage(f"message has {len(packet)} bytes, expected at most {MAX_MESSAGE_BYTES}")
     records = []
     try:
         _, _, questions, answers, _, _ = HEADER.unpack_from(packet)
-        buffer = DNSBuffer(packet)
+        buffer = dnslib.DNSBuffer(packet)
         buffer.offset = HEADER.size
         for _ in range(questions):
             buffer.decode_name()
@@ -228,7 +232,7 @@ def parse_answer_section(packet: bytes) -> list[Record]:
                 buffer.get(length)
             if buffer.offset != end:
                 raise MalformedMessage(f"record of type {record_type} states a length of {length} bytes")
-    except (DNSBufferError, DNSLabelError, struct.error, RecursionError) as error:
+    except (dnslib.buffer.BufferError, dnslib.DNSLabelError, struct.error, RecursionError) as error:
         raise MalformedMessage(f"{type(error).__name__}: {error}") from None
     return records
 

@@ -6,21 +6,22 @@ the node they are about, and a newer message replaces an older one of the same n
 
 from bisect import insort
 from collections.abc import Callable
-from dataclasses import dataclass, field
 from typing import Final
+
+import msgspec
 
 _MIN_MESSAGE_BYTES: Final = 3
 """Length in bytes below which no message can be."""
 
 
-@dataclass(slots=True, order=True)
-class _Entry:
+class _Entry(msgspec.Struct, order=True):
     transmissions: int
     _negative_size: int
     _negative_sequence: int
-    message: bytes = field(compare=False)
-    name: str | None = field(compare=False)
-    on_finished: Callable[[float], None] | None = field(compare=False)
+    """Unique, so that a comparison never reaches the fields below."""
+    message: bytes
+    name: str | None
+    on_finished: Callable[[float], None] | None
 
 
 class BroadcastQueue:

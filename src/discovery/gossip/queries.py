@@ -10,7 +10,8 @@ from collections.abc import Callable
 from typing import Final, Protocol
 
 import msgspec
-import re2
+
+from discovery.model.patterns import InvalidPattern, compile_pattern
 
 from . import keys
 from .codec import MalformedMessage, unpack, unpack_leading, unpack_value
@@ -38,9 +39,6 @@ _NODE_FILTER, _TAG_FILTER = 0, 1
 _SIZE_LIMIT_BYTES: Final = 1024
 _TIMEOUT_MULT: Final = 16
 _MAX_EXPRESSION_LENGTH: Final = 256
-
-_REGEX_OPTIONS: Final = re2.Options()
-_REGEX_OPTIONS.log_errors = False
 
 
 class QueryContext(Protocol):
@@ -216,8 +214,8 @@ def _matches_expression(expression: str, value: str) -> bool:
     if len(expression) > _MAX_EXPRESSION_LENGTH:
         raise MalformedMessage(f"tag filter has {len(expression)} characters, the limit is {_MAX_EXPRESSION_LENGTH}")
     try:
-        return re2.compile(expression, _REGEX_OPTIONS).search(value) is not None
-    except re2.error as error:
+        return compile_pattern(expression).search(value) is not None
+    except InvalidPattern as error:
         raise MalformedMessage(f"tag filter is not a valid regular expression: {error}") from error
 
 

@@ -3,19 +3,20 @@
 import heapq
 import math
 from collections.abc import Callable
-from dataclasses import dataclass, field
+
+import msgspec
 
 Action = Callable[[float], None]
 """Callback of a timer. Its argument is the current time in seconds of the caller's clock."""
 
 
-@dataclass(order=True, slots=True)
-class Timer:
+class Timer(msgspec.Struct, order=True):
     """Scheduled action. `action` is None after `cancel`."""
 
     when: float
     _order: int
-    action: Action | None = field(compare=False)
+    """Unique, so that a comparison never reaches `action`."""
+    action: Action | None
 
     def cancel(self) -> None:
         self.action = None

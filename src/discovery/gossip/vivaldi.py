@@ -8,7 +8,6 @@ round-trip times are in seconds.
 import math
 import random
 from collections import deque
-from statistics import median_high
 from typing import Final
 
 import msgspec
@@ -92,7 +91,8 @@ class Vivaldi:
         latencies = self._round_trips.setdefault(name, deque(maxlen=_LATENCY_FILTER_SIZE))
         latencies.append(round_trip)
         self._others[name] = other
-        filtered = max(median_high(latencies), _ZERO_THRESHOLD)
+        median = sorted(latencies)[len(latencies) // 2]
+        filtered = max(median, _ZERO_THRESHOLD)
         self._update_position(other, filtered)
         self._update_adjustment(other, filtered)
         self._apply_gravity()

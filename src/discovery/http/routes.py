@@ -6,49 +6,22 @@ The path of a route that ends in `/` matches all paths below it. Paths are decod
 HTTP server. So `kv/a%2Fb` is the key `a/b`.
 """
 
+import asyncio
+import functools
 import posixpath
 from collections.abc import Iterable, Iterator
-from typing import Final
+from importlib import import_module
+from typing import Any, Final, cast
 from urllib.parse import unquote_to_bytes
 
 import msgspec
 
-from discovery.http.endpoints import (
-    access,
-    acl_login,
-    acl_policies,
-    acl_system,
-    acl_tokens,
-    agent,
-    agent_actions,
-    agent_health,
-    agent_tokens,
-    catalog,
-    config_entries,
-    connect_ca,
-    coordinate,
-    debug,
-    deregister_everywhere,
-    discovery_chain,
-    event,
-    event_stream,
-    health,
-    intentions,
-    internal_ui,
-    keyring,
-    kv,
-    operator,
-    prepared_queries,
-    register_bulk,
-    session,
-    snapshot,
-    status,
-    txn,
-    ui_reads,
-)
-from discovery.http.openapi import document
-from discovery.http.openapi.operation import Handler
+from discovery.http.endpoints import access
+from discovery.http.openapi.operation import Handler, documented
+from discovery.http.request.context import RequestContext
+from discovery.http.response.reply import JSON, Reply
 
+_ENDPOINTS: Final = "discovery.http.endpoints"
 _NAMESPACE_PREFIXES: Final = (
     "/v1/kv/", "/v1/session/", "/v1/config", "/v1/discovery-chain/", "/v1/health/", "/v1/internal/ui/",
     "/v1/catalog/register", "/v1/catalog/deregister", "/v1/catalog/service", "/v1/catalog/connect/", "/v1/catalog/node/",
@@ -59,7 +32,7 @@ _NAMESPACE_PREFIXES: Final = (
 
 
 class Route(msgspec.Struct, frozen=True):
-    """Path with its handlers by HTTP method.
+    """Path with its handlers by HTTP method. A text names a handler for `load_handler`, so that a start need not import it.
 
     `suffix` restricts the route to paths that end with it. `meta_on_error`: errors of servers include the query headers, with
     zero values. `refuses_namespace`: requests that name a namespace fail. `streams`: a handler receives the body or sends the
@@ -67,7 +40,7 @@ class Route(msgspec.Struct, frozen=True):
     """
 
     path: str
-    methods: dict[str, Handler]
+    methods: dict[str, Handler | str]
     suffix: str = ""
     meta_on_error: bool = False
     refuses_namespace: bool = False
@@ -81,214 +54,228 @@ class Route(msgspec.Struct, frozen=True):
         return ",".join(names if "OPTIONS" in self.methods else ["OPTIONS", *names])
 
 
-def _query(path: str, handler: Handler) -> Route:
+def _query(path: str, handler: str) -> Route:
     return Route(path, {"GET": handler}, meta_on_error=True)
 
 
-def _get(path: str, handler: Handler) -> Route:
+def _get(path: str, handler: str) -> Route:
     return Route(path, {"GET": handler})
 
 
-def _put(path: str, handler: Handler) -> Route:
+def _put(path: str, handler: str) -> Route:
     return Route(path, {"PUT": handler})
 
 
+@documented("Returns this description of the API.", reply=dict[str, Any])
+async def _read_description(_context: RequestContext) -> Reply:
+    return Reply(200, await asyncio.to_thread(_encode_description), JSON)
+
+
+@functools.cache
+def _encode_description() -> bytes:
+    from discovery.http.openapi.document import build_document
+
+    return msgspec.json.encode(build_document(documented_routes()), order="deterministic")
+
+
 _ROUTES: Final = (
-    Route("/v1/kv/", {"GET": kv.read, "PUT": kv.write, "DELETE": kv.delete}),
-    _put("/v1/txn", txn.apply),
-    _put("/v1/session/create", session.create),
-    _put("/v1/session/destroy/", session.delete),
-    _put("/v1/session/renew/", session.renew),
-    _query("/v1/session/info/", session.read),
-    _query("/v1/session/node/", session.list_by_node),
-    _query("/v1/session/list", session.list_all),
-    _put("/v1/catalog/register", catalog.register),
-    _put("/v1/catalog/register/bulk", register_bulk.register),
-    _put("/v1/catalog/deregister", catalog.deregister),
-    _put("/v1/catalog/deregister-everywhere", deregister_everywhere.deregister_everywhere),
-    _get("/v1/catalog/datacenters", catalog.list_datacenters),
-    _query("/v1/catalog/nodes", catalog.list_nodes),
-    _query("/v1/catalog/services", catalog.list_services),
-    _query("/v1/catalog/service/", catalog.list_instances),
-    _query("/v1/catalog/connect/", catalog.list_connect_instances),
-    _query("/v1/catalog/node/", catalog.read_node),
-    _query("/v1/catalog/node-services/", catalog.read_node_services),
-    _query("/v1/catalog/gateway-services/", catalog.list_gateway_services),
-    _query("/v1/health/node/", health.list_node_checks),
-    _query("/v1/health/checks/", health.list_service_checks),
-    _query("/v1/health/state/", health.list_checks_in_state),
-    _query("/v1/health/service/", health.list_instances),
-    _query("/v1/health/services", health.list_services),
-    _query("/v1/health/connect/", health.list_connect_instances),
-    _query("/v1/health/ingress/", health.list_ingress_instances),
-    _get("/v1/agent/self", agent.read_self),
-    _get("/v1/agent/host", agent.read_host),
-    _get("/v1/agent/version", agent.read_version),
-    _get("/v1/agent/metrics", agent.read_metrics),
-    Route("/v1/agent/metrics/stream", {"GET": agent.stream_metrics}, streams=True),
-    Route("/v1/agent/monitor", {"GET": agent.stream_logs}, streams=True),
-    _get("/v1/agent/members", agent.list_members),
-    _put("/v1/agent/join/", agent.join),
-    _put("/v1/agent/leave", agent.leave),
-    _put("/v1/agent/force-leave/", agent.force_leave),
-    _put("/v1/agent/reload", agent.reload),
-    _put("/v1/agent/maintenance", agent.set_node_maintenance),
-    _put("/v1/agent/token/", agent_tokens.update),
-    _get("/v1/agent/services", agent.list_services),
-    _get("/v1/agent/service/", agent.read_service),
-    _put("/v1/agent/service/register", agent.register_service),
-    _put("/v1/agent/service/deregister/", agent.deregister_service),
-    _put("/v1/agent/service/maintenance/", agent.set_service_maintenance),
-    _put("/v1/agent/service/drain/", agent_actions.drain_service),
-    _get("/v1/agent/health/service/id/", agent_health.read_by_id),
-    _get("/v1/agent/health/service/name/", agent_health.read_by_name),
-    _get("/v1/agent/checks", agent.list_checks),
-    _put("/v1/agent/check/register", agent.register_check),
-    _put("/v1/agent/check/deregister/", agent.deregister_check),
-    _put("/v1/agent/check/pass/", agent.set_check_passing),
-    _put("/v1/agent/check/warn/", agent.set_check_warning),
-    _put("/v1/agent/check/fail/", agent.set_check_critical),
-    _put("/v1/agent/check/update/", agent.update_check),
-    _put("/v1/agent-command/", agent_actions.send_command),
-    _put("/v1/agent/check/run/", agent_actions.run_check),
-    Route("/v1/agent/connect/authorize", {"POST": intentions.authorize}),
-    _put("/v1/event/fire/", event.fire),
-    _get("/v1/event/list", event.list_all),
-    Route("/v1/events/stream", {"GET": event_stream.stream}, streams=True),
-    _get("/v1/coordinate/datacenters", coordinate.list_datacenters),
-    _query("/v1/coordinate/nodes", coordinate.list_nodes),
-    _query("/v1/coordinate/node/", coordinate.read_node),
-    _put("/v1/coordinate/update", coordinate.update_node),
-    _get("/v1/status/leader", status.read_leader),
-    _get("/v1/status/peers", status.list_peers),
-    _get("/v1/operator/raft/configuration", operator.read_raft_configuration),
-    Route("/v1/operator/raft/peer", {"DELETE": operator.remove_raft_peer}),
-    Route("/v1/operator/raft/transfer-leader", {"POST": operator.transfer_leader}),
+    Route("/v1/kv/", {"GET": "kv.read", "PUT": "kv.write", "DELETE": "kv.delete"}),
+    _put("/v1/txn", "txn.apply"),
+    _put("/v1/session/create", "session.create"),
+    _put("/v1/session/destroy/", "session.delete"),
+    _put("/v1/session/renew/", "session.renew"),
+    _query("/v1/session/info/", "session.read"),
+    _query("/v1/session/node/", "session.list_by_node"),
+    _query("/v1/session/list", "session.list_all"),
+    _put("/v1/catalog/register", "catalog.register"),
+    _put("/v1/catalog/register/bulk", "register_bulk.register"),
+    _put("/v1/catalog/deregister", "catalog.deregister"),
+    _put("/v1/catalog/deregister-everywhere", "deregister_everywhere.deregister_everywhere"),
+    _get("/v1/catalog/datacenters", "catalog.list_datacenters"),
+    _query("/v1/catalog/nodes", "catalog.list_nodes"),
+    _query("/v1/catalog/services", "catalog.list_services"),
+    _query("/v1/catalog/service/", "catalog.list_instances"),
+    _query("/v1/catalog/connect/", "catalog.list_connect_instances"),
+    _query("/v1/catalog/node/", "catalog.read_node"),
+    _query("/v1/catalog/node-services/", "catalog.read_node_services"),
+    _query("/v1/catalog/gateway-services/", "catalog.list_gateway_services"),
+    _query("/v1/health/node/", "health.list_node_checks"),
+    _query("/v1/health/checks/", "health.list_service_checks"),
+    _query("/v1/health/state/", "health.list_checks_in_state"),
+    _query("/v1/health/service/", "health.list_instances"),
+    _query("/v1/health/services", "health.list_services"),
+    _query("/v1/health/connect/", "health.list_connect_instances"),
+    _query("/v1/health/ingress/", "health.list_ingress_instances"),
+    _get("/v1/agent/self", "agent.read_self"),
+    _get("/v1/agent/host", "agent.read_host"),
+    _get("/v1/agent/version", "agent.read_version"),
+    _get("/v1/agent/metrics", "agent.read_metrics"),
+    Route("/v1/agent/metrics/stream", {"GET": "agent.stream_metrics"}, streams=True),
+    Route("/v1/agent/monitor", {"GET": "agent.stream_logs"}, streams=True),
+    _get("/v1/agent/members", "agent.list_members"),
+    _put("/v1/agent/join/", "agent.join"),
+    _put("/v1/agent/leave", "agent.leave"),
+    _put("/v1/agent/force-leave/", "agent.force_leave"),
+    _put("/v1/agent/reload", "agent.reload"),
+    _put("/v1/agent/maintenance", "agent.set_node_maintenance"),
+    _put("/v1/agent/token/", "agent_tokens.update"),
+    _get("/v1/agent/services", "agent.list_services"),
+    _get("/v1/agent/service/", "agent.read_service"),
+    _put("/v1/agent/service/register", "agent.register_service"),
+    _put("/v1/agent/service/deregister/", "agent.deregister_service"),
+    _put("/v1/agent/service/maintenance/", "agent.set_service_maintenance"),
+    _put("/v1/agent/service/drain/", "agent_actions.drain_service"),
+    _get("/v1/agent/health/service/id/", "agent_health.read_by_id"),
+    _get("/v1/agent/health/service/name/", "agent_health.read_by_name"),
+    _get("/v1/agent/checks", "agent.list_checks"),
+    _put("/v1/agent/check/register", "agent.register_check"),
+    _put("/v1/agent/check/deregister/", "agent.deregister_check"),
+    _put("/v1/agent/check/pass/", "agent.set_check_passing"),
+    _put("/v1/agent/check/warn/", "agent.set_check_warning"),
+    _put("/v1/agent/check/fail/", "agent.set_check_critical"),
+    _put("/v1/agent/check/update/", "agent.update_check"),
+    _put("/v1/agent-command/", "agent_actions.send_command"),
+    _put("/v1/agent/check/run/", "agent_actions.run_check"),
+    Route("/v1/agent/connect/authorize", {"POST": "intentions.authorize"}),
+    _put("/v1/event/fire/", "event.fire"),
+    _get("/v1/event/list", "event.list_all"),
+    Route("/v1/events/stream", {"GET": "event_stream.stream"}, streams=True),
+    _get("/v1/coordinate/datacenters", "coordinate.list_datacenters"),
+    _query("/v1/coordinate/nodes", "coordinate.list_nodes"),
+    _query("/v1/coordinate/node/", "coordinate.read_node"),
+    _put("/v1/coordinate/update", "coordinate.update_node"),
+    _get("/v1/status/leader", "status.read_leader"),
+    _get("/v1/status/peers", "status.list_peers"),
+    _get("/v1/operator/raft/configuration", "operator.read_raft_configuration"),
+    Route("/v1/operator/raft/peer", {"DELETE": "operator.remove_raft_peer"}),
+    Route("/v1/operator/raft/transfer-leader", {"POST": "operator.transfer_leader"}),
     Route(
         "/v1/operator/autopilot/configuration",
-        {"GET": operator.read_autopilot_configuration, "PUT": operator.update_autopilot_configuration},
+        {"GET": "operator.read_autopilot_configuration", "PUT": "operator.update_autopilot_configuration"},
     ),
-    _get("/v1/operator/autopilot/health", operator.read_autopilot_health),
-    _get("/v1/operator/autopilot/state", operator.read_autopilot_state),
+    _get("/v1/operator/autopilot/health", "operator.read_autopilot_health"),
+    _get("/v1/operator/autopilot/state", "operator.read_autopilot_state"),
     Route(
         "/v1/operator/keyring",
-        {"GET": keyring.list_all, "POST": keyring.install, "PUT": keyring.use, "DELETE": keyring.remove},
+        {"GET": "keyring.list_all", "POST": "keyring.install", "PUT": "keyring.use", "DELETE": "keyring.remove"},
     ),
-    _query("/v1/operator/usage", operator.read_usage),
-    Route("/v1/snapshot", {"GET": snapshot.save, "PUT": snapshot.restore}, streams=True),
+    _query("/v1/operator/usage", "operator.read_usage"),
+    Route("/v1/snapshot", {"GET": "snapshot.save", "PUT": "snapshot.restore"}, streams=True),
     Route(
         "/v1/query",
-        {"GET": prepared_queries.list_all, "POST": prepared_queries.create},
+        {"GET": "prepared_queries.list_all", "POST": "prepared_queries.create"},
         meta_on_error=True,
     ),
     Route(
         "/v1/query/",
         {
-            "GET": prepared_queries.read,
-            "PUT": prepared_queries.update,
-            "DELETE": prepared_queries.delete,
-            "OPTIONS": prepared_queries.list_methods,
+            "GET": "prepared_queries.read",
+            "PUT": "prepared_queries.update",
+            "DELETE": "prepared_queries.delete",
+            "OPTIONS": "prepared_queries.list_methods",
         },
         meta_on_error=True,
     ),
     Route(
         "/v1/query/",
-        {"GET": prepared_queries.execute, "OPTIONS": prepared_queries.list_read_methods},
+        {"GET": "prepared_queries.execute", "OPTIONS": "prepared_queries.list_read_methods"},
         "/execute", meta_on_error=True,
     ),
     Route(
         "/v1/query/",
-        {"GET": prepared_queries.explain, "OPTIONS": prepared_queries.list_read_methods},
+        {"GET": "prepared_queries.explain", "OPTIONS": "prepared_queries.list_read_methods"},
         "/explain", meta_on_error=True,
     ),
-    _put("/v1/config", config_entries.write),
-    Route("/v1/config/", {"GET": config_entries.read, "DELETE": config_entries.delete}),
-    Route("/v1/connect/intentions", {"GET": intentions.list_all, "POST": intentions.create}, meta_on_error=True),
-    _get("/v1/connect/intentions/match", intentions.list_matches),
-    _get("/v1/connect/intentions/check", intentions.check),
+    _put("/v1/config", "config_entries.write"),
+    Route("/v1/config/", {"GET": "config_entries.read", "DELETE": "config_entries.delete"}),
+    Route("/v1/connect/intentions", {"GET": "intentions.list_all", "POST": "intentions.create"}, meta_on_error=True),
+    _get("/v1/connect/intentions/match", "intentions.list_matches"),
+    _get("/v1/connect/intentions/check", "intentions.check"),
     Route(
         "/v1/connect/intentions/exact",
-        {"GET": intentions.read_exact, "PUT": intentions.write_exact, "DELETE": intentions.delete_exact},
+        {"GET": "intentions.read_exact", "PUT": "intentions.write_exact", "DELETE": "intentions.delete_exact"},
     ),
     Route(
-        "/v1/connect/intentions/", {"GET": intentions.read, "PUT": intentions.update, "DELETE": intentions.delete}
+        "/v1/connect/intentions/", {"GET": "intentions.read", "PUT": "intentions.update", "DELETE": "intentions.delete"}
     ),
-    _query("/v1/connect/ca/roots", connect_ca.list_roots),
+    _query("/v1/connect/ca/roots", "connect_ca.list_roots"),
     Route(
-        "/v1/connect/ca/configuration", {"GET": connect_ca.read_configuration, "PUT": connect_ca.update_configuration}
+        "/v1/connect/ca/configuration", {"GET": "connect_ca.read_configuration", "PUT": "connect_ca.update_configuration"}
     ),
-    _get("/v1/agent/connect/ca/roots", connect_ca.list_cached_roots),
-    _get("/v1/agent/connect/ca/leaf/", connect_ca.read_leaf),
-    Route("/v1/discovery-chain/", {"GET": discovery_chain.read, "POST": discovery_chain.read_with_overrides}, meta_on_error=True),
-    _get("/v1/internal/ui/service-health", ui_reads.list_service_health),
-    _get("/v1/internal/ui/node-health", ui_reads.list_node_health),
-    _get("/v1/internal/ui/changes", ui_reads.list_changes),
-    _get("/v1/internal/ui/kv-search", ui_reads.search_keys),
-    _get("/v1/internal/ui/locks", ui_reads.list_locks),
-    _get("/v1/internal/ui/permissions", ui_reads.read_permissions),
-    _query("/v1/internal/ui/nodes", internal_ui.list_nodes),
-    _query("/v1/internal/ui/node/", internal_ui.read_node),
-    _query("/v1/internal/ui/services", internal_ui.list_services),
-    _query("/v1/internal/ui/gateway-services-nodes/", internal_ui.list_gateway_services),
-    _put("/v1/acl/bootstrap", acl_system.bootstrap),
-    _get("/v1/acl/replication", acl_system.read_replication),
-    Route("/v1/acl/rules/translate", {"POST": acl_system.translate_rules}),
-    _query("/v1/acl/rules/translate/", acl_system.translate_token),
-    _put("/v1/acl/create", acl_system.create_legacy),
-    _put("/v1/acl/update", acl_system.update_legacy),
-    _put("/v1/acl/destroy/", acl_system.delete_legacy),
-    _put("/v1/acl/clone/", acl_system.clone_legacy),
-    _query("/v1/acl/info/", acl_system.read_legacy),
-    _query("/v1/acl/list", acl_system.list_legacy),
-    Route("/v1/acl/login", {"POST": acl_login.log_in}),
-    Route("/v1/acl/logout", {"POST": acl_login.log_out}),
-    _put("/v1/acl/token", acl_tokens.create),
+    _get("/v1/agent/connect/ca/roots", "connect_ca.list_cached_roots"),
+    _get("/v1/agent/connect/ca/leaf/", "connect_ca.read_leaf"),
+    Route(
+        "/v1/discovery-chain/", {"GET": "discovery_chain.read", "POST": "discovery_chain.read_with_overrides"}, meta_on_error=True
+    ),
+    _get("/v1/internal/ui/service-health", "ui_reads.list_service_health"),
+    _get("/v1/internal/ui/node-health", "ui_reads.list_node_health"),
+    _get("/v1/internal/ui/changes", "ui_reads.list_changes"),
+    _get("/v1/internal/ui/kv-search", "ui_reads.search_keys"),
+    _get("/v1/internal/ui/locks", "ui_reads.list_locks"),
+    _get("/v1/internal/ui/permissions", "ui_reads.read_permissions"),
+    _query("/v1/internal/ui/nodes", "internal_ui.list_nodes"),
+    _query("/v1/internal/ui/node/", "internal_ui.read_node"),
+    _query("/v1/internal/ui/services", "internal_ui.list_services"),
+    _query("/v1/internal/ui/gateway-services-nodes/", "internal_ui.list_gateway_services"),
+    _put("/v1/acl/bootstrap", "acl_system.bootstrap"),
+    _get("/v1/acl/replication", "acl_system.read_replication"),
+    Route("/v1/acl/rules/translate", {"POST": "acl_system.translate_rules"}),
+    _query("/v1/acl/rules/translate/", "acl_system.translate_token"),
+    _put("/v1/acl/create", "acl_system.create_legacy"),
+    _put("/v1/acl/update", "acl_system.update_legacy"),
+    _put("/v1/acl/destroy/", "acl_system.delete_legacy"),
+    _put("/v1/acl/clone/", "acl_system.clone_legacy"),
+    _query("/v1/acl/info/", "acl_system.read_legacy"),
+    _query("/v1/acl/list", "acl_system.list_legacy"),
+    Route("/v1/acl/login", {"POST": "acl_login.log_in"}),
+    Route("/v1/acl/logout", {"POST": "acl_login.log_out"}),
+    _put("/v1/acl/token", "acl_tokens.create"),
     Route(
         "/v1/acl/token/",
-        {"GET": acl_tokens.read, "PUT": acl_tokens.update, "DELETE": acl_tokens.delete},
+        {"GET": "acl_tokens.read", "PUT": "acl_tokens.update", "DELETE": "acl_tokens.delete"},
         meta_on_error=True,
     ),
-    Route("/v1/acl/token/", {"PUT": acl_tokens.clone}, "/clone"),
-    _query("/v1/acl/token/self", acl_tokens.read_own),
-    _query("/v1/acl/tokens", acl_tokens.list_all),
-    _put("/v1/acl/policy", acl_policies.create_policy),
+    Route("/v1/acl/token/", {"PUT": "acl_tokens.clone"}, "/clone"),
+    _query("/v1/acl/token/self", "acl_tokens.read_own"),
+    _query("/v1/acl/tokens", "acl_tokens.list_all"),
+    _put("/v1/acl/policy", "acl_policies.create_policy"),
     Route(
         "/v1/acl/policy/",
-        {"GET": acl_policies.read_policy, "PUT": acl_policies.update_policy, "DELETE": acl_policies.delete_policy},
+        {"GET": "acl_policies.read_policy", "PUT": "acl_policies.update_policy", "DELETE": "acl_policies.delete_policy"},
         meta_on_error=True,
     ),
-    _query("/v1/acl/policy/name/", acl_policies.read_policy_by_name),
-    _query("/v1/acl/policies", acl_policies.list_policies),
-    _put("/v1/acl/role", acl_policies.create_role),
+    _query("/v1/acl/policy/name/", "acl_policies.read_policy_by_name"),
+    _query("/v1/acl/policies", "acl_policies.list_policies"),
+    _put("/v1/acl/role", "acl_policies.create_role"),
     Route(
         "/v1/acl/role/",
-        {"GET": acl_policies.read_role, "PUT": acl_policies.update_role, "DELETE": acl_policies.delete_role},
+        {"GET": "acl_policies.read_role", "PUT": "acl_policies.update_role", "DELETE": "acl_policies.delete_role"},
         meta_on_error=True,
     ),
-    _query("/v1/acl/role/name/", acl_policies.read_role_by_name),
-    _query("/v1/acl/roles", acl_policies.list_roles),
-    _get("/v1/acl/templated-policies", acl_policies.list_templates),
-    _get("/v1/acl/templated-policy/name/", acl_policies.read_template),
-    Route("/v1/acl/templated-policy/preview/", {"POST": acl_policies.preview_template}),
-    _put("/v1/acl/auth-method", acl_login.create_method),
+    _query("/v1/acl/role/name/", "acl_policies.read_role_by_name"),
+    _query("/v1/acl/roles", "acl_policies.list_roles"),
+    _get("/v1/acl/templated-policies", "acl_policies.list_templates"),
+    _get("/v1/acl/templated-policy/name/", "acl_policies.read_template"),
+    Route("/v1/acl/templated-policy/preview/", {"POST": "acl_policies.preview_template"}),
+    _put("/v1/acl/auth-method", "acl_login.create_method"),
     Route(
         "/v1/acl/auth-method/",
-        {"GET": acl_login.read_method, "PUT": acl_login.update_method, "DELETE": acl_login.delete_method},
+        {"GET": "acl_login.read_method", "PUT": "acl_login.update_method", "DELETE": "acl_login.delete_method"},
         meta_on_error=True,
     ),
-    _query("/v1/acl/auth-methods", acl_login.list_methods),
-    _put("/v1/acl/binding-rule", acl_login.create_rule),
+    _query("/v1/acl/auth-methods", "acl_login.list_methods"),
+    _put("/v1/acl/binding-rule", "acl_login.create_rule"),
     Route(
         "/v1/acl/binding-rule/",
-        {"GET": acl_login.read_rule, "PUT": acl_login.update_rule, "DELETE": acl_login.delete_rule},
+        {"GET": "acl_login.read_rule", "PUT": "acl_login.update_rule", "DELETE": "acl_login.delete_rule"},
         meta_on_error=True,
     ),
-    _query("/v1/acl/binding-rules", acl_login.list_rules),
-    Route("/v1/internal/acl/authorize", {"POST": acl_system.authorize}),
-    _get("/v1/internal/acl/decisions", acl_system.list_decisions),
-    _get("/v1/internal/acl/token-use", acl_system.list_uses),
-    _get("/debug/pprof/", debug.read_profile),
-    _get("/v1/openapi.json", document.openapi_handler(lambda: documented_routes())),
+    _query("/v1/acl/binding-rules", "acl_login.list_rules"),
+    Route("/v1/internal/acl/authorize", {"POST": "acl_system.authorize"}),
+    _get("/v1/internal/acl/decisions", "acl_system.list_decisions"),
+    _get("/v1/internal/acl/token-use", "acl_system.list_uses"),
+    _get("/debug/pprof/", "debug.read_profile"),
+    Route("/v1/openapi.json", {"GET": _read_description}),
 )  # fmt: skip
 
 ROUTES: Final[tuple[Route, ...]] = tuple(
@@ -299,9 +286,26 @@ ROUTES: Final[tuple[Route, ...]] = tuple(
 )
 
 
+@functools.cache
+def load_handler(name: str) -> Handler:
+    """Return the handler `module.function` of the package `endpoints`. The import of one module takes about a millisecond."""
+    module, _, function = name.partition(".")
+    return cast(Handler, getattr(import_module(f"{_ENDPOINTS}.{module}"), function))
+
+
+def list_handler_modules() -> list[str]:
+    """Return the modules that `load_handler` imports."""
+    names = [handler for route in ROUTES for handler in route.methods.values() if isinstance(handler, str)]
+    return sorted({f"{_ENDPOINTS}.{name.partition('.')[0]}" for name in names})
+
+
 def documented_routes() -> Iterator[tuple[str, dict[str, Handler]]]:
     """Return path and handlers of each route, for the OpenAPI description."""
-    return ((route.path, route.methods) for route in ROUTES)
+    for route in ROUTES:
+        yield (
+            route.path,
+            {method: load_handler(each) if isinstance(each, str) else each for method, each in route.methods.items()},
+        )
 
 
 class Router:

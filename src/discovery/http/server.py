@@ -42,7 +42,7 @@ from .browser_requests import BrowserRequests
 from .options import HttpOptions
 from .request_log import FAILURES, RequestLog
 from .request_metrics import Metrics, RequestMetrics
-from .routes import Route, Router, clean_path, decode_path, needs_cleaning, split_target
+from .routes import Route, Router, clean_path, decode_path, load_handler, needs_cleaning, split_target
 
 if TYPE_CHECKING:
     from aiohttp.web import StreamResponse
@@ -293,6 +293,8 @@ class HttpServer:
         context = None
         try:
             handler = route.methods.get(request.method)
+            if isinstance(handler, str):
+                handler = load_handler(handler)
             if handler is None:
                 reply: Reply | Awaitable[Reply | StreamResponse] = _reply_without_handler(route, request.method)
             else:

@@ -11,6 +11,7 @@ import hashlib
 import logging
 import os
 from collections.abc import Iterator
+from functools import cached_property
 from pathlib import Path
 from typing import Any, Final, Generic, TypeVar
 
@@ -92,7 +93,7 @@ class Folder(Generic[T]):
     def __init__(self, path: Path | None, record_type: type[T]) -> None:
         self._path = path
         self._encoder = msgspec.json.Encoder(enc_hook=_encode_duration)
-        self._decoder: msgspec.json.Decoder[T] = msgspec.json.Decoder(record_type, dec_hook=decode_duration)
+        self._record_type: type[T] = record_type
         if path is not None:
             path.mkdir(mode=0o700, parents=True, exist_ok=True)
 
@@ -124,6 +125,10 @@ class Folder(Generic[T]):
         for path in sorted(self._path.iterdir()):
             if path.is_file() and not path.suffix and (record := self._read(path)) is not None:
                 yield record
+
+    @cached_property
+    def _decoder(self) -> "msgspec.json.Decoder[T]":
+        return msgspec.json.Decoder(self._record_type, dec_hook=decode_duration)
 
     def _decode(self, data: bytes) -> T:
         try:

@@ -1,6 +1,7 @@
 """Field names and zero values of Consul's Go structs, as they appear in RPC and JSON."""
 
 from collections.abc import Callable
+from functools import cache
 from typing import Any
 
 import msgspec
@@ -12,6 +13,7 @@ _ACRONYMS = {
 }  # fmt: skip
 
 
+@cache
 def go_name(name: str) -> str:
     """Convert a Python name: `service_id` to `ServiceID`, `tls_skip_verify` to `TLSSkipVerify`."""
     return "".join(_ACRONYMS.get(part) or part.capitalize() for part in name.split("_"))

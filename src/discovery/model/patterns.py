@@ -5,12 +5,8 @@ They are matched by RE2, which takes linear time, so that no expression can bloc
 
 from typing import Any, Final
 
-import re2
-
 MAX_LENGTH: Final = 512
 
-_OPTIONS: Final = re2.Options()
-_OPTIONS.log_errors = False
 _GO_MESSAGES: Final = {
     "missing ]": "missing closing ]",
     "missing )": "missing closing )",
@@ -29,10 +25,14 @@ class InvalidPattern(ValueError):
 
 def compile_pattern(pattern: str) -> Any:
     """Return a compiled expression with `search(text)` and `groups`. Raises `InvalidPattern`."""
+    import re2
+
     if len(pattern) > MAX_LENGTH:
         raise InvalidPattern(f"error parsing regexp: longer than {MAX_LENGTH} characters")
+    options = re2.Options()
+    options.log_errors = False
     try:
-        return re2.compile(pattern, _OPTIONS)
+        return re2.compile(pattern, options)
     except re2.error as error:
         raise InvalidPattern(f"error parsing regexp: {_to_go_message(error)}") from None
 

@@ -1,12 +1,14 @@
 """Server of the cluster: replicates the state, and executes requests of its own agent and of other agents."""
 
+from __future__ import annotations
+
 import asyncio
 import logging
 import random
 import time
 from collections.abc import AsyncIterable, Callable, Sequence
 from ipaddress import ip_address
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from discovery.acl.decision_log import DecisionLog
 from discovery.model import methods
@@ -32,18 +34,11 @@ from discovery.transport.rpc.server import RpcServer, caller
 from discovery.transport.rpc.snapshots import SnapshotServer
 from discovery.transport.tls import Tls
 
-from .access.guard import Guard
 from .access.remote_tokens import RemoteTokens
 from .access.resolver import ServerIdentityResolver
 from .access.token_use import TokenUseLog
 from .authority_metrics import report_authority
 from .endpoints.access_decisions import AccessRecordEndpoints
-from .endpoints.acl_base import AclService
-from .endpoints.acl_legacy import LegacyEndpoints
-from .endpoints.acl_login import LoginEndpoints
-from .endpoints.acl_policies import PolicyEndpoints, RoleEndpoints
-from .endpoints.acl_system import SystemEndpoints
-from .endpoints.acl_tokens import TokenEndpoints
 from .endpoints.agent_commands import AgentCommandEndpoints
 from .endpoints.blocking_queries import BlockingQueries
 from .endpoints.connect_ca import ConnectCaEndpoints
@@ -85,6 +80,9 @@ from .replication.snapshots import SnapshotPolicy
 from .request_limits import RequestLimitOptions, RequestLimits, wait_for_client
 from .snapshot_archive import SnapshotArchive
 from .ui_endpoints import UiEndpoints
+
+if TYPE_CHECKING:
+    from .access.guard import Guard
 
 __all__ = ["Gossip", "Server", "ServerOptions"]
 
@@ -319,6 +317,8 @@ class Server:
         )
 
     def _create_guard(self, tls: Tls | None) -> Guard:
+        from .access.guard import Guard
+
         def is_called_by_server() -> bool:
             connection = caller.get()
             if connection is None:
@@ -428,12 +428,14 @@ class Server:
             operator,
         ):
             endpoints.add_to(self.dispatcher)
-        self._add_acl_endpoints()
+        self.dispatcher.defer_endpoints([name for name in METHODS if name.startswith("ACL.")], self._add_acl_endpoints)
         self.dispatcher.add_endpoint(methods.STATUS_BOOTSTRAP, self._handle_bootstrap_proposal, any_server=True)
         self.dispatcher.add_endpoint(methods.STATUS_LEAVE, self._handle_leave, any_server=True)
 
     def _add_acl_endpoints(self) -> None:
-        service = AclService(
+        from .endpoints import acl
+
+        service = acl.AclService(
             replica=self.replica,
             store=self.store,
             blocking_queries=self.blocking_queries,
@@ -444,12 +446,12 @@ class Server:
             wait_until_ready=self._access.wait_until_ready,
         )
         for endpoints in (
-            TokenEndpoints(service, self._remote_tokens),
-            PolicyEndpoints(service),
-            RoleEndpoints(service),
-            LegacyEndpoints(service),
-            LoginEndpoints(service, self._log),
-            SystemEndpoints(service, self._acl_replicator.status, self._options.bootstrap_reset_file, self._log),
+            acl.TokenEndpoints(service, self._remote_tokens),
+            acl.PolicyEndpoints(service),
+            acl.RoleEndpoints(service),
+            acl.LegacyEndpoints(service),
+            acl.LoginEndpoints(service, self._log),
+            acl.SystemEndpoints(service, self._acl_replicator.status, self._options.bootstrap_reset_file, self._log),
         ):
             endpoints.add_to(self.dispatcher)
 

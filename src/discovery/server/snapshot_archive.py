@@ -1,18 +1,19 @@
 """Snapshot archives for operators: `consul snapshot save` and `consul snapshot restore`."""
 
+from __future__ import annotations
+
 import asyncio
 import logging
 import time
 import uuid
 from collections.abc import AsyncIterable, Callable, Iterator
-from typing import BinaryIO
+from typing import TYPE_CHECKING, BinaryIO
 
 from discovery.acl.permissions import ACL, Access
 from discovery.model import commands as c
 from discovery.model import features
 from discovery.model.errors import DiscoveryError, NoLeader
 from discovery.model.requests import QueryMeta
-from discovery.server.access.guard import Guard
 from discovery.server.replication.replica import Replica
 from discovery.server.replication.snapshots import Snapshots
 from discovery.state.store import StateStore
@@ -22,7 +23,9 @@ from discovery.transport.rpc.archive_receiver import ArchiveReceiver
 from discovery.transport.rpc.datacenters import DatacenterForwarder
 from discovery.transport.rpc.forwarder import as_discovery_errors
 from discovery.transport.rpc.snapshots import restore_snapshot, save_snapshot
-from discovery.wire import archive
+
+if TYPE_CHECKING:
+    from discovery.server.access.guard import Guard
 
 _log = logging.getLogger(__name__)
 
@@ -84,6 +87,8 @@ class SnapshotArchive:
             {"Suffrage": 0 if server.voter else 1, "ID": server.id, "Address": server.address}
             for server in snapshot.configuration.servers
         ]
+        from discovery.wire import archive
+
         meta = archive.ArchiveMeta(
             version=archive.VERSION,
             id=f"{snapshot.term}-{index}-{int(time.time() * 1000)}",
@@ -148,6 +153,8 @@ class SnapshotArchive:
 
 def _read_valid_state(file: BinaryIO) -> tuple[Iterator[bytes], set[str]]:
     """Check the state of our own or of Consul's archive, and return it in our format with its features. Call this in a thread."""
+    from discovery.wire import archive
+
     if not archive.is_from_consul(file):
         loaded = StateStore().load_snapshot(archive.read_state(file))
         file.seek(0)

@@ -9,7 +9,6 @@ Source: Consul documentation (logging options, `agent/monitor`).
 import asyncio
 import json
 import logging
-import logging.handlers
 import os
 import re
 import sys
@@ -272,9 +271,11 @@ def _outputs(options: LogOptions, stream: TextIO) -> list[logging.Handler]:
         limits = {"max_bytes": options.rotate_bytes, "max_files": options.rotate_max_files}
         outputs.append(LogFile(options.file, max_age=options.rotate_seconds, **limits))
     if options.syslog_facility:
-        facility = logging.handlers.SysLogHandler.facility_names[options.syslog_facility.lower()]
+        from logging.handlers import SysLogHandler
+
+        facility = SysLogHandler.facility_names[options.syslog_facility.lower()]
         address = "/var/run/syslog" if sys.platform == "darwin" else "/dev/log"
-        outputs.append(logging.handlers.SysLogHandler(address, facility))
+        outputs.append(SysLogHandler(address, facility))
     return outputs
 
 

@@ -1,21 +1,17 @@
 """`/v1/openapi.json`: description of the API in OpenAPI 3.1, generated from the route table."""
 
-import asyncio
-import functools
 import re
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from types import FunctionType
 from typing import Any, Final
 
 import msgspec
 
 from discovery import __version__
-from discovery.http.request.context import RequestContext
-from discovery.http.response.reply import JSON, Reply
 from discovery.model.duration import Duration
 from discovery.model.timestamp import Timestamp
 
-from .operation import Handler, Operation, documented, find_operation
+from .operation import Handler, Operation, find_operation
 from .parameters import PARAMETERS
 
 RouteTable = Iterable[tuple[str, dict[str, Handler]]]
@@ -24,20 +20,6 @@ RouteTable = Iterable[tuple[str, dict[str, Handler]]]
 _PATH_PARAMETER: Final = re.compile(r"\{(\w+)\}")
 _REFERENCE: Final = "#/components/schemas/{name}"
 _JSON: Final = "application/json"
-
-
-def openapi_handler(routes: Callable[[], RouteTable]) -> Handler:
-    """Return the handler that serves the description of `routes`."""
-
-    @functools.cache
-    def encoded_document() -> bytes:
-        return msgspec.json.encode(build_document(routes()), order="deterministic")
-
-    @documented("Returns this description of the API.", reply=dict[str, Any])
-    async def get(_context: RequestContext) -> Reply:
-        return Reply(200, await asyncio.to_thread(encoded_document), JSON)
-
-    return get
 
 
 def build_document(routes: RouteTable) -> dict[str, Any]:

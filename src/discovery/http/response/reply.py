@@ -10,7 +10,6 @@ import struct
 import time
 import zlib
 from collections.abc import Mapping, Sequence
-from email.utils import formatdate
 from http import HTTPStatus
 from typing import Any, Final
 
@@ -103,7 +102,9 @@ def _status_line(status: int) -> bytes:
 
 @functools.lru_cache(maxsize=2)
 def _date_header(unix_seconds: int) -> bytes:
-    return f"Date: {formatdate(unix_seconds, usegmt=True)}\r\n".encode()
+    # Unlike `strftime`, `asctime` has English names in every locale.
+    weekday, month, day, clock, year = time.asctime(time.gmtime(unix_seconds)).split()
+    return f"Date: {weekday}, {day:0>2} {month} {year} {clock} GMT\r\n".encode()
 
 
 def date_header() -> bytes:

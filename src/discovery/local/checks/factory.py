@@ -2,7 +2,6 @@
 
 import asyncio
 import random
-import ssl
 from collections.abc import Callable
 from typing import Final
 
@@ -12,28 +11,18 @@ from discovery.acl.settings import TokenSlots
 from discovery.lazy_imports import load_module
 from discovery.model.definitions import CheckSpec
 from discovery.model.delegate import Delegate
-from discovery.model.duration import Duration
 
-from ..definitions import get_check_type, is_script
+from ..definitions import get_check_type
 from ..entries import Runner
 from ..sidecar import LISTENING_CHECK_NAME
 from .alias import Checks, LocalAlias, RemoteAlias
 from .damping import Damping
-from .docker import DockerProbe
-from .grpc import GrpcProbe
-from .h2ping import H2PingProbe
-from .http import HttpClient, HttpProbe
-from .os_service import OsServiceProbe
+from .http import HttpClient
 from .periodic import Periodic, Schedule
 from .result import Probe, Publish, Result, Spawn, critical
-from .script import ScriptProbe
-from .tcp import TcpProbe
 from .tls import TlsContexts
 from .ttl import TtlCheck
-from .udp import UdpProbe
 
-_TIMEOUT: Final = Duration.from_seconds(10)
-_SCRIPT_TIMEOUT: Final = Duration.from_seconds(30)
 _SIDECAR_PAUSES: Final = (0.5, 0.5, 1.0, 1.0, 2.0, 2.0)
 """Seconds between the first runs of a sidecar's default check. The sidecar gets no connections until it passes."""
 _LAZY_MODULES: Final = {"http": "aiohttp", "docker": "aiohttp", "grpc": f"{__package__}.http2", "h2ping": f"{__package__}.http2"}
@@ -54,27 +43,6 @@ class CheckEnvironment(msgspec.Struct):
     tls: Callable[[], TlsContexts]
     """Returns the current TLS contexts, which a reload replaces."""
     spawn: Spawn
-
-
-class _TlsProbe:
-    """Probe over TLS. It is created again when a reload has replaced the TLS contexts since its last run."""
-
-    def __init__(
-        self, create: Callable[[ssl.SSLContext], Probe], spec: CheckSpec, tls: Callable[[], TlsContexts], *, http2: bool = False
-    ) -> None:
-        """Raise `RequestFailed` if there is no usable context."""
-        self._create = create
-        self._spec = spec
-        self._tls = tls
-        self._http2 = http2
-        self._context = tls().context(spec, http2=http2)
-        self._probe = create(self._context)
-
-    async def run(self) -> Result:
-        context = self._tls().context(self._spec, http2=self._http2)
-        if context is not self._context:
-            self._context, self._probe = context, self._create(context)
-        return await self._probe.run()
 
 
 class _LoadingProbe:
@@ -109,8 +77,10 @@ def create_runner(spec: CheckSpec, output: str, publish: Publish, environment: C
 
 def create_probe(spec: CheckSpec, environment: CheckEnvironment) -> Probe:
     """Return the probe of a check that has an interval."""
+    from .probes import create_probe_of_type
+
     check_type = get_check_type(spec)
-    probe = _create_probe_of_type(check_type, spec, _find_output_limit(spec, environment), environment)
+    probe = create_probe_of_type(check_type, spec, _find_output_limit(spec, environment), environment.http, environment.tls)
     return _LoadingProbe(_LAZY_MODULES[check_type], probe) if check_type in _LAZY_MODULES else probe
 
 
@@ -131,41 +101,3 @@ def _create_alias(spec: CheckSpec, limit: int, publish: Publish, environment: Ch
         rng=environment.rng,
         spawn=environment.spawn,
     )
-
-
-def _create_probe_of_type(check_type: str, spec: CheckSpec, limit: int, environment: CheckEnvironment) -> Probe:
-    configured = spec.timeout if spec.timeout > 0 else _SCRIPT_TIMEOUT if is_script(spec) else _TIMEOUT
-    timeout, args = configured.seconds, spec.args or spec.script_args or []
-    match check_type:
-        case "http":
-            # Plain HTTP may be redirected to HTTPS.
-            return _TlsProbe(lambda context: HttpProbe(spec, environment.http, timeout, limit, context), spec, environment.tls)
-        case "tcp" if spec.tcp_use_tls:
-            return _TlsProbe(lambda context: TcpProbe(spec.tcp, timeout, context, spec.tls_server_name), spec, environment.tls)
-        case "tcp":
-            return TcpProbe(spec.tcp, timeout)
-        case "udp":
-            return UdpProbe(spec.udp, timeout)
-        case "grpc" if spec.grpc_use_tls:
-            return _TlsProbe(
-                lambda context: GrpcProbe(spec.grpc, timeout, context, spec.tls_server_name), spec, environment.tls, http2=True
-            )
-        case "grpc":
-            return GrpcProbe(spec.grpc, timeout, None)
-        case "h2ping" if spec.h2ping_use_tls:
-            return _TlsProbe(
-                lambda context: H2PingProbe(spec.h2ping, timeout, context, spec.tls_server_name),
-                spec,
-                environment.tls,
-                http2=True,
-            )
-        case "h2ping":
-            return H2PingProbe(spec.h2ping, timeout, None)
-        case "docker":
-            return DockerProbe(spec.docker_container_id, args, timeout, limit)
-        case "script":
-            return ScriptProbe(args, timeout, str(configured), limit)
-        case "os_service":
-            return OsServiceProbe(spec.os_service, timeout)
-        case _:
-            raise AssertionError(f"check {spec.check_id!r} has the unknown type {check_type!r}")

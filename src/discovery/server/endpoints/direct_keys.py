@@ -1,15 +1,16 @@
 """Reads and writes of the keys of several requests at once. All unusual cases are left to the dispatcher."""
 
+from __future__ import annotations
+
 import time
 from collections.abc import Sequence
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from discovery.model import methods
 from discovery.model.commands import KV
 from discovery.model.errors import DiscoveryError, NoLeader
 from discovery.model.records import DirEntry
 from discovery.model.requests import KVSRequest
-from discovery.server.access.guard import Guard
 from discovery.server.replication.replica import Replica
 from discovery.state.store import StateStore
 from discovery.tasks import replace_outcomes
@@ -18,6 +19,9 @@ from discovery.transport.rpc.forwarder import LeaderForwarder
 
 from .dispatch import Dispatcher
 from .write_checks import WriteValidator
+
+if TYPE_CHECKING:
+    from discovery.server.access.guard import Guard
 
 _NOT_EXECUTED: Final = (NoLeader, type(None))
 _MAX_VALUE_BYTES: Final = 4096

@@ -17,12 +17,14 @@ Consistency modes of reads:
   caught up with such a confirmation (`follower_reads`), except to blocking queries.
 """
 
+from __future__ import annotations
+
 import asyncio
 import random
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from discovery.model import features, methods
 from discovery.model.delegate import LeaderContact, WatchedReply
@@ -30,7 +32,6 @@ from discovery.model.errors import NoLeader, RequestFailed
 from discovery.model.identifiers import Address
 from discovery.model.methods import Method, Reply, Request
 from discovery.model.query import QueryResult
-from discovery.server.access.guard import Guard
 from discovery.server.replication.replica import Replica
 from discovery.state.chunks import Chunks
 from discovery.state.store import StateStore
@@ -44,6 +45,9 @@ from .follower_reads import FollowerReads
 from .long_reads import LongReadLimit
 from .store_reads import STORE_READS, LongRead, StoreRead
 from .writes import WriteExecutor
+
+if TYPE_CHECKING:
+    from discovery.server.access.guard import Guard
 
 RPC_HOLD_TIME = 7.0
 """Seconds for which a request waits for a leader (Consul's `rpc_hold_timeout`)."""
@@ -111,6 +115,7 @@ class Dispatcher:
         }
         self._local_handlers: dict[str, Callable[[Any], Awaitable[Any]]] = {}
         self._leader_handlers: dict[str, Callable[[Any], Awaitable[Any]]] = {}
+        self._deferred: dict[str, Callable[[], None]] = {}
         self._write_routes: dict[str, WriteRoute] = {}
         self._stale_methods = set(STORE_READS)
         self._long_reads = LongReadLimit()
@@ -132,6 +137,14 @@ class Dispatcher:
         if allow_stale:
             self._stale_methods.add(method)
 
+    def defer_endpoints(self, names: Iterable[str], add: Callable[[], None]) -> None:
+        """Call `add` before the first request for one of these methods, so that a start need not import their endpoints."""
+        self._deferred.update(dict.fromkeys(names, add))
+
+    def _add_deferred(self, add: Callable[[], None]) -> None:
+        add()
+        self._deferred = {name: other for name, other in self._deferred.items() if other is not add}
+
     def route_write(self, method: Method[Any, Any], route: WriteRoute) -> None:
         """Let `route` decide on the leader in which datacenter a plain write is executed."""
         self._write_routes[method] = route
@@ -147,6 +160,8 @@ class Dispatcher:
             return WatchedReply(await self._forward_to_datacenter(datacenter, method, request))
         if method in features.BY_METHOD:
             self._replica.hooks.require_feature(features.BY_METHOD[method])
+        if method in self._deferred:
+            self._add_deferred(self._deferred[method])
         if method in self._local_handlers:
             return await self._execute(self._execute_locally, method, request)
         if self._replica.stopped:

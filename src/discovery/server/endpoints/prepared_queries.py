@@ -4,11 +4,13 @@ A prepared query returns the healthy instances of a service in this datacenter o
 its failover list. Source: Consul documentation (prepared queries: `Failover`, `Near`, `Tags`), and replies of Consul 1.8.7.
 """
 
+from __future__ import annotations
+
 import logging
 import random
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
@@ -18,7 +20,6 @@ from discovery.model.distance import sort_by_distance
 from discovery.model.errors import DiscoveryError, NotFound
 from discovery.model.panic_threshold import Selection, apply_panic_threshold
 from discovery.model.records import CheckServiceNode, PreparedQuery, QueryService
-from discovery.server.access.guard import Guard
 from discovery.server.replication.replica import Replica
 from discovery.state.lookup import require_uuid
 from discovery.state.store import StateStore
@@ -28,6 +29,9 @@ from .blocking_queries import BlockingQueries
 from .datacenters import ForwardToDatacenter
 from .dispatch import Dispatcher
 from .replies import build_reply
+
+if TYPE_CHECKING:
+    from discovery.server.access.guard import Guard
 
 _log = logging.getLogger(__name__)
 
@@ -39,7 +43,7 @@ _MAX_SEARCHED: Final = 10
 
 class PreparedQueryEndpoints:
     def __init__(
-        self, replica: Replica, store: StateStore, blocking_queries: BlockingQueries, executor: "PreparedQueryExecutor"
+        self, replica: Replica, store: StateStore, blocking_queries: BlockingQueries, executor: PreparedQueryExecutor
     ) -> None:
         self._replica = replica
         self._store = store

@@ -7,7 +7,6 @@ from contextlib import asynccontextmanager
 from typing import BinaryIO, Final, cast
 
 from discovery.model.errors import RequestFailed
-from discovery.wire import archive
 
 _MEMORY_BYTES: Final = 1 << 20
 """Size up to which an archive is held in memory."""
@@ -31,6 +30,8 @@ class ArchiveReceiver:
                 file = cast(BinaryIO, spooled)
                 await _store(chunks, file)
                 file.seek(0)
+                from discovery.wire import archive
+
                 await asyncio.to_thread(archive.verify, file)
                 yield file
         finally:
