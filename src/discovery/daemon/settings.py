@@ -39,8 +39,6 @@ from . import open_files
 from .bootstrap_entries import read_bootstrap_entries
 from .info import COMPATIBLE_VERSION
 
-_DEV_RAFT: Final = RaftOptions(heartbeat_timeout=0.05, election_timeout=0.05, lease_timeout=0.025)
-"""Short timeouts: in development mode, the only server is in this process."""
 _DEV_COORDINATE_UPDATE_PERIOD: Final = 0.1
 _UNIX: Final = "unix://"
 _MAX_DNS_SOCKETS: Final = 1024
@@ -154,7 +152,7 @@ def access_options(options: Options, tokens: TokenSlots) -> AccessOptions:
 
 
 def server_options(options: Options, node_id: str, directory: Path, access: AccessOptions) -> ServerOptions:
-    raft = _DEV_RAFT if options.dev_mode else RaftOptions(raft_multiplier=options.performance.raft_multiplier)
+    raft = RaftOptions(raft_multiplier=1 if options.dev_mode else options.performance.raft_multiplier)
     return ServerOptions(
         serves_ui=options.ui,
         node_id=ServerId(node_id),
