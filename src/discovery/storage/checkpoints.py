@@ -12,8 +12,8 @@ import sqlite3
 import threading
 from pathlib import Path
 
-THRESHOLD_BYTES = 4 << 20
-"""Bytes written after which the next checkpoint starts."""
+THRESHOLD_BYTES = 1 << 20
+"""Bytes written after which the next checkpoint starts. Until the first one the file grows, which doubles the time of an fsync."""
 PASSES = 2
 """Number of checkpoints in the thread. The second one copies the pages written during the first."""
 
