@@ -116,7 +116,11 @@ def test_other_letter_case_does_not_evade_a_rule(server: Agent) -> None:
     token = call(server, "PUT", "acl/token", {"Policies": [{"Name": "others"}]})[1]["SecretID"]
     call(server, "POST", "connect/intentions", {"SourceName": "web", "DestinationName": "vault", "Action": "deny"})
     call(server, "PUT", "config", {"Kind": "service-resolver", "Name": "vault"})
+    call(server, "POST", "connect/intentions", {"SourceName": "vault", "DestinationName": "vault", "Action": "deny"})
     requests = [
+        ("GET", "discovery-chain/VAULT", None),
+        ("GET", "connect/intentions/match?by=destination&name=VAULT", None),
+        ("GET", "connect/intentions/match?by=source&name=VAULT", None),
         ("GET", "config/service-intentions/VAULT", None),
         ("GET", "config/service-resolver/VAULT", None),
         ("PUT", "connect/intentions/exact?source=web&destination=VAULT", {"Action": "allow"}),

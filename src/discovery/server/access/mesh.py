@@ -68,6 +68,15 @@ async def filter_entry(call: Call, reply: r.IndexedConfigEntries) -> r.IndexedCo
     return reply
 
 
+async def filter_chain(call: Call, reply: r.DiscoveryChainResponse) -> r.DiscoveryChainResponse:
+    """Require read access to the stored names of the service's entries, which may have been written while the query blocked."""
+    for kind in sorted(_SERVICE_KINDS):
+        stored = call.store.config_entry_get(kind, call.request.name).value
+        if stored is not None and stored["Name"] != call.request.name:
+            call.require(SERVICE, READ, stored["Name"])
+    return reply
+
+
 def _find_read_permission(kind: str, name: str) -> tuple[str, Access, str]:
     if kind in _SERVICE_KINDS or kind in _GATEWAY_KINDS:
         return SERVICE, READ, name
@@ -131,6 +140,17 @@ def check_match(call: Call) -> None:
     match: r.IntentionQueryMatch | None = call.request.match
     for entry in match.entries if match is not None else ():
         _require_intention(call, READ, entry.name)
+
+
+async def filter_matches(call: Call, reply: r.IndexedIntentionMatches) -> r.IndexedIntentionMatches:
+    """Refuse a reply with a hidden intention that matches in another letter case. Omitting it could remove a denial."""
+    match: r.IntentionQueryMatch = call.request.match
+    for entry, intentions in zip(match.entries, reply.matches, strict=True):
+        for intention in intentions:
+            name = intention.source_name if match.type == "source" else intention.destination_name
+            if name != entry.name and fold(name) == fold(entry.name) and not sees_intention(call, intention):
+                call.refuse(INTENTION, READ, name)
+    return reply
 
 
 def check_connection(call: Call) -> None:

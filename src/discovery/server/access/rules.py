@@ -146,13 +146,13 @@ RULES: Final[dict[str, Rule]] = {
     methods.CONFIG_ENTRY_APPLY: Rule(check=mesh.check_entry_change),
     methods.CONFIG_ENTRY_GET: Rule(check=mesh.check_entry_read, filter=mesh.filter_entry),
     methods.CONFIG_ENTRY_LIST: Rule(filter=mesh.filter_entries),
-    methods.DISCOVERY_CHAIN_GET: Rule(check=requires(SERVICE, READ, lambda request: request.name)),
+    methods.DISCOVERY_CHAIN_GET: Rule(check=requires(SERVICE, READ, lambda request: request.name), filter=mesh.filter_chain),
     # A filtered reply would make a secondary datacenter delete the intentions that its token cannot see.
     methods.INTERNAL_MESH_CONFIGURATION: _OPERATOR_WRITE,
     methods.INTENTION_APPLY: Rule(check=mesh.check_intention_change),
     methods.INTENTION_GET: Rule(filter=mesh.filter_intention),
     methods.INTENTION_LIST: Rule(filter=keep("intentions", mesh.sees_intention, INTENTION)),
-    methods.INTENTION_MATCH: Rule(check=mesh.check_match),
+    methods.INTENTION_MATCH: Rule(check=mesh.check_match, filter=mesh.filter_matches),
     methods.INTENTION_CHECK: Rule(check=mesh.check_connection),
     methods.CONNECT_CA_ROOTS: OPEN,
     # The endpoint finds the name of the service or the agent in the certificate.
