@@ -2,6 +2,7 @@
 
 import contextlib
 import subprocess
+import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, NamedTuple
@@ -79,8 +80,13 @@ def test_blocking_read_returns_only_changed_rows(agents: Agents) -> None:
 
     def read_names() -> list[str]:
         reply = succeed(agents.client, "GET", f"internal/ui/service-health?since={index}&index={index}")
+        assert reply["Index"] > index, "the read has returned without a change"
+        assert not reply["Complete"]
         return [row["Name"] for row in reply["Services"] if row["Name"] != "consul"]
 
+    started = time.monotonic()
+    idle = succeed(agents.client, "GET", f"internal/ui/service-health?since={index}&index={index}&wait=200ms")
+    assert idle["Index"] > index or time.monotonic() - started >= 0.19, "the read has not waited"
     with ThreadPoolExecutor() as pool:
         waiting = pool.submit(until, read_names, "a changed row")
         register(agents, "n1", "changed", "critical")
