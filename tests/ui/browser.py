@@ -8,10 +8,15 @@ from tests.cluster.agents import HTTP_PORT, Agent
 
 ROOT = Path(__file__).parents[2]
 _AXE = ROOT / "scripts/ui-packages/node_modules/axe-core/axe.min.js"
-_FIND_VIOLATIONS = """async () => {
-    const { violations } = await axe.run({ resultTypes: ["violations"], rules: { "target-size": { enabled: true } } });
+_FIND_VIOLATIONS = """async (options) => {
+    const { violations } = await axe.run({ resultTypes: ["violations"], ...options });
     return violations.map(({ id, nodes }) => `${id}: ${nodes[0].html} ${nodes[0].failureSummary}`);
 }"""
+_AXE_OPTIONS = {
+    "dark": {"runOnly": ["color-contrast", "link-in-text-block"]},
+    "light": {"rules": {"target-size": {"enabled": True}}},
+}
+"""The themes differ only in their colours, so the rules about anything else run once."""
 _MAX_TAB_STOPS = 80
 
 
@@ -89,5 +94,5 @@ class Tab:
             self.page.evaluate(_AXE.read_text())
         for scheme in ("dark", "light"):
             self.page.emulate_media(color_scheme=scheme)
-            violations = self.page.evaluate(_FIND_VIOLATIONS)
+            violations = self.page.evaluate(_FIND_VIOLATIONS, _AXE_OPTIONS[scheme])
             assert not violations, "\n".join([scheme, *violations])
