@@ -71,6 +71,7 @@ def test_leadership_is_transferred_and_its_loss_explained(tab: Tab, cluster: Clu
     new.kill()
     tab.expect_text("has no leader since", "1 of 3 servers answers, a leader needs 2.", "discovery operator recover")
     expect(tab.page.get_by_text("Does not answer", exact=True)).to_have_count(2)
+    expect(tab.page.get_by_text("No failure seen", exact=True)).to_have_count(1)
     tab.check_accessibility()
     tab.open(survivor, "dc1/services")
     tab.expect_text("The cluster has no leader.")

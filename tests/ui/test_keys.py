@@ -4,6 +4,7 @@ import json
 import os
 import shlex
 import subprocess
+from concurrent.futures import ThreadPoolExecutor
 
 from playwright.sync_api import expect
 
@@ -21,16 +22,16 @@ def review(tab: Tab, text: str) -> None:
 
 
 def test_key_named_create_is_reviewed_and_saved_in_place(tab: Tab, agent: Agent) -> None:
-    agent.put(f"create?flags={_MAX_FLAGS}", b"a\r\nb\r\nc\r\nd")
+    agent.put(f"create?flags={_MAX_FLAGS}", b"a\r\nb\rc\r\nd\nf")
     tab.open(agent, "dc1/kv/create/edit")
     expect(tab.page.locator("textarea")).to_have_count(0)
-    review(tab, "ä\nb\nd\ne")
+    review(tab, "ä\nb\nd\ne\nf")
     expect(tab.page.locator(".deleted")).to_have_text(["a", "c"])
     expect(tab.page.locator(".added")).to_have_text(["ä", "e"])
     tab.check_accessibility()
     tab.press("Enter")
-    tab.expect_text("11 bytes", f"Flags {_MAX_FLAGS}")
-    assert agent.get("create") == "ä\r\nb\r\nd\r\ne".encode()
+    tab.expect_text("12 bytes", f"Flags {_MAX_FLAGS}")
+    assert agent.get("create") == "ä\r\nb\rd\ne\r\nf".encode()
     assert tab.page.url.endswith("/kv/create/edit")
 
 
@@ -94,14 +95,19 @@ def test_command_of_dialog_has_same_effect(tab: Tab, agent: Agent) -> None:
     tab.expect_text("No keys yet.")
 
 
-def test_name_with_dots_never_changes_different_key(tab: Tab, agent: Agent) -> None:
+def test_name_outside_of_paths_shows_conflict_and_changes_no_other_key(tab: Tab, agent: Agent) -> None:
+    tab.expected_failures = ["409"]
     agent.put("victim", b"safe")
-    agent.http("PUT", "/v1/txn", [{"KV": {"Verb": "set", "Key": "odd\x07/../victim"}}])
+    write = {"Verb": "set", "Key": "odd\x07//../victim"}
+    agent.http("PUT", "/v1/txn", [{"KV": write}])
     tab.open(agent, "dc1/kv?filter=/victim")
     tab.press("j", "Enter")
     tab.expect_text("0 bytes")
     review(tab, "changed")
+    agent.http("PUT", "/v1/txn", [{"KV": {**write, "Value": "dGhlaXJz"}}])
     tab.press("Enter")
+    expect(tab.page.locator(".versions .lines")).to_contain_text(["theirs", "changed"])
+    tab.activate("Overwrite")
     tab.expect_text("7 bytes")
     assert agent.get("victim") == b"safe"
 
@@ -124,8 +130,11 @@ def test_binary_json_and_largest_values_are_shown_live(tab: Tab, agent: Agent) -
 
 
 def test_folder_of_50000_keys_renders_only_visible_rows(tab: Tab, agent: Agent) -> None:
-    for start in range(0, 50_000, 50):
+    def write_batch(start: int) -> None:
         agent.http("PUT", "/v1/txn", [{"KV": {"Verb": "set", "Key": f"many/{start + number:05}"}} for number in range(50)])
+
+    with ThreadPoolExecutor(8) as pool:
+        list(pool.map(write_batch, range(0, 50_000, 50)))
     tab.open(agent, "dc1/kv/many/")
     tab.press("End", "k", "Enter")
     expect(tab.sentence).to_have_text("many/49998")

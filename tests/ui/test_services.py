@@ -78,6 +78,12 @@ def test_markup_and_control_characters_are_shown_as_text(tab: Tab, agent: Agent,
     expect(tab.page.locator("#app img, #app script")).to_have_count(0)
 
 
+def test_node_with_control_characters_has_its_page(tab: Tab, agent: Agent) -> None:
+    register(agent, instance("bell", 1, "critical", group="a\x07\n"))
+    tab.open(agent, "dc1/nodes/a%07%0A-01/lock-sessions")
+    tab.expect_text(r"a\u0007", "It has 1 instance, 1 critical.", "There are no sessions")
+
+
 def test_session_can_be_destroyed(tab: Tab, agent: Agent) -> None:
     session = until(lambda: agent.http("PUT", "/v1/session/create", {"Name": "worker"}), "the node to be registered")
     agent.put(f"lock?acquire={session['ID']}", b"")

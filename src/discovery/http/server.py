@@ -375,7 +375,7 @@ class HttpServer:
             if BAD_ESCAPE.search(raw_path):
                 return text_reply(400, "400 Bad Request", close=True)
             decoded = decode_path(raw_path)
-            if decoded is None or (self._api.options.filter_unprintable_paths and not decoded.isprintable()):
+            if decoded is None or not (decoded.isprintable() or self._accepts_unprintable(decoded)):
                 return Reply(400)
             path = decoded if decoded.startswith("/") else "/" + decoded
             if (cleaned := clean_path(path)) != path:
@@ -389,6 +389,10 @@ class HttpServer:
             if refusal is not None:
                 return refusal
         return route, path, subpath, query
+
+    def _accepts_unprintable(self, path: str) -> bool:
+        """Return whether a path may have control characters. Addresses of pages contain names, but no file name has a NUL."""
+        return not self._api.options.filter_unprintable_paths or ("\0" not in path and self._find_ui_route(path) is not None)
 
     def _find_ui_route(self, path: str) -> tuple[Route, str] | None:
         """Return the route of the web interface and the rest of `path`. Its files contain no data, so they need no token."""

@@ -89,7 +89,7 @@ function useExecution(steps, onDone) {
     setState({ errors: [], isRunning: true });
     const errors = await runSteps(steps, controller.signal);
     if (controller.signal.aborted) {
-      notify(`${number(steps.filter((step) => step.isDone).length)} of ${number(steps.length)} steps were done.`);
+      notify(`At least ${number(steps.filter((step) => step.isDone).length)} of ${number(steps.length)} steps were done.`);
     } else if (errors.length) {
       setState({ errors });
     } else {

@@ -24,7 +24,8 @@ function transferLeadership({ key, id }) {
 
 function describeRole(server, leader) {
   if (!server.answers) return "Does not answer";
-  if (!leader) return "Answers";
+  // Gossip detects a failure later than Raft loses its leader.
+  if (!leader) return "No failure seen";
   return server.isLeader ? "Leader" : server.isVoter ? "Follower" : "Non-voter";
 }
 

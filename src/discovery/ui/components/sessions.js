@@ -5,7 +5,7 @@ import { count } from "../core/format.js";
 import { html } from "../core/html.js";
 import { usePoll, useWatch } from "../core/live.js";
 import { rule } from "../core/permissions.js";
-import { keyLink } from "../core/router.js";
+import { fitsInPath, keyLink } from "../core/router.js";
 import { Actions } from "./actions.js";
 import { List } from "./list.js";
 import { Empty, ErrorNotice, Loaded } from "./page.js";
@@ -36,12 +36,15 @@ const renderRow = (session, keys) => html`
   </span>
   <${Actions} actions=${[{ label: "Destroy", run: () => destroy(session) }]} needs=${[rule("session", session.Node)]} />`;
 
-/** `target` is the endpoint that lists the sessions. */
-export function Sessions({ target }) {
+/** Sessions of a node, or of all nodes. */
+export function Sessions({ node }) {
+  const hasNodePath = node && fitsInPath(node);
+  const target = hasNodePath ? path`session/node/${node}` : "session/list";
+  const toItems = (session) => (!node || hasNodePath || session.Node === node ? [{ ...session, key: session.ID }] : []);
   const locks = usePoll(LOCKS);
   const renderList = (sessions) => html`
     <${ErrorNotice} query=${locks} />
-    <${List} items=${(sessions ?? []).map((session) => ({ ...session, key: session.ID }))} label="Sessions" kind="plain"
+    <${List} items=${(sessions ?? []).flatMap(toItems)} label="Sessions" kind="plain"
       renderRow=${(session) => renderRow(session, heldKeys(locks.data, session))}>
       <${Empty} text="There are no sessions, so no locks are held." needs="session:read" />
     <//>`;

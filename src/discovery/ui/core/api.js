@@ -36,16 +36,22 @@ export const path = (strings, ...values) => String.raw(strings, ...values.map(en
 const parseJson = (text) => JSON.parse(text.replace(/"Flags": ?(\d+)/g, '"Flags":"$1"'));
 export const encodeJson = (value, indent = "") => JSON.stringify(value, null, indent).replace(/("[Ff]lags": ?)"(\d+)"/g, "$1$2");
 
+export function requireDatacenter(datacenter) {
+  if (datacenter !== route.value.datacenter) throw new Error(`You have left ${datacenter}, so the action was not continued.`);
+}
+
 /**
  * Send a request to the current datacenter. The data of a missing object is null.
+ * The request fails if the user selects another datacenter meanwhile, so that its caller does not continue there.
  * @param {string} method
  * @param {string} target Path below `/v1/`, which may have a query.
  * @param {{body?: any, params?: object, signal?: AbortSignal, secret?: string}} options
  * @throws {ApiError}
  */
 export async function request(method, target, { body, params, signal, secret = token.value } = {}) {
+  const { datacenter } = route.value;
   const url = new URL(`/v1/${target}`, location.href);
-  for (const [name, value] of Object.entries({ dc: route.value.datacenter, ...params })) url.searchParams.set(name, value);
+  for (const [name, value] of Object.entries({ dc: datacenter, ...params })) url.searchParams.set(name, value);
   const description = `${method} /v1/${target}`;
   const failWithoutResponse = (error) => Promise.reject(new ApiError(`No response: ${error.message}`, description, 0));
   /** @type {RequestInit} */
@@ -62,6 +68,7 @@ export async function request(method, target, { body, params, signal, secret = t
   const offsetMs = Date.parse(response.headers.get("Date")) - Date.now();
   if (Math.abs(offsetMs - clockOffsetMs) > CLOCK_TOLERANCE_MS) clockOffsetMs = offsetMs;
   const text = await response.text().catch(failWithoutResponse);
+  requireDatacenter(datacenter);
   const isMissing = method === "GET" && response.status === 404 && !text;
   if (!response.ok && !isMissing) throw new ApiError(text || response.statusText, description, response.status);
   return { data: text ? parseJson(text) : null, headers: response.headers, size: text.length };

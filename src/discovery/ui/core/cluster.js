@@ -8,8 +8,11 @@ export const MEMBER_STATES = ["unknown", "alive", "leaving", "left", "failed"];
 /** Return the members of the datacenter. Of other datacenters, an agent knows at most the servers. */
 async function readMembers(signal) {
   const { datacenter } = route.value;
-  const members = await read(datacenter === agent.datacenter ? "agent/members" : "agent/members?wan=1", signal);
-  return (members ?? []).filter((member) => member.Tags.dc === datacenter);
+  const isLocal = datacenter === agent.datacenter;
+  const members = await read(isLocal ? "agent/members" : "agent/members?wan=1", signal);
+  // Names in the WAN pool end with a dot and the datacenter.
+  const addNode = (member) => ({ ...member, node: isLocal ? member.Name : member.Name.slice(0, -datacenter.length - 1) });
+  return (members ?? []).filter((member) => member.Tags.dc === datacenter).map(addNode);
 }
 
 /** Return the time of a server's last contact with a leader, or 0 if it is unknown. */

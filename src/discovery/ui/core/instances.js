@@ -34,10 +34,12 @@ export function toInstance({ Node: node, Service: service, Checks }) {
   };
 }
 
+export const equalsFilter = (field, text) => `${field} == "${text.replace(/["\\]/g, "\\$&")}"`;
+
 /** Return the endpoint with the instances of a service. */
 export function instancesTarget(name) {
   if (fitsInPath(name)) return path`health/service/${name}?status-times`;
-  return path`health/services?filter=${`Service.Service == "${name.replace(/["\\]/g, "\\$&")}"`}`;
+  return path`health/services?filter=${equalsFilter("Service.Service", name)}`;
 }
 
 const collator = new Intl.Collator("en", { numeric: true });

@@ -2,6 +2,7 @@
 
 const MAX_EDITS = 1000;
 const CONTEXT_LINES = 8;
+export const LINE_END = /\r\n?|\n/g;
 
 /**
  * Return the end of the shortest path of edits, or undefined if it is too long.
@@ -34,6 +35,20 @@ function findEdits(before, after) {
   return edits;
 }
 
+/** Return the draft with the line ends of the old text. A new line ends like the one that it replaces, or like the first. */
+export function restoreLineEnds(oldText, draft) {
+  if (!oldText?.includes("\r")) return draft;
+  const ends = oldText.match(LINE_END);
+  const lines = draft.split(LINE_END);
+  const { deleted, added } = findEdits(oldText.split(LINE_END), lines);
+  for (let x = 0, y = 0; y < lines.length - 1; y++) {
+    while (deleted.has(x) && !added.has(y)) x++;
+    const isInserted = added.has(y) && !deleted.has(x);
+    lines[y] += ends[isInserted ? 0 : x++] ?? ends[0];
+  }
+  return lines.join("");
+}
+
 /** Replace the lines that are far from all changes by an ellipsis. */
 function omitDistant(lines) {
   const isNear = new Uint8Array(lines.length);
@@ -45,7 +60,7 @@ function omitDistant(lines) {
 
 /** Return the lines to show, and how many of them change. */
 export function compareTexts(oldText, newText) {
-  const [before, after] = [oldText, newText].map((text) => (text ? text.split(/\r?\n/) : []));
+  const [before, after] = [oldText, newText].map((text) => (text ? text.split(LINE_END) : []));
   const { deleted, added } = findEdits(before, after);
   const lines = [];
   for (let x = 0, y = 0; x < before.length || y < after.length;) {

@@ -5,7 +5,7 @@ import { count } from "../core/format.js";
 import { html, useLayoutEffect, useMemo, useRef, useState } from "../core/html.js";
 import { rule } from "../core/permissions.js";
 import { confirmDiscard, unsavedPage } from "../core/router.js";
-import { compareTexts } from "./diff.js";
+import { compareTexts, LINE_END, restoreLineEnds } from "./diff.js";
 import { KeyHeader, Lines } from "./lines.js";
 import { isFolder, readEntries, writeEntry } from "./requests.js";
 import { describeValue, isJson, toBase64 } from "./values.js";
@@ -85,8 +85,8 @@ export function Editor({ entry, onClose }) {
   const [isReviewing, setReviewing] = useState(false);
   const saving = useRef(null);
   // A text area converts all line ends to LF.
-  const text = /^[^\n]*\r\n/.test(stored.text) ? draft.replace(/\r?\n/g, "\r\n") : draft;
-  useUnsavedWarning(text !== stored.text);
+  const text = useMemo(() => (isReviewing ? restoreLineEnds(stored.text, draft) : draft), [isReviewing, stored, draft]);
+  useUnsavedWarning(draft.replace(LINE_END, "\n") !== stored.text?.replace(LINE_END, "\n"));
 
   function close(savedName) {
     unsavedPage.set("");

@@ -34,7 +34,13 @@ export function useFolder(folder) {
 /** Write an entry if the key still has its `ModifyIndex`, where 0 means that it does not exist. Return whether it had. */
 export async function writeEntry({ Key, Value, Flags = "0", ModifyIndex = 0 }) {
   if (fitsInPath(Key)) return send("PUT", path`kv/${Key}?cas=${ModifyIndex}&flags=${Flags}`, fromBase64(Value));
-  return Boolean(await transact({ Verb: "cas", Key, Value, Flags, Index: ModifyIndex }));
+  try {
+    return Boolean(await transact({ Verb: "cas", Key, Value, Flags, Index: ModifyIndex }));
+  } catch (error) {
+    // A missing permission has the same status.
+    if (error.status === 409 && error.message.includes("index is stale")) return false;
+    throw error;
+  }
 }
 
 /** Delete all entries, or none if one has changed. A transaction takes at most 64. */

@@ -17,10 +17,11 @@ function ClusterHeadline({ leader, voters, quorum, tolerance, lastContact }) {
   const servers = count(voters.length, "server");
   if (!leader) {
     const answering = voters.filter((server) => server.answers).length;
+    const share = `${answering < quorum ? "" : "At most "}${answering} of ${servers}`;
     return html`
       <${Headline} title="Cluster" bold="The cluster has no leader"
         text=${lastContact ? ` since ${clockTime(lastContact)}.` : "."}>
-        ${voters.length > 0 && `${answering} of ${servers} ${answering === 1 ? "answers" : "answer"}, a leader needs ${quorum}. `}
+        ${voters.length > 0 && `${share} ${answering === 1 ? "answers" : "answer"}, a leader needs ${quorum}. `}
         Nothing can be written. Stale reads and DNS continue with the last known data.
       <//>`;
   }
@@ -38,9 +39,9 @@ function Members({ members }) {
     state: MEMBER_STATES[member.Status] === "failed" ? "critical" : "passing",
   });
   const items = members.map(toRow).sort((a, b) => compareStates(a, b) || a.key.localeCompare(b.key));
-  const renderRow = ({ key, state, Status, Addr, Port, Tags }) => html`
+  const renderRow = ({ key, node, state, Status, Addr, Port, Tags }) => html`
     <${Shape} state=${state} />
-    <a class="name cut" href=${link("nodes", key.replace(`.${Tags.dc}`, ""))}>${key}</a>
+    <a class="name cut" href=${link("nodes", node)}>${key}</a>
     <span class=${state === "critical" ? state : "quiet"}>
       ${Tags.role === "consul" ? "Server" : "Client"}, ${MEMBER_STATES[Status]}
     </span>
@@ -88,7 +89,7 @@ export default function Cluster({ segments: [tab] }) {
         <${Tabs} tabs=${tabs} current=${current} href=${(id) => link("overview", id)} />
         ${current === "server-status" && html`<${Servers} cluster=${cluster} />`}
         ${current === "members" && html`<${Members} members=${cluster.members} />`}
-        ${current === "sessions" && html`<${Sessions} target="session/list" />`}
+        ${current === "sessions" && html`<${Sessions} />`}
         ${current === "gossip-keys" && html`<${GossipKeys} />`}
       <//>`;
   }

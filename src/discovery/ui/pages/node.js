@@ -12,9 +12,9 @@ import { path } from "../core/api.js";
 import { atTime, count, number } from "../core/format.js";
 import { AGENT_CHECK, statePredicate } from "../core/health.js";
 import { html, useMemo } from "../core/html.js";
-import { evaluateChecks, toInstances } from "../core/instances.js";
+import { equalsFilter, evaluateChecks, toInstances } from "../core/instances.js";
 import { useWatch } from "../core/live.js";
-import { link } from "../core/router.js";
+import { fitsInPath, link } from "../core/router.js";
 
 const listFacts = (node) => [
   ["Address", node.Address],
@@ -61,15 +61,25 @@ function NodeView({ name, tab, catalog, checks }) {
       <${Tabs} tabs=${tabs} current=${current} href=${(id) => link("nodes", name, id)} />
       ${current === "health-checks" && html`<${Checks} checks=${checks} />`}
       ${current === "service-instances" && html`<${InstanceList} instances=${instances} selection=${selection} isOnNode />`}
-      ${current === "lock-sessions" && html`<${Sessions} target=${path`session/node/${name}`} />`}
+      ${current === "lock-sessions" && html`<${Sessions} node=${name} />`}
       ${current === "history" && html`<div class="scroll" tabindex="0"><${Changes} filter=${path`node=${name}`} /></div>`}
     <//>
     <${SelectionBar} selection=${selection}><${InstanceActions} instances=${selection.items} /><//>`;
 }
 
+/** Return the queries for a node. If its name does not fit into a path, they filter the lists of all nodes. */
+function useNode(name) {
+  const fits = fitsInPath(name);
+  const filter = path`filter=${equalsFilter("Node", name)}`;
+  const checks = useWatch(fits ? path`health/node/${name}?status-times` : `health/state/any?status-times&${filter}`);
+  const catalog = useWatch(fits ? path`catalog/node/${name}` : `internal/ui/nodes?${filter}`, { isSecondary: true });
+  if (fits || !catalog.data) return { checks, catalog };
+  const [Node] = catalog.data;
+  return { checks, catalog: { ...catalog, data: Node ? { Node, Services: Node.Services } : null } };
+}
+
 export default function NodePage({ segments: [name, tab] }) {
-  const checks = useWatch(path`health/node/${name}?status-times`);
-  const catalog = useWatch(path`catalog/node/${name}`, { isSecondary: true });
+  const { checks, catalog } = useNode(name);
   const renderPage = () =>
     catalog.data
       ? html`<${NodeView} name=${name} tab=${tab} catalog=${catalog.data} checks=${checks.data} />`

@@ -2,12 +2,13 @@
 import { Actions } from "../components/actions.js";
 import { Empty, Headline, Loaded } from "../components/page.js";
 import { renderSummary, SummaryList } from "../components/summaries.js";
+import { requireDatacenter } from "../core/api.js";
 import { atTime, count, listNames, number } from "../core/format.js";
 import { PROBLEMS, statePredicate, toSummaryRow } from "../core/health.js";
 import { html } from "../core/html.js";
 import { useSummaries } from "../core/live.js";
 import { rule } from "../core/permissions.js";
-import { link } from "../core/router.js";
+import { link, route } from "../core/router.js";
 
 const REGISTER_COMMAND = `curl -X PUT -d '{"Name": "web", "Port": 8080}' ${location.origin}/v1/agent/service/register`;
 
@@ -55,7 +56,12 @@ function ServicesHeadline({ rows, failedNodes }) {
 
 function renderActions(rows) {
   const names = rows.map((row) => row.key);
-  const run = async () => (await import("../actions/instances.js")).deregisterCritical(names);
+  async function run() {
+    const { datacenter } = route.value;
+    const { deregisterCritical } = await import("../actions/instances.js");
+    requireDatacenter(datacenter);
+    await deregisterCritical(names);
+  }
   const actions = [{ label: "Deregister critical instances", shortcut: "Delete", run }];
   return html`<${Actions} actions=${actions} needs=${names.map((name) => rule("service", name))} />`;
 }
