@@ -23,6 +23,7 @@ FOLDER: Final = Path(__file__).parent.parent / "ui"
 _PAGE: Final = "index.html"
 _MAIN_MODULE: Final = "main.js"
 _STATIC_IMPORT: Final = re.compile(rb'from ?"(\.[^"]+)"')
+_SERVICES_PAGE: Final = re.compile(r"(?:([a-z0-9][\w-]*)/services)?", re.ASCII)
 _CONTENT_TYPES: Final = {
     ".css": "text/css; charset=utf-8",
     ".html": "text/html; charset=utf-8",
@@ -105,8 +106,19 @@ def _render_page(context: RequestContext, can_write: bool) -> bytes:
     return _FILES.page.substitute(
         assets=assets,
         parameters=html.escape(msgspec.json.encode(parameters).decode()),
+        data_preload=_render_data_preload(context),
         preloads="".join(f'<link rel="modulepreload" href="{assets}{name}">' for name in _FILES.first_modules),
     ).encode()
+
+
+def _render_data_preload(context: RequestContext) -> str:
+    """Return a link that starts the first request of the page Services while the modules load, or nothing."""
+    match = _SERVICES_PAGE.fullmatch(context.subpath)
+    # With access control, the response depends on a token that only the modules can send.
+    if match is None or context.api.identities.enabled:
+        return ""
+    url = f"/v1/internal/ui/service-health?dc={match[1] or context.api.agent.datacenter}&stale="
+    return f'<link rel="preload" as="fetch" crossorigin href="{html.escape(url)}">'
 
 
 async def _serve_folder(context: RequestContext) -> Reply:

@@ -2,9 +2,8 @@
 import { DialogHost } from "./components/dialog.js";
 import { Bar, Footer, LeaderNotice } from "./components/frame.js";
 import { Headline, Loaded } from "./components/page.js";
-import { token } from "./core/api.js";
+import { token, useLoad } from "./core/api.js";
 import { html, render, useStore } from "./core/html.js";
-import { useLoad } from "./core/live.js";
 import { route } from "./core/router.js";
 import Services from "./pages/services.js";
 

@@ -1,9 +1,8 @@
 /** @file Dialog that describes an action, and executes it after a confirmation. */
 import { closeDialog, Code, Dialog, notify, openDialog } from "../components/dialog.js";
 import { number, unique } from "../core/format.js";
-import { html, useLayoutEffect, useMemo, useState } from "../core/html.js";
+import { agent, html, useLayoutEffect, useMemo, useState } from "../core/html.js";
 import { route } from "../core/router.js";
-import { agent } from "../core/settings.js";
 
 /**
  * @typedef {{name: string, label: string, value?: string, options?: string[], isLong?: boolean, required?: boolean}} Field

@@ -1,11 +1,10 @@
 /** @file Actions on instances of services. */
-import { Actions } from "../components/actions.js";
+import { Actions, rule } from "../components/actions.js";
 import { notify } from "../components/dialog.js";
 import { path, read, send } from "../core/api.js";
 import { count, listNames, number, unique } from "../core/format.js";
 import { html } from "../core/html.js";
 import { instancesTarget, isHealthy, toInstances } from "../core/instances.js";
-import { rule } from "../core/permissions.js";
 import { setParams } from "../core/router.js";
 import { cli, confirmAction, shell } from "./confirm.js";
 

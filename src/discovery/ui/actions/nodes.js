@@ -1,12 +1,10 @@
 /** @file Actions on nodes. */
-import { Actions } from "../components/actions.js";
+import { Actions, rule } from "../components/actions.js";
 import { path, read, send } from "../core/api.js";
 import { count } from "../core/format.js";
 import { hasFailedNode } from "../core/health.js";
-import { html } from "../core/html.js";
-import { rule } from "../core/permissions.js";
+import { agent, html } from "../core/html.js";
 import { link, navigate, route } from "../core/router.js";
-import { agent } from "../core/settings.js";
 import { confirmAction, curl, shell } from "./confirm.js";
 import { clearSelection, describeRemoval, maintenanceStep, readInstances, REASON_FIELD } from "./instances.js";
 

@@ -1,8 +1,8 @@
 /** @file List of the latest changes. */
+import { useWatch } from "../core/api.js";
 import { clockTime, listNames, unique } from "../core/format.js";
 import { AGENT_CHECK, PROBLEMS, shortReason, stateWords } from "../core/health.js";
 import { html } from "../core/html.js";
-import { useWatch } from "../core/live.js";
 import { Loaded } from "./page.js";
 
 const GROUP_MS = 10_000;

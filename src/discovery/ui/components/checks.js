@@ -4,8 +4,7 @@ import { html, useMemo, useState } from "../core/html.js";
 import { checkState } from "../core/instances.js";
 import { Code } from "./dialog.js";
 import { useSteadyOrder } from "./list.js";
-import { Age, Shape } from "./marks.js";
-import { Empty } from "./page.js";
+import { Age, Empty, Shape } from "./page.js";
 
 const PAGE_SIZE = 100;
 

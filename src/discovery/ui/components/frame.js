@@ -1,16 +1,14 @@
 /** @file Parts that all pages share: the bar, the footer, and the state of the connection. */
-import { read, token } from "../core/api.js";
+import { read, token, useLoad, usePoll } from "../core/api.js";
 import { duration, unique } from "../core/format.js";
-import { html, Store, useLayoutEffect, useStore } from "../core/html.js";
+import { agent, html, Store, useLayoutEffect, useStore } from "../core/html.js";
 import { useKeys } from "../core/keyboard.js";
-import { useLoad, usePoll } from "../core/live.js";
-import { readOnlyReason } from "../core/permissions.js";
 import { link, navigate } from "../core/router.js";
-import { agent } from "../core/settings.js";
 // Letters that follow "/" must reach the search, so it cannot be loaded on demand.
 import Search from "../dialogs/search.js";
+import { readOnlyReason } from "./actions.js";
 import { loadDialog, openDialog } from "./dialog.js";
-import { Shape, useNow } from "./marks.js";
+import { Shape, useNow } from "./page.js";
 
 const MAX_SILENCE_MS = 8000;
 const SECTIONS = [

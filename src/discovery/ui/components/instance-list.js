@@ -5,8 +5,7 @@ import { html, useMemo } from "../core/html.js";
 import { link } from "../core/router.js";
 import { CopyButton } from "./dialog.js";
 import { List } from "./list.js";
-import { Age, Shape } from "./marks.js";
-import { Empty } from "./page.js";
+import { Age, Empty, Shape } from "./page.js";
 
 /** Return the rows for one state: a heading, and the instances with each output followed by that output. */
 function listGroup(instances, state) {

@@ -1,11 +1,9 @@
 /** @file List of intentions, with the actions on them. */
 import { cli, confirmAction, shell } from "../actions/confirm.js";
-import { path, send } from "../core/api.js";
+import { path, send, useWatch } from "../core/api.js";
 import { count } from "../core/format.js";
 import { html } from "../core/html.js";
-import { useWatch } from "../core/live.js";
-import { rule } from "../core/permissions.js";
-import { Actions } from "./actions.js";
+import { Actions, rule } from "./actions.js";
 import { List } from "./list.js";
 import { Empty, Loaded } from "./page.js";
 

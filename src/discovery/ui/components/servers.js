@@ -5,12 +5,10 @@ import { MEMBER_STATES } from "../core/cluster.js";
 import { count, number } from "../core/format.js";
 import { compareStates } from "../core/health.js";
 import { html } from "../core/html.js";
-import { rule } from "../core/permissions.js";
 import { link } from "../core/router.js";
-import { Actions } from "./actions.js";
+import { Actions, rule } from "./actions.js";
 import { List } from "./list.js";
-import { Shape } from "./marks.js";
-import { Empty } from "./page.js";
+import { Empty, Shape } from "./page.js";
 
 function transferLeadership({ key, id }) {
   const command = cli("operator raft transfer-leader", shell`-id ${key}`);

@@ -1,12 +1,10 @@
 /** @file Sessions and the locks that they hold. */
 import { confirmAction, curl } from "../actions/confirm.js";
-import { path, read, send } from "../core/api.js";
+import { path, read, send, usePoll, useWatch } from "../core/api.js";
 import { count } from "../core/format.js";
 import { html } from "../core/html.js";
-import { usePoll, useWatch } from "../core/live.js";
-import { rule } from "../core/permissions.js";
 import { fitsInPath, keyLink } from "../core/router.js";
-import { Actions } from "./actions.js";
+import { Actions, rule } from "./actions.js";
 import { List } from "./list.js";
 import { Empty, ErrorNotice, Loaded } from "./page.js";
 

@@ -1,14 +1,12 @@
 /** @file List of services or nodes with their health. */
-import { filterRows } from "../core/filter.js";
 import { capitalize, count, number } from "../core/format.js";
-import { compareStates, hasFailedNode, PROBLEMS, shortReason, stateWords } from "../core/health.js";
+import { compareStates, filterRows, hasFailedNode, PROBLEMS, shortReason, stateWords } from "../core/health.js";
 import { html, useMemo } from "../core/html.js";
 import { setParams, withParams } from "../core/router.js";
 import { SelectionBar } from "./actions.js";
 import { Changes } from "./changes.js";
 import { List, useSelection } from "./list.js";
-import { Age, Comb, Shape } from "./marks.js";
-import { Columns, Empty, FilterInput, Tabs } from "./page.js";
+import { Age, Columns, Comb, Empty, FilterInput, Shape, Tabs } from "./page.js";
 
 /** Rows arrive sorted by name, and sorting is stable. */
 const ORDERS = new Map([

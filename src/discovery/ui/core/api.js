@@ -1,6 +1,5 @@
-/** @file Requests to the HTTP API. */
-import { Store } from "./html.js";
-import { takePrefetched } from "./prefetch.js";
+/** @file Requests to the HTTP API, and hooks that read data and update it: by blocking queries, by polling, or once. */
+import { Store, useLayoutEffect, useRef, useState, useStore } from "./html.js";
 import { route } from "./router.js";
 
 const TOKEN_ITEM = "discovery.token";
@@ -27,6 +26,16 @@ export class ApiError extends Error {
     this.request = request;
     this.status = status;
   }
+}
+
+/** Responses by URL that the browser has requested before any module was loaded. */
+const preloaded = new Map();
+for (const { as, href } of document.querySelectorAll("link")) if (as === "fetch") preloaded.set(href, fetch(href));
+
+function takePreloaded(url) {
+  const response = preloaded.get(url);
+  preloaded.delete(url);
+  return response;
 }
 
 /** Template tag that escapes the inserted values for a URL. */
@@ -64,7 +73,7 @@ export async function request(method, target, { body, params, signal, secret = t
     // The agent redirects `a//b` to `a/b`, which is a different key.
     redirect: "error",
   };
-  const response = await (takePrefetched(url.href) ?? fetch(url, options)).catch(failWithoutResponse);
+  const response = await (takePreloaded(url.href) ?? fetch(url, options)).catch(failWithoutResponse);
   const offsetMs = Date.parse(response.headers.get("Date")) - Date.now();
   if (Math.abs(offsetMs - clockOffsetMs) > CLOCK_TOLERANCE_MS) clockOffsetMs = offsetMs;
   const text = await response.text().catch(failWithoutResponse);
@@ -78,3 +87,124 @@ export async function request(method, target, { body, params, signal, secret = t
 export const read = async (target, signal) => (await request("GET", target, { params: { stale: "" }, signal })).data;
 
 export const send = async (method, target, body) => (await request(method, target, { body })).data;
+
+/**
+ * @typedef {object} Query
+ * @property {any} [data] Undefined until the first response. It remains after an error.
+ * @property {ApiError} [error]
+ * @property {number} [readAt] Time at which the data was last known to be current.
+ * @property {() => void} reload
+ */
+
+const POLL_MS = 2000;
+const COLLECT_MS = 100;
+const TIMEOUT_MS = 30_000;
+/** Limit for the traffic of one query whose long result changes all the time. */
+const BYTES_PER_MS = 1000;
+
+// Browsers open only six connections to a host, for all tabs together. So hidden tabs use none.
+const isVisible = new Store(!document.hidden);
+document.addEventListener("visibilitychange", () => isVisible.set(!document.hidden));
+
+// Of several visible windows, only the one that was used last has more than one blocking query.
+const windows = new BroadcastChannel("discovery.windows");
+let isLatestWindow = false;
+function claimConnections() {
+  if (document.hidden) return;
+  isLatestWindow = true;
+  windows.postMessage("claimed");
+}
+windows.addEventListener("message", () => (isLatestWindow = false));
+addEventListener("focus", claimConnections);
+isVisible.listeners.add(claimConnections);
+claimConnections();
+
+const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
+
+/** Call `step` with its previous result until the signal aborts or a result has no `pauseMs`. */
+async function repeat(step, previous, signal, publish) {
+  while (!signal.aborted) {
+    try {
+      const result = await step(previous, AbortSignal.any([signal, AbortSignal.timeout(TIMEOUT_MS)]));
+      previous = { ...result, readAt: now() };
+    } catch (error) {
+      const isPermanent = [400, 401, 403].includes(error.status);
+      previous = { data: previous.data, readAt: previous.readAt, error, pauseMs: isPermanent ? 0 : POLL_MS };
+    }
+    if (signal.aborted) return;
+    publish(previous);
+    if (!previous.pauseMs) return;
+    await sleep(previous.pauseMs);
+  }
+}
+
+/** @returns {Query} */
+function useRepeated(key, step) {
+  const [stored, setStored] = useState({});
+  const [attempt, setAttempt] = useState(0);
+  const visible = useStore(isVisible);
+  const result = stored.key === key ? stored.result : {};
+  useLayoutEffect(() => {
+    if (!key || !visible) return undefined;
+    const controller = new AbortController();
+    repeat(step, result, controller.signal, (next) => setStored({ key, result: next }));
+    return () => controller.abort();
+  }, [key, attempt, visible]);
+  return { ...result, reload: () => setAttempt((count) => count + 1) };
+}
+
+/** Call `load(signal)` when `key` changes, and then every `pauseMs` if that is set. An empty key loads nothing. */
+export function useLoad(key, load, pauseMs = 0) {
+  return useRepeated(key, async (_, signal) => ({ data: await load(signal), pauseMs }));
+}
+
+/** Poll an endpoint, or call `load(signal)` regularly. */
+export const usePoll = (target, load = (signal) => read(target, signal)) => useLoad(target, load, POLL_MS);
+
+/**
+ * Watch an endpoint with blocking queries.
+ * @param {string} target
+ * @param {object} [options]
+ * @param {boolean} [options.isSecondary] Poll while a different window is in use, to leave it a connection.
+ * @param {(data: any, changes: any) => any} [options.merge] Request only the changes, and add them with this function.
+ */
+export function useWatch(target, { isSecondary, merge } = {}) {
+  return useRepeated(target, async (previous, signal) => {
+    const blocks = !isSecondary || isLatestWindow;
+    const params = {
+      stale: "",
+      ...(previous.index && blocks && { index: previous.index, wait: "10s" }),
+      ...(previous.index && merge && { since: previous.data.Index }),
+    };
+    const { data, headers, size } = await request("GET", target, { params, signal });
+    const index = Number(headers.get("X-Consul-Index"));
+    return {
+      data: merge ? merge(previous.data, data) : data,
+      // The index decreases if the servers have lost their data. The next request then reads everything.
+      index: index < previous.index ? 0 : index,
+      pauseMs: Math.max(blocks && index ? COLLECT_MS : POLL_MS, previous.index ? size / BYTES_PER_MS : 0),
+    };
+  });
+}
+
+/** Watch the health summaries in `field`. The data has `rows`, sorted by name and converted by `toRow`. */
+export function useSummaries(target, field, toRow) {
+  function merge(old, reply) {
+    const changed = (reply[field] ?? []).map(toRow);
+    if (reply.Complete) return { ...reply, rows: changed };
+    const outdated = new Set([...(reply.Removed ?? []), ...changed.map((row) => row.key)]);
+    if (!outdated.size) return { ...reply, rows: old.rows };
+    const rows = old.rows.filter((row) => !outdated.has(row.key)).concat(changed);
+    return { ...reply, rows: rows.sort((a, b) => (a.key < b.key ? -1 : 1)) };
+  }
+  return useWatch(target, { merge });
+}
+
+/** Search names and values of keys after a pause in typing. The data of the previous text remains meanwhile. */
+export function useKeySearch(text, prefix, limit) {
+  const target = text && `internal/ui/kv-search?${new URLSearchParams({ q: text, prefix, limit })}`;
+  const query = useLoad(target, (signal) => sleep(150).then(() => read(target, signal)));
+  const latest = useRef(undefined);
+  if (!text || query.data) latest.current = query.data && { ...query.data, text };
+  return { ...query, data: latest.current };
+}

@@ -1,7 +1,7 @@
 /** @file State of the servers, from sources that also work without a leader. */
 import { now, read, request } from "./api.js";
+import { agent } from "./html.js";
 import { route } from "./router.js";
-import { agent } from "./settings.js";
 
 export const MEMBER_STATES = ["unknown", "alive", "leaving", "left", "failed"];
 

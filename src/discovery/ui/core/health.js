@@ -1,4 +1,4 @@
-/** @file States of checks, and short reasons for them. */
+/** @file States of checks, short reasons for them, and the rows of lists with their filter. */
 
 export const PROBLEMS = ["critical", "warning", "maintenance"];
 /** All states, in the order of lists. */
@@ -63,4 +63,22 @@ export function toSummaryRow(summary) {
     meta: summary.Meta ?? [],
     address: summary.Address,
   };
+}
+
+const FIELDS = {
+  status: (row) => [row.state],
+  tag: (row) => row.tags,
+  meta: (row) => row.meta,
+  any: (row) => [row.id ?? row.key, row.node, row.address, row.problem?.Node, ...row.tags, ...row.meta],
+};
+
+function parseWord(word) {
+  const [, minus, field = "any", text] = /^(-?)(?:(status|tag|meta):)?(.*)$/.exec(word);
+  return (row) => !text || FIELDS[field](row).some((value) => value?.toLowerCase().includes(text)) !== Boolean(minus);
+}
+
+/** Return the rows that match all words. A word may start with a field such as `tag:`, and with `-` to exclude. */
+export function filterRows(rows, filter) {
+  const conditions = (filter?.toLowerCase().match(/\S+/g) ?? []).map(parseWord);
+  return rows.filter((row) => conditions.every((matches) => matches(row)));
 }

@@ -1,4 +1,4 @@
-/** @file Templates, hooks, and state that components share. */
+/** @file Templates, hooks, and state that components share, including the settings of agent and user. */
 import { useLayoutEffect, useState } from "../vendor/hooks.js";
 import htm from "../vendor/htm.js";
 import { h } from "../vendor/preact.js";
@@ -54,3 +54,23 @@ export function useStore(store) {
   }, [store]);
   return store.value;
 }
+
+/**
+ * `canWrite` is false if `allow_write_http_from` excludes the address of the browser.
+ * @type {{contentPath: string, datacenter: string, node: string, version: string, domain: string, hasAcls: boolean,
+ *   canWrite: boolean, serviceDashboard: string}}
+ */
+export const agent = JSON.parse(document.querySelector("meta[name=discovery]").getAttribute("content"));
+
+function createPreference(name, initial) {
+  const store = new Store(localStorage.getItem(`discovery.${name}`) ?? initial);
+  store.listeners.add((value) => localStorage.setItem(`discovery.${name}`, value));
+  return store;
+}
+
+export const theme = createPreference("theme", "system");
+export const shortcuts = createPreference("shortcuts", "on");
+
+const applyTheme = () => document.documentElement.setAttribute("data-theme", theme.value);
+theme.listeners.add(applyTheme);
+applyTheme();

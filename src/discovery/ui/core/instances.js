@@ -1,8 +1,7 @@
 /** @file Instances of services, in the form that pages and actions use. */
-import { path } from "./api.js";
+import { path, useWatch } from "./api.js";
 import { hostAndPort } from "./format.js";
 import { useMemo } from "./html.js";
-import { useWatch } from "./live.js";
 import { fitsInPath } from "./router.js";
 
 export const checkState = (check) =>

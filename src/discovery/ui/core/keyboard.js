@@ -1,6 +1,5 @@
 /** @file Keyboard shortcuts, and whether the user is active. */
-import { Store, useLayoutEffect, useState } from "./html.js";
-import { shortcuts } from "./settings.js";
+import { shortcuts, Store, useLayoutEffect, useState } from "./html.js";
 
 const IDLE_MS = 2000;
 const scopes = new Set();

@@ -1,6 +1,5 @@
 /** @file Addresses of the pages, which are those of Consul's interface. */
-import { Store } from "./html.js";
-import { agent } from "./settings.js";
+import { agent, Store } from "./html.js";
 
 const toPath = (segments) => agent.contentPath + segments.map(encodeURIComponent).join("/");
 

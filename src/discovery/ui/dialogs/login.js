@@ -1,8 +1,7 @@
 /** @file Login with a token, and logout. */
 import { closeDialog, Dialog } from "../components/dialog.js";
-import { read, request, setToken, token } from "../core/api.js";
+import { read, request, setToken, token, useLoad } from "../core/api.js";
 import { html, useState } from "../core/html.js";
-import { useLoad } from "../core/live.js";
 import { confirmDiscard } from "../core/router.js";
 
 function switchToken(secret, remember) {

@@ -1,10 +1,9 @@
 /** @file Search for services, nodes, keys and actions. */
+import { readOnlyReason, rule, useMissingRule } from "../components/actions.js";
 import { attempt, closeDialog, Dialog } from "../components/dialog.js";
 import { ErrorNotice } from "../components/page.js";
-import { read } from "../core/api.js";
+import { read, useKeySearch, useLoad } from "../core/api.js";
 import { html, useState } from "../core/html.js";
-import { useKeySearch, useLoad } from "../core/live.js";
-import { readOnlyReason, rule, useMissingRule } from "../core/permissions.js";
 import { keyLink, link, navigate } from "../core/router.js";
 
 const MAX_RESULTS = 10;

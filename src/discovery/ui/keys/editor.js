@@ -1,9 +1,8 @@
 /** @file Editing of a value: text, review of the changed lines, and saving with compare-and-set. */
-import { Actions, Button } from "../components/actions.js";
+import { Actions, Button, rule } from "../components/actions.js";
 import { notify } from "../components/dialog.js";
 import { count } from "../core/format.js";
 import { html, useLayoutEffect, useMemo, useRef, useState } from "../core/html.js";
-import { rule } from "../core/permissions.js";
 import { confirmDiscard, unsavedPage } from "../core/router.js";
 import { compareTexts, LINE_END, restoreLineEnds } from "./diff.js";
 import { KeyHeader, Lines } from "./lines.js";

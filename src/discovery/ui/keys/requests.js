@@ -1,6 +1,5 @@
 /** @file Reads and conditional writes of keys. Names that do not fit into a path are sent in a transaction. */
-import { path, send } from "../core/api.js";
-import { usePoll, useWatch } from "../core/live.js";
+import { path, send, usePoll, useWatch } from "../core/api.js";
 import { fitsInPath } from "../core/router.js";
 import { fromBase64 } from "./values.js";
 

@@ -1,9 +1,9 @@
 /** @file Left column of Keys: the content of a folder, or the results of a search below it. */
 import { List } from "../components/list.js";
 import { Empty, FilterInput, Loaded } from "../components/page.js";
+import { useKeySearch } from "../core/api.js";
 import { number } from "../core/format.js";
 import { html, useMemo } from "../core/html.js";
-import { useKeySearch } from "../core/live.js";
 import { keyLink, withParams } from "../core/router.js";
 import { isFolder, parentFolder } from "./requests.js";
 

@@ -1,15 +1,12 @@
 /** @file Access: tokens, policies and roles. */
 import { deleteObject, editObject, linkNames } from "../actions/access.js";
-import { Actions } from "../components/actions.js";
+import { Actions, rule, useMissingRule } from "../components/actions.js";
 import { List } from "../components/list.js";
 import { Columns, Empty, Facts, FilterInput, Headline, Loaded, Tabs } from "../components/page.js";
-import { path, read } from "../core/api.js";
+import { path, read, useLoad, useWatch } from "../core/api.js";
 import { capitalize, count } from "../core/format.js";
-import { html } from "../core/html.js";
-import { useLoad, useWatch } from "../core/live.js";
-import { rule, useMissingRule } from "../core/permissions.js";
+import { agent, html } from "../core/html.js";
 import { link } from "../core/router.js";
-import { agent } from "../core/settings.js";
 
 const KINDS = { tokens: "token", policies: "policy", roles: "role" };
 const TABS = Object.keys(KINDS).map((id) => ({ id, label: capitalize(id) }));

@@ -1,16 +1,14 @@
 /** @file Cluster: which server leads, and how many may still fail. */
 import { Changes } from "../components/changes.js";
 import { List } from "../components/list.js";
-import { Shape } from "../components/marks.js";
-import { Columns, Empty, Headline, Loaded, Tabs } from "../components/page.js";
+import { Columns, Empty, Headline, Loaded, Shape, Tabs } from "../components/page.js";
 import { Servers } from "../components/servers.js";
 import { Sessions } from "../components/sessions.js";
-import { read } from "../core/api.js";
+import { read, useLoad, usePoll } from "../core/api.js";
 import { MEMBER_STATES, readCluster } from "../core/cluster.js";
 import { clockTime, count, hostAndPort, number } from "../core/format.js";
 import { compareStates } from "../core/health.js";
 import { html } from "../core/html.js";
-import { useLoad, usePoll } from "../core/live.js";
 import { link } from "../core/router.js";
 
 function ClusterHeadline({ leader, voters, quorum, tolerance, lastContact }) {

@@ -2,9 +2,9 @@
 import { Actions } from "../components/actions.js";
 import { editIntention, IntentionList } from "../components/intention-list.js";
 import { FilterInput, Headline, Loaded, Tabs } from "../components/page.js";
+import { useWatch } from "../core/api.js";
 import { count } from "../core/format.js";
 import { html } from "../core/html.js";
-import { useWatch } from "../core/live.js";
 import { withParams } from "../core/router.js";
 
 const CREATE = { label: "New intention", shortcut: "n", kind: "main", run: () => editIntention() };

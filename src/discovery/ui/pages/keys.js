@@ -1,16 +1,14 @@
 /** @file Keys: search and folders on the left, the value on the right. Opening an address never writes. */
 import { shell } from "../actions/confirm.js";
 import { exportKeys, listKeyActions } from "../actions/keys.js";
-import { Actions, Button } from "../components/actions.js";
+import { Actions, Button, rule } from "../components/actions.js";
 import { Changes } from "../components/changes.js";
 import { copy } from "../components/dialog.js";
 import { Empty, Loaded, useTitle } from "../components/page.js";
-import { path, read } from "../core/api.js";
+import { path, read, useLoad } from "../core/api.js";
 import { count, listNames, number } from "../core/format.js";
 import { html, useMemo, useState } from "../core/html.js";
 import { useKeys } from "../core/keyboard.js";
-import { useLoad } from "../core/live.js";
-import { rule } from "../core/permissions.js";
 import { keyLink, link, navigate } from "../core/router.js";
 import { Editor } from "../keys/editor.js";
 import { KeyHeader, Lines } from "../keys/lines.js";

@@ -8,12 +8,11 @@ import { InstanceList } from "../components/instance-list.js";
 import { useSelection } from "../components/list.js";
 import { Columns, Facts, Headline, Loaded, Tabs } from "../components/page.js";
 import { Sessions } from "../components/sessions.js";
-import { path } from "../core/api.js";
+import { path, useWatch } from "../core/api.js";
 import { atTime, count, number } from "../core/format.js";
 import { AGENT_CHECK, statePredicate } from "../core/health.js";
 import { html, useMemo } from "../core/html.js";
 import { equalsFilter, evaluateChecks, toInstances } from "../core/instances.js";
-import { useWatch } from "../core/live.js";
 import { fitsInPath, link } from "../core/router.js";
 
 const listFacts = (node) => [

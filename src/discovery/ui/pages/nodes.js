@@ -2,10 +2,10 @@
 import { NodeActions } from "../actions/nodes.js";
 import { Empty, Headline, Loaded } from "../components/page.js";
 import { renderSummary, SummaryList } from "../components/summaries.js";
+import { useSummaries } from "../core/api.js";
 import { atTime, count, number } from "../core/format.js";
 import { hasFailedNode, toSummaryRow } from "../core/health.js";
 import { html } from "../core/html.js";
-import { useSummaries } from "../core/live.js";
 import { link } from "../core/router.js";
 
 const renderRow = (row) => renderSummary(row, link("nodes", row.key), row.address);

@@ -7,13 +7,11 @@ import { ServiceIntentions } from "../components/intention-list.js";
 import { List, useSelection } from "../components/list.js";
 import { Columns, Empty, Facts, FilterInput, Headline, Loaded, Tabs } from "../components/page.js";
 import { path } from "../core/api.js";
-import { filterRows } from "../core/filter.js";
 import { count, listNames, number, unique } from "../core/format.js";
-import { PROBLEMS, shortReason, statePredicate } from "../core/health.js";
-import { html, useMemo } from "../core/html.js";
+import { filterRows, PROBLEMS, shortReason, statePredicate } from "../core/health.js";
+import { agent, html, useMemo } from "../core/html.js";
 import { isHealthy, selectServed, useInstances } from "../core/instances.js";
 import { link, route, withParams } from "../core/router.js";
-import { agent } from "../core/settings.js";
 
 const MAX_VALUES = 4;
 

@@ -1,13 +1,11 @@
 /** @file Services: what is down, since when, and why. */
-import { Actions } from "../components/actions.js";
+import { Actions, rule } from "../components/actions.js";
 import { Empty, Headline, Loaded } from "../components/page.js";
 import { renderSummary, SummaryList } from "../components/summaries.js";
-import { requireDatacenter } from "../core/api.js";
+import { requireDatacenter, useSummaries } from "../core/api.js";
 import { atTime, count, listNames, number } from "../core/format.js";
 import { PROBLEMS, statePredicate, toSummaryRow } from "../core/health.js";
 import { html } from "../core/html.js";
-import { useSummaries } from "../core/live.js";
-import { rule } from "../core/permissions.js";
 import { link, route } from "../core/router.js";
 
 const REGISTER_COMMAND = `curl -X PUT -d '{"Name": "web", "Port": 8080}' ${location.origin}/v1/agent/service/register`;

@@ -1,7 +1,6 @@
 /** @file Settings of this browser. */
 import { Headline } from "../components/page.js";
-import { html, useStore } from "../core/html.js";
-import { agent, shortcuts, theme } from "../core/settings.js";
+import { agent, html, shortcuts, theme, useStore } from "../core/html.js";
 
 const Choice = ({ label, store, options }) => html`
   <label class="field">
