@@ -186,7 +186,9 @@ def test_read_only_disk_is_refused(tmp_path: Path) -> None:
         assert len(read_log(disk / "log").entries) == 3
 
 
-def test_write_to_full_disk_changes_nothing_and_can_be_repeated(tmp_path: Path) -> None:
+def test_write_to_full_disk_changes_nothing_and_can_be_repeated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    # A checkpoint in the background would enlarge the database, and leave no space for the next ballast.
+    monkeypatch.setattr("discovery.storage.checkpoints.THRESHOLD_BYTES", 4 << 20)
     with small_disk(tmp_path / "disk", "2m") as disk:
         store = open_log(disk / "log")
         acknowledged: list[int] = []

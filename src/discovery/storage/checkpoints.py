@@ -13,7 +13,7 @@ import threading
 from pathlib import Path
 
 THRESHOLD_BYTES = 1 << 20
-"""Bytes written after which the next checkpoint starts. Until the first one the file grows, which doubles the time of an fsync."""
+"""Bytes written after which the next checkpoint starts. Until the first one the file grows, which slows each fsync."""
 PASSES = 2
 """Number of checkpoints in the thread. The second one copies the pages written during the first."""
 
