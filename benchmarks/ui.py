@@ -158,7 +158,6 @@ class Run:
     async def _open_tab(self) -> Page:
         page = await self._browser.new_page(viewport={"width": 1440, "height": 900})
         page.on("console", lambda _message: self._count(messages=1))
-        page.on("request", lambda request: self._count(foreign=not request.url.startswith((self._origin, "data:", "blob:"))))
         await page.add_init_script(f"{WAIT_SCRIPT} window.firstRows = whenShown({self._system.row!r}, true);")
         await asyncio.sleep(SETTLE_SECONDS)
         return page
@@ -185,6 +184,10 @@ class Run:
         while time.monotonic() < end:
             times.append(await self._load(page))
         self.report("first rows, later visits", describe_times(times))
+        # Reporting each request to this process slows the browser, so it starts after the timed loads.
+        page.on("request", lambda request: self._count(foreign=not request.url.startswith((self._origin, "data:", "blob:"))))
+        await self._load(page)
+        await asyncio.sleep(SETTLE_SECONDS)
         await page.evaluate("document.fonts.ready.then(() => null)")
         sizes = await page.evaluate(SIZES_SCRIPT)
         for subject, is_data in (("code, styles and fonts", False), ("data", True)):
