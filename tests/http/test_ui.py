@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from discovery.http.ui import FOLDER
 from tests.cluster.agents import HTTP_PORT, Agent, run_agent
 
 _SERVER = ("s1", "-server", "-bootstrap")
@@ -57,7 +58,24 @@ def test_files_of_page_are_compressed_and_immutable(agent: Agent) -> None:
     for path in paths:
         _, headers, body = get(agent, path, "gzip")
         assert headers["Cache-Control"] == "max-age=31536000, immutable"
-        assert gzip.decompress(body) == get(agent, path)[2]
+        assert (body if path.endswith(".woff2") else gzip.decompress(body)) == get(agent, path)[2]
+
+
+def read_assets(agent: Agent, suffixes: set[str], encoding: str) -> dict[Path, bytes]:
+    prefix = re.findall(r'src="([^"]+)main.js"', get(agent, "/tools/ui/")[2].decode())[0]
+    paths = [path for path in FOLDER.rglob("*") if path.suffix in suffixes]
+    return {path: get(agent, f"{prefix}{path.relative_to(FOLDER)}", encoding)[2] for path in paths}
+
+
+def test_all_code_styles_and_fonts_have_less_than_100_kb(agent: Agent) -> None:
+    assets = read_assets(agent, {".html", ".js", ".css", ".svg", ".woff2"}, "gzip")
+    assert 0 < sum(map(len, assets.values())) < 100_000
+
+
+def test_code_loses_only_comments_and_indentation_and_keeps_line_numbers(agent: Agent) -> None:
+    for path, body in read_assets(agent, {".js", ".css"}, "identity").items():
+        for source, sent in zip(path.read_bytes().splitlines(), body.splitlines(), strict=True):
+            assert sent == source.lstrip() or (not sent and source.lstrip().startswith((b"//", b"/*", b"*"))), path
 
 
 def test_interface_is_off_by_default(tmp_path: Path) -> None:

@@ -3,7 +3,7 @@
 from pathlib import Path
 
 import pytest
-from playwright.sync_api import expect
+from playwright.sync_api import Route, expect
 
 from tests.cluster.agents import Agent, run_agent, until
 
@@ -114,6 +114,7 @@ def test_empty_read_only_page_survives_restart_of_agent(tab: Tab, tmp_path: Path
         tab.open(server, "dc1/services?selected=consul")
         tab.expect_text("No services yet. Register one:curl -X PUT", "Read only. Your address is not in allow_write_http_from.")
         expect(tab.page.locator(".selection button")).to_have_text(["ClearEsc"])
+        expect(tab.page.get_by_label("Loading")).to_have_count(0)
         server.kill()
         tab.expect_text("Not live, last news", "GET /v1/internal/ui/service-health", "data as of")
         expect(tab.names).to_have_text(["consul"])
@@ -123,3 +124,21 @@ def test_empty_read_only_page_survives_restart_of_agent(tab: Tab, tmp_path: Path
         register(server.start().ready(), instance("web"))
         expect(tab.sentence).to_have_text("All 2 services are well.")
         expect(tab.page.locator(".not-live, .notice")).to_have_count(0)
+
+
+def test_long_list_shows_problems_and_totals_before_all_rows_arrive(tab: Tab, tmp_path: Path) -> None:
+    tab.expected_failures = ["net::ERR_"]  # The agent stops before the tab is closed.
+    with run_agent(tmp_path, "s1", "-dev") as server:
+        until(lambda: server.http("GET", "/v1/catalog/service/consul"), "the server to be registered")
+        register(server, *(instance(f"web-{number:03}") for number in range(150)), instance("zoo", 1, "warning"))
+        delayed: list[Route] = []
+        tab.page.route(lambda url: "service-health" in url and url.endswith("stale="), lambda route: delayed.append(route))
+        tab.open(server, "dc1/services")
+        expect(tab.names.first).to_have_text("zoo")
+        tab.expect_text("152 instances are registered", "All 152")
+        tab.press("f", *"web-149")
+        expect(tab.page.get_by_label("Loading")).to_be_attached()
+        while not delayed:
+            expect(tab.names).to_have_count(0)
+        delayed[0].continue_()
+        expect(tab.names).to_have_text(["web-149"])

@@ -1,4 +1,4 @@
-"""Serving of the web interface: the files in `discovery/ui/`, or those of `ui_dir`. Loaded with the first request for them."""
+"""Serving of the web interface: the files in `discovery/ui/`, or those of `ui_dir`. Loaded after the start."""
 
 import asyncio
 import gzip
@@ -21,8 +21,12 @@ from discovery.http.response.reply import GZIP_ENCODING, Reply, header
 
 FOLDER: Final = Path(__file__).parent.parent / "ui"
 _PAGE: Final = "index.html"
+_FIRST_ROWS: Final = 100
+"""`limit` of the first request of the page Services, enough for a tall screen."""
 _MAIN_MODULE: Final = "main.js"
 _STATIC_IMPORT: Final = re.compile(rb'from ?"(\.[^"]+)"')
+_COMMENT_LINES: Final = re.compile(rb"^ *(?://.*|/\*(?:[^*]|\*(?!/))*\*/)$", re.MULTILINE)
+_INDENTATION: Final = re.compile(rb"\n +")
 _SERVICES_PAGE: Final = re.compile(r"(?:([a-z0-9][\w-]*)/services)?", re.ASCII)
 _CONTENT_TYPES: Final = {
     ".css": "text/css; charset=utf-8",
@@ -52,12 +56,20 @@ class _Files:
 
     def __init__(self) -> None:
         paths = sorted(path for path in FOLDER.rglob("*") if path.suffix in _CONTENT_TYPES)
-        contents = {path.relative_to(FOLDER).as_posix(): path.read_bytes() for path in paths}
+        contents = {path.relative_to(FOLDER).as_posix(): _read_asset(path) for path in paths}
         self.page = Template(contents.pop(_PAGE).decode())
         self.prefix = f"assets/{hashlib.sha256(msgspec.msgpack.encode(contents)).hexdigest()[:12]}/"
         self.first_modules = _list_first_modules(contents)
         self.plain = {self.prefix + name: data for name, data in contents.items()}
         self.compressed = {name: gzip.compress(data, mtime=0) for name, data in self.plain.items() if not name.endswith(".woff2")}
+
+
+def _read_asset(path: Path) -> bytes:
+    """Read a file, without the indentation and whole-line comments of code and styles. Line numbers stay the same."""
+    data = path.read_bytes()
+    if path.suffix not in (".js", ".css"):
+        return data
+    return _INDENTATION.sub(b"\n", _COMMENT_LINES.sub(lambda comment: b"\n" * comment[0].count(b"\n"), data))
 
 
 def _list_first_modules(contents: Mapping[str, bytes]) -> list[str]:
@@ -99,6 +111,7 @@ def _render_page(context: RequestContext, can_write: bool) -> bytes:
         "version": __version__,
         "domain": options.dns_domain.rstrip("."),
         "hasAcls": api.identities.enabled,
+        "firstRows": _FIRST_ROWS,
         "canWrite": can_write,
         "serviceDashboard": options.ui_service_dashboard,
     }
@@ -117,7 +130,7 @@ def _render_data_preload(context: RequestContext) -> str:
     # With access control, the response depends on a token that only the modules can send.
     if match is None or context.api.identities.enabled:
         return ""
-    url = f"/v1/internal/ui/service-health?dc={match[1] or context.api.agent.datacenter}&stale="
+    url = f"/v1/internal/ui/service-health?dc={match[1] or context.api.agent.datacenter}&stale=&limit={_FIRST_ROWS}"
     return f'<link rel="preload" as="fetch" crossorigin href="{html.escape(url)}">'
 
 

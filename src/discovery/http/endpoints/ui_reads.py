@@ -18,6 +18,13 @@ _DEFAULT_LIMIT: Final = 100
 _MAX_SEARCH_CHARACTERS: Final = 1024
 
 
+class OmittedRows(Record, frozen=True):
+    """Numbers of the services that `limit` has excluded, and of their instances. All of them are passing."""
+
+    services: int
+    instances: int
+
+
 class ServiceHealthList(Record, frozen=True):
     """Rows of all services if `complete`, else the changed ones. `failed_nodes` is always complete."""
 
@@ -26,6 +33,7 @@ class ServiceHealthList(Record, frozen=True):
     services: list[ui.HealthRow]
     removed: list[str]
     failed_nodes: list[ui.Problem]
+    omitted: OmittedRows | None = None
 
 
 class NodeHealthList(Record, frozen=True):
@@ -51,11 +59,20 @@ class KeyMatchList(Record, frozen=True):
     truncated: bool
 
 
-@documented("Lists the services with the states of their instances.", params=(*READ, "since"), reply=ServiceHealthList)
+@documented("Lists the services with the states of their instances.", params=(*READ, "since", "limit"), reply=ServiceHealthList)
 async def list_service_health(context: RequestContext) -> Reply:
+    limit = _parse_limit(context) if context.params.get("limit") else None
     reply = await context.call(methods.INTERNAL_SERVICE_HEALTH, _build_rows_request(context))
-    body = ServiceHealthList(reply.index, reply.complete, reply.rows, reply.removed, reply.failed_nodes)
+    rows, omitted = _limit_rows(reply.rows, limit) if limit else (reply.rows, None)
+    body = ServiceHealthList(reply.index, reply.complete, rows, reply.removed, reply.failed_nodes, omitted)
     return await context.query_reply(body, reply)
+
+
+def _limit_rows(rows: list[ui.HealthRow], limit: int) -> tuple[list[ui.HealthRow], OmittedRows | None]:
+    """Return the first `limit` rows and all later ones with a problem, and the totals of the others."""
+    sizes = [row.passing for row in rows[limit:] if row.problem is None]
+    kept = rows[:limit] + [row for row in rows[limit:] if row.problem is not None]
+    return kept, OmittedRows(len(sizes), sum(sizes)) if sizes else None
 
 
 @documented("Lists the nodes with the states of their instances.", params=(*READ, "since"), reply=NodeHealthList)

@@ -2,7 +2,7 @@
 import { send, useLoad } from "../core/api.js";
 import { number } from "../core/format.js";
 import { agent, classes, html, Store, useRef, useStore } from "../core/html.js";
-import { useKeys } from "../core/keyboard.js";
+import { useKeys } from "../core/router.js";
 import { attempt } from "./dialog.js";
 
 const MAX_AUTHORIZATIONS = 64;

@@ -1,8 +1,7 @@
 /** @file List with keyboard control and selection. Only the visible rows are in the document. */
 import { checkOutput } from "../core/health.js";
 import { classes, html, useLayoutEffect, useMemo, useRef, useState, useStore } from "../core/html.js";
-import { isIdle, useKeys } from "../core/keyboard.js";
-import { route, setParams } from "../core/router.js";
+import { isIdle, route, setParams, useKeys } from "../core/router.js";
 import { copy, showText } from "./dialog.js";
 
 /**
@@ -40,17 +39,18 @@ export function useSteadyOrder(items, view) {
 /** Return the positions of the rows in the window. Either the list or the whole page may scroll. */
 function useVisiblePositions(container, total) {
   const [first, setFirst] = useState(0);
-  const [length, setLength] = useState(0);
+  const [end, setEnd] = useState(0);
   useLayoutEffect(() => {
     function measure() {
       const { top, height } = container.current.getBoundingClientRect();
       if (!height) return;
       setFirst(Math.max(0, Math.floor((-top * total) / height) - EXTRA_ROWS));
-      setLength(Math.ceil((innerHeight * total) / height) + 2 * EXTRA_ROWS);
+      setEnd(Math.ceil((Math.max(0, innerHeight - top) * total) / height) + EXTRA_ROWS);
     }
     const controller = new AbortController();
     const observer = new ResizeObserver(measure);
-    observer.observe(container.current);
+    // The outer elements change their size when something above the list moves it.
+    for (const element of [container.current, container.current.parentElement, document.body]) observer.observe(element);
     for (const type of ["scroll", "resize"]) addEventListener(type, measure, { capture: true, signal: controller.signal });
     measure();
     return () => {
@@ -58,7 +58,7 @@ function useVisiblePositions(container, total) {
       observer.disconnect();
     };
   }, [total]);
-  return Array.from({ length: Math.min(length, total - first) }, (_, offset) => first + offset);
+  return Array.from({ length: Math.min(end, total) - first }, (_, offset) => first + offset);
 }
 
 /** Return the position of the current row (-1: none), and a function that sets it by key. Its keys also move the focus. */
@@ -98,6 +98,8 @@ function Row({ item, position, total, kind, isCurrent, isNew, selection, renderR
   const isSelected = selection?.keys.has(item.key);
   const cells = useMemo(() => renderRow(item), [item, renderRow]);
   const states = classes(isCurrent && "current", isSelected && "selected", item.isRemoved && "removed", isNew && "new");
+  // With a custom property for the position, the browser could not reuse the styles of the cells for other rows.
+  const top = `calc(${position} * var(--row-height))`;
   const checkbox =
     selection &&
     !item.caption &&
@@ -105,7 +107,7 @@ function Row({ item, position, total, kind, isCurrent, isNew, selection, renderR
     <input type="checkbox" aria-label="Select ${item.id ?? item.key}" checked=${isSelected} tabindex=${isCurrent ? undefined : -1}
       onChange=${() => selection.toggle(item.key)} />`;
   return html`
-    <div class="${item.caption ?? `row ${kind}`} ${states}" role="listitem" tabindex="-1" style=${{ "--position": position }}
+    <div class="${item.caption ?? `row ${kind}`} ${states}" role="listitem" tabindex="-1" style=${{ top }}
       aria-setsize=${total} aria-posinset=${position + 1} onfocusin=${() => item.caption || onFocus(item.key)}>
       ${checkbox}${cells}
     </div>`;
@@ -118,20 +120,21 @@ function Row({ item, position, total, kind, isCurrent, isNew, selection, renderR
  * @param {string} props.kind Class name of the rows.
  * @param {(item: any) => any} props.renderRow
  * @param {string} [props.view] Filter and order that the user has chosen. If it changes, the rows move at once.
+ * @param {boolean} [props.isPartial] More items are loading.
  * @param {ReturnType<typeof useSelection>} [props.selection]
  * @param {any} [props.children] Content for an empty list.
  */
-export function List({ items: latest, label, kind, renderRow, view, selection, children }) {
+export function List({ items: latest, label, kind, renderRow, view, isPartial, selection, children }) {
   const container = useRef(null);
   const items = useSteadyOrder(latest, view);
   const positions = useVisiblePositions(container, items.length);
   const [cursor, setCursor] = useCursor(container, items);
-  const knownKeys = useMemo(() => new Set(items.map((item) => item.key)), [view]);
+  const knownKeys = useMemo(() => new Set(items.map((item) => item.key)), [view, isPartial]);
   useLayoutEffect(() => void container.current.parentElement.scrollTo(0, 0), [view]);
   const current = items[cursor];
   useKeys({
     x: current && selection && (() => selection.toggle(current.key)),
-    a: selection?.selectAll,
+    a: !isPartial && selection?.selectAll,
     y: current && (() => copy(current.id ?? current.key)),
     o: current?.problem && (() => showText(`${current.problem.Name} on ${current.problem.Node}`, checkOutput(current.problem))),
   });

@@ -1,10 +1,9 @@
 /** @file Parts of a page: signs for states and times, first sentence, tabs, side column, loading and failure. */
-import { now, token } from "../core/api.js";
+import { now, token, useLoad } from "../core/api.js";
 import { clockTime, duration, number } from "../core/format.js";
 import { STATES } from "../core/health.js";
 import { agent, classes, html, Store, useEffect, useLayoutEffect, useRef, useState, useStore } from "../core/html.js";
-import { isIdle, useKeys } from "../core/keyboard.js";
-import { navigate, route, setParams } from "../core/router.js";
+import { isIdle, navigate, route, setParams, useKeys } from "../core/router.js";
 import { Code, loadDialog } from "./dialog.js";
 
 const OUTLINES = { critical: "M0 0h11v11H0z", warning: "M5.5 .5 11.5 11H-.5z", maintenance: "M0 0h4v11H0zM7 0h4v11H7z" };
@@ -107,13 +106,22 @@ export function ErrorNotice({ query: { error, data, readAt, reload } }) {
     </div>`;
 }
 
+export const Loading = () => html`<div class="loading" role="status" aria-label="Loading" />`;
+
 /** Content that needs a query. The child is a function of its data. `isPart`: the page already has a headline. */
 export function Loaded({ query, isPart, children: renderData }) {
   function renderPlaceholder() {
-    if (!query.error) return html`<div class="loading" role="status" aria-label="Loading" />`;
+    if (!query.error) return html`<${Loading} />`;
     return !isPart && html`<${Headline} title="Error" text="This page could not be read." />`;
   }
   return html`<${ErrorNotice} query=${query} />${query.data === undefined ? renderPlaceholder() : renderData(query.data)}`;
+}
+
+/** Content that needs a module, which is loaded on demand. The child is a function of its exports. */
+export function Imported({ module, ...props }) {
+  const query = useLoad(module, () => import(`../${module}`));
+  // After an upgrade of the agent, only a new page has the current addresses of the modules.
+  return html`<${Loaded} query=${{ ...query, reload: () => location.reload() }} ...${props} />`;
 }
 
 /** Advice for a list without items. `needs` is the rule without which the list is always empty. */

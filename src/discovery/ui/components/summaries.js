@@ -4,9 +4,8 @@ import { compareStates, filterRows, hasFailedNode, PROBLEMS, shortReason, stateW
 import { html, useMemo } from "../core/html.js";
 import { setParams, withParams } from "../core/router.js";
 import { SelectionBar } from "./actions.js";
-import { Changes } from "./changes.js";
 import { List, useSelection } from "./list.js";
-import { Age, Columns, Comb, Empty, FilterInput, Shape, Tabs } from "./page.js";
+import { Age, Columns, Comb, Empty, FilterInput, Imported, Loading, Shape, Tabs } from "./page.js";
 
 /** Rows arrive sorted by name, and sorting is stable. */
 const ORDERS = new Map([
@@ -36,7 +35,7 @@ function readView(params) {
   return { filter: params.get("filter"), status, sort: ORDERS.has(sort) ? sort : "status", isReversed: direction === "desc" };
 }
 
-function applyView(rows, { filter, status, sort, isReversed }) {
+function applyView(rows, { filter, status, sort, isReversed }, omitted) {
   const matches = filterRows(rows, filter);
   const items = matches.filter((row) => !status || status.includes(row.state)).sort(ORDERS.get(sort));
   const toTab = (state) => ({
@@ -47,17 +46,30 @@ function applyView(rows, { filter, status, sort, isReversed }) {
   });
   return {
     items: isReversed ? items.reverse() : items,
-    tabs: [{ id: "", label: "All", total: matches.length }, ...PROBLEMS.map(toTab)],
+    tabs: [{ id: "", label: "All", total: matches.length + omitted }, ...PROBLEMS.map(toTab)],
   };
 }
 
-export function SummaryList({ rows, params, kind, filterLabel, renderRow, renderActions, children }) {
+const LazyChanges = () => html`
+  <${Imported} module="components/changes.js" isPart>${({ Changes }) => html`<${Changes} />`}<//>`;
+
+/** Return whether the top of the list is correct without the passing rows that are still loading. */
+const suitsFirstRows = (params) => [...params].every(([name, value]) => name === "status" && PROBLEMS.includes(value));
+
+/** `omitted` is the number of passing rows that are still loading. */
+export function SummaryList({ rows, omitted = 0, params, kind, filterLabel, renderRow, renderActions, children }) {
   const view = readView(params);
   const viewKey = JSON.stringify(view);
-  const { items, tabs } = useMemo(() => applyView(rows, view), [rows, viewKey]);
-  const selection = useSelection(items);
+  const { items, tabs } = useMemo(() => applyView(rows, view, omitted), [rows, viewKey]);
+  const isWaiting = omitted > 0 && !suitsFirstRows(params);
+  const selection = useSelection(isWaiting ? [] : items);
+  const list = html`
+    <${List} items=${items} label="${kind}s" kind="${kind} summary" view=${viewKey} isPartial=${omitted > 0}
+      selection=${selection} renderRow=${renderRow}>
+      ${rows.length > 0 && html`<${Empty} text="No ${kind} matches. Filters are words, tag:, meta:, status: and -word." />`}
+    <//>`;
   return html`
-    <${Columns} sideTitle="What changed" side=${html`<${Changes} />`}>
+    <${Columns} sideTitle="What changed" side=${!omitted && html`<${LazyChanges} />`}>
       <${Tabs} tabs=${tabs} current=${view.status} href=${(status) => withParams({ status })}>
         <${FilterInput} label=${filterLabel} />
         <select aria-label="Order" value=${view.sort} onChange=${(event) => setParams({ sort: event.target.value })}>
@@ -65,10 +77,7 @@ export function SummaryList({ rows, params, kind, filterLabel, renderRow, render
         </select>
       <//>
       ${children}
-      <${List} items=${items} label="${kind}s" kind="${kind} summary" view=${viewKey}
-        selection=${selection} renderRow=${renderRow}>
-        ${rows.length > 0 && html`<${Empty} text="No ${kind} matches. Filters are words, tag:, meta:, status: and -word." />`}
-      <//>
+      ${isWaiting ? html`<${Loading} />` : list}
     <//>
     <${SelectionBar} selection=${selection}>${renderActions(selection.items)}<//>`;
 }

@@ -5,6 +5,7 @@ import { route } from "./router.js";
 const TOKEN_ITEM = "discovery.token";
 /** The `Date` header has whole seconds, so smaller differences mean nothing. */
 const CLOCK_TOLERANCE_MS = 2000;
+const PRELOAD_WAIT_MS = 100;
 
 export const token = new Store(sessionStorage.getItem(TOKEN_ITEM) ?? "");
 let clockOffsetMs = 0;
@@ -28,9 +29,16 @@ export class ApiError extends Error {
   }
 }
 
+async function fetchText(url, options) {
+  const response = await fetch(url, options);
+  return { response, receivedAt: Date.now(), text: await response.text() };
+}
+
 /** Responses by URL that the browser has requested before any module was loaded. */
 const preloaded = new Map();
-for (const { as, href } of document.querySelectorAll("link")) if (as === "fetch") preloaded.set(href, fetch(href));
+for (const { as, href } of document.querySelectorAll("link")) if (as === "fetch") preloaded.set(href, fetchText(href));
+
+export const waitForPreloads = () => Promise.race([Promise.allSettled(preloaded.values()), sleep(PRELOAD_WAIT_MS)]);
 
 function takePreloaded(url) {
   const response = preloaded.get(url);
@@ -73,10 +81,9 @@ export async function request(method, target, { body, params, signal, secret = t
     // The agent redirects `a//b` to `a/b`, which is a different key.
     redirect: "error",
   };
-  const response = await (takePreloaded(url.href) ?? fetch(url, options)).catch(failWithoutResponse);
-  const offsetMs = Date.parse(response.headers.get("Date")) - Date.now();
+  const { response, receivedAt, text } = await (takePreloaded(url.href) ?? fetchText(url, options)).catch(failWithoutResponse);
+  const offsetMs = Date.parse(response.headers.get("Date")) - receivedAt;
   if (Math.abs(offsetMs - clockOffsetMs) > CLOCK_TOLERANCE_MS) clockOffsetMs = offsetMs;
-  const text = await response.text().catch(failWithoutResponse);
   requireDatacenter(datacenter);
   const isMissing = method === "GET" && response.status === 404 && !text;
   if (!response.ok && !isMissing) throw new ApiError(text || response.statusText, description, response.status);
@@ -167,12 +174,14 @@ export const usePoll = (target, load = (signal) => read(target, signal)) => useL
  * @param {object} [options]
  * @param {boolean} [options.isSecondary] Poll while a different window is in use, to leave it a connection.
  * @param {(data: any, changes: any) => any} [options.merge] Request only the changes, and add them with this function.
+ * @param {number} [options.firstLimit] `limit` of the first request. If it omits something, the second one reads everything.
  */
-export function useWatch(target, { isSecondary, merge } = {}) {
+export function useWatch(target, { isSecondary, merge, firstLimit } = {}) {
   return useRepeated(target, async (previous, signal) => {
     const blocks = !isSecondary || isLatestWindow;
     const params = {
       stale: "",
+      ...(firstLimit && !previous.data && { limit: firstLimit }),
       ...(previous.index && blocks && { index: previous.index, wait: "10s" }),
       ...(previous.index && merge && { since: previous.data.Index }),
     };
@@ -181,14 +190,14 @@ export function useWatch(target, { isSecondary, merge } = {}) {
     return {
       data: merge ? merge(previous.data, data) : data,
       // The index decreases if the servers have lost their data. The next request then reads everything.
-      index: index < previous.index ? 0 : index,
+      index: index < previous.index || data?.Omitted ? 0 : index,
       pauseMs: Math.max(blocks && index ? COLLECT_MS : POLL_MS, previous.index ? size / BYTES_PER_MS : 0),
     };
   });
 }
 
 /** Watch the health summaries in `field`. The data has `rows`, sorted by name and converted by `toRow`. */
-export function useSummaries(target, field, toRow) {
+export function useSummaries(target, field, toRow, firstLimit = 0) {
   function merge(old, reply) {
     const changed = (reply[field] ?? []).map(toRow);
     if (reply.Complete) return { ...reply, rows: changed };
@@ -197,7 +206,7 @@ export function useSummaries(target, field, toRow) {
     const rows = old.rows.filter((row) => !outdated.has(row.key)).concat(changed);
     return { ...reply, rows: rows.sort((a, b) => (a.key < b.key ? -1 : 1)) };
   }
-  return useWatch(target, { merge });
+  return useWatch(target, { merge, firstLimit });
 }
 
 /** Search names and values of keys after a pause in typing. The data of the previous text remains meanwhile. */

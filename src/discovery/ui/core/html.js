@@ -58,7 +58,7 @@ export function useStore(store) {
 /**
  * `canWrite` is false if `allow_write_http_from` excludes the address of the browser.
  * @type {{contentPath: string, datacenter: string, node: string, version: string, domain: string, hasAcls: boolean,
- *   canWrite: boolean, serviceDashboard: string}}
+ *   canWrite: boolean, firstRows: number, serviceDashboard: string}}
  */
 export const agent = JSON.parse(document.querySelector("meta[name=discovery]").getAttribute("content"));
 

@@ -5,7 +5,7 @@ import { renderSummary, SummaryList } from "../components/summaries.js";
 import { requireDatacenter, useSummaries } from "../core/api.js";
 import { atTime, count, listNames, number } from "../core/format.js";
 import { PROBLEMS, statePredicate, toSummaryRow } from "../core/health.js";
-import { html } from "../core/html.js";
+import { agent, html } from "../core/html.js";
 import { link, route } from "../core/router.js";
 
 const REGISTER_COMMAND = `curl -X PUT -d '{"Name": "web", "Port": 8080}' ${location.origin}/v1/agent/service/register`;
@@ -30,9 +30,9 @@ function describeCauses(critical, failedNodes) {
   return sentences.filter(Boolean).join(" ");
 }
 
-function describeWell(rows) {
-  if (rows.length > 1) return `All ${number(rows.length)} services are well.`;
-  return rows.length ? "The only service is well." : "There are no services to show.";
+function describeWell(total) {
+  if (total > 1) return `All ${number(total)} services are well.`;
+  return total ? "The only service is well." : "There are no services to show.";
 }
 
 function FailedNodesLink({ nodes }) {
@@ -40,14 +40,15 @@ function FailedNodesLink({ nodes }) {
   return nodes.map(({ Node }) => html`<a class="word" href=${link("nodes", Node)}>Open ${Node}</a>`);
 }
 
-function ServicesHeadline({ rows, failedNodes }) {
+function ServicesHeadline({ rows, failedNodes, omitted }) {
   const worst = PROBLEMS.find((state) => rows.some((row) => row.state === state));
   const affected = rows.filter((row) => row.state === worst);
   const bold = worst && `${count(affected.length, "service")} ${statePredicate(worst, affected.length)}.`;
-  const instances = rows.reduce((sum, row) => sum + row.total, 0);
+  const instances = rows.reduce((sum, row) => sum + row.total, omitted.Instances);
+  const total = rows.length + omitted.Services;
   const calmDetails = instances > 0 && `${count(instances, "instance is", "instances are")} registered, and none is critical.`;
   return html`
-    <${Headline} title="Services" bold=${bold} text=${[!worst && describeWell(rows), describeFailedNodes(failedNodes)]}>
+    <${Headline} title="Services" bold=${bold} text=${[!worst && describeWell(total), describeFailedNodes(failedNodes)]}>
       ${worst === "critical" ? describeCauses(affected, failedNodes) : calmDetails} <${FailedNodesLink} nodes=${failedNodes} />
     <//>`;
 }
@@ -65,13 +66,13 @@ function renderActions(rows) {
 }
 
 export default function Services({ params }) {
-  const query = useSummaries("internal/ui/service-health", "Services", toSummaryRow);
+  const query = useSummaries("internal/ui/service-health", "Services", toSummaryRow, agent.firstRows);
   const advice = html`<${Empty} text="No services yet. Register one:" command=${REGISTER_COMMAND} needs="service:read" />`;
   // The servers always register the service `consul`.
-  const renderPage = ({ rows, FailedNodes = [] }) => html`
-    <${ServicesHeadline} rows=${rows} failedNodes=${FailedNodes} />
+  const renderPage = ({ rows, FailedNodes = [], Omitted = { Services: 0, Instances: 0 } }) => html`
+    <${ServicesHeadline} rows=${rows} failedNodes=${FailedNodes} omitted=${Omitted} />
     <${SummaryList} rows=${rows} params=${params} kind="service" filterLabel="Filter by name, tag or metadata"
-      renderRow=${renderRow} renderActions=${renderActions}>
+      omitted=${Omitted.Services} renderRow=${renderRow} renderActions=${renderActions}>
       ${rows.every((row) => row.key === "consul") && advice}
     <//>`;
   return html`<${Loaded} query=${query}>${renderPage}<//>`;
