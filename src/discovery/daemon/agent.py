@@ -280,7 +280,7 @@ class Agent:
         self._start_auto_reload()
         if self._options.enable_external_checks and not self._is_standby:
             self._tasks.spawn(self._run_external_checks())
-        self._tasks.spawn(preload_modules(is_server=self._options.server, serves_ui=self._options.ui))
+        self._tasks.spawn(preload_modules(is_server=self._options.server))
         if not self._options.disable_coordinates:
             self._tasks.spawn(self._send_coordinates())
 

@@ -19,12 +19,10 @@ _MODULES: Final = ("dnslib", "re2", "difflib", "discovery.local.checks.probes", 
 _SERVER_MODULES: Final = ("statistics", "discovery.server.endpoints.acl")
 
 
-async def preload_modules(*, is_server: bool, serves_ui: bool) -> None:
+async def preload_modules(*, is_server: bool) -> None:
     await asyncio.sleep(_DELAY_SECONDS)
     try:
         for name in (*_MODULES, *(_SERVER_MODULES if is_server else ()), *list_handler_modules()):
             await load_module(name)
-        if serves_ui:
-            await load_module("discovery.http.ui")
     except (ImportError, OSError) as error:
         _log.warning("failed to load a module, the first request that needs it tries again", extra=fields(error=error))

@@ -1,4 +1,4 @@
-"""Serving of the web interface: the files in `discovery/ui/`, or those of `ui_dir`. Loaded after the start."""
+"""Serving of the web interface: the files in `discovery/ui/`, or those of `ui_dir`. Loaded with the first request for them."""
 
 import asyncio
 import gzip
