@@ -13,7 +13,9 @@ PACKAGES: dict[str, set[str]] = {
     "telemetry": set(),
     "raft": {"model"},
     "gossip": {"model"},
-    "state": {"acl", "model"},
+    "state": {"acl", "etcd_store", "model"},
+    "etcd_store": {"model"},
+    "etcd": {"etcd_store", "grpc", "lazy_imports", "listeners", "model", "tasks", "telemetry"},
     "wire": {"model"},
     "acl": {"model"},
     "filters": {"model", "tasks"},
@@ -27,7 +29,7 @@ PACKAGES: dict[str, set[str]] = {
     "transport": {"wire", "model", "telemetry", "tasks", "tls_handshake"},
     "server": {
         "acl", "connect", "filters", "lazy_imports", "raft", "state", "storage", "transport", "wire", "model", "telemetry",
-        "tasks", "config_entries", "consul_snapshot",
+        "tasks", "config_entries", "consul_snapshot", "etcd_store",
     },
     "local": {"acl", "lazy_imports", "model", "telemetry", "tasks"},
     "http": {
@@ -45,7 +47,7 @@ PACKAGES: dict[str, set[str]] = {
     "daemon": {
         "acl", "cloud", "config", "connect", "dns", "gossip", "grpc", "http", "listeners", "local", "membership", "model", "raft",
         "server", "state", "storage", "tasks", "telemetry", "transport", "watches", "wire", "lazy_imports", "config_entries",
-        "external_checks",
+        "external_checks", "etcd", "etcd_store",
         "backups", "tls_handshake", "xds",
     },
     "cli": {
@@ -83,6 +85,7 @@ LAYERS: dict[str, tuple[str, ...]] = {
         "options",
         "request_limits",
         "authority_metrics",
+        "etcd",
         "ui_endpoints",
         "ui_reads",
         "endpoints",
@@ -95,7 +98,10 @@ LAYERS: dict[str, tuple[str, ...]] = {
 }
 """Modules and folders inside a package. Each may import only those to its right."""
 
-PURE = ("model", "raft", "gossip", "state", "wire", "acl", "connect", "config_entries", "consul_snapshot", "envoy_config")
+PURE = (
+    "model", "raft", "gossip", "state", "wire", "acl", "connect", "config_entries", "consul_snapshot", "envoy_config",
+    "etcd_store",
+)  # fmt: skip
 IMPURE_MODULES = {
     "aiohttp", "asyncio", "concurrent", "multiprocessing", "os", "pathlib", "select", "selectors", "shutil", "signal", "socket",
     "sqlite3", "ssl", "subprocess", "tempfile", "threading", "time", "uuid", "secrets", "uvloop",

@@ -1,0 +1,1 @@
+"""The v3 API of etcd, over gRPC and JSON. Only servers with `etcd { enabled = true }` import this package."""

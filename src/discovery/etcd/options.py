@@ -1,0 +1,30 @@
+"""Settings of the etcd API of one server. Durations are in seconds, and sizes in bytes."""
+
+import msgspec
+
+
+class EtcdOptions(msgspec.Struct, frozen=True, kw_only=True):
+    """Values of the `etcd` block of the configuration, and what follows from other keys."""
+
+    name: str = "default"
+    """Name of this member, which is the name of the node."""
+    advertise_client_urls: tuple[str, ...] = ()
+    advertise_peer_urls: tuple[str, ...] = ()
+    quota_backend_bytes: int = 2 * 1024**3
+    """0: no quota."""
+    max_request_bytes: int = 1536 * 1024
+    max_txn_ops: int = 128
+    grpc_keepalive_min_time: float = 5.0
+    """Shortest allowed time between the pings of a client. 0: no limit."""
+    grpc_keepalive_interval: float = 7200.0
+    """Idle time after which the server sends a ping. 0: never."""
+    grpc_keepalive_timeout: float = 20.0
+    watch_progress_notify_interval: float = 600.0
+    election_timeout: float = 1.0
+    auth_token_ttl: float = 300.0
+    bcrypt_cost: int = 10
+    max_connections: int = 512
+    max_connections_per_client: int = 0
+    """0: no limit."""
+    requires_identity: bool = False
+    """Whether other hosts need a client certificate or etcd's authentication, because ACLs deny by default."""
