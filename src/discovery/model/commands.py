@@ -165,6 +165,12 @@ class CaSerial(msgspec.Struct, array_like=True, tag=18, frozen=True):
     """Request for the serial number of a new certificate."""
 
 
+class Etcd(msgspec.Struct, array_like=True, tag=19, frozen=True, gc=False):
+    """Operation of the etcd API: an encoded `etcd_store.operations.Request`. Its result is a `Result` of that module."""
+
+    request: bytes
+
+
 class AgentCommandChange(msgspec.Struct, array_like=True, tag=130, frozen=True):
     """Change of the commands that wait for their agents. `removed` has IDs."""
 
@@ -202,6 +208,7 @@ Command = (
     | AclBootstrap
     | CaChange
     | CaSerial
+    | Etcd
     | AgentCommandChange
     | ReplicationStart
 )

@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from . import methods as m
-from .commands import AgentCommandChange, ReplicationStart
+from .commands import AgentCommandChange, Etcd, ReplicationStart
 from .errors import DiscoveryError, RequestFailed
 
 
@@ -52,7 +52,8 @@ ENTRY_REPLICATION: Final = Feature(
     sections=("replication_source",),
     disposable=True,
 )
-FEATURES: Final[tuple[Feature, ...]] = (DELAYS, UI, AGENT_COMMANDS, INTERMEDIATES, ENTRY_REPLICATION)
+ETCD: Final = Feature("etcd", commands=(Etcd,), sections=("etcd", "etcd_versions"))
+FEATURES: Final[tuple[Feature, ...]] = (DELAYS, UI, AGENT_COMMANDS, INTERMEDIATES, ENTRY_REPLICATION, ETCD)
 
 BY_NAME: Final = {feature.name: feature for feature in FEATURES}
 BY_COMMAND: Final = {command: feature for feature in FEATURES for command in feature.commands}

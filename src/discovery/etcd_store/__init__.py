@@ -1,0 +1,1 @@
+"""Replicated data of the etcd API: keys with their history, leases and alarms. No I/O and no protobuf library."""

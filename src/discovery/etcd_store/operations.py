@@ -1,0 +1,192 @@
+"""Operations on the etcd store and their results. Fields and numbers of enumerations are those of etcd's messages.
+
+Operations are stored in the log, and results travel between servers. So a new field goes to the end and has a default.
+A pair in a result is an encoded `mvccpb.KeyValue`, and `revision` is the one for the header of the response.
+"""
+
+from typing import Annotated, Final
+
+import msgspec
+
+Int64 = Annotated[int, msgspec.Meta(le=2**63 - 1)]
+MemberId = Annotated[int, msgspec.Meta(ge=0)]
+
+DEFAULT_QUOTA_BYTES: Final = 2 * 1024**3
+MAX_LEASE_TTL: Final = 9_000_000_000
+NO_END: Final = b"\0"
+"""The `range_end` that selects all keys from `key` on."""
+
+SORT_NONE, SORT_ASCEND, SORT_DESCEND = range(3)
+BY_KEY, BY_VERSION, BY_CREATE, BY_MOD, BY_VALUE = range(5)
+EQUAL, GREATER, LESS, NOT_EQUAL = range(4)
+TARGET_VERSION, TARGET_CREATE, TARGET_MOD, TARGET_VALUE, TARGET_LEASE = range(5)
+ALARM_GET, ALARM_ACTIVATE, ALARM_DEACTIVATE = range(3)
+NO_ALARM, NOSPACE, CORRUPT = range(3)
+
+
+class Record(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaults=True):
+    """Base of operations and results."""
+
+
+class Put(Record, tag=1, frozen=True):
+    key: bytes
+    value: bytes = b""
+    lease: Int64 = 0
+    prev_kv: bool = False
+    ignore_value: bool = False
+    ignore_lease: bool = False
+
+
+class DeleteRange(Record, tag=2, frozen=True):
+    key: bytes
+    range_end: bytes = b""
+    prev_kv: bool = False
+
+
+class Range(Record, tag=3, frozen=True):
+    key: bytes
+    range_end: bytes = b""
+    limit: Int64 = 0
+    revision: int = 0
+    sort_order: int = SORT_NONE
+    sort_target: int = BY_KEY
+    keys_only: bool = False
+    count_only: bool = False
+    min_mod_revision: int = 0
+    max_mod_revision: int = 0
+    min_create_revision: int = 0
+    max_create_revision: int = 0
+
+
+class Compare(Record, frozen=True):
+    """Condition of a transaction. `TARGET_VALUE` is compared with `value`, the other targets with `number`."""
+
+    key: bytes
+    target: int = TARGET_VERSION
+    result: int = EQUAL
+    number: int = 0
+    value: bytes = b""
+    range_end: bytes = b""
+
+
+class Txn(Record, tag=4, frozen=True):
+    compare: list[Compare] = []
+    success: "list[KeyOperation]" = []
+    failure: "list[KeyOperation]" = []
+
+
+class Compact(Record, tag=5, frozen=True):
+    revision: int
+
+
+class LeaseGrant(Record, tag=6, frozen=True):
+    """New lease. The proposing server chooses an `id` other than 0, and raises `ttl` (seconds) to its minimum."""
+
+    id: Int64
+    ttl: int
+
+
+class LeaseRevoke(Record, tag=7, frozen=True):
+    """End of a lease. An expiry sets `granted_at` (`Lease.granted_at`), so that it spares a later lease with the same id."""
+
+    id: int
+    granted_at: int = 0
+
+
+class Alarm(Record, tag=8, frozen=True):
+    action: int
+    member_id: MemberId = 0
+    alarm: int = NO_ALARM
+
+
+class PublishMember(Record, tag=9, frozen=True):
+    """Name and client URLs of a server. Without both, the entry is removed."""
+
+    member_id: MemberId
+    name: str = ""
+    client_urls: tuple[str, ...] = ()
+
+
+KeyOperation = Put | DeleteRange | Range | Txn
+Operation = KeyOperation | Compact | LeaseGrant | LeaseRevoke | Alarm | PublishMember
+
+
+class Caller(Record, frozen=True):
+    """Who asks for an operation. Empty while authentication is off."""
+
+    user: str = ""
+    auth_revision: int = 0
+
+
+ANONYMOUS: Final = Caller()
+
+
+class Request(Record, frozen=True):
+    """Content of the log command `model.commands.Etcd`.
+
+    `member_id` and `quota_bytes` (0: the default) are those of the server that the client called. They are in the log so that
+    servers with different settings decide alike.
+    """
+
+    operation: Operation
+    caller: Caller = ANONYMOUS
+    member_id: MemberId = 0
+    quota_bytes: int = 0
+
+
+class Failure(Record, tag=0, frozen=True):
+    """Result of a refused operation: a gRPC status and the complete message. See `errors.py`."""
+
+    status: int
+    text: str
+
+
+class PutResult(Record, tag=1, frozen=True):
+    revision: int
+    prev_kv: bytes | None = None
+
+
+class DeleteResult(Record, tag=2, frozen=True):
+    revision: int
+    deleted: int = 0
+    prev_kvs: list[bytes] = []
+
+
+class RangeResult(Record, tag=3, frozen=True):
+    revision: int
+    kvs: list[bytes] = []
+    count: int = 0
+    more: bool = False
+
+
+class TxnResult(Record, tag=4, frozen=True):
+    revision: int
+    succeeded: bool
+    responses: "list[KeyResult]" = []
+
+
+class Done(Record, tag=5, frozen=True):
+    """Result of `Compact`, `LeaseRevoke` and `PublishMember`."""
+
+    revision: int
+
+
+class LeaseResult(Record, tag=6, frozen=True):
+    revision: int
+    id: int
+    ttl: int
+
+
+class AlarmResult(Record, tag=8, frozen=True):
+    """Alarms that were listed, raised or cleared, each as member id and type."""
+
+    revision: int
+    alarms: list[tuple[int, int]] = []
+
+
+KeyResult = PutResult | DeleteResult | RangeResult | TxnResult
+Result = Failure | KeyResult | Done | LeaseResult | AlarmResult
+
+encode: Final = msgspec.msgpack.Encoder().encode
+decode_request: Final = msgspec.msgpack.Decoder(Request).decode
+decode_results: Final = msgspec.msgpack.Decoder(list[Result]).decode

@@ -1,0 +1,61 @@
+"""One version of a key, and its encoding as `mvccpb.KeyValue`."""
+
+from typing import Final
+
+import msgspec
+
+VERSION_OVERHEAD_BYTES: Final = 176
+"""Memory of a version besides its encoded bytes. It counts towards the quota, so all releases must use the same number."""
+
+_ONE_BYTE: Final = tuple(bytes((number,)) for number in range(0x80))
+_MORE_BYTES: Final = tuple(bytes((number | 0x80,)) for number in range(0x80))
+
+
+class Pair(msgspec.Struct, gc=False, eq=False):
+    """Version of a key. A deletion has `version` 0, and `encoded` then has only the key and `mod_revision`, as in an event."""
+
+    key: bytes
+    create_revision: int
+    mod_revision: int
+    version: int
+    lease: int
+    encoded: bytes
+    value_start: int
+    """Position of the value in `encoded`, which has the only copy of it."""
+    compacted: bool = False
+    """Whether a compaction has removed this version from the key index. No other field ever changes its value."""
+
+    @property
+    def value(self) -> bytes:
+        return self.encoded[self.value_start : -len(_encode_lease(self.lease)) if self.lease else None]
+
+    def encode_without_value(self) -> bytes:
+        return make_pair(self.key, self.create_revision, self.mod_revision, self.version, b"", self.lease).encoded
+
+
+def make_pair(key: bytes, create_revision: int, mod_revision: int, version: int, value: bytes, lease: int) -> Pair:
+    modified = encode_varint(mod_revision)
+    created = modified if create_revision == mod_revision else encode_varint(create_revision)
+    head = b"\x0a%b%b\x10%b\x18%b\x20%b" % (encode_varint(len(key)), key, created, modified, encode_varint(version))
+    if value:
+        head += b"\x2a" + encode_varint(len(value))
+    encoded = b"".join((head, value, _encode_lease(lease))) if lease else head + value
+    return Pair(key, create_revision, mod_revision, version, lease, encoded, len(head))
+
+
+def make_deletion(key: bytes, revision: int) -> Pair:
+    encoded = b"\x0a%b%b\x18%b" % (encode_varint(len(key)), key, encode_varint(revision))
+    return Pair(key, 0, revision, 0, 0, encoded, len(encoded))
+
+
+def _encode_lease(lease: int) -> bytes:
+    return b"\x30" + encode_varint(lease % 2**64)
+
+
+def encode_varint(number: int) -> bytes:
+    """Encode a number that is not negative as protobuf does."""
+    encoded = b""
+    while number > 0x7F:
+        encoded += _MORE_BYTES[number & 0x7F]
+        number >>= 7
+    return encoded + _ONE_BYTE[number]

@@ -1,0 +1,213 @@
+"""The etcd store, which is `StateStore.etcd`.
+
+`keyspace.py` keeps each version (`pairs.py`) by key (`key_index.py`) and by revision (`history.py`). `ranges.py` and
+`transactions.py` execute operations on it, `validation.py` has the rules that need no state, and `snapshot.py` saves and loads it.
+
+A revision becomes visible when its write is complete. So keys and history may be read between the steps of a write, and writes may
+be applied between the steps of a read.
+"""
+
+from collections.abc import Callable, Iterator
+from typing import Final, assert_never
+
+import msgspec
+
+from . import errors
+from . import operations as o
+from .errors import EtcdError
+from .keyspace import Keyspace
+from .leases import Lease
+from .pairs import VERSION_OVERHEAD_BYTES, Pair
+from .ranges import read_key, sort_in_steps
+from .steps import Steps
+from .transactions import Transaction, check_put, put
+from .validation import iterate_operations, validate
+
+_LEASE_BYTES: Final = 256
+"""What a lease counts towards the quota."""
+
+
+class EtcdStore:
+    """Keys, leases, alarms and members. Callers only read the attributes. A restore replaces the whole object."""
+
+    def __init__(self) -> None:
+        self.leases: dict[int, Lease] = {}
+        self.keyspace = Keyspace(self.leases)
+        self.alarms: set[tuple[int, int]] = set()
+        """Member id and type of each active alarm."""
+        self.members: dict[int, o.PublishMember] = {}
+        self.on_lease_change: Callable[[int], None] | None = None
+        """Set by the leader. Called with the id after a lease was added to `leases` or removed."""
+
+    @property
+    def revision(self) -> int:
+        """State index of the newest command that changed a key, or 1."""
+        return self.keyspace.revision
+
+    @property
+    def compact_revision(self) -> int:
+        """Oldest revision that can be read and watched. -1 before the first compaction."""
+        return self.keyspace.compact_revision
+
+    @property
+    def size(self) -> int:
+        """Bytes that count towards the quota: about the memory of all versions and leases."""
+        return self.keyspace.history.size + len(self.leases) * _LEASE_BYTES
+
+    @property
+    def key_count(self) -> int:
+        return self.keyspace.index.count_all()
+
+    # --- Reads --------------------------------------------------------------------------------------------------------
+
+    def get(self, key: bytes) -> Pair | None:
+        """Return the current version of a key."""
+        keyspace = self.keyspace
+        return keyspace.index.get(key, keyspace.revision)
+
+    def read_key(self, request: o.Range) -> o.RangeResult:
+        """Execute a valid range without `range_end` at once. Raises `EtcdError`."""
+        return read_key(self.keyspace, request, self.keyspace.revision)
+
+    def read(self, operation: o.Range | o.Txn) -> Steps[o.KeyResult]:
+        """Execute a valid range, or a transaction for which `validation.is_read_only` holds. Raises `EtcdError`."""
+        while True:
+            revision = self.revision
+            try:
+                return (yield from Transaction(self.keyspace, revision).run(operation))
+            except EtcdError as error:
+                # A read of the current state starts again if a compaction has removed that state meanwhile.
+                if error.failure != errors.COMPACTED or revision >= self.compact_revision:
+                    raise
+
+    def changes_from(self, revision: int) -> Iterator[Pair]:
+        """Iterate over the puts and deletions from `revision` to the current one. The store may change meanwhile.
+
+        Raises `EtcdError` at once if `revision` is compacted.
+        """
+        self.keyspace.check_retained(revision)
+        return self.keyspace.history.between(revision, self.revision)
+
+    def previous(self, pair: Pair) -> Pair | None:
+        """Return the version that `pair` replaced or deleted. None: the key was created, or that revision is compacted."""
+        if pair.version == 1 or pair.mod_revision <= self.keyspace.compact_revision:
+            return None
+        return self.keyspace.index.get(pair.key, pair.mod_revision - 1)
+
+    def versions(self, revision: int = 0) -> Iterator[Pair]:
+        """Iterate over all stored versions up to `revision` (0: the current one), oldest first, for hashes and exports.
+
+        Another thread may use the iterator while the store changes. Raises `EtcdError` at once if the revision cannot be read.
+        """
+        return self.keyspace.history.between(0, self.keyspace.resolve(revision, self.revision))
+
+    # --- Writes -------------------------------------------------------------------------------------------------------
+
+    def apply(self, encoded: bytes, index: int) -> o.Result | Steps[o.Result]:
+        """Execute an encoded `Request` with the state index `index`. Return its result, or steps that end with the result."""
+        try:
+            request = o.decode_request(encoded)
+        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+            return errors.MALFORMED_OPERATION
+        operation, keyspace = request.operation, self.keyspace
+        # The empty store already has revision 1, which is also the first state index.
+        revision = index if index > keyspace.revision else keyspace.revision + 1
+        try:
+            self._admit(request, len(encoded))
+            if type(operation) is not o.Put:
+                return _catch_failure(self._execute(operation, revision))
+            check_put(keyspace, operation)
+        except EtcdError as error:
+            return error.failure
+        result = put(keyspace, operation, revision)
+        keyspace.revision = revision
+        return result
+
+    def _admit(self, request: o.Request, size: int) -> None:
+        """Raise `EtcdError` unless the request may be executed. Every request in the log passes here."""
+        validate(request.operation)
+        is_full = self.size + size + VERSION_OVERHEAD_BYTES > (request.quota_bytes or o.DEFAULT_QUOTA_BYTES)
+        if (is_full or self.alarms) and _needs_space(request.operation):
+            if is_full:
+                self.alarms.add((request.member_id, o.NOSPACE))
+            if any(alarm == o.NOSPACE for _, alarm in self.alarms):
+                raise EtcdError(errors.NO_SPACE)
+
+    def _execute(self, operation: o.Operation, revision: int) -> Steps[o.Result]:
+        match operation:
+            case o.Txn() | o.DeleteRange() | o.Range() | o.Put():
+                result = yield from Transaction(self.keyspace, revision).run(operation)
+                self.keyspace.revision = result.revision
+                return result
+            case o.LeaseGrant():
+                return self._grant(operation, revision)
+            case o.Alarm():
+                return o.AlarmResult(self.revision, self._apply_alarm(operation))
+            case o.LeaseRevoke():
+                yield from self._revoke(operation, revision)
+            case o.Compact():
+                yield from self.keyspace.compact(operation.revision)
+            case o.PublishMember():
+                self._publish(operation)
+            case _:
+                assert_never(operation)
+        return o.Done(self.revision)
+
+    def _grant(self, grant: o.LeaseGrant, index: int) -> o.LeaseResult:
+        if grant.id in self.leases:
+            raise EtcdError(errors.LEASE_EXISTS)
+        self.leases[grant.id] = Lease(grant.id, grant.ttl, index)
+        if self.on_lease_change:
+            self.on_lease_change(grant.id)
+        return o.LeaseResult(self.revision, grant.id, grant.ttl)
+
+    def _revoke(self, revoke: o.LeaseRevoke, revision: int) -> Steps[None]:
+        lease = self.leases.get(revoke.id)
+        if lease is None or revoke.granted_at not in (0, lease.granted_at):
+            raise EtcdError(errors.LEASE_NOT_FOUND)
+        if lease.keys:
+            yield from self.keyspace.delete((yield from sort_in_steps(list(lease.keys))), revision)
+            self.keyspace.revision = revision
+        del self.leases[lease.id]
+        if self.on_lease_change:
+            self.on_lease_change(lease.id)
+
+    def _apply_alarm(self, request: o.Alarm) -> list[tuple[int, int]]:
+        entry = (request.member_id, request.alarm)
+        if request.action == o.ALARM_GET:
+            return sorted((member, alarm) for member, alarm in self.alarms if request.alarm in (o.NO_ALARM, alarm))
+        if request.action == o.ALARM_ACTIVATE and request.alarm in (o.NOSPACE, o.CORRUPT):
+            self.alarms.add(entry)
+            return [entry]
+        if request.action == o.ALARM_DEACTIVATE and entry in self.alarms:
+            self.alarms.remove(entry)
+            return [entry]
+        return []
+
+    def _publish(self, member: o.PublishMember) -> None:
+        if member.name or member.client_urls:
+            self.members[member.member_id] = member
+        else:
+            self.members.pop(member.member_id, None)
+
+    def take_over(self, replaced: "EtcdStore | None", index: int) -> Steps[None]:
+        """Prepare a store from a backup for use from state index `index` on.
+
+        All older revisions count as compacted, so that watchers read again. Members and alarms in the backup are dropped,
+        because they may be those of another cluster.
+        """
+        self.members = replaced.members if replaced else {}
+        self.alarms.clear()
+        self.keyspace.revision = max(index, self.revision + 1, replaced.revision + 1 if replaced else 0)
+        yield from self.keyspace.compact(self.revision)
+
+
+def _needs_space(operation: o.Operation) -> bool:
+    return any(isinstance(each, o.Put | o.LeaseGrant) for each in iterate_operations(operation))
+
+
+def _catch_failure(steps: Steps[o.Result]) -> Steps[o.Result]:
+    try:
+        return (yield from steps)
+    except EtcdError as error:
+        return error.failure
