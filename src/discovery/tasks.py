@@ -3,9 +3,9 @@
 import asyncio
 import time
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Coroutine, Generator, Iterable, Sequence, Sized
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterable, Sequence, Sized
 from contextvars import ContextVar
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Generic, TypeVar
 from weakref import WeakKeyDictionary
 
 T = TypeVar("T")
@@ -16,6 +16,13 @@ _ITEMS_PER_BATCH: Final = 64
 _LONG_LIST: Final = 1000
 _MAX_RESUMED: Final = 16
 """Limit for the tasks that one event loop iteration resumes."""
+MAX_GROUP: Final = 128
+"""Number of requests that are executed together, and answered without a pause."""
+_MAX_GROUP_BYTES: Final = 512 * 1024
+_LARGE_GROUP: Final = 8
+"""Number of simultaneous writes from which the fixed cost of each RPC call and log entry limits the rate."""
+_MAX_QUEUE_SECONDS: Final = 0.025
+"""Time for which writes queue behind a large group in progress. A slow disk or a lost server delays them no further."""
 
 client_address: Final[ContextVar[str]] = ContextVar("client_address", default="")
 """IP address of the client for which a task works. Empty: the task belongs to this agent, or to a Unix socket."""
@@ -155,6 +162,39 @@ async def wait_while_growing(items: Sized, limit: int) -> None:
     while count < len(items) < limit and time.monotonic() < end:
         count = len(items)
         await asyncio.sleep(0)
+
+
+class GroupCommit(Generic[T]):
+    """Groups of requests that arrive together. `execute` runs in one task for each group, and must await `close` first."""
+
+    def __init__(self, tasks: BackgroundTasks, execute: Callable[[list[T]], Coroutine[Any, Any, None]]) -> None:
+        self._tasks = tasks
+        self._execute = execute
+        self._open: list[T] = []
+        self._open_bytes = 0
+        self._large_group: asyncio.Task[None] | None = None
+        """Task of the latest large group."""
+
+    def add(self, request: T, size: int = 0) -> None:
+        """Add a request of `size` bytes to the open group, or to a new one if it does not fit."""
+        self._open_bytes += size
+        if not 0 < len(self._open) < MAX_GROUP or self._open_bytes > _MAX_GROUP_BYTES:
+            self._open, self._open_bytes = [], size
+            self._tasks.spawn(self._execute(self._open))
+        self._open.append(request)
+
+    async def close(self, group: list[T]) -> None:
+        """Wait until the group may start, however few requests it has by then.
+
+        Without the queue behind a large group, busy clients would remain divided into small groups that delay each other.
+        """
+        if self._large_group is not None and not self._large_group.done():
+            await asyncio.wait([self._large_group], timeout=_MAX_QUEUE_SECONDS)
+        await wait_while_growing(group, MAX_GROUP)
+        if self._open is group:
+            self._open = []
+        if _LARGE_GROUP <= len(group) < MAX_GROUP:
+            self._large_group = asyncio.current_task()
 
 
 async def replace_outcomes(outcomes: list[Any], calls: dict[int, Awaitable[Any]]) -> list[Any]:

@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import Final, Literal, TypeAlias
 
+from discovery.etcd_store.errors import EtcdError
 from discovery.grpc.streams import GrpcError, Status
 
 _log = logging.getLogger(__name__)
@@ -58,8 +59,8 @@ class Route:
 class Router:
     """Methods of all services, by gRPC path.
 
-    Every handler may raise `GrpcError`. A coroutine ends its call by returning. It is cancelled when the call ends in another
-    way: the client cancels or disconnects, the deadline passes, or `Call.fail` is used.
+    Every handler may raise `GrpcError` or `EtcdError`. A coroutine ends its call by returning. It is cancelled when the call
+    ends in another way: the client cancels or disconnects, the deadline passes, or `Call.fail` is used.
     """
 
     def __init__(self) -> None:
@@ -112,11 +113,11 @@ class Call(ABC):
             self._write_response(message)
 
     def fail(self, error: Exception) -> None:
-        """End the call with an error. Anything but a `GrpcError` is logged, and reported as an internal error."""
-        if not isinstance(error, GrpcError):
+        """End the call with an error. Anything but `GrpcError` and `EtcdError` is logged, and reported as an internal error."""
+        if not isinstance(error, GrpcError | EtcdError):
             _log.error("etcd call %s failed", self.route.path, exc_info=error)
             error = GrpcError(Status.INTERNAL, "internal error, see the log of the agent")
-        self._finish(error.status, str(error))
+        self._finish(Status(error.status), str(error))
 
     def respond_with(self, work: Callable[[], Awaitable[bytes | None]]) -> None:
         """Run `work` in a task, and end the call with its result or error. None ends a stream."""

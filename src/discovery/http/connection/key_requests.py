@@ -29,7 +29,7 @@ from discovery.model.delegate import DirectKeys, LeaderContact
 from discovery.model.errors import DiscoveryError
 from discovery.model.records import DirEntry
 from discovery.model.requests import KVSRequest
-from discovery.tasks import BackgroundTasks, wait_while_growing
+from discovery.tasks import MAX_GROUP, BackgroundTasks, GroupCommit
 from discovery.telemetry import Sample
 from discovery.telemetry.delays import SLOW_SECONDS
 
@@ -46,12 +46,6 @@ _AFTER_PATH: Final = re.compile(rb"(?:\?%b(?:&%b)*)? " % (_PARAMETER, _PARAMETER
 _END_OF_HEAD: Final = b"\r\n\r\n"
 _MAX_HEAD_BYTES: Final = 2048
 _MAX_TEMPLATES: Final = 1024
-_MAX_GROUP: Final = 128
-"""Number of requests that are executed together, and answered without a pause."""
-_LARGE_GROUP: Final = 8
-"""Number of simultaneous writes from which the fixed cost of each RPC call and log entry limits the rate."""
-_MAX_QUEUE_SECONDS: Final = 0.025
-"""Time for which writes queue behind a large group in progress. A slow disk or a lost server delays them no further."""
 _MAX_READ_BYTES: Final = 4096
 """Size of a value from which it is faster to cache its response than to encode it again."""
 _AT_LEADER: Final = LeaderContact(known=True, age=0)
@@ -122,9 +116,7 @@ class KeyRequests:
         """Templates by what follows the path. None: such requests take the normal path."""
         self._writes: dict[bytes, _Template | None] = {}
         """The same by the head without its path."""
-        self._waiting_writes: list[_Write] = []
-        self._large_group: asyncio.Task[None] | None = None
-        """Task of the latest large group of writes."""
+        self._write_groups: GroupCommit[_Write] = GroupCommit(tasks, self._execute_writes)
 
     # --- Reads -------------------------------------------------------------------------------------------------------
 
@@ -147,7 +139,7 @@ class KeyRequests:
 
     def _answer_reads(self, template: _Template) -> None:
         started = perf_counter()
-        reads, template.waiting = template.waiting[:_MAX_GROUP], template.waiting[_MAX_GROUP:]
+        reads, template.waiting = template.waiting[:MAX_GROUP], template.waiting[MAX_GROUP:]
         if template.waiting:
             self._loop.call_soon(self._answer_reads, template)
         if template.consistent:
@@ -210,28 +202,12 @@ class KeyRequests:
             op="set" if method == b"PUT" else "delete",
             dir_ent=DirEntry(0, key.decode(), 0, value or None, "", 0, 0),
         )
-        if not 0 < len(self._waiting_writes) < _MAX_GROUP:
-            self._waiting_writes = []
-            self._tasks.spawn(self._execute_writes(self._waiting_writes))
-        self._waiting_writes.append((client, template, request))
+        self._write_groups.add((client, template, request))
         return template.request
-
-    async def _close_group(self, writes: list[_Write]) -> None:
-        """Wait until the group may start, however few writes it has by then (group commit).
-
-        Without the queue behind a large group, busy clients would remain divided into small groups that delay each other.
-        """
-        if self._large_group is not None and not self._large_group.done():
-            await asyncio.wait([self._large_group], timeout=_MAX_QUEUE_SECONDS)
-        await wait_while_growing(writes, _MAX_GROUP)
-        if self._waiting_writes is writes:
-            self._waiting_writes = []
-        if _LARGE_GROUP <= len(writes) < _MAX_GROUP:
-            self._large_group = asyncio.current_task()
 
     async def _execute_writes(self, writes: list[_Write]) -> None:
         started = perf_counter()
-        await self._close_group(writes)
+        await self._write_groups.close(writes)
         clients, templates, requests = zip(*writes, strict=True)
         try:
             outcomes = await self._keys.write_keys(requests)

@@ -1,0 +1,28 @@
+"""Protobuf encoding by hand, for responses with pairs. Joining their stored bytes is many times faster than building messages."""
+
+from typing import Final
+
+_SMALL: Final = tuple(bytes((number,)) for number in range(128))
+
+
+def varint(number: int) -> bytes:
+    """Encode a signed or unsigned 64-bit integer."""
+    if 0 <= number < 128:
+        return _SMALL[number]
+    number &= 0xFFFF_FFFF_FFFF_FFFF
+    parts = []
+    while number > 127:
+        parts.append(number & 127 | 128)
+        number >>= 7
+    parts.append(number)
+    return bytes(parts)
+
+
+def number_field(field: int, number: int) -> bytes:
+    """Encode an integer or a boolean as the field with a number below 16. Zero is omitted."""
+    return _SMALL[field << 3] + varint(number) if number else b""
+
+
+def message_field(field: int, encoded: bytes) -> bytes:
+    """Encode a message or bytes as the field with a number below 16."""
+    return _SMALL[field << 3 | 2] + varint(len(encoded)) + encoded

@@ -1,0 +1,63 @@
+"""Writes of all services. Those that arrive together share one task and one proposal."""
+
+import logging
+from collections.abc import Callable
+from typing import Final
+
+from discovery.etcd.options import EtcdOptions
+from discovery.etcd_store import errors
+from discovery.etcd_store import operations as o
+from discovery.etcd_store.backend import Backend
+from discovery.etcd_store.errors import EtcdError
+from discovery.tasks import BackgroundTasks, GroupCommit
+
+_log = logging.getLogger(__name__)
+
+MAX_PENDING_WRITES: Final = 20_000
+MAX_PENDING_BYTES: Final = 256 << 20
+_NO_QUOTA: Final = 2**63 - 1
+
+_Write = tuple[bytes, Callable[[o.Result], None]]
+
+
+class Writer:
+    """Queue of writes. `pending` counts those without a result, and `failed` those that got none from the log."""
+
+    def __init__(self, backend: Backend, options: EtcdOptions, tasks: BackgroundTasks) -> None:
+        self._backend = backend
+        self._member_id = backend.member_id
+        self._quota = options.quota_backend_bytes or _NO_QUOTA
+        self._max_bytes = options.max_request_bytes
+        self._groups: GroupCommit[_Write] = GroupCommit(tasks, self._execute)
+        self.pending = self.failed = self._pending_bytes = 0
+
+    def submit(self, operation: o.Operation, caller: o.Caller, done: Callable[[o.Result], None]) -> None:
+        """Start a write, and call `done` later. Raises `EtcdError` if the write is too large, or too many are waiting."""
+        encoded = o.encode(o.Request(operation, caller, self._member_id, self._quota))
+        size = len(encoded)
+        if size > self._max_bytes:
+            raise EtcdError(errors.REQUEST_TOO_LARGE)
+        if self.pending >= MAX_PENDING_WRITES or self._pending_bytes >= MAX_PENDING_BYTES:
+            raise EtcdError(errors.TOO_MANY_REQUESTS)
+        self.pending += 1
+        self._pending_bytes += size
+        self._groups.add((encoded, done), size)
+
+    async def _execute(self, writes: list[_Write]) -> None:
+        await self._groups.close(writes)
+        requests, callbacks = zip(*writes, strict=True)
+        try:
+            results = await self._backend.write(requests)
+        except EtcdError as error:
+            results = self._fail(error.failure, len(requests))
+        except Exception:
+            _log.exception("etcd writes failed, their outcome is unknown")
+            results = self._fail(errors.TIMEOUT, len(requests))
+        self.pending -= len(requests)
+        self._pending_bytes -= sum(map(len, requests))
+        for done, result in zip(callbacks, results, strict=True):
+            done(result)
+
+    def _fail(self, failure: o.Failure, count: int) -> list[o.Result]:
+        self.failed += count
+        return [failure] * count
