@@ -26,7 +26,7 @@ class Setting(msgspec.Struct, frozen=True):
     location: str
     """`file:line:column`, or the flag."""
     alias: str = ""
-    """Path under which the key was set, if it is one of `schema.KEY_ALIASES`."""
+    """Path under which the key was set, if it is one of `schema.KEY_ALIASES` or a key of etcd's file."""
 
 
 Settings: TypeAlias = dict[str, Setting]

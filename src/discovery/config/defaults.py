@@ -14,7 +14,7 @@ from .decode import Settings
 from .error_collector import ErrorCollector
 from .interfaces import InterfaceAddress
 from .newer_keys import is_newer_key
-from .options import ListenAddresses, Options, Ports, Section
+from .options import Etcd, ListenAddresses, Options, Ports, Section
 from .schema import known_keys
 from .tls import complete_tls, protect_grpc_port
 
@@ -35,7 +35,7 @@ _PRIVATE_NETWORKS: Final = {
 _ZERO_IS_DEFAULT: Final = frozenset(
     [
         "default_query_time", "log_rotate_duration", "max_query_time", "raft_snapshot_interval", "raft_snapshot_threshold",
-        "raft_trailing_logs", "reconnect_timeout", "reconnect_timeout_wan", "session_ttl_min",
+        "raft_trailing_logs", "reconnect_timeout", "reconnect_timeout_wan", "session_ttl_min", "etcd.quota_backend_bytes",
     ]
 )  # fmt: skip
 _DISABLED: Final = -1
@@ -77,7 +77,17 @@ def apply_defaults(settings: Settings, errors: ErrorCollector, resolver: Address
     if "enable_central_service_config" not in settings:
         options = msgspec.structs.replace(options, enable_central_service_config=options.http_config.has_newer_api)
     options = _resolve_addresses(complete_tls(options, settings), errors, resolver)
+    options = _complete_etcd(options, errors)
     return _resolve_hosts(protect_grpc_port(options, settings), resolver)
+
+
+def _complete_etcd(options: Options, errors: ErrorCollector) -> Options:
+    """Complete and validate the `etcd` block. A disabled one is replaced by the defaults, so that none of its keys applies."""
+    if not options.etcd.enabled:
+        return msgspec.structs.replace(options, etcd=Etcd())
+    from .etcd import complete_etcd
+
+    return complete_etcd(options, errors)
 
 
 def _is_connect_enabled(raw: Options, settings: Settings, *, dev: bool) -> bool:

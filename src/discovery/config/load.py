@@ -32,6 +32,8 @@ class Sources(msgspec.Struct, frozen=True, kw_only=True):
     dev: bool = False
     paths: tuple[Path, ...] = ()
     """Values of `-config-file` and `-config-dir`, in their order."""
+    etcd_file: str = ""
+    """Value of `-etcd-config`. All other files and flags override it."""
     format: str = ""
     """Value of `-config-format`: `hcl`, `json`, or empty to use the extension of each file."""
     fragments: tuple[str, ...] = ()
@@ -66,6 +68,10 @@ def load(sources: Sources, interfaces: Callable[[], list[InterfaceAddress]] = li
     warnings: list[str] = []
     versions = read_config_versions(sources.paths, sources.format)
     files = _decode_all([*read_files(sources.paths, sources.format, warnings)])
+    if sources.etcd_file:
+        from .etcd_file import read_etcd_file
+
+        files.insert(0, read_etcd_file(Path(sources.etcd_file), dev=sources.dev))
     fragments = _decode_all([*read_fragments(sources.fragments)])
     lists, others = decode_flags(sources.flags)
     for decoded in (*files, *fragments):

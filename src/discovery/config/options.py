@@ -306,6 +306,41 @@ class Backup(Section, frozen=True, kw_only=True):
     """Time after which the command is killed."""
 
 
+class Etcd(Section, frozen=True, kw_only=True):
+    """The API of etcd on a server. Keys that etcd also has keep their names and meanings."""
+
+    enabled: bool = False
+    listen_client_urls: tuple[str, ...] = ()
+    advertise_client_urls: tuple[str, ...] = ()
+    listen_metrics_urls: tuple[str, ...] = ()
+    max_conns_per_client: int = 0
+    quota_backend_bytes: int = 2 * 1024**3
+    """0: the default. Negative: no quota."""
+    auto_compaction_mode: str = "periodic"
+    auto_compaction_retention: str = "1h"
+    max_request_bytes: int = 1536 * 1024
+    max_txn_ops: int = 128
+    grpc_keepalive_min_time: Seconds = 5.0
+    grpc_keepalive_interval: Seconds = 7200.0
+    grpc_keepalive_timeout: Seconds = 20.0
+    watch_progress_notify_interval: Seconds = 600.0
+    auth_token_ttl: Seconds = 300.0
+    bcrypt_cost: int = 10
+    cert_file: str = ""
+    key_file: str = ""
+    trusted_ca_file: str = ""
+    """Makes client certificates mandatory."""
+    client_cert_auth: bool = False
+    """Whether the common name of a client certificate is the name of a user."""
+    wal_dir: str = ""
+    cluster_token: str = ""
+    election_timeout: Seconds = 0.0
+    """0: `performance.raft_multiplier` decides."""
+    heartbeat_interval: Seconds = 0.0
+    """0: a tenth of the election timeout."""
+    verify_peer_address: bool = False
+
+
 class ConfigEntries(Section, frozen=True, kw_only=True):
     bootstrap: Annotated[tuple[dict[str, object], ...], ValueType.OBJECTS] = ()
     """Configuration entries that the leader creates if they do not exist."""
@@ -464,6 +499,7 @@ class Options(Section, frozen=True, kw_only=True):
     auto_encrypt: AutoEncrypt = AutoEncrypt()
     config_entries: ConfigEntries = ConfigEntries()
     connect: Connect = Connect()
+    etcd: Etcd = Etcd()
 
     services: Annotated[Definitions, ValueType.SERVICES] = ()
     checks: Annotated[Definitions, ValueType.CHECKS] = ()

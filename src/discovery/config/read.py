@@ -34,7 +34,7 @@ def read_files(paths: tuple[Path, ...], chosen_format: str, skipped: list[str]) 
     """
     for path in _list_files(paths):
         if file_format := _find_format(path, chosen_format):
-            yield SourceText(str(path), file_format, _read_text(path))
+            yield SourceText(str(path), file_format, read_text(path))
         else:
             skipped.append(f"skipping file {path}, extension must be .hcl or .json, or config format must be set")
 
@@ -116,7 +116,8 @@ def _is_directory(path: Path) -> bool:
         raise _create_open_error(path, error) from None
 
 
-def _read_text(path: Path) -> str:
+def read_text(path: Path) -> str:
+    """Return the content of a file. Raise `ConfigError`."""
     try:
         data = path.read_bytes()
     except OSError as error:

@@ -31,6 +31,10 @@ def find_warnings(options: Options, settings: Settings) -> Iterator[str]:
     if options.config_entries.bootstrap and not options.server:
         yield "config_entries.bootstrap has no effect on a client agent. Move it to the configuration of the servers."
     yield from _check_backup(options, settings)
+    if any(key.startswith("etcd.") for key in settings):
+        from .etcd import find_etcd_warnings
+
+        yield from find_etcd_warnings(options, settings)
     yield from _check_client_interfaces(options)
     yield from check_gossip_encryption(options)
     yield from _check_server_names(options)

@@ -181,6 +181,10 @@ class Agent:
             return None
         if options.server:
             refuse_consul_data_dir(Path(options.data_dir))
+        if options.etcd.enabled:
+            from .etcd_directories import refuse_etcd_directories
+
+            refuse_etcd_directories(options)
         directory = DataDirectory(Path(options.data_dir))
         directory.acquire()
         self._cleanup.callback(directory.release)
@@ -216,7 +220,7 @@ class Agent:
     async def _create_mode(self, data_dir: Path | None) -> AgentMode:
         options, tls, metrics, rng = self._options, self._certificates.rpc, self.metrics, self._rng
         if options.server:
-            directory = data_dir / "raft" if data_dir is not None else self._create_temporary_dir()
+            directory = self._prepare_raft_dir(data_dir) if data_dir is not None else self._create_temporary_dir()
             return ServerMode(
                 options,
                 self.node_id,
@@ -241,6 +245,14 @@ class Agent:
             rng=rng,
             on_new_server=lambda: self._syncer.request_full_sync(),
         )
+
+    def _prepare_raft_dir(self, data_dir: Path) -> Path:
+        directory = data_dir / "raft"
+        if wal_dir := self._options.etcd.wal_dir:
+            from .etcd_directories import link_raft_directory
+
+            link_raft_directory(directory, Path(wal_dir))
+        return directory
 
     def _create_temporary_dir(self) -> Path:
         directory = tempfile.TemporaryDirectory(prefix="discovery-dev-")

@@ -45,5 +45,6 @@ async def reload_on_changes(sources: Sources, current: Callable[[], LoadedConfig
 
 def require_same_verification(old: Options, new: Options) -> None:
     """Raise `ConfigError` if the options verify TLS peers differently. A file that is removed by mistake must not open a port."""
-    if changed := [key for key in find_changed_keys(old.tls, new.tls, "tls.") if key.endswith(_VERIFICATION_KEYS)]:
+    keys = (*find_changed_keys(old.tls, new.tls, "tls."), *find_changed_keys(old.etcd, new.etcd, "etcd."))
+    if changed := [key for key in keys if key.endswith(_VERIFICATION_KEYS)]:
         raise ConfigError(f'auto_reload_config does not change {", ".join(changed)}. Run "discovery reload" if this is intended')

@@ -1,4 +1,4 @@
-"""TLS contexts of the agent: for the server port, HTTPS, gRPC, outgoing connections and checks.
+"""TLS contexts of the agent: for the server port, HTTPS, gRPC, etcd's API, outgoing connections and checks.
 
 They have one owner, so that a reload reads and checks all files first, and then replaces either all contexts or none.
 """
@@ -36,6 +36,7 @@ class Contexts(msgspec.Struct, frozen=True):
     rpc: TlsContexts
     https: TlsContexts
     grpc: TlsContexts
+    etcd: TlsContexts | None
     checks: CheckContexts
     files: FileVersions
     """Versions of all files from before they were read."""
@@ -106,6 +107,10 @@ class Certificates:
         """Return the context for the next gRPC connection with TLS, or None without a certificate."""
         return self._get_incoming(self._contexts.grpc)
 
+    def etcd(self) -> ssl.SSLContext | None:
+        """Return the context for the next TLS connection to etcd's API, or None without a certificate."""
+        return self._contexts.etcd.incoming if self._contexts.etcd else None
+
     def _get_incoming(self, interface: TlsContexts) -> ssl.SSLContext | None:
         return None if interface.options.awaits_certificate and self._issued is None else interface.incoming
 
@@ -118,11 +123,13 @@ def read_certificates(loaded: LoadedConfig) -> Contexts:
     """Read and check all certificates, keys and authorities of a configuration. Raises `ConfigError`."""
     options = loaded.options
     rpc, https, grpc = rpc_options(options), https_options(options), grpc_options(options)
-    files = read_file_versions(_list_files(rpc, https, grpc))
+    etcd = _etcd_options(options)
+    files = read_file_versions(_list_files(rpc, https, grpc, etcd))
     return Contexts(
         rpc=_read(rpc, "tls.internal_rpc", loaded),
         https=_read(https, "tls.https", loaded),
         grpc=_read(grpc, "tls.grpc", loaded),
+        etcd=_read(etcd, "etcd", loaded) if etcd.cert_file else None,
         checks=_read_for_checks(options, loaded),
         files=files,
     )
@@ -142,7 +149,8 @@ def _read(options: TlsOptions, interface: str, loaded: LoadedConfig) -> TlsConte
     try:
         return read_contexts(options)
     except InvalidTls as error:
-        keys = (f"{interface}.{error.option}", error.option, *_OTHER_KEYS.get(error.option, ()))
+        own = f"{interface}.{error.option}".replace("etcd.ca_file", "etcd.trusted_ca_file")
+        keys = (own, error.option, *_OTHER_KEYS.get(error.option, ()))
         raise ConfigError(f"{error}{loaded.describe_location(*keys)}") from None
 
 
@@ -167,7 +175,8 @@ def rpc_options(options: Options) -> TlsOptions:
         _interface_options(options, rpc),
         # A client agent has no server port, but often the same settings as the servers.
         verify_incoming=rpc.verify_incoming and not is_issued,
-        verify_outgoing=rpc.verify_outgoing or is_issued,
+        verify_outgoing=rpc.verify_outgoing or is_issued or options.etcd.verify_peer_address,
+        verify_server_address=options.etcd.verify_peer_address,
         issues_certificates=options.auto_encrypt.allow_tls,
         verify_server_hostname=rpc.verify_server_hostname,
         verify_raft_hostname=options.verify_raft_hostname,
@@ -184,6 +193,20 @@ def grpc_options(options: Options) -> TlsOptions:
     """Return the TLS settings of gRPC. Its clients require that the handshake selects HTTP/2."""
     grpc = options.tls.grpc
     return msgspec.structs.replace(_listener_options(options, grpc, uses_issued=grpc.use_auto_cert), alpn_protocols=("h2",))
+
+
+def _etcd_options(options: Options) -> TlsOptions:
+    etcd = options.etcd
+    return TlsOptions(
+        ca_file=etcd.trusted_ca_file,
+        cert_file=etcd.cert_file,
+        key_file=etcd.key_file,
+        verify_incoming=bool(etcd.trusted_ca_file),
+        min_version=options.tls_min_version,
+        cipher_suites=_openssl_ciphers(options.tls_cipher_suites),
+        # Clients of gRPC offer only HTTP/2. Those that offer both, such as curl, want the JSON gateway.
+        alpn_protocols=("http/1.1", "h2"),
+    )
 
 
 def _listener_options(options: Options, interface: TlsInterface, *, uses_issued: bool) -> TlsOptions:

@@ -18,7 +18,7 @@ from discovery.telemetry import Metrics
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
 from . import keyring
-from .settings import gossip_tags, lan_timing, wan_timing
+from .settings import CLUSTER_TOKEN_TAG, gossip_tags, lan_timing, wan_timing
 
 _LAN_FILES: Final = ("serf/local.snapshot", LAN_KEYRING)
 _WAN_FILES: Final = ("serf/remote.snapshot", "serf/remote.keyring")
@@ -32,7 +32,8 @@ def create_lan_pool(
     options: Options, node_id: str, data_dir: Path | None, on_event: OnEvent, metrics: Metrics | None = None
 ) -> GossipPool:
     """Create the pool of all agents of this datacenter. Raises `KeyringError`."""
-    rules = MergeRules(options.datacenter, options.node_name, node_id)
+    tags = gossip_tags(options, node_id)
+    rules = MergeRules(options.datacenter, options.node_name, node_id, tags.get(CLUSTER_TOKEN_TAG, ""))
     snapshot, key_file = _pool_files(options, data_dir, _LAN_FILES)
     pool = PoolOptions(
         name=options.node_name,
@@ -40,7 +41,7 @@ def create_lan_pool(
         advertise_address=options.advertise_addr,
         port=options.ports.serf_lan,
         timing=lan_timing(options),
-        tags=gossip_tags(options, node_id),
+        tags=tags,
         keyring=keyring.load(key_file, options.encrypt, pool="LAN"),
         verify_incoming=options.encrypt_verify_incoming,
         verify_outgoing=options.encrypt_verify_outgoing,
@@ -94,19 +95,25 @@ def _pool_files(options: Options, data_dir: Path | None, names: tuple[str, str])
 class MergeRules:
     """Conditions that members of the LAN pool must meet."""
 
-    def __init__(self, datacenter: str, node_name: str, node_id: str) -> None:
+    def __init__(self, datacenter: str, node_name: str, node_id: str, cluster_tag: str = "") -> None:
+        self._cluster_tag = cluster_tag
         self._datacenter = datacenter
         self._node_name = node_name
         self._node_id = node_id
 
     def validate_lan(self, members: Sequence[Member]) -> None:
-        """Refuse members of another datacenter or segment, and node IDs that are used twice. Raises `RefusedMerge`."""
+        """Refuse members of another datacenter, segment or cluster, and node IDs that are used twice. Raises `RefusedMerge`."""
         owners: dict[str, Member] = {}
         for member in members:
             if member.status is MemberStatus.LEFT:
                 continue
             self._check_datacenter(member)
+            self._check_cluster_token(member)
             self._check_id(member, owners)
+
+    def _check_cluster_token(self, member: Member) -> None:
+        if self._cluster_tag and member.tags.get(CLUSTER_TOKEN_TAG, self._cluster_tag) != self._cluster_tag:
+            raise RefusedMerge(f"Member '{member.name}' has a different initial-cluster-token (etcd.cluster_token)")
 
     def _check_datacenter(self, member: Member) -> None:
         datacenter, segment = member.tags.get("dc", ""), member.tags.get("segment", "")

@@ -1,5 +1,6 @@
 """Translation of the configuration into the settings of each package."""
 
+import hashlib
 import re
 import ssl
 from collections.abc import Callable, Sequence
@@ -40,6 +41,7 @@ from .bootstrap_entries import read_bootstrap_entries
 from .info import COMPATIBLE_VERSION
 
 _DEV_COORDINATE_UPDATE_PERIOD: Final = 0.1
+CLUSTER_TOKEN_TAG: Final = "etcd_cluster"
 _UNIX: Final = "unix://"
 _MAX_DNS_SOCKETS: Final = 1024
 
@@ -100,6 +102,8 @@ def gossip_tags(options: Options, node_id: str, *, wan: bool = False) -> dict[st
         tags["expect"] = str(options.bootstrap_expect)
     if options.tls.internal_rpc.cert_file:
         tags["use_tls"] = "1"
+    if options.etcd.cluster_token and not wan:
+        tags[CLUSTER_TOKEN_TAG] = hashlib.sha256(options.etcd.cluster_token.encode()).hexdigest()[:16]
     return tags
 
 
@@ -152,7 +156,6 @@ def access_options(options: Options, tokens: TokenSlots) -> AccessOptions:
 
 
 def server_options(options: Options, node_id: str, directory: Path, access: AccessOptions) -> ServerOptions:
-    raft = RaftOptions(raft_multiplier=1 if options.dev_mode else options.performance.raft_multiplier)
     return ServerOptions(
         serves_ui=options.ui,
         node_id=ServerId(node_id),
@@ -163,7 +166,7 @@ def server_options(options: Options, node_id: str, directory: Path, access: Acce
         advertise_address=options.advertise_addr,
         port=options.ports.server,
         bootstrap_expect=options.bootstrap_expect,
-        raft=raft,
+        raft=raft_options(options),
         snapshots=snapshot_policy(options),
         rpc_hold_time=options.performance.rpc_hold_timeout,
         default_query_time=options.default_query_time,
@@ -180,6 +183,20 @@ def server_options(options: Options, node_id: str, directory: Path, access: Acce
         bootstrap_reset_file=None if options.dev_mode else directory.parent / "acl-bootstrap-reset",
         token_use_file=None if options.dev_mode else directory.parent / "acl-token-use.json",
         coordinate_update_period=_DEV_COORDINATE_UPDATE_PERIOD if options.dev_mode else COORDINATE_UPDATE_PERIOD,
+    )
+
+
+def raft_options(options: Options) -> RaftOptions:
+    timeout, interval, default = options.etcd.election_timeout, options.etcd.heartbeat_interval, RaftOptions()
+    if not timeout:
+        return RaftOptions(raft_multiplier=1 if options.dev_mode else options.performance.raft_multiplier)
+    factor = timeout / default.election_timeout
+    return RaftOptions(
+        heartbeat_timeout=timeout,
+        heartbeats_per_timeout=timeout / interval if interval else default.heartbeats_per_timeout,
+        election_timeout=timeout,
+        lease_timeout=default.lease_timeout * factor,
+        write_timeout=default.write_timeout * max(1, factor),
     )
 
 

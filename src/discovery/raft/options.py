@@ -17,10 +17,9 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     """Timeouts in seconds with Consul's meaning, and sizes in bytes. `raft_multiplier` scales the timeouts."""
 
     heartbeat_timeout: float = 1.0
-    """Minimum time without a leader after which a follower starts an election; the maximum is twice as long.
-
-    The leader sends ten heartbeats in this time.
-    """
+    """Minimum time without a leader after which a follower starts an election; the maximum is twice as long."""
+    heartbeats_per_timeout: float = 10
+    """Number of heartbeats that the leader sends in one `heartbeat_timeout`."""
     election_timeout: float = 1.0
     """Minimum time that a candidate waits for votes; the maximum is twice as long.
 
@@ -66,7 +65,7 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
         multiplier = self.raft_multiplier
         return Timings(
             heartbeat_timeout=self.heartbeat_timeout * multiplier,
-            heartbeat_interval=self.heartbeat_timeout * multiplier / 10,
+            heartbeat_interval=self.heartbeat_timeout * multiplier / self.heartbeats_per_timeout,
             election_timeout=self.election_timeout * multiplier,
             lease_timeout=self.lease_timeout * multiplier,
             dead_leader_grace=min(DEAD_LEADER_GRACE_LEASES * self.lease_timeout, self.heartbeat_timeout) * multiplier,

@@ -276,7 +276,7 @@ class Server:
                 settings=options.autopilot,
                 health_interval=options.server_health_interval,
                 interval=options.autopilot_interval,
-                heartbeat_interval=options.raft.heartbeat_timeout * options.raft.raft_multiplier / 10,
+                heartbeat_interval=options.raft.timings().heartbeat_interval,
             ),
             metrics=self._metrics,
             log=self._log.getChild("autopilot"),

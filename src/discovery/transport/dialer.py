@@ -58,7 +58,7 @@ class Dialer:
             try:
                 if context is not None:
                     await asyncio.get_running_loop().sock_sendall(sock, bytes([tls_type]))
-                name = self._tls.server_name(self._datacenter) if self._tls and context else None
+                name = self._tls.expected_name(address, self._datacenter) if self._tls and context else None
                 await asyncio.get_running_loop().create_connection(
                     lambda: connection, sock=sock, ssl=context, server_hostname=name
                 )

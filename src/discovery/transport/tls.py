@@ -45,6 +45,8 @@ class TlsOptions(msgspec.Struct, frozen=True, kw_only=True):
     verify_outgoing: bool = False
     verify_server_hostname: bool = False
     verify_raft_hostname: bool = True
+    verify_server_address: bool = False
+    """Whether the certificate of a server must contain its IP address. `verify_server_hostname` takes precedence."""
     has_raft_peers: bool = False
     """Whether other servers check the certificate of this agent for Raft connections."""
     min_version: str = "tls12"
@@ -90,7 +92,7 @@ def read_contexts(options: TlsOptions) -> TlsContexts:
         incoming.verify_mode = ssl.CERT_REQUIRED
     if options.verify_outgoing or options.verify_server_hostname:
         outgoing = _create_context(ssl.PROTOCOL_TLS_CLIENT, options)
-        outgoing.check_hostname = options.verify_server_hostname
+        outgoing.check_hostname = options.verify_server_hostname or options.verify_server_address
     _check_own_name(options)
     return TlsContexts(
         options,
@@ -126,6 +128,12 @@ class Tls:
     def server_name(self, datacenter: str | None = None) -> str:
         """Return the name in the certificates of a datacenter's servers. None is the local datacenter."""
         return _server_name(self._options, datacenter)
+
+    def expected_name(self, address: str, datacenter: str | None) -> str:
+        """Return the name to ask for in a handshake with the server at `ip:port`."""
+        if self._options.verify_server_address and not self._options.verify_server_hostname:
+            return address.rpartition(":")[0].strip("[]")
+        return self.server_name(datacenter)
 
     @property
     def server_name_setting(self) -> str:

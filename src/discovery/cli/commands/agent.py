@@ -115,6 +115,7 @@ _CONFIG_FLAGS: Final = (
 )
 
 _CONFIG_FILE, _CONFIG_DIR, _CONFIG_FORMAT, _DEV, _HCL = "config-file", "config-dir", "config-format", "dev", "hcl"
+_ETCD_CONFIG: Final = "etcd-config"
 _OTHER_FLAGS: Final = (
     Flag(
         _CONFIG_DIR,
@@ -124,6 +125,7 @@ _OTHER_FLAGS: Final = (
     Flag(_CONFIG_FILE, FlagType.LIST, "Configuration file. The extension selects HCL or JSON. May be repeated."),
     Flag(_CONFIG_FORMAT, FlagType.TEXT, "Format of all configuration files, `hcl` or `json`, regardless of their extensions."),
     Flag(_DEV, FlagType.BOOL, "Whether to run a single server without persistent state, for development."),
+    Flag(_ETCD_CONFIG, FlagType.TEXT, "YAML file of etcd. Runs a server with etcd's API. Other files and flags override it."),
     Flag(_HCL, FlagType.LIST, "Configuration in HCL. May be repeated."),
 )
 
@@ -177,6 +179,7 @@ def create_sources(parsed: Arguments) -> Sources:
     return Sources(
         dev=parsed.flag(_DEV),
         paths=tuple(_list_paths(parsed)),
+        etcd_file=parsed.text(_ETCD_CONFIG),
         format=parsed.text(_CONFIG_FORMAT),
         fragments=parsed.texts(_HCL),
         flags=flags,

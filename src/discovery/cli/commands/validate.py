@@ -13,16 +13,18 @@ from discovery.daemon.certificates import read_certificates
 
 _FLAGS: Final = (
     Flag("config-format", FlagType.TEXT, "Format of all files, `hcl` or `json`, regardless of their extensions."),
+    Flag("etcd-config", FlagType.TEXT, "YAML file of etcd, which is validated together with the other files."),
     Flag("quiet", FlagType.BOOL, "Whether to print only errors."),
 )
 
 
 def _run(parsed: Arguments) -> int:
     """Validate the configuration and return the exit code. Warnings are printed to stderr."""
-    if not all(parsed.positional) or not parsed.positional:
+    paths, etcd_file = tuple(map(Path, parsed.positional)), parsed.text("etcd-config")
+    if not all(parsed.positional) or not (paths or etcd_file):
         return _print_error("Must specify at least one config file or directory")
     try:
-        loaded = load(Sources(paths=tuple(map(Path, parsed.positional)), format=parsed.text("config-format")))
+        loaded = load(Sources(paths=paths, etcd_file=etcd_file, format=parsed.text("config-format")))
         read_certificates(loaded)
         read_bootstrap_entries(loaded.options)
     except ConfigError as error:

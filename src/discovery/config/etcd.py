@@ -1,0 +1,148 @@
+"""Defaults, errors and warnings of the `etcd` block. Imported only if one of its keys is set."""
+
+from collections.abc import Iterator
+from importlib.util import find_spec
+from typing import Final, NamedTuple
+from urllib.parse import urlsplit
+
+from msgspec.structs import replace
+
+from discovery.model.duration import Duration
+from discovery.model.identifiers import join_host_port
+
+from .addresses import is_ip, is_unspecified
+from .decode import Settings
+from .error_collector import ErrorCollector
+from .options import Etcd, Options
+
+_CLIENT_PORT: Final = 2379
+_LISTEN_KEYS: Final = ("listen_client_urls", "listen_metrics_urls")
+_LIBRARIES: Final = ("google", "google.protobuf", "bcrypt")
+"""Modules of the extra `etcd`, each after its parent."""
+_RANGES: Final = {"bcrypt_cost": (4, 31), "max_request_bytes": (1, 32 << 20), "max_txn_ops": (1, 1 << 20)}
+_MIN_HEARTBEATS_PER_TIMEOUT: Final = 5
+_ELECTION_SECONDS: Final = (0.01, 50.0)
+
+
+class Url(NamedTuple):
+    has_tls: bool
+    host: str
+    port: int
+
+    def __str__(self) -> str:
+        return f"{'https' if self.has_tls else 'http'}://{join_host_port(self.host, self.port)}"
+
+
+def parse_url(text: str) -> Url:
+    """Parse the URL of a listener or member. `localhost` becomes its IPv4 address. Raises `ValueError`."""
+    invalid = ValueError(f'invalid URL "{text}", expected http://HOST:PORT or https://HOST:PORT')
+    try:
+        parts = urlsplit(text)
+        host, port = parts.hostname, parts.port
+    except ValueError:
+        raise invalid from None
+    if parts.scheme not in ("http", "https") or not host or not port or parts.path.strip("/"):
+        raise invalid
+    return Url(parts.scheme == "https", "127.0.0.1" if host == "localhost" else host, port)
+
+
+def read_retention(etcd: Etcd) -> float:
+    """Return how much history remains: seconds, or revisions in the mode `revision`. 0: all. Raises `ValueError`."""
+    text, is_periodic = etcd.auto_compaction_retention, etcd.auto_compaction_mode == "periodic"
+    if text.isdecimal():
+        return int(text) * (3600 if is_periodic else 1)
+    if not is_periodic or text.startswith("-"):
+        raise ValueError(text)
+    return Duration.parse(text).seconds
+
+
+def complete_etcd(options: Options, errors: ErrorCollector) -> Options:
+    """Return `options` with the default URLs. Add the errors of the block to `errors`."""
+    etcd = options.etcd
+    default = (str(Url(bool(etcd.cert_file), host, _CLIENT_PORT)) for host in options.client_addr)
+    etcd = replace(etcd, listen_client_urls=tuple(dict.fromkeys(etcd.listen_client_urls or default)))
+    problems = [*_check_agent(options), *_check_numbers(etcd), *_check_timing(etcd), *_check_compaction(etcd)]
+    problems += [*_check_urls(etcd)] or _check_tls(etcd)
+    for name, problem in problems:
+        errors.add(f"etcd.{name}: {problem}", f"etcd.{name}")
+    if not problems and not etcd.advertise_client_urls:
+        urls = map(parse_url, etcd.listen_client_urls)
+        reachable = (url._replace(host=options.advertise_addr) if is_unspecified(url.host) else url for url in urls)
+        etcd = replace(etcd, advertise_client_urls=tuple(dict.fromkeys(map(str, reachable))))
+    return replace(options, etcd=etcd)
+
+
+# --- Errors: each function yields the name of a key and its problem ---
+
+
+def _check_agent(options: Options) -> Iterator[tuple[str, str]]:
+    if not options.server:
+        yield "enabled", "only servers offer etcd's API. Move the block to the servers, and point etcd's clients to them"
+    elif not all(map(find_spec, _LIBRARIES)):
+        yield "enabled", "the libraries protobuf and bcrypt are needed, install them with: pip install 'discovery[etcd]'"
+
+
+def _check_numbers(etcd: Etcd) -> Iterator[tuple[str, str]]:
+    for name, (least, most) in _RANGES.items():
+        if not least <= getattr(etcd, name) <= most:
+            yield name, f"expected a number from {least} to {most}, got {getattr(etcd, name)}"
+    for name in ("watch_progress_notify_interval", "auth_token_ttl"):
+        if getattr(etcd, name) == 0:
+            yield name, "expected a duration greater than zero"
+
+
+def _check_timing(etcd: Etcd) -> Iterator[tuple[str, str]]:
+    least, most = _ELECTION_SECONDS
+    if etcd.election_timeout and not least <= etcd.election_timeout <= most:
+        yield "election_timeout", f"expected {least:g}s to {most:g}s, got {etcd.election_timeout:g}s"
+    elif round(etcd.heartbeat_interval * _MIN_HEARTBEATS_PER_TIMEOUT, 9) > etcd.election_timeout:
+        yield "heartbeat_interval", f"set an election timeout that is at least {_MIN_HEARTBEATS_PER_TIMEOUT} times as long"
+
+
+def _check_compaction(etcd: Etcd) -> Iterator[tuple[str, str]]:
+    if etcd.auto_compaction_mode not in ("periodic", "revision"):
+        yield "auto_compaction_mode", f'expected "periodic" or "revision", got "{etcd.auto_compaction_mode}"'
+        return
+    try:
+        read_retention(etcd)
+    except ValueError:
+        expected = 'a duration such as "30m"' if etcd.auto_compaction_mode == "periodic" else "a number of revisions"
+        yield "auto_compaction_retention", f'expected {expected}, got "{etcd.auto_compaction_retention}"'
+
+
+def _check_urls(etcd: Etcd) -> Iterator[tuple[str, str]]:
+    for name in (*_LISTEN_KEYS, "advertise_client_urls"):
+        for text in getattr(etcd, name):
+            try:
+                url = parse_url(text)
+            except ValueError as error:
+                yield name, str(error)
+                continue
+            if name in _LISTEN_KEYS and not is_ip(url.host):
+                yield name, f"expected an IP address or localhost in {text}"
+            elif name in _LISTEN_KEYS and url.has_tls and not etcd.cert_file:
+                yield name, f"{text} needs a certificate, set etcd.cert_file and etcd.key_file"
+
+
+def _check_tls(etcd: Etcd) -> Iterator[tuple[str, str]]:
+    if etcd.client_cert_auth and not etcd.trusted_ca_file:
+        yield "client_cert_auth", "certificates cannot be verified without etcd.trusted_ca_file, set it"
+    elif etcd.trusted_ca_file and not any(parse_url(url).has_tls for url in etcd.listen_client_urls):
+        yield "trusted_ca_file", "client certificates need TLS, set etcd.cert_file and use https:// in etcd.listen_client_urls"
+
+
+# --- Warnings ---
+
+
+def find_etcd_warnings(options: Options, settings: Settings) -> Iterator[str]:
+    """Yield the warnings about a valid block."""
+    etcd = options.etcd
+    if not etcd.enabled:
+        if "etcd.enabled" not in settings:
+            yield "the etcd block has no effect without etcd.enabled = true"
+        return
+    for url in etcd.listen_client_urls:
+        if etcd.cert_file and not parse_url(url).has_tls:
+            yield f"etcd: certificates have no effect on {url}, use https:// to protect it"
+    if etcd.election_timeout and "performance.raft_multiplier" in settings and not options.dev_mode:
+        yield "performance.raft_multiplier has no effect, because etcd.election_timeout is set"
