@@ -44,6 +44,7 @@ def test_lock_files_contain_the_packages_of_the_project() -> None:
         "requirements-release.lock": configuration["project"]["optional-dependencies"]["mesh"],
         "requirements-dev.lock": [
             *configuration["project"]["optional-dependencies"]["dev"],
+            *configuration["project"]["optional-dependencies"]["etcd"],
             *configuration["build-system"]["requires"],
         ],
     }
