@@ -8,6 +8,8 @@ from typing import Annotated, Final
 
 import msgspec
 
+from discovery.model.commands import EtcdRecord
+
 Int64 = Annotated[int, msgspec.Meta(le=2**63 - 1)]
 MemberId = Annotated[int, msgspec.Meta(ge=0)]
 
@@ -24,7 +26,7 @@ ALARM_GET, ALARM_ACTIVATE, ALARM_DEACTIVATE = range(3)
 NO_ALARM, NOSPACE, CORRUPT = range(3)
 
 
-class Record(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaults=True):
+class Record(EtcdRecord, array_like=True, frozen=True, gc=False, omit_defaults=True):
     """Base of operations and results."""
 
 

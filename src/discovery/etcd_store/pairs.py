@@ -1,5 +1,7 @@
 """One version of a key, and its encoding as `mvccpb.KeyValue`."""
 
+from collections.abc import Callable
+from operator import attrgetter
 from typing import Final
 
 import msgspec
@@ -31,6 +33,9 @@ class Pair(msgspec.Struct, gc=False, eq=False):
 
     def encode_without_value(self) -> bytes:
         return make_pair(self.key, self.create_revision, self.mod_revision, self.version, b"", self.lease).encoded
+
+
+revision_of: Final[Callable[[Pair], int]] = attrgetter("mod_revision")
 
 
 def make_pair(key: bytes, create_revision: int, mod_revision: int, version: int, value: bytes, lease: int) -> Pair:

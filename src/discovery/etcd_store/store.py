@@ -1,10 +1,10 @@
 """The etcd store, which is `StateStore.etcd`.
 
 `keyspace.py` keeps each version (`pairs.py`) by key (`key_index.py`) and by revision (`history.py`). `ranges.py` and
-`transactions.py` execute operations on it, `validation.py` has the rules that need no state, and `snapshot.py` saves and loads it.
+`transactions.py` execute operations on it, `validation.py` has the rules that need no state, and `snapshot.py` saves it.
 
-A revision becomes visible when its write is complete. So keys and history may be read between the steps of a write, and writes may
-be applied between the steps of a read.
+A revision becomes visible when its write is complete. So keys and history may be read between the steps of a write, and writes
+may be applied between the steps of a read.
 """
 
 from collections.abc import Callable, Iterator

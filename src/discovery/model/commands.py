@@ -171,6 +171,10 @@ class Etcd(msgspec.Struct, array_like=True, tag=19, frozen=True, gc=False):
     request: bytes
 
 
+class EtcdRecord(msgspec.Struct, frozen=True, gc=False):
+    """Base by which `state` knows the results of `Etcd` without importing them."""
+
+
 class AgentCommandChange(msgspec.Struct, array_like=True, tag=130, frozen=True):
     """Change of the commands that wait for their agents. `removed` has IDs."""
 

@@ -2,9 +2,11 @@
 
 import weakref
 from collections.abc import Callable, Iterator, Mapping
-from functools import partial
+from functools import cached_property, partial
 from itertools import chain
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
+
+from discovery.model.features import ETCD
 
 from .acl import AccessControl
 from .agent_commands import AgentCommands
@@ -24,7 +26,9 @@ from .session import Sessions, SessionTable
 from .snapshot import (
     IndexRow,
     InvalidSnapshot,
+    Releasable,
     RestoreRow,
+    Rows,
     ScopeRow,
     ServiceRow,
     Snapshot,
@@ -34,6 +38,10 @@ from .snapshot import (
 )
 from .tables import Changes, Steps, Topics, release_dict
 from .watches import PREFIX
+
+if TYPE_CHECKING:
+    from discovery.etcd_store.snapshot import Loader
+    from discovery.etcd_store.store import EtcdStore
 
 ALL_KEYS: Final = (PREFIX, "")
 """Topic that stores `KVStore.latest_index` in a snapshot."""
@@ -66,6 +74,15 @@ class Database:
         self.connect_ca = ConnectCa(changes, self.topics)
         self.agent_commands = AgentCommands(changes)
         self.reads = CatalogReads(self.catalog, self.topics, self.config_entries)
+        self.etcd: EtcdStore | None = None
+        """Data of the etcd API. Its package is imported only when there is such data."""
+
+    def create_etcd(self) -> "EtcdStore":
+        from discovery.etcd_store.store import EtcdStore
+
+        self.etcd = EtcdStore()
+        self.used_features.add(ETCD.name)
+        return self.etcd
 
     def reap(self, index: int) -> Steps[None]:
         """Remove the tombstones of all deletions up to and including `index`."""
@@ -92,6 +109,8 @@ class Database:
         yield from self.catalog.summaries.release()
         for entries in (self.catalog.health_cache, self.topics.indexes, self.topics.tombstones):
             yield from release_dict(entries)
+        if self.etcd is not None:
+            yield from self.etcd.keyspace.release()
 
     def capture(self, index: int, restore: list[RestoreRow]) -> Snapshot:
         """Return a snapshot of all tables at state index `index`. `restore` has the received chunks of an unfinished restore."""
@@ -113,6 +132,7 @@ class Database:
             **{name: dict(table.rows) for name, table in self.acl.tables().items()},
             **{name: dict(table.rows) for name, table in self.connect_ca.tables().items()},
         }
+        etcd_sections, etcd_views = self._capture_etcd()
         return Snapshot(
             index,
             {
@@ -129,11 +149,20 @@ class Database:
                 ),
                 "restore": lambda: restore,
                 "scope": tuple,
+                **etcd_sections,
                 **{name: _sorted_rows(rows) for name, rows in tables.items()},
             },
-            views=(entries, key_tombstones, tree_tombstones, node_rows),
+            views=(entries, key_tombstones, tree_tombstones, node_rows, *etcd_views),
             features=self.used_features,
         )
+
+    def _capture_etcd(self) -> tuple[Mapping[str, Rows], list[Releasable]]:
+        if self.etcd is None:
+            return dict.fromkeys(ETCD.sections, tuple), []
+        from discovery.etcd_store.snapshot import capture
+
+        captured = capture(self.etcd)
+        return captured.sections, [captured.history]
 
 
 def _sorted_rows(rows: dict[Any, Any]) -> Any:
@@ -193,7 +222,15 @@ class SnapshotLoader:
             **database.connect_ca.loaders(),
             "restore": self.restore.extend,
             "scope": self.scopes.extend,
+            "etcd": lambda rows: self._etcd_loader.load_rows(rows),
+            "etcd_versions": lambda rows: self._etcd_loader.load_versions(rows),
         }
+
+    @cached_property
+    def _etcd_loader(self) -> "Loader":
+        from discovery.etcd_store.snapshot import Loader
+
+        return Loader(self.database.create_etcd())
 
     def _load_topics(self, rows: list[TopicRow]) -> None:
         topics = {row.topic: row.index for row in rows}

@@ -14,7 +14,7 @@ import struct
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from heapq import merge
 from types import GenericAlias
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 import msgspec
 
@@ -36,7 +36,6 @@ from discovery.model.records import (
     Session,
 )
 
-from .ordered_map import View
 from .tables import Steps
 
 FORMAT: Final = 1
@@ -134,6 +133,8 @@ SECTIONS: Final[Mapping[int, tuple[str, Any]]] = {
     22: ("ca_roots", CaRoot),
     23: ("ca_authority", CaAuthority),
     24: ("scope", ScopeRow),
+    25: ("etcd", bytes),
+    26: ("etcd_versions", bytes),
     130: ("agent_commands", StoredCommand),
     131: ("replication_source", str),
 }
@@ -159,6 +160,12 @@ _decoders: Final = {
 Rows = Callable[[], Iterable[Any]]
 
 
+class Releasable(Protocol):
+    """Rows that can be freed in steps."""
+
+    def release(self) -> Iterator[None]: ...
+
+
 class Snapshot:
     """Immutable copy of the state. `sections` has a function for each section name that returns the rows in order.
 
@@ -166,7 +173,7 @@ class Snapshot:
     """
 
     def __init__(
-        self, index: int, sections: Mapping[str, Rows], views: Iterable[View[Any]] = (), features: Iterable[str] = ()
+        self, index: int, sections: Mapping[str, Rows], views: Iterable[Releasable] = (), features: Iterable[str] = ()
     ) -> None:
         self.index = index
         self._features = sorted(features)
@@ -204,6 +211,8 @@ def _batches(rows: Iterable[Any]) -> Iterator[list[Any]]:
             size += len(row.value)
         elif type(row) is RestoreRow:
             size += len(row.data)
+        elif type(row) is bytes:
+            size += len(row)
         if len(batch) >= _FRAME_ROWS or size >= _FRAME_BYTES:
             yield batch
             batch, size = [], 0

@@ -13,7 +13,7 @@ change and the topics to watch for the next one. The store is not thread-safe, e
 """
 
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
-from typing import Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 
@@ -66,16 +66,21 @@ from .tables import Changes, Steps
 from .txn import Txn, TxnOutcome
 from .watches import Watches
 
+if TYPE_CHECKING:
+    from discovery.etcd_store.store import EtcdStore
+
 T = TypeVar("T")
 
-Result = None | bool | int | str | TxnResponse | TxnOutcome | RegisterManyResponse | tuple[AclRow, ...] | RequestFailed
+Result = (
+    None | bool | int | str | TxnResponse | TxnOutcome | RegisterManyResponse | tuple[AclRow, ...] | RequestFailed | c.EtcdRecord
+)
 
 LONG_LIST: Final = 4096
 """Number of rows from which on a list is read in chunks."""
 _LONG_LIST_WITH_TIMES: Final = 1024
 """The same for instances whose checks are copied to add their times."""
 _KV_STEP_MASK: Final = 0x7F
-"""A KV operation ends a step if these bits of its index are zero. All other commands are steps of their own."""
+"""A KV or etcd operation ends a step if these bits of its index are zero. All other commands are steps of their own."""
 _MAX_CHECKS: Final = 100
 """Number of checks up to which a registration is applied in one step."""
 _NO_TOPICS: Final = ()
@@ -163,6 +168,12 @@ class StateStore:
                     changes.index, changes.recording = self.index, False
                     success = self._apply_kv(command)
                     results.append(success if type(success) is bool else (yield from success))
+                    if self.index & _KV_STEP_MASK == 0:
+                        yield
+                elif type(command) is c.Etcd:
+                    changes.recording = False
+                    outcome = (self._database.etcd or self._database.create_etcd()).apply(command.request, self.index)
+                    results.append(outcome if isinstance(outcome, c.EtcdRecord) else (yield from outcome))
                     if self.index & _KV_STEP_MASK == 0:
                         yield
                 else:
@@ -540,6 +551,11 @@ class StateStore:
         """Commands that wait for their agents. Do not keep the object: a restore replaces it."""
         return self._database.agent_commands
 
+    @property
+    def etcd(self) -> "EtcdStore | None":
+        """Data of the etcd API, or None before its first command. Do not keep the object: a restore replaces it."""
+        return self._database.etcd
+
     # --- Snapshots ----------------------------------------------------------------------------------------------------
 
     def capture(self) -> Snapshot:
@@ -582,6 +598,12 @@ class StateStore:
         self.feed.reset(self.index)
         return _notify_and_release(self.watches.fire_all(), replaced)
 
+    def _restore_fully(self, database: Database) -> Steps[None]:
+        # Revisions of the etcd API never decrease, even if the backup has no such data.
+        if database.etcd or self.etcd:
+            yield from (database.etcd or database.create_etcd()).take_over(self.etcd, self.index)
+        yield from self._replace_database(database)
+
     def _restore_partially(self, loader: SnapshotLoader) -> Steps[None]:
         self._restore = None
         self._changes.index = self.index
@@ -608,7 +630,7 @@ class StateStore:
         if index is not None:
             self.index = max(self.index, index)
             loader = restore.loader
-            yield from self._restore_partially(loader) if loader.scopes else self._replace_database(loader.database)
+            yield from self._restore_partially(loader) if loader.scopes else self._restore_fully(loader.database)
             while restore.chunks:
                 restore.chunks.pop()
                 yield

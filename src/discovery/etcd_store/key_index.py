@@ -1,0 +1,165 @@
+"""The versions of each key, ordered by key.
+
+The keys are divided into short sorted lists (runs). A deleted key stays in its run until a compaction removes it. Each run knows
+how many of its keys exist, so counting a range looks at its runs and not at its keys.
+"""
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterator
+from typing import Final
+
+from .pairs import Pair, revision_of
+from .steps import Steps
+
+_RUN_SIZE: Final = 128
+"""Number of keys in a run after a split. A run is split when it reaches twice this number."""
+_RUNS_PER_STEP: Final = 32
+_VERSIONS_PER_STEP: Final = 16_384
+
+
+class _Run:
+    """Neighbouring keys. The three lists have one entry for each key."""
+
+    __slots__ = ("count_changed_at", "existing", "keys", "newest", "old_count", "older")
+
+    def __init__(self, newest: list[Pair], older: list[list[Pair] | None], count_changed_at: int) -> None:
+        self.keys = [pair.key for pair in newest]
+        self.newest = newest
+        self.older = older
+        self.existing = sum(1 for pair in newest if pair.version)
+        self.count_changed_at = count_changed_at
+        """Revision from which on `existing` is valid."""
+        self.old_count = (0, 0)
+        """Revision and result of the last count before that. All pages of a list ask for the same revision."""
+
+    def find_older(self, place: int, revision: int) -> Pair | None:
+        older = self.older[place] or ()
+        end = bisect_right(older, revision, key=revision_of)
+        return older[end - 1] if end else None
+
+    def read(self, start: bytes, stop: bytes | None, revision: int) -> list[Pair]:
+        if not self.existing and revision >= self.count_changed_at:
+            return []
+        first, end = bisect_left(self.keys, start), None if stop is None else bisect_left(self.keys, stop)
+        return [
+            pair
+            for place, newest in enumerate(self.newest[first:end], first)
+            if (pair := newest if newest.mod_revision <= revision else self.find_older(place, revision)) and pair.version
+        ]
+
+    def count(self, revision: int) -> int:
+        if revision >= self.count_changed_at:
+            return self.existing
+        if self.old_count[0] != revision:
+            self.old_count = (revision, len(self.read(b"", None, revision)))
+        return self.old_count[1]
+
+
+class KeyIndex:
+    """Index for reads at any revision. Ranges exclude `stop`; None means no end. The index may change during an iteration."""
+
+    def __init__(self) -> None:
+        self._runs = [_Run([], [], 0)]
+        self._bounds: list[bytes] = []
+        """Lowest possible key of each run except the first."""
+
+    def get(self, key: bytes, revision: int) -> Pair | None:
+        """Return the version of `key` at `revision`, if the key existed then."""
+        run = self._runs[bisect_right(self._bounds, key)]
+        place = bisect_right(run.keys, key) - 1
+        if place < 0 or run.keys[place] != key:
+            return None
+        newest = run.newest[place]
+        pair = newest if newest.mod_revision <= revision else run.find_older(place, revision)
+        return pair if pair is not None and pair.version else None
+
+    def scan(self, start: bytes, stop: bytes | None, revision: int) -> Iterator[list[Pair]]:
+        """Yield the versions of a range at `revision` in short lists, which may be empty."""
+        cursor: bytes | None = start
+        while cursor is not None:
+            position = bisect_right(self._bounds, cursor)
+            pairs = self._runs[position].read(cursor, stop, revision)
+            cursor = self._bounds[position] if position < self._find_last_run(stop) else None
+            yield pairs
+
+    def count(self, start: bytes, stop: bytes | None, revision: int) -> Steps[int]:
+        """Count the keys of a range at `revision`."""
+        total = 0
+        while True:
+            position, last = bisect_right(self._bounds, start), self._find_last_run(stop)
+            if position >= last:
+                return total + len(self._runs[position].read(start, stop, revision))
+            if not position or self._bounds[position - 1] != start:
+                total += len(self._runs[position].read(start, stop, revision))
+                position += 1
+            end = min(position + _RUNS_PER_STEP, last)
+            total += sum([run.count(revision) for run in self._runs[position:end]])
+            start = self._bounds[end - 1]
+            yield
+
+    def count_all(self) -> int:
+        return sum(run.existing for run in self._runs)
+
+    def _find_last_run(self, stop: bytes | None) -> int:
+        return len(self._bounds) if stop is None else bisect_left(self._bounds, stop)
+
+    def add(self, pair: Pair) -> Pair | None:
+        """Add the newest version of a key. Return the one before it, which may be a deletion."""
+        key = pair.key
+        position = bisect_right(self._bounds, key)
+        run = self._runs[position]
+        place = bisect_left(run.keys, key)
+        if place == len(run.keys) or run.keys[place] != key:
+            self._insert(position, place, pair)
+            return None
+        replaced, run.newest[place] = run.newest[place], pair
+        # All versions share one copy of the key.
+        pair.key = replaced.key
+        if older := run.older[place]:
+            older.append(replaced)
+        else:
+            run.older[place] = [replaced]
+        if not pair.version or not replaced.version:
+            run.existing += bool(pair.version) - bool(replaced.version)
+            run.count_changed_at = pair.mod_revision
+        return replaced
+
+    def _insert(self, position: int, place: int, pair: Pair) -> None:
+        run = self._runs[position]
+        run.keys.insert(place, pair.key)
+        run.newest.insert(place, pair)
+        run.older.insert(place, None)
+        run.existing += pair.version != 0
+        run.count_changed_at = pair.mod_revision
+        if len(run.keys) >= 2 * _RUN_SIZE:
+            halves = (slice(_RUN_SIZE), slice(_RUN_SIZE, None))
+            self._runs[position : position + 1] = [_Run(run.newest[half], run.older[half], pair.mod_revision) for half in halves]
+            self._bounds.insert(position, run.keys[_RUN_SIZE])
+
+    def compact_key(self, key: bytes, revision: int) -> Steps[None]:
+        """Remove and mark the versions of a stored key that neither reads at `revision` nor watches from it need."""
+        position = bisect_right(self._bounds, key)
+        run = self._runs[position]
+        place = bisect_left(run.keys, key)
+        newest, older = run.newest[place], run.older[place] or []
+        count = bisect_left(older, revision, key=revision_of)
+        following = older[count] if count < len(older) else newest
+        if count and older[count - 1].version and following.mod_revision > revision:
+            count -= 1
+        for number in range(1, count + 1):
+            older[number - 1].compacted = True
+            if number % _VERSIONS_PER_STEP == 0:
+                yield
+        del older[:count]
+        run.older[place] = older or None
+        if not newest.version and newest.mod_revision < revision:
+            newest.compacted = True
+            del run.keys[place], run.newest[place], run.older[place]
+            if position and not run.keys:
+                del self._runs[position], self._bounds[position - 1]
+
+    def release(self) -> Steps[None]:
+        while self._bounds:
+            del self._runs[-1], self._bounds[-1]
+            yield
+        self._runs = [_Run([], [], 0)]

@@ -1,0 +1,79 @@
+"""The keys with all their versions (multi-version concurrency control)."""
+
+from collections.abc import Iterable, Mapping
+from typing import Final
+
+from . import errors
+from .errors import EtcdError
+from .history import History
+from .key_index import KeyIndex
+from .leases import Lease
+from .pairs import Pair, make_deletion
+from .steps import Steps
+
+_KEYS_PER_STEP: Final = 128
+
+
+class Keyspace:
+    """Versions by key and by revision. A writer adds the versions of a new revision, and then sets `revision`."""
+
+    def __init__(self, leases: Mapping[int, Lease]) -> None:
+        self.revision = 1
+        self.compact_revision = -1
+        self.index = KeyIndex()
+        self.history = History()
+        self.leases = leases
+        self._is_released = False
+
+    def resolve(self, requested: int, current: int) -> int:
+        """Return the revision that a request reads. Raises `EtcdError` if it is compacted or after `current`."""
+        if requested > current:
+            raise EtcdError(errors.FUTURE_REVISION)
+        revision = requested if requested > 0 else current
+        self.check_retained(revision)
+        return revision
+
+    def check_retained(self, revision: int) -> None:
+        """Raise `EtcdError` if versions of `revision` may be missing. A read that has paused calls this at its end."""
+        if self._is_released:
+            raise EtcdError(errors.STATE_REPLACED)
+        if revision < self.compact_revision:
+            raise EtcdError(errors.COMPACTED)
+
+    def add(self, pair: Pair) -> None:
+        """Add the newest version of a key, and move the key to its lease."""
+        replaced = self.index.add(pair)
+        self.history.append(pair)
+        # Old versions in a snapshot may name leases that have ended.
+        if replaced is not None and replaced.lease in self.leases:
+            del self.leases[replaced.lease].keys[pair.key]
+        if pair.lease in self.leases:
+            self.leases[pair.lease].keys[pair.key] = None
+
+    def delete(self, keys: Iterable[bytes], revision: int) -> Steps[None]:
+        """Delete keys that exist."""
+        for number, key in enumerate(keys, 1):
+            self.add(make_deletion(key, revision))
+            if number % _KEYS_PER_STEP == 0:
+                yield
+
+    def compact(self, revision: int) -> Steps[None]:
+        """Remove the history before `revision`. Raises `EtcdError`."""
+        if revision <= self.compact_revision:
+            raise EtcdError(errors.COMPACTED)
+        if revision > self.revision:
+            raise EtcdError(errors.FUTURE_REVISION)
+        previous, self.compact_revision = self.compact_revision, revision
+        for number, pair in enumerate(self.history.between(previous, revision), 1):
+            # The creation of a key makes no version obsolete.
+            if pair.version != 1 and not pair.compacted:
+                yield from self.index.compact_key(pair.key, revision)
+            if number % _KEYS_PER_STEP == 0:
+                yield
+        yield from self.history.remove_compacted(revision)
+
+    def release(self) -> Steps[None]:
+        """Free the versions of a replaced store in steps. Unfinished reads fail; iterators of the history remain valid."""
+        self._is_released = True
+        yield from self.index.release()
+        yield from self.history.release()

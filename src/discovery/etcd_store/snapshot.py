@@ -1,0 +1,110 @@
+"""The etcd store as rows of two snapshot sections. The rows are encoded here, so that `state` need not know their types.
+
+Section `etcd` has one `_Summary` and the other small rows. Section `etcd_versions` follows, with the oldest version first.
+"""
+
+from collections.abc import Callable, Iterable, Iterator
+from typing import Annotated, Final, NamedTuple
+
+import msgspec
+
+from . import operations as o
+from .history import History
+from .leases import Lease
+from .pairs import Pair, make_deletion, make_pair
+from .store import EtcdStore
+
+_Natural = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
+
+
+class _Summary(o.Record, tag=1, frozen=True):
+    revision: _Natural
+    compact_revision: int
+    alarms: list[tuple[o.MemberId, int]]
+    members: list[o.PublishMember]
+
+
+class _LeaseRow(o.Record, tag=2, frozen=True):
+    id: o.Int64
+    ttl: o.Int64
+    granted_at: int
+
+
+class _VersionRow(o.Record, frozen=True):
+    key: bytes
+    create_revision: _Natural
+    mod_revision: _Natural
+    version: _Natural
+    value: bytes
+    lease: o.Int64 = 0
+
+
+_row_decoder: Final[msgspec.msgpack.Decoder[_Summary | _LeaseRow]] = msgspec.msgpack.Decoder(_Summary | _LeaseRow)
+_version_decoder: Final = msgspec.msgpack.Decoder(_VersionRow)
+
+
+class Captured(NamedTuple):
+    """A function for each section that yields its rows, and the history that the caller releases afterwards."""
+
+    sections: dict[str, Callable[[], Iterable[bytes]]]
+    history: History
+
+
+def capture(store: EtcdStore) -> Captured:
+    """Capture the state without copying its versions. Another thread may encode it while the store changes."""
+    members = [store.members[member_id] for member_id in sorted(store.members)]
+    summary = _Summary(store.revision, store.compact_revision, sorted(store.alarms), members)
+    # All servers have the leases in the order of their grants.
+    leases = list(store.leases.values())
+    history = store.keyspace.history.copy()
+
+    def encode_rows() -> Iterator[bytes]:
+        yield o.encode(summary)
+        for lease in leases:
+            yield o.encode(_LeaseRow(lease.id, lease.ttl, lease.granted_at))
+
+    return Captured(
+        {"etcd": encode_rows, "etcd_versions": lambda: map(_encode_version, history.between(0, summary.revision))}, history
+    )
+
+
+def _encode_version(pair: Pair) -> bytes:
+    return o.encode(_VersionRow(pair.key, pair.create_revision, pair.mod_revision, pair.version, pair.value, pair.lease))
+
+
+class Loader:
+    """Loader that fills a new store. Its methods raise `ValueError` or `msgspec.DecodeError` for damaged rows."""
+
+    def __init__(self, store: EtcdStore) -> None:
+        self.store = store
+        self._last_revision = 0
+
+    def load_rows(self, rows: list[bytes]) -> None:
+        if self._last_revision:
+            raise ValueError("this section must precede the versions")
+        for row in map(_row_decoder.decode, rows):
+            match row:
+                case _Summary():
+                    self._load_summary(row)
+                case _LeaseRow():
+                    self.store.leases[row.id] = Lease(row.id, row.ttl, row.granted_at)
+
+    def _load_summary(self, summary: _Summary) -> None:
+        if summary.compact_revision > summary.revision:
+            raise ValueError(f"compacted revision {summary.compact_revision} is after the current one, {summary.revision}")
+        store = self.store
+        store.keyspace.revision, store.keyspace.compact_revision = summary.revision, summary.compact_revision
+        store.alarms = set(summary.alarms)
+        store.members = {member.member_id: member for member in summary.members}
+
+    def load_versions(self, rows: list[bytes]) -> None:
+        keyspace = self.store.keyspace
+        for row in map(_version_decoder.decode, rows):
+            revision = row.mod_revision
+            if not (self._last_revision or 1) <= revision <= keyspace.revision:
+                raise ValueError(f"found revision {revision}, expected {self._last_revision or 1} to {keyspace.revision}")
+            self._last_revision = revision
+            if row.version:
+                keyspace.add(make_pair(row.key, row.create_revision, revision, row.version, row.value, row.lease))
+            else:
+                keyspace.add(make_deletion(row.key, revision))
