@@ -15,7 +15,7 @@ PACKAGES: dict[str, set[str]] = {
     "gossip": {"model"},
     "state": {"acl", "etcd_store", "model"},
     "etcd_store": {"model"},
-    "etcd": {"etcd_store", "grpc", "lazy_imports", "listeners", "model", "tasks", "telemetry"},
+    "etcd": {"etcd_store", "grpc", "http", "lazy_imports", "listeners", "model", "tasks", "telemetry"},
     "wire": {"model"},
     "acl": {"model"},
     "filters": {"model", "tasks"},

@@ -28,3 +28,6 @@ class EtcdOptions(msgspec.Struct, frozen=True, kw_only=True):
     """0: no limit."""
     requires_identity: bool = False
     """Whether other hosts need a client certificate or etcd's authentication, because ACLs deny by default."""
+    allowed_origins: tuple[str, ...] = ()
+    """Origins of the web pages that may use the JSON gateway."""
+    dns_domain: str = "consul"

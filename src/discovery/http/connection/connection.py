@@ -38,7 +38,7 @@ from discovery.telemetry.delays import SLOW_SECONDS
 from .aiohttp_bridge import AiohttpBridge, LazyServer, encode_part, encode_start
 from .connection_limit import ConnectionLimit
 from .key_requests import KeyRequests
-from .parser import MAX_HEAD_BYTES, ChunkedBody, MalformedRequest, RequestParser, SizedBody
+from .parser import ChunkedBody, MalformedRequest, RequestParser, SizedBody
 
 if TYPE_CHECKING:
     from aiohttp.web import BaseRequest, StreamResponse
@@ -56,7 +56,7 @@ IDLE_TIMEOUT_SECONDS: Final = 3630.0
 """Time after which a connection without further requests is closed. It is longer than that of usual proxies."""
 WRITE_TIMEOUT_SECONDS: Final = 60.0
 """Time after which a connection is closed if its client reads nothing of a response."""
-_REFUSAL_TIMEOUT_SECONDS: Final = 5.0
+REFUSAL_TIMEOUT_SECONDS: Final = 5.0
 """Time that a refused client has to send its request, and then to read the response and to disconnect."""
 _MAX_BUFFERED_BYTES: Final = 64 * 1024
 """Maximum size of the data that is buffered during a request, and of a body that is completed before its request is processed."""
@@ -217,7 +217,7 @@ class Connection(asyncio.Protocol):
         if self._is_admitted:
             self._idle_timer = self._loop.call_at(self._idle_until, self._on_idle_timeout)
         else:
-            self._arrival_timer = self._loop.call_later(_REFUSAL_TIMEOUT_SECONDS, self.close)
+            self._arrival_timer = self._loop.call_later(REFUSAL_TIMEOUT_SECONDS, self.close)
 
     def connection_lost(self, exc: BaseException | None) -> None:
         self._shared.connections.discard(self)
@@ -280,7 +280,7 @@ class Connection(asyncio.Protocol):
         self.write(status_line + date_header() + rest)
         if self._transport.can_write_eof():
             self._transport.write_eof()
-        self._arrival_timer = self._loop.call_later(_REFUSAL_TIMEOUT_SECONDS, self.close)
+        self._arrival_timer = self._loop.call_later(REFUSAL_TIMEOUT_SECONDS, self.close)
 
     def _refuse_malformed(self, error: MalformedRequest) -> None:
         _log.info("invalid HTTP request", extra=fields(client=self._remote, error=error))
@@ -384,8 +384,6 @@ class Connection(asyncio.Protocol):
 
     def _await_head(self, data: bytes, position: int) -> None:
         """Limit the time and the size of an incomplete head. Raises `MalformedRequest`."""
-        if len(data) - position > MAX_HEAD_BYTES:
-            raise MalformedRequest(f"head longer than {MAX_HEAD_BYTES} bytes", 431)
         self._shared.parser.check_start(data[position:])
         if self._arrival_timer is None:
             self._start_arrival_timer(HEAD_TIMEOUT_SECONDS)

@@ -96,7 +96,9 @@ class RequestParser:
 
     @staticmethod
     def check_start(data: bytes) -> None:
-        """Raise `MalformedRequest` if the first bytes of `data` cannot start a request, as from a TLS client on a plain port."""
+        """Raise `MalformedRequest` if an incomplete head is too long, or is not HTTP, as from a TLS client on a plain port."""
+        if len(data) > MAX_HEAD_BYTES:
+            raise MalformedRequest(f"head longer than {MAX_HEAD_BYTES} bytes", 431)
         try:
             HttpRequestParser(None).feed_data(data[:_START_BYTES])
         except HttpParserError as error:
