@@ -47,6 +47,7 @@ nav:
       - dns.md
       - watches.md
       - config-entries.md
+      - etcd.md
       - sql.md
       - python-tests.md
   - Reference:

@@ -13,7 +13,7 @@ EXAMPLES = Path(__file__).parents[2] / "config"
 
 
 def test_readme_names_all_examples() -> None:
-    names = {"dev.hcl", "server.hcl", "client.hcl", "web.hcl", "hardened.hcl", "hardened-client.hcl"}
+    names = {"dev.hcl", "server.hcl", "client.hcl", "web.hcl", "hardened.hcl", "hardened-client.hcl", "etcd.hcl"}
     assert {path.name for path in EXAMPLES.iterdir()} == names
     readme = (EXAMPLES.parent / "README.md").read_text()
     for name in names - {"dev.hcl"}:
@@ -53,3 +53,8 @@ def test_client_and_web_examples_load_without_warnings() -> None:
     assert isinstance(web["Check"], dict)
     assert web["Check"]["HTTP"] == "http://localhost:8080/health"
     assert loaded.warnings == ()
+
+
+def test_etcd_example_advertises_the_address_of_the_server() -> None:
+    loaded = load(Sources(paths=(EXAMPLES / "server.hcl", EXAMPLES / "etcd.hcl")), lambda: MACHINE)
+    assert loaded.options.etcd.advertise_client_urls == ("https://10.0.0.7:2379",)
