@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 
 from tests.namespaces import moved_into
 
-_NETWORK = "10.77.0"
+_FIRST_ADDRESS = "10.77.0.1"
 _PREFIX = f"discovery-{os.getpid()}"
 """Names of namespaces are global, and several test processes may create a network at the same time."""
 _HUB = f"{_PREFIX}-hub"
@@ -35,8 +35,9 @@ def _ip(*words: str, inside: str = "") -> None:
 class Network:
     """Network of `size` hosts, which are numbered from 0. `addresses` has the address of each host."""
 
-    def __init__(self, size: int) -> None:
-        self.addresses = [f"{_NETWORK}.{number}" for number in range(1, size + 1)]
+    def __init__(self, size: int, first_address: str = _FIRST_ADDRESS) -> None:
+        self._subnet, _, first = first_address.rpartition(".")
+        self.addresses = [f"{self._subnet}.{int(first) + host}" for host in range(size)]
         self._partitions: list[tuple[int, int]] = []
 
     def prefix(self, host: int) -> list[str]:
@@ -61,7 +62,7 @@ class Network:
     def build(self) -> None:
         _ip("netns", "add", _HUB)
         _ip("link", "add", "bridge0", "type", "bridge", inside=_HUB)
-        _ip("addr", "add", f"{_NETWORK}.254/24", "dev", "bridge0", inside=_HUB)
+        _ip("addr", "add", f"{self._subnet}.254/24", "dev", "bridge0", inside=_HUB)
         _ip("link", "set", "bridge0", "up", inside=_HUB)
         _ip("link", "set", "lo", "up", inside=_HUB)
         for host, address in enumerate(self.addresses):
@@ -87,9 +88,9 @@ def _name(host: int) -> str:
 
 
 @contextlib.contextmanager
-def network(size: int) -> Iterator[Network]:
+def network(size: int, first_address: str = _FIRST_ADDRESS) -> Iterator[Network]:
     """Create a network of `size` hosts, and move the calling thread into it."""
-    created = Network(size)
+    created = Network(size, first_address)
     created.destroy()
     try:
         created.build()

@@ -105,6 +105,12 @@ def test_plain_agent_loads_no_watches_exporters_or_profilers(agent: Agent) -> No
     )
 
 
+def test_plain_agent_loads_nothing_of_etcd(agent: Agent) -> None:
+    assert agent.put("key", b"value")
+    assert agent.http("GET", "/v1/snapshot")
+    assert not re.findall(r"imported (\S*etcd\S*|google\.protobuf|yaml) ", agent.log())
+
+
 def test_first_configuration_entry_loads_its_package_in_a_thread(agent: Agent) -> None:
     assert "imported discovery.config_entries" not in agent.log()
     assert agent.http("PUT", "/v1/config", {"Kind": "mesh"}) is True

@@ -23,13 +23,14 @@ class Authority:
         certificate = self._builder(self._name, self._key).add_extension(constraints, critical=True)
         self.file = self._write(f"{name}.pem", certificate.sign(self._key, hashes.SHA256()))
 
-    def issue(self, name: str, *dns_names: str, days: float = 1) -> tuple[str, str]:
-        """Create a certificate for 127.0.0.1 and the given names, which expires in `days` days. Negative: it has expired.
+    def issue(self, name: str, *dns_names: str, days: float = 1, address: str = "") -> tuple[str, str]:
+        """Create a certificate for 127.0.0.1, `address` and the names, which expires in `days` days. Negative: it has expired.
 
         Return the paths of the certificate and its key.
         """
         key = ec.generate_private_key(ec.SECP256R1())
-        names = [x509.DNSName(dns_name) for dns_name in dns_names]
+        names: list[x509.GeneralName] = [x509.DNSName(dns_name) for dns_name in dns_names]
+        names += [x509.IPAddress(ipaddress.ip_address(address))] if address else []
         alternatives = x509.SubjectAlternativeName([x509.IPAddress(ipaddress.ip_address("127.0.0.1")), *names])
         subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
         certificate = self._builder(subject, key, days).add_extension(alternatives, critical=False)
