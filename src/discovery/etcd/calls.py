@@ -82,8 +82,8 @@ class Router:
 class Call(ABC):
     """One call of any kind. After its end, all methods that send do nothing.
 
-    `deadline` is a time of the event loop. The transport enforces it. The handler of a bidirectional stream starts in the next
-    iteration of the event loop, any other handler with the request.
+    `deadline` is a time of the event loop. The transport enforces it, and may set it only once the call has lasted a while.
+    The handler of a bidirectional stream starts in the next iteration of the event loop, any other handler with the request.
     """
 
     # Defaults in the class make unary calls cheap to create.

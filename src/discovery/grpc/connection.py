@@ -8,7 +8,6 @@ import logging
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import Final, cast
-from urllib.parse import quote
 
 from h2.config import H2Configuration
 from h2.connection import H2Connection
@@ -17,7 +16,7 @@ from h2.exceptions import ProtocolError, StreamClosedError
 
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
-from .streams import GrpcError, Status, Stream, StreamHandler
+from .streams import GrpcError, Status, Stream, StreamHandler, escape_status_text
 
 _log = RateLimitedLog(logging.getLogger(__name__))
 # Its debug lines contain all headers, and so the tokens of proxies.
@@ -36,8 +35,6 @@ _HEADERS: Final = ((":status", "200"), ("content-type", "application/grpc"))
 _MAX_UNREAD_BYTES: Final = 2 * 2**20
 """Limit for the incomplete messages of all streams of a connection."""
 _MAX_UNSENT_BYTES: Final = 32 * 2**20
-_UNESCAPED: Final = " !\"'()*,/:;=[]{}"
-"""Punctuation that needs no escaping in the text of a status."""
 
 
 class GrpcConnection(asyncio.Protocol):
@@ -204,4 +201,4 @@ class GrpcConnection(asyncio.Protocol):
 
 
 def _build_trailers(status: Status, text: str = "") -> list[tuple[str, str]]:
-    return [("grpc-status", str(status)), ("grpc-message", quote(text[:1000], safe=_UNESCAPED))]
+    return [("grpc-status", str(status)), ("grpc-message", escape_status_text(text))]

@@ -5,9 +5,12 @@ import struct
 from collections.abc import Awaitable, Callable, Mapping
 from enum import IntEnum
 from typing import Final, TypeAlias
+from urllib.parse import quote
 
-_PREFIX: Final = struct.Struct(">?I")
+MESSAGE_PREFIX: Final = struct.Struct(">?I")
 """Whether a message is compressed, and its length."""
+_UNESCAPED: Final = " !\"'()*,/:;=[]{}"
+"""Punctuation that needs no escaping in the text of a status."""
 
 
 class Status(IntEnum):
@@ -38,6 +41,11 @@ class GrpcError(Exception):
         self.status = status
 
 
+def escape_status_text(text: str) -> str:
+    """Return the value of `grpc-message`, shortened so that it fits in one frame."""
+    return quote(text[:1000], safe=_UNESCAPED, errors="replace")
+
+
 class Stream:
     """One call. `metadata` has the headers of the request. `flush` sends as much of `unsent` as flow control allows."""
 
@@ -57,7 +65,7 @@ class Stream:
         return message
 
     def send(self, message: bytes) -> None:
-        self.unsent += _PREFIX.pack(False, len(message)) + message
+        self.unsent += MESSAGE_PREFIX.pack(False, len(message)) + message
         self._flush()
 
     def feed(self, data: bytes, *, is_last: bool = False) -> None:
@@ -67,15 +75,15 @@ class Stream:
         self._arrived.set()
 
     def _take_message(self) -> bytes | None:
-        if len(self.unread) < _PREFIX.size:
+        if len(self.unread) < MESSAGE_PREFIX.size:
             return None
-        is_compressed, length = _PREFIX.unpack_from(self.unread)
+        is_compressed, length = MESSAGE_PREFIX.unpack_from(self.unread)
         if is_compressed:
             raise GrpcError(Status.UNIMPLEMENTED, "compressed messages are not supported, disable compression")
-        end = _PREFIX.size + length
+        end = MESSAGE_PREFIX.size + length
         if len(self.unread) < end:
             return None
-        message = bytes(self.unread[_PREFIX.size : end])
+        message = bytes(self.unread[MESSAGE_PREFIX.size : end])
         del self.unread[:end]
         return message
 

@@ -1,0 +1,1 @@
+"""gRPC transport of the etcd API. Source: the gRPC document "gRPC over HTTP2"."""
