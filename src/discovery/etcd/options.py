@@ -23,6 +23,8 @@ class EtcdOptions(msgspec.Struct, frozen=True, kw_only=True):
     election_timeout: float = 1.0
     auth_token_ttl: float = 300.0
     bcrypt_cost: int = 10
+    client_cert_auth: bool = False
+    """Whether the common name of a client certificate is the name of a user."""
     max_connections: int = 512
     max_connections_per_client: int = 0
     """0: no limit."""

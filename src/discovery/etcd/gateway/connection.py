@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable
 from http import HTTPStatus
 from typing import Final, cast
 
+from discovery.etcd_store.errors import STOPPED, EtcdError
 from discovery.grpc.streams import GrpcError
 from discovery.http.connection.connection import (
     BODY_TIMEOUT_SECONDS,
@@ -75,6 +76,15 @@ class HttpConnection(asyncio.Protocol):
             if pending is not None:
                 pending.cancel()
         self._call = self._task = None
+
+    def shut_down(self) -> None:
+        """End a stream, and close the connection after the current response."""
+        self._keep_alive = False
+        if self._request is None:
+            self._close()
+        elif self._call is not None and self._call.route.kind != "unary":
+            self._call.fail(EtcdError(STOPPED))
+            self._close()
 
     def _set_deadline(self, seconds: float) -> None:
         """Close the connection in `seconds`. To be cheap, a later deadline does not replace the timer."""

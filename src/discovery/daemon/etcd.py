@@ -1,0 +1,61 @@
+"""Start of etcd's API. Imported only if it is enabled."""
+
+import logging
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+from discovery.config.etcd import Url, parse_url
+from discovery.config.options import Options
+from discovery.etcd.options import EtcdOptions
+from discovery.etcd.server import EtcdServer
+from discovery.etcd_store.backend import Backend
+from discovery.listeners.options import Listener
+from discovery.telemetry import fields
+
+from . import open_files, settings
+from .errors import opening
+
+_log = logging.getLogger(__name__)
+
+
+@asynccontextmanager
+async def serve_etcd(options: Options, backend: Backend, tls: settings.GetTlsContext) -> AsyncIterator[None]:
+    """Serve the API on all configured URLs. `tls` returns the context of each new connection. Raises `StartFailed`."""
+    server = EtcdServer(backend, _etcd_options(options))
+    try:
+        for urls, only_metrics in ((options.etcd.listen_client_urls, False), (options.etcd.listen_metrics_urls, True)):
+            for url in dict.fromkeys(map(parse_url, urls)):
+                context, timeout = tls if url.has_tls else None, options.limits.https_handshake_timeout
+                listener = Listener(host=url.host, port=url.port, tls_context=context, handshake_timeout=timeout)
+                with opening(f"etcd's API on {url}"):
+                    await server.listen(listener, only_metrics=only_metrics)
+        _log.info("serving etcd's API", extra=fields(urls=",".join(options.etcd.listen_client_urls)))
+        yield
+    finally:
+        await server.stop()
+
+
+def _etcd_options(options: Options) -> EtcdOptions:
+    etcd = options.etcd
+    return EtcdOptions(
+        name=options.node_name,
+        advertise_client_urls=etcd.advertise_client_urls,
+        advertise_peer_urls=(str(Url(options.tls.internal_rpc.verify_outgoing, options.advertise_addr, options.ports.server)),),
+        quota_backend_bytes=max(0, etcd.quota_backend_bytes),
+        max_request_bytes=etcd.max_request_bytes,
+        max_txn_ops=etcd.max_txn_ops,
+        grpc_keepalive_min_time=etcd.grpc_keepalive_min_time,
+        grpc_keepalive_interval=etcd.grpc_keepalive_interval,
+        grpc_keepalive_timeout=etcd.grpc_keepalive_timeout,
+        watch_progress_notify_interval=etcd.watch_progress_notify_interval,
+        # Clients expect the shortest lease of etcd, so `raft_multiplier` does not count.
+        election_timeout=settings.raft_options(options).election_timeout,
+        auth_token_ttl=etcd.auth_token_ttl,
+        bcrypt_cost=etcd.bcrypt_cost,
+        client_cert_auth=etcd.client_cert_auth,
+        max_connections=open_files.get_limit() // 2,
+        max_connections_per_client=etcd.max_conns_per_client,
+        requires_identity=options.acl.is_denying_by_default(),
+        allowed_origins=options.http_config.allowed_origins,
+        dns_domain=options.domain,
+    )
