@@ -18,6 +18,7 @@ from .gateway.routing import Gateway
 from .grpc.health import add_health_service
 from .options import EtcdOptions
 from .services.context import Context
+from .services.watch import WatchService
 
 _CLIENTS_PER_METRICS_CONNECTION: Final = 8
 """The listeners for metrics have a smaller limit of their own, so that they still respond when the other one is reached."""
@@ -40,6 +41,8 @@ class EtcdServer:
 
     def _add_services(self, context: Context, router: Router) -> None:
         add_health_service(router)
+        watches = WatchService(context)
+        watches.add_to(router)
 
     def _create_monitors(self, options: EtcdOptions) -> Connections:
         """Return the connections of the listeners for metrics, which have the same pages but no methods."""

@@ -38,6 +38,8 @@ class EtcdStore:
         self.members: dict[int, o.PublishMember] = {}
         self.on_lease_change: Callable[[int], None] | None = None
         """Set by the leader. Called with the id after a lease was added to `leases` or removed."""
+        self.before_compaction: Callable[[], Steps[None]] | None = None
+        """Set by the Watch service, which reads the changes that it has not delivered yet."""
 
     @property
     def revision(self) -> int:
@@ -146,6 +148,8 @@ class EtcdStore:
             case o.LeaseRevoke():
                 yield from self._revoke(operation, revision)
             case o.Compact():
+                if self.before_compaction:
+                    yield from self.before_compaction()
                 yield from self.keyspace.compact(operation.revision)
             case o.PublishMember():
                 self._publish(operation)
@@ -198,7 +202,8 @@ class EtcdStore:
         """
         self.members = replaced.members if replaced else {}
         self.alarms.clear()
-        self.keyspace.revision = max(index, self.revision + 1, replaced.revision + 1 if replaced else 0)
+        # An up-to-date watcher waits for `replaced.revision + 1`, so that revision must be compacted too.
+        self.keyspace.revision = max(index, self.revision + 1, replaced.revision + 2 if replaced else 0)
         yield from self.keyspace.compact(self.revision)
 
 

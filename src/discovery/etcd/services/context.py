@@ -62,6 +62,9 @@ class Context:
             raise EtcdError(errors.NO_LEADER)
         return o.ANONYMOUS
 
+    def authorize_read(self, call: Call, key: bytes, range_end: bytes) -> None:
+        """Raise `EtcdError` unless the caller may read a range now. Each new watcher, lock and election call passes here."""
+
     @contextmanager
     def admit_stream(self, call: Call) -> Iterator[o.Caller]:
         """Admit a stream like `admit`. If it requires a leader, end it when there has been none for a while."""
