@@ -18,6 +18,9 @@ from .gateway.routing import Gateway
 from .grpc.health import add_health_service
 from .options import EtcdOptions
 from .services.context import Context
+from .services.election import ElectionService
+from .services.lock import LockService
+from .services.queues import Queues
 from .services.watch import WatchService
 
 _CLIENTS_PER_METRICS_CONNECTION: Final = 8
@@ -43,6 +46,9 @@ class EtcdServer:
         add_health_service(router)
         watches = WatchService(context)
         watches.add_to(router)
+        queues = Queues(context, watches.dispatcher)
+        LockService(context, queues).add_to(router)
+        ElectionService(context, queues).add_to(router)
 
     def _create_monitors(self, options: EtcdOptions) -> Connections:
         """Return the connections of the listeners for metrics, which have the same pages but no methods."""
