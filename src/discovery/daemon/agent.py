@@ -385,10 +385,18 @@ class Agent:
         with opening(f"gRPC on {_format_listeners(grpc_listeners)}"):
             await grpc.start(grpc_listeners)
         self._cleanup.callback(grpc.stop)
+        if self._options.etcd.enabled and isinstance(self._mode, ServerMode):
+            await self._start_etcd(self._mode)
         http_listeners = settings.http_listeners(self._options, self._certificates.https)
         with opening(f"HTTP on {_format_listeners(http_listeners)}"):
             await self._http.start(http_listeners)
         self._cleanup.push_async_callback(self._http.stop)
+
+    async def _start_etcd(self, mode: ServerMode) -> None:
+        await load_module("discovery.daemon.etcd")
+        from .etcd import serve_etcd
+
+        await self._cleanup.enter_async_context(serve_etcd(self._options, await mode.load_etcd(), self._certificates.etcd))
 
     async def _send_coordinates(self) -> None:
         await send_coordinates(

@@ -5,7 +5,7 @@ import logging
 import random
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from discovery.acl.resolver import Identities
 from discovery.acl.settings import AccessOptions
@@ -29,6 +29,9 @@ from .bootstrap_entries import read_bootstrap_entries
 from .consul_servers import ConsulServerDetector
 from .errors import opening
 from .gossip import GossipPools
+
+if TYPE_CHECKING:
+    from discovery.etcd_store.backend import Backend
 
 _EXTERNAL_NODE_POLL_SECONDS: Final = 2.0
 
@@ -129,6 +132,9 @@ class ServerMode:
             "server": "true",
         }
         return {"consul": consul, "raft": replica.stats()}
+
+    async def load_etcd(self) -> "Backend":
+        return await self._server.load_etcd()
 
     async def wait_for_external_node(self) -> None:
         """Wait until the own store has an external node. A query would appear in metrics and in the decisions of ACLs."""

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from discovery import __version__
 from discovery.acl.settings import AccessOptions, TokenSlots
 from discovery.config.log_subsystems import find_logger_name
-from discovery.config.options import Options
+from discovery.config.options import Etcd, Options
 from discovery.connect.settings import to_api_names
 from discovery.dns.options import DnsOptions, SoaOptions
 from discovery.gossip.timing import LAN, LOCAL, WAN, Timing
@@ -31,6 +31,7 @@ from discovery.model.server_members import CONNECT_CA_TAG, EXTERNAL_CHECKS_TAG, 
 from discovery.raft.core import Options as RaftOptions
 from discovery.server.endpoints.operator import COORDINATE_UPDATE_PERIOD
 from discovery.server.leader.connect_ca import AuthorityOptions
+from discovery.server.options import EtcdSettings
 from discovery.server.replication.snapshots import SnapshotPolicy
 from discovery.server.request_limits import RequestLimitOptions
 from discovery.server.server import ServerOptions
@@ -177,6 +178,7 @@ def server_options(options: Options, node_id: str, directory: Path, access: Acce
         request_limits=request_limits(options),
         client_request_rate=options.limits.client_request_rate,
         autopilot=autopilot_config(options),
+        etcd=_etcd_settings(options.etcd) if options.etcd.enabled else None,
         access=access,
         connect_ca=AuthorityOptions(to_api_names(options.connect.ca_config)) if options.connect.enabled else None,
         bootstrap_entries=read_bootstrap_entries(options),
@@ -184,6 +186,14 @@ def server_options(options: Options, node_id: str, directory: Path, access: Acce
         token_use_file=None if options.dev_mode else directory.parent / "acl-token-use.json",
         coordinate_update_period=_DEV_COORDINATE_UPDATE_PERIOD if options.dev_mode else COORDINATE_UPDATE_PERIOD,
     )
+
+
+def _etcd_settings(etcd: Etcd) -> EtcdSettings:
+    from discovery.config.etcd import read_retention
+
+    retention = read_retention(etcd)
+    seconds, revisions = (retention, 0) if etcd.auto_compaction_mode == "periodic" else (0, int(retention))
+    return EtcdSettings(etcd.advertise_client_urls, float(seconds), revisions)
 
 
 def raft_options(options: Options) -> RaftOptions:

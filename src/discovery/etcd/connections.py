@@ -12,6 +12,7 @@ from typing import Final, cast
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
 from .calls import Router
+from .gateway.connection import HttpConnection
 from .grpc.connection import HANDSHAKE_SECONDS, GrpcConnection, MemoryBudget
 from .http2.frames import PREFACE
 from .options import EtcdOptions
@@ -54,7 +55,7 @@ class Connections:
                 connection.refuse(reason)
 
     async def close(self) -> None:
-        """Close all connections. gRPC clients get GOAWAY, and a moment for their unary calls."""
+        """Close all connections. Streams end at once, and unary calls get a moment to finish."""
         for connection in list(self._open):
             connection.shut_down()
         with suppress(TimeoutError):
@@ -140,7 +141,7 @@ class _Connection(asyncio.Protocol):
             protocol.connection_lost(exc)
 
     def shut_down(self) -> None:
-        if isinstance(self._protocol, GrpcConnection):
+        if isinstance(self._protocol, GrpcConnection | HttpConnection):
             self._protocol.shut_down()
         else:
             self.transport.close()

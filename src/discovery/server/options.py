@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 
@@ -20,6 +21,14 @@ from discovery.server.leader.connect_ca import AuthorityOptions
 from discovery.server.replication.disk_space import SpaceReserve
 from discovery.server.replication.snapshots import SnapshotPolicy
 from discovery.server.request_limits import RequestLimitOptions
+
+
+class EtcdSettings(NamedTuple):
+    """What a server with the etcd API tells the others. See `etcd_store.operations.PublishMember`."""
+
+    client_urls: tuple[str, ...]
+    retention_seconds: float
+    retention_revisions: int
 
 
 class ServerOptions(msgspec.Struct, frozen=True, kw_only=True):
@@ -54,6 +63,8 @@ class ServerOptions(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the agent of this server serves the web interface."""
     client_request_rate: float = -1.0
     """Requests per second from one agent, beyond which they wait. A negative value means no limit."""
+    etcd: EtcdSettings | None = None
+    """None: the etcd API is off on this server."""
     access: AccessOptions = AccessOptions()
     connect_ca: AuthorityOptions | None = None
     """Initial settings of the certificate authority. None: there is none."""
