@@ -136,7 +136,7 @@ etcd's API:
   etcd.trusted_ca_file: Authorities of client certificates. If it is set, clients of the `https` URLs need a certificate.
   etcd.client_cert_auth: Whether gRPC calls without a token run as the user in the common name of the client certificate.
   etcd.wal_dir: Folder for the Raft log and snapshots of both APIs. Defaults to `raft` in `data_dir`.
-  etcd.cluster_token: Name of the cluster. Servers with different names refuse to join each other.
+  etcd.cluster_name: Name of the cluster. Servers with different names refuse to join each other.
   etcd.election_timeout: Time without a leader before an election. Defaults to `performance.raft_multiplier` seconds.
   etcd.heartbeat_interval: Time between the heartbeats of the leader. Defaults to a tenth of the election timeout.
   etcd.verify_peer_address: Whether connections to servers require a certificate with their IP address, unless `verify_server_hostname` is set.

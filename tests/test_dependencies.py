@@ -66,5 +66,5 @@ def test_agent_imports_only_packages_that_production_installs() -> None:
                 imported |= {alias.name.split(".")[0] for alias in node.names}
             elif isinstance(node, ast.ImportFrom) and not node.level and node.module:
                 imported.add(node.module.split(".")[0])
-    for module in imported - sys.stdlib_module_names - {"discovery"}:
+    for module in imported - sys.stdlib_module_names - {"discovery", "_typeshed"}:
         assert any(normalize(name) in installed for name in distributions[module]), f"{module} is not in requirements.lock"

@@ -82,16 +82,19 @@ def test_derived_addresses_are_not_reported_separately() -> None:
     assert find_keys_requiring_restart(load_options(), other) == ["bind_addr"]
 
 
+ETCD_SERVER = 'server = true\netcd { enabled = true, cert_file = "a", trusted_ca_file = "b" }'
+
+
 def test_every_key_without_reload_requires_a_restart() -> None:
-    old = load_options()
-    for key, value in by_key(old).items():
+    for key, value in by_key(load_options()).items():
         if isinstance(value, bool) and key in known_keys() and known_keys()[key].effect is not Effect.REFUSED:
             head, _, name = key.rpartition(".")
             text = f"{name} = {str(not value).lower()}"
             for outer in reversed(head.split(".") if head else []):
                 text = f"{outer} {{ {text} }}"
-            new = load_options(text, dev=False) if key not in ("bootstrap", "auto_encrypt.allow_tls") else None
-            if new is not None:
+            if key not in ("bootstrap", "auto_encrypt.allow_tls"):
+                base = "server = true" if key == "etcd.enabled" else ETCD_SERVER if head == "etcd" else ""
+                old, new = load_options(base), load_options(f"{base}\n{text}", dev=False)
                 assert (key in find_keys_requiring_restart(old, new)) != known_keys()[key].reloadable
 
 

@@ -239,7 +239,7 @@ class _Translation:
             is_new = _parse_choice({"new": True, "existing": False})(self._read("initial-cluster-state", "new"))
         if is_new:
             self._set("bootstrap_expect", len(members), "initial-cluster")
-            self._set("etcd.cluster_token", self._read("initial-cluster-token", "etcd-cluster"), "initial-cluster-token")
+            self._set("etcd.cluster_name", self._read("initial-cluster-token", "etcd-cluster"), "initial-cluster-token")
         others = [join_host_port(url.host, Ports().serf_lan + _find_port_offset(url, members)) for url in members if url != own]
         self._set("retry_join", others, "initial-cluster")
         self._set("retry_interval", 5.0, "initial-cluster")

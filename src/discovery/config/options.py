@@ -333,7 +333,7 @@ class Etcd(Section, frozen=True, kw_only=True):
     client_cert_auth: bool = False
     """Whether the common name of a client certificate is the name of a user."""
     wal_dir: str = ""
-    cluster_token: str = ""
+    cluster_name: str = ""
     election_timeout: Seconds = 0.0
     """0: `performance.raft_multiplier` decides."""
     heartbeat_interval: Seconds = 0.0

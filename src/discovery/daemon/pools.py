@@ -18,7 +18,7 @@ from discovery.telemetry import Metrics
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
 from . import keyring
-from .settings import CLUSTER_TOKEN_TAG, gossip_tags, lan_timing, wan_timing
+from .settings import CLUSTER_NAME_TAG, gossip_tags, lan_timing, wan_timing
 
 _LAN_FILES: Final = ("serf/local.snapshot", LAN_KEYRING)
 _WAN_FILES: Final = ("serf/remote.snapshot", "serf/remote.keyring")
@@ -33,7 +33,7 @@ def create_lan_pool(
 ) -> GossipPool:
     """Create the pool of all agents of this datacenter. Raises `KeyringError`."""
     tags = gossip_tags(options, node_id)
-    rules = MergeRules(options.datacenter, options.node_name, node_id, tags.get(CLUSTER_TOKEN_TAG, ""))
+    rules = MergeRules(options.datacenter, options.node_name, node_id, tags.get(CLUSTER_NAME_TAG, ""))
     snapshot, key_file = _pool_files(options, data_dir, _LAN_FILES)
     pool = PoolOptions(
         name=options.node_name,
@@ -108,12 +108,12 @@ class MergeRules:
             if member.status is MemberStatus.LEFT:
                 continue
             self._check_datacenter(member)
-            self._check_cluster_token(member)
+            self._check_cluster_name(member)
             self._check_id(member, owners)
 
-    def _check_cluster_token(self, member: Member) -> None:
-        if self._cluster_tag and member.tags.get(CLUSTER_TOKEN_TAG, self._cluster_tag) != self._cluster_tag:
-            raise RefusedMerge(f"Member '{member.name}' has a different initial-cluster-token (etcd.cluster_token)")
+    def _check_cluster_name(self, member: Member) -> None:
+        if self._cluster_tag and member.tags.get(CLUSTER_NAME_TAG, self._cluster_tag) != self._cluster_tag:
+            raise RefusedMerge(f"Member '{member.name}' has a different initial-cluster-token (etcd.cluster_name)")
 
     def _check_datacenter(self, member: Member) -> None:
         datacenter, segment = member.tags.get("dc", ""), member.tags.get("segment", "")

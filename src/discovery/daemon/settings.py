@@ -42,7 +42,7 @@ from .bootstrap_entries import read_bootstrap_entries
 from .info import COMPATIBLE_VERSION
 
 _DEV_COORDINATE_UPDATE_PERIOD: Final = 0.1
-CLUSTER_TOKEN_TAG: Final = "etcd_cluster"
+CLUSTER_NAME_TAG: Final = "etcd_cluster"
 _UNIX: Final = "unix://"
 _MAX_DNS_SOCKETS: Final = 1024
 
@@ -103,8 +103,8 @@ def gossip_tags(options: Options, node_id: str, *, wan: bool = False) -> dict[st
         tags["expect"] = str(options.bootstrap_expect)
     if options.tls.internal_rpc.cert_file:
         tags["use_tls"] = "1"
-    if options.etcd.cluster_token and not wan:
-        tags[CLUSTER_TOKEN_TAG] = hashlib.sha256(options.etcd.cluster_token.encode()).hexdigest()[:16]
+    if options.etcd.cluster_name and not wan:
+        tags[CLUSTER_NAME_TAG] = hashlib.sha256(options.etcd.cluster_name.encode()).hexdigest()[:16]
     return tags
 
 
