@@ -11,7 +11,7 @@ from discovery.config.load import LoadedConfig, Sources, find_keys_requiring_res
 from discovery.config.schema import Effect, known_keys
 from discovery.config.tree import ConfigError
 
-from .helpers import BASE, MACHINE, by_key, load_options
+from .helpers import BASE, MACHINE, by_key, load_fragments, load_options
 
 PRODUCTION_FILE = Path(__file__).parent / "production.hcl"
 
@@ -94,7 +94,7 @@ def test_every_key_without_reload_requires_a_restart() -> None:
                 text = f"{outer} {{ {text} }}"
             if key not in ("bootstrap", "auto_encrypt.allow_tls"):
                 base = "server = true" if key == "etcd.enabled" else ETCD_SERVER if head == "etcd" else ""
-                old, new = load_options(base), load_options(f"{base}\n{text}", dev=False)
+                old, new = load_options(base), load_fragments(BASE, base, text).options
                 assert (key in find_keys_requiring_restart(old, new)) != known_keys()[key].reloadable
 
 
