@@ -100,7 +100,7 @@ def test_cache_never_changes_the_meaning_of_headers(steps: list[dict[bytes, byte
     decoder = HeaderDecoder[dict[bytes, bytes]](dict)
     for step in steps * 2:
         if isinstance(step, dict):
-            block = encoder.encode(step, huffman=huffman)
+            block = encoder.encode(step.items(), huffman=huffman)
             headers, timeout = decoder.look_up(block) or decoder.decode(block)
             assert {**headers, **({b"grpc-timeout": decode_string(timeout)} if timeout else {})} == step
         elif step != encoder.header_table_size:
