@@ -38,7 +38,7 @@ class Metadata:
     requires_leader: bool = False
     """Whether the client has sent `hasleader: true`."""
     common_name: str = ""
-    """Common name of the verified client certificate. It is always empty in the gateway."""
+    """Common name of the verified client certificate, with `client_cert_auth`. It is always empty in the gateway."""
 
 
 @dataclass(slots=True, eq=False)

@@ -79,7 +79,8 @@ class GrpcConnection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
-        decoder = HeaderDecoder(partial(interpret_headers, self._router, _read_common_name(transport)))
+        common_name = _read_common_name(transport) if self._options.client_cert_auth else ""
+        decoder = HeaderDecoder(partial(interpret_headers, self._router, common_name))
         self._receiver = Receiver(self._sender, decoder)
         max_message_bytes = self._options.max_request_bytes + _MESSAGE_MARGIN_BYTES
         self._channel = Channel(self._sender, self._receiver, self._schedule_flush, max_message_bytes)
