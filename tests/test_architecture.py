@@ -82,10 +82,10 @@ LAYERS: dict[str, tuple[str, ...]] = {
     "server": (
         "server",
         "snapshot_archive",
+        "etcd",
         "options",
         "request_limits",
         "authority_metrics",
-        "etcd",
         "ui_endpoints",
         "ui_reads",
         "endpoints",

@@ -46,6 +46,10 @@ class Backend(Protocol):
     def has_leader(self) -> bool:
         """Whether this server knows a leader, and can follow its log."""
 
+    @property
+    def has_caught_up(self) -> bool:
+        """Whether a `barrier` has ended since the start. Until then, `store` may be older than it was before a restart."""
+
     def status(self) -> RaftStatus: ...
 
     def members(self) -> list[Member]: ...

@@ -107,6 +107,9 @@ class PublishMember(Record, tag=9, frozen=True):
     member_id: MemberId
     name: str = ""
     client_urls: tuple[str, ...] = ()
+    retention_seconds: float = 0.0
+    retention_revisions: int = 0
+    """History that automatic compaction keeps, also at a leader on which etcd is off. Both 0: all of it."""
 
 
 KeyOperation = Put | DeleteRange | Range | Txn

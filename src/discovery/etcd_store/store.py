@@ -129,7 +129,7 @@ class EtcdStore:
         """Raise `EtcdError` unless the request may be executed. Every request in the log passes here."""
         validate(request.operation)
         is_full = self.size + size + VERSION_OVERHEAD_BYTES > (request.quota_bytes or o.DEFAULT_QUOTA_BYTES)
-        if (is_full or self.alarms) and _needs_space(request.operation):
+        if (is_full or self.alarms) and needs_space(request.operation):
             if is_full:
                 self.alarms.add((request.member_id, o.NOSPACE))
             if any(alarm == o.NOSPACE for _, alarm in self.alarms):
@@ -207,7 +207,7 @@ class EtcdStore:
         yield from self.keyspace.compact(self.revision)
 
 
-def _needs_space(operation: o.Operation) -> bool:
+def needs_space(operation: o.Operation) -> bool:
     return any(isinstance(each, o.Put | o.LeaseGrant) for each in iterate_operations(operation))
 
 

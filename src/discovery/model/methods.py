@@ -61,6 +61,8 @@ STATUS_LEAVE: Final = Method("Status.Leave", r.RaftRemovePeerRequest, r.Empty, w
 """Removal of the calling server from the Raft configuration. Only the leader executes it."""
 STATUS_READ_INDEX: Final = Method("Status.ReadIndex", r.Empty, int)
 """Raft index that a follower must apply before it executes consistent reads. Only the leader returns it."""
+ETCD_WRITE: Final = Method("Etcd.Write", r.EtcdWriteRequest, r.EtcdReply, write=True)
+ETCD_LEASES: Final = Method("Etcd.Leases", r.EtcdLeasesRequest, r.EtcdReply)
 CATALOG_REGISTER: Final = Method("Catalog.Register", r.RegisterRequest, r.Empty, write=True, batched=True)
 CATALOG_REGISTER_MANY: Final = Method(
     "Catalog.RegisterMany", r.RegisterManyRequest, r.RegisterManyResponse, write=True, bulk=True

@@ -731,3 +731,25 @@ class RaftStatsReply(Record, frozen=True, kw_only=True):
     last_contact: str = always(str)
     last_term: int = always(int)
     last_index: int = always(int)
+
+
+class EtcdWriteRequest(Request, frozen=True, kw_only=True):
+    """Writes that a follower forwards. Each is an encoded `etcd_store.operations.Request`."""
+
+    requests: list[bytes] = always(new_list)
+
+
+class EtcdLeasesRequest(Request, frozen=True, kw_only=True):
+    """Request for the remaining time of the leases with these ids, or for their renewal."""
+
+    leases: list[int] = always(new_list)
+    renew: bool = False
+
+
+class EtcdReply(Record, frozen=True, kw_only=True):
+    """Encoded results of writes, or seconds of leases. `index` and `term` identify the last entry that the leader has applied."""
+
+    results: bytes = b""
+    ttls: list[int] = always(new_list)
+    index: int = 0
+    term: int = 0

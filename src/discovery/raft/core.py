@@ -282,6 +282,11 @@ class Raft:
         if self._leader is not None:
             self._leader.report_unreachable(peer)
 
+    def report_committed(self, index: int, term: int) -> None:
+        """Report that a leader has applied this entry. A follower that has it need not wait for the next append to commit it."""
+        if self.role is Role.FOLLOWER and self._installing is None and self._log.term_at(index) == term:
+            self._log.commit_to(index)
+
     def report_dead(self, peer: ServerId, now: float) -> None:
         """Report that the process of `peer` has ended.
 

@@ -24,7 +24,7 @@ _BURST_FACTOR: Final = 10
 """Requests that may arrive at once, as a multiple of the rate. Consul has the same factor."""
 _MODERATE_SHARE: Final = 0.25
 """Part of the rate up to which a client may use the reserve."""
-_EXEMPT: Final = "Status."
+_EXEMPT: Final = ("Status.", "Etcd.")
 
 
 class RequestLimitOptions(msgspec.Struct, frozen=True, kw_only=True):

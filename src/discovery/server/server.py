@@ -11,14 +11,25 @@ from ipaddress import ip_address
 from typing import TYPE_CHECKING, Any, Final
 
 from discovery.acl.decision_log import DecisionLog
-from discovery.model import methods
+from discovery.acl.identity import PermissionDenied
+from discovery.lazy_imports import load_module
+from discovery.model import features, methods
 from discovery.model.connect import AgentCertificate, CaSignRequest
 from discovery.model.delegate import LeaderContact, WatchedReply
 from discovery.model.errors import DiscoveryError, NoLeader
 from discovery.model.identifiers import Address, ServerId, join_host_port
 from discovery.model.methods import METHODS, Method, Reply, Request
 from discovery.model.rate_limit import ClientRateLimit
-from discovery.model.requests import BootstrapReply, BootstrapRequest, Empty, QueryMeta, RaftRemovePeerRequest
+from discovery.model.requests import (
+    BootstrapReply,
+    BootstrapRequest,
+    Empty,
+    EtcdLeasesRequest,
+    EtcdReply,
+    EtcdWriteRequest,
+    QueryMeta,
+    RaftRemovePeerRequest,
+)
 from discovery.model.server_members import ALIVE, FAILED, Member, ServerMember, find_servers, parse_server
 from discovery.tasks import BackgroundTasks, client_address
 from discovery.telemetry import Metrics, fields
@@ -83,6 +94,7 @@ from .ui_endpoints import UiEndpoints
 
 if TYPE_CHECKING:
     from .access.guard import Guard
+    from .etcd.backend import ServerBackend
 
 __all__ = ["Gossip", "Server", "ServerOptions"]
 
@@ -120,7 +132,10 @@ class Server:
         self._metrics = metrics
         self._rng = rng
         self._log = log
+        self._tls = tls
         self._tasks = BackgroundTasks()
+        self._etcd: ServerBackend | None = None
+        self._needs_etcd = asyncio.Event()
         # Other servers recognize this one by the source address of its connections. Consul chooses the same one.
         is_any_address = ip_address(options.bind_address).is_unspecified
         self._dialer = Dialer(tls, bind_address="" if is_any_address else options.bind_address)
@@ -188,8 +203,9 @@ class Server:
         if self._connect_ca is not None:
             report_authority(metrics, self.store)
         self.duties = self._create_leader_duties()
+        self.duties.add(self._expire_etcd_leases)
 
-        self._guard = self._create_guard(tls) if self.identities.enabled else None
+        self._guard = self._create_guard() if self.identities.enabled else None
         self.blocking_queries = BlockingQueries(
             self.store,
             rng,
@@ -225,7 +241,7 @@ class Server:
 
         self.replica.hooks.leadership_acquired = self.duties.start
         self.replica.hooks.leadership_lost = self.duties.stop
-        self.replica.hooks.applied = self._lock_delays.update
+        self.replica.hooks.applied = self._on_applied
         self.replica.hooks.failed = failed
         self.replica.hooks.require_feature = FeatureGate(
             self.store,
@@ -316,23 +332,23 @@ class Server:
             log=self._log,
         )
 
-    def _create_guard(self, tls: Tls | None) -> Guard:
-        from .access.guard import Guard
+    def _is_called_by_server(self) -> bool:
+        connection, tls = caller.get(), self._tls
+        if connection is None:
+            return True
+        tls_session = connection.transport.get_extra_info("ssl_object")
+        if tls is not None and tls_session is not None and tls.server_name_setting:
+            return tls.is_authorized_server(tls_session)
+        return self.raft_node.addresses.is_known_host(connection.peer_host)
 
-        def is_called_by_server() -> bool:
-            connection = caller.get()
-            if connection is None:
-                return True
-            tls_session = connection.transport.get_extra_info("ssl_object")
-            if tls is not None and tls_session is not None and tls.server_name_setting:
-                return tls.is_authorized_server(tls_session)
-            return self.raft_node.addresses.is_known_host(connection.peer_host)
+    def _create_guard(self) -> Guard:
+        from .access.guard import Guard
 
         return Guard(
             self.identities,
             self.store,
             finish_entry=self.replica.finish_entry,
-            is_called_by_server=is_called_by_server,
+            is_called_by_server=self._is_called_by_server,
             requires_key_list=self._options.access.requires_key_list,
         )
 
@@ -431,6 +447,8 @@ class Server:
         self.dispatcher.defer_endpoints([name for name in METHODS if name.startswith("ACL.")], self._add_acl_endpoints)
         self.dispatcher.add_endpoint(methods.STATUS_BOOTSTRAP, self._handle_bootstrap_proposal, any_server=True)
         self.dispatcher.add_endpoint(methods.STATUS_LEAVE, self._handle_leave, any_server=True)
+        self.dispatcher.add_endpoint(methods.ETCD_WRITE, self._handle_etcd_request, any_server=True)
+        self.dispatcher.add_endpoint(methods.ETCD_LEASES, self._handle_etcd_request, any_server=True)
 
     def _add_acl_endpoints(self) -> None:
         from .endpoints import acl
@@ -492,6 +510,49 @@ class Server:
 
         return RpcServer(issue, {methods.AUTO_ENCRYPT_SIGN: methods.AUTO_ENCRYPT_SIGN}).accept_single_stream
 
+    def _on_applied(self) -> None:
+        self._lock_delays.update()
+        if self._etcd is not None:
+            self._etcd.notify()
+        elif features.ETCD.name in self.store.used_features:
+            self._needs_etcd.set()
+
+    # --- etcd ---
+
+    async def load_etcd(self) -> ServerBackend:
+        """Return the backend of the etcd API. The first call imports and starts it."""
+        await load_module("discovery.server.etcd.backend")
+        if self._etcd is None:
+            from .etcd.backend import ServerBackend
+
+            self._etcd = ServerBackend(
+                self._options,
+                replica=self.replica,
+                state=self.store,
+                leader_link=self._leader_link,
+                confirm_consistency=self.dispatcher.confirm_consistency,
+                name_of=self._find_name,
+                log=self._log,
+            )
+            self._etcd.start(self._tasks)
+            self._needs_etcd.set()
+        return self._etcd
+
+    async def _load_etcd_when_needed(self) -> ServerBackend:
+        await self._needs_etcd.wait()
+        return await self.load_etcd()
+
+    async def _expire_etcd_leases(self) -> None:
+        backend = await self._load_etcd_when_needed()
+        await backend.leader.expire_leases()
+
+    async def _handle_etcd_request(self, request: EtcdWriteRequest | EtcdLeasesRequest) -> EtcdReply:
+        # Also without access control lists, because a request names the etcd user on whose behalf it is executed.
+        if not self._is_called_by_server():
+            raise PermissionDenied("Permission denied: only servers may forward etcd requests, from their advertised address")
+        backend = await self.load_etcd()
+        return await backend.execute(request)
+
     # --- Start and stop ---
 
     async def start(self) -> None:
@@ -502,6 +563,7 @@ class Server:
         self._tasks.spawn(self._coordinates.write_updates())
         self._tasks.spawn(self._repeat_bootstrap())
         self._tasks.spawn(self._quorum.run())
+        self._tasks.spawn(self._load_etcd_when_needed())
         self._tasks.spawn(self._catch_up.run())
         if self._options.serves_ui:
             self._tasks.spawn(self._ui_endpoints.prepare_first_visit())

@@ -2,20 +2,14 @@
 
 from typing import Final
 
+from discovery.etcd_store.pairs import encode_varint
+
 _SMALL: Final = tuple(bytes((number,)) for number in range(128))
 
 
 def varint(number: int) -> bytes:
     """Encode a signed or unsigned 64-bit integer."""
-    if 0 <= number < 128:
-        return _SMALL[number]
-    number &= 0xFFFF_FFFF_FFFF_FFFF
-    parts = []
-    while number > 127:
-        parts.append(number & 127 | 128)
-        number >>= 7
-    parts.append(number)
-    return bytes(parts)
+    return _SMALL[number] if 0 <= number < 128 else encode_varint(number % 2**64)
 
 
 def number_field(field: int, number: int) -> bytes:
@@ -26,3 +20,8 @@ def number_field(field: int, number: int) -> bytes:
 def message_field(field: int, encoded: bytes) -> bytes:
     """Encode a message or bytes as the field with a number below 16."""
     return _SMALL[field << 3 | 2] + varint(len(encoded)) + encoded
+
+
+def field_prefix(field: int, size: int) -> bytes:
+    """Return what `message_field` puts before `size` bytes."""
+    return _SMALL[field << 3 | 2] + varint(size)

@@ -85,6 +85,8 @@ RULES: Final[dict[str, Rule]] = {
     methods.STATUS_DELAYS: OPEN,
     methods.STATUS_BOOTSTRAP: Rule(servers_only=True),
     methods.STATUS_READ_INDEX: Rule(servers_only=True),
+    methods.ETCD_WRITE: Rule(servers_only=True),
+    methods.ETCD_LEASES: Rule(servers_only=True),
     methods.STATUS_LEAVE: Rule(servers_only=True),
     methods.CATALOG_REGISTER: Rule(find_refusals=catalog_writes.check_registration),
     methods.CATALOG_REGISTER_MANY: Rule(find_refusals=catalog_writes.find_refused_registrations),

@@ -121,7 +121,7 @@ class DiskSpace:
 
 
 def _needs_space(command: c.Command) -> bool:
-    """Return whether a command may add data to the state."""
+    """Return whether a command may add data to the state. `server.etcd.leader` decides this for etcd's operations."""
     match command:
         case c.KV(op=op):
             return op in _GROWING_OPERATIONS

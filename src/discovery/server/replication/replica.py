@@ -307,7 +307,8 @@ class Replica:
         try:
             await asyncio.wait([future], timeout=timeout)
         finally:
-            future.cancel()
+            if future.cancel():
+                self._leadership_waiters.remove(future)
 
     # --- Writes and reads ---
 
@@ -327,7 +328,7 @@ class Replica:
         self._schedule()
         return waiter
 
-    def propose_keys(self, commands: Sequence[c.KV]) -> "asyncio.Future[list[Result]]":
+    def propose_keys(self, commands: Sequence[c.KV | c.Etcd]) -> "asyncio.Future[list[Result]]":
         """Propose commands that fit into a block together, at the cost of one. If the call raises, none was proposed."""
         if not self.is_leader:
             raise NoLeader
@@ -466,6 +467,10 @@ class Replica:
 
     def report_unreachable(self, server_id: ServerId) -> None:
         self._raft.report_unreachable(server_id)
+
+    def report_committed(self, index: int, term: int) -> None:
+        self._raft.report_committed(index, term)
+        self._schedule_if_needed()
 
     def report_dead(self, server_id: ServerId) -> None:
         """Report that the process of a server has ended, so that a dead leader is replaced without waiting for the timeout."""
