@@ -1,16 +1,18 @@
 """Watches, locks and elections on real agents. Tests with the fixture `either` also run against etcd."""
 
+import json
 import signal
 import subprocess
+import urllib.request
 from collections.abc import Iterator
 from typing import Any
 
 import grpc
 import pytest
 
-from tests.cluster.agents import Agent, Cluster, until
+from tests.cluster.agents import TIMEOUT_SECONDS, Agent, Cluster, until
 
-from .helpers import Client, Stream, etcdctl_command, run_etcd_agent
+from .helpers import ETCD_PORT, Client, Stream, etcdctl_command, run_etcd_agent
 
 
 @pytest.fixture(scope="module")
@@ -139,6 +141,14 @@ def test_progress_is_not_reported_before_the_start_revision(client: Client) -> N
         response = stream.receive()
         assert response.header.revision >= start - 1
         ids.add(response.watch_id)
+
+
+def test_the_gateway_streams_events(client: Client, agent: Agent) -> None:
+    url, body = f"http://{agent.address}:{ETCD_PORT}/v3/watch", b'{"create_request": {"key": "YQ=="}}'
+    with urllib.request.urlopen(url, body, TIMEOUT_SECONDS) as lines:
+        assert json.loads(next(lines))["result"]["created"]
+        revision = put(client, b"a")
+        assert json.loads(next(lines))["result"]["events"][0]["kv"]["mod_revision"] == str(revision)
 
 
 def test_a_restore_ends_watchers(client: Client, agent: Agent) -> None:
