@@ -22,9 +22,9 @@ class Result(NamedTuple):
     output: str
 
 
-def has_suitable_go() -> bool:
-    """Return whether Go is installed, in at least the version that `go.mod` names."""
-    return bool(shutil.which("go")) and subprocess.run(["go", "list", "-m"], cwd=MODULE, capture_output=True).returncode == 0
+def has_suitable_go(module: Path = MODULE) -> bool:
+    """Return whether Go is installed, in at least the version that the `go.mod` of `module` names."""
+    return bool(shutil.which("go")) and subprocess.run(["go", "list", "-m"], cwd=module, capture_output=True).returncode == 0
 
 
 def _output_of(*command: str) -> str:
