@@ -38,6 +38,14 @@ end
 """
 
 
+class Load(NamedTuple):
+    """Report of a load generator."""
+
+    requests: int
+    per_second: float
+    p99_ms: float
+
+
 class Result(NamedTuple):
     writes_per_second: float
     p99_ms: float
@@ -48,9 +56,9 @@ class Result(NamedTuple):
         return f"{self.writes_per_second:8,.0f}/s  p99 {self.p99_ms:6.1f} ms  leader {self.leader_us:6.1f} us"
 
 
-def read_processor_seconds(agent: Agent) -> float:
-    assert agent.process is not None
-    fields = Path(f"/proc/{agent.process.pid}/stat").read_text().rpartition(") ")[2].split()
+def read_processor_seconds(process: "subprocess.Popen[bytes] | None") -> float:
+    assert process is not None
+    fields = Path(f"/proc/{process.pid}/stat").read_text().rpartition(") ")[2].split()
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
@@ -69,25 +77,26 @@ def find_route(cluster: Cluster, client: Agent) -> str:
     return CLIENT_TO_LEADER if read_sent_bytes(client, leader) - before >= PROBE_BYTES else CLIENT_TO_FOLLOWER
 
 
-def parse_report(report: str, leader_seconds: float) -> Result:
-    """Convert the output of `wrk`. Exit if a write has failed."""
-    writes = int(re.findall(r"(\d+) requests in", report)[0])
-    if not writes or "Non-2xx" in report or "Socket errors" in report:
-        raise SystemExit(f"writes failed:\n{report}")
+def parse_report(report: str) -> Load:
+    """Convert the output of `wrk`. Exit if a request has failed."""
+    requests = int(re.findall(r"(\d+) requests in", report)[0])
+    if not requests or "Non-2xx" in report or "Socket errors" in report:
+        raise SystemExit(f"requests failed:\n{report}")
     rate = re.findall(r"Requests/sec:\s+([\d.]+)", report)[0]
     p99, unit = re.findall(r"^\s+99%\s+([\d.]+)(\w+)", report, re.MULTILINE)[0]
-    return Result(float(rate), float(p99) * MILLISECONDS[unit], leader_seconds / writes * 1e6)
+    return Load(requests, float(rate), float(p99) * MILLISECONDS[unit])
 
 
 def measure_writes(cluster: Cluster, agent: Agent, script: Path, seconds: int) -> Result:
     leader = cluster.leader()
     command = ["wrk", "-t1", f"-c{CONNECTIONS}", f"-d{seconds}s", "--latency", f"--script={script}"]
-    before = read_processor_seconds(leader)
+    before = read_processor_seconds(leader.process)
     report = subprocess.check_output([*command, f"http://{agent.address}:{HTTP_PORT}"], text=True)
-    leader_seconds = read_processor_seconds(leader) - before
+    leader_seconds = read_processor_seconds(leader.process) - before
     if cluster.leader() is not leader:
         raise SystemExit("the leader changed during the measurement; repeat it on a quiet machine")
-    return parse_report(report, leader_seconds)
+    load = parse_report(report)
+    return Result(load.per_second, load.p99_ms, leader_seconds / load.requests * 1e6)
 
 
 def measure_client(cluster: Cluster, script: Path, seconds: int) -> Iterator[tuple[str, Result]]:

@@ -202,7 +202,7 @@ class Run:
 
     async def _measure_changes(self, page: Page, label: str) -> None:
         """Change a check every second, or when the page shows the previous change. The times include the write."""
-        times, started, cpu = [], time.monotonic(), read_processor_seconds(self._agent)
+        times, started, cpu = [], time.monotonic(), read_processor_seconds(self._agent.process)
         arm = "(args) => { window.shown = whenShown(...args); return performance.now(); }"
         try:
             while time.monotonic() < started + CHANGE_SECONDS:
@@ -214,7 +214,7 @@ class Run:
             self.report(f"change on the screen, {label}", describe_times(times))
         except TimeoutError:
             self.report(f"change on the screen, {label}", f"more than {CHANGE_SECONDS:g} s")
-        share = (read_processor_seconds(self._agent) - cpu) / (time.monotonic() - started)
+        share = (read_processor_seconds(self._agent.process) - cpu) / (time.monotonic() - started)
         self.report(f"server, {label}", f"{share:.0%} of a core, at most {self._agent.read_peak_megabytes()} MB")
 
     async def _read(self, target: str, index: str = "0") -> str:
