@@ -91,7 +91,7 @@ class Gateway:
         route = self._router.routes.get(method.path)
         if route is None:
             return error_reply(Status.UNIMPLEMENTED, f"unknown method {method.name} for service {method.service}")
-        token = clean_text(headers.get("Grpc-Metadata-Token") or headers.get("Authorization", ""))
+        token = clean_text(headers.get("Grpc-Metadata-Token") or headers.get("Authorization") or "")
         return Endpoint(method, route, Metadata(token, requires_leader=headers.get("Grpc-Metadata-Hasleader") == "true"))
 
 

@@ -18,10 +18,12 @@ _LENGTH_DELIMITED: Final = 2
 _encode: Final = msgspec.json.Encoder().encode
 
 
-@functools.lru_cache(maxsize=64)
-def encode_response(message_type: type[Message], data: bytes) -> bytes:
-    """Return the JSON for a short encoded message. Readers and watchers of the same key share the result."""
+def _encode_message(message_type: type[Message], data: bytes | memoryview) -> bytes:
     return _encode(_to_document(message_type.FromString(data)))
+
+
+encode_response: Final[Callable[[type[Message], bytes], bytes]] = functools.lru_cache(maxsize=64)(_encode_message)
+"""Return the JSON for a short encoded message. Readers and watchers of the same key share the result."""
 
 
 def _to_document(message: Message) -> dict[str, Any]:
@@ -54,7 +56,7 @@ _FIELDS: Final = {
 def encode_in_parts(message_type: type[Message], data: memoryview) -> Iterator[bytes]:
     """Yield the JSON for an encoded message of any size, without parsing it as a whole. The items of a list must be adjacent."""
     if len(data) <= MAX_STEP_BYTES:
-        yield _encode(_to_document(message_type.FromString(data)))
+        yield _encode_message(message_type, data)
         return
     yield b"{"
     separator = b""
