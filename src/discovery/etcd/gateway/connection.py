@@ -3,6 +3,7 @@
 import asyncio
 import logging
 import math
+import socket
 from collections import deque
 from collections.abc import Awaitable, Callable
 from http import HTTPStatus
@@ -68,6 +69,8 @@ class HttpConnection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
+        # Nothing else would end the quiet watch of a host that has disappeared.
+        transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         self._set_deadline(HEAD_TIMEOUT_SECONDS)
 
     def connection_lost(self, exc: BaseException | None) -> None:
