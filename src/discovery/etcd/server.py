@@ -17,9 +17,13 @@ from .gateway.connection import HttpConnection
 from .gateway.routing import Gateway
 from .grpc.health import add_health_service
 from .options import EtcdOptions
+from .services.cluster import ClusterService
 from .services.context import Context
 from .services.election import ElectionService
+from .services.kv import KvService
+from .services.lease import LeaseService
 from .services.lock import LockService
+from .services.maintenance import MaintenanceService
 from .services.queues import Queues
 from .services.watch import WatchService
 
@@ -44,6 +48,10 @@ class EtcdServer:
 
     def _add_services(self, context: Context, router: Router) -> None:
         add_health_service(router)
+        KvService(context).add_to(router)
+        LeaseService(context).add_to(router)
+        ClusterService(context).add_to(router)
+        MaintenanceService(context).add_to(router)
         watches = WatchService(context)
         watches.add_to(router)
         queues = Queues(context, watches.dispatcher)
