@@ -28,4 +28,4 @@ class ClusterService:
         if member.id == self._backend.member_id:
             urls = self._context.options.advertise_client_urls
         peer_urls = [f"http://{member.address}"]
-        return m.Member(ID=member.id, name=name, peerURLs=peer_urls, clientURLs=urls, isLearner=not member.is_voter)
+        return m.Member(ID=member.id, name=name, peerURLs=peer_urls, clientURLs=list(urls), isLearner=not member.is_voter)
