@@ -45,6 +45,9 @@ class WatchService:
 
     async def _watch(self, call: Call) -> None:
         with self.context.admit_stream(call):
+            if not self.context.backend.has_caught_up:
+                # Otherwise the replay of the log after a restart would appear as new events.
+                await self.context.backend.barrier()
             stream = WatchStream(self, call)
             self.streams.add(stream)
             try:
