@@ -46,13 +46,13 @@ class History:
         return chain(_iterate(self._chunks[start:], first, last), newest)
 
     def remove_compacted(self, last: int) -> Steps[None]:
-        """Remove the versions that are marked as compacted. None of them is after the revision `last`."""
+        """Remove the versions that are obsolete at the revision `last`."""
         self._close_chunk()
         chunks = self._chunks
         for position in reversed(range(bisect_right(chunks, last, key=lambda chunk: chunk[0].mod_revision))):
-            if sizes := [len(pair.encoded) for pair in chunks[position] if pair.compacted]:
+            if sizes := [len(pair.encoded) for pair in chunks[position] if pair.obsolete_at <= last]:
                 self.size -= sum(sizes) + len(sizes) * VERSION_OVERHEAD_BYTES
-                chunks[position] = tuple(pair for pair in chunks[position] if not pair.compacted)
+                chunks[position] = tuple(pair for pair in chunks[position] if pair.obsolete_at > last)
             if not chunks[position]:
                 del chunks[position]
             elif position + 1 < len(chunks) and len(chunks[position]) + len(chunks[position + 1]) <= _CHUNK_SIZE:

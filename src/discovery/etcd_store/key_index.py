@@ -6,6 +6,7 @@ how many of its keys exist, so counting a range looks at its runs and not at its
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
+from operator import attrgetter
 from typing import Final
 
 from .pairs import Pair, revision_of
@@ -13,8 +14,9 @@ from .steps import Steps
 
 _RUN_SIZE: Final = 128
 """Number of keys in a run after a split. A run is split when it reaches twice this number."""
-_RUNS_PER_STEP: Final = 32
-_VERSIONS_PER_STEP: Final = 16_384
+_RUNS_PER_STEP: Final = 16
+_VERSIONS_PER_STEP: Final = 4096
+_obsolete_at: Final = attrgetter("obsolete_at")
 
 
 class _Run:
@@ -53,6 +55,23 @@ class _Run:
         if self.old_count[0] != revision:
             self.old_count = (revision, len(self.read(b"", None, revision)))
         return self.old_count[1]
+
+    def remove_obsolete(self, revision: int) -> bool:
+        """Free a limited number of versions that are obsolete at `revision`. Return whether none are left."""
+        if self.existing == len(self.keys) and not any(self.older):
+            return True
+        allowed = _VERSIONS_PER_STEP
+        for place in reversed(range(len(self.keys))):
+            if older := self.older[place]:
+                count = bisect_right(older, revision, key=_obsolete_at)
+                del older[: min(count, allowed)]
+                if count > allowed:
+                    return False
+                allowed -= count
+                self.older[place] = older or None
+            if self.newest[place].obsolete_at <= revision:
+                del self.keys[place], self.newest[place], self.older[place]
+        return True
 
 
 class KeyIndex:
@@ -113,6 +132,9 @@ class KeyIndex:
             self._insert(position, place, pair)
             return None
         replaced, run.newest[place] = run.newest[place], pair
+        if replaced.version:
+            # A put that its own transaction deletes is still an event of that revision.
+            replaced.obsolete_at = pair.mod_revision if replaced.mod_revision < pair.mod_revision else pair.mod_revision + 1
         # All versions share one copy of the key.
         pair.key = replaced.key
         if older := run.older[place]:
@@ -136,27 +158,16 @@ class KeyIndex:
             self._runs[position : position + 1] = [_Run(run.newest[half], run.older[half], pair.mod_revision) for half in halves]
             self._bounds.insert(position, run.keys[_RUN_SIZE])
 
-    def compact_key(self, key: bytes, revision: int) -> Steps[None]:
-        """Remove and mark the versions of a stored key that neither reads at `revision` nor watches from it need."""
-        position = bisect_right(self._bounds, key)
+    def remove_obsolete(self, start: bytes, revision: int) -> bytes | None:
+        """Free some versions that are obsolete at `revision`, from the key `start` on. Return where to continue, or None."""
+        position = bisect_right(self._bounds, start)
         run = self._runs[position]
-        place = bisect_left(run.keys, key)
-        newest, older = run.newest[place], run.older[place] or []
-        count = bisect_left(older, revision, key=revision_of)
-        following = older[count] if count < len(older) else newest
-        if count and older[count - 1].version and following.mod_revision > revision:
-            count -= 1
-        for number in range(1, count + 1):
-            older[number - 1].compacted = True
-            if number % _VERSIONS_PER_STEP == 0:
-                yield
-        del older[:count]
-        run.older[place] = older or None
-        if not newest.version and newest.mod_revision < revision:
-            newest.compacted = True
-            del run.keys[place], run.newest[place], run.older[place]
-            if position and not run.keys:
-                del self._runs[position], self._bounds[position - 1]
+        if not run.remove_obsolete(revision):
+            return start
+        following = self._bounds[position] if position < len(self._bounds) else None
+        if position and not run.keys:
+            del self._runs[position], self._bounds[position - 1]
+        return following
 
     def release(self) -> Steps[None]:
         while self._bounds:

@@ -12,6 +12,7 @@ from .pairs import Pair, make_deletion
 from .steps import Steps
 
 _KEYS_PER_STEP: Final = 128
+_FIRST_CLEANUP_STEPS: Final = 128
 
 
 class Keyspace:
@@ -23,6 +24,8 @@ class Keyspace:
         self.index = KeyIndex()
         self.history = History()
         self.leases = leases
+        self.cleanup_key: bytes | None = None
+        """Key from which on the index may still have compacted versions."""
         self._is_released = False
 
     def resolve(self, requested: int, current: int) -> int:
@@ -63,14 +66,23 @@ class Keyspace:
             raise EtcdError(errors.COMPACTED)
         if revision > self.revision:
             raise EtcdError(errors.FUTURE_REVISION)
-        previous, self.compact_revision = self.compact_revision, revision
-        for number, pair in enumerate(self.history.between(previous, revision), 1):
-            # The creation of a key makes no version obsolete.
-            if pair.version != 1 and not pair.compacted:
-                yield from self.index.compact_key(pair.key, revision)
-            if number % _KEYS_PER_STEP == 0:
-                yield
+        while self.continue_cleanup():
+            yield
+        self.compact_revision, self.cleanup_key = revision, b""
         yield from self.history.remove_compacted(revision)
+        for _ in range(_FIRST_CLEANUP_STEPS):
+            if not self.continue_cleanup():
+                break
+            yield
+
+    def continue_cleanup(self) -> bool:
+        """Free some compacted versions in the key index. Return whether more may be left.
+
+        This is the slow part of a compaction, and no result depends on it. So later commands share it and need not wait for it.
+        """
+        if self.cleanup_key is not None:
+            self.cleanup_key = self.index.remove_obsolete(self.cleanup_key, self.compact_revision)
+        return self.cleanup_key is not None
 
     def release(self) -> Steps[None]:
         """Free the versions of a replaced store in steps. Unfinished reads fail; iterators of the history remain valid."""

@@ -4,6 +4,9 @@ Operations are stored in the log, and results travel between servers. So a new f
 A pair in a result is an encoded `mvccpb.KeyValue`, and `revision` is the one for the header of the response.
 """
 
+# msgspec copies an empty list that is a default.
+# ruff: noqa: RUF012
+
 from typing import Annotated, Final
 
 import msgspec

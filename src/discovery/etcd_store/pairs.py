@@ -6,7 +6,7 @@ from typing import Final
 
 import msgspec
 
-VERSION_OVERHEAD_BYTES: Final = 176
+VERSION_OVERHEAD_BYTES: Final = 200
 """Memory of a version besides its encoded bytes. It counts towards the quota, so all releases must use the same number."""
 
 _ONE_BYTE: Final = tuple(bytes((number,)) for number in range(0x80))
@@ -24,8 +24,8 @@ class Pair(msgspec.Struct, gc=False, eq=False):
     encoded: bytes
     value_start: int
     """Position of the value in `encoded`, which has the only copy of it."""
-    compacted: bool = False
-    """Whether a compaction has removed this version from the key index. No other field ever changes its value."""
+    obsolete_at: int = 2**64
+    """Lowest revision whose compaction removes this version. No other field ever changes its value."""
 
     @property
     def value(self) -> bytes:
@@ -50,15 +50,18 @@ def make_pair(key: bytes, create_revision: int, mod_revision: int, version: int,
 
 def make_deletion(key: bytes, revision: int) -> Pair:
     encoded = b"\x0a%b%b\x18%b" % (encode_varint(len(key)), key, encode_varint(revision))
-    return Pair(key, 0, revision, 0, 0, encoded, len(encoded))
+    # A watch from the compacted revision must still get the deletions of that revision.
+    return Pair(key, 0, revision, 0, 0, encoded, len(encoded), revision + 1)
 
 
 def _encode_lease(lease: int) -> bytes:
-    return b"\x30" + encode_varint(lease % 2**64)
+    return b"\x30" + encode_varint(lease)
 
 
 def encode_varint(number: int) -> bytes:
-    """Encode a number that is not negative as protobuf does."""
+    """Encode a signed or unsigned 64-bit integer as protobuf does."""
+    if number < 0:
+        number += 2**64
     encoded = b""
     while number > 0x7F:
         encoded += _MORE_BYTES[number & 0x7F]

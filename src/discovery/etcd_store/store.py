@@ -23,6 +23,8 @@ from .steps import Steps
 from .transactions import Transaction, check_put, put
 from .validation import iterate_operations, validate
 
+_COMMANDS_PER_CLEANUP: Final = 17
+"""A prime, so that commands of other kinds at regular intervals do not take all these state indexes."""
 _LEASE_BYTES: Final = 256
 """What a lease counts towards the quota."""
 
@@ -112,6 +114,8 @@ class EtcdStore:
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
             return errors.MALFORMED_OPERATION
         operation, keyspace = request.operation, self.keyspace
+        if index % _COMMANDS_PER_CLEANUP == 0:
+            keyspace.continue_cleanup()
         # The empty store already has revision 1, which is also the first state index.
         revision = index if index > keyspace.revision else keyspace.revision + 1
         try:
@@ -205,6 +209,13 @@ class EtcdStore:
         # An up-to-date watcher waits for `replaced.revision + 1`, so that revision must be compacted too.
         self.keyspace.revision = max(index, self.revision + 1, replaced.revision + 2 if replaced else 0)
         yield from self.keyspace.compact(self.revision)
+
+    def release(self) -> Steps[None]:
+        """Free the data of a replaced store in steps."""
+        yield from self.keyspace.release()
+        while self.leases:
+            self.leases.popitem()
+            yield
 
 
 def needs_space(operation: o.Operation) -> bool:

@@ -110,7 +110,7 @@ class Database:
         for entries in (self.catalog.health_cache, self.topics.indexes, self.topics.tombstones):
             yield from release_dict(entries)
         if self.etcd is not None:
-            yield from self.etcd.keyspace.release()
+            yield from self.etcd.release()
 
     def capture(self, index: int, restore: list[RestoreRow]) -> Snapshot:
         """Return a snapshot of all tables at state index `index`. `restore` has the received chunks of an unfinished restore."""
