@@ -1,0 +1,150 @@
+"""Refusals, quota, restores, steps and memory of the etcd store."""
+
+import tracemalloc
+from functools import reduce
+
+import pytest
+
+from discovery.etcd_store import errors
+from discovery.etcd_store import operations as o
+from discovery.etcd_store.validation import validate
+from discovery.model import commands as c
+from discovery.state.snapshot import SECTIONS, InvalidSnapshot, ScopeRow, Snapshot
+
+from .helpers import Store, command, finish
+
+PUT = o.Put(b"a", b"1")
+EVERYTHING = o.Range(b"\0", o.NO_END)
+
+
+def fill(store: Store, count: int, lease: int = 0) -> Store:
+    store.apply([command(o.Put(b"%032d" % number, bytes(100), lease)) for number in range(count)])
+    return store
+
+
+def make_snapshot(**sections: list[object]) -> bytes:
+    return b"".join(Snapshot(9, {name: sections.get(name, []).copy for name, _ in SECTIONS.values()}).chunks())
+
+
+def restore(store: Store, data: bytes) -> None:
+    assert store.apply([c.RestoreChunk(restore_id="r", data=data, last=True)]) == [None]
+
+
+@pytest.mark.parametrize(
+    ("operation", "failure"),
+    [
+        (o.Put(b""), errors.EMPTY_KEY),
+        (o.Txn([o.Compare(b"")]), errors.EMPTY_KEY),
+        (o.Txn([], [], [o.DeleteRange(b"")]), errors.EMPTY_KEY),
+        (o.Range(b"a", b"b", sort_target=9), errors.INVALID_SORT_OPTION),
+        (o.Txn([], [PUT, o.Txn([], [], [PUT])]), errors.DUPLICATE_KEY),
+        (o.Txn([], [PUT, o.DeleteRange(b"\0", b"b")]), errors.DUPLICATE_KEY),
+        (reduce(lambda inner, _: o.Txn([], [inner]), range(65), PUT), errors.TOO_MANY_OPERATIONS),
+        (o.LeaseGrant(1, 9_000_000_001), errors.LEASE_TTL_TOO_LARGE),
+        (o.LeaseGrant(0, 5), errors.MALFORMED_OPERATION),
+    ],
+)
+def test_invalid_operation_is_refused(operation: o.Operation, failure: o.Failure) -> None:
+    store = Store()
+    assert (store.write(operation), store.etcd.size) == (failure, 0)
+
+
+def test_malformed_requests_are_results() -> None:
+    requests = [b"", b"\xc1", b"\x91\x91\x7f", b"\x91\x93\x09\x01\xa1\xff", b"\x91" + b"\x93\x04\x90\x91" * 50_000]
+    assert set(Store().apply(list(map(c.Etcd, requests)))) == {errors.MALFORMED_OPERATION}
+
+
+def test_nested_transactions_share_the_limit() -> None:
+    txn = o.Txn([], [EVERYTHING, o.Txn([], [PUT], [PUT, EVERYTHING])])
+    validate(txn, 4)
+    with pytest.raises(errors.EtcdError, match="too many operations"):
+        validate(txn, 3)
+
+
+def test_expiry_spares_later_lease_with_same_id() -> None:
+    store = Store()
+    store.apply([c.Skipped(), command(o.LeaseGrant(1, 5))])
+    expiry = o.LeaseRevoke(1, store.etcd.leases[1].granted_at)
+    assert store.write(expiry) == o.Done(1)
+    store.write(o.LeaseGrant(1, 5))
+    assert store.write(expiry) == errors.LEASE_NOT_FOUND
+
+
+def test_quota_refuses_only_growth_until_alarm_is_cleared() -> None:
+    store = fill(Store(), 10)
+    quota = {"member_id": 2**64 - 1, "quota_bytes": store.etcd.size}
+    assert store.write(PUT, **quota) == errors.NO_SPACE
+    store.restore([store.save()])
+    assert store.write(o.Alarm(o.ALARM_GET)).alarms == [(2**64 - 1, o.NOSPACE)]
+    assert store.apply([c.KV("set", "a", b"1")]) == [True]
+    assert store.write(o.Txn([], [EVERYTHING, o.DeleteRange(b"\0", o.NO_END)]), **quota).succeeded
+    assert store.write(o.Compact(store.etcd.revision), **quota) == o.Done(store.etcd.revision)
+    for operation in (PUT, o.LeaseGrant(1, 5), o.Txn([], [o.Txn([], [PUT])])):
+        assert store.write(operation) == errors.NO_SPACE
+    store.write(o.Alarm(o.ALARM_DEACTIVATE, 2**64 - 1, o.NOSPACE))
+    assert store.write(PUT, **quota) == o.PutResult(store.index)
+
+
+@pytest.mark.parametrize("keys", [0, 3, 900])
+def test_restore_compacts_at_higher_revision_and_keeps_members(keys: int) -> None:
+    store, member = fill(Store(), 600), o.PublishMember(7, "s1", ("http://127.0.0.1:2379",))
+    store.write(member)
+    before, paused = store.etcd.revision, store.etcd.read(EVERYTHING)
+    next(paused)
+    restore(store, fill(Store(), keys).save())
+    assert store.etcd.revision == store.etcd.compact_revision > before
+    assert (store.write(EVERYTHING).count, store.etcd.members, store.used_features) == (keys, {7: member}, {"etcd"})
+    assert store.write(o.Range(b"a", revision=before)) == errors.COMPACTED
+    assert store.write(PUT).revision > store.etcd.compact_revision
+    assert finish(paused) == errors.STATE_REPLACED
+
+
+def test_partial_restore_keeps_keys_and_history() -> None:
+    store = fill(Store(), 3)
+    restore(store, make_snapshot(scope=[ScopeRow(["a"], [])]))
+    assert (store.etcd.key_count, store.etcd.compact_revision) == (3, -1)
+
+
+def test_state_without_etcd_commands_has_no_store() -> None:
+    store = Store()
+    restore(store, store.save())
+    assert (store.etcd, store.used_features) == (None, set())
+
+
+@pytest.mark.parametrize("section", ["etcd", "etcd_versions"])
+@pytest.mark.parametrize("row", [b"\xc1", o.encode([b"a", 5, 5, 1, b""]), o.encode([1, 2, 3, [], []])])
+def test_damaged_snapshot_is_refused(section: str, row: bytes) -> None:
+    with pytest.raises(InvalidSnapshot):
+        Store().restore([make_snapshot(**{section: [row]})])
+
+
+@pytest.mark.parametrize("operation", [o.LeaseRevoke(1), o.DeleteRange(b"\0", o.NO_END)])
+def test_long_deletion_has_steps_and_appears_at_once(operation: o.Operation) -> None:
+    store = Store()
+    store.write(o.LeaseGrant(1, 5))
+    fill(store, 3000, lease=1)
+    count = o.Range(b"\0", o.NO_END, count_only=True)
+    counts = [finish(store.etcd.read(count)).count for _ in store.apply_in_steps([command(operation)], [])]
+    assert counts.count(3000) > 20
+    assert {*counts, store.etcd.key_count} == {3000, 0}
+
+
+def test_page_does_not_scan_rest_of_range() -> None:
+    store = fill(Store(), 10_000)
+    page = o.Range(b"%032d" % 1000, b"1", limit=100, revision=store.etcd.revision)
+    store.write(o.DeleteRange(b"%032d" % 5000))
+    assert len(list(store.etcd.read(page))) < 10
+    assert finish(store.etcd.read(page)).count == 9000
+
+
+def test_size_is_close_to_memory_before_and_after_compaction() -> None:
+    store = fill(Store(), 1)
+    tracemalloc.start()
+    try:
+        for _ in range(4):
+            fill(store, 1000)
+        assert tracemalloc.get_traced_memory()[0] == pytest.approx(store.etcd.size, rel=0.2)
+        store.write(o.Compact(store.etcd.revision))
+        assert tracemalloc.get_traced_memory()[0] == pytest.approx(store.etcd.size, rel=0.4)
+    finally:
+        tracemalloc.stop()
