@@ -39,6 +39,8 @@ class Model:
         self._state, self._events, self._range_failures = dict(self._before), [], []
         try:
             validate(operation)
+            if isinstance(operation, o.Put) and operation.lease not in {0, *self.leases}:
+                return errors.LEASE_NOT_FOUND
             result = self._run(operation)
         except EtcdError as error:
             return error.failure

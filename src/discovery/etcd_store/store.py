@@ -20,7 +20,7 @@ from .leases import Lease
 from .pairs import VERSION_OVERHEAD_BYTES, Pair
 from .ranges import read_key, sort_in_steps
 from .steps import Steps
-from .transactions import Transaction, check_put, put
+from .transactions import Transaction, check_key, check_lease, put
 from .validation import iterate_operations, validate
 
 _COMMANDS_PER_CLEANUP: Final = 17
@@ -122,7 +122,9 @@ class EtcdStore:
             self._admit(request, len(encoded))
             if type(operation) is not o.Put:
                 return _catch_failure(self._execute(operation, revision))
-            check_put(keyspace, operation)
+            # etcd checks these in the opposite order within a transaction.
+            check_lease(keyspace, operation)
+            check_key(keyspace, operation)
         except EtcdError as error:
             return error.failure
         result = put(keyspace, operation, revision)

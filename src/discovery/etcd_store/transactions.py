@@ -28,16 +28,20 @@ _NUMBERS: Final[dict[int, Callable[[Pair], int]]] = {
 _MISSING: Final = Pair(b"", 0, 0, 0, 0, b"", 0)
 
 
-def check_put(keyspace: Keyspace, request: o.Put) -> None:
-    """Raise `EtcdError` if a put needs a key or a lease that does not exist."""
+def check_key(keyspace: Keyspace, request: o.Put) -> None:
+    """Raise `EtcdError` if a put needs a key that does not exist."""
     if (request.ignore_value or request.ignore_lease) and keyspace.index.get(request.key, keyspace.revision) is None:
         raise EtcdError(errors.KEY_NOT_FOUND)
+
+
+def check_lease(keyspace: Keyspace, request: o.Put) -> None:
+    """Raise `EtcdError` if a put names a lease that does not exist."""
     if request.lease and request.lease not in keyspace.leases:
         raise EtcdError(errors.LEASE_NOT_FOUND)
 
 
 def put(keyspace: Keyspace, request: o.Put, revision: int) -> o.PutResult:
-    """Execute a put that has passed `check_put`."""
+    """Execute a put that has passed `check_key` and `check_lease`."""
     old = keyspace.index.get(request.key, revision) or _MISSING
     value = old.value if request.ignore_value else request.value
     lease = old.lease if request.ignore_lease else request.lease
@@ -63,7 +67,8 @@ class Transaction:
         # As in etcd, the error of a put takes precedence over that of a range.
         for each in selected:
             if type(each) is o.Put:
-                check_put(self._keyspace, each)
+                check_key(self._keyspace, each)
+                check_lease(self._keyspace, each)
         for each in selected:
             if type(each) is o.Range:
                 self._keyspace.resolve(each.revision, self._revision)
