@@ -11,6 +11,9 @@ from tests.namespaces import package_registries
 from .programs import GO_MODULE, PYTHON_CLIENTS, install_python_client, run
 from .servers import Server, find_leader
 
+lacks_maintenance = pytest.mark.xfail(
+    "not os.environ.get('REAL_ETCD')", reason="alarms, defragmentation and snapshots are not implemented", strict=True
+)
 needs_go = pytest.mark.skipif(not has_suitable_go(GO_MODULE), reason="go is not in PATH, or older than go_client/go.mod requires")
 
 
@@ -19,10 +22,16 @@ def follower(servers: list[Server]) -> Server:
     return next(server for server in servers if not server.is_leader())
 
 
-@pytest.mark.parametrize("library", ["etcd3", "etcd3gw", "aetcd"])
-def test_python_client_passes_its_scenarios(library: str, follower: Server) -> None:
+@pytest.mark.parametrize(
+    ("library", "group"),
+    [
+        *((library, "Scenarios") for library in ("etcd3", "etcd3gw", "aetcd")),
+        pytest.param("etcd3", "Maintenance", marks=lacks_maintenance),
+    ],
+)
+def test_python_client_passes_its_scenarios(library: str, group: str, follower: Server) -> None:
     python = install_python_client(library)
-    run(python, "-E", "-m", "unittest", f"{library}_scenarios", folder=PYTHON_CLIENTS, ETCD_HOST=follower.address)
+    run(python, "-E", "-m", "unittest", f"{library}_scenarios.{group}", folder=PYTHON_CLIENTS, ETCD_HOST=follower.address)
 
 
 @pytest.mark.skipif(not (shutil.which("node") and shutil.which("npm")), reason="node or npm is not in PATH")

@@ -8,11 +8,13 @@ import unittest
 import etcd3
 
 
-class Scenarios(unittest.TestCase):
+class ClientTest(unittest.TestCase):
     def setUp(self):
         self.client = self.enterContext(etcd3.client(os.environ["ETCD_HOST"], timeout=30))
         self.key = self.id()
 
+
+class Scenarios(ClientTest):
     def test_keys(self):
         for name, value in [("a", b"\xff\x00"), ("b", b"1"), ("c", b"2" * 1_000_000)]:
             self.client.put(self.key + name, value)
@@ -53,10 +55,14 @@ class Scenarios(unittest.TestCase):
             assert lock.is_acquired()
         assert not lock.is_acquired()
 
-    def test_maintenance(self):
+    def test_members(self):
         members = [member.id for member in self.client.members]
         assert len(members) == 3
         assert self.client.status().leader.id in members
+
+
+class Maintenance(ClientTest):
+    def test_alarms_and_snapshot(self):
         assert list(self.client.list_alarms()) == []
         self.client.defragment()
         snapshot = io.BytesIO()
