@@ -44,6 +44,8 @@ class Context:
         self.writer = Writer(backend, options, self.tasks)
         self._header_term = self._header_revision = -1
         self._header = self._encoded_ids = self._encoded_term = b""
+        self._is_starting = True
+        """Whether a missing leader is still expected. Refusing a call then would end the watches of reconnecting clients."""
         self._leader_streams: set[Call] = set()
         self.tasks.spawn(self._end_streams_without_leader())
 
@@ -58,7 +60,7 @@ class Context:
 
     def admit(self, call: Call) -> o.Caller:
         """Return who makes a call. Every handler starts with this. Raises `EtcdError`."""
-        if call.metadata.requires_leader and not self.backend.has_leader:
+        if call.metadata.requires_leader and not (self.backend.has_leader or self._is_starting):
             raise EtcdError(errors.NO_LEADER)
         return o.ANONYMOUS
 
@@ -81,6 +83,7 @@ class Context:
         while True:
             await asyncio.sleep(self.options.election_timeout)
             count = 0 if self.backend.has_leader else count + 1
+            self._is_starting &= 0 < count < _ELECTION_TIMEOUTS_WITHOUT_LEADER
             if count >= _ELECTION_TIMEOUTS_WITHOUT_LEADER:
                 for call in list(self._leader_streams):
                     call.fail(EtcdError(errors.NO_LEADER))
