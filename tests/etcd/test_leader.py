@@ -40,6 +40,6 @@ async def test_keep_alive_waits_for_a_proposed_revocation(tmp_path: Path) -> Non
 async def test_compaction_counts_only_existing_revisions(tmp_path: Path) -> None:
     async with start_cluster(tmp_path, 1) as cluster:
         backend = await cluster.nodes[0].server.load_etcd()
-        results = await write(backend, *[o.Put(b"a"), o.DeleteRange(b"missing")] * 4)
+        results = await write(backend, *(o.Put(b"a"), o.DeleteRange(b"missing")) * 4)
         assert o.PutResult(await run_in_steps(find_by_count(backend.store, 2))) == results[2]
         assert await run_in_steps(find_by_count(backend.store, 4)) == 0

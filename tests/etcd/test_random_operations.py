@@ -13,7 +13,12 @@ from tests.etcd_store.helpers import RandomOperations
 from .helpers import Client
 
 _OPERATIONS = 2000
-_REQUESTS = {o.Put: "request_put", o.Range: "request_range", o.DeleteRange: "request_delete_range", o.Txn: "request_txn"}
+_REQUESTS: dict[type, str] = {
+    o.Put: "request_put",
+    o.Range: "request_range",
+    o.DeleteRange: "request_delete_range",
+    o.Txn: "request_txn",
+}
 _TARGETS = ("version", "create_revision", "mod_revision", "value", "lease")
 
 

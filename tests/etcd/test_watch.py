@@ -71,10 +71,11 @@ def test_ids_refusals_and_cancellation(either: Client) -> None:
     for expected in (0, 2):
         stream.send(create_request={"key": b"id"})
         assert stream.receive().watch_id == expected
-    for fields, reason in [
+    refusals: list[tuple[dict[str, object], str]] = [
         ({"watch_id": 1}, "mvcc: duplicate watch ID provided on the WatchStream"),
         ({"range_end": b"id"}, "mvcc: watcher range is empty"),
-    ]:
+    ]
+    for fields, reason in refusals:
         stream.send(create_request={"key": b"id", **fields})
         response = stream.receive()
         assert (response.watch_id, response.created, response.canceled, response.cancel_reason) == (-1, True, True, reason)
@@ -136,7 +137,7 @@ def test_progress_is_not_reported_before_the_start_revision(client: Client) -> N
     stream = watch(client, b"quiet", start_revision=start, progress_notify=True)
     stream.send(progress_request={})
     until(lambda: put(client, b"other") >= start, "the start revision")
-    ids = set()
+    ids: set[int] = set()
     while ids != {-1, 0}:
         response = stream.receive()
         assert response.header.revision >= start - 1
@@ -217,6 +218,7 @@ def test_the_services_share_queues_with_etcdctl(client: Client, agent: Agent, me
             last = client.start(method, name=name, lease=grant(client))
             wait_for_queue(client, name, 3)
             client.call("LeaseRevoke", ID=lease)
+            assert process.stdout is not None
             assert process.stdout.readline().startswith(name + b"/")
             assert not last.done()
             process.send_signal(signal.SIGINT)
@@ -251,6 +253,7 @@ def test_etcdctl_resumes_after_the_restart_of_its_follower(cluster: Cluster) -> 
         command = etcdctl_command(follower.address, "watch", "resume", f"--rev={put(writer, b'resume', b'1')}")
         with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
             try:
+                assert process.stdout is not None
                 lines = [process.stdout.readline() for _ in range(3)]
                 follower.kill()
                 put(writer, b"resume", b"2")

@@ -4,6 +4,7 @@ import asyncio
 import random
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Generator
+from typing import Any
 
 import pytest
 
@@ -81,7 +82,9 @@ async def run_until(condition: Callable[[], object]) -> None:
 
 
 def test_the_index_finds_exactly_the_ranges_with_a_key() -> None:
-    chance, index, present = random.Random(1), RangeIndex(), set()
+    chance = random.Random(1)
+    index: RangeIndex[Any] = RangeIndex()
+    present: set[Any] = set()
     for _ in range(2000):
         item = (chance.choice(KEYS), chance.choice([b"", *KEYS]), chance.randrange(2))
         (index.remove if item in present else index.add)(item[0], item[1], item)
@@ -117,6 +120,7 @@ async def test_no_event_is_lost_or_repeated(server: Server, seed: int, monkeypat
         recorder.reads.set()
     await run_until(lambda: server.dispatcher.revision == server.store.revision and not any(each.lagging for each in recorders))
     for watcher, start in starts.items():
+        assert isinstance(watcher.subscriber, Recorder)
         seen = watcher.subscriber.seen[watcher]
         expected = [(at, key) for at, key in written if at >= start and contains(watcher.key, watcher.range_end, key)]
         assert seen == (expected[: len(seen)] if seed % 2 and watcher in watcher.subscriber.compacted else expected)

@@ -1,10 +1,12 @@
 """A state store with shortcuts for etcd operations, and random operations."""
 
+from collections.abc import Callable
 from random import Random
 from typing import Any
 
 from discovery.etcd_store import operations as o
 from discovery.etcd_store.errors import EtcdError
+from discovery.etcd_store.store import EtcdStore
 from discovery.model import commands as c
 from discovery.state.store import StateStore
 
@@ -51,7 +53,9 @@ class RandomOperations:
         return self._rarely(others, self._key_operation(2))
 
     def _key_operation(self, depth: int) -> o.KeyOperation:
-        kinds = [self._put] * 4 + [self.range, self.range, self._delete] + [lambda: self._txn(depth - 1)] * depth
+        kinds: list[Callable[[], o.KeyOperation]] = [self._put] * 4
+        kinds += [self.range, self.range, self._delete]
+        kinds += [lambda: self._txn(depth - 1)] * depth
         return self._pick(kinds)()
 
     def _put(self) -> o.Put:
@@ -78,3 +82,8 @@ class RandomOperations:
     def _txn(self, depth: int) -> o.Txn:
         branches = ([self._key_operation(depth) for _ in range(self._pick(range(4)))] for _ in range(2))
         return o.Txn([self._compare() for _ in range(self._pick(range(3)))], *branches)
+
+
+def etcd_of(store: StateStore) -> EtcdStore:
+    assert store.etcd is not None
+    return store.etcd

@@ -36,7 +36,9 @@ class Model:
     def apply(self, operation: o.Operation, index: int) -> o.Result:
         self._index, self._revision = index, max(self.states)
         self._before = self.states[self._revision]
-        self._state, self._events, self._range_failures = dict(self._before), [], []
+        self._state = dict(self._before)
+        self._events: list[Any] = []
+        self._range_failures: list[Any] = []
         try:
             validate(operation)
             if isinstance(operation, o.Put) and operation.lease not in {0, *self.leases}:

@@ -11,7 +11,7 @@ from discovery.etcd_store import history, key_index, keyspace, ranges
 from discovery.etcd_store import operations as o
 from discovery.model import commands as c
 
-from .helpers import RandomOperations, Store, finish
+from .helpers import RandomOperations, Store, etcd_of, finish
 from .model import Model, encode
 
 
@@ -28,7 +28,7 @@ def small_parts() -> Iterator[None]:
 
 
 def check_history(store: Store, model: Model) -> None:
-    etcd, first = store.etcd, max(model.compacted, 1)
+    etcd, first = etcd_of(store), max(model.compacted, 1)
     events = [encode(event) for event in model.events if event.mod_revision >= first]
     assert [pair.encoded for pair in etcd.changes_from(first)] == events
     kept = [encode(pair) for pair in model.at(first).values() if pair.mod_revision < first]
@@ -52,7 +52,7 @@ def test_store_equals_model(random: Random, rounds: list[int]) -> None:
             assert leader.write(operation) == follower.write(operation) == model.apply(operation, leader.index), operation
         check_history(leader, model)
         check_history(follower, model)
-        assert (leader.save(), leader.etcd.size) == (follower.save(), follower.etcd.size)
+        assert (leader.save(), etcd_of(leader).size) == (follower.save(), etcd_of(follower).size)
         assert b"".join(captured.chunks()) == saved
 
 
@@ -66,7 +66,7 @@ def test_paused_read_sees_one_revision(random: Random, pause_at: int) -> None:
         operation = RandomOperations(random, [store.index, max(1, store.index - 30)]).any()
         assert store.write(operation) == model.apply(operation, store.index)
         if number == 70:
-            steps = store.etcd.read(o.Txn([], [o.Range(b"\0", b"\0")] * 2))
+            steps = etcd_of(store).read(o.Txn([], [o.Range(b"\0", b"\0")] * 2))
             for _ in range(pause_at):
                 next(steps)
     result = finish(steps)

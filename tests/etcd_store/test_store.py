@@ -11,7 +11,7 @@ from discovery.etcd_store.validation import validate
 from discovery.model import commands as c
 from discovery.state.snapshot import SECTIONS, InvalidSnapshot, ScopeRow, Snapshot
 
-from .helpers import Store, command, finish
+from .helpers import Store, command, etcd_of, finish
 
 PUT = o.Put(b"a", b"1")
 EVERYTHING = o.Range(b"\0", o.NO_END)
@@ -39,14 +39,14 @@ def restore(store: Store, data: bytes) -> None:
         (o.Range(b"a", b"b", sort_target=9), errors.INVALID_SORT_OPTION),
         (o.Txn([], [PUT, o.Txn([], [], [PUT])]), errors.DUPLICATE_KEY),
         (o.Txn([], [PUT, o.DeleteRange(b"\0", b"b")]), errors.DUPLICATE_KEY),
-        (reduce(lambda inner, _: o.Txn([], [inner]), range(65), PUT), errors.TOO_MANY_OPERATIONS),
+        (reduce(lambda inner, _: o.Txn([], [inner]), range(64), o.Txn([], [PUT])), errors.TOO_MANY_OPERATIONS),
         (o.LeaseGrant(1, 9_000_000_001), errors.LEASE_TTL_TOO_LARGE),
         (o.LeaseGrant(0, 5), errors.MALFORMED_OPERATION),
     ],
 )
 def test_invalid_operation_is_refused(operation: o.Operation, failure: o.Failure) -> None:
     store = Store()
-    assert (store.write(operation), store.etcd.size) == (failure, 0)
+    assert (store.write(operation), etcd_of(store).size) == (failure, 0)
 
 
 def test_malformed_requests_are_results() -> None:
@@ -64,7 +64,7 @@ def test_nested_transactions_share_the_limit() -> None:
 def test_expiry_spares_later_lease_with_same_id() -> None:
     store = Store()
     store.apply([c.Skipped(), command(o.LeaseGrant(1, 5))])
-    expiry = o.LeaseRevoke(1, store.etcd.leases[1].granted_at)
+    expiry = o.LeaseRevoke(1, etcd_of(store).leases[1].granted_at)
     assert store.write(expiry) == o.Done(1)
     store.write(o.LeaseGrant(1, 5))
     assert store.write(expiry) == errors.LEASE_NOT_FOUND
@@ -72,13 +72,13 @@ def test_expiry_spares_later_lease_with_same_id() -> None:
 
 def test_quota_refuses_only_growth_until_alarm_is_cleared() -> None:
     store = fill(Store(), 10)
-    quota = {"member_id": 2**64 - 1, "quota_bytes": store.etcd.size}
+    quota = {"member_id": 2**64 - 1, "quota_bytes": etcd_of(store).size}
     assert store.write(PUT, **quota) == errors.NO_SPACE
     store.restore([store.save()])
     assert store.write(o.Alarm(o.ALARM_GET)).alarms == [(2**64 - 1, o.NOSPACE)]
     assert store.apply([c.KV("set", "a", b"1")]) == [True]
     assert store.write(o.Txn([], [EVERYTHING, o.DeleteRange(b"\0", o.NO_END)]), **quota).succeeded
-    assert store.write(o.Compact(store.etcd.revision), **quota) == o.Done(store.etcd.revision)
+    assert store.write(o.Compact(etcd_of(store).revision), **quota) == o.Done(etcd_of(store).revision)
     for operation in (PUT, o.LeaseGrant(1, 5), o.Txn([], [o.Txn([], [PUT])])):
         assert store.write(operation) == errors.NO_SPACE
     store.write(o.Alarm(o.ALARM_DEACTIVATE, 2**64 - 1, o.NOSPACE))
@@ -89,20 +89,20 @@ def test_quota_refuses_only_growth_until_alarm_is_cleared() -> None:
 def test_restore_compacts_at_higher_revision_and_keeps_members(keys: int) -> None:
     store, member = fill(Store(), 600), o.PublishMember(7, "s1", ("http://127.0.0.1:2379",))
     store.write(member)
-    before, paused = store.etcd.revision, store.etcd.read(EVERYTHING)
+    before, paused = etcd_of(store).revision, etcd_of(store).read(EVERYTHING)
     next(paused)
     restore(store, fill(Store(), keys).save())
-    assert store.etcd.revision == store.etcd.compact_revision > before
-    assert (store.write(EVERYTHING).count, store.etcd.members, store.used_features) == (keys, {7: member}, {"etcd"})
+    assert etcd_of(store).revision == etcd_of(store).compact_revision > before
+    assert (store.write(EVERYTHING).count, etcd_of(store).members, store.used_features) == (keys, {7: member}, {"etcd"})
     assert store.write(o.Range(b"a", revision=before)) == errors.COMPACTED
-    assert store.write(PUT).revision > store.etcd.compact_revision
+    assert store.write(PUT).revision > etcd_of(store).compact_revision
     assert finish(paused) == errors.STATE_REPLACED
 
 
 def test_partial_restore_keeps_keys_and_history() -> None:
     store = fill(Store(), 3)
     restore(store, make_snapshot(scope=[ScopeRow(["a"], [])]))
-    assert (store.etcd.key_count, store.etcd.compact_revision) == (3, -1)
+    assert (etcd_of(store).key_count, etcd_of(store).compact_revision) == (3, -1)
 
 
 def test_state_without_etcd_commands_has_no_store() -> None:
@@ -114,8 +114,9 @@ def test_state_without_etcd_commands_has_no_store() -> None:
 @pytest.mark.parametrize("section", ["etcd", "etcd_versions"])
 @pytest.mark.parametrize("row", [b"\xc1", o.encode([b"a", 5, 5, 1, b""]), o.encode([1, 2, 3, [], []])])
 def test_damaged_snapshot_is_refused(section: str, row: bytes) -> None:
+    rows: list[object] = [row]
     with pytest.raises(InvalidSnapshot):
-        Store().restore([make_snapshot(**{section: [row]})])
+        Store().restore([make_snapshot(**{section: rows})])
 
 
 @pytest.mark.parametrize("operation", [o.LeaseRevoke(1), o.DeleteRange(b"\0", o.NO_END)])
@@ -124,17 +125,17 @@ def test_long_deletion_has_steps_and_appears_at_once(operation: o.Operation) -> 
     store.write(o.LeaseGrant(1, 5))
     fill(store, 3000, lease=1)
     count = o.Range(b"\0", o.NO_END, count_only=True)
-    counts = [finish(store.etcd.read(count)).count for _ in store.apply_in_steps([command(operation)], [])]
+    counts = [finish(etcd_of(store).read(count)).count for _ in store.apply_in_steps([command(operation)], [])]
     assert counts.count(3000) > 20
-    assert {*counts, store.etcd.key_count} == {3000, 0}
+    assert {*counts, etcd_of(store).key_count} == {3000, 0}
 
 
 def test_page_does_not_scan_rest_of_range() -> None:
     store = fill(Store(), 10_000)
-    page = o.Range(b"%032d" % 1000, b"1", limit=100, revision=store.etcd.revision)
+    page = o.Range(b"%032d" % 1000, b"1", limit=100, revision=etcd_of(store).revision)
     store.write(o.DeleteRange(b"%032d" % 5000))
-    assert len(list(store.etcd.read(page))) < 10
-    assert finish(store.etcd.read(page)).count == 9000
+    assert len(list(etcd_of(store).read(page))) < 10
+    assert finish(etcd_of(store).read(page)).count == 9000
 
 
 def test_size_is_close_to_memory_before_and_after_compaction() -> None:
@@ -143,8 +144,8 @@ def test_size_is_close_to_memory_before_and_after_compaction() -> None:
     try:
         for _ in range(4):
             fill(store, 1000)
-        assert tracemalloc.get_traced_memory()[0] == pytest.approx(store.etcd.size, rel=0.2)
-        store.write(o.Compact(store.etcd.revision))
-        assert tracemalloc.get_traced_memory()[0] == pytest.approx(store.etcd.size, rel=0.4)
+        assert tracemalloc.get_traced_memory()[0] == pytest.approx(etcd_of(store).size, rel=0.2)
+        store.write(o.Compact(etcd_of(store).revision))
+        assert tracemalloc.get_traced_memory()[0] == pytest.approx(etcd_of(store).size, rel=0.4)
     finally:
         tracemalloc.stop()

@@ -4,7 +4,7 @@ import functools
 from collections.abc import Callable, Iterator
 from itertools import groupby
 from operator import itemgetter
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import msgspec
 from google.protobuf.descriptor import FieldDescriptor
@@ -22,7 +22,7 @@ def _encode_message(message_type: type[Message], data: bytes | memoryview) -> by
     return _encode(_to_document(message_type.FromString(data)))
 
 
-encode_response: Final[Callable[[type[Message], bytes], bytes]] = functools.lru_cache(maxsize=64)(_encode_message)
+encode_response: Final = cast(Callable[[type[Message], bytes], bytes], functools.lru_cache(maxsize=64)(_encode_message))
 """Return the JSON for a short encoded message. Readers and watchers of the same key share the result."""
 
 
