@@ -7,9 +7,6 @@ etcd {
   enabled            = true
   listen_client_urls = ["https://0.0.0.0:2379"]
 
-  # Serves /metrics and /health without a certificate.
-  listen_metrics_urls = ["http://127.0.0.1:2381"]
-
   cert_file       = "/etc/discovery/tls/etcd.pem"
   key_file        = "/etc/discovery/tls/etcd-key.pem"
   trusted_ca_file = "/etc/discovery/tls/etcd-ca.pem"

@@ -144,5 +144,8 @@ def find_etcd_warnings(options: Options, settings: Settings) -> Iterator[str]:
     for url in etcd.listen_client_urls:
         if etcd.cert_file and not parse_url(url).has_tls:
             yield f"etcd: certificates have no effect on {url}, use https:// to protect it"
+    for key in ("etcd.auth_token_ttl", "etcd.bcrypt_cost", "etcd.listen_metrics_urls"):
+        if key in settings:
+            yield f"{key} has no effect, because etcd's users, metrics and health pages are not implemented"
     if etcd.election_timeout and "performance.raft_multiplier" in settings and not options.dev_mode:
         yield "performance.raft_multiplier has no effect, because etcd.election_timeout is set"
