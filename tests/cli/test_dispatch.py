@@ -1,7 +1,5 @@
 """Tests of command selection, help pages and general exit codes."""
 
-import os
-import platform
 import signal
 import subprocess
 import sys
@@ -12,7 +10,6 @@ import pytest
 from discovery import __version__
 from discovery.cli.action import Action, Group, LazyCommand
 from discovery.cli.registry import COMMANDS
-from tests.cluster.agents import until
 
 from .programs import PROGRAM, TIMEOUT_SECONDS, FakeAgent, environment, run, start
 
@@ -117,8 +114,7 @@ def test_version_does_not_import_aiohttp() -> None:
 
 def test_program_called_consul_uses_this_name(tmp_path: Path) -> None:
     installed = Path(sys.executable).parent / "discovery"
-    if not installed.exists():
-        pytest.skip("the program is not installed beside this interpreter")
+    assert installed.exists(), "the program is not installed beside this interpreter, run scripts/setup"
     link = tmp_path / "consul"
     link.symlink_to(installed)
 
@@ -149,23 +145,13 @@ def test_closed_output_pipe_ends_the_command_silently(fake_agent: FakeAgent) -> 
 
 def test_interrupt_ends_a_command_silently(fake_agent: FakeAgent) -> None:
     process = start("kv", "import", "-", address=fake_agent.address)
-    # An interrupt before the command reads its stdin would arrive too early.
-    _wait_until_reading(process.pid)
+    assert process.stdin is not None
+    # This exceeds the capacity of a pipe, so it returns only when the command has started and reads its input.
+    process.stdin.write(" " * (4 << 20))
+    process.stdin.flush()
     process.send_signal(signal.SIGINT)
     out, err = process.communicate(timeout=TIMEOUT_SECONDS)
     assert (process.returncode, out, err) == (128 + signal.SIGINT, "", "")
-
-
-def _wait_until_reading(pid: int) -> None:
-    """Wait until the process reads its stdin."""
-    read = {"x86_64": "0", "aarch64": "63"}.get(platform.machine())
-
-    def reads() -> bool:
-        return Path(f"/proc/{pid}/syscall").read_text().split()[:2] == [read, "0x0"]
-
-    if read is None or not os.access(f"/proc/{pid}/syscall", os.R_OK):
-        pytest.skip("this system does not show what a process waits for")
-    until(reads, "the command to read its stdin")
 
 
 def test_output_is_utf8_in_every_locale(fake_agent: FakeAgent) -> None:

@@ -31,6 +31,7 @@ SHELLS = {
 
 
 def generate(consumer: str, *command: str) -> str:
+    # Only the real shell or `man` can check the output. `scripts/test` must pass without them, and `.ci/run` installs them all.
     if not shutil.which(consumer):
         pytest.skip(f"{consumer} is not installed")
     result = run_in_process(*command, address="", variables={})
