@@ -66,17 +66,15 @@ _accepted: ContextVar[socket.socket] = ContextVar("accepted")
 """Socket whose handshake begins in this task."""
 
 
-class AlertingSession(ssl.SSLObject):
+class _AlertingSession(ssl.SSLObject):
     """TLS session of a listener. If the handshake fails, it sends the alert with the reason to the client."""
 
     _outgoing: ssl.MemoryBIO
     _socket: socket.socket | None
 
-    @classmethod
-    def _create(cls, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO, *arguments: Any, **options: Any) -> "AlertingSession":
-        session: AlertingSession = super()._create(incoming, outgoing, *arguments, **options)  # type: ignore[misc]
-        session._outgoing, session._socket = outgoing, _accepted.get(None)
-        return session
+    def attach(self, outgoing: ssl.MemoryBIO) -> None:
+        """Remember the buffer that will contain the alert, and the socket that this task has accepted."""
+        self._outgoing, self._socket = outgoing, _accepted.get(None)
 
     def do_handshake(self) -> None:
         try:
@@ -90,6 +88,18 @@ class AlertingSession(ssl.SSLObject):
                     self._socket.send(self._outgoing.read())
             raise
         self._socket = None
+
+
+class AlertingContext(ssl.SSLContext):
+    """TLS context of a listener, whose clients learn why a handshake has failed."""
+
+    sslobject_class = _AlertingSession
+
+    def wrap_bio(self, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO, *arguments: Any, **options: Any) -> ssl.SSLObject:
+        session = super().wrap_bio(incoming, outgoing, *arguments, **options)
+        assert isinstance(session, _AlertingSession)
+        session.attach(outgoing)
+        return session
 
 
 async def accept_tls(sock: socket.socket, create: Callable[[], asyncio.BaseProtocol], context: ssl.SSLContext) -> None:

@@ -17,7 +17,7 @@ from typing import Final
 
 import msgspec
 
-from discovery.tls_handshake import AlertingSession
+from discovery.tls_handshake import AlertingContext
 
 _VERSIONS: Final = {
     "tls10": ssl.TLSVersion.TLSv1,
@@ -85,7 +85,6 @@ def read_contexts(options: TlsOptions) -> TlsContexts:
     if options.verify_incoming and not (options.cert_file or options.awaits_certificate):
         raise InvalidTls("verify_incoming", "verify_incoming is set without cert_file and key_file, set both")
     incoming, outgoing = _create_context(ssl.PROTOCOL_TLS_SERVER, options), None
-    incoming.sslobject_class = AlertingSession
     if options.alpn_protocols:
         incoming.set_alpn_protocols(options.alpn_protocols)
     if options.verify_incoming:
@@ -196,7 +195,7 @@ def _check_own_name(options: TlsOptions) -> None:
 
 
 def _create_context(protocol: int, options: TlsOptions) -> ssl.SSLContext:
-    context = ssl.SSLContext(protocol)
+    context = AlertingContext(protocol) if protocol == ssl.PROTOCOL_TLS_SERVER else ssl.SSLContext(protocol)
     if options.min_version not in _VERSIONS:
         raise InvalidTls("tls_min_version", f"tls_min_version is {options.min_version!r}, expected one of {', '.join(_VERSIONS)}")
     context.minimum_version = _VERSIONS[options.min_version]
