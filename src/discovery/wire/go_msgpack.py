@@ -43,7 +43,7 @@ def encode(value: object) -> bytes:
 
 
 def encode_each(values: Iterable[object]) -> list[bytes]:
-    """Encode values like `encode`, but without sorting their fields as Go does, which takes most of the time."""
+    """Encode values like `encode`, but without sorting their fields as Go does, which almost doubles the time."""
     return list(map(_unsorted_encoder.encode, values))
 
 
