@@ -118,7 +118,6 @@ etcd's API:
   etcd.enabled: Whether this server offers [etcd's v3 API](etcd.md).
   etcd.listen_client_urls: URLs of the listeners. Defaults to port 2379 of `client_addr`, with TLS if `etcd.cert_file` is set.
   etcd.advertise_client_urls: URLs in the member list. Defaults to the listeners, with `advertise_addr` for `0.0.0.0`.
-  etcd.listen_metrics_urls: URLs of further listeners, which serve only metrics and health. Not implemented yet.
   etcd.max_conns_per_client: Connections from one address. 0 means no limit.
   etcd.quota_backend_bytes: Size of keys, values and history above which writes are refused. -1 means no limit.
   etcd.auto_compaction_mode: Unit of the retention, `periodic` for time or `revision`.
@@ -129,12 +128,10 @@ etcd's API:
   etcd.grpc_keepalive_interval: Idle time after which the server pings a client. 0s disables pings.
   etcd.grpc_keepalive_timeout: Time that a client has to reply to a ping.
   etcd.watch_progress_notify_interval: Time between progress notifications for idle watches that request them.
-  etcd.auth_token_ttl: Time after which an unused token expires. Not implemented yet.
-  etcd.bcrypt_cost: Cost of new password hashes, from 4 to 31. Not implemented yet.
   etcd.cert_file: Certificate for the `https` URLs.
   etcd.key_file: Private key of that certificate.
   etcd.trusted_ca_file: Authorities of client certificates. If it is set, clients of the `https` URLs need a certificate.
-  etcd.client_cert_auth: Whether clients need a certificate.
+  etcd.client_cert_auth: Whether the agent refuses to start without `etcd.trusted_ca_file`.
   etcd.wal_dir: Folder for the Raft log and snapshots of both APIs. Defaults to `raft` in `data_dir`.
   etcd.cluster_name: Name of the cluster. Servers with different names refuse to join each other.
   etcd.election_timeout: Time without a leader before an election. Defaults to `performance.raft_multiplier` seconds.

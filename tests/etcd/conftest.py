@@ -11,13 +11,13 @@ from .helpers import Client, etcd_flag, run_etcd_agent, run_real_etcd
 
 @pytest.fixture(scope="module")
 def agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
-    with run_etcd_agent(tmp_path_factory.mktemp("agent"), "bcrypt_cost = 4") as started:
+    with run_etcd_agent(tmp_path_factory.mktemp("agent")) as started:
         yield started
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with running(Cluster(tmp_path_factory.mktemp("cluster"), 3, flags=[etcd_flag("bcrypt_cost = 4")])) as started:
+    with running(Cluster(tmp_path_factory.mktemp("cluster"), 3, flags=[etcd_flag()])) as started:
         yield started
 
 

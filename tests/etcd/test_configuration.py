@@ -43,11 +43,11 @@ def test_unit_of_retention(mode: str, text: str, expected: int) -> None:
     [
         ('listen_client_urls = ["127.0.0.1:2379"]', "expected http://HOST:PORT"),
         ('listen_client_urls = ["http://db:2379"]', "expected an IP address"),
-        ('listen_metrics_urls = ["https://127.0.0.1:2381"]', "needs a certificate"),
+        ('listen_client_urls = ["https://127.0.0.1:2381"]', "needs a certificate"),
         ("client_cert_auth = true", "without etcd.trusted_ca_file"),
         ('trusted_ca_file = "ca"', "need TLS"),
         ('auto_compaction_mode = "revision"', "a number of revisions"),
-        ("bcrypt_cost = 3", "from 4 to 31"),
+        ("max_txn_ops = 0", "from 1 to"),
     ],
 )
 def test_invalid_block_is_refused(settings: str, message: str) -> None:
@@ -58,7 +58,7 @@ def test_invalid_block_is_refused(settings: str, message: str) -> None:
 def test_api_needs_a_server_with_the_extra(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(ConfigError, match="only servers"):
         load_block("", "server = false")
-    monkeypatch.setitem(sys.modules, "bcrypt", None)
+    monkeypatch.setitem(sys.modules, "google.protobuf", None)
     with pytest.raises(ConfigError, match=r"pip install 'discovery\[etcd\]'"):
         load_block("")
 
@@ -80,6 +80,11 @@ def test_all_keys_of_a_production_file_apply_in_both_forms(tmp_path: Path) -> No
     for key, seconds in (("min-time", 5), ("interval", 7200), ("timeout", 20)):
         values[f"grpc-keepalive-{key}"] = seconds * 10**9
     assert load_file(tmp_path, yaml.dump(values)).options == flat.options
+
+
+@pytest.mark.parametrize("key", ["listen-metrics-urls", "auth-token-ttl", "bcrypt-cost"])
+def test_keys_for_users_and_metrics_are_named_in_a_warning(tmp_path: Path, key: str) -> None:
+    assert any(warning.startswith(f"{key} has no effect") for warning in load_file(tmp_path, f"{key}: 10").warnings)
 
 
 def test_file_sets_the_timing_of_raft(tmp_path: Path) -> None:

@@ -3,7 +3,6 @@
 import signal
 import ssl
 import subprocess
-import urllib.error
 import urllib.request
 from pathlib import Path
 
@@ -17,9 +16,9 @@ from tests.transport.certificates import Authority
 from .helpers import ETCD_PORT, Client, etcd_flag, etcdctl, etcdctl_command
 
 
-def request(url: str, body: bytes | None = None, context: ssl.SSLContext | None = None) -> bytes:
+def request(url: str, context: ssl.SSLContext | None = None) -> bytes:
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=context))
-    with opener.open(url, body, TIMEOUT_SECONDS) as response:
+    with opener.open(url, timeout=TIMEOUT_SECONDS) as response:
         return response.read()
 
 
@@ -30,7 +29,6 @@ def test_default_deny_admits_other_hosts_only_with_a_certificate(tmp_path: Path)
         certificate, key = authority.issue("server", address=address)
         settings = f"""
             listen_client_urls = ["http://0.0.0.0:2379", "https://0.0.0.0:2479"]
-            listen_metrics_urls = ["http://0.0.0.0:2381"]
             cert_file = "{certificate}"
             key_file = "{key}"
         """
@@ -46,10 +44,6 @@ def test_default_deny_admits_other_hosts_only_with_a_certificate(tmp_path: Path)
                 with pytest.raises(OSError):
                     request(url, context=ssl.create_default_context(cafile=authority.file))
             until(lambda: "ACLs deny by default" in agent.log(), "the reason in the log")
-
-            assert b"etcdserver" in request(f"http://{address}:2381/version")
-            with pytest.raises(urllib.error.HTTPError):
-                request(f"http://{address}:2381/v3/kv/range", b'{"key": "YQ=="}')
 
             file.write_text(f'etcd {{ trusted_ca_file = "{authority.file}" }}')
             agent.signal(signal.SIGHUP)

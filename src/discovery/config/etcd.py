@@ -16,10 +16,9 @@ from .error_collector import ErrorCollector
 from .options import Etcd, Options
 
 _CLIENT_PORT: Final = 2379
-_LISTEN_KEYS: Final = ("listen_client_urls", "listen_metrics_urls")
-_LIBRARIES: Final = ("google", "google.protobuf", "bcrypt")
+_LIBRARIES: Final = ("google", "google.protobuf")
 """Modules of the extra `etcd`, each after its parent."""
-_RANGES: Final = {"bcrypt_cost": (4, 31), "max_request_bytes": (1, 32 << 20), "max_txn_ops": (1, 1 << 20)}
+_RANGES: Final = {"max_request_bytes": (1, 32 << 20), "max_txn_ops": (1, 1 << 20)}
 _MIN_HEARTBEATS_PER_TIMEOUT: Final = 5
 _ELECTION_SECONDS: Final = (0.01, 50.0)
 
@@ -79,16 +78,15 @@ def _check_agent(options: Options) -> Iterator[tuple[str, str]]:
     if not options.server:
         yield "enabled", "only servers offer etcd's API. Move the block to the servers, and point etcd's clients to them"
     elif not all(map(find_spec, _LIBRARIES)):
-        yield "enabled", "the libraries protobuf and bcrypt are needed, install them with: pip install 'discovery[etcd]'"
+        yield "enabled", "the library protobuf is missing, install it with: pip install 'discovery[etcd]'"
 
 
 def _check_numbers(etcd: Etcd) -> Iterator[tuple[str, str]]:
     for name, (least, most) in _RANGES.items():
         if not least <= getattr(etcd, name) <= most:
             yield name, f"expected a number from {least} to {most}, got {getattr(etcd, name)}"
-    for name in ("watch_progress_notify_interval", "auth_token_ttl"):
-        if getattr(etcd, name) == 0:
-            yield name, "expected a duration greater than zero"
+    if etcd.watch_progress_notify_interval == 0:
+        yield "watch_progress_notify_interval", "expected a duration greater than zero"
 
 
 def _check_timing(etcd: Etcd) -> Iterator[tuple[str, str]]:
@@ -111,16 +109,16 @@ def _check_compaction(etcd: Etcd) -> Iterator[tuple[str, str]]:
 
 
 def _check_urls(etcd: Etcd) -> Iterator[tuple[str, str]]:
-    for name in (*_LISTEN_KEYS, "advertise_client_urls"):
+    for name, is_listener in (("listen_client_urls", True), ("advertise_client_urls", False)):
         for text in getattr(etcd, name):
             try:
                 url = parse_url(text)
             except ValueError as error:
                 yield name, str(error)
                 continue
-            if name in _LISTEN_KEYS and not is_ip(url.host):
+            if is_listener and not is_ip(url.host):
                 yield name, f"expected an IP address or localhost in {text}"
-            elif name in _LISTEN_KEYS and url.has_tls and not etcd.cert_file:
+            elif is_listener and url.has_tls and not etcd.cert_file:
                 yield name, f"{text} needs a certificate, set etcd.cert_file and etcd.key_file"
 
 
@@ -144,8 +142,5 @@ def find_etcd_warnings(options: Options, settings: Settings) -> Iterator[str]:
     for url in etcd.listen_client_urls:
         if etcd.cert_file and not parse_url(url).has_tls:
             yield f"etcd: certificates have no effect on {url}, use https:// to protect it"
-    for key in ("etcd.auth_token_ttl", "etcd.bcrypt_cost", "etcd.listen_metrics_urls"):
-        if key in settings:
-            yield f"{key} has no effect, because etcd's users, metrics and health pages are not implemented"
     if etcd.election_timeout and "performance.raft_multiplier" in settings and not options.dev_mode:
         yield "performance.raft_multiplier has no effect, because etcd.election_timeout is set"

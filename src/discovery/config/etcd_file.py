@@ -58,7 +58,6 @@ _parse_bool: Final = _parse_choice({"true": True, "false": False})
 _BLOCK_KEYS: Final[Mapping[str, Callable[[str], object]]] = {
     "listen-client-urls": _parse_list,
     "advertise-client-urls": _parse_list,
-    "listen-metrics-urls": _parse_list,
     "wal-dir": str,
     "heartbeat-interval": _parse_duration(1e3),
     "election-timeout": _parse_duration(1e3),
@@ -71,8 +70,6 @@ _BLOCK_KEYS: Final[Mapping[str, Callable[[str], object]]] = {
     "grpc-keepalive-interval": _parse_duration(1e9),
     "grpc-keepalive-timeout": _parse_duration(1e9),
     "watch-progress-notify-interval": _parse_duration(1e9),
-    "auth-token-ttl": _parse_duration(1),
-    "bcrypt-cost": _parse_number,
     "cert-file": str,
     "key-file": str,
     "trusted-ca-file": str,
@@ -88,7 +85,7 @@ _AGENT_KEYS: Final[Mapping[str, tuple[str, Callable[[str], object]]]] = {
     "cipher-suites": ("tls_cipher_suites", str),
     "tls-min-version": ("tls_min_version", _parse_choice({"TLS1.2": "tls12", "TLS1.3": "tls13"})),
 }
-_ZERO_IS_DEFAULT: Final = ("max-request-bytes", "max-txn-ops", "watch-progress-notify-interval", "auth-token-ttl", "bcrypt-cost")
+_ZERO_IS_DEFAULT: Final = ("max-request-bytes", "max-txn-ops", "watch-progress-notify-interval")
 _REFUSED: Final = {
     ("auto-tls",): "certificates are not generated. Remove it, and set the files of a certificate",
     ("crl-file",): "revocation lists are not checked. Remove it, and replace the authority",

@@ -23,12 +23,10 @@ async def serve_etcd(options: Options, backend: Backend, tls: settings.GetTlsCon
     """Serve the API on all configured URLs. `tls` returns the context of each new connection. Raises `StartFailed`."""
     server = EtcdServer(backend, _etcd_options(options))
     try:
-        for urls, only_metrics in ((options.etcd.listen_client_urls, False), (options.etcd.listen_metrics_urls, True)):
-            for url in dict.fromkeys(map(parse_url, urls)):
-                context, timeout = tls if url.has_tls else None, options.limits.https_handshake_timeout
-                listener = Listener(host=url.host, port=url.port, tls_context=context, handshake_timeout=timeout)
-                with opening(f"etcd's API on {url}"):
-                    await server.listen(listener, only_metrics=only_metrics)
+        for url in dict.fromkeys(map(parse_url, options.etcd.listen_client_urls)):
+            context, timeout = tls if url.has_tls else None, options.limits.https_handshake_timeout
+            with opening(f"etcd's API on {url}"):
+                await server.listen(Listener(host=url.host, port=url.port, tls_context=context, handshake_timeout=timeout))
         _log.info("serving etcd's API", extra=fields(urls=",".join(options.etcd.listen_client_urls)))
         yield
     finally:
@@ -50,12 +48,10 @@ def _etcd_options(options: Options) -> EtcdOptions:
         watch_progress_notify_interval=etcd.watch_progress_notify_interval,
         # Clients expect the shortest lease of etcd, so `raft_multiplier` does not count.
         election_timeout=settings.raft_options(options).election_timeout,
-        auth_token_ttl=etcd.auth_token_ttl,
-        bcrypt_cost=etcd.bcrypt_cost,
         client_cert_auth=etcd.client_cert_auth,
         max_connections=open_files.get_limit() // 2,
         max_connections_per_client=etcd.max_conns_per_client,
-        requires_identity=options.acl.is_denying_by_default(),
+        requires_remote_certificate=options.acl.is_denying_by_default(),
         allowed_origins=options.http_config.allowed_origins,
         dns_domain=options.domain,
     )

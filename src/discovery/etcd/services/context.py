@@ -54,10 +54,6 @@ class Context:
 
     # --- Callers ---
 
-    def has_authentication(self) -> bool:
-        """Return whether `admit` refuses callers without a user."""
-        return False
-
     def admit(self, call: Call) -> o.Caller:
         """Return who makes a call. Every handler starts with this. Raises `EtcdError`."""
         if call.metadata.requires_leader and not (self.backend.has_leader or self._is_starting):
