@@ -112,6 +112,7 @@ def test_other_sources_override_the_file_and_unknown_keys_warn(tmp_path: Path) -
         ("peer-transport-security: {allowed-cn: [a]}", "peer-allowed-cn is not supported"),
         ("peer-transport-security: {client-cert-auth: true}", "certificates need TLS"),
         ("client-crl-file: a", "not supported"),
+        ("key-file: a", "without etcd.cert_file"),
     ],
 )
 def test_invalid_file_is_refused(tmp_path: Path, text: str, message: str) -> None:

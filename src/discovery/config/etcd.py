@@ -123,7 +123,9 @@ def _check_urls(etcd: Etcd) -> Iterator[tuple[str, str]]:
 
 
 def _check_tls(etcd: Etcd) -> Iterator[tuple[str, str]]:
-    if etcd.client_cert_auth and not etcd.trusted_ca_file:
+    if etcd.key_file and not etcd.cert_file:
+        yield "key_file", "there is no TLS without etcd.cert_file, set it"
+    elif etcd.client_cert_auth and not etcd.trusted_ca_file:
         yield "client_cert_auth", "certificates cannot be verified without etcd.trusted_ca_file, set it"
     elif etcd.trusted_ca_file and not any(parse_url(url).has_tls for url in etcd.listen_client_urls):
         yield "trusted_ca_file", "client certificates need TLS, set etcd.cert_file and use https:// in etcd.listen_client_urls"
