@@ -3,7 +3,8 @@
     python -m benchmarks.etcd etcd=PROGRAM [NAME=PROGRAM_OF_ANOTHER_ETCD ...]
 
 The programs alternate in each round, each time with a new cluster, and ratios refer to the first one. Each of 64 connections has
-one call in progress, for a random one of 10,000 keys. A failed call ends the benchmark. The load generators are:
+one call in progress, for a random one of 10,000 keys. A failed call ends the benchmark. CPU counts all three servers.
+The load generators are:
 
     grpc      a minimal gRPC client, which leaves most of the processor to the servers
     client    etcd's Go client
@@ -12,10 +13,9 @@ one call in progress, for a random one of 10,000 keys. A failed call ends the be
 
 import argparse
 import itertools
-import statistics
 import tempfile
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
@@ -23,7 +23,7 @@ from typing import NamedTuple
 from tests.etcd.clients.programs import GO_MODULE, run
 from tests.etcd.clients.servers import Server, encode, find_leader, run_discovery, run_etcd
 
-from .forwarded_writes import CONNECTIONS, Load, parse_program, parse_report, read_processor_seconds
+from .forwarded_writes import CONNECTIONS, Load, Result, parse_program, parse_report, print_medians, read_processor_seconds
 
 GENERATORS = ("grpc", "client", "gateway")
 TARGETS = ("leader", "follower", "all")
@@ -51,16 +51,6 @@ class Case(NamedTuple):
 
     def format(self) -> str:
         return f"{self.generator:7} {self.target:8} {self.method:5}"
-
-
-class Result(NamedTuple):
-    calls_per_second: float
-    p99_ms: float
-    servers_us: float
-    """Processor time of all three servers for one call."""
-
-    def format(self) -> str:
-        return f"{self.calls_per_second:8,.0f}/s  p99 {self.p99_ms:6.1f} ms  CPU {self.servers_us:6.1f} us"
 
 
 class Generators:
@@ -112,14 +102,6 @@ def run_round(etcd: str | None, cases: Sequence[Case], generators: Generators) -
             yield case, measure(case, servers, generators)
 
 
-def print_medians(case: Case, results: Mapping[str, Sequence[Result]]) -> None:
-    medians = {name: Result(*map(statistics.median, zip(*rounds, strict=True))) for name, rounds in results.items()}
-    first = next(iter(medians.values()))
-    for name, median in medians.items():
-        rate, p99, processor = (value / reference for value, reference in zip(median, first, strict=True))
-        print(f"median  {case.format()} {name:10} {median.format()}   rate {rate:.2f}x  p99 {p99:.2f}x  CPU {processor:.2f}x")
-
-
 def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("programs", nargs="*", type=parse_program, metavar="NAME=PROGRAM")
@@ -143,7 +125,7 @@ def main() -> None:
                 print(f"round {number} {case.format()} {name:10} {result.format()}", flush=True)
                 results[case][name].append(result)
     for case in cases:
-        print_medians(case, results[case])
+        print_medians(case.format(), results[case])
 
 
 if __name__ == "__main__":

@@ -5,7 +5,7 @@ Each program runs three servers and one client agent. The programs alternate in 
     python -m benchmarks.forwarded_writes consul=PROGRAM discovery=PROGRAM
 
 A client agent selects its server at random, and a follower forwards its writes a second time. The benchmark measures both cases:
-it restarts the client agent until each has occurred.
+it restarts the client agent until each has occurred. CPU counts only the leader.
 """
 
 import argparse
@@ -47,13 +47,13 @@ class Load(NamedTuple):
 
 
 class Result(NamedTuple):
-    writes_per_second: float
+    per_second: float
     p99_ms: float
-    leader_us: float
-    """Processor time of all threads of the leader for one write."""
+    processor_us: float
+    """Processor time of the measured servers for one request."""
 
     def format(self) -> str:
-        return f"{self.writes_per_second:8,.0f}/s  p99 {self.p99_ms:6.1f} ms  leader {self.leader_us:6.1f} us"
+        return f"{self.per_second:8,.0f}/s  p99 {self.p99_ms:6.1f} ms  CPU {self.processor_us:6.1f} us"
 
 
 def read_processor_seconds(process: "subprocess.Popen[bytes] | None") -> float:
@@ -135,12 +135,12 @@ def run_round(program: str, seconds: int) -> dict[str, Result]:
             return {FOLLOWER: result, **dict(measure_client(cluster, script, seconds))}
 
 
-def print_medians(route: str, results: Mapping[str, Sequence[Result]]) -> None:
+def print_medians(label: str, results: Mapping[str, Sequence[Result]]) -> None:
     medians = {name: Result(*map(statistics.median, zip(*rounds, strict=True))) for name, rounds in results.items()}
     first = next(iter(medians.values()))
     for name, median in medians.items():
-        rate, p99, leader = (value / reference for value, reference in zip(median, first, strict=True))
-        print(f"median  {route:18} {name:10} {median.format()}   rate {rate:.2f}x  p99 {p99:.2f}x  leader {leader:.2f}x")
+        rate, p99, processor = (value / reference for value, reference in zip(median, first, strict=True))
+        print(f"median  {label:18} {name:10} {median.format()}   rate {rate:.2f}x  p99 {p99:.2f}x  CPU {processor:.2f}x")
 
 
 def parse_program(text: str) -> tuple[str, str]:
