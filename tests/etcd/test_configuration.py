@@ -120,8 +120,15 @@ def test_invalid_file_is_refused(tmp_path: Path, text: str, message: str) -> Non
         load_file(tmp_path, text)
 
 
+def test_wal_dir_is_accepted_after_a_start_that_failed_early(tmp_path: Path) -> None:
+    for _ in range(2):
+        link_raft_directory(tmp_path / "raft", tmp_path / "wal")
+    assert (tmp_path / "raft").readlink() == tmp_path / "wal"
+
+
 def test_changed_or_emptied_wal_dir_is_refused(tmp_path: Path) -> None:
     link_raft_directory(tmp_path / "raft", tmp_path / "disk/wal")
+    (tmp_path / "disk/wal/raft.db").unlink()
     with pytest.raises(StartFailed, match="the log is missing"):
         link_raft_directory(tmp_path / "raft", tmp_path / "disk/wal")
     with pytest.raises(StartFailed, match="Move its files"):

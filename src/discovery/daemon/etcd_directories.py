@@ -3,7 +3,8 @@
 from pathlib import Path
 
 from discovery.config.options import Options
-from discovery.storage.files import LOG_FILE, fsync_dir, make_directory
+from discovery.storage.files import LOG_FILE, fsync_dir
+from discovery.storage.log import LogStore
 
 from .errors import StartFailed, opening
 
@@ -35,6 +36,7 @@ def link_raft_directory(link: Path, wal_dir: Path) -> None:
         elif link.is_symlink() or link.exists():
             raise StartFailed(f"etcd.wal_dir is {wal_dir}, but the log is in {link.resolve()}. Move its files, and remove {link}")
         else:
-            make_directory(wal_dir)
+            # Create the log first. If this start fails, the next one would take a link without a log for a missing disk.
+            LogStore(wal_dir / LOG_FILE).close()
             link.symlink_to(wal_dir.resolve())
             fsync_dir(link.parent)
