@@ -4,7 +4,7 @@ import logging
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-from discovery.config.etcd import Url, parse_url
+from discovery.config.etcd import parse_url
 from discovery.config.options import Options
 from discovery.etcd.options import EtcdOptions
 from discovery.etcd.server import EtcdServer
@@ -38,7 +38,6 @@ def _etcd_options(options: Options) -> EtcdOptions:
     return EtcdOptions(
         name=options.node_name,
         advertise_client_urls=etcd.advertise_client_urls,
-        advertise_peer_urls=(str(Url(options.tls.internal_rpc.verify_outgoing, options.advertise_addr, options.ports.server)),),
         quota_backend_bytes=max(0, etcd.quota_backend_bytes),
         max_request_bytes=etcd.max_request_bytes,
         max_txn_ops=etcd.max_txn_ops,
