@@ -87,3 +87,7 @@ class RandomOperations:
 def etcd_of(store: StateStore) -> EtcdStore:
     assert store.etcd is not None
     return store.etcd
+
+
+def count_keys(store: StateStore) -> int:
+    return int(finish(etcd_of(store).read(o.Range(b"\0", o.NO_END, count_only=True))).count)

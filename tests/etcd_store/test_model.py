@@ -11,7 +11,7 @@ from discovery.etcd_store import history, key_index, keyspace, ranges
 from discovery.etcd_store import operations as o
 from discovery.model import commands as c
 
-from .helpers import RandomOperations, Store, etcd_of, finish
+from .helpers import RandomOperations, Store, count_keys, etcd_of, finish
 from .model import Model, encode
 
 
@@ -32,8 +32,8 @@ def check_history(store: Store, model: Model) -> None:
     events = [encode(event) for event in model.events if event.mod_revision >= first]
     assert [pair.encoded for pair in etcd.changes_from(first)] == events
     kept = [encode(pair) for pair in model.at(first).values() if pair.mod_revision < first]
-    assert sorted(pair.encoded for pair in etcd.versions()) == sorted(kept + events)
-    assert etcd.key_count == len(model.at(etcd.revision))
+    assert sorted(pair.encoded for pair in etcd.keyspace.history.between(0, etcd.revision)) == sorted(kept + events)
+    assert count_keys(store) == len(model.at(etcd.revision))
     for pair in etcd.changes_from(first + 1):
         found, expected = etcd.previous(pair), None if pair.version == 1 else model.at(pair.mod_revision - 1).get(pair.key)
         assert (found and found.encoded) == (expected and encode(expected))

@@ -11,7 +11,7 @@ from discovery.etcd_store.validation import validate
 from discovery.model import commands as c
 from discovery.state.snapshot import SECTIONS, InvalidSnapshot, ScopeRow, Snapshot
 
-from .helpers import Store, command, etcd_of, finish
+from .helpers import Store, command, count_keys, etcd_of, finish
 
 PUT = o.Put(b"a", b"1")
 EVERYTHING = o.Range(b"\0", o.NO_END)
@@ -102,7 +102,7 @@ def test_restore_compacts_at_higher_revision_and_keeps_members(keys: int) -> Non
 def test_partial_restore_keeps_keys_and_history() -> None:
     store = fill(Store(), 3)
     restore(store, make_snapshot(scope=[ScopeRow(["a"], [])]))
-    assert (etcd_of(store).key_count, etcd_of(store).compact_revision) == (3, -1)
+    assert (count_keys(store), etcd_of(store).compact_revision) == (3, -1)
 
 
 def test_state_without_etcd_commands_has_no_store() -> None:
@@ -124,10 +124,9 @@ def test_long_deletion_has_steps_and_appears_at_once(operation: o.Operation) -> 
     store = Store()
     store.write(o.LeaseGrant(1, 5))
     fill(store, 3000, lease=1)
-    count = o.Range(b"\0", o.NO_END, count_only=True)
-    counts = [finish(etcd_of(store).read(count)).count for _ in store.apply_in_steps([command(operation)], [])]
+    counts = [count_keys(store) for _ in store.apply_in_steps([command(operation)], [])]
     assert counts.count(3000) > 20
-    assert {*counts, etcd_of(store).key_count} == {3000, 0}
+    assert {*counts, count_keys(store)} == {3000, 0}
 
 
 def test_page_does_not_scan_rest_of_range() -> None:

@@ -6,12 +6,10 @@ from .operations import Failure
 
 _INVALID_ARGUMENT: Final = 3
 _NOT_FOUND: Final = 5
-_PERMISSION_DENIED: Final = 7
 _RESOURCE_EXHAUSTED: Final = 8
 _FAILED_PRECONDITION: Final = 9
 _OUT_OF_RANGE: Final = 11
 _UNAVAILABLE: Final = 14
-_UNAUTHENTICATED: Final = 16
 
 
 class EtcdError(Exception):
@@ -36,57 +34,21 @@ TOO_MANY_OPERATIONS: Final = _define(_INVALID_ARGUMENT, "too many operations in 
 DUPLICATE_KEY: Final = _define(_INVALID_ARGUMENT, "duplicate key given in txn request")
 INVALID_SORT_OPTION: Final = _define(_INVALID_ARGUMENT, "invalid sort option")
 REQUEST_TOO_LARGE: Final = _define(_INVALID_ARGUMENT, "request is too large")
-INVALID_MEMBER_URLS: Final = _define(_INVALID_ARGUMENT, "given member URLs are invalid")
-USER_EMPTY: Final = _define(_INVALID_ARGUMENT, "user name is empty")
-ROLE_EMPTY: Final = _define(_INVALID_ARGUMENT, "role name is empty")
-AUTH_FAILED: Final = _define(_INVALID_ARGUMENT, "authentication failed, invalid user ID or password")
-PERMISSION_NOT_GIVEN: Final = _define(_INVALID_ARGUMENT, "permission not given")
-INVALID_AUTH_MANAGEMENT: Final = _define(_INVALID_ARGUMENT, "invalid auth management")
-AUTH_REVISION_OLD: Final = _define(_INVALID_ARGUMENT, "revision of auth store is old")
-WRONG_DOWNGRADE_FORMAT: Final = _define(_INVALID_ARGUMENT, "wrong downgrade target version format")
-INVALID_DOWNGRADE_TARGET: Final = _define(_INVALID_ARGUMENT, "invalid downgrade target version")
 MALFORMED_OPERATION: Final = _define(_INVALID_ARGUMENT, "malformed operation")
 
 LEASE_NOT_FOUND: Final = _define(_NOT_FOUND, "requested lease not found")
-MEMBER_NOT_FOUND: Final = _define(_NOT_FOUND, "member not found")
-
-PERMISSION_DENIED: Final = _define(_PERMISSION_DENIED, "permission denied")
 
 NO_SPACE: Final = _define(_RESOURCE_EXHAUSTED, "mvcc: database space exceeded")
 TOO_MANY_REQUESTS: Final = _define(_RESOURCE_EXHAUSTED, "too many requests")
 
 LEASE_EXISTS: Final = _define(_FAILED_PRECONDITION, "lease already exists")
-MEMBER_EXISTS: Final = _define(_FAILED_PRECONDITION, "member ID already exist")
-PEER_URLS_EXIST: Final = _define(_FAILED_PRECONDITION, "Peer URLs already exists")
-NOT_ENOUGH_MEMBERS: Final = _define(_FAILED_PRECONDITION, "re-configuration failed due to not enough started members")
-NOT_LEARNER: Final = _define(_FAILED_PRECONDITION, "can only promote a learner member")
-LEARNER_NOT_READY: Final = _define(_FAILED_PRECONDITION, "can only promote a learner member which is in sync with leader")
-TOO_MANY_LEARNERS: Final = _define(_FAILED_PRECONDITION, "too many learner members in cluster")
-ROOT_USER_MISSING: Final = _define(_FAILED_PRECONDITION, "root user does not exist")
-ROOT_ROLE_MISSING: Final = _define(_FAILED_PRECONDITION, "root user does not have root role")
-USER_EXISTS: Final = _define(_FAILED_PRECONDITION, "user name already exists")
-USER_NOT_FOUND: Final = _define(_FAILED_PRECONDITION, "user name not found")
-ROLE_EXISTS: Final = _define(_FAILED_PRECONDITION, "role name already exists")
-ROLE_NOT_FOUND: Final = _define(_FAILED_PRECONDITION, "role name not found")
-ROLE_NOT_GRANTED: Final = _define(_FAILED_PRECONDITION, "role is not granted to the user")
-PERMISSION_NOT_GRANTED: Final = _define(_FAILED_PRECONDITION, "permission is not granted to the role")
-AUTH_NOT_ENABLED: Final = _define(_FAILED_PRECONDITION, "authentication is not enabled")
-NOT_LEADER: Final = _define(_FAILED_PRECONDITION, "not leader")
-BAD_LEADER_TRANSFEREE: Final = _define(_FAILED_PRECONDITION, "bad leader transferee")
-NO_DOWNGRADE: Final = _define(_FAILED_PRECONDITION, "no inflight downgrade job")
 
 COMPACTED: Final = _define(_OUT_OF_RANGE, "mvcc: required revision has been compacted")
 FUTURE_REVISION: Final = _define(_OUT_OF_RANGE, "mvcc: required revision is a future revision")
 LEASE_TTL_TOO_LARGE: Final = _define(_OUT_OF_RANGE, "too large lease TTL")
 
 NO_LEADER: Final = _define(_UNAVAILABLE, "no leader")
-LEADER_CHANGED: Final = _define(_UNAVAILABLE, "leader changed")
 STOPPED: Final = _define(_UNAVAILABLE, "server stopped")
 TIMEOUT: Final = _define(_UNAVAILABLE, "request timed out")
 TIMEOUT_LEADER_FAILURE: Final = _define(_UNAVAILABLE, "request timed out, possibly due to previous leader failure")
-TIMEOUT_CONNECTION_LOST: Final = _define(_UNAVAILABLE, "request timed out, possibly due to connection lost")
-UNHEALTHY: Final = _define(_UNAVAILABLE, "unhealthy cluster")
-NOT_FOR_LEARNER: Final = _define(_UNAVAILABLE, "rpc not supported for learner")
 STATE_REPLACED: Final = _define(_UNAVAILABLE, "a snapshot replaced the state during the read; try again")
-
-INVALID_AUTH_TOKEN: Final = _define(_UNAUTHENTICATED, "invalid auth token")

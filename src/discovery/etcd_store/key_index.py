@@ -116,9 +116,6 @@ class KeyIndex:
             start = self._bounds[end - 1]
             yield
 
-    def count_all(self) -> int:
-        return sum(run.existing for run in self._runs)
-
     def _find_last_run(self, stop: bytes | None) -> int:
         return len(self._bounds) if stop is None else bisect_left(self._bounds, stop)
 

@@ -58,10 +58,6 @@ class EtcdStore:
         """Bytes that count towards the quota: about the memory of all versions and leases."""
         return self.keyspace.history.size + len(self.leases) * _LEASE_BYTES
 
-    @property
-    def key_count(self) -> int:
-        return self.keyspace.index.count_all()
-
     # --- Reads --------------------------------------------------------------------------------------------------------
 
     def get(self, key: bytes) -> Pair | None:
@@ -97,13 +93,6 @@ class EtcdStore:
         if pair.version == 1 or pair.mod_revision <= self.keyspace.compact_revision:
             return None
         return self.keyspace.index.get(pair.key, pair.mod_revision - 1)
-
-    def versions(self, revision: int = 0) -> Iterator[Pair]:
-        """Iterate over all stored versions up to `revision` (0: the current one), oldest first, for hashes and exports.
-
-        Another thread may use the iterator while the store changes. Raises `EtcdError` at once if the revision cannot be read.
-        """
-        return self.keyspace.history.between(0, self.keyspace.resolve(revision, self.revision))
 
     # --- Writes -------------------------------------------------------------------------------------------------------
 
