@@ -1,13 +1,13 @@
 """Refusals, quota, restores, steps and memory of the etcd store."""
 
 import tracemalloc
-from functools import reduce
 
 import pytest
 
+from discovery.etcd import messages as m
+from discovery.etcd.services.kv_messages import to_txn
 from discovery.etcd_store import errors
 from discovery.etcd_store import operations as o
-from discovery.etcd_store.validation import validate
 from discovery.model import commands as c
 from discovery.state.snapshot import SECTIONS, InvalidSnapshot, ScopeRow, Snapshot
 
@@ -20,6 +20,11 @@ EVERYTHING = o.Range(b"\0", o.NO_END)
 def fill(store: Store, count: int, lease: int = 0) -> Store:
     store.apply([command(o.Put(b"%032d" % number, bytes(100), lease)) for number in range(count)])
     return store
+
+
+def nest(widths: list[int]) -> o.KeyOperation:
+    """Return nested transactions with these numbers of operations, from the innermost to the outermost."""
+    return o.Txn([], [nest(widths[:-1])] * widths[-1]) if widths else o.DeleteRange(b"a")
 
 
 def make_snapshot(**sections: list[object]) -> bytes:
@@ -39,7 +44,7 @@ def restore(store: Store, data: bytes) -> None:
         (o.Range(b"a", b"b", sort_target=9), errors.INVALID_SORT_OPTION),
         (o.Txn([], [PUT, o.Txn([], [], [PUT])]), errors.DUPLICATE_KEY),
         (o.Txn([], [PUT, o.DeleteRange(b"\0", b"b")]), errors.DUPLICATE_KEY),
-        (reduce(lambda inner, _: o.Txn([], [inner]), range(64), o.Txn([], [PUT])), errors.TOO_MANY_OPERATIONS),
+        (nest([1] * 65), errors.TOO_MANY_OPERATIONS),
         (o.LeaseGrant(1, 9_000_000_001), errors.LEASE_TTL_TOO_LARGE),
         (o.LeaseGrant(0, 5), errors.MALFORMED_OPERATION),
     ],
@@ -55,10 +60,21 @@ def test_malformed_requests_are_results() -> None:
 
 
 def test_nested_transactions_share_the_limit() -> None:
-    txn = o.Txn([], [EVERYTHING, o.Txn([], [PUT], [PUT, EVERYTHING])])
-    validate(txn, 4)
+    read = m.RequestOp(request_range=m.RangeRequest(key=b"a"))
+    txn = m.TxnRequest(success=[read, m.RequestOp(request_txn=m.TxnRequest(success=[read], failure=[read, read]))])
+    to_txn(txn, 4)
     with pytest.raises(errors.EtcdError, match="too many operations"):
-        validate(txn, 3)
+        to_txn(txn, 3)
+
+
+@pytest.mark.parametrize("widths", [[3] * 9, [20, 20] + [1] * 40])
+def test_transaction_with_too_many_nested_operations_is_refused(widths: list[int]) -> None:
+    assert Store().write(nest(widths)) == errors.TOO_MANY_OPERATIONS
+
+
+@pytest.mark.parametrize("widths", [[10_000], [64, 64], [1] * 64])
+def test_long_or_deep_transaction_is_accepted(widths: list[int]) -> None:
+    assert Store().write(nest(widths)).succeeded
 
 
 def test_expiry_spares_later_lease_with_same_id() -> None:

@@ -1,6 +1,5 @@
 """Rules for operations that do not depend on the state."""
 
-import sys
 from bisect import bisect_left
 from collections.abc import Iterator
 from typing import Final
@@ -11,10 +10,15 @@ from .errors import EtcdError
 
 _MAX_DEPTH: Final = 64
 """Limit for nested transactions. It is far below Python's recursion limit, which servers would reach at different depths."""
+_MAX_NESTED_PARTS: Final = 8192
+"""Limit for the conditions and operations of nested transactions, each counted once for each level of nesting.
+
+Every server checks them at each level without a pause, and `max_txn_ops` alone lets their number grow exponentially.
+"""
 
 
-def validate(operation: o.Operation, max_txn_ops: int = sys.maxsize) -> None:
-    """Raise `EtcdError` if etcd refuses this operation in any state."""
+def validate(operation: o.Operation) -> None:
+    """Raise `EtcdError` if this operation is refused in any state."""
     if type(operation) is o.Put:
         if not operation.key:
             raise EtcdError(errors.EMPTY_KEY)
@@ -23,7 +27,7 @@ def validate(operation: o.Operation, max_txn_ops: int = sys.maxsize) -> None:
         if operation.ignore_lease and operation.lease:
             raise EtcdError(errors.LEASE_PROVIDED)
     elif type(operation) is o.Txn:
-        _validate_parts(operation, max_txn_ops, 1)
+        _validate_parts(operation, _MAX_NESTED_PARTS, 0)
         _collect_writes(operation)
     else:
         _validate_other(operation)
@@ -41,17 +45,19 @@ def _validate_other(operation: o.Operation) -> None:
             raise EtcdError(errors.MALFORMED_OPERATION)
 
 
-def _validate_parts(txn: o.Txn, allowed: int, depth: int) -> None:
-    count = max(len(txn.compare), len(txn.success), len(txn.failure))
-    if count > allowed or depth > _MAX_DEPTH:
+def _validate_parts(txn: o.Txn, allowed: int, depth: int) -> int:
+    """Check a transaction that is nested in `depth` others. Return how many of the `allowed` nested parts remain."""
+    allowed -= depth * (len(txn.compare) + len(txn.success) + len(txn.failure))
+    if allowed < 0 or depth >= _MAX_DEPTH:
         raise EtcdError(errors.TOO_MANY_OPERATIONS)
     if not all(compare.key for compare in txn.compare):
         raise EtcdError(errors.EMPTY_KEY)
     for operation in txn.success + txn.failure:
         if type(operation) is o.Txn:
-            _validate_parts(operation, allowed - count, depth + 1)
+            allowed = _validate_parts(operation, allowed, depth + 1)
         else:
             validate(operation)
+    return allowed
 
 
 def _collect_writes(operation: o.KeyOperation) -> tuple[set[bytes], list[o.DeleteRange]]:
