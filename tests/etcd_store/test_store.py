@@ -86,18 +86,17 @@ def test_expiry_spares_later_lease_with_same_id() -> None:
     assert store.write(expiry) == errors.LEASE_NOT_FOUND
 
 
-def test_quota_refuses_only_growth_until_alarm_is_cleared() -> None:
+def test_quota_refuses_only_growth_until_next_compaction() -> None:
     store = fill(Store(), 10)
     quota = {"member_id": 2**64 - 1, "quota_bytes": etcd_of(store).size}
     assert store.write(PUT, **quota) == errors.NO_SPACE
     store.restore([store.save()])
-    assert store.write(o.Alarm(o.ALARM_GET)).alarms == [(2**64 - 1, o.NOSPACE)]
+    assert etcd_of(store).space_alarms == {2**64 - 1}
     assert store.apply([c.KV("set", "a", b"1")]) == [True]
     assert store.write(o.Txn([], [EVERYTHING, o.DeleteRange(b"\0", o.NO_END)]), **quota).succeeded
-    assert store.write(o.Compact(etcd_of(store).revision), **quota) == o.Done(etcd_of(store).revision)
     for operation in (PUT, o.LeaseGrant(1, 5), o.Txn([], [o.Txn([], [PUT])])):
         assert store.write(operation) == errors.NO_SPACE
-    store.write(o.Alarm(o.ALARM_DEACTIVATE, 2**64 - 1, o.NOSPACE))
+    assert store.write(o.Compact(etcd_of(store).revision), **quota) == o.Done(etcd_of(store).revision)
     assert store.write(PUT, **quota) == o.PutResult(store.index)
 
 

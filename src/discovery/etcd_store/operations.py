@@ -25,8 +25,6 @@ SORT_NONE, SORT_ASCEND, SORT_DESCEND = range(3)
 BY_KEY, BY_VERSION, BY_CREATE, BY_MOD, BY_VALUE = range(5)
 EQUAL, GREATER, LESS, NOT_EQUAL = range(4)
 TARGET_VERSION, TARGET_CREATE, TARGET_MOD, TARGET_VALUE, TARGET_LEASE = range(5)
-ALARM_GET, ALARM_ACTIVATE, ALARM_DEACTIVATE = range(3)
-NO_ALARM, NOSPACE, CORRUPT = range(3)
 
 
 class Record(EtcdRecord, array_like=True, frozen=True, gc=False, omit_defaults=True):
@@ -98,12 +96,6 @@ class LeaseRevoke(Record, tag=7, frozen=True):
     granted_at: int = 0
 
 
-class Alarm(Record, tag=8, frozen=True):
-    action: int
-    member_id: MemberId = 0
-    alarm: int = NO_ALARM
-
-
 class PublishMember(Record, tag=9, frozen=True):
     """Name and client URLs of a server. Without both, the entry is removed."""
 
@@ -116,7 +108,7 @@ class PublishMember(Record, tag=9, frozen=True):
 
 
 KeyOperation = Put | DeleteRange | Range | Txn
-Operation = KeyOperation | Compact | LeaseGrant | LeaseRevoke | Alarm | PublishMember
+Operation = KeyOperation | Compact | LeaseGrant | LeaseRevoke | PublishMember
 
 
 class Caller(Record, frozen=True):
@@ -185,15 +177,8 @@ class LeaseResult(Record, tag=6, frozen=True):
     ttl: int
 
 
-class AlarmResult(Record, tag=8, frozen=True):
-    """Alarms that were listed, raised or cleared, each as member id and type."""
-
-    revision: int
-    alarms: list[tuple[int, int]] = []
-
-
 KeyResult = PutResult | DeleteResult | RangeResult | TxnResult
-Result = Failure | KeyResult | Done | LeaseResult | AlarmResult
+Result = Failure | KeyResult | Done | LeaseResult
 
 encode: Final = msgspec.msgpack.Encoder().encode
 decode_request: Final = msgspec.msgpack.Decoder(Request).decode

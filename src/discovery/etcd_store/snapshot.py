@@ -20,7 +20,7 @@ _Natural = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 class _Summary(o.Record, tag=1, frozen=True):
     revision: _Natural
     compact_revision: int
-    alarms: list[tuple[o.MemberId, int]]
+    space_alarms: list[o.MemberId]
     members: list[o.PublishMember]
 
 
@@ -53,7 +53,7 @@ class Captured(NamedTuple):
 def capture(store: EtcdStore) -> Captured:
     """Capture the state without copying its versions. Another thread may encode it while the store changes."""
     members = [store.members[member_id] for member_id in sorted(store.members)]
-    summary = _Summary(store.revision, store.compact_revision, sorted(store.alarms), members)
+    summary = _Summary(store.revision, store.compact_revision, sorted(store.space_alarms), members)
     # All servers have the leases in the order of their grants.
     leases = list(store.leases.values())
     history = store.keyspace.history.copy()
@@ -94,7 +94,7 @@ class Loader:
             raise ValueError(f"compacted revision {summary.compact_revision} is after the current one, {summary.revision}")
         store = self.store
         store.keyspace.revision, store.keyspace.compact_revision = summary.revision, summary.compact_revision
-        store.alarms = set(summary.alarms)
+        store.space_alarms = set(summary.space_alarms)
         store.members = {member.member_id: member for member in summary.members}
 
     def load_versions(self, rows: list[bytes]) -> None:

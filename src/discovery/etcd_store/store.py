@@ -35,8 +35,8 @@ class EtcdStore:
     def __init__(self) -> None:
         self.leases: dict[int, Lease] = {}
         self.keyspace = Keyspace(self.leases)
-        self.alarms: set[tuple[int, int]] = set()
-        """Member id and type of each active alarm."""
+        self.space_alarms: set[int] = set()
+        """Ids of the members whose quota a write would have exceeded since the last compaction."""
         self.members: dict[int, o.PublishMember] = {}
         self.on_lease_change: Callable[[int], None] | None = None
         """Set by the leader. Called with the id after a lease was added to `leases` or removed."""
@@ -124,11 +124,10 @@ class EtcdStore:
         """Raise `EtcdError` unless the request may be executed. Every request in the log passes here."""
         validate(request.operation)
         is_full = self.size + size + VERSION_OVERHEAD_BYTES > (request.quota_bytes or o.DEFAULT_QUOTA_BYTES)
-        if (is_full or self.alarms) and needs_space(request.operation):
+        if (is_full or self.space_alarms) and needs_space(request.operation):
             if is_full:
-                self.alarms.add((request.member_id, o.NOSPACE))
-            if any(alarm == o.NOSPACE for _, alarm in self.alarms):
-                raise EtcdError(errors.NO_SPACE)
+                self.space_alarms.add(request.member_id)
+            raise EtcdError(errors.NO_SPACE)
 
     def _execute(self, operation: o.Operation, revision: int) -> Steps[o.Result]:
         match operation:
@@ -138,14 +137,13 @@ class EtcdStore:
                 return result
             case o.LeaseGrant():
                 return self._grant(operation, revision)
-            case o.Alarm():
-                return o.AlarmResult(self.revision, self._apply_alarm(operation))
             case o.LeaseRevoke():
                 yield from self._revoke(operation, revision)
             case o.Compact():
                 if self.before_compaction:
                     yield from self.before_compaction()
                 yield from self.keyspace.compact(operation.revision)
+                self.space_alarms.clear()
             case o.PublishMember():
                 self._publish(operation)
             case _:
@@ -171,18 +169,6 @@ class EtcdStore:
         if self.on_lease_change:
             self.on_lease_change(lease.id)
 
-    def _apply_alarm(self, request: o.Alarm) -> list[tuple[int, int]]:
-        entry = (request.member_id, request.alarm)
-        if request.action == o.ALARM_GET:
-            return sorted((member, alarm) for member, alarm in self.alarms if request.alarm in (o.NO_ALARM, alarm))
-        if request.action == o.ALARM_ACTIVATE and request.alarm in (o.NOSPACE, o.CORRUPT):
-            self.alarms.add(entry)
-            return [entry]
-        if request.action == o.ALARM_DEACTIVATE and entry in self.alarms:
-            self.alarms.remove(entry)
-            return [entry]
-        return []
-
     def _publish(self, member: o.PublishMember) -> None:
         if member.name or member.client_urls:
             self.members[member.member_id] = member
@@ -196,7 +182,7 @@ class EtcdStore:
         because they may be those of another cluster.
         """
         self.members = replaced.members if replaced else {}
-        self.alarms.clear()
+        self.space_alarms.clear()
         # An up-to-date watcher waits for `replaced.revision + 1`, so that revision must be compacted too.
         self.keyspace.revision = max(index, self.revision + 1, replaced.revision + 2 if replaced else 0)
         yield from self.keyspace.compact(self.revision)

@@ -5,13 +5,11 @@ from typing import Final
 from discovery.etcd import messages as m
 from discovery.etcd.calls import Call, Router
 from discovery.etcd_store import errors
-from discovery.etcd_store import operations as o
 
 from .context import Context
 
 VERSION: Final = "3.5.30"
 """Release of etcd whose behavior this API has. Clients choose their features by it."""
-_ALARM_NAMES: Final = {o.NOSPACE: "NOSPACE", o.CORRUPT: "CORRUPT"}
 _MIN_SIZE: Final = 20_480
 """Size of an empty database in etcd. Clients divide by the size, and JSON would omit a zero."""
 
@@ -29,7 +27,7 @@ class MaintenanceService:
         backend = self._backend
         status, size = backend.status(), max(_MIN_SIZE, backend.store.size)
         problems = [] if backend.has_leader else [errors.NO_LEADER.text]
-        problems += [f"memberID:{member} alarm:{_ALARM_NAMES[alarm]} " for member, alarm in sorted(backend.store.alarms)]
+        problems += [f"memberID:{member} alarm:NOSPACE " for member in sorted(backend.store.space_alarms)]
         response = m.StatusResponse(
             version=VERSION,
             dbSize=size,
