@@ -52,25 +52,21 @@ class Context:
     async def close(self) -> None:
         await self.tasks.cancel_all()
 
-    # --- Callers ---
+    # --- Admission ---
 
-    def admit(self, call: Call) -> o.Caller:
-        """Return who makes a call. Every handler starts with this. Raises `EtcdError`."""
+    def admit(self, call: Call) -> None:
+        """Raise `EtcdError` if the call requires a leader and there is none. Every handler starts with this."""
         if call.metadata.requires_leader and not (self.backend.has_leader or self._is_starting):
             raise EtcdError(errors.NO_LEADER)
-        return o.ANONYMOUS
-
-    def authorize_read(self, call: Call, key: bytes, range_end: bytes) -> None:
-        """Raise `EtcdError` unless the caller may read a range now. Each new watcher, lock and election call passes here."""
 
     @contextmanager
-    def admit_stream(self, call: Call) -> Iterator[o.Caller]:
+    def admit_stream(self, call: Call) -> Iterator[None]:
         """Admit a stream like `admit`. If it requires a leader, end it when there has been none for a while."""
-        caller = self.admit(call)
+        self.admit(call)
         if call.metadata.requires_leader:
             self._leader_streams.add(call)
         try:
-            yield caller
+            yield
         finally:
             self._leader_streams.discard(call)
 
@@ -107,10 +103,10 @@ class Context:
 
     # --- Writes ---
 
-    async def write(self, operation: o.Operation, caller: o.Caller, result_type: type[R]) -> R:
+    async def write(self, operation: o.Operation, result_type: type[R]) -> R:
         """Execute an operation through the log. Raises `EtcdError`. If this is cancelled, the write still continues."""
         future: asyncio.Future[o.Result] = asyncio.get_running_loop().create_future()
-        self.writer.submit(operation, caller, future.set_result)
+        self.writer.submit(operation, future.set_result)
         result = await asyncio.shield(future)
         if isinstance(result, o.Failure):
             raise EtcdError(result)

@@ -7,7 +7,7 @@ from discovery.grpc.streams import GrpcError, Status
 from discovery.tasks import Pauses
 
 from .context import Context, parse
-from .queues import Queues, queue_range
+from .queues import Queues
 
 
 class ElectionService:
@@ -48,15 +48,15 @@ class ElectionService:
     async def _write_as_leader(
         self, call: Call, request: m.ProclaimRequest | m.ResignRequest, write: o.KeyOperation
     ) -> o.TxnResult:
-        caller = self._context.admit(call)
+        self._context.admit(call)
         if not request.HasField("leader"):
             raise GrpcError(Status.UNKNOWN, '"leader" field must be provided')
         is_same_key = o.Compare(request.leader.key, o.TARGET_CREATE, o.EQUAL, request.leader.rev)
-        return await self._queues.execute(o.Txn([is_same_key], [write]), caller)
+        return await self._queues.execute(o.Txn([is_same_key], [write]))
 
     async def _leader(self, data: bytes, call: Call) -> bytes:
         self._context.admit(call)
-        leader, revision = await self._read_leader(call, parse(m.LeaderRequest, data).name)
+        leader, revision = await self._read_leader(parse(m.LeaderRequest, data).name)
         if leader is None:
             raise GrpcError(Status.UNKNOWN, "election: no leader")
         return self._context.encode(m.LeaderResponse(kv=leader), revision)
@@ -64,7 +64,7 @@ class ElectionService:
     async def _observe(self, data: bytes, call: Call) -> None:
         with self._context.admit_stream(call):
             name, pauses, sent = parse(m.LeaderRequest, data).name, Pauses(), None
-            leader, revision = await self._read_leader(call, name)
+            leader, revision = await self._read_leader(name)
             while True:
                 if leader is not None and leader != sent:
                     call.send(self._context.encode(m.LeaderResponse(kv=leader), revision))
@@ -73,7 +73,6 @@ class ElectionService:
                 await pauses.pause_if_due()
                 leader, revision = await self._queues.find_first(name, await self._queues.wait_for_change(name, revision))
 
-    async def _read_leader(self, call: Call, name: bytes) -> tuple[m.KeyValue | None, int]:
+    async def _read_leader(self, name: bytes) -> tuple[m.KeyValue | None, int]:
         await self._context.backend.barrier()
-        self._context.authorize_read(call, *queue_range(name))
         return await self._queues.find_first(name)

@@ -122,9 +122,9 @@ class KvService:
         call.respond_with(partial(self._read, txn, is_serializable=is_serializable))
 
     def _write(self, operation: o.KeyOperation, call: Call) -> None:
-        caller = self._context.admit(call)
+        self._context.admit(call)
         validate(operation)
-        self._context.writer.submit(operation, caller, partial(self._finish_write, call))
+        self._context.writer.submit(operation, partial(self._finish_write, call))
 
     def _finish_write(self, call: Call, result: Any) -> None:
         if type(result) is o.PutResult and result.prev_kv is None:
@@ -136,8 +136,9 @@ class KvService:
 
     async def _compact(self, data: bytes, call: Call) -> bytes:
         """Compact the history. The call always waits for the end, as with `physical`."""
+        self._context.admit(call)
         operation = o.Compact(parse(m.CompactionRequest, data).revision)
-        result = await self._context.write(operation, self._context.admit(call), o.Done)
+        result = await self._context.write(operation, o.Done)
         return self._context.header(result.revision)
 
 

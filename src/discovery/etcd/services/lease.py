@@ -20,11 +20,11 @@ _MAX_RENEWALS_PER_STREAM: Final = 1024
 _Renewal = tuple[int, asyncio.Future[int | Exception]]
 
 
-async def grant_lease(context: Context, caller: o.Caller, ttl: int, lease_id: int = 0) -> o.LeaseResult:
+async def grant_lease(context: Context, ttl: int, lease_id: int = 0) -> o.LeaseResult:
     """Create a lease of at least `ttl` seconds, by default with a random id. Raises `EtcdError`."""
     minimum = math.ceil(_MIN_TTL_IN_ELECTION_TIMEOUTS * context.options.election_timeout)
     grant = o.LeaseGrant(lease_id or secrets.randbits(62) | 1 << 62, max(ttl, minimum))
-    return await context.write(grant, caller, o.LeaseResult)
+    return await context.write(grant, o.LeaseResult)
 
 
 class LeaseService:
@@ -41,13 +41,15 @@ class LeaseService:
         router.add_bidi_stream("/etcdserverpb.Lease/LeaseKeepAlive", self._keep_alive)
 
     async def _grant(self, data: bytes, call: Call) -> bytes:
+        self._context.admit(call)
         request = parse(m.LeaseGrantRequest, data)
-        result = await grant_lease(self._context, self._context.admit(call), request.TTL, request.ID)
+        result = await grant_lease(self._context, request.TTL, request.ID)
         return self._context.encode(m.LeaseGrantResponse(ID=result.id, TTL=result.ttl), result.revision)
 
     async def _revoke(self, data: bytes, call: Call) -> bytes:
+        self._context.admit(call)
         operation = o.LeaseRevoke(parse(m.LeaseRevokeRequest, data).ID)
-        result = await self._context.write(operation, self._context.admit(call), o.Done)
+        result = await self._context.write(operation, o.Done)
         return self._context.header(result.revision)
 
     async def _time_to_live(self, data: bytes, call: Call) -> bytes:

@@ -26,6 +26,6 @@ class LockService:
         return self._context.encode(m.LockResponse(key=own.key))
 
     async def _unlock(self, data: bytes, call: Call) -> bytes:
-        caller = self._context.admit(call)
-        result = await self._queues.execute(o.Txn(success=[o.DeleteRange(parse(m.UnlockRequest, data).key)]), caller)
+        self._context.admit(call)
+        result = await self._queues.execute(o.Txn(success=[o.DeleteRange(parse(m.UnlockRequest, data).key)]))
         return self._context.header(result.revision)

@@ -42,20 +42,19 @@ class Queues:
         After a cancellation or an error, the caller leaves the queue.
         """
         context = self._context
-        caller = context.admit(call)
-        context.authorize_read(call, *queue_range(name))
-        joining = context.tasks.spawn(self._join(caller, name, lease, value))
+        context.admit(call)
+        joining = context.tasks.spawn(self._join(name, lease, value))
         try:
             own: m.KeyValue = await asyncio.shield(joining)
             return own if await self._wait_until_first(name, own) else None
         except BaseException:
-            context.tasks.spawn(self._leave(caller, name, joining))
+            context.tasks.spawn(self._leave(name, joining))
             raise
 
-    async def execute(self, txn: o.Txn, caller: o.Caller) -> o.TxnResult:
+    async def execute(self, txn: o.Txn) -> o.TxnResult:
         """Write a transaction. As in etcd, a mistake in the request has the status UNKNOWN in these services."""
         try:
-            return await self._context.write(txn, caller, o.TxnResult)
+            return await self._context.write(txn, o.TxnResult)
         except EtcdError as error:
             if error.failure in (errors.LEASE_NOT_FOUND, errors.EMPTY_KEY):
                 raise GrpcError(Status.UNKNOWN, error.text) from None
@@ -86,13 +85,13 @@ class Queues:
             o.Range(key, end, limit=1, sort_order=o.SORT_DESCEND, sort_target=o.BY_CREATE, max_create_revision=limit)
         )
 
-    async def _join(self, caller: o.Caller, name: bytes, lease: int, value: bytes) -> m.KeyValue:
+    async def _join(self, name: bytes, lease: int, value: bytes) -> m.KeyValue:
         if not lease:
             lease = random.randrange(1, 2**63)
-            await self._context.write(o.LeaseGrant(lease, _DEFAULT_TTL_SECONDS), caller, o.LeaseResult)
+            await self._context.write(o.LeaseGrant(lease, _DEFAULT_TTL_SECONDS), o.LeaseResult)
         key = b"%b/%x" % (name, lease)
         # An existing key keeps its place. Its new `mod_revision` protects it from the delayed `_leave` of an earlier call.
-        read = (await self.execute(o.Txn(success=[o.Put(key, value, lease), o.Range(key)]), caller)).responses[1]
+        read = (await self.execute(o.Txn(success=[o.Put(key, value, lease), o.Range(key)]))).responses[1]
         assert isinstance(read, o.RangeResult)
         own: m.KeyValue = m.KeyValue.FromString(read.kvs[0])
         return own
@@ -114,7 +113,7 @@ class Queues:
         pair = self._context.backend.store.get(own.key)
         return pair is not None and pair.create_revision == own.create_revision
 
-    async def _leave(self, caller: o.Caller, name: bytes, joining: asyncio.Task[m.KeyValue]) -> None:
+    async def _leave(self, name: bytes, joining: asyncio.Task[m.KeyValue]) -> None:
         await asyncio.wait([joining])
         if joining.exception():
             return
@@ -124,7 +123,7 @@ class Queues:
         txn = o.Txn([o.Compare(own.key, o.TARGET_MOD, o.EQUAL, own.mod_revision)], [o.DeleteRange(own.key)])
         while self._is_queued(own):
             try:
-                await self.execute(txn, caller)
+                await self.execute(txn)
                 return
             except EtcdError as error:
                 if error.status not in (Status.UNAVAILABLE, Status.RESOURCE_EXHAUSTED):

@@ -12,9 +12,7 @@ from discovery.etcd.calls import Call, Router
 from discovery.etcd.watching.dispatcher import Dispatcher, Subscriber, Watcher
 from discovery.etcd.watching.events import EventOptions, Selection
 from discovery.etcd_store import errors
-from discovery.etcd_store.errors import EtcdError
 from discovery.etcd_store.operations import NO_END
-from discovery.grpc.streams import Status
 from discovery.tasks import BackgroundTasks, Pauses, in_batches
 
 from .context import Context, parse
@@ -123,11 +121,6 @@ class WatchStream(Subscriber):
         """Return the `cancel_reason` for a watcher that cannot be created, or an empty text."""
         if watcher.next_revision < 0:
             return errors.COMPACTED.text
-        try:
-            self._context.authorize_read(self._call, watcher.key, watcher.range_end)
-        except EtcdError as error:
-            # Clients compare this text, which is how Go prints a gRPC status, to decide whether to log in again.
-            return f"rpc error: code = {Status(error.status).name.title().replace('_', '')} desc = {error.text}"
         if watcher.range_end not in (b"", NO_END) and watcher.range_end <= watcher.key:
             return "mvcc: watcher range is empty"
         if watcher.id and watcher.id in self.watchers:
