@@ -28,15 +28,10 @@ _FRAGMENT: Final = number_field(7, True)
 class WatchService:
     def __init__(self, context: Context) -> None:
         self.context = context
-        self.streams: set[WatchStream] = set()
         self.watcher_bytes = 0
         self.dispatcher = Dispatcher(lambda: context.backend.store)
         context.backend.subscribe(self.dispatcher.notify)
         context.tasks.spawn(self.dispatcher.run())
-
-    @property
-    def watcher_count(self) -> int:
-        return sum(len(stream.watchers) for stream in self.streams)
 
     def add_to(self, router: Router) -> None:
         router.add_bidi_stream("/etcdserverpb.Watch/Watch", self._watch)
@@ -47,11 +42,9 @@ class WatchService:
                 # Otherwise the replay of the log after a restart would appear as new events.
                 await self.context.backend.barrier()
             stream = WatchStream(self, call)
-            self.streams.add(stream)
             try:
                 await stream.run()
             finally:
-                self.streams.remove(stream)
                 self.context.tasks.spawn(stream.close())
 
 

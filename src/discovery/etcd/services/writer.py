@@ -13,15 +13,15 @@ from discovery.tasks import BackgroundTasks, GroupCommit
 
 _log = logging.getLogger(__name__)
 
-MAX_PENDING_WRITES: Final = 20_000
-MAX_PENDING_BYTES: Final = 256 << 20
+_MAX_PENDING_WRITES: Final = 20_000
+_MAX_PENDING_BYTES: Final = 256 << 20
 _NO_QUOTA: Final = 2**63 - 1
 
 _Write = tuple[bytes, Callable[[o.Result], None]]
 
 
 class Writer:
-    """Queue of writes. `pending` counts those without a result, and `failed` those that got none from the log."""
+    """Queue of writes, with limits for the number and size of those without a result."""
 
     def __init__(self, backend: Backend, options: EtcdOptions, tasks: BackgroundTasks) -> None:
         self._backend = backend
@@ -29,7 +29,7 @@ class Writer:
         self._quota = options.quota_backend_bytes or _NO_QUOTA
         self._max_bytes = options.max_request_bytes
         self._groups: GroupCommit[_Write] = GroupCommit(tasks, self._execute)
-        self.pending = self.failed = self._pending_bytes = 0
+        self._pending = self._pending_bytes = 0
 
     def submit(self, operation: o.Operation, done: Callable[[o.Result], None]) -> None:
         """Start a write, and call `done` later. Raises `EtcdError` if the write is too large, or too many are waiting."""
@@ -37,9 +37,9 @@ class Writer:
         size = len(encoded)
         if size > self._max_bytes:
             raise EtcdError(errors.REQUEST_TOO_LARGE)
-        if self.pending >= MAX_PENDING_WRITES or self._pending_bytes >= MAX_PENDING_BYTES:
+        if self._pending >= _MAX_PENDING_WRITES or self._pending_bytes >= _MAX_PENDING_BYTES:
             raise EtcdError(errors.TOO_MANY_REQUESTS)
-        self.pending += 1
+        self._pending += 1
         self._pending_bytes += size
         self._groups.add((encoded, done), size)
 
@@ -49,15 +49,11 @@ class Writer:
         try:
             results = await self._backend.write(requests)
         except EtcdError as error:
-            results = self._fail(error.failure, len(requests))
+            results = [error.failure] * len(requests)
         except Exception:
             _log.exception("etcd writes failed, their outcome is unknown")
-            results = self._fail(errors.TIMEOUT, len(requests))
-        self.pending -= len(requests)
+            results = [errors.TIMEOUT] * len(requests)
+        self._pending -= len(requests)
         self._pending_bytes -= sum(map(len, requests))
         for done, result in zip(callbacks, results, strict=True):
             done(result)
-
-    def _fail(self, failure: o.Failure, count: int) -> list[o.Result]:
-        self.failed += count
-        return [failure] * count
