@@ -4,24 +4,19 @@ from typing import Final
 
 from discovery.etcd_store.pairs import encode_varint
 
-_SMALL: Final = tuple(bytes((number,)) for number in range(128))
-
-
-def varint(number: int) -> bytes:
-    """Encode a signed or unsigned 64-bit integer."""
-    return _SMALL[number] if 0 <= number < 128 else encode_varint(number % 2**64)
+_TAGS: Final = tuple(map(encode_varint, range(16 << 3)))
 
 
 def number_field(field: int, number: int) -> bytes:
     """Encode an integer or a boolean as the field with a number below 16. Zero is omitted."""
-    return _SMALL[field << 3] + varint(number) if number else b""
+    return _TAGS[field << 3] + encode_varint(number) if number else b""
 
 
 def message_field(field: int, encoded: bytes) -> bytes:
     """Encode a message or bytes as the field with a number below 16."""
-    return _SMALL[field << 3 | 2] + varint(len(encoded)) + encoded
+    return _TAGS[field << 3 | 2] + encode_varint(len(encoded)) + encoded
 
 
 def field_prefix(field: int, size: int) -> bytes:
     """Return what `message_field` puts before `size` bytes."""
-    return _SMALL[field << 3 | 2] + varint(size)
+    return _TAGS[field << 3 | 2] + encode_varint(size)

@@ -5,7 +5,6 @@ Each participant has the key `name/<lease in hex>`. The key with the lowest `cre
 
 import asyncio
 import logging
-import random
 from typing import Final
 
 from discovery.etcd import messages as m
@@ -19,6 +18,7 @@ from discovery.grpc.streams import GrpcError, Status
 from discovery.tasks import run_in_steps
 
 from .context import Context
+from .lease import grant_lease
 
 _log = logging.getLogger(__name__)
 
@@ -87,8 +87,7 @@ class Queues:
 
     async def _join(self, name: bytes, lease: int, value: bytes) -> m.KeyValue:
         if not lease:
-            lease = random.randrange(1, 2**63)
-            await self._context.write(o.LeaseGrant(lease, _DEFAULT_TTL_SECONDS), o.LeaseResult)
+            lease = (await grant_lease(self._context, _DEFAULT_TTL_SECONDS)).id
         key = b"%b/%x" % (name, lease)
         # An existing key keeps its place. Its new `mod_revision` protects it from the delayed `_leave` of an earlier call.
         read = (await self.execute(o.Txn(success=[o.Put(key, value, lease), o.Range(key)]))).responses[1]
