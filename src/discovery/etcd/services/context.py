@@ -45,9 +45,9 @@ class Context:
         self._header_term = self._header_revision = -1
         self._header = self._encoded_ids = self._encoded_term = b""
         self._is_starting = True
-        """Whether a missing leader is still expected. Refusing a call then would end the watches of reconnecting clients."""
+        """Whether the server still waits for its first leader. A refusal then would end the watches of reconnecting clients."""
         self._leader_streams: set[Call] = set()
-        self.tasks.spawn(self._end_streams_without_leader())
+        self.tasks.spawn(self._monitor_leader())
 
     async def close(self) -> None:
         await self.tasks.cancel_all()
@@ -70,13 +70,17 @@ class Context:
         finally:
             self._leader_streams.discard(call)
 
-    async def _end_streams_without_leader(self) -> None:
-        count = 0
+    async def _monitor_leader(self) -> None:
+        timeouts_without_leader = 0
         while True:
             await asyncio.sleep(self.options.election_timeout)
-            count = 0 if self.backend.has_leader else count + 1
-            self._is_starting &= 0 < count < _ELECTION_TIMEOUTS_WITHOUT_LEADER
-            if count >= _ELECTION_TIMEOUTS_WITHOUT_LEADER:
+            if self.backend.has_leader:
+                self._is_starting = False
+                timeouts_without_leader = 0
+                continue
+            timeouts_without_leader += 1
+            if timeouts_without_leader >= _ELECTION_TIMEOUTS_WITHOUT_LEADER:
+                self._is_starting = False
                 for call in list(self._leader_streams):
                     call.fail(EtcdError(errors.NO_LEADER))
 
