@@ -144,6 +144,14 @@ def test_progress_is_not_reported_before_the_start_revision(client: Client) -> N
         ids.add(response.watch_id)
 
 
+def test_a_cancelled_watcher_does_not_delay_the_progress_response(client: Client) -> None:
+    stream = watch(client, b"future", start_revision=2**60)
+    stream.send(progress_request={})
+    stream.send(cancel_request={"watch_id": 0})
+    stream.send(create_request={"key": b"future"})
+    assert [stream.receive().watch_id for _ in range(2)] == [0, -1]
+
+
 def test_the_gateway_streams_events(client: Client, agent: Agent) -> None:
     url, body = f"http://{agent.address}:{ETCD_PORT}/v3/watch", b'{"create_request": {"key": "YQ=="}}'
     with urllib.request.urlopen(url, body, TIMEOUT_SECONDS) as lines:

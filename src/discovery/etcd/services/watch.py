@@ -132,6 +132,9 @@ class WatchStream(Subscriber):
         if watcher := self.watchers.get(watch_id):
             self._remove(watcher)
             self._send(revision, m.WatchResponse(watch_id=watch_id, canceled=True))
+            if revision < self._progress_revision == watcher.next_revision - 1:
+                # The pending progress request waited for the start revision of this watcher.
+                self._request_progress(revision)
 
     def _remove(self, watcher: Watcher) -> None:
         self.discard(watcher)
