@@ -163,3 +163,11 @@ def test_size_is_close_to_memory_before_and_after_compaction() -> None:
         assert tracemalloc.get_traced_memory()[0] == pytest.approx(etcd_of(store).size, rel=0.4)
     finally:
         tracemalloc.stop()
+
+
+def test_too_many_nested_operations_are_refused_before_their_conversion() -> None:
+    txn = m.TxnRequest(success=[m.RequestOp(request_range=m.RangeRequest(key=b"a"))] * 21)
+    for _ in range(2):
+        txn = m.TxnRequest(success=[m.RequestOp(request_txn=txn)] * 21)
+    with pytest.raises(errors.EtcdError, match="too many operations"):
+        to_txn(txn, 128)

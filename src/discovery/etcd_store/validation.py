@@ -10,7 +10,7 @@ from .errors import EtcdError
 
 _MAX_DEPTH: Final = 64
 """Limit for nested transactions. It is far below Python's recursion limit, which servers would reach at different depths."""
-_MAX_NESTED_PARTS: Final = 8192
+MAX_NESTED_PARTS: Final = 8192
 """Limit for the conditions and operations of nested transactions, each counted once for each level of nesting.
 
 Every server checks them at each level without a pause, and `max_txn_ops` alone lets their number grow exponentially.
@@ -27,7 +27,7 @@ def validate(operation: o.Operation) -> None:
         if operation.ignore_lease and operation.lease:
             raise EtcdError(errors.LEASE_PROVIDED)
     elif type(operation) is o.Txn:
-        _validate_parts(operation, _MAX_NESTED_PARTS, 0)
+        _validate_parts(operation, MAX_NESTED_PARTS, 0)
         _collect_writes(operation)
     else:
         _validate_other(operation)

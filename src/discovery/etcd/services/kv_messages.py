@@ -7,6 +7,7 @@ from discovery.etcd import messages as m
 from discovery.etcd_store import errors
 from discovery.etcd_store import operations as o
 from discovery.etcd_store.errors import EtcdError
+from discovery.etcd_store.validation import MAX_NESTED_PARTS
 
 from .encoding import field_prefix, message_field, number_field
 
@@ -48,13 +49,28 @@ def to_range(request: m.RangeRequest) -> o.Range:
 
 def to_txn(request: m.TxnRequest, max_operations: int) -> o.Txn:
     """Convert a transaction, but spend no time on one that is too long. Raises `EtcdError`."""
-    remaining = max_operations - max(len(request.compare), len(request.success), len(request.failure))
-    if remaining < 0:
+    _check_size(request, max_operations, MAX_NESTED_PARTS, 0)
+    return _to_txn(request)
+
+
+def _check_size(txn: m.TxnRequest, max_operations: int, allowed_parts: int, depth: int) -> int:
+    """Check a transaction that is nested in `depth` others. Return how many of the allowed nested parts remain."""
+    lengths = len(txn.compare), len(txn.success), len(txn.failure)
+    max_operations -= max(lengths)
+    allowed_parts -= depth * sum(lengths)
+    if max_operations < 0 or allowed_parts < 0:
         raise EtcdError(errors.TOO_MANY_OPERATIONS)
+    for each in (*txn.success, *txn.failure):
+        if each.HasField("request_txn"):
+            allowed_parts = _check_size(each.request_txn, max_operations, allowed_parts, depth + 1)
+    return allowed_parts
+
+
+def _to_txn(request: m.TxnRequest) -> o.Txn:
     return o.Txn(
         [_to_compare(each) for each in request.compare],
-        [_to_operation(each, remaining) for each in request.success],
-        [_to_operation(each, remaining) for each in request.failure],
+        [_to_operation(each) for each in request.success],
+        [_to_operation(each) for each in request.failure],
     )
 
 
@@ -64,7 +80,7 @@ def _to_compare(compare: m.Compare) -> o.Compare:
     return o.Compare(compare.key, compare.target, compare.result, number, compare.value, compare.range_end)
 
 
-def _to_operation(operation: m.RequestOp, max_operations: int) -> o.KeyOperation:
+def _to_operation(operation: m.RequestOp) -> o.KeyOperation:
     match operation.WhichOneof("request"):
         case "request_put":
             return to_put(operation.request_put)
@@ -73,7 +89,7 @@ def _to_operation(operation: m.RequestOp, max_operations: int) -> o.KeyOperation
         case "request_delete_range":
             return to_delete(operation.request_delete_range)
         case "request_txn":
-            return to_txn(operation.request_txn, max_operations)
+            return _to_txn(operation.request_txn)
     raise EtcdError(errors.KEY_NOT_FOUND)
 
 
