@@ -670,3 +670,16 @@ def test_lost_reply_delays_a_commit_by_one_heartbeat_at_most() -> None:
     cluster.message_filter = lambda message: True
     cluster.advance_time(0.15)
     assert {cluster[name].commit_index for name in NAMES[:3]} == {index}
+
+
+@pytest.mark.parametrize(("index", "term", "committed"), [(3, 2, 3), (3, 3, 2), (5, 2, 2), (5, 0, 2), (1, 1, 2)])
+def test_reported_commit_needs_the_same_entry_in_the_log(index: int, term: int, committed: int) -> None:
+    core = as_follower(raft(terms=[1, 1, 2, 2], committed=2))
+    core.report_committed(index, term)
+    assert core.commit_index == committed
+
+
+def test_leader_ignores_a_reported_commit() -> None:
+    core = as_leader(raft(terms=[1, 1]))
+    core.report_committed(2, 1)
+    assert core.commit_index == core.announced_commit == 0
