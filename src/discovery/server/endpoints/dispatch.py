@@ -157,6 +157,9 @@ class Dispatcher:
     async def call_watched(self, method: Method[Request, Reply], request: Request) -> WatchedReply[Reply]:
         datacenter = getattr(request, "datacenter", "")
         if datacenter and datacenter != self._datacenter:
+            if method in methods.SERVERS_ONLY:
+                # The receiver would check the address of this server instead of that of the caller.
+                raise RequestFailed(f"{method} is not forwarded to datacenter {datacenter!r}, expected {self._datacenter!r}")
             return WatchedReply(await self._forward_to_datacenter(datacenter, method, request))
         if method in features.BY_METHOD:
             self._replica.hooks.require_feature(features.BY_METHOD[method])
