@@ -487,7 +487,7 @@ class Server:
 
     def _create_listener(self, tls: Tls | None) -> Listener:
         batches = BatchServer(self._execute_remote_request, self._execute_remote_batch)
-        rpc = self._rpc = RpcServer(batches.dispatch, {**METHODS, BATCH: BATCH})
+        rpc = self._rpc = RpcServer(batches.dispatch, {**METHODS, BATCH: BATCH}, is_server=self.raft_node.addresses.is_known_host)
         protocols = {
             connection_types.RPC: rpc.accept_single_stream,
             connection_types.RPC_MULTIPLEXED: rpc.accept_multiplexed,
@@ -547,7 +547,7 @@ class Server:
         await backend.leader.expire_leases()
 
     async def _handle_etcd_request(self, request: EtcdWriteRequest | EtcdLeasesRequest) -> EtcdReply:
-        # Also without access control lists, because a request names the etcd user on whose behalf it is executed.
+        # Also without access control lists, because the caller would bypass the client certificates of the etcd port.
         if not self._is_called_by_server():
             raise PermissionDenied("Permission denied: only servers may forward etcd requests, from their advertised address")
         backend = await self.load_etcd()

@@ -30,6 +30,8 @@ _RETRY_SECONDS: Final = 0.05
 _LEASE_ATTEMPT_SECONDS: Final = 1.0
 """Time after which a keep-alive is sent again. If it waited for a silent leader, the next leader would let the lease expire."""
 _PUBLISH_INTERVAL: Final = 1.0
+_MAX_FORWARDED_BYTES: Final = 16 << 20
+"""Size of the unfinished forwarded writes from which further ones wait. The leader closes connections when its buffers fill."""
 
 
 class ServerBackend:
@@ -55,6 +57,8 @@ class ServerBackend:
         self._name_of = name_of
         self._log = log
         self._subscribers: list[Callable[[], None]] = []
+        self._forwarded_bytes = 0
+        self._forwarding_ended = asyncio.Event()
         self.member_id = derive_id(options.node_id)
         self.has_caught_up = False
         self.leader = EtcdLeader(replica, lambda: self.store)
@@ -136,10 +140,22 @@ class ServerBackend:
     async def _try_write(self, requests: Sequence[bytes]) -> list[o.Result]:
         if self._replica.is_leader:
             return await self.leader.write(requests)
-        request = EtcdWriteRequest(datacenter=self._options.datacenter, requests=list(requests))
-        reply = await self._leader_link.call(self._find_leader(), methods.ETCD_WRITE, request)
+        reply = await self._forward(requests)
         await self._catch_up(reply)
         return o.decode_results(reply.results)
+
+    async def _forward(self, requests: Sequence[bytes]) -> EtcdReply:
+        while self._forwarded_bytes >= _MAX_FORWARDED_BYTES:
+            self._forwarding_ended.clear()
+            await self._forwarding_ended.wait()
+        size = sum(map(len, requests))
+        self._forwarded_bytes += size
+        try:
+            request = EtcdWriteRequest(datacenter=self._options.datacenter, requests=list(requests))
+            return await self._leader_link.call(self._find_leader(), methods.ETCD_WRITE, request)
+        finally:
+            self._forwarded_bytes -= size
+            self._forwarding_ended.set()
 
     async def _try_barrier(self) -> None:
         if not await self._confirm_consistency():

@@ -2,6 +2,7 @@
 
 import logging
 from collections import Counter
+from collections.abc import Callable
 from typing import Final
 
 from discovery.telemetry.rate_limited_log import RateLimitedLog
@@ -28,13 +29,20 @@ class _Usage:
 
 
 class RpcBuffers:
-    """Sizes of the buffers of all connections. A connection whose requests exceed their limit is closed.
+    """Sizes of the buffers of all connections. A connection whose requests exceed their limit is closed, unless it is a server's.
 
     If all connections together exceed the total limit, the client (IP address) with the largest buffers loses its largest
     connection. A client with many connections could otherwise make the server close those of others.
     """
 
-    def __init__(self, max_connection: int = MAX_CONNECTION_BYTES, max_total: int = MAX_TOTAL_BYTES) -> None:
+    def __init__(
+        self,
+        max_connection: int = MAX_CONNECTION_BYTES,
+        max_total: int = MAX_TOTAL_BYTES,
+        *,
+        is_server: Callable[[str], bool] = lambda _host: False,
+    ) -> None:
+        self._is_server = is_server
         self._max_connection = max_connection
         self._max_total = max_total
         self._limited_log = RateLimitedLog(log)
@@ -50,7 +58,7 @@ class RpcBuffers:
         usage = self._get_usage(connection)
         usage.requests += change
         self._add(connection, usage, change)
-        if change > 0 and usage.requests > self._max_connection:
+        if change > 0 and usage.requests > self._max_connection and not self._is_server(usage.client):
             self._close(connection, self._max_connection)
 
     def set_replies(self, connection: Connection, size: int) -> None:

@@ -30,6 +30,9 @@ log = logging.getLogger(__name__)
 MAX_REQUEST_BYTES: Final = 8 << 20
 """Limit for one call. A KV value may have 512 KiB, and a transaction not much more."""
 
+MAX_SERVER_REQUEST_BYTES: Final = 33 << 20
+"""Limit for one call of another server, which may forward an etcd write of 32 MiB."""
+
 MAX_STREAMS: Final = 8192
 """Limit for the open streams of one connection. Each blocking query of a client agent uses one."""
 
@@ -63,7 +66,7 @@ Dispatch = Callable[[Method[Any, Any], Any], Awaitable[object]]
 
 
 class RpcServer:
-    """Creates the protocols of RPC connections, and executes their calls."""
+    """Creates the protocols of RPC connections, and executes their calls. `is_server` selects the hosts with higher limits."""
 
     def __init__(
         self,
@@ -74,6 +77,7 @@ class RpcServer:
         request_timeout: float = REQUEST_TIMEOUT_SECONDS,
         keep_alive: float = KEEP_ALIVE_SECONDS,
         buffers: RpcBuffers | None = None,
+        is_server: Callable[[str], bool] = lambda _host: False,
     ) -> None:
         self._dispatch = dispatch
         self._methods = methods
@@ -81,7 +85,8 @@ class RpcServer:
         self._max_request = max_request
         self.request_timeout = request_timeout
         self._keep_alive = keep_alive
-        self.buffers = buffers or RpcBuffers()
+        self._is_server = is_server
+        self.buffers = buffers or RpcBuffers(is_server=is_server)
         self.limited_log = RateLimitedLog(log)
         self._decoding = asyncio.Semaphore(1)
         """Large requests are decoded one after the other, so that one event loop iteration contains one step at most."""
@@ -109,9 +114,9 @@ class RpcServer:
         """Return the protocol for a new connection of type `RPC`."""
         return _SingleStreamCalls(self)
 
-    def create_parser(self) -> msgpack_rpc.MessageParser:
-        """Return a parser for the calls of one stream."""
-        return msgpack_rpc.MessageParser(self._max_request)
+    def create_parser(self, host: str) -> msgpack_rpc.MessageParser:
+        """Return a parser for the calls of one stream from `host`."""
+        return msgpack_rpc.MessageParser(MAX_SERVER_REQUEST_BYTES if self._is_server(host) else self._max_request)
 
     async def execute(self, message: msgpack_rpc.Message, output: ReplyOutput) -> bool:
         """Execute a call and send its reply. Return whether the stream stays open.
@@ -199,7 +204,7 @@ class _CallQueue:
         self._send = send
         self._extend_window = extend_window
         self._close_stream = close_stream
-        self._parser = server.create_parser()
+        self._parser = server.create_parser(connection.peer_host)
         self._queue: deque[msgpack_rpc.Message] = deque()
         self._queued_bytes = 0
         """Size of the requests that wait or are being executed."""
