@@ -143,7 +143,7 @@ _TYPES: Final[dict[int, tuple[_Converter | None, str]]] = {
 
 
 class ObjectSplitter:
-    """Finds the ends of the JSON objects in a stream, without validating them. `rest` is the data after the last one."""
+    """Splitter of a stream into JSON objects, which it does not validate. `rest` is the data after the last one."""
 
     def __init__(self) -> None:
         self.rest = bytearray()

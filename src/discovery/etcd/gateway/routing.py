@@ -1,4 +1,4 @@
-"""Decides from the head of a request what answers it."""
+"""Routing of HTTP/1 requests by their heads."""
 
 import functools
 import re
@@ -51,7 +51,7 @@ class Gateway:
     def __init__(self, router: Router, options: EtcdOptions) -> None:
         self.pages: dict[str, PageHandler] = {"/version": _version_page}
         self.max_json_bytes = 2 * options.max_request_bytes + 1024**2
-        """Size of one request, with room for base64 and field names. The services check the exact limit."""
+        """Limit for one request, with a margin for base64 and field names. The services check the exact limit."""
         self.max_json_values = max(8192, 32 * options.max_txn_ops)
         self._router = router
         self._browsers = BrowserRequests(options.allowed_origins, {}, node_name=options.name, dns_domain=options.dns_domain)

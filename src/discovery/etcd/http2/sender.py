@@ -65,11 +65,11 @@ class Sender:
         """Whether DATA stays queued, because the socket is full."""
         self.data_frames = 0
         self._output: list[bytes] = []
-        self._room = _PORTION_BYTES
+        self._available_bytes = _PORTION_BYTES
         self._window = DEFAULT_WINDOW
         self._initial_window = DEFAULT_WINDOW
         self._ready: OrderedDict[int, Stream] = OrderedDict()
-        """Streams with queued data that may have window left. They take turns."""
+        """Streams with queued data that may have window left. They send in round-robin order."""
         # A client that has lowered its table size insists on a confirmation. The size 0 confirms all values in advance.
         self._block_prefix = DISABLE_TABLE
 
@@ -79,11 +79,11 @@ class Sender:
 
     def take_output(self) -> bytes:
         """Return the next bytes to write. More follow if `can_send_more` is true."""
-        while self._ready and self._room > 0 and self.can_send_more:
+        while self._ready and self._available_bytes > 0 and self.can_send_more:
             self._send_queued_frame(self._ready.popitem(last=False)[1])
         output = b"".join(self._output)
         self._output.clear()
-        self._room = _PORTION_BYTES
+        self._available_bytes = _PORTION_BYTES
         return output
 
     def send_frame(self, kind: int, flags: int, stream_id: int, payload: bytes | memoryview = b"") -> None:
@@ -97,7 +97,7 @@ class Sender:
     def send_data(self, stream: Stream, data: bytes) -> None:
         size = len(data)
         fits = size <= DEFAULT_FRAME_BYTES and size <= self._window and size <= self._initial_window + stream.send_credit
-        if fits and self._room > 0 and not (stream.unsent or self._ready or self.is_paused):
+        if fits and self._available_bytes > 0 and not (stream.unsent or self._ready or self.is_paused):
             self._send_data_frame(stream, data)
             return
         if stream.unsent is None:
@@ -160,7 +160,7 @@ class Sender:
         size = len(data)
         self._output += (_pack_head(size << 8 | DATA, 0, stream.id), data)
         self._window -= size
-        self._room -= size
+        self._available_bytes -= size
         stream.send_credit -= size
         self.data_frames += 1
 
