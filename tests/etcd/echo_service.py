@@ -11,12 +11,13 @@ class EchoService:
     def __init__(self) -> None:
         self.waiting: asyncio.Queue[Call] = asyncio.Queue()
         self.cancelled = asyncio.Event()
+        self.repeated_bytes = 0
         self.router = router = Router()
         add_health_service(router)
         router.add_direct("/test/Echo", lambda request, call: call.respond(request))
         router.add_unary("/test/Wait", self._wait)
         router.add_unary("/test/Fail", _fail)
-        router.add_server_stream("/test/Repeat", _repeat)
+        router.add_server_stream("/test/Repeat", self._repeat)
         router.add_bidi_stream("/test/EchoAll", _echo_all)
 
     async def _wait(self, request: bytes, call: Call) -> bytes:
@@ -26,15 +27,15 @@ class EchoService:
         finally:
             self.cancelled.set()
 
+    async def _repeat(self, request: bytes, call: Call) -> None:
+        while True:
+            call.send(request)
+            self.repeated_bytes += len(request)
+            await call.drain()
+
 
 async def _fail(request: bytes, call: Call) -> bytes:
     raise GrpcError(Status.OUT_OF_RANGE, request.decode())
-
-
-async def _repeat(request: bytes, call: Call) -> None:
-    while True:
-        call.send(request)
-        await call.drain()
 
 
 async def _echo_all(call: Call) -> None:

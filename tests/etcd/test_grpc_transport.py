@@ -9,14 +9,14 @@ from typing import Any, cast
 import grpc
 import pytest
 
-from discovery.etcd.calls import Metadata
+from discovery.etcd.calls import Call, Metadata
 from discovery.etcd.connections import Connections
 from discovery.etcd.grpc.connection import MemoryBudget
 from discovery.etcd.http2 import frames
 from discovery.etcd.http2.frames import encode_frame
 from discovery.etcd.http2.headers import encode_header
 from discovery.etcd.options import EtcdOptions
-from discovery.grpc.streams import MESSAGE_PREFIX, Status
+from discovery.grpc.streams import MESSAGE_PREFIX
 from tests.etcd.echo_service import EchoService
 
 HANDSHAKE = frames.PREFACE + encode_frame(frames.SETTINGS, 0, 0)
@@ -95,9 +95,6 @@ def encode_call(stream_id: int, method: bytes, message: bytes = b"", timeout: by
 async def test_concurrent_calls_of_all_sizes(server: Server) -> None:
     requests = [os.urandom(size) for size in [16379, 16380, 65530, 65531, 2**21, *[300_000] * 40, *range(1000)]]
     assert await asyncio.gather(*(server.call("Echo", request, timeout=80) for request in requests)) == requests
-    route = server.router.routes["/test/Echo"]
-    assert route.handled == {Status.OK: len(requests)}
-    assert route.sent_bytes == route.received_bytes == sum(map(len, requests))
     assert server.connections.budget.used_bytes == 0
 
 
@@ -124,10 +121,9 @@ async def test_errors_end_only_their_call(server: Server) -> None:
 async def test_metadata_and_cancellation_reach_the_handler(server: Server) -> None:
     token_for_two_frames = "t" * 20_000
     call = server.call("Wait", metadata=[("token", token_for_two_frames), ("hasleader", "true")])
-    assert (await server.waiting.get()).metadata == Metadata(token_for_two_frames, requires_leader=True)
+    assert (await server.waiting.get()).metadata == Metadata(requires_leader=True)
     call.cancel()
     await server.cancelled.wait()
-    assert server.router.routes["/test/Wait"].handled == {Status.CANCELLED: 1}
 
 
 async def test_server_enforces_the_deadline(server: Server) -> None:
@@ -143,15 +139,17 @@ async def test_stream_that_is_not_read_waits_and_blocks_no_other(server: Server)
     client.write(encode_call(3, b"Echo", b"other"))
     while b"other" not in await client.read_frame(frames.DATA):
         pass
-    assert server.router.routes["/test/Repeat"].sent_bytes < 200_000
+    assert server.repeated_bytes < 200_000
 
 
 async def test_many_cancelled_calls_do_not_end_the_connection(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("discovery.etcd.grpc.connection.MAX_OVERHEAD_FRAMES", 600)
-    calls = (encode_call(number, b"Wait") + encode_frame(frames.RST_STREAM, 0, number, bytes(4)) for number in range(1, 2000, 2))
+    started: list[Call] = []
+    server.router.add_direct("/test/Hold", lambda _, call: started.append(call))
+    calls = (encode_call(number, b"Hold") + encode_frame(frames.RST_STREAM, 0, number, bytes(4)) for number in range(1, 2000, 2))
     client = await server.connect(HANDSHAKE + b"".join(calls) + encode_call(2001, b"Echo", b"last"))
     assert (await client.read_frame(frames.DATA)).endswith(b"last")
-    assert server.router.routes["/test/Wait"].handled == {Status.CANCELLED: 1000}
+    assert [call.has_ended for call in started] == [True] * 1000
 
 
 @pytest.mark.parametrize("missing", [0, 1], ids=["unread responses", "incomplete requests"])

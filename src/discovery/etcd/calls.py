@@ -9,9 +9,9 @@ from __future__ import annotations
 import asyncio
 import logging
 from abc import ABC, abstractmethod
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Final, Literal, TypeAlias
 
 from discovery.etcd_store.errors import EtcdError
@@ -22,7 +22,6 @@ _log = logging.getLogger(__name__)
 _OK: Final = Status.OK
 
 Kind: TypeAlias = Literal["unary", "server_stream", "bidi_stream"]
-"""Type of a method, as in the label `grpc_type` of the metrics."""
 DirectHandler: TypeAlias = Callable[[bytes, "Call"], None]
 """Function that runs without a task. It ends the call now or later, with `respond`, `fail` or `respond_with`."""
 UnaryHandler: TypeAlias = Callable[[bytes, "Call"], Awaitable[bytes]]
@@ -34,26 +33,17 @@ BidiStreamHandler: TypeAlias = Callable[["Call"], Awaitable[None]]
 class Metadata:
     """Facts about the caller. Many calls may share one instance."""
 
-    token: str = field(default="", repr=False)
     requires_leader: bool = False
     """Whether the client has sent `hasleader: true`."""
-    common_name: str = ""
-    """Common name of the verified client certificate, with `client_cert_auth`. It is always empty in the gateway."""
 
 
-@dataclass(slots=True, eq=False)
+@dataclass(frozen=True, slots=True)
 class Route:
-    """Handler and counters of one method. `path` has the form `/etcdserverpb.KV/Put`."""
+    """Handler of one method. `path` has the form `/etcdserverpb.KV/Put`."""
 
     path: str
     kind: Kind
     start: DirectHandler
-    started: int = 0
-    handled: Counter[Status] = field(default_factory=Counter)
-    received_messages: int = 0
-    received_bytes: int = 0
-    sent_messages: int = 0
-    sent_bytes: int = 0
 
 
 class Router:
@@ -82,7 +72,6 @@ class Router:
 class Call(ABC):
     """One call of any kind. After its end, all methods that send do nothing.
 
-    `deadline` is a time of the event loop. The transport enforces it, and may set it only once the call has lasted a while.
     The handler of a bidirectional stream starts in the next iteration of the event loop, any other handler with the request.
     """
 
@@ -92,11 +81,9 @@ class Call(ABC):
     _task: asyncio.Task[None] | None = None
     _writable: asyncio.Event | None = None
 
-    def __init__(self, route: Route, metadata: Metadata, deadline: float | None = None) -> None:
+    def __init__(self, route: Route, metadata: Metadata) -> None:
         self.route = route
         self.metadata = metadata
-        self.deadline = deadline
-        route.started += 1
         if route.kind == "bidi_stream":
             self._requests: deque[bytes] = deque()
             self._arrived = asyncio.Event()
@@ -107,9 +94,7 @@ class Call(ABC):
     def respond(self, message: bytes) -> None:
         """Send the last or only response, and end the call."""
         if not self.has_ended:
-            self.route.sent_messages += 1
-            self.route.sent_bytes += len(message)
-            self._end(_OK)
+            self._end()
             self._write_response(message)
 
     def fail(self, error: Exception) -> None:
@@ -138,8 +123,6 @@ class Call(ABC):
     def send(self, message: bytes) -> None:
         """Queue a response of a stream. To bound the queue, check `is_writable` or await `drain` between messages."""
         if not self.has_ended:
-            self.route.sent_messages += 1
-            self.route.sent_bytes += len(message)
             self._write_message(message)
 
     async def drain(self) -> None:
@@ -161,8 +144,6 @@ class Call(ABC):
         if self.has_ended or self._has_all_requests:
             return
         route = self.route
-        route.received_messages += 1
-        route.received_bytes += len(message)
         if route.kind == "bidi_stream":
             self._requests.append(message)
             self._arrived.set()
@@ -189,7 +170,7 @@ class Call(ABC):
     def cancel(self) -> None:
         """End the call without a response, because the client has cancelled it or disconnected."""
         if not self.has_ended:
-            self._end(Status.CANCELLED)
+            self._end()
 
     @abstractmethod
     def _write_message(self, message: bytes) -> None:
@@ -229,12 +210,11 @@ class Call(ABC):
 
     def _finish(self, status: Status, text: str) -> None:
         if not self.has_ended:
-            self._end(status)
+            self._end()
             self._write_status(status, text)
 
-    def _end(self, status: Status) -> None:
+    def _end(self) -> None:
         self.has_ended = True
-        self.route.handled[status] += 1
         if self._task is not None:
             self._task.cancel()
             self._task = None

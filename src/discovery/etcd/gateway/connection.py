@@ -25,7 +25,7 @@ from discovery.tasks import Pauses
 from .from_json import decode_request
 from .json_calls import JsonCall, StreamCall, check_size
 from .replies import GRPC_METADATA, JSON, Reply, encode_start, error_reply
-from .routing import Endpoint, Gateway, Page, Request
+from .routing import Endpoint, Gateway, Request
 
 _log = logging.getLogger(__name__)
 
@@ -233,13 +233,8 @@ class HttpConnection(asyncio.Protocol):
             message = decode_request(target.method.request, body, self._gateway.max_json_values)
             self._call = (StreamCall if target.method.streams_responses else JsonCall)(self, target)
             self._call.feed(message)
-        elif isinstance(target, Reply):
-            self.reply(target)
         else:
-            self.run(lambda: self._serve_page(target))
-
-    async def _serve_page(self, page: Page) -> None:
-        self.reply(await page())
+            self.reply(target)
 
     def run(self, work: Callable[[], Awaitable[None]]) -> None:
         """Continue the response in a task, which ends with the connection."""

@@ -1,9 +1,8 @@
 """HTTP responses, with etcd's headers and error formats."""
 
 import functools
-from collections.abc import Awaitable, Callable, Mapping
 from http import HTTPStatus
-from typing import Final, TypeAlias
+from typing import Final
 
 import msgspec
 
@@ -37,15 +36,10 @@ class Reply(msgspec.Struct, frozen=True):
     headers: bytes = b""
 
 
-PageHandler: TypeAlias = Callable[[Mapping[str, list[str]]], Awaitable[Reply]]
-"""Handler for the GET requests of one path. It receives the parameters of the query string."""
-
-
 def error_reply(status: Status, text: str) -> Reply:
     """Return the error of a unary call. Clients written for etcd 3.5 read `error`, and newer ones `message`."""
     body = msgspec.json.encode({"error": text, "code": status, "message": text})
-    challenge = b"Www-Authenticate: etcdserver: invalid auth token\r\n" if status is Status.UNAUTHENTICATED else b""
-    return Reply(_HTTP_STATUSES.get(status, 500), body, JSON, challenge)
+    return Reply(_HTTP_STATUSES.get(status, 500), body, JSON)
 
 
 def stream_error_reply(status: Status, text: str) -> Reply:

@@ -2,9 +2,8 @@
 
 import functools
 import re
-from collections.abc import Awaitable, Callable, Mapping
-from typing import Final, TypeAlias
-from urllib.parse import parse_qs, unquote
+from typing import Final
+from urllib.parse import unquote
 
 import msgspec
 
@@ -19,7 +18,7 @@ from discovery.http.request.http_request import Headers, HttpRequest
 from discovery.http.routes import split_target
 from discovery.model.go_text import clean_text
 
-from .replies import JSON, PageHandler, Reply, error_reply
+from .replies import JSON, Reply, error_reply
 
 _PREFIXES: Final = ("/v3/", "/v3beta/", "/v3alpha/")
 _METHODS: Final = {prefix + path: method for method in METHODS.values() for path in method.gateway_paths for prefix in _PREFIXES}
@@ -34,22 +33,18 @@ class Endpoint(msgspec.Struct, frozen=True):
     metadata: Metadata
 
 
-Page: TypeAlias = Callable[[], Awaitable[Reply]]
-
-
 class Request(msgspec.Struct, frozen=True):
     """Meaning of a head. Requests with equal heads share one object."""
 
     http_method: str
     head: Headers
-    target: Endpoint | Reply | Page
+    target: Endpoint | Reply
 
 
 class Gateway:
-    """What all HTTP/1 connections share. Complete `router` and `pages`, the GET handlers by path, before the first request."""
+    """What all HTTP/1 connections share. Complete `router` before the first request."""
 
     def __init__(self, router: Router, options: EtcdOptions) -> None:
-        self.pages: dict[str, PageHandler] = {"/version": _version_page}
         self.max_json_bytes = 2 * options.max_request_bytes + 1024**2
         """Limit for one request, with a margin for base64 and field names. The services check the exact limit."""
         self.max_json_values = max(8192, 32 * options.max_txn_ops)
@@ -66,18 +61,18 @@ class Gateway:
         request = self._parser.parse(head, "")
         return Request(request.method, request.head, self._find_target(request))
 
-    def _find_target(self, request: HttpRequest) -> Endpoint | Reply | Page:
+    def _find_target(self, request: HttpRequest) -> Endpoint | Reply:
         if request.method == "OPTIONS":
             return Reply(200, b"", content_type="")
-        raw_path, query = split_target(request.target)
+        raw_path, _ = split_target(request.target)
         path = re.sub("//+", "/", unquote(raw_path))
         if path.startswith(_PREFIXES):
             return self._find_endpoint(request, path)
-        if path not in self.pages:
+        if path != "/version":
             return Reply(404, b"404 page not found\n")
         if request.method != "GET":
             return Reply(405, b"Method Not Allowed\n", headers=b"Allow: GET\r\n")
-        return functools.partial(self.pages[path], parse_qs(query, keep_blank_values=True))
+        return Reply(200, msgspec.json.encode({"etcdserver": SERVER_VERSION, "etcdcluster": CLUSTER_VERSION}), JSON)
 
     def _find_endpoint(self, request: HttpRequest, path: str) -> Endpoint | Reply:
         method, headers = _METHODS.get(path), request.headers
@@ -91,9 +86,4 @@ class Gateway:
         route = self._router.routes.get(method.path)
         if route is None:
             return error_reply(Status.UNIMPLEMENTED, f"unknown method {method.name} for service {method.service}")
-        token = clean_text(headers.get("Grpc-Metadata-Token") or headers.get("Authorization") or "")
-        return Endpoint(method, route, Metadata(token, requires_leader=headers.get("Grpc-Metadata-Hasleader") == "true"))
-
-
-async def _version_page(_query: Mapping[str, list[str]]) -> Reply:
-    return Reply(200, msgspec.json.encode({"etcdserver": SERVER_VERSION, "etcdcluster": CLUSTER_VERSION}), JSON)
+        return Endpoint(method, route, Metadata(requires_leader=headers.get("Grpc-Metadata-Hasleader") == "true"))

@@ -61,12 +61,12 @@ class GrpcCall(Call):
 
     def start_timer(self, started_at: float, timeout: bytes) -> None:
         try:
-            self.deadline = started_at + decode_timeout(timeout)
+            deadline = started_at + decode_timeout(timeout)
         except GrpcError as error:
             self.fail(error)
             return
         loop = asyncio.get_running_loop()
-        self._timer = loop.call_at(self.deadline, self._finish, Status.DEADLINE_EXCEEDED, "context deadline exceeded")
+        self._timer = loop.call_at(deadline, self._finish, Status.DEADLINE_EXCEEDED, "context deadline exceeded")
 
     def stream_closed(self) -> None:
         self.cancel()

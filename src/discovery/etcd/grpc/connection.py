@@ -79,8 +79,7 @@ class GrpcConnection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
-        common_name = _read_common_name(transport) if self._options.client_cert_auth else ""
-        decoder = HeaderDecoder(partial(interpret_headers, self._router, common_name))
+        decoder = HeaderDecoder(partial(interpret_headers, self._router))
         self._receiver = Receiver(self._sender, decoder)
         max_message_bytes = self._options.max_request_bytes + _MESSAGE_MARGIN_BYTES
         self._channel = Channel(self._sender, self._receiver, self._schedule_flush, max_message_bytes)
@@ -249,10 +248,3 @@ class GrpcConnection(asyncio.Protocol):
 
     def _log_closing(self, reason: str) -> None:
         _log.warning("closing etcd connection", client=self._transport.get_extra_info("peername"), reason=reason)
-
-
-def _read_common_name(transport: asyncio.BaseTransport) -> str:
-    """Return the common name of the client's certificate. Python provides the subject only if it was verified."""
-    subject = (transport.get_extra_info("peercert") or {}).get("subject", ())
-    attributes: dict[str, str] = dict(attribute for part in subject for attribute in part)
-    return attributes.get("commonName", "")
