@@ -1,17 +1,19 @@
 """The gRPC transport on real sockets, with grpcio and with raw frames."""
 
 import asyncio
+import gzip
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, suppress
 from typing import Any, cast
+from unittest.mock import Mock
 
 import grpc
 import pytest
 
 from discovery.etcd.calls import Call, Metadata
 from discovery.etcd.connections import Connections
-from discovery.etcd.grpc.connection import MemoryBudget
+from discovery.etcd.grpc.connection import GrpcConnection, MemoryBudget
 from discovery.etcd.http2 import frames
 from discovery.etcd.http2.frames import encode_frame
 from discovery.etcd.http2.headers import encode_header
@@ -161,6 +163,22 @@ async def test_client_that_uses_most_memory_is_disconnected(server: Server, miss
     await (await server.connect(HANDSHAKE + b"".join(calls))).wait_for_close()
     waiting.respond(b"done")
     assert await honest == b"done"
+
+
+@pytest.mark.parametrize("message", [gzip.compress(bytes(2**22)), gzip.compress(bytes(2**21))[:-1]], ids=["large", "truncated"])
+async def test_invalid_gzip_requests_are_processed_one_per_iteration(message: bytes) -> None:
+    headers = {b":method": b"POST", b":path": b"/test/Echo", b"content-type": b"application/grpc", b"grpc-encoding": b"gzip"}
+    block = b"".join(encode_header(*header) for header in headers.items())
+    data = HANDSHAKE
+    for number in range(1, 20, 2):
+        data += encode_frame(frames.HEADERS, frames.END_HEADERS, number, block)
+        data += encode_frame(frames.DATA, frames.END_STREAM, number, MESSAGE_PREFIX.pack(True, len(message)) + message)
+    transport = Mock(asyncio.Transport, is_closing=lambda: False)
+    connection = GrpcConnection(EchoService().router, EtcdOptions(), MemoryBudget())
+    connection.connection_made(transport)
+    connection.data_received(data)
+    connection.connection_lost(None)
+    assert transport.write.call_args.args[0].count(b"grpc-status") == 1
 
 
 async def test_pings_are_limited_only_without_calls(server: Server) -> None:

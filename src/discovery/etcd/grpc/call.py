@@ -130,7 +130,12 @@ class GrpcCall(Call):
             return None
         message = bytes(buffer[_PREFIX_BYTES:end])
         del buffer[:end]
-        return decompress(message, limit) if is_compressed else message
+        try:
+            return decompress(message, limit) if is_compressed else message
+        except GrpcError:
+            # A few bytes of input may have expanded to the limit before the error.
+            self._channel.receiver.work += limit // _BYTES_PER_WORK
+            raise
 
     def _request_consumed(self, size: int) -> None:
         if not self.has_ended:
