@@ -47,7 +47,6 @@ def _etcd_options(options: Options) -> EtcdOptions:
         watch_progress_notify_interval=etcd.watch_progress_notify_interval,
         # Clients expect the shortest lease of etcd, so `raft_multiplier` does not count.
         election_timeout=settings.raft_options(options).election_timeout,
-        client_cert_auth=etcd.client_cert_auth,
         max_connections=open_files.get_limit() // 2,
         max_connections_per_client=etcd.max_conns_per_client,
         requires_remote_certificate=options.acl.is_denying_by_default(),

@@ -20,8 +20,6 @@ class EtcdOptions(msgspec.Struct, frozen=True, kw_only=True):
     grpc_keepalive_timeout: float = 20.0
     watch_progress_notify_interval: float = 600.0
     election_timeout: float = 1.0
-    client_cert_auth: bool = False
-    """Whether the common name of a client certificate is the name of a user."""
     max_connections: int = 512
     max_connections_per_client: int = 0
     """0: no limit."""
