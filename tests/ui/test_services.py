@@ -142,3 +142,13 @@ def test_long_list_shows_problems_and_totals_before_all_rows_arrive(tab: Tab, tm
             expect(tab.names).to_have_count(0)
         delayed[0].continue_()
         expect(tab.names).to_have_text(["web-149"])
+
+
+def test_old_preloaded_rows_are_not_shown_as_current(tab: Tab, agent: Agent) -> None:
+    # The agent does not receive the fragment, so it preloads the rows of Services.
+    tab.open(agent, "#/dc1/nodes")
+    expect(tab.names.first).to_be_visible()
+    tab.page.evaluate("() => { const now = performance.now.bind(performance); performance.now = () => now() + 3_600_000; }")
+    with tab.page.expect_request(lambda request: "service-health" in request.url) as first:
+        tab.page.get_by_role("link", name="Services", exact=True).click()
+    assert "limit=" in first.value.url

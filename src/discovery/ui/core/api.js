@@ -6,6 +6,8 @@ const TOKEN_ITEM = "discovery.token";
 /** The `Date` header has whole seconds, so smaller differences mean nothing. */
 const CLOCK_TOLERANCE_MS = 2000;
 const PRELOAD_WAIT_MS = 100;
+/** A tab that is opened in the background may need its first response much later. */
+const PRELOAD_MAX_AGE_MS = 10_000;
 
 export const token = new Store(sessionStorage.getItem(TOKEN_ITEM) ?? "");
 let clockOffsetMs = 0;
@@ -43,7 +45,7 @@ export const waitForPreloads = () => Promise.race([Promise.allSettled(preloaded.
 function takePreloaded(url) {
   const response = preloaded.get(url);
   preloaded.delete(url);
-  return response;
+  return performance.now() < PRELOAD_MAX_AGE_MS ? response : undefined;
 }
 
 /** Template tag that escapes the inserted values for a URL. */
