@@ -111,16 +111,6 @@ KeyOperation = Put | DeleteRange | Range | Txn
 Operation = KeyOperation | Compact | LeaseGrant | LeaseRevoke | PublishMember
 
 
-class Caller(Record, frozen=True):
-    """Who asks for an operation. Empty while authentication is off."""
-
-    user: str = ""
-    auth_revision: int = 0
-
-
-ANONYMOUS: Final = Caller()
-
-
 class Request(Record, frozen=True):
     """Content of the log command `model.commands.Etcd`.
 
@@ -129,7 +119,6 @@ class Request(Record, frozen=True):
     """
 
     operation: Operation
-    caller: Caller = ANONYMOUS
     member_id: MemberId = 0
     quota_bytes: int = 0
 
