@@ -12,7 +12,7 @@ from .programs import GO_MODULE, PYTHON_CLIENTS, install_python_client, run
 from .servers import Server, find_leader
 
 lacks_maintenance = pytest.mark.xfail(
-    "not os.environ.get('REAL_ETCD')", reason="alarms, defragmentation and snapshots are not implemented", strict=True
+    "not os.environ.get('REAL_ETCD')", reason="defragmentation and snapshots are not implemented", strict=True
 )
 needs_go = pytest.mark.skipif(not has_suitable_go(GO_MODULE), reason="go is not in PATH, or older than go_client/go.mod requires")
 
