@@ -6,10 +6,12 @@ from .operations import Failure
 
 _INVALID_ARGUMENT: Final = 3
 _NOT_FOUND: Final = 5
+_PERMISSION_DENIED: Final = 7
 _RESOURCE_EXHAUSTED: Final = 8
 _FAILED_PRECONDITION: Final = 9
 _OUT_OF_RANGE: Final = 11
 _UNAVAILABLE: Final = 14
+_UNAUTHENTICATED: Final = 16
 
 
 class EtcdError(Exception):
@@ -52,3 +54,22 @@ STOPPED: Final = _define(_UNAVAILABLE, "server stopped")
 TIMEOUT: Final = _define(_UNAVAILABLE, "request timed out")
 TIMEOUT_LEADER_FAILURE: Final = _define(_UNAVAILABLE, "request timed out, possibly due to previous leader failure")
 STATE_REPLACED: Final = _define(_UNAVAILABLE, "a snapshot replaced the state during the read; try again")
+
+# --- Users and roles ---
+
+USER_EMPTY: Final = _define(_INVALID_ARGUMENT, "user name is empty")
+ROLE_EMPTY: Final = _define(_INVALID_ARGUMENT, "role name is empty")
+AUTH_FAILED: Final = _define(_INVALID_ARGUMENT, "authentication failed, invalid user ID or password")
+PERMISSION_NOT_GIVEN: Final = _define(_INVALID_ARGUMENT, "permission not given")
+INVALID_AUTH_MANAGEMENT: Final = _define(_INVALID_ARGUMENT, "invalid auth management")
+PERMISSION_DENIED: Final = _define(_PERMISSION_DENIED, "permission denied")
+ROOT_USER_MISSING: Final = _define(_FAILED_PRECONDITION, "root user does not exist")
+ROOT_ROLE_MISSING: Final = _define(_FAILED_PRECONDITION, "root user does not have root role")
+USER_EXISTS: Final = _define(_FAILED_PRECONDITION, "user name already exists")
+USER_NOT_FOUND: Final = _define(_FAILED_PRECONDITION, "user name not found")
+ROLE_EXISTS: Final = _define(_FAILED_PRECONDITION, "role name already exists")
+ROLE_NOT_FOUND: Final = _define(_FAILED_PRECONDITION, "role name not found")
+ROLE_NOT_GRANTED: Final = _define(_FAILED_PRECONDITION, "role is not granted to the user")
+PERMISSION_NOT_GRANTED: Final = _define(_FAILED_PRECONDITION, "permission is not granted to the role")
+AUTH_NOT_ENABLED: Final = _define(_FAILED_PRECONDITION, "authentication is not enabled")
+INVALID_AUTH_TOKEN: Final = _define(_UNAUTHENTICATED, "invalid auth token")

@@ -25,6 +25,7 @@ SORT_NONE, SORT_ASCEND, SORT_DESCEND = range(3)
 BY_KEY, BY_VERSION, BY_CREATE, BY_MOD, BY_VALUE = range(5)
 EQUAL, GREATER, LESS, NOT_EQUAL = range(4)
 TARGET_VERSION, TARGET_CREATE, TARGET_MOD, TARGET_VALUE, TARGET_LEASE = range(5)
+READ, WRITE, READ_WRITE = range(3)
 
 
 class Record(EtcdRecord, array_like=True, frozen=True, gc=False, omit_defaults=True):
@@ -107,8 +108,83 @@ class PublishMember(Record, tag=9, frozen=True):
     """History that automatic compaction keeps, also at a leader on which etcd is off. Both 0: all of it."""
 
 
+class Permission(Record, frozen=True):
+    kind: int
+    """`READ`, `WRITE` or `READ_WRITE`."""
+    key: bytes
+    range_end: bytes = b""
+
+
+class AuthEnable(Record, tag=20, frozen=True):
+    token_key: bytes
+    """Random secret with which all servers sign tokens."""
+
+
+class AuthDisable(Record, tag=21, frozen=True):
+    pass
+
+
+class UserAdd(Record, tag=22, frozen=True):
+    name: str
+    password_hash: bytes
+    no_password: bool = False
+
+
+class UserDelete(Record, tag=23, frozen=True):
+    name: str
+
+
+class UserChangePassword(Record, tag=24, frozen=True):
+    name: str
+    password_hash: bytes
+
+
+class UserGrantRole(Record, tag=25, frozen=True):
+    name: str
+    role: str
+
+
+class UserRevokeRole(Record, tag=26, frozen=True):
+    name: str
+    role: str
+
+
+class RoleAdd(Record, tag=27, frozen=True):
+    name: str
+
+
+class RoleDelete(Record, tag=28, frozen=True):
+    name: str
+
+
+class RoleGrantPermission(Record, tag=29, frozen=True):
+    name: str
+    permission: Permission
+
+
+class RoleRevokePermission(Record, tag=30, frozen=True):
+    name: str
+    key: bytes
+    range_end: bytes = b""
+
+
+UserChange = UserAdd | UserDelete | UserChangePassword | UserGrantRole | UserRevokeRole
+RoleChange = RoleAdd | RoleDelete | RoleGrantPermission | RoleRevokePermission
+AuthChange = AuthEnable | AuthDisable | UserChange | RoleChange
 KeyOperation = Put | DeleteRange | Range | Txn
-Operation = KeyOperation | Compact | LeaseGrant | LeaseRevoke | PublishMember
+Operation = KeyOperation | AuthChange | Compact | LeaseGrant | LeaseRevoke | PublishMember
+
+
+class Caller(Record, frozen=True):
+    """User whose token or certificate a server has verified."""
+
+    user: str
+    login_revision: int = 0
+    """Auth revision at which the password was checked. 0: the caller has not used a token."""
+
+
+SERVER: Final = Caller("root")
+"""Caller of a server's own writes. This user exists and may do everything while authentication is on."""
 
 
 class Request(Record, frozen=True):
@@ -121,6 +197,8 @@ class Request(Record, frozen=True):
     operation: Operation
     member_id: MemberId = 0
     quota_bytes: int = 0
+    caller: Caller | None = None
+    """None: a client without credentials."""
 
 
 class Failure(Record, tag=0, frozen=True):

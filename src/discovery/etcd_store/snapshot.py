@@ -9,6 +9,7 @@ from typing import Annotated, Final, NamedTuple
 import msgspec
 
 from . import operations as o
+from .auth import Role, User
 from .history import History
 from .leases import Lease
 from .pairs import Pair, make_deletion, make_pair
@@ -30,6 +31,13 @@ class _LeaseRow(o.Record, tag=2, frozen=True):
     granted_at: int
 
 
+class _AuthRow(o.Record, tag=10, frozen=True):
+    is_enabled: bool
+    revision: _Natural
+    enabled_revision: _Natural
+    token_key: bytes
+
+
 class _VersionRow(o.Record, frozen=True):
     key: bytes
     create_revision: _Natural
@@ -39,7 +47,8 @@ class _VersionRow(o.Record, frozen=True):
     lease: o.Int64 = 0
 
 
-_row_decoder: Final[msgspec.msgpack.Decoder[_Summary | _LeaseRow]] = msgspec.msgpack.Decoder(_Summary | _LeaseRow)
+_Row = _Summary | _LeaseRow | _AuthRow | User | Role
+_row_decoder: Final[msgspec.msgpack.Decoder[_Row]] = msgspec.msgpack.Decoder(_Row)
 _version_decoder: Final = msgspec.msgpack.Decoder(_VersionRow)
 
 
@@ -57,9 +66,13 @@ def capture(store: EtcdStore) -> Captured:
     # All servers have the leases in the order of their grants.
     leases = list(store.leases.values())
     history = store.keyspace.history.copy()
+    auth = store.auth
+    auth_row = _AuthRow(auth.is_enabled, auth.revision, auth.enabled_revision, auth.token_key)
+    auth_rows = [auth_row, *auth.roles.values(), *auth.users.values()]
 
     def encode_rows() -> Iterator[bytes]:
         yield o.encode(summary)
+        yield from map(o.encode, auth_rows)
         for lease in leases:
             yield o.encode(_LeaseRow(lease.id, lease.ttl, lease.granted_at))
 
@@ -82,12 +95,20 @@ class Loader:
     def load_rows(self, rows: list[bytes]) -> None:
         if self._last_revision:
             raise ValueError("this section must precede the versions")
+        auth = self.store.auth
         for row in map(_row_decoder.decode, rows):
             match row:
                 case _Summary():
                     self._load_summary(row)
                 case _LeaseRow():
                     self.store.leases[row.id] = Lease(row.id, row.ttl, row.granted_at)
+                case _AuthRow():
+                    auth.is_enabled, auth.revision = row.is_enabled, row.revision
+                    auth.enabled_revision, auth.token_key = row.enabled_revision, row.token_key
+                case User():
+                    auth.users[row.name] = row
+                case Role():
+                    auth.roles[row.name] = row
 
     def _load_summary(self, summary: _Summary) -> None:
         if summary.compact_revision > summary.revision:

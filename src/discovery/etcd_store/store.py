@@ -8,12 +8,14 @@ may be applied between the steps of a read.
 """
 
 from collections.abc import Callable, Iterator
-from typing import Final, assert_never
+from typing import Final
 
 import msgspec
 
 from . import errors
 from . import operations as o
+from .auth import AuthState
+from .authorization import Authorizer
 from .errors import EtcdError
 from .keyspace import Keyspace
 from .leases import Lease
@@ -30,7 +32,7 @@ _LEASE_BYTES: Final = 256
 
 
 class EtcdStore:
-    """Keys, leases, alarms and members. Callers only read the attributes. A restore replaces the whole object."""
+    """Keys, leases, users, alarms and members. Callers only read the attributes. A restore replaces the whole object."""
 
     def __init__(self) -> None:
         self.leases: dict[int, Lease] = {}
@@ -38,6 +40,8 @@ class EtcdStore:
         self.space_alarms: set[int] = set()
         """Ids of the members whose quota a write would have exceeded since the last compaction."""
         self.members: dict[int, o.PublishMember] = {}
+        self.auth = AuthState()
+        self.authorizer = Authorizer(self.auth, self.leases)
         self.on_lease_change: Callable[[int], None] | None = None
         """Set by the leader. Called with the id after a lease was added to `leases` or removed."""
         self.before_compaction: Callable[[], Steps[None]] | None = None
@@ -108,7 +112,10 @@ class EtcdStore:
         # The empty store already has revision 1, which is also the first state index.
         revision = index if index > keyspace.revision else keyspace.revision + 1
         try:
-            self._admit(request, len(encoded))
+            validate(operation)
+            if self.auth.is_enabled and (checks := self.authorizer.check_write(request.caller, operation)):
+                return _catch_failure(self._execute_after(checks, request, len(encoded), revision))
+            self._check_space(request, len(encoded))
             if type(operation) is not o.Put:
                 return _catch_failure(self._execute(operation, revision))
             # etcd checks these in the opposite order within a transaction.
@@ -120,9 +127,16 @@ class EtcdStore:
         keyspace.revision = revision
         return result
 
-    def _admit(self, request: o.Request, size: int) -> None:
-        """Raise `EtcdError` unless the request may be executed. Every request in the log passes here."""
-        validate(request.operation)
+    def _execute_after(self, checks: Steps[None], request: o.Request, size: int, revision: int) -> Steps[o.Result]:
+        yield from checks
+        self._check_space(request, size)
+        if type(request.operation) is o.Put:
+            # The error must not depend on whether this server had the checks in its cache.
+            check_lease(self.keyspace, request.operation)
+        return (yield from self._execute(request.operation, revision))
+
+    def _check_space(self, request: o.Request, size: int) -> None:
+        """Raise `EtcdError` if the quota or an alarm forbids the request."""
         is_full = self.size + size + VERSION_OVERHEAD_BYTES > (request.quota_bytes or o.DEFAULT_QUOTA_BYTES)
         if (is_full or self.space_alarms) and needs_space(request.operation):
             if is_full:
@@ -147,7 +161,8 @@ class EtcdStore:
             case o.PublishMember():
                 self._publish(operation)
             case _:
-                assert_never(operation)
+                self.auth.apply(operation)
+                self.authorizer.clear_caches()
         return o.Done(self.revision)
 
     def _grant(self, grant: o.LeaseGrant, index: int) -> o.LeaseResult:

@@ -211,7 +211,7 @@ class ServerBackend:
                 if not self.has_caught_up:
                     await self.barrier()
                 if self.store.members.get(self.member_id, absent) != wanted:
-                    await self.write([o.encode(o.Request(wanted))])
+                    await self.write([o.encode(o.Request(wanted, caller=o.SERVER))])
             except EtcdError as error:
                 log.warning("failed to publish the etcd settings of this server, will retry", error=error)
             await asyncio.sleep(_PUBLISH_INTERVAL)

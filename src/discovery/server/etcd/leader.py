@@ -80,7 +80,8 @@ class EtcdLeader:
 
     async def _revoke_expired(self, timers: LeaseTimers) -> None:
         if expired := timers.take_expired(_EXPIRIES_PER_PROPOSAL):
-            await self.write([o.encode(o.Request(o.LeaseRevoke(lease.id, lease.granted_at))) for lease in expired])
+            revocations = [o.LeaseRevoke(lease.id, lease.granted_at) for lease in expired]
+            await self.write([o.encode(o.Request(each, caller=o.SERVER)) for each in revocations])
         else:
             await asyncio.sleep(TICK_SECONDS)
 

@@ -1,0 +1,153 @@
+"""Decisions about what a caller may do. The store decides about writes when it applies them, and the services about reads."""
+
+from bisect import bisect_right
+from collections.abc import Iterable, Mapping
+from typing import Final, NamedTuple
+
+from . import errors
+from . import operations as o
+from .auth import ROOT, AuthState, User
+from .errors import EtcdError
+from .leases import Lease
+from .ranges import find_stop
+from .steps import Steps
+
+_KEYS_PER_STEP: Final = 512
+_MAX_CACHED_LEASES: Final = 10_000
+
+
+class KeyRanges:
+    """Union of the ranges of some permissions."""
+
+    def __init__(self, permissions: Iterable[o.Permission]) -> None:
+        self._starts: list[bytes] = []
+        self._stops: list[bytes | None] = []
+        for permission in sorted(permissions, key=lambda each: each.key):
+            stop = find_stop(permission.key, permission.range_end)
+            previous = self._stops[-1] if self._stops else b""
+            if previous is None:
+                break
+            if permission.key > previous or not self._stops:
+                self._starts.append(permission.key)
+                self._stops.append(stop)
+            elif stop is None or stop > previous:
+                self._stops[-1] = stop
+
+    def require(self, key: bytes, range_end: bytes = b"") -> None:
+        """Raise `EtcdError` unless the union contains the whole range of a request."""
+        if position := bisect_right(self._starts, key):
+            stop = self._stops[position - 1]
+            if stop is None or (key < stop and range_end <= stop and range_end != o.NO_END):
+                return
+        raise EtcdError(errors.PERMISSION_DENIED)
+
+
+class Rights(NamedTuple):
+    readable: KeyRanges
+    writable: KeyRanges
+
+
+_ALL_KEYS: Final = KeyRanges([o.Permission(o.READ_WRITE, b"", o.NO_END)])
+_ROOT_RIGHTS: Final = Rights(_ALL_KEYS, _ALL_KEYS)
+_NO_RIGHTS: Final = Rights(KeyRanges(()), KeyRanges(()))
+
+
+class Authorizer:
+    """Checks that raise `EtcdError`, unless authentication is off. The caller None is a client without credentials."""
+
+    def __init__(self, auth: AuthState, leases: Mapping[int, Lease]) -> None:
+        self._auth = auth
+        self._leases = leases
+        self._rights: dict[str, Rights] = {}
+        self._lease_writers: dict[int, Rights] = {}
+        """For some leases, rights that allow writing all their keys. Without it, each put would check all keys of its lease."""
+
+    def clear_caches(self) -> None:
+        """Take notice of a change of users or roles."""
+        self._rights.clear()
+        self._lease_writers.clear()
+
+    def find_rights(self, caller: o.Caller | None) -> Rights:
+        """Return the current rights of a caller. Raises `EtcdError` if it has no credentials, or outdated ones."""
+        auth = self._auth
+        if not auth.is_enabled:
+            return _ROOT_RIGHTS
+        if caller is None:
+            raise EtcdError(errors.USER_EMPTY)
+        user, login = auth.users.get(caller.user), caller.login_revision
+        if login and (user is None or login < user.password_revision or login < auth.enabled_revision):
+            raise EtcdError(errors.INVALID_AUTH_TOKEN)
+        if user is None:
+            return _NO_RIGHTS
+        return self._rights.get(user.name) or self._rights.setdefault(user.name, self._merge_roles(user))
+
+    def _merge_roles(self, user: User) -> Rights:
+        if ROOT in user.roles:
+            return _ROOT_RIGHTS
+        permissions = [each for role in user.roles for each in self._auth.require_role(role).permissions]
+        return Rights(
+            KeyRanges(each for each in permissions if each.kind in (o.READ, o.READ_WRITE)),
+            KeyRanges(each for each in permissions if each.kind in (o.WRITE, o.READ_WRITE)),
+        )
+
+    def require_root(self, caller: o.Caller | None) -> None:
+        rights = self.find_rights(caller)
+        if rights is not _ROOT_RIGHTS:
+            raise EtcdError(errors.USER_NOT_FOUND if rights is _NO_RIGHTS else errors.PERMISSION_DENIED)
+
+    def check_read(self, caller: o.Caller | None, operation: o.Range | o.Txn) -> None:
+        _check_keys(self.find_rights(caller), operation, [])
+
+    def check_write(self, caller: o.Caller | None, operation: o.Operation) -> Steps[None] | None:
+        """Check a valid operation of the log. Return the steps that remain to check the keys of its leases, if any."""
+        rights = self.find_rights(caller)
+        lease_ids: list[int] = []
+        if isinstance(operation, o.KeyOperation):
+            _check_keys(rights, operation, lease_ids)
+        elif isinstance(operation, o.LeaseRevoke):
+            lease_ids.append(operation.id)
+        elif not isinstance(operation, o.LeaseGrant):
+            self.require_root(caller)
+        for lease_id in lease_ids:
+            if self._lease_writers.get(lease_id) is not rights:
+                return self._check_written_leases(rights, set(lease_ids))
+        return None
+
+    def _check_written_leases(self, rights: Rights, lease_ids: set[int]) -> Steps[None]:
+        if len(self._lease_writers) > _MAX_CACHED_LEASES:
+            self._lease_writers.clear()
+        for lease_id in lease_ids:
+            yield from self.check_lease(rights.writable, lease_id)
+            # This stays true until a caller with other rights attaches a key, and that caller passes here first.
+            self._lease_writers[lease_id] = rights
+
+    def check_lease(self, allowed: KeyRanges, lease_id: int) -> Steps[None]:
+        """Check that `allowed` contains all keys of a lease."""
+        lease, writer = self._leases.get(lease_id), self._lease_writers.get(lease_id)
+        if lease is None or allowed is _ALL_KEYS or (writer and writer.writable is allowed):
+            return
+        for position, key in enumerate(list(lease.keys)):
+            allowed.require(key)
+            if position % _KEYS_PER_STEP == 0:
+                yield
+
+
+def _check_keys(rights: Rights, operation: o.KeyOperation, lease_ids: list[int]) -> None:
+    """Check an operation with all its branches. Add the leases to which it attaches keys to `lease_ids`."""
+    if isinstance(operation, o.Range):
+        rights.readable.require(operation.key, operation.range_end)
+    elif isinstance(operation, o.Put):
+        rights.writable.require(operation.key)
+        if operation.prev_kv:
+            rights.readable.require(operation.key)
+        if operation.lease:
+            lease_ids.append(operation.lease)
+    elif isinstance(operation, o.DeleteRange):
+        rights.writable.require(operation.key, operation.range_end)
+        if operation.prev_kv:
+            rights.readable.require(operation.key, operation.range_end)
+    else:
+        for compare in operation.compare:
+            rights.readable.require(compare.key, compare.range_end)
+        for nested in operation.success + operation.failure:
+            _check_keys(rights, nested, lease_ids)
