@@ -27,6 +27,16 @@ def agents(tmp_path: Path) -> "tuple[Agent, Agent]":
     return server, client
 
 
+def is_refusal_logged(server: Agent, context: ssl.SSLContext) -> bool:
+    """Connect as a service, and assert the refusal. The rate limit of the log may suppress its line."""
+    with socket.create_connection((server.address, SERVER_PORT), timeout=10) as plain:
+        plain.sendall(b"\x03")
+        with context.wrap_socket(plain) as encrypted:
+            encrypted.sendall(b"\x04")
+            assert encrypted.recv(1) == b""
+    return "certificate of a service, expected that of an agent" in server.log()
+
+
 def test_client_agent_gets_a_certificate_that_services_cannot_replace(agents: tuple[Agent, Agent], tmp_path: Path) -> None:
     server, client = agents
     try:
@@ -45,12 +55,7 @@ def test_client_agent_gets_a_certificate_that_services_cannot_replace(agents: tu
         pem = tmp_path / "leaf.pem"
         pem.write_text(leaf["CertPEM"] + leaf["PrivateKeyPEM"])
         context.load_cert_chain(pem)
-        with socket.create_connection((server.address, SERVER_PORT), timeout=10) as plain:
-            plain.sendall(b"\x03")
-            with context.wrap_socket(plain) as encrypted:
-                encrypted.sendall(b"\x04")
-                assert encrypted.recv(1) == b""
-        until(lambda: "certificate of a service, expected that of an agent" in server.log(), "the reason in the log")
+        until(lambda: is_refusal_logged(server, context), "the reason in the log")
         assert not re.search("PRIVATE KEY", server.log() + client.log())
     finally:
         client.kill()
