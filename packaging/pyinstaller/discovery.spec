@@ -14,7 +14,7 @@ from packaging.requirements import Requirement
 from PyInstaller.utils.hooks import collect_submodules, copy_metadata
 
 DEVELOPMENT_MODULES = ["distutils", "doctest", "pdb", "pydoc", "pytest", "setuptools", "tkinter", "unittest"]
-BUILD_SUFFIXES = {".c", ".h", ".pxd", ".pxi", ".pyc", ".pyi", ".pyx"}
+BUILD_SUFFIXES = {".c", ".h", ".pxd", ".pxi", ".pyc", ".pyx"}
 
 
 def list_files() -> list[metadata.PackagePath]:
