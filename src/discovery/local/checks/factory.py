@@ -1,6 +1,7 @@
 """Creation of the runner for a check definition."""
 
 import asyncio
+import contextlib
 import random
 from collections.abc import Callable
 from typing import Final
@@ -8,7 +9,7 @@ from typing import Final
 import msgspec
 
 from discovery.acl.settings import TokenSlots
-from discovery.lazy_imports import load_module
+from discovery.lazy_imports import is_loaded, load_module
 from discovery.model.definitions import CheckSpec
 from discovery.model.delegate import Delegate
 
@@ -49,14 +50,19 @@ class _LoadingProbe:
     """Probe that needs a module which is slow to import. The import does not count towards its timeout."""
 
     def __init__(self, module: str, probe: Probe) -> None:
-        self._module = module
+        self.module = module
         self._probe = probe
+
+    async def preload(self) -> None:
+        """Import the module. If that fails, `run` tries again and reports the error."""
+        with contextlib.suppress(ImportError, OSError):
+            await load_module(self.module)
 
     async def run(self) -> Result:
         try:
-            await load_module(self._module)
+            await load_module(self.module)
         except (ImportError, OSError) as error:
-            return critical(f"the agent cannot load {self._module}: {error}")
+            return critical(f"the agent cannot load {self.module}: {error}")
         return await self._probe.run()
 
 
@@ -69,6 +75,9 @@ def create_runner(spec: CheckSpec, output: str, publish: Publish, environment: C
     if check_type == "alias":
         return _create_alias(spec, limit, publish, environment)
     probe = create_probe(spec, environment)
+    if isinstance(probe, _LoadingProbe) and not is_loaded(probe.module):
+        # The import then overlaps the random delay of the first run.
+        environment.spawn(probe.preload())
     is_sidecar_check = spec.name == LISTENING_CHECK_NAME and not spec.initial_delay
     schedule = Schedule(spec.interval.seconds, spec.initial_delay.seconds, _SIDECAR_PAUSES if is_sidecar_check else ())
     damping = Damping(spec, asyncio.get_running_loop().time)
