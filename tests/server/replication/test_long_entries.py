@@ -54,6 +54,7 @@ async def test_reads_see_large_commands_completely_or_not_at_all(tmp_path: Path)
         reader = asyncio.create_task(read_all_the_time())
         for _ in range(3):
             await register_all(leader)
+            await wait_until(lambda: INSTANCES in counts, "a read of all instances")
             await leader.call(methods.CATALOG_DEREGISTER, r.DeregisterRequest(node="big"))
         reader.cancel()
         assert counts == {0, INSTANCES}
@@ -84,3 +85,16 @@ async def test_blocking_query_returns_after_the_whole_command(tmp_path: Path) ->
         await asyncio.sleep(0)
         await register_all(leader)
         assert len((await waiting).nodes) == INSTANCES
+
+
+@pytest.mark.parametrize("size", [1, 3])
+async def test_stale_read_after_a_restart_does_not_see_a_part_of_the_log(tmp_path: Path, size: int) -> None:
+    async with start_cluster(tmp_path, size) as cluster:
+        leader = await cluster.leader()
+        node = next((node for node in cluster.nodes if node is not leader), leader)
+        for number in range(50):
+            await leader.call(methods.CATALOG_REGISTER, registration(number))
+        await wait_until(lambda: node.server.store.index == leader.server.store.index, "the replication")
+        await node.restart()
+        await node.server.replica.wait_until_applied(1)
+        assert await count_instances(node) == 50

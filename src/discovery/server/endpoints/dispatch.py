@@ -10,7 +10,7 @@ Path of a request:
 
 Consistency modes of reads:
 
-- stale: any server replies at once from its own state.
+- stale: any server replies at once from its own state. While it replays its log after a restart, the leader replies.
 - default: the leader replies from its state while it holds the lease. Without a lease, a quorum must confirm its leadership
   first. A deposed leader thus returns no old data, as long as the clocks are as accurate as the lease assumes.
 - consistent: the leader replies after a quorum has confirmed its leadership (ReadIndex). A follower replies itself after it has
@@ -191,7 +191,7 @@ class Dispatcher:
         if read.long is not None and read.long.is_long(self._store, request):
             return None
         if request.allow_stale:
-            if replica.is_frozen or self._never_had_leader():
+            if self._is_outdated():
                 return None
             self._metrics.rpc_query.inc()
             return self._read_store(read, method, request, "stale", watched=watched)
@@ -209,7 +209,7 @@ class Dispatcher:
 
     def leader_contact(self) -> LeaderContact | None:
         replica = self._replica
-        if replica.stopped or replica.is_frozen or self._never_had_leader():
+        if replica.stopped or self._is_outdated():
             return None
         return LeaderContact(replica.known_leader, int(replica.last_contact() * 1e9))
 
@@ -271,6 +271,9 @@ class Dispatcher:
     async def _execute_stale(self, method: Method[Any, Reply], request: Any) -> WatchedReply[Reply]:
         if self._never_had_leader():
             raise NoLeader(self._no_leader_reason())
+        if self._replica.is_recovering:
+            # DNS would otherwise deny services that have existed for a long time, and resolvers would cache that.
+            return await self._execute_on_next_leader(method, request)
         if self._replica.is_frozen and self._replica.leader_address:
             try:
                 return WatchedReply(await self._leader_link.call(self._replica.leader_address, method, request))
@@ -278,6 +281,10 @@ class Dispatcher:
                 # The own state is old, but all that is left.
                 pass
         return await self._execute(self._read, method, request, "stale")
+
+    def _is_outdated(self) -> bool:
+        """Return whether the state may be too old even for a stale read. `_execute_stale` decides then."""
+        return self._replica.is_frozen or self._replica.is_recovering or self._never_had_leader()
 
     def _never_had_leader(self) -> bool:
         """Return whether this server has had no leader since its start. Its state may then be arbitrarily old.

@@ -262,6 +262,17 @@ class Replica:
         return self.space.is_full and not self.is_leader
 
     @property
+    def is_recovering(self) -> bool:
+        """Whether this server is applying the log that it had at its start. Its state is then older than before the restart."""
+        raft = self._raft
+        return (
+            raft.applied_index < self._last_recovered_index
+            and raft.applied_index < raft.last_index
+            and self.known_leader
+            and not (self.apply_failure or self.space.is_full)
+        )
+
+    @property
     def known_leader(self) -> bool:
         return self._raft.leader_id is not None
 
