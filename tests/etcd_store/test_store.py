@@ -86,18 +86,36 @@ def test_expiry_spares_later_lease_with_same_id() -> None:
     assert store.write(expiry) == errors.LEASE_NOT_FOUND
 
 
-def test_quota_refuses_only_growth_until_next_compaction() -> None:
+def test_quota_refuses_only_growth_until_automatic_compaction() -> None:
     store = fill(Store(), 10)
     quota = {"member_id": 2**64 - 1, "quota_bytes": etcd_of(store).size}
     assert store.write(PUT, **quota) == errors.NO_SPACE
     store.restore([store.save()])
-    assert etcd_of(store).space_alarms == {2**64 - 1}
+    assert etcd_of(store).alarms == {o.Alarm(2**64 - 1, o.NOSPACE)}
     assert store.apply([c.KV("set", "a", b"1")]) == [True]
     assert store.write(o.Txn([], [EVERYTHING, o.DeleteRange(b"\0", o.NO_END)]), **quota).succeeded
     for operation in (PUT, o.LeaseGrant(1, 5), o.Txn([], [o.Txn([], [PUT])])):
         assert store.write(operation) == errors.NO_SPACE
-    assert store.write(o.Compact(etcd_of(store).revision), **quota) == o.Done(etcd_of(store).revision)
+    assert store.write(o.Compact(etcd_of(store).revision, disarms=True), **quota) == o.Done(etcd_of(store).revision)
     assert store.write(PUT, **quota) == o.PutResult(store.index)
+
+
+def test_leases_expire_during_a_corruption_alarm() -> None:
+    store = Store()
+    store.write(o.LeaseGrant(1, 5))
+    store.write(o.SetAlarm(o.Alarm(1, o.CORRUPT), is_active=True))
+    assert store.write(o.LeaseRevoke(1)) == errors.CORRUPT
+    assert store.write(o.LeaseRevoke(1, etcd_of(store).leases[1].granted_at)) == o.Done(1)
+
+
+def test_finished_cleanup_leaves_no_compacted_version_in_the_index() -> None:
+    store = fill(Store(), 20_000)
+    keyspace = etcd_of(store).keyspace
+    before = keyspace.revision
+    store.write(o.Compact(store.write(o.DeleteRange(b"\0", o.NO_END)).revision))
+    assert any(keyspace.index.scan(b"", None, before))
+    finish(keyspace.finish_cleanup())
+    assert not any(keyspace.index.scan(b"", None, before))
 
 
 @pytest.mark.parametrize("keys", [0, 3, 900])

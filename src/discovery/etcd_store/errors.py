@@ -11,6 +11,7 @@ _RESOURCE_EXHAUSTED: Final = 8
 _FAILED_PRECONDITION: Final = 9
 _OUT_OF_RANGE: Final = 11
 _UNAVAILABLE: Final = 14
+_DATA_LOSS: Final = 15
 _UNAUTHENTICATED: Final = 16
 
 
@@ -48,6 +49,8 @@ LEASE_EXISTS: Final = _define(_FAILED_PRECONDITION, "lease already exists")
 COMPACTED: Final = _define(_OUT_OF_RANGE, "mvcc: required revision has been compacted")
 FUTURE_REVISION: Final = _define(_OUT_OF_RANGE, "mvcc: required revision is a future revision")
 LEASE_TTL_TOO_LARGE: Final = _define(_OUT_OF_RANGE, "too large lease TTL")
+
+CORRUPT: Final = _define(_DATA_LOSS, "corrupt cluster")
 
 NO_LEADER: Final = _define(_UNAVAILABLE, "no leader")
 STOPPED: Final = _define(_UNAVAILABLE, "server stopped")

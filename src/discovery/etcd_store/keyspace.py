@@ -66,8 +66,7 @@ class Keyspace:
             raise EtcdError(errors.COMPACTED)
         if revision > self.revision:
             raise EtcdError(errors.FUTURE_REVISION)
-        while self.continue_cleanup():
-            yield
+        yield from self.finish_cleanup()
         self.compact_revision, self.cleanup_key = revision, b""
         yield from self.history.remove_compacted(revision)
         for _ in range(_FIRST_CLEANUP_STEPS):
@@ -83,6 +82,11 @@ class Keyspace:
         if self.cleanup_key is not None:
             self.cleanup_key = self.index.remove_obsolete(self.cleanup_key, self.compact_revision)
         return self.cleanup_key is not None
+
+    def finish_cleanup(self) -> Steps[None]:
+        """Free all compacted versions. Commands may be applied between the steps."""
+        while self.continue_cleanup():
+            yield
 
     def release(self) -> Steps[None]:
         """Free the versions of a replaced store in steps. Unfinished reads fail; iterators of the history remain valid."""

@@ -26,6 +26,8 @@ BY_KEY, BY_VERSION, BY_CREATE, BY_MOD, BY_VALUE = range(5)
 EQUAL, GREATER, LESS, NOT_EQUAL = range(4)
 TARGET_VERSION, TARGET_CREATE, TARGET_MOD, TARGET_VALUE, TARGET_LEASE = range(5)
 READ, WRITE, READ_WRITE = range(3)
+NOSPACE, CORRUPT = 1, 2
+ALARM_NAMES: Final = {NOSPACE: "NOSPACE", CORRUPT: "CORRUPT"}
 
 
 class Record(EtcdRecord, array_like=True, frozen=True, gc=False, omit_defaults=True):
@@ -81,6 +83,8 @@ class Txn(Record, tag=4, frozen=True):
 
 class Compact(Record, tag=5, frozen=True):
     revision: int
+    disarms: bool = False
+    """Whether it also clears the `NOSPACE` alarms. Automatic compaction does, so that a full store recovers by itself."""
 
 
 class LeaseGrant(Record, tag=6, frozen=True):
@@ -95,6 +99,16 @@ class LeaseRevoke(Record, tag=7, frozen=True):
 
     id: int
     granted_at: int = 0
+
+
+class Alarm(Record, frozen=True, order=True):
+    member_id: MemberId
+    kind: Annotated[int, msgspec.Meta(ge=NOSPACE, le=CORRUPT)]
+
+
+class SetAlarm(Record, tag=8, frozen=True):
+    alarm: Alarm
+    is_active: bool
 
 
 class PublishMember(Record, tag=9, frozen=True):
@@ -172,7 +186,7 @@ UserChange = UserAdd | UserDelete | UserChangePassword | UserGrantRole | UserRev
 RoleChange = RoleAdd | RoleDelete | RoleGrantPermission | RoleRevokePermission
 AuthChange = AuthEnable | AuthDisable | UserChange | RoleChange
 KeyOperation = Put | DeleteRange | Range | Txn
-Operation = KeyOperation | AuthChange | Compact | LeaseGrant | LeaseRevoke | PublishMember
+Operation = KeyOperation | AuthChange | Compact | LeaseGrant | LeaseRevoke | SetAlarm | PublishMember
 
 
 class Caller(Record, frozen=True):
@@ -233,7 +247,7 @@ class TxnResult(Record, tag=4, frozen=True):
 
 
 class Done(Record, tag=5, frozen=True):
-    """Result of `Compact`, `LeaseRevoke` and `PublishMember`."""
+    """Result of an operation that returns nothing else."""
 
     revision: int
 

@@ -21,7 +21,7 @@ _Natural = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 class _Summary(o.Record, tag=1, frozen=True):
     revision: _Natural
     compact_revision: int
-    space_alarms: list[o.MemberId]
+    alarms: list[o.Alarm]
     members: list[o.PublishMember]
 
 
@@ -62,7 +62,7 @@ class Captured(NamedTuple):
 def capture(store: EtcdStore) -> Captured:
     """Capture the state without copying its versions. Another thread may encode it while the store changes."""
     members = [store.members[member_id] for member_id in sorted(store.members)]
-    summary = _Summary(store.revision, store.compact_revision, sorted(store.space_alarms), members)
+    summary = _Summary(store.revision, store.compact_revision, sorted(store.alarms), members)
     # All servers have the leases in the order of their grants.
     leases = list(store.leases.values())
     history = store.keyspace.history.copy()
@@ -115,7 +115,7 @@ class Loader:
             raise ValueError(f"compacted revision {summary.compact_revision} is after the current one, {summary.revision}")
         store = self.store
         store.keyspace.revision, store.keyspace.compact_revision = summary.revision, summary.compact_revision
-        store.space_alarms = set(summary.space_alarms)
+        store.alarms = set(summary.alarms)
         store.members = {member.member_id: member for member in summary.members}
 
     def load_versions(self, rows: list[bytes]) -> None:

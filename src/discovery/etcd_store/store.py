@@ -37,8 +37,7 @@ class EtcdStore:
     def __init__(self) -> None:
         self.leases: dict[int, Lease] = {}
         self.keyspace = Keyspace(self.leases)
-        self.space_alarms: set[int] = set()
-        """Ids of the members whose quota a write would have exceeded since the last compaction."""
+        self.alarms: set[o.Alarm] = set()
         self.members: dict[int, o.PublishMember] = {}
         self.auth = AuthState()
         self.authorizer = Authorizer(self.auth, self.leases)
@@ -138,9 +137,19 @@ class EtcdStore:
     def _check_space(self, request: o.Request, size: int) -> None:
         """Raise `EtcdError` if the quota or an alarm forbids the request."""
         is_full = self.size + size + VERSION_OVERHEAD_BYTES > (request.quota_bytes or o.DEFAULT_QUOTA_BYTES)
-        if (is_full or self.space_alarms) and needs_space(request.operation):
-            if is_full:
-                self.space_alarms.add(request.member_id)
+        if is_full and needs_space(request.operation):
+            self.alarms.add(o.Alarm(request.member_id, o.NOSPACE))
+        if self.alarms:
+            self._check_alarms(request.operation)
+
+    def _check_alarms(self, operation: o.Operation) -> None:
+        kinds = {alarm.kind for alarm in self.alarms}
+        # The leader proposes the expiry of a lease only once.
+        is_expiry = type(operation) is o.LeaseRevoke and operation.granted_at
+        changes_data = isinstance(operation, o.KeyOperation | o.Compact | o.LeaseGrant | o.LeaseRevoke)
+        if o.CORRUPT in kinds and changes_data and not is_expiry:
+            raise EtcdError(errors.CORRUPT)
+        if o.NOSPACE in kinds and needs_space(operation):
             raise EtcdError(errors.NO_SPACE)
 
     def _execute(self, operation: o.Operation, revision: int) -> Steps[o.Result]:
@@ -154,16 +163,22 @@ class EtcdStore:
             case o.LeaseRevoke():
                 yield from self._revoke(operation, revision)
             case o.Compact():
-                if self.before_compaction:
-                    yield from self.before_compaction()
-                yield from self.keyspace.compact(operation.revision)
-                self.space_alarms.clear()
+                yield from self._compact(operation)
+            case o.SetAlarm():
+                self.alarms = self.alarms | {operation.alarm} if operation.is_active else self.alarms - {operation.alarm}
             case o.PublishMember():
                 self._publish(operation)
             case _:
                 self.auth.apply(operation)
                 self.authorizer.clear_caches()
         return o.Done(self.revision)
+
+    def _compact(self, compact: o.Compact) -> Steps[None]:
+        if self.before_compaction:
+            yield from self.before_compaction()
+        yield from self.keyspace.compact(compact.revision)
+        if compact.disarms:
+            self.alarms = {alarm for alarm in self.alarms if alarm.kind != o.NOSPACE}
 
     def _grant(self, grant: o.LeaseGrant, index: int) -> o.LeaseResult:
         if grant.id in self.leases:
@@ -197,7 +212,7 @@ class EtcdStore:
         because they may be those of another cluster.
         """
         self.members = replaced.members if replaced else {}
-        self.space_alarms.clear()
+        self.alarms.clear()
         # An up-to-date watcher waits for `replaced.revision + 1`, so that revision must be compacted too.
         self.keyspace.revision = max(index, self.revision + 1, replaced.revision + 2 if replaced else 0)
         yield from self.keyspace.compact(self.revision)

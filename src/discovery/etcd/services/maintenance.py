@@ -4,17 +4,17 @@ from typing import Final
 
 from discovery.etcd import messages as m
 from discovery.etcd.calls import Call, Router
+from discovery.etcd.version import SERVER_VERSION
 from discovery.etcd_store import errors
-from discovery.etcd_store.operations import Failure
-from discovery.grpc.streams import Status
+from discovery.etcd_store import operations as o
+from discovery.grpc.streams import GrpcError, Status
+from discovery.tasks import run_in_steps
 
 from .context import Context, parse
 
-VERSION: Final = "3.5.30"
-"""Release of etcd whose behavior this API has. Clients choose their features by it."""
 _MIN_SIZE: Final = 20_480
 """Size of an empty database in etcd. Clients divide by the size, and JSON would omit a zero."""
-_READ_ONLY_ALARMS: Final = Failure(Status.UNIMPLEMENTED, "alarms can only be listed; compact the history to clear NOSPACE")
+_MAX_ALARMS: Final = 256
 
 
 class MaintenanceService:
@@ -24,27 +24,46 @@ class MaintenanceService:
 
     def add_to(self, router: Router) -> None:
         router.add_unary("/etcdserverpb.Maintenance/Status", self._status)
-        router.add_unary("/etcdserverpb.Maintenance/Alarm", self._list_alarms)
+        router.add_unary("/etcdserverpb.Maintenance/Alarm", self._alarm)
+        router.add_unary("/etcdserverpb.Maintenance/Defragment", self._defragment)
 
-    async def _list_alarms(self, data: bytes, call: Call) -> bytes:
-        """Return the alarms, which `etcdctl endpoint health` reads. Raises `EtcdError` for a request to change them."""
+    async def _alarm(self, data: bytes, call: Call) -> bytes:
         self._context.admit(call)
         request = parse(m.AlarmRequest, data)
-        if request.action != m.AlarmRequest.GET:
-            raise errors.EtcdError(_READ_ONLY_ALARMS)
         await self._backend.barrier()
-        members = () if request.alarm == m.AlarmMember.CORRUPT else sorted(self._backend.store.space_alarms)
-        alarms = [m.AlarmMember(memberID=member, alarm=m.AlarmMember.NOSPACE) for member in members]
-        return self._context.encode(m.AlarmResponse(alarms=alarms))
+        if request.action == m.AlarmRequest.GET:
+            alarms = sorted(each for each in self._backend.store.alarms if request.alarm in (m.AlarmMember.NONE, each.kind))
+        else:
+            alarms = await self._change_alarm(request.action, o.Alarm(request.memberID, request.alarm))
+        return self._context.encode(
+            m.AlarmResponse(alarms=[m.AlarmMember(memberID=each.member_id, alarm=each.kind) for each in alarms])
+        )
+
+    async def _change_alarm(self, action: int, alarm: o.Alarm) -> list[o.Alarm]:
+        """Return the alarm if it was raised or cleared. Like etcd, ignore unknown actions and kinds."""
+        active = self._backend.store.alarms
+        raises = action == m.AlarmRequest.ACTIVATE and alarm.kind in o.ALARM_NAMES
+        clears = action == m.AlarmRequest.DEACTIVATE and alarm in active
+        if not (raises or clears):
+            return []
+        if alarm not in active and len(active) >= _MAX_ALARMS:
+            raise GrpcError(Status.RESOURCE_EXHAUSTED, f"{_MAX_ALARMS} alarms are active, which is the limit; disarm them first")
+        await self._context.write(o.SetAlarm(alarm, is_active=raises), o.Done)
+        return [alarm]
+
+    async def _defragment(self, _data: bytes, call: Call) -> bytes:
+        self._context.admit(call)
+        await run_in_steps(self._backend.store.keyspace.finish_cleanup())
+        return self._context.encode(m.DefragmentResponse())
 
     async def _status(self, _data: bytes, call: Call) -> bytes:
         self._context.admit(call)
         backend = self._backend
         status, size = backend.status(), max(_MIN_SIZE, backend.store.size)
         problems = [] if backend.has_leader else [errors.NO_LEADER.text]
-        problems += [f"memberID:{member} alarm:NOSPACE " for member in sorted(backend.store.space_alarms)]
+        problems += [f"memberID:{each.member_id} alarm:{o.ALARM_NAMES[each.kind]} " for each in sorted(backend.store.alarms)]
         response = m.StatusResponse(
-            version=VERSION,
+            version=SERVER_VERSION,
             dbSize=size,
             dbSizeInUse=size,
             leader=status.leader_id,

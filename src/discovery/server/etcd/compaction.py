@@ -54,7 +54,7 @@ class Compactor:
             if settings.retention_revisions:
                 revision = await run_in_steps(find_by_count(backend.store, settings.retention_revisions))
             if revision > max(1, backend.store.compact_revision):
-                [result] = await backend.write([o.encode(o.Request(o.Compact(revision), caller=o.SERVER))])
+                [result] = await backend.write([o.encode(o.Request(o.Compact(revision, disarms=True), caller=o.SERVER))])
                 if isinstance(result, o.Failure):
                     raise EtcdError(result)
                 self._log.info("etcd history compacted", extra=fields(revision=revision))
