@@ -14,6 +14,7 @@ import msgspec
 
 from discovery.model.go_text import parse_bool
 from discovery.model.identifiers import join_host_port
+from discovery.model.limits import MAX_PORT
 from discovery.telemetry import fields
 
 from .kubeconfig import ApiServer, find_api_server
@@ -24,7 +25,6 @@ _log = logging.getLogger(__name__)
 _PORT_ANNOTATION: Final = "consul.hashicorp.com/auto-join-port"
 _SELECTORS: Final = {"label_selector": "labelSelector", "field_selector": "fieldSelector"}
 _PODS_PER_PAGE: Final = 100
-_MAX_PORT: Final = 65535
 
 
 class _Metadata(msgspec.Struct, frozen=True):
@@ -103,7 +103,7 @@ def _find_address(pod: _Pod, *, host_network: bool) -> str:
     wanted = pod.metadata.annotations.get(_PORT_ANNOTATION)
     if not host or not wanted:
         return host
-    if re.fullmatch(r"[0-9]{1,5}", wanted) and 0 < int(wanted) <= _MAX_PORT:
+    if re.fullmatch(r"[0-9]{1,5}", wanted) and 0 < int(wanted) <= MAX_PORT:
         return join_host_port(host, int(wanted))
     for port in (port for container in pod.spec.containers for port in container.ports if port.name == wanted):
         if number := port.host_port if host_network else port.container_port:

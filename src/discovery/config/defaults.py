@@ -9,6 +9,8 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
+from discovery.model.limits import MAX_PORT
+
 from .addresses import UNIX_PREFIX, AddressResolver, is_ip, is_unspecified, strip_brackets
 from .decode import Settings
 from .error_collector import ErrorCollector
@@ -41,7 +43,6 @@ _ZERO_IS_DEFAULT: Final = frozenset(
 _DISABLED: Final = -1
 _MAX_SERVERS_WITHOUT_TOLERANCE: Final = 2
 """Autopilot never removes a dead server from a cluster of this size, because the others are no majority."""
-_MAX_PORT: Final = 65535
 _PLACEHOLDER_ADDRESS: Final = "127.0.0.1"
 """Replacement for an invalid address, so that validation can continue. Options never contain it."""
 _ADVERTISED_TAGS: Final = (("lan", "advertise_addr"), ("wan", "advertise_addr_wan"))
@@ -135,9 +136,9 @@ def _normalize_ports(ports: Ports, errors: ErrorCollector) -> Ports:
     result = {}
     for name in ports.__struct_fields__:
         port = getattr(ports, name)
-        if port > _MAX_PORT:
+        if port > MAX_PORT:
             errors.add(f"ports.{name}: invalid port: {port}", f"ports.{name}")
-        result[name] = port if 0 < port <= _MAX_PORT else _DISABLED
+        result[name] = port if 0 < port <= MAX_PORT else _DISABLED
     return Ports(**result)
 
 

@@ -5,6 +5,7 @@ from collections.abc import Iterable
 from typing import Any, Final
 
 from discovery.model.errors import RequestFailed
+from discovery.model.limits import MAX_PORT
 from discovery.model.naming import always, go_name
 from discovery.model.patterns import InvalidPattern, compile_pattern
 from discovery.model.records import Record
@@ -12,7 +13,6 @@ from discovery.model.records import Record
 PROTOCOLS: Final = ("tcp", "http", "http2", "grpc")
 HTTP_METHODS: Final = ("GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "CONNECT", "OPTIONS", "TRACE")
 _ACRONYMS: Final = frozenset({"ca", "ip", "json", "jwks", "jwt", "kb", "sds", "sni", "url"})
-_MAX_PORT: Final = 65535
 
 
 def _to_api_name(field: str) -> str:
@@ -103,7 +103,7 @@ def require_one(record: Record, *fields: str) -> None:
 
 
 def require_port(port: int) -> None:
-    require(0 < port <= _MAX_PORT, f"Port is {port}, expected 1 to {_MAX_PORT}")
+    require(0 < port <= MAX_PORT, f"Port is {port}, expected 1 to {MAX_PORT}")
 
 
 def require_absolute_paths(record: Record, *fields: str) -> None:

@@ -6,11 +6,10 @@ from typing import Final
 
 import msgspec
 
+from discovery.model.varint import encode_varint
+
 VERSION_OVERHEAD_BYTES: Final = 200
 """Memory of a version besides its encoded bytes. It counts towards the quota, so all releases must use the same number."""
-
-_ONE_BYTE: Final = tuple(bytes((number,)) for number in range(0x80))
-_MORE_BYTES: Final = tuple(bytes((number | 0x80,)) for number in range(0x80))
 
 
 class Pair(msgspec.Struct, gc=False, eq=False):
@@ -56,14 +55,3 @@ def make_deletion(key: bytes, revision: int) -> Pair:
 
 def _encode_lease(lease: int) -> bytes:
     return b"\x30" + encode_varint(lease)
-
-
-def encode_varint(number: int) -> bytes:
-    """Encode a signed or unsigned 64-bit integer as protobuf does."""
-    if number < 0:
-        number += 2**64
-    encoded = b""
-    while number > 0x7F:
-        encoded += _MORE_BYTES[number & 0x7F]
-        number >>= 7
-    return encoded + _ONE_BYTE[number]

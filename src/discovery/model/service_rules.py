@@ -8,6 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
 from .identifiers import join_host_port
+from .limits import MAX_PORT
 from .records import Connect, ExposePath, Proxy, ServicePort, Upstream, Weights
 
 CONNECT_PROXY: Final = "connect-proxy"
@@ -18,7 +19,6 @@ GATEWAYS: Final = ("mesh-gateway", TERMINATING_GATEWAY, INGRESS_GATEWAY, "api-ga
 _PROTOCOLS: Final = ("http", "http2")
 _DESTINATION_TYPES: Final = ("", "service", "prepared_query")
 _PROXY_MODES: Final = ("", "direct", "transparent")
-_MAX_PORT: Final = 65535
 _MAX_WEIGHT: Final = 65535
 _META_KEY: Final = re.compile(r"[a-zA-Z0-9_-]+")
 _MAX_PAIRS: Final = 64
@@ -77,8 +77,8 @@ def validate_ports(ports: Sequence[ServicePort] | None) -> Iterator[str]:
             yield "Ports.Name cannot be empty"
         elif port.name.lower() in names:
             yield f'Ports.Name "{port.name}" has to be unique'
-        if not 0 < port.port <= _MAX_PORT:
-            yield f"Ports.Port must be non-zero, from 1 to {_MAX_PORT}, but is {port.port}"
+        if not 0 < port.port <= MAX_PORT:
+            yield f"Ports.Port must be non-zero, from 1 to {MAX_PORT}, but is {port.port}"
         names.add(port.name.lower())
     defaults = sum(port.default for port in ports)
     if defaults != 1:
@@ -155,7 +155,7 @@ def _validate_exposed_paths(paths: Sequence[ExposePath]) -> Iterator[str]:
             yield "expose.paths: duplicate listener ports exposed"
         names.add(path.path)
         ports.add(path.listener_port)
-        if not 0 < path.listener_port <= _MAX_PORT:
+        if not 0 < path.listener_port <= MAX_PORT:
             yield f"expose.paths: invalid listener port: {path.listener_port}"
         protocol = path.protocol.lower()
         if protocol and protocol not in _PROTOCOLS:

@@ -8,6 +8,8 @@ import time
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
+from discovery.model.varint import encode_varint
+
 _MAPPING_ID: Final = 1
 
 
@@ -76,8 +78,8 @@ class _PprofEncoder:
         return _encode({1: value_types, 2: samples, 3: [mapping], 4: locations, 5: functions, 6: strings}) + times
 
     def _encode_sample(self, sample: StackSample) -> bytes:
-        locations = b"".join(_encode_varint(self._frames.setdefault(frame, len(self._frames) + 1)) for frame in sample.stack)
-        values = b"".join(map(_encode_varint, sample.values))
+        locations = b"".join(encode_varint(self._frames.setdefault(frame, len(self._frames) + 1)) for frame in sample.stack)
+        values = b"".join(map(encode_varint, sample.values))
         labels = []
         if sample.thread:
             labels.append(_encode({1: self._add_string("thread"), 2: self._add_string(sample.thread)}))
@@ -94,16 +96,7 @@ def _encode(fields: dict[int, int | list[bytes]]) -> bytes:
     parts = []
     for number, value in fields.items():
         if isinstance(value, int):
-            parts.append(_encode_varint(number << 3) + _encode_varint(value))
+            parts.append(encode_varint(number << 3) + encode_varint(value))
         else:
-            parts += [_encode_varint(number << 3 | 2) + _encode_varint(len(item)) + item for item in value]
+            parts += [encode_varint(number << 3 | 2) + encode_varint(len(item)) + item for item in value]
     return b"".join(parts)
-
-
-def _encode_varint(value: int) -> bytes:
-    encoded = bytearray()
-    while value > 0x7F:
-        encoded.append(value & 0x7F | 0x80)
-        value >>= 7
-    encoded.append(value)
-    return bytes(encoded)

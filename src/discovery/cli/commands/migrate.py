@@ -20,6 +20,7 @@ from discovery.cli.migration.takeover import ConsulCommands
 from discovery.config.load import load
 from discovery.config.tree import ConfigError
 from discovery.consul_snapshot.conversion import Conversion
+from discovery.model.limits import MAX_PORT
 from discovery.model.redaction import Redactor
 
 from . import agent
@@ -30,7 +31,7 @@ _SERVER_FLAGS: Final = {flag.name: flag._replace(group="Options of the New Serve
 def _migrate_consul(args: Arguments) -> None:
     if args.positional:
         raise UsageError(f"Too many arguments (expected 0, got {len(args.positional)})")
-    if not 0 < args.number("temporary-port") < 65535:
+    if not 0 < args.number("temporary-port") < MAX_PORT:
         raise UsageError("-temporary-port must be between 1 and 65534")
     try:
         _check_and_run(args)

@@ -11,9 +11,9 @@ from discovery.cli.errors import CommandError, UsageError
 from discovery.cli.flags import Arguments, Flag
 from discovery.cli.output import FORMAT, print_result
 from discovery.cli.values import require_arguments
+from discovery.model.limits import MAX_PORT
 
 _DEFAULT_PORTS: Final = "8300,8301,8302,8500,8501,8502,8503,8600"
-_MAX_PORT: Final = 65535
 
 
 def _check_ports(args: Arguments) -> None:
@@ -30,8 +30,8 @@ def _check_ports(args: Arguments) -> None:
 
 
 def _parse_port(text: str) -> int:
-    if not text.isdecimal() or not 1 <= int(text) <= _MAX_PORT:
-        raise CommandError(f'Invalid port "{text}", expected numbers from 1 to {_MAX_PORT} with commas between them')
+    if not text.isdecimal() or not 1 <= int(text) <= MAX_PORT:
+        raise CommandError(f'Invalid port "{text}", expected numbers from 1 to {MAX_PORT} with commas between them')
     return int(text)
 
 

@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from discovery.etcd_store.pairs import encode_varint
+from discovery.model.varint import encode_varint
 
 _TAGS: Final = tuple(map(encode_varint, range(16 << 3)))
 

@@ -8,9 +8,10 @@ from typing import Final, Generic, NamedTuple, TypeVar
 
 import msgspec
 
-from discovery.etcd_store.pairs import Pair, encode_varint
+from discovery.etcd_store.pairs import Pair
 from discovery.etcd_store.steps import Steps
 from discovery.etcd_store.store import EtcdStore
+from discovery.model.varint import encode_varint
 
 from .range_index import Group, RangeIndex
 

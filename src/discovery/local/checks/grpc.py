@@ -11,6 +11,8 @@ import ssl as tls
 from typing import TYPE_CHECKING, Final
 from urllib.parse import unquote
 
+from discovery.model.varint import encode_varint
+
 from .open_connection import DialError
 from .result import Result, critical, passing
 
@@ -114,15 +116,7 @@ def _add_prefix(message: bytes) -> bytes:
 def _encode_request(service: str) -> bytes:
     """Encode a `HealthCheckRequest`: field 1 is a string, which is omitted if empty."""
     name = service.encode()
-    return b"\x0a" + _encode_varint(len(name)) + name if name else b""
-
-
-def _encode_varint(number: int) -> bytes:
-    encoded = bytearray()
-    while number > 127:
-        encoded.append(number & 127 | 128)
-        number >>= 7
-    return bytes((*encoded, number))
+    return b"\x0a" + encode_varint(len(name)) + name if name else b""
 
 
 def _decode_status(message: bytes) -> int:

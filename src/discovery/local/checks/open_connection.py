@@ -8,6 +8,7 @@ import ssl as tls
 from typing import Final
 
 from discovery.model.identifiers import join_host_port
+from discovery.model.limits import MAX_PORT
 
 _ERROR_TEXTS: Final = {errno.ETIMEDOUT: "connection timed out", errno.EHOSTUNREACH: "no route to host"}
 
@@ -21,7 +22,7 @@ def split_address(address: str) -> tuple[str, int]:
     host, colon, port = address.rpartition(":")
     if not colon or (":" in host and not host.startswith("[")):
         raise DialError(f"dial tcp: address {address}: missing port in address")
-    if not port.isdigit() or int(port) > 65535:
+    if not port.isdigit() or int(port) > MAX_PORT:
         raise DialError(f"dial tcp: address {port}: invalid port")
     return host.strip("[]"), int(port)
 
