@@ -13,6 +13,7 @@ import pytest
 from discovery.etcd.calls import Router
 from discovery.etcd.gateway import connection
 from discovery.etcd.gateway.routing import Gateway
+from discovery.etcd.memory_budget import MemoryBudget
 from discovery.etcd.options import EtcdOptions
 from tests.cluster.agents import TIMEOUT_SECONDS
 
@@ -179,7 +180,7 @@ async def test_silent_client_is_disconnected(monkeypatch, timeout, rest):
     near, far = socket.socketpair()
     reader, writer = await asyncio.open_connection(sock=near)
     writer.write(b"GET /version HTTP/1.1\r\nHost: a\r\n\r\n" + rest)
-    protocol = connection.HttpConnection(Gateway(Router(), EtcdOptions()))
+    protocol = connection.HttpConnection(Gateway(Router(), EtcdOptions()), MemoryBudget())
     await asyncio.get_running_loop().connect_accepted_socket(lambda: protocol, far)
     await asyncio.wait_for(reader.read(), TIMEOUT_SECONDS)
     writer.close()

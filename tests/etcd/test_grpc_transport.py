@@ -13,10 +13,11 @@ import pytest
 
 from discovery.etcd.calls import Call, Metadata
 from discovery.etcd.connections import Connections
-from discovery.etcd.grpc.connection import GrpcConnection, MemoryBudget
+from discovery.etcd.grpc.connection import GrpcConnection
 from discovery.etcd.http2 import frames
 from discovery.etcd.http2.frames import encode_frame
 from discovery.etcd.http2.headers import encode_header
+from discovery.etcd.memory_budget import MemoryBudget
 from discovery.etcd.options import EtcdOptions
 from discovery.grpc.streams import MESSAGE_PREFIX
 from tests.etcd.echo_service import EchoService
@@ -53,7 +54,7 @@ class RawClient:
 class Server(EchoService):
     async def start(self, stack: AsyncExitStack, options: EtcdOptions) -> "Server":
         self._stack = stack
-        self.connections = Connections(self.router, options, EchoProtocol)
+        self.connections = Connections(self.router, options, lambda _: EchoProtocol())
         listener = await asyncio.get_running_loop().create_server(self.connections.accept, "127.0.0.1", 0)
         stack.callback(listener.close)
         stack.push_async_callback(self.connections.close)

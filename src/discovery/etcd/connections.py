@@ -13,8 +13,9 @@ from discovery.telemetry.rate_limited_log import RateLimitedLog
 
 from .calls import Router
 from .gateway.connection import HttpConnection
-from .grpc.connection import HANDSHAKE_SECONDS, GrpcConnection, MemoryBudget
+from .grpc.connection import HANDSHAKE_SECONDS, GrpcConnection
 from .http2.frames import PREFACE
+from .memory_budget import MemoryBudget
 from .options import EtcdOptions
 
 _log = RateLimitedLog(logging.getLogger(__name__))
@@ -33,7 +34,7 @@ class Connections:
         self,
         router: Router,
         options: EtcdOptions,
-        create_http: Callable[[], asyncio.Protocol],
+        create_http: Callable[[MemoryBudget], asyncio.Protocol],
         find_refusal: Callable[[asyncio.Transport], str | None] = lambda _: None,
     ) -> None:
         self.budget = MemoryBudget()
@@ -85,7 +86,7 @@ class Connections:
     def _create_protocol(self, first_bytes: bytes) -> asyncio.Protocol:
         if first_bytes.startswith(_HTTP2_START):
             return GrpcConnection(self._router, self._options, self.budget)
-        return self._create_http()
+        return self._create_http(self.budget)
 
 
 class _Connection(asyncio.Protocol):

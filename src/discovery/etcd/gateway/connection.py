@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable
 from http import HTTPStatus
 from typing import Final, cast
 
+from discovery.etcd.memory_budget import MemoryBudget
 from discovery.etcd_store.errors import STOPPED, EtcdError
 from discovery.grpc.streams import GrpcError
 from discovery.http.connection.connection import (
@@ -21,6 +22,7 @@ from discovery.http.connection.connection import (
 from discovery.http.connection.parser import MAX_HEAD_BYTES, ChunkedBody, MalformedRequest, RequestParser, SizedBody
 from discovery.http.response.reply import date_header
 from discovery.tasks import Pauses
+from discovery.telemetry.rate_limited_log import RateLimitedLog
 
 from .from_json import decode_request
 from .json_calls import JsonCall, StreamCall, check_size
@@ -28,7 +30,10 @@ from .replies import GRPC_METADATA, JSON, Reply, encode_start, error_reply
 from .routing import Endpoint, Gateway, Request
 
 _log = logging.getLogger(__name__)
+_limited_log = RateLimitedLog(_log)
 
+PIPELINE_TIMEOUT_SECONDS: Final = 10.0
+"""Time for which pipelined requests may stop the reading behind one call. A disconnection is noticed only while reading."""
 _BODY_STEP_BYTES: Final = 64 * 1024
 """Size of the part of a body that is processed in one iteration of the event loop."""
 _STREAM_STEP_BYTES: Final = 2 * 1024
@@ -40,7 +45,9 @@ class HttpConnection(asyncio.Protocol):
 
     _transport: asyncio.Transport
 
-    def __init__(self, gateway: Gateway) -> None:
+    def __init__(self, gateway: Gateway, budget: MemoryBudget) -> None:
+        self._budget = budget
+        self._counted_bytes = 0
         self._gateway = gateway
         self._loop = asyncio.get_running_loop()
         self._unread = b""
@@ -79,6 +86,20 @@ class HttpConnection(asyncio.Protocol):
             if pending is not None:
                 pending.cancel()
         self._call = self._task = None
+        self._budget.update(self, 0)
+
+    def abort(self, reason: str) -> None:
+        _limited_log.warning("closing etcd connection", client=self._transport.get_extra_info("peername"), reason=reason)
+        self._is_open = False
+        self._transport.abort()
+
+    def count_memory(self) -> None:
+        """Report the size of the buffers to the budget, which may abort this connection."""
+        if self._transport.is_closing():
+            return
+        size = len(self._unread) + len(self._content) + (self._call.buffered_bytes if self._call else 0)
+        self._counted_bytes = size + (0 if self.is_writable else self._transport.get_write_buffer_size())
+        self._budget.update(self, self._counted_bytes)
 
     def shut_down(self) -> None:
         """End a stream, and close the connection after the current response."""
@@ -102,6 +123,10 @@ class HttpConnection(asyncio.Protocol):
         self._timer_due = math.inf
         if (remaining := self._deadline - self._loop.time()) > 0:
             self._set_deadline(remaining)
+        elif self._awaits_response:
+            # The client repeats its pipelined requests when the connection closes (RFC 9112, section 9.3.2).
+            self._keep_alive = False
+            self._control_reading()
         else:
             self._close()
 
@@ -160,6 +185,8 @@ class HttpConnection(asyncio.Protocol):
                 self._call.fail(error)
         if self._unread or self._reading_paused:
             self._control_reading()
+        if self._unread or self._counted_bytes or self._body is not None:
+            self.count_memory()
 
     def _refuse_malformed(self, error: MalformedRequest) -> None:
         if self._call is None:
@@ -168,8 +195,17 @@ class HttpConnection(asyncio.Protocol):
         else:
             self._close()
 
+    @property
+    def _awaits_response(self) -> bool:
+        return self._request is not None and self._body is None
+
     def _control_reading(self) -> None:
+        if self._awaits_response and not self._keep_alive:
+            # No further request is executed. One byte tells `_close_after_response` that the client may still be sending.
+            self._unread = self._unread[:1]
         pause = len(self._unread) > MAX_HEAD_BYTES
+        if pause and self._awaits_response:
+            self._set_deadline(PIPELINE_TIMEOUT_SECONDS)
         if pause != self._reading_paused and not self._transport.is_closing():
             self._reading_paused = pause
             if pause:
@@ -288,6 +324,8 @@ class HttpConnection(asyncio.Protocol):
 
     def end_response(self) -> None:
         self._request = self._call = self._task = None
+        if self._counted_bytes:
+            self.count_memory()
         if self._keep_alive and self._body is None:
             self._set_deadline(IDLE_TIMEOUT_SECONDS)
             if self._unread:
@@ -303,10 +341,12 @@ class HttpConnection(asyncio.Protocol):
         self.is_writable = False
         self._drained.clear()
         self._check_write_progress(None)
+        self.count_memory()
 
     def resume_writing(self) -> None:
         self.is_writable = True
         self._drained.set()
+        self.count_memory()
         if self._write_timer is not None and self._is_open:
             self._write_timer.cancel()
         if self._call is not None:

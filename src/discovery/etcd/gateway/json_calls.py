@@ -32,6 +32,10 @@ class JsonCall(Call):
     """Call with one response."""
 
     unconsumed_requests = 0
+    _message_bytes = 0
+    """Size of the responses that a task has yet to send."""
+    _json_bytes = 0
+    """Size of the JSON for the first of them."""
 
     def __init__(self, connection: HttpConnection, endpoint: Endpoint) -> None:
         self._connection = connection
@@ -42,10 +46,15 @@ class JsonCall(Call):
     def is_writable(self) -> bool:
         return self._connection.is_writable
 
+    @property
+    def buffered_bytes(self) -> int:
+        return self._message_bytes + self._json_bytes
+
     def _write_message(self, message: bytes) -> None:
         if len(message) <= MAX_STEP_BYTES:
             self._connection.reply(Reply(200, encode_response(self._method.response, message), JSON, GRPC_METADATA))
         else:
+            self._message_bytes = len(message)
             self._connection.run(lambda: self._reply_in_steps(message))
 
     _write_response = _write_message
@@ -70,6 +79,8 @@ class JsonCall(Call):
             part += data
             if len(part) >= _PART_BYTES:
                 parts.append(bytes(part))
+                self._json_bytes += len(part)
+                self._connection.count_memory()
                 part.clear()
                 await pauses.pause_if_due()
         parts.append(bytes(part))
@@ -91,6 +102,10 @@ class StreamCall(JsonCall):
     @property
     def is_writable(self) -> bool:
         return self._connection.is_writable and not self._backlog
+
+    @property
+    def buffered_bytes(self) -> int:
+        return super().buffered_bytes + len(self._splitter.rest)
 
     def feed_body(self, part: bytes, gateway: Gateway, *, is_last: bool) -> None:
         """Pass on the requests of a bidirectional stream that `part` completes. Raises `GrpcError`."""
@@ -124,6 +139,8 @@ class StreamCall(JsonCall):
                 return
             self._connection.run(self._write_backlog)
         self._backlog.append(message)
+        self._message_bytes += len(message)
+        self._connection.count_memory()
 
     def _write_status(self, status: Status, text: str) -> None:
         if self._backlog:
@@ -151,7 +168,9 @@ class StreamCall(JsonCall):
             parts[0] = b'{"result":' + parts[0]
             parts[-1] += b"}\n"
             await self._connection.write_long_chunk(parts)
-            self._backlog.popleft()
+            self._message_bytes -= len(self._backlog.popleft())
+            self._json_bytes = 0
+            self._connection.count_memory()
         self.notify_writable()
         if self._result is not None:
             self._write_status(*self._result)

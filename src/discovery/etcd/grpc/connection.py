@@ -15,6 +15,7 @@ from discovery.etcd.http2.frames import PING, ErrorCode, Http2Error
 from discovery.etcd.http2.headers import HeaderDecoder
 from discovery.etcd.http2.receiver import Receiver
 from discovery.etcd.http2.sender import Sender, Stream
+from discovery.etcd.memory_budget import MemoryBudget
 from discovery.etcd.options import EtcdOptions
 from discovery.grpc.streams import GrpcError, Status
 from discovery.telemetry.rate_limited_log import RateLimitedLog
@@ -38,24 +39,6 @@ _TIMER_DELAY_SECONDS: Final = 0.05
 """Most calls end within this time, so their timeouts are never decoded and need no timer."""
 _CLOSING_SECONDS: Final = 1.0
 _STREAMS_PER_STEP: Final = 500
-
-
-class MemoryBudget:
-    """Limit for the buffers and calls of all connections. When it is exceeded, the connection that uses most is closed."""
-
-    def __init__(self, max_bytes: int = 2**30) -> None:
-        self.used_bytes = 0
-        self._max_bytes = max_bytes
-        self._sizes: dict[GrpcConnection, int] = {}
-
-    def update(self, connection: GrpcConnection, size: int) -> None:
-        self.used_bytes += size - self._sizes.pop(connection, 0)
-        if size:
-            self._sizes[connection] = size
-        if self.used_bytes > self._max_bytes:
-            largest = max(self._sizes, key=self._sizes.__getitem__)
-            self.used_bytes -= self._sizes.pop(largest)
-            largest.abort(f"unfinished calls need more than {self._max_bytes} bytes, and this client has the largest share")
 
 
 class GrpcConnection(asyncio.Protocol):
