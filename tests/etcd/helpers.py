@@ -13,6 +13,8 @@ import grpc
 import pytest
 
 from discovery.etcd.methods import METHODS
+from discovery.etcd_store import operations as o
+from discovery.etcd_store.backend import Backend
 from tests.cluster.agents import TIMEOUT_SECONDS, Agent, fresh_address, run_agent, until
 from tests.transport.peers import find
 
@@ -65,6 +67,10 @@ def run_real_etcd(folder: Path, *flags: str) -> Iterator[str]:
             yield address
         finally:
             process.kill()
+
+
+async def write(backend: Backend, *operations: o.Operation) -> list[o.Result]:
+    return await backend.write([o.encode(o.Request(each)) for each in operations])
 
 
 class Stream:

@@ -5,15 +5,12 @@ from pathlib import Path
 
 from discovery.etcd_store import errors
 from discovery.etcd_store import operations as o
-from discovery.etcd_store.backend import Backend
 from discovery.server.etcd.compaction import find_by_count
 from discovery.server.replication.disk_space import SpaceReserve
 from discovery.tasks import run_in_steps
 from tests.server.rig import start_cluster, wait_until
 
-
-async def write(backend: Backend, *operations: o.Operation) -> list[o.Result]:
-    return await backend.write([o.encode(o.Request(each)) for each in operations])
+from .helpers import write
 
 
 async def test_low_disk_space_refuses_only_new_data(tmp_path: Path) -> None:

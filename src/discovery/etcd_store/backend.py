@@ -1,6 +1,7 @@
 """What the etcd API needs of a server. `server.etcd` implements it."""
 
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 from hashlib import sha256
 from typing import NamedTuple, Protocol
 
@@ -23,6 +24,16 @@ class RaftStatus(NamedTuple):
     leader_id: int
     commit_index: int
     applied_index: int
+
+
+class Tracker(NamedTuple):
+    """Receiver of the results of one `Backend.write`, as this server applies them, even after that call has timed out.
+
+    It misses the writes that reach this server in a snapshot.
+    """
+
+    id: int
+    results: list[Result]
 
 
 class Backend(Protocol):
@@ -57,7 +68,10 @@ class Backend(Protocol):
     def subscribe(self, callback: Callable[[], None]) -> None:
         """Call `callback` after each pass of apply, and after `store` was replaced. It must be quick, and must not raise."""
 
-    async def write(self, requests: Sequence[bytes]) -> list[Result]:
+    def track(self) -> AbstractContextManager[Tracker]:
+        """Return a tracker that receives results until the end of its context."""
+
+    async def write(self, requests: Sequence[bytes], tracker: Tracker | None = None) -> list[Result]:
         """Execute encoded `Request`s that fit into one block, at most once. Return when `store` contains their effects."""
 
     async def barrier(self) -> None:

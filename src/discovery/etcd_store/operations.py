@@ -263,4 +263,5 @@ Result = Failure | KeyResult | Done | LeaseResult
 
 encode: Final = msgspec.msgpack.Encoder().encode
 decode_request: Final = msgspec.msgpack.Decoder(Request).decode
-decode_results: Final = msgspec.msgpack.Decoder(list[Result]).decode
+decode_results: Final = msgspec.msgpack.Decoder(list[Result | None]).decode
+"""None stands for a result that the leader has omitted."""

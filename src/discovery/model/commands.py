@@ -165,10 +165,12 @@ class CaSerial(msgspec.Struct, array_like=True, tag=18, frozen=True):
     """Request for the serial number of a new certificate."""
 
 
-class Etcd(msgspec.Struct, array_like=True, tag=19, frozen=True, gc=False):
+class Etcd(msgspec.Struct, array_like=True, tag=19, frozen=True, gc=False, omit_defaults=True):
     """Operation of the etcd API: an encoded `etcd_store.operations.Request`. Its result is a `Result` of that module."""
 
     request: bytes
+    tracker_id: int = 0
+    """Number by which the server that the client called recognizes the command when it applies it, or 0."""
 
 
 class EtcdRecord(msgspec.Struct, frozen=True, gc=False):

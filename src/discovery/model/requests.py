@@ -737,6 +737,7 @@ class EtcdWriteRequest(Request, frozen=True, kw_only=True):
     """Writes that a follower forwards. Each is an encoded `etcd_store.operations.Request`."""
 
     requests: list[bytes] = always(new_list)
+    tracker_id: int = 0
 
 
 class EtcdLeasesRequest(Request, frozen=True, kw_only=True):

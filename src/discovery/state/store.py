@@ -105,6 +105,8 @@ class StateStore:
         self.watches = Watches()
         self._changes = Changes()
         self.feed = ChangeFeed(0)
+        self.etcd_results: dict[int, list[Any]] = {}
+        """Lists that receive the results of etcd commands, by `tracker_id`. They are not part of the replicated state."""
         self._restore: _PendingRestore | None = None
         self._set_database(Database(self._changes))
 
@@ -174,6 +176,8 @@ class StateStore:
                     changes.recording = False
                     outcome = (self._database.etcd or self._database.create_etcd()).apply(command.request, self.index)
                     results.append(outcome if isinstance(outcome, c.EtcdRecord) else (yield from outcome))
+                    if command.tracker_id in self.etcd_results:
+                        self.etcd_results[command.tracker_id].append(results[-1])
                     if self.index & _KV_STEP_MASK == 0:
                         yield
                 else:

@@ -1,13 +1,16 @@
 """Implementation of `etcd_store.backend.Backend`, and of the RPC methods with which it calls the leader."""
 
 import asyncio
+import itertools
 import logging
-from collections.abc import Awaitable, Callable, Sequence
+import secrets
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
 from typing import Final, TypeVar
 
 from discovery.etcd_store import errors
 from discovery.etcd_store import operations as o
-from discovery.etcd_store.backend import Member, RaftStatus, derive_id
+from discovery.etcd_store.backend import Member, RaftStatus, Tracker, derive_id
 from discovery.etcd_store.errors import EtcdError
 from discovery.etcd_store.store import EtcdStore
 from discovery.model import methods
@@ -57,6 +60,8 @@ class ServerBackend:
         self._name_of = name_of
         self._log = log
         self._subscribers: list[Callable[[], None]] = []
+        # The random start keeps them apart from those of other servers, and of earlier runs.
+        self._tracker_ids = itertools.count(1 + secrets.randbits(62))
         self._forwarded_bytes = 0
         self._forwarding_ended = asyncio.Event()
         self.member_id = derive_id(options.node_id)
@@ -110,8 +115,17 @@ class ServerBackend:
 
     # --- Calls of the API ---
 
-    async def write(self, requests: Sequence[bytes]) -> list[o.Result]:
-        return await self._retry_until_leader(lambda: self._try_write(requests))
+    @contextmanager
+    def track(self) -> Iterator[Tracker]:
+        tracker = Tracker(next(self._tracker_ids), [])
+        self._state.etcd_results[tracker.id] = tracker.results
+        try:
+            yield tracker
+        finally:
+            del self._state.etcd_results[tracker.id]
+
+    async def write(self, requests: Sequence[bytes], tracker: Tracker | None = None) -> list[o.Result]:
+        return await self._retry_until_leader(lambda: self._try_write(requests, tracker))
 
     async def barrier(self) -> None:
         await self._retry_until_leader(self._try_barrier)
@@ -137,21 +151,24 @@ class ServerBackend:
             raise EtcdError(_convert_error(error)) from None
         raise EtcdError(errors.STOPPED)
 
-    async def _try_write(self, requests: Sequence[bytes]) -> list[o.Result]:
+    async def _try_write(self, requests: Sequence[bytes], tracker: Tracker | None) -> list[o.Result]:
         if self._replica.is_leader:
-            return await self.leader.write(requests)
-        reply = await self._forward(requests)
-        await self._catch_up(reply)
-        return o.decode_results(reply.results)
+            return await self.leader.write(requests, tracker.id if tracker else 0)
+        with nullcontext(tracker) if tracker else self.track() as applied:
+            reply = await self._forward(requests, applied.id)
+            await self._catch_up(reply)
+        # The writes share one log entry, so a snapshot hides either all their results or none.
+        omitted = filter(_may_have_pairs, applied.results)
+        return [result or next(omitted, errors.TIMEOUT) for result in o.decode_results(reply.results)]
 
-    async def _forward(self, requests: Sequence[bytes]) -> EtcdReply:
+    async def _forward(self, requests: Sequence[bytes], tracker_id: int) -> EtcdReply:
         while self._forwarded_bytes >= _MAX_FORWARDED_BYTES:
             self._forwarding_ended.clear()
             await self._forwarding_ended.wait()
         size = sum(map(len, requests))
         self._forwarded_bytes += size
         try:
-            request = EtcdWriteRequest(datacenter=self._options.datacenter, requests=list(requests))
+            request = EtcdWriteRequest(datacenter=self._options.datacenter, requests=list(requests), tracker_id=tracker_id)
             return await self._leader_link.call(self._find_leader(), methods.ETCD_WRITE, request)
         finally:
             self._forwarded_bytes -= size
@@ -193,7 +210,9 @@ class ServerBackend:
         """Execute a request as the leader. Raises `DiscoveryError`."""
         results, ttls = b"", []
         if isinstance(request, EtcdWriteRequest):
-            results = o.encode(await self.leader.write(request.requests))
+            written = await self.leader.write(request.requests, request.tracker_id)
+            # Pairs may be many times as large as the store. The follower gets them without a copy when it applies the writes.
+            results = o.encode([None if request.tracker_id and _may_have_pairs(each) else each for each in written])
         else:
             ttls = await self.leader.query_leases(request.leases, renew=request.renew)
         index = self._replica.applied_index
@@ -215,6 +234,12 @@ class ServerBackend:
             except EtcdError as error:
                 log.warning("failed to publish the etcd settings of this server, will retry", error=error)
             await asyncio.sleep(_PUBLISH_INTERVAL)
+
+
+def _may_have_pairs(result: o.Result) -> bool:
+    if type(result) is o.PutResult:
+        return result.prev_kv is not None
+    return isinstance(result, o.KeyResult)
 
 
 def _convert_error(error: DiscoveryError) -> o.Failure:

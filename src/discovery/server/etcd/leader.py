@@ -35,7 +35,7 @@ class EtcdLeader:
 
     # --- Writes ---
 
-    async def write(self, requests: Sequence[bytes]) -> list[o.Result]:
+    async def write(self, requests: Sequence[bytes], tracker_id: int = 0) -> list[o.Result]:
         """Propose encoded requests at once, and return their results. Raises the errors of `Replica.propose`."""
         if not self._replica.leader_ready:
             raise NoLeader
@@ -46,14 +46,14 @@ class EtcdLeader:
             return [errors.MALFORMED_OPERATION] * len(requests)
         revoked = {each.id for each in operations if type(each) is o.LeaseRevoke}
         if not self._replica.space.is_low:
-            return await self._propose(requests, revoked)
+            return await self._propose(requests, revoked, tracker_id)
         refusals = list(map(needs_space, operations))
         allowed = [each for each, is_refused in zip(requests, refusals, strict=True) if not is_refused]
-        results = iter(await self._propose(allowed, revoked) if allowed else ())
+        results = iter(await self._propose(allowed, revoked, tracker_id) if allowed else ())
         return [errors.NO_SPACE if is_refused else next(results) for is_refused in refusals]
 
-    def _propose(self, requests: Sequence[bytes], revoked: set[int]) -> asyncio.Future[list[Any]]:
-        proposal = self._replica.propose_keys(list(map(c.Etcd, requests)))
+    def _propose(self, requests: Sequence[bytes], revoked: set[int], tracker_id: int) -> asyncio.Future[list[Any]]:
+        proposal = self._replica.propose_keys([c.Etcd(each, tracker_id) for each in requests])
         if not revoked:
             return proposal
         self._revocations[proposal] = revoked
