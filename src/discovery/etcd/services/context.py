@@ -10,7 +10,7 @@ from discovery.etcd.messages import DecodeError, Message
 from discovery.etcd.options import EtcdOptions
 from discovery.etcd_store import errors
 from discovery.etcd_store import operations as o
-from discovery.etcd_store.backend import Backend
+from discovery.etcd_store.backend import Backend, Tracker
 from discovery.etcd_store.errors import EtcdError
 from discovery.grpc.streams import GrpcError, Status
 from discovery.tasks import BackgroundTasks
@@ -107,10 +107,10 @@ class Context:
 
     # --- Writes ---
 
-    async def write(self, operation: o.Operation, result_type: type[R]) -> R:
+    async def write(self, operation: o.Operation, result_type: type[R], tracker: Tracker | None = None) -> R:
         """Execute an operation through the log. Raises `EtcdError`. If this is cancelled, the write still continues."""
         future: asyncio.Future[o.Result] = asyncio.get_running_loop().create_future()
-        self.writer.submit(operation, future.set_result)
+        self.writer.submit(operation, future.set_result, tracker)
         result = await asyncio.shield(future)
         if isinstance(result, o.Failure):
             raise EtcdError(result)

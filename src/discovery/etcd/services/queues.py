@@ -5,6 +5,8 @@ Each participant has the key `name/<lease in hex>`. The key with the lowest `cre
 
 import asyncio
 import logging
+import time
+from contextlib import ExitStack
 from typing import Final
 
 from discovery.etcd import messages as m
@@ -13,6 +15,7 @@ from discovery.etcd.watching.dispatcher import Dispatcher
 from discovery.etcd.watching.waiting import wait_for_change
 from discovery.etcd_store import errors
 from discovery.etcd_store import operations as o
+from discovery.etcd_store.backend import Tracker
 from discovery.etcd_store.errors import EtcdError
 from discovery.grpc.streams import GrpcError, Status
 from discovery.tasks import run_in_steps
@@ -24,11 +27,20 @@ _log = logging.getLogger(__name__)
 
 _DEFAULT_TTL_SECONDS: Final = 60
 """TTL of the lease that etcd grants to a caller without one."""
+_LATE_WRITE_SECONDS: Final = 300.0
+"""Time for which a write that has timed out is expected. It may take effect when the cluster has a quorum again."""
 
 
 def queue_range(name: bytes) -> tuple[bytes, bytes]:
     """Return `key` and `range_end` of all keys under `name/`."""
     return name + b"/", name + b"0"
+
+
+def _read_own_pair(joined: o.TxnResult) -> m.KeyValue:
+    read = joined.responses[1]
+    assert isinstance(read, o.RangeResult)
+    own: m.KeyValue = m.KeyValue.FromString(read.kvs[0])
+    return own
 
 
 class Queues:
@@ -48,13 +60,13 @@ class Queues:
             own: m.KeyValue = await asyncio.shield(joining)
             return own if await self._wait_until_first(name, own) else None
         except BaseException:
-            context.tasks.spawn(self._leave(name, joining))
+            context.tasks.spawn(self._leave_when_joined(name, joining))
             raise
 
-    async def execute(self, txn: o.Txn) -> o.TxnResult:
+    async def execute(self, txn: o.Txn, tracker: Tracker | None = None) -> o.TxnResult:
         """Write a transaction. As in etcd, a mistake in the request has the status UNKNOWN in these services."""
         try:
-            return await self._context.write(txn, o.TxnResult)
+            return await self._context.write(txn, o.TxnResult, tracker)
         except EtcdError as error:
             if error.failure in (errors.LEASE_NOT_FOUND, errors.EMPTY_KEY):
                 raise GrpcError(Status.UNKNOWN, error.text) from None
@@ -90,10 +102,15 @@ class Queues:
             lease = (await grant_lease(self._context, _DEFAULT_TTL_SECONDS)).id
         key = b"%b/%x" % (name, lease)
         # An existing key keeps its place. Its new `mod_revision` protects it from the delayed `_leave` of an earlier call.
-        read = (await self.execute(o.Txn(success=[o.Put(key, value, lease), o.Range(key)]))).responses[1]
-        assert isinstance(read, o.RangeResult)
-        own: m.KeyValue = m.KeyValue.FromString(read.kvs[0])
-        return own
+        txn = o.Txn(success=[o.Put(key, value, lease), o.Range(key)])
+        with ExitStack() as tracking:
+            tracker = tracking.enter_context(self._context.backend.track())
+            try:
+                return _read_own_pair(await self.execute(txn, tracker))
+            except EtcdError as error:
+                if error.status == Status.UNAVAILABLE:
+                    self._context.tasks.spawn(self._leave_after_late_write(name, tracker, tracking.pop_all()))
+                raise
 
     async def _wait_until_first(self, name: bytes, own: m.KeyValue) -> bool:
         has_waited = False
@@ -112,14 +129,29 @@ class Queues:
         pair = self._context.backend.store.get(own.key)
         return pair is not None and pair.create_revision == own.create_revision
 
-    async def _leave(self, name: bytes, joining: asyncio.Task[m.KeyValue]) -> None:
+    async def _leave_when_joined(self, name: bytes, joining: asyncio.Task[m.KeyValue]) -> None:
         await asyncio.wait([joining])
-        if joining.exception():
-            return
-        own = joining.result()
-        if own.version > 1 and (await self._find_predecessor(name, own))[0] is None:
-            return  # An earlier call may have told the client that it is the first.
+        if not joining.exception():
+            await self._leave(name, joining.result())
+
+    async def _leave_after_late_write(self, name: bytes, tracker: Tracker, tracking: ExitStack) -> None:
+        """Undo a `_join` whose outcome was unknown. The key alone does not tell it: a repeated call writes the same one."""
+        deadline = time.monotonic() + _LATE_WRITE_SECONDS
+        with tracking:
+            while not tracker.results:
+                if time.monotonic() > deadline:
+                    return
+                await asyncio.sleep(self._context.options.election_timeout)
+            if isinstance(result := tracker.results[0], o.TxnResult):
+                await self._leave(name, _read_own_pair(result))
+
+    async def _leave(self, name: bytes, own: m.KeyValue) -> None:
         txn = o.Txn([o.Compare(own.key, o.TARGET_MOD, o.EQUAL, own.mod_revision)], [o.DeleteRange(own.key)])
+        if own.version > 1:
+            # Another call with the same lease may have told the client that it is the first.
+            key, end = queue_range(name)
+            is_first = o.Compare(key, o.TARGET_CREATE, o.GREATER, own.create_revision - 1, range_end=end)
+            txn = o.Txn([is_first], failure=[txn])
         while self._is_queued(own):
             try:
                 await self.execute(txn)

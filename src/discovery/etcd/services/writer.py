@@ -7,7 +7,7 @@ from typing import Final
 from discovery.etcd.options import EtcdOptions
 from discovery.etcd_store import errors
 from discovery.etcd_store import operations as o
-from discovery.etcd_store.backend import Backend
+from discovery.etcd_store.backend import Backend, Tracker
 from discovery.etcd_store.errors import EtcdError
 from discovery.tasks import BackgroundTasks, GroupCommit
 
@@ -25,13 +25,14 @@ class Writer:
 
     def __init__(self, backend: Backend, options: EtcdOptions, tasks: BackgroundTasks) -> None:
         self._backend = backend
+        self._tasks = tasks
         self._member_id = backend.member_id
         self._quota = options.quota_backend_bytes or _NO_QUOTA
         self._max_bytes = options.max_request_bytes
         self._groups: GroupCommit[_Write] = GroupCommit(tasks, self._execute)
         self._pending = self._pending_bytes = 0
 
-    def submit(self, operation: o.Operation, done: Callable[[o.Result], None]) -> None:
+    def submit(self, operation: o.Operation, done: Callable[[o.Result], None], tracker: Tracker | None = None) -> None:
         """Start a write, and call `done` later. Raises `EtcdError` if the write is too large, or too many are waiting."""
         encoded = o.encode(o.Request(operation, member_id=self._member_id, quota_bytes=self._quota))
         size = len(encoded)
@@ -41,13 +42,16 @@ class Writer:
             raise EtcdError(errors.TOO_MANY_REQUESTS)
         self._pending += 1
         self._pending_bytes += size
-        self._groups.add((encoded, done), size)
+        if tracker is None:
+            self._groups.add((encoded, done), size)
+        else:
+            self._tasks.spawn(self._execute([(encoded, done)], tracker))
 
-    async def _execute(self, writes: list[_Write]) -> None:
+    async def _execute(self, writes: list[_Write], tracker: Tracker | None = None) -> None:
         await self._groups.close(writes)
         requests, callbacks = zip(*writes, strict=True)
         try:
-            results = await self._backend.write(requests)
+            results = await self._backend.write(requests, tracker)
         except EtcdError as error:
             results = [error.failure] * len(requests)
         except Exception:
