@@ -128,10 +128,12 @@ etcd's API:
   etcd.grpc_keepalive_interval: Idle time after which the server pings a client. 0s disables pings.
   etcd.grpc_keepalive_timeout: Time that a client has to reply to a ping.
   etcd.watch_progress_notify_interval: Time between progress notifications for idle watches that request them.
+  etcd.auth_token_ttl: Time after which an unused token expires.
+  etcd.bcrypt_cost: Cost of new password hashes, from 4 to 31. Each step doubles the time of a login.
   etcd.cert_file: Certificate for the `https` URLs.
   etcd.key_file: Private key of that certificate.
   etcd.trusted_ca_file: Authorities of client certificates. If it is set, clients of the `https` URLs need a certificate.
-  etcd.client_cert_auth: Whether the agent refuses to start without `etcd.trusted_ca_file`.
+  etcd.client_cert_auth: Whether the common name of a client certificate is the user of gRPC calls without a token. Needs `etcd.trusted_ca_file`.
   etcd.wal_dir: Folder for the Raft log and snapshots of both APIs. Defaults to `raft` in `data_dir`.
   etcd.cluster_name: Name of the cluster. Servers with different names refuse to join each other.
   etcd.election_timeout: Time without a leader before an election. Defaults to `performance.raft_multiplier` seconds.

@@ -29,10 +29,10 @@ def list_files() -> list[metadata.PackagePath]:
 gc.disable()
 
 # Of the extra `mesh`, the folder gets only the imported messages. Protobuf loads its implementation by name.
-modules = ["google._upb._message", *collect_submodules("google.protobuf.internal")]
+modules = ["bcrypt", "google._upb._message", *collect_submodules("google.protobuf.internal")]
 # The metadata contains the licenses of the libraries.
 data_files = copy_metadata("discovery", recursive=True)
-data_files += copy_metadata("protobuf") + copy_metadata("xds-protos")
+data_files += copy_metadata("bcrypt") + copy_metadata("protobuf") + copy_metadata("xds-protos")
 data_files += [(str(file), "python-license") for file in Path(sysconfig.get_path("stdlib")).glob("LICENSE.txt")]
 for file in list_files():
     if module := getmodulename(file.name):

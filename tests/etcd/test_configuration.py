@@ -47,6 +47,7 @@ def test_unit_of_retention(mode: str, text: str, expected: int) -> None:
         ("client_cert_auth = true", "without etcd.trusted_ca_file"),
         ('trusted_ca_file = "ca"', "need TLS"),
         ('auto_compaction_mode = "revision"', "a number of revisions"),
+        ("bcrypt_cost = 3", "from 4 to 31"),
         ("max_txn_ops = 0", "from 1 to"),
     ],
 )
@@ -82,8 +83,8 @@ def test_all_keys_of_a_production_file_apply_in_both_forms(tmp_path: Path) -> No
     assert load_file(tmp_path, yaml.dump(values)).options == flat.options
 
 
-@pytest.mark.parametrize("key", ["listen-metrics-urls", "auth-token-ttl", "bcrypt-cost"])
-def test_keys_for_users_and_metrics_are_named_in_a_warning(tmp_path: Path, key: str) -> None:
+@pytest.mark.parametrize("key", ["listen-metrics-urls"])
+def test_keys_for_metrics_are_named_in_a_warning(tmp_path: Path, key: str) -> None:
     assert any(warning.startswith(f"{key} has no effect") for warning in load_file(tmp_path, f"{key}: 10").warnings)
 
 

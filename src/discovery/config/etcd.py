@@ -16,9 +16,9 @@ from .error_collector import ErrorCollector
 from .options import Etcd, Options
 
 _CLIENT_PORT: Final = 2379
-_LIBRARIES: Final = ("google", "google.protobuf")
+_LIBRARIES: Final = ("google", "google.protobuf", "bcrypt")
 """Modules of the extra `etcd`, each after its parent."""
-_RANGES: Final = {"max_request_bytes": (1, 32 << 20), "max_txn_ops": (1, 1 << 20)}
+_RANGES: Final = {"bcrypt_cost": (4, 31), "max_request_bytes": (1, 32 << 20), "max_txn_ops": (1, 1 << 20)}
 _MIN_HEARTBEATS_PER_TIMEOUT: Final = 5
 _ELECTION_SECONDS: Final = (0.01, 50.0)
 
@@ -78,15 +78,16 @@ def _check_agent(options: Options) -> Iterator[tuple[str, str]]:
     if not options.server:
         yield "enabled", "only servers offer etcd's API. Move the block to the servers, and point etcd's clients to them"
     elif not all(map(find_spec, _LIBRARIES)):
-        yield "enabled", "the library protobuf is missing, install it with: pip install 'discovery[etcd]'"
+        yield "enabled", "the libraries protobuf and bcrypt are needed, install them with: pip install 'discovery[etcd]'"
 
 
 def _check_numbers(etcd: Etcd) -> Iterator[tuple[str, str]]:
     for name, (least, most) in _RANGES.items():
         if not least <= getattr(etcd, name) <= most:
             yield name, f"expected a number from {least} to {most}, got {getattr(etcd, name)}"
-    if etcd.watch_progress_notify_interval == 0:
-        yield "watch_progress_notify_interval", "expected a duration greater than zero"
+    for name in ("watch_progress_notify_interval", "auth_token_ttl"):
+        if getattr(etcd, name) == 0:
+            yield name, "expected a duration greater than zero"
 
 
 def _check_timing(etcd: Etcd) -> Iterator[tuple[str, str]]:

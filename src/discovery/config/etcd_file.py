@@ -70,6 +70,8 @@ _BLOCK_KEYS: Final[Mapping[str, Callable[[str], object]]] = {
     "grpc-keepalive-interval": _parse_duration(1e9),
     "grpc-keepalive-timeout": _parse_duration(1e9),
     "watch-progress-notify-interval": _parse_duration(1e9),
+    "auth-token-ttl": _parse_duration(1),
+    "bcrypt-cost": _parse_number,
     "cert-file": str,
     "key-file": str,
     "trusted-ca-file": str,
@@ -85,7 +87,7 @@ _AGENT_KEYS: Final[Mapping[str, tuple[str, Callable[[str], object]]]] = {
     "cipher-suites": ("tls_cipher_suites", str),
     "tls-min-version": ("tls_min_version", _parse_choice({"TLS1.2": "tls12", "TLS1.3": "tls13"})),
 }
-_ZERO_IS_DEFAULT: Final = ("max-request-bytes", "max-txn-ops", "watch-progress-notify-interval")
+_ZERO_IS_DEFAULT: Final = ("max-request-bytes", "max-txn-ops", "watch-progress-notify-interval", "auth-token-ttl", "bcrypt-cost")
 _REFUSED: Final = {
     ("auto-tls",): "certificates are not generated. Remove it, and set the files of a certificate",
     ("crl-file",): "revocation lists are not checked. Remove it, and replace the authority",
@@ -167,6 +169,7 @@ class _Translation:
         for key, value in (defaults | {"etcd.election_timeout": 1.0}).items():
             self._set(key, value, "")
         self._translate_simple_keys()
+        self._translate_token_type()
         own = self._translate_peer_urls()
         with self._reporting("initial-cluster"):
             members = _parse_members(self._read("initial-cluster", f"{name}={own}"), name, own)
@@ -205,6 +208,19 @@ class _Translation:
             with self._reporting(name):
                 if (text := self._read(name)) and (parse(text) or name not in _ZERO_IS_DEFAULT):
                     self._set(key, parse(text), name)
+
+    def _translate_token_type(self) -> None:
+        kind, _, parameters = self._read("auth-token", "simple").partition(",")
+        with self._reporting("auth-token"):
+            if not _parse_choice({"simple": False, "jwt": True})(kind):
+                return
+            for parameter in _parse_list(parameters):
+                if parameter.startswith("ttl="):
+                    self._set("etcd.auth_token_ttl", Duration.parse(parameter.removeprefix("ttl=")).seconds, "auth-token")
+        self._result.warnings.append(
+            "auth-token: the keys for JWT have no effect. Servers sign tokens with a key of the cluster, "
+            f"and ttl counts from the last use ({self._locate('auth-token')})"
+        )
 
     def _read_first_url(self, name: str, default: str) -> Url:
         first, _, others = self._read(name, default).partition(",")

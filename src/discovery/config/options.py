@@ -323,12 +323,14 @@ class Etcd(Section, frozen=True, kw_only=True):
     grpc_keepalive_interval: Seconds = 7200.0
     grpc_keepalive_timeout: Seconds = 20.0
     watch_progress_notify_interval: Seconds = 600.0
+    auth_token_ttl: Seconds = 300.0
+    bcrypt_cost: int = 10
     cert_file: str = ""
     key_file: str = ""
     trusted_ca_file: str = ""
     """Makes client certificates mandatory."""
     client_cert_auth: bool = False
-    """Whether the agent refuses to start without `trusted_ca_file`."""
+    """Whether the common name of a client certificate is the name of a user."""
     wal_dir: str = ""
     cluster_name: str = ""
     election_timeout: Seconds = 0.0

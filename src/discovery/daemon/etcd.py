@@ -49,7 +49,10 @@ def _etcd_options(options: Options) -> EtcdOptions:
         election_timeout=settings.raft_options(options).election_timeout,
         max_connections=open_files.get_limit() // 2,
         max_connections_per_client=etcd.max_conns_per_client,
-        requires_remote_certificate=options.acl.is_denying_by_default(),
+        auth_token_ttl=etcd.auth_token_ttl,
+        bcrypt_cost=etcd.bcrypt_cost,
+        client_cert_auth=etcd.client_cert_auth,
+        requires_remote_identity=options.acl.is_denying_by_default(),
         allowed_origins=options.http_config.allowed_origins,
         dns_domain=options.domain,
     )

@@ -11,10 +11,11 @@ import logging
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final, Literal, TypeAlias
 
 from discovery.etcd_store.errors import EtcdError
+from discovery.etcd_store.operations import Caller
 from discovery.grpc.streams import GrpcError, Status
 
 _log = logging.getLogger(__name__)
@@ -35,6 +36,14 @@ class Metadata:
 
     requires_leader: bool = False
     """Whether the client has sent `hasleader: true`."""
+    token: str = field(default="", repr=False)
+    common_name: str = ""
+    """Name in the verified certificate of a gRPC client, if `client_cert_auth` is set."""
+    is_anonymous: bool = field(init=False)
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "token", self.token.removeprefix("Bearer "))
+        object.__setattr__(self, "is_anonymous", not (self.token or self.common_name))
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,6 +86,8 @@ class Call(ABC):
 
     # Defaults in the class make unary calls cheap to create.
     has_ended = False
+    caller: Caller | None = None
+    """The user, which `access.guard` sets before the handler starts."""
     _has_all_requests = False
     _task: asyncio.Task[None] | None = None
     _writable: asyncio.Event | None = None
@@ -108,6 +119,21 @@ class Call(ABC):
         """Run `work` in a task, and end the call with its result or error. None ends a stream."""
         if not self.has_ended:
             self._task = asyncio.get_running_loop().create_task(self._run(work))
+
+    def start_after(self, check: Callable[[], Awaitable[None]], start: Callable[[], None]) -> None:
+        """Run `check` in a task, and then `start` the handler. An error of either ends the call."""
+
+        async def run() -> None:
+            try:
+                await check()
+                self._task = None
+                if not self.has_ended:
+                    start()
+            except Exception as error:
+                self._task = None
+                self.fail(error)
+
+        self._task = asyncio.get_running_loop().create_task(run())
 
     async def receive(self) -> bytes | None:
         """Return the next request of a bidirectional stream, or None after the last one. Sending remains possible."""

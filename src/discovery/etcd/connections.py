@@ -49,6 +49,12 @@ class Connections:
     def accept(self) -> asyncio.Protocol:
         return _Connection(self)
 
+    def close_refused(self) -> None:
+        """Close the connections that `find_refusal` no longer allows."""
+        for connection in list(self._open):
+            if reason := self._find_refusal(connection.transport):
+                connection.refuse(reason)
+
     async def close(self) -> None:
         """Close all connections. Streams end at once, and unary calls get a moment to finish."""
         for connection in list(self._open):

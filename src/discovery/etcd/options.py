@@ -20,11 +20,15 @@ class EtcdOptions(msgspec.Struct, frozen=True, kw_only=True):
     grpc_keepalive_timeout: float = 20.0
     watch_progress_notify_interval: float = 600.0
     election_timeout: float = 1.0
+    auth_token_ttl: float = 300.0
+    bcrypt_cost: int = 10
+    client_cert_auth: bool = False
+    """Whether the common name of a client certificate is the name of a user."""
     max_connections: int = 512
     max_connections_per_client: int = 0
     """0: no limit."""
-    requires_remote_certificate: bool = False
-    """Whether other hosts need a client certificate, because ACLs deny by default."""
+    requires_remote_identity: bool = False
+    """Whether other hosts need a client certificate or etcd's authentication, because ACLs deny by default."""
     allowed_origins: tuple[str, ...] = ()
     """Origins of the web pages that may use the JSON gateway."""
     dns_domain: str = "consul"

@@ -1,19 +1,19 @@
 """The etcd API of one server: connects the services with the listeners."""
 
-import asyncio
-import ipaddress
 from functools import partial
 
 from discovery.etcd_store.backend import Backend
 from discovery.listeners.listener_set import ListenerSet
 from discovery.listeners.options import Listener
 
+from .access.guard import Guard
 from .calls import Router
 from .connections import Connections
 from .gateway.connection import HttpConnection
 from .gateway.routing import Gateway
 from .grpc.health import add_health_service
 from .options import EtcdOptions
+from .services.auth import AuthService
 from .services.cluster import ClusterService
 from .services.context import Context
 from .services.election import ElectionService
@@ -31,13 +31,16 @@ class EtcdServer:
     def __init__(self, backend: Backend, options: EtcdOptions) -> None:
         context = self._context = Context(backend, options)
         router = Router()
+        guard = Guard(context, on_disabled=lambda: self._clients.close_refused())
         self._listeners = ListenerSet("etcd")
         gateway = Gateway(router, options)
-        self._clients = Connections(router, options, partial(HttpConnection, gateway), self._find_refusal)
+        self._clients: Connections = Connections(router, options, partial(HttpConnection, gateway), guard.find_refusal)
         self._add_services(context, router)
+        guard.protect(router)
 
     def _add_services(self, context: Context, router: Router) -> None:
         add_health_service(router)
+        AuthService(context).add_to(router)
         KvService(context).add_to(router)
         LeaseService(context).add_to(router)
         ClusterService(context).add_to(router)
@@ -47,14 +50,6 @@ class EtcdServer:
         queues = Queues(context, watches.dispatcher)
         LockService(context, queues).add_to(router)
         ElectionService(context, queues).add_to(router)
-
-    def _find_refusal(self, transport: asyncio.Transport) -> str | None:
-        if not self._context.options.requires_remote_certificate or transport.get_extra_info("peercert"):
-            return None
-        address = transport.get_extra_info("peername")
-        if address and ipaddress.ip_address(address[0]).is_loopback:
-            return None
-        return "ACLs deny by default, so other hosts need TLS with etcd.trusted_ca_file"
 
     async def listen(self, listener: Listener) -> None:
         """Open a further listener. Raises `OSError`."""

@@ -96,7 +96,8 @@ class Authorizer:
             raise EtcdError(errors.USER_NOT_FOUND if rights is _NO_RIGHTS else errors.PERMISSION_DENIED)
 
     def check_read(self, caller: o.Caller | None, operation: o.Range | o.Txn) -> None:
-        _check_keys(self.find_rights(caller), operation, [])
+        if self._auth.is_enabled:
+            _check_keys(self.find_rights(caller), operation, [])
 
     def check_write(self, caller: o.Caller | None, operation: o.Operation) -> Steps[None] | None:
         """Check a valid operation of the log. Return the steps that remain to check the keys of its leases, if any."""
@@ -128,7 +129,7 @@ class Authorizer:
             return
         for position, key in enumerate(list(lease.keys)):
             allowed.require(key)
-            if position % _KEYS_PER_STEP == 0:
+            if (position + 1) % _KEYS_PER_STEP == 0:
                 yield
 
 

@@ -76,3 +76,4 @@ ROLE_NOT_GRANTED: Final = _define(_FAILED_PRECONDITION, "role is not granted to 
 PERMISSION_NOT_GRANTED: Final = _define(_FAILED_PRECONDITION, "permission is not granted to the role")
 AUTH_NOT_ENABLED: Final = _define(_FAILED_PRECONDITION, "authentication is not enabled")
 INVALID_AUTH_TOKEN: Final = _define(_UNAUTHENTICATED, "invalid auth token")
+AUTH_JUST_DISABLED: Final = _define(_UNAVAILABLE, "authentication was disabled during the call; try again")

@@ -86,4 +86,5 @@ class Gateway:
         route = self._router.routes.get(method.path)
         if route is None:
             return error_reply(Status.UNIMPLEMENTED, f"unknown method {method.name} for service {method.service}")
-        return Endpoint(method, route, Metadata(requires_leader=headers.get("Grpc-Metadata-Hasleader") == "true"))
+        token = headers.get("Grpc-Metadata-Token") or headers.get("Authorization") or ""
+        return Endpoint(method, route, Metadata(requires_leader=headers.get("Grpc-Metadata-Hasleader") == "true", token=token))

@@ -62,13 +62,19 @@ class GrpcConnection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
-        decoder = HeaderDecoder(partial(interpret_headers, self._router))
+        decoder = HeaderDecoder(partial(interpret_headers, self._router, self._read_common_name()))
         self._receiver = Receiver(self._sender, decoder)
         max_message_bytes = self._options.max_request_bytes + _MESSAGE_MARGIN_BYTES
         self._channel = Channel(self._sender, self._receiver, self._schedule_flush, max_message_bytes)
         first_check = min(HANDSHAKE_SECONDS, self._options.grpc_keepalive_interval or math.inf)
         self._timer = self._loop.call_later(first_check, self._keep_alive)
         self._schedule_flush()
+
+    def _read_common_name(self) -> str:
+        """Return the user that the client's verified certificate names. As in Go, the last of several names counts."""
+        certificate = self._transport.get_extra_info("peercert") if self._options.client_cert_auth else None
+        subject = certificate.get("subject", ()) if certificate else ()
+        return str({name: value for part in subject for name, value in part}.get("commonName", ""))
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._is_closed = True

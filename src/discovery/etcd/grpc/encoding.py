@@ -27,7 +27,7 @@ class RequestHead:
     uses_gzip: bool
 
 
-def interpret_headers(router: Router, headers: Mapping[bytes, bytes]) -> RequestHead | bytes:
+def interpret_headers(router: Router, common_name: str, headers: Mapping[bytes, bytes]) -> RequestHead | bytes:
     """Return what the headers ask for, or the header block of the response that refuses it."""
     if not _CONTENT_TYPE.match(headers.get(b"content-type", b"")):
         return _refuse(415, Status.INVALID_ARGUMENT, "expected the content type application/grpc, use HTTP/1.1 for JSON")
@@ -39,7 +39,8 @@ def interpret_headers(router: Router, headers: Mapping[bytes, bytes]) -> Request
     encoding = headers.get(b"grpc-encoding", b"").decode("latin-1")
     if encoding not in ("", "identity", "gzip"):
         return _refuse(200, Status.UNIMPLEMENTED, f'grpc: Decompressor is not installed for grpc-encoding "{encoding}"')
-    metadata = Metadata(requires_leader=headers.get(b"hasleader") == b"true")
+    token = (headers.get(b"token") or headers.get(b"authorization", b"")).decode("latin-1")
+    metadata = Metadata(requires_leader=headers.get(b"hasleader") == b"true", token=token, common_name=common_name)
     return RequestHead(route, metadata, encoding == "gzip")
 
 

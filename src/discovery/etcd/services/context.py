@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final, TypeVar
 
+from discovery.etcd.access.tokens import Tokens
 from discovery.etcd.calls import Call
 from discovery.etcd.messages import DecodeError, Message
 from discovery.etcd.options import EtcdOptions
@@ -41,6 +42,7 @@ class Context:
         self.backend = backend
         self.options = options
         self.tasks = BackgroundTasks()
+        self.tokens = Tokens(options.auth_token_ttl)
         self.writer = Writer(backend, options, self.tasks)
         self._header_term = self._header_revision = -1
         self._header = self._encoded_ids = self._encoded_term = b""
@@ -69,6 +71,13 @@ class Context:
             yield
         finally:
             self._leader_streams.discard(call)
+
+    def check_read(self, call: Call, key: bytes, range_end: bytes) -> None:
+        """Raise `EtcdError` unless the caller may read a range now. A call outlasts the expiry of a token that it has used."""
+        store = self.backend.store
+        if store.auth.is_enabled:
+            call.caller = call.caller or self.tokens.identify(store.auth, call.metadata)
+            store.authorizer.find_rights(call.caller).readable.require(key, range_end)
 
     async def _monitor_leader(self) -> None:
         timeouts_without_leader = 0
@@ -107,10 +116,12 @@ class Context:
 
     # --- Writes ---
 
-    async def write(self, operation: o.Operation, result_type: type[R], tracker: Tracker | None = None) -> R:
+    async def write(
+        self, operation: o.Operation, caller: o.Caller | None, result_type: type[R], tracker: Tracker | None = None
+    ) -> R:
         """Execute an operation through the log. Raises `EtcdError`. If this is cancelled, the write still continues."""
         future: asyncio.Future[o.Result] = asyncio.get_running_loop().create_future()
-        self.writer.submit(operation, future.set_result, tracker)
+        self.writer.submit(operation, caller, future.set_result, tracker)
         result = await asyncio.shield(future)
         if isinstance(result, o.Failure):
             raise EtcdError(result)

@@ -7,7 +7,7 @@ from discovery.grpc.streams import GrpcError, Status
 from discovery.tasks import Pauses
 
 from .context import Context, parse
-from .queues import Queues
+from .queues import Queues, queue_range
 
 
 class ElectionService:
@@ -52,11 +52,11 @@ class ElectionService:
         if not request.HasField("leader"):
             raise GrpcError(Status.UNKNOWN, '"leader" field must be provided')
         is_same_key = o.Compare(request.leader.key, o.TARGET_CREATE, o.EQUAL, request.leader.rev)
-        return await self._queues.execute(o.Txn([is_same_key], [write]))
+        return await self._queues.execute(o.Txn([is_same_key], [write]), call.caller)
 
     async def _leader(self, data: bytes, call: Call) -> bytes:
         self._context.admit(call)
-        leader, revision = await self._read_leader(parse(m.LeaderRequest, data).name)
+        leader, revision = await self._read_leader(call, parse(m.LeaderRequest, data).name)
         if leader is None:
             raise GrpcError(Status.UNKNOWN, "election: no leader")
         return self._context.encode(m.LeaderResponse(kv=leader), revision)
@@ -64,8 +64,9 @@ class ElectionService:
     async def _observe(self, data: bytes, call: Call) -> None:
         with self._context.admit_stream(call):
             name, pauses, sent = parse(m.LeaderRequest, data).name, Pauses(), None
-            leader, revision = await self._read_leader(name)
+            leader, revision = await self._read_leader(call, name)
             while True:
+                self._context.check_read(call, *queue_range(name))
                 if leader is not None and leader != sent:
                     call.send(self._context.encode(m.LeaderResponse(kv=leader), revision))
                     sent = leader
@@ -73,6 +74,7 @@ class ElectionService:
                 await pauses.pause_if_due()
                 leader, revision = await self._queues.find_first(name, await self._queues.wait_for_change(name, revision))
 
-    async def _read_leader(self, name: bytes) -> tuple[m.KeyValue | None, int]:
+    async def _read_leader(self, call: Call, name: bytes) -> tuple[m.KeyValue | None, int]:
         await self._context.backend.barrier()
+        self._context.check_read(call, *queue_range(name))
         return await self._queues.find_first(name)

@@ -52,7 +52,7 @@ class KvService:
         is_short = len(data) <= _SHORT_REQUEST_BYTES
         operation, is_serializable = _parse_short_range(data) if is_short else _parse_range(data)
         if operation.range_end or not is_short or self._grouped_reads >= _MAX_GROUPED_READS:
-            call.respond_with(partial(self._read, operation, is_serializable=is_serializable))
+            call.respond_with(partial(self._read, operation, call, is_serializable=is_serializable))
         elif is_serializable and self._backend.has_caught_up:
             self._read_key(operation, call)
         else:
@@ -71,8 +71,11 @@ class KvService:
         self._grouped_reads -= len(reads)
 
     def _read_key(self, operation: o.Range, call: Call) -> None:
+        store = self._backend.store
         try:
-            result = self._backend.store.read_key(operation)
+            if store.auth.is_enabled:
+                store.authorizer.check_read(call.caller, operation)
+            result = store.read_key(operation)
         except EtcdError as error:
             call.fail(error)
             return
@@ -83,12 +86,13 @@ class KvService:
         else:
             call.respond_with(partial(self._encode, result))
 
-    async def _read(self, operation: o.Range | o.Txn, *, is_serializable: bool) -> bytes:
+    async def _read(self, operation: o.Range | o.Txn, call: Call, *, is_serializable: bool) -> bytes:
         if not (is_serializable and self._backend.has_caught_up):
             await self._backend.barrier()
         async with self._long_reads:
             if not self._scheduler.has_time():
                 await self._scheduler.wait()
+            self._backend.store.authorizer.check_read(call.caller, operation)
             return await self._encode(await run_in_steps(self._backend.store.read(operation)))
 
     async def _encode(self, result: o.KeyResult) -> bytes:
@@ -119,12 +123,12 @@ class KvService:
         validate(txn)
         ranges = [each.request_range for each in (*request.success, *request.failure)]
         is_serializable = bool(ranges) and all(each.serializable for each in ranges)
-        call.respond_with(partial(self._read, txn, is_serializable=is_serializable))
+        call.respond_with(partial(self._read, txn, call, is_serializable=is_serializable))
 
     def _write(self, operation: o.KeyOperation, call: Call) -> None:
         self._context.admit(call)
         validate(operation)
-        self._context.writer.submit(operation, partial(self._finish_write, call))
+        self._context.writer.submit(operation, call.caller, partial(self._finish_write, call))
 
     def _finish_write(self, call: Call, result: Any) -> None:
         if type(result) is o.PutResult and result.prev_kv is None:
@@ -138,7 +142,7 @@ class KvService:
         """Compact the history. The call always waits for the end, as with `physical`."""
         self._context.admit(call)
         operation = o.Compact(parse(m.CompactionRequest, data).revision)
-        result = await self._context.write(operation, o.Done)
+        result = await self._context.write(operation, call.caller, o.Done)
         return self._context.header(result.revision)
 
 

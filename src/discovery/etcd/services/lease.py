@@ -8,7 +8,8 @@ from typing import Final
 from discovery.etcd import messages as m
 from discovery.etcd.calls import Call, Router
 from discovery.etcd_store import operations as o
-from discovery.tasks import GroupCommit, in_batches
+from discovery.etcd_store.steps import Steps
+from discovery.tasks import GroupCommit, in_batches, run_in_steps
 
 from .context import Context, parse
 from .encoding import message_field, number_field
@@ -20,11 +21,11 @@ _MAX_RENEWALS_PER_STREAM: Final = 1024
 _Renewal = tuple[int, asyncio.Future[int | Exception]]
 
 
-async def grant_lease(context: Context, ttl: int, lease_id: int = 0) -> o.LeaseResult:
+async def grant_lease(context: Context, caller: o.Caller | None, ttl: int, lease_id: int = 0) -> o.LeaseResult:
     """Create a lease of at least `ttl` seconds, by default with a random id. Raises `EtcdError`."""
     minimum = math.ceil(_MIN_TTL_IN_ELECTION_TIMEOUTS * context.options.election_timeout)
     grant = o.LeaseGrant(lease_id or secrets.randbits(62) | 1 << 62, max(ttl, minimum))
-    return await context.write(grant, o.LeaseResult)
+    return await context.write(grant, caller, o.LeaseResult)
 
 
 class LeaseService:
@@ -43,36 +44,53 @@ class LeaseService:
     async def _grant(self, data: bytes, call: Call) -> bytes:
         self._context.admit(call)
         request = parse(m.LeaseGrantRequest, data)
-        result = await grant_lease(self._context, request.TTL, request.ID)
+        result = await grant_lease(self._context, call.caller, request.TTL, request.ID)
         return self._context.encode(m.LeaseGrantResponse(ID=result.id, TTL=result.ttl), result.revision)
 
     async def _revoke(self, data: bytes, call: Call) -> bytes:
         self._context.admit(call)
         operation = o.LeaseRevoke(parse(m.LeaseRevokeRequest, data).ID)
-        result = await self._context.write(operation, o.Done)
+        result = await self._context.write(operation, call.caller, o.Done)
         return self._context.header(result.revision)
 
     async def _time_to_live(self, data: bytes, call: Call) -> bytes:
         self._context.admit(call)
         request = parse(m.LeaseTimeToLiveRequest, data)
         ttl = await self._backend.time_to_live(request.ID)
+        readable = self._backend.store.authorizer.find_rights(call.caller).readable
         lease = self._backend.store.leases.get(request.ID)
         if lease is None or ttl < 0:
             return self._context.encode(m.LeaseTimeToLiveResponse(ID=request.ID, TTL=-1))
         parts = [self._context.encode(m.LeaseTimeToLiveResponse(ID=request.ID, TTL=ttl, grantedTTL=lease.ttl))]
         async for keys in in_batches(list(lease.keys) if request.keys else []):
-            parts += [message_field(5, key) for key in keys]
+            for key in keys:
+                readable.require(key)
+                parts.append(message_field(5, key))
         return b"".join(parts)
 
     async def _list(self, _data: bytes, call: Call) -> bytes:
         self._context.admit(call)
         await self._backend.barrier()
+        await run_in_steps(self._check_all_readable(call))
         parts = [self._context.header(self._backend.store.revision)]
         async for lease_ids in in_batches(list(self._backend.store.leases)):
             parts += [message_field(2, number_field(1, each)) for each in lease_ids]
         return b"".join(parts)
 
+    def _check_all_readable(self, call: Call) -> Steps[None]:
+        store = self._backend.store
+        if store.auth.is_enabled:
+            readable = store.authorizer.find_rights(call.caller).readable
+            for lease_id in list(store.leases):
+                yield from store.authorizer.check_lease(readable, lease_id)
+                yield
+
     # --- Keep-alive ---
+
+    async def _check_renewal(self, call: Call, lease_id: int) -> None:
+        store = self._backend.store
+        if store.auth.is_enabled:
+            await run_in_steps(store.authorizer.check_lease(store.authorizer.find_rights(call.caller).writable, lease_id))
 
     async def _keep_alive(self, call: Call) -> None:
         with self._context.admit_stream(call):
@@ -80,7 +98,9 @@ class LeaseService:
             sender = self._context.tasks.spawn(self._send_renewals(pending, call))
             try:
                 while (data := await call.receive()) is not None:
-                    renewal = (parse(m.LeaseKeepAliveRequest, data).ID, asyncio.get_running_loop().create_future())
+                    lease_id = parse(m.LeaseKeepAliveRequest, data).ID
+                    await self._check_renewal(call, lease_id)
+                    renewal = (lease_id, asyncio.get_running_loop().create_future())
                     self._renewals.add(renewal)
                     await pending.put(renewal)
                 await pending.put(None)

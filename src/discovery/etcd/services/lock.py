@@ -27,5 +27,5 @@ class LockService:
 
     async def _unlock(self, data: bytes, call: Call) -> bytes:
         self._context.admit(call)
-        result = await self._queues.execute(o.Txn(success=[o.DeleteRange(parse(m.UnlockRequest, data).key)]))
+        result = await self._queues.execute(o.Txn(success=[o.DeleteRange(parse(m.UnlockRequest, data).key)]), call.caller)
         return self._context.header(result.revision)

@@ -34,12 +34,13 @@ class MaintenanceService:
         if request.action == m.AlarmRequest.GET:
             alarms = sorted(each for each in self._backend.store.alarms if request.alarm in (m.AlarmMember.NONE, each.kind))
         else:
-            alarms = await self._change_alarm(request.action, o.Alarm(request.memberID, request.alarm))
+            self._backend.store.authorizer.require_root(call.caller)
+            alarms = await self._change_alarm(call, request.action, o.Alarm(request.memberID, request.alarm))
         return self._context.encode(
             m.AlarmResponse(alarms=[m.AlarmMember(memberID=each.member_id, alarm=each.kind) for each in alarms])
         )
 
-    async def _change_alarm(self, action: int, alarm: o.Alarm) -> list[o.Alarm]:
+    async def _change_alarm(self, call: Call, action: int, alarm: o.Alarm) -> list[o.Alarm]:
         """Return the alarm if it was raised or cleared. Like etcd, ignore unknown actions and kinds."""
         active = self._backend.store.alarms
         raises = action == m.AlarmRequest.ACTIVATE and alarm.kind in o.ALARM_NAMES
@@ -48,7 +49,7 @@ class MaintenanceService:
             return []
         if alarm not in active and len(active) >= _MAX_ALARMS:
             raise GrpcError(Status.RESOURCE_EXHAUSTED, f"{_MAX_ALARMS} alarms are active, which is the limit; disarm them first")
-        await self._context.write(o.SetAlarm(alarm, is_active=raises), o.Done)
+        await self._context.write(o.SetAlarm(alarm, is_active=raises), call.caller, o.Done)
         return [alarm]
 
     async def _defragment(self, _data: bytes, call: Call) -> bytes:

@@ -55,18 +55,21 @@ class Queues:
         """
         context = self._context
         context.admit(call)
-        joining = context.tasks.spawn(self._join(name, lease, value))
+        context.check_read(call, *queue_range(name))
+        joining = context.tasks.spawn(self._join(call.caller, name, lease, value))
         try:
             own: m.KeyValue = await asyncio.shield(joining)
-            return own if await self._wait_until_first(name, own) else None
+            is_first = await self._wait_until_first(name, own)
+            context.check_read(call, *queue_range(name))
+            return own if is_first else None
         except BaseException:
             context.tasks.spawn(self._leave_when_joined(name, joining))
             raise
 
-    async def execute(self, txn: o.Txn, tracker: Tracker | None = None) -> o.TxnResult:
+    async def execute(self, txn: o.Txn, caller: o.Caller | None, tracker: Tracker | None = None) -> o.TxnResult:
         """Write a transaction. As in etcd, a mistake in the request has the status UNKNOWN in these services."""
         try:
-            return await self._context.write(txn, o.TxnResult, tracker)
+            return await self._context.write(txn, caller, o.TxnResult, tracker)
         except EtcdError as error:
             if error.failure in (errors.LEASE_NOT_FOUND, errors.EMPTY_KEY):
                 raise GrpcError(Status.UNKNOWN, error.text) from None
@@ -97,16 +100,16 @@ class Queues:
             o.Range(key, end, limit=1, sort_order=o.SORT_DESCEND, sort_target=o.BY_CREATE, max_create_revision=limit)
         )
 
-    async def _join(self, name: bytes, lease: int, value: bytes) -> m.KeyValue:
+    async def _join(self, caller: o.Caller | None, name: bytes, lease: int, value: bytes) -> m.KeyValue:
         if not lease:
-            lease = (await grant_lease(self._context, _DEFAULT_TTL_SECONDS)).id
+            lease = (await grant_lease(self._context, caller, _DEFAULT_TTL_SECONDS)).id
         key = b"%b/%x" % (name, lease)
         # An existing key keeps its place. Its new `mod_revision` protects it from the delayed `_leave` of an earlier call.
         txn = o.Txn(success=[o.Put(key, value, lease), o.Range(key)])
         with ExitStack() as tracking:
             tracker = tracking.enter_context(self._context.backend.track())
             try:
-                return _read_own_pair(await self.execute(txn, tracker))
+                return _read_own_pair(await self.execute(txn, caller, tracker))
             except EtcdError as error:
                 if error.status == Status.UNAVAILABLE:
                     self._context.tasks.spawn(self._leave_after_late_write(name, tracker, tracking.pop_all()))
@@ -154,7 +157,8 @@ class Queues:
             txn = o.Txn([is_first], failure=[txn])
         while self._is_queued(own):
             try:
-                await self.execute(txn)
+                # The key must not block the queue if its user has lost the permission meanwhile.
+                await self.execute(txn, o.SERVER)
                 return
             except EtcdError as error:
                 if error.status not in (Status.UNAVAILABLE, Status.RESOURCE_EXHAUSTED):

@@ -12,7 +12,9 @@ from discovery.etcd.calls import Call, Router
 from discovery.etcd.watching.dispatcher import Dispatcher, Subscriber, Watcher
 from discovery.etcd.watching.events import EventOptions, Selection
 from discovery.etcd_store import errors
+from discovery.etcd_store.errors import EtcdError
 from discovery.etcd_store.operations import NO_END
+from discovery.grpc.streams import Status
 from discovery.tasks import BackgroundTasks, Pauses, in_batches
 
 from .context import Context, parse
@@ -114,12 +116,23 @@ class WatchStream(Subscriber):
         """Return the `cancel_reason` for a watcher that cannot be created, or an empty text."""
         if watcher.next_revision < 0:
             return errors.COMPACTED.text
+        if reason := self._find_denial(watcher):
+            return reason
         if watcher.range_end not in (b"", NO_END) and watcher.range_end <= watcher.key:
             return "mvcc: watcher range is empty"
         if watcher.id and watcher.id in self.watchers:
             return "mvcc: duplicate watch ID provided on the WatchStream"
         if self._service.watcher_bytes + _estimate_bytes(watcher) > MAX_WATCHER_BYTES:
             return f"the watchers of this server use their limit of {MAX_WATCHER_BYTES >> 20} MiB; cancel unused watchers"
+        return ""
+
+    def _find_denial(self, watcher: Watcher) -> str:
+        """Return the `cancel_reason` if the caller may not read the watched keys now, or an empty text."""
+        try:
+            self._context.check_read(self._call, watcher.key, watcher.range_end)
+        except EtcdError as error:
+            # Clients compare this text, which is how Go prints a gRPC status, to decide whether to log in again.
+            return f"rpc error: code = {Status(error.status).name.title().replace('_', '')} desc = {error.text}"
         return ""
 
     def _choose_id(self) -> int:
@@ -152,6 +165,10 @@ class WatchStream(Subscriber):
         await self._call.drain()
 
     def deliver(self, watcher: Watcher, selection: Selection, revision: int) -> None:
+        if self._context.backend.store.auth.is_enabled and (reason := self._find_denial(watcher)):
+            self._remove(watcher)
+            self._send(0, m.WatchResponse(watch_id=watcher.id, canceled=True, cancel_reason=reason))
+            return
         head = self._context.header(revision) + number_field(2, watcher.id)
         events = selection.encoded
         if watcher.fragment:

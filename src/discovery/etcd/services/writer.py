@@ -32,9 +32,11 @@ class Writer:
         self._groups: GroupCommit[_Write] = GroupCommit(tasks, self._execute)
         self._pending = self._pending_bytes = 0
 
-    def submit(self, operation: o.Operation, done: Callable[[o.Result], None], tracker: Tracker | None = None) -> None:
+    def submit(
+        self, operation: o.Operation, caller: o.Caller | None, done: Callable[[o.Result], None], tracker: Tracker | None = None
+    ) -> None:
         """Start a write, and call `done` later. Raises `EtcdError` if the write is too large, or too many are waiting."""
-        encoded = o.encode(o.Request(operation, member_id=self._member_id, quota_bytes=self._quota))
+        encoded = o.encode(o.Request(operation, self._member_id, self._quota, caller))
         size = len(encoded)
         if size > self._max_bytes:
             raise EtcdError(errors.REQUEST_TOO_LARGE)

@@ -1,0 +1,54 @@
+"""Users for the tests of authentication."""
+
+from typing import Any
+
+import grpc
+
+from discovery.etcd.methods import METHODS
+from discovery.etcd_store.operations import READ_WRITE
+
+from .helpers import Client
+
+PASSWORD = "correct horse"
+
+
+def enable_authentication(client: Client) -> None:
+    """Create the user root, enable authentication, and log `client` in."""
+    client.call("UserAdd", name="root", password=PASSWORD)
+    client.call("UserGrantRole", user="root", role="root")
+    client.call("AuthEnable")
+    client.metadata["token"] = log_in(client, "root")
+
+
+def add_user(root: Client, name: str, folder: str = "") -> None:
+    """Create a user with a role of the same name, which may read and write the keys under `folder/` or `name/`."""
+    start = (folder or name).encode()
+    root.call("UserAdd", name=name, password=PASSWORD)
+    root.call("RoleAdd", name=name)
+    root.call("RoleGrantPermission", name=name, perm={"permType": READ_WRITE, "key": start + b"/", "range_end": start + b"0"})
+    root.call("UserGrantRole", user=name, role=name)
+
+
+def log_in(client: Client, name: str, password: str = PASSWORD) -> str:
+    return str(client.call("Authenticate", name=name, password=password).token)
+
+
+def attempt(client: Client, name: str, /, **fields: Any) -> str:
+    """Call any method. Return `OK`, the status and text of its error, or the reason for which a watch was refused."""
+    method = next(each for each in METHODS.values() if each.name == name)
+    try:
+        if method.streams_requests:
+            stream = client.open(name)
+            stream.send(**fields)
+            response = stream.receive()
+            stream.close()
+            return getattr(response, "cancel_reason", "") or "OK"
+        response = client.call(name, **fields)
+        if method.streams_responses:
+            next(response)
+            response.cancel()
+    except grpc.RpcError as error:
+        return f"{error.code().name}: {error.details()}"
+    except StopIteration:
+        return "no response"
+    return "OK"
