@@ -118,6 +118,8 @@ etcd's API:
   etcd.enabled: Whether this server offers [etcd's v3 API](etcd.md).
   etcd.listen_client_urls: URLs of the listeners. Defaults to port 2379 of `client_addr`, with TLS if `etcd.cert_file` is set.
   etcd.advertise_client_urls: URLs in the member list. Defaults to the listeners, with `advertise_addr` for `0.0.0.0`.
+  etcd.listen_metrics_urls: URLs of further listeners, which serve only health and metrics.
+  etcd.metrics: With `extensive` instead of `basic`, the metrics include the duration of calls.
   etcd.max_conns_per_client: Connections from one address. 0 means no limit.
   etcd.quota_backend_bytes: Size of keys, values and history above which writes are refused. -1 means no limit.
   etcd.auto_compaction_mode: Unit of the retention, `periodic` for time or `revision`.

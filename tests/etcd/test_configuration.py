@@ -48,6 +48,8 @@ def test_unit_of_retention(mode: str, text: str, expected: int) -> None:
         ('trusted_ca_file = "ca"', "need TLS"),
         ('auto_compaction_mode = "revision"', "a number of revisions"),
         ("bcrypt_cost = 3", "from 4 to 31"),
+        ('listen_metrics_urls = ["https://127.0.0.1:2381"]', "needs a certificate"),
+        ('metrics = "all"', '"basic" or "extensive"'),
         ("max_txn_ops = 0", "from 1 to"),
     ],
 )
@@ -81,11 +83,6 @@ def test_all_keys_of_a_production_file_apply_in_both_forms(tmp_path: Path) -> No
     for key, seconds in (("min-time", 5), ("interval", 7200), ("timeout", 20)):
         values[f"grpc-keepalive-{key}"] = seconds * 10**9
     assert load_file(tmp_path, yaml.dump(values)).options == flat.options
-
-
-@pytest.mark.parametrize("key", ["listen-metrics-urls"])
-def test_keys_for_metrics_are_named_in_a_warning(tmp_path: Path, key: str) -> None:
-    assert any(warning.startswith(f"{key} has no effect") for warning in load_file(tmp_path, f"{key}: 10").warnings)
 
 
 def test_file_sets_the_timing_of_raft(tmp_path: Path) -> None:

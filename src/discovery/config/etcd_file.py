@@ -58,6 +58,8 @@ _parse_bool: Final = _parse_choice({"true": True, "false": False})
 _BLOCK_KEYS: Final[Mapping[str, Callable[[str], object]]] = {
     "listen-client-urls": _parse_list,
     "advertise-client-urls": _parse_list,
+    "listen-metrics-urls": _parse_list,
+    "metrics": str,
     "wal-dir": str,
     "heartbeat-interval": _parse_duration(1e3),
     "election-timeout": _parse_duration(1e3),

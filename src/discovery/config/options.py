@@ -312,6 +312,8 @@ class Etcd(Section, frozen=True, kw_only=True):
     enabled: bool = False
     listen_client_urls: tuple[str, ...] = ()
     advertise_client_urls: tuple[str, ...] = ()
+    listen_metrics_urls: tuple[str, ...] = ()
+    metrics: str = "basic"
     max_conns_per_client: int = 0
     quota_backend_bytes: int = 2 * 1024**3
     """0: the default. Negative: no quota."""

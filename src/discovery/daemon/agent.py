@@ -215,6 +215,10 @@ class Agent:
         memory_limit = MemoryLimitMonitor(loop, lambda: self.finish(1))
         memory_limit.start()
         self._cleanup.callback(memory_limit.stop)
+        if self._options.etcd.enabled:
+            from discovery.telemetry.etcd import RaftMeasurements
+
+            metrics.etcd = RaftMeasurements(settings.raft_options(self._options).timings().heartbeat_interval)
         return metrics
 
     async def _create_mode(self, data_dir: Path | None) -> AgentMode:
@@ -396,7 +400,8 @@ class Agent:
         await load_module("discovery.daemon.etcd")
         from .etcd import serve_etcd
 
-        await self._cleanup.enter_async_context(serve_etcd(self._options, await mode.load_etcd(), self._certificates.etcd))
+        backend = await mode.load_etcd()
+        await self._cleanup.enter_async_context(serve_etcd(self._options, backend, self._certificates.etcd, self.metrics))
 
     async def _send_coordinates(self) -> None:
         await send_coordinates(

@@ -10,7 +10,7 @@ from discovery.etcd.options import EtcdOptions
 from discovery.etcd.server import EtcdServer
 from discovery.etcd_store.backend import Backend
 from discovery.listeners.options import Listener
-from discovery.telemetry import fields
+from discovery.telemetry import Metrics, fields
 
 from . import open_files, settings
 from .errors import opening
@@ -19,14 +19,16 @@ _log = logging.getLogger(__name__)
 
 
 @asynccontextmanager
-async def serve_etcd(options: Options, backend: Backend, tls: settings.GetTlsContext) -> AsyncIterator[None]:
+async def serve_etcd(options: Options, backend: Backend, tls: settings.GetTlsContext, metrics: Metrics) -> AsyncIterator[None]:
     """Serve the API on all configured URLs. `tls` returns the context of each new connection. Raises `StartFailed`."""
-    server = EtcdServer(backend, _etcd_options(options))
+    server = EtcdServer(backend, _etcd_options(options), metrics)
+    urls = [(parse_url(url), server.listen) for url in options.etcd.listen_client_urls]
+    urls += [(parse_url(url), server.listen_for_monitoring) for url in options.etcd.listen_metrics_urls]
     try:
-        for url in dict.fromkeys(map(parse_url, options.etcd.listen_client_urls)):
+        for url, listen in dict.fromkeys(urls):
             context, timeout = tls if url.has_tls else None, options.limits.https_handshake_timeout
             with opening(f"etcd's API on {url}"):
-                await server.listen(Listener(host=url.host, port=url.port, tls_context=context, handshake_timeout=timeout))
+                await listen(Listener(host=url.host, port=url.port, tls_context=context, handshake_timeout=timeout))
         _log.info("serving etcd's API", extra=fields(urls=",".join(options.etcd.listen_client_urls)))
         yield
     finally:
@@ -45,6 +47,7 @@ def _etcd_options(options: Options) -> EtcdOptions:
         grpc_keepalive_interval=etcd.grpc_keepalive_interval,
         grpc_keepalive_timeout=etcd.grpc_keepalive_timeout,
         watch_progress_notify_interval=etcd.watch_progress_notify_interval,
+        measures_calls=etcd.metrics == "extensive",
         # Clients expect the shortest lease of etcd, so `raft_multiplier` does not count.
         election_timeout=settings.raft_options(options).election_timeout,
         max_connections=open_files.get_limit() // 2,

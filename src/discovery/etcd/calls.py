@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Awaitable, Callable
@@ -17,6 +18,7 @@ from typing import Final, Literal, TypeAlias
 from discovery.etcd_store.errors import EtcdError
 from discovery.etcd_store.operations import Caller
 from discovery.grpc.streams import GrpcError, Status
+from discovery.telemetry.instruments import Histogram
 
 _log = logging.getLogger(__name__)
 
@@ -46,6 +48,21 @@ class Metadata:
         object.__setattr__(self, "is_anonymous", not (self.token or self.common_name))
 
 
+@dataclass(slots=True)
+class CallCounts:
+    """Calls of one method over all transports, for the metrics."""
+
+    started: int = 0
+    ended: list[int] = field(default_factory=lambda: [0] * len(Status))
+    """Number of calls for each status."""
+    received_bytes: int = 0
+    sent_bytes: int = 0
+    stream_requests: int = 0
+    stream_responses: int = 0
+    durations: Histogram | None = None
+    """None: calls are not timed."""
+
+
 @dataclass(frozen=True, slots=True)
 class Route:
     """Handler of one method. `path` has the form `/etcdserverpb.KV/Put`."""
@@ -53,6 +70,7 @@ class Route:
     path: str
     kind: Kind
     start: DirectHandler
+    counts: CallCounts = field(default_factory=CallCounts, compare=False)
 
 
 class Router:
@@ -95,6 +113,9 @@ class Call(ABC):
     def __init__(self, route: Route, metadata: Metadata) -> None:
         self.route = route
         self.metadata = metadata
+        route.counts.started += 1
+        if route.counts.durations is not None:
+            self._started_at = time.monotonic()
         if route.kind == "bidi_stream":
             self._requests: deque[bytes] = deque()
             self._arrived = asyncio.Event()
@@ -105,7 +126,8 @@ class Call(ABC):
     def respond(self, message: bytes) -> None:
         """Send the last or only response, and end the call."""
         if not self.has_ended:
-            self._end()
+            self.route.counts.sent_bytes += len(message)
+            self._end(_OK)
             self._write_response(message)
 
     def fail(self, error: Exception) -> None:
@@ -149,6 +171,8 @@ class Call(ABC):
     def send(self, message: bytes) -> None:
         """Queue a response of a stream. To bound the queue, check `is_writable` or await `drain` between messages."""
         if not self.has_ended:
+            self.route.counts.stream_responses += 1
+            self.route.counts.sent_bytes += len(message)
             self._write_message(message)
 
     async def drain(self) -> None:
@@ -170,7 +194,9 @@ class Call(ABC):
         if self.has_ended or self._has_all_requests:
             return
         route = self.route
+        route.counts.received_bytes += len(message)
         if route.kind == "bidi_stream":
+            route.counts.stream_requests += 1
             self._requests.append(message)
             self._arrived.set()
             return
@@ -196,7 +222,7 @@ class Call(ABC):
     def cancel(self) -> None:
         """End the call without a response, because the client has cancelled it or disconnected."""
         if not self.has_ended:
-            self._end()
+            self._end(Status.CANCELLED)
 
     @abstractmethod
     def _write_message(self, message: bytes) -> None:
@@ -236,11 +262,15 @@ class Call(ABC):
 
     def _finish(self, status: Status, text: str) -> None:
         if not self.has_ended:
-            self._end()
+            self._end(status)
             self._write_status(status, text)
 
-    def _end(self) -> None:
+    def _end(self, status: Status) -> None:
         self.has_ended = True
+        counts = self.route.counts
+        counts.ended[status] += 1
+        if counts.durations is not None:
+            counts.durations.observe(time.monotonic() - self._started_at)
         if self._task is not None:
             self._task.cancel()
             self._task = None

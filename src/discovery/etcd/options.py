@@ -19,6 +19,8 @@ class EtcdOptions(msgspec.Struct, frozen=True, kw_only=True):
     """Idle time after which the server sends a ping. 0: never."""
     grpc_keepalive_timeout: float = 20.0
     watch_progress_notify_interval: float = 600.0
+    measures_calls: bool = False
+    """Whether the metrics include the duration of calls."""
     election_timeout: float = 1.0
     auth_token_ttl: float = 300.0
     bcrypt_cost: int = 10

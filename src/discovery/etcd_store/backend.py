@@ -84,6 +84,10 @@ class Backend(Protocol):
         """Return the remaining seconds of a lease, or -1 if it is unknown. This is also a `barrier`."""
 
 
+def is_learner(backend: Backend) -> bool:
+    return any(member.id == backend.member_id and not member.is_voter for member in backend.members())
+
+
 def derive_id(text: str) -> int:
     """Return the 64-bit id for the id of a server or cluster. It does not reveal the latter, which is a secret."""
     return int.from_bytes(sha256(text.encode()).digest()[:8]) or 1

@@ -26,6 +26,8 @@ class Keyspace:
         self.leases = leases
         self.cleanup_key: bytes | None = None
         """Key from which on the index may still have compacted versions."""
+        self.put_count = self.delete_count = self.range_count = self.txn_count = 0
+        """Operations on this object, for the metrics. They are not part of the replicated state."""
         self._is_released = False
 
     def resolve(self, requested: int, current: int) -> int:

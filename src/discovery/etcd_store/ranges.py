@@ -29,6 +29,7 @@ def find_stop(key: bytes, range_end: bytes) -> bytes | None:
 
 def read_key(keyspace: Keyspace, request: o.Range, current: int) -> o.RangeResult:
     """Read one key. `current` is the newest revision that the caller sees. Raises `EtcdError`."""
+    keyspace.range_count += 1
     pair = keyspace.index.get(request.key, keyspace.resolve(request.revision, current))
     if pair is None:
         return o.RangeResult(current)
@@ -41,6 +42,7 @@ def read_range(keyspace: Keyspace, request: o.Range, current: int) -> Steps[o.Ra
     """Read any range, like `read_key`."""
     if not request.range_end:
         return read_key(keyspace, request, current)
+    keyspace.range_count += 1
     revision, stop = keyspace.resolve(request.revision, current), find_stop(request.key, request.range_end)
     count = yield from keyspace.index.count(request.key, stop, revision)
     pairs = [] if request.count_only else (yield from _collect(keyspace.index.scan(request.key, stop, revision), request))

@@ -42,6 +42,7 @@ def check_lease(keyspace: Keyspace, request: o.Put) -> None:
 
 def put(keyspace: Keyspace, request: o.Put, revision: int) -> o.PutResult:
     """Execute a put that has passed `check_key` and `check_lease`."""
+    keyspace.put_count += 1
     old = keyspace.index.get(request.key, revision) or _MISSING
     value = old.value if request.ignore_value else request.value
     lease = old.lease if request.ignore_lease else request.lease
@@ -72,6 +73,7 @@ class Transaction:
         for each in selected:
             if type(each) is o.Range:
                 self._keyspace.resolve(each.revision, self._revision)
+        self._keyspace.txn_count += type(operation) is o.Txn
         return (yield from self._execute(operation))
 
     def _select(self, operation: o.KeyOperation) -> Steps[list[o.KeyOperation]]:
@@ -116,6 +118,7 @@ class Transaction:
         return o.TxnResult(self._revision, succeeded, responses)
 
     def _delete(self, request: o.DeleteRange) -> Steps[o.DeleteResult]:
+        self._keyspace.delete_count += 1
         count = 0
         prev_kvs: list[bytes] = []
         for pairs in self._keyspace.index.scan(request.key, find_stop(request.key, request.range_end), self._write_revision):

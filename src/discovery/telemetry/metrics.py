@@ -15,12 +15,15 @@ import resource
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
 from .delays import Delays
 from .instruments import MILLISECONDS, PLAIN, QUANTILES, WINDOW, Counter, Family, Gauge, Histogram, Instrument, Sample, go_float
+
+if TYPE_CHECKING:
+    from .etcd import RaftMeasurements
 
 PROMETHEUS_MODULE: Final = f"{__package__}.prometheus"
 _COMMIT_BUCKETS: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
@@ -63,6 +66,8 @@ class Metrics:
         self._allowed_by_default = True
         self._timer: asyncio.TimerHandle | None = None
         self._window_ended = asyncio.Event()
+        self.etcd: RaftMeasurements | None = None
+        """Set before Raft starts, if etcd's API is enabled."""
         self._declare_raft()
         self._declare_gossip()
         self._declare_rpc()

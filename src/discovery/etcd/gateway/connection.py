@@ -27,7 +27,7 @@ from discovery.telemetry.rate_limited_log import RateLimitedLog
 from .from_json import decode_request
 from .json_calls import JsonCall, StreamCall, check_size
 from .replies import GRPC_METADATA, JSON, Reply, encode_start, error_reply
-from .routing import Endpoint, Gateway, Request
+from .routing import Endpoint, Gateway, Page, Request
 
 _log = logging.getLogger(__name__)
 _limited_log = RateLimitedLog(_log)
@@ -269,8 +269,13 @@ class HttpConnection(asyncio.Protocol):
             message = decode_request(target.method.request, body, self._gateway.max_json_values)
             self._call = (StreamCall if target.method.streams_responses else JsonCall)(self, target)
             self._call.feed(message)
+        elif isinstance(target, Page):
+            self.run(lambda: self._serve_page(target))
         else:
             self.reply(target)
+
+    async def _serve_page(self, page: Page) -> None:
+        self.reply(await page.handler(page.query))
 
     def run(self, work: Callable[[], Awaitable[None]]) -> None:
         """Continue the response in a task, which ends with the connection."""

@@ -1,8 +1,9 @@
 """HTTP responses, with etcd's headers and error formats."""
 
 import functools
+from collections.abc import Awaitable, Callable, Mapping
 from http import HTTPStatus
-from typing import Final
+from typing import Final, TypeAlias
 
 import msgspec
 
@@ -34,6 +35,11 @@ class Reply(msgspec.Struct, frozen=True):
     body: bytes
     content_type: str = "text/plain; charset=utf-8"
     headers: bytes = b""
+
+
+Query: TypeAlias = Mapping[str, list[str]]
+PageHandler: TypeAlias = Callable[[Query], Awaitable[Reply]]
+"""Handler for the GET requests of one path."""
 
 
 def error_reply(status: Status, text: str) -> Reply:

@@ -3,7 +3,7 @@
 import functools
 import re
 from typing import Final
-from urllib.parse import unquote
+from urllib.parse import parse_qs, unquote
 
 import msgspec
 
@@ -18,7 +18,7 @@ from discovery.http.request.http_request import Headers, HttpRequest
 from discovery.http.routes import split_target
 from discovery.model.go_text import clean_text
 
-from .replies import JSON, Reply, error_reply
+from .replies import JSON, PageHandler, Query, Reply, error_reply
 
 _PREFIXES: Final = ("/v3/", "/v3beta/", "/v3alpha/")
 _METHODS: Final = {prefix + path: method for method in METHODS.values() for path in method.gateway_paths for prefix in _PREFIXES}
@@ -33,21 +33,29 @@ class Endpoint(msgspec.Struct, frozen=True):
     metadata: Metadata
 
 
+class Page(msgspec.Struct, frozen=True):
+    """Target outside of the gRPC methods, such as `/health`."""
+
+    handler: PageHandler
+    query: Query
+
+
 class Request(msgspec.Struct, frozen=True):
     """Meaning of a head. Requests with equal heads share one object."""
 
     http_method: str
     head: Headers
-    target: Endpoint | Reply
+    target: Endpoint | Page | Reply
 
 
 class Gateway:
-    """What all HTTP/1 connections share. Complete `router` before the first request."""
+    """What all HTTP/1 connections share. Complete `router` and `pages` before the first request."""
 
     def __init__(self, router: Router, options: EtcdOptions) -> None:
         self.max_json_bytes = 2 * options.max_request_bytes + 1024**2
         """Limit for one request, with a margin for base64 and field names. The services check the exact limit."""
         self.max_json_values = max(8192, 32 * options.max_txn_ops)
+        self.pages: dict[str, PageHandler] = {}
         self._router = router
         self._browsers = BrowserRequests(options.allowed_origins, {}, node_name=options.name, dns_domain=options.dns_domain)
         self._parser = RequestParser()
@@ -61,17 +69,19 @@ class Gateway:
         request = self._parser.parse(head, "")
         return Request(request.method, request.head, self._find_target(request))
 
-    def _find_target(self, request: HttpRequest) -> Endpoint | Reply:
+    def _find_target(self, request: HttpRequest) -> Endpoint | Page | Reply:
         if request.method == "OPTIONS":
             return Reply(200, b"", content_type="")
-        raw_path, _ = split_target(request.target)
+        raw_path, query = split_target(request.target)
         path = re.sub("//+", "/", unquote(raw_path))
-        if path.startswith(_PREFIXES):
+        if path.startswith(_PREFIXES) and self._router.routes:
             return self._find_endpoint(request, path)
-        if path != "/version":
+        if path != "/version" and path not in self.pages:
             return Reply(404, b"404 page not found\n")
-        if request.method != "GET":
+        if request.method != "GET" and (request.method, path) != ("HEAD", "/metrics"):
             return Reply(405, b"Method Not Allowed\n", headers=b"Allow: GET\r\n")
+        if path in self.pages:
+            return Page(self.pages[path], parse_qs(query, keep_blank_values=True))
         return Reply(200, msgspec.json.encode({"etcdserver": SERVER_VERSION, "etcdcluster": CLUSTER_VERSION}), JSON)
 
     def _find_endpoint(self, request: HttpRequest, path: str) -> Endpoint | Reply:

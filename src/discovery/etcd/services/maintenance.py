@@ -7,12 +7,13 @@ from discovery.etcd.calls import Call, Router
 from discovery.etcd.version import SERVER_VERSION
 from discovery.etcd_store import errors
 from discovery.etcd_store import operations as o
+from discovery.etcd_store.backend import is_learner
 from discovery.grpc.streams import GrpcError, Status
 from discovery.tasks import run_in_steps
 
 from .context import Context, parse
 
-_MIN_SIZE: Final = 20_480
+MIN_SIZE: Final = 20_480
 """Size of an empty database in etcd. Clients divide by the size, and JSON would omit a zero."""
 _MAX_ALARMS: Final = 256
 
@@ -60,7 +61,7 @@ class MaintenanceService:
     async def _status(self, _data: bytes, call: Call) -> bytes:
         self._context.admit(call)
         backend = self._backend
-        status, size = backend.status(), max(_MIN_SIZE, backend.store.size)
+        status, size = backend.status(), max(MIN_SIZE, backend.store.size)
         problems = [] if backend.has_leader else [errors.NO_LEADER.text]
         problems += [f"memberID:{each.member_id} alarm:{o.ALARM_NAMES[each.kind]} " for each in sorted(backend.store.alarms)]
         response = m.StatusResponse(
@@ -72,6 +73,6 @@ class MaintenanceService:
             raftTerm=backend.term,
             raftAppliedIndex=status.applied_index,
             errors=problems,
-            isLearner=any(member.id == backend.member_id and not member.is_voter for member in backend.members()),
+            isLearner=is_learner(backend),
         )
         return self._context.encode(response)

@@ -31,6 +31,7 @@ class WatchService:
     def __init__(self, context: Context) -> None:
         self.context = context
         self.watcher_bytes = 0
+        self.streams: set[WatchStream] = set()
         self.dispatcher = Dispatcher(lambda: context.backend.store)
         context.backend.subscribe(self.dispatcher.notify)
         context.tasks.spawn(self.dispatcher.run())
@@ -44,9 +45,11 @@ class WatchService:
                 # Otherwise the replay of the log after a restart would appear as new events.
                 await self.context.backend.barrier()
             stream = WatchStream(self, call)
+            self.streams.add(stream)
             try:
                 await stream.run()
             finally:
+                self.streams.remove(stream)
                 self.context.tasks.spawn(stream.close())
 
 

@@ -30,7 +30,9 @@ class Writer:
         self._quota = options.quota_backend_bytes or _NO_QUOTA
         self._max_bytes = options.max_request_bytes
         self._groups: GroupCommit[_Write] = GroupCommit(tasks, self._execute)
-        self._pending = self._pending_bytes = 0
+        self.pending = self._pending_bytes = 0
+        self.failed = 0
+        """Number of writes that the cluster has not answered."""
 
     def submit(
         self, operation: o.Operation, caller: o.Caller | None, done: Callable[[o.Result], None], tracker: Tracker | None = None
@@ -40,9 +42,9 @@ class Writer:
         size = len(encoded)
         if size > self._max_bytes:
             raise EtcdError(errors.REQUEST_TOO_LARGE)
-        if self._pending >= _MAX_PENDING_WRITES or self._pending_bytes >= _MAX_PENDING_BYTES:
+        if self.pending >= _MAX_PENDING_WRITES or self._pending_bytes >= _MAX_PENDING_BYTES:
             raise EtcdError(errors.TOO_MANY_REQUESTS)
-        self._pending += 1
+        self.pending += 1
         self._pending_bytes += size
         if tracker is None:
             self._groups.add((encoded, done), size)
@@ -55,11 +57,13 @@ class Writer:
         try:
             results = await self._backend.write(requests, tracker)
         except EtcdError as error:
+            self.failed += len(requests)
             results = [error.failure] * len(requests)
         except Exception:
             _log.exception("etcd writes failed, their outcome is unknown")
+            self.failed += len(requests)
             results = [errors.TIMEOUT] * len(requests)
-        self._pending -= len(requests)
+        self.pending -= len(requests)
         self._pending_bytes -= sum(map(len, requests))
         for done, result in zip(callbacks, results, strict=True):
             done(result)

@@ -30,6 +30,7 @@ class ReplicationMetrics:
         self._heartbeats = metrics.raft_replication_heartbeat
         self._contact = metrics.raft_leader_contact
         self._entries = metrics.raft_replication_append_entries_logs
+        self._etcd = metrics.etcd
         self._followers: dict[str, _PendingMessages] = {}
 
     def sent(self, messages: Sequence[Message]) -> None:
@@ -40,6 +41,8 @@ class ReplicationMetrics:
                 self._entries.inc(len(message.entries))
             elif type(message) is Heartbeat:
                 self._pending_for(message.target).heartbeats.append((message.sequence, now))
+                if self._etcd:
+                    self._etcd.record_heartbeat(message.target, message.term, now)
 
     def received(self, messages: Sequence[Message]) -> None:
         now = time.monotonic()
@@ -53,7 +56,10 @@ class ReplicationMetrics:
             elif type(message) is HeartbeatReply:
                 heartbeats = self._pending_for(message.sender).heartbeats
                 while heartbeats and heartbeats[0][0] <= message.sequence:
-                    duration = now - heartbeats.popleft()[1]
+                    sequence, sent_at = heartbeats.popleft()
+                    duration = now - sent_at
+                    if self._etcd and sequence == message.sequence:
+                        self._etcd.peers[message.sender].round_trips.observe(duration)
                     self._heartbeats.observe(duration)
                     # A lease begins when its heartbeat is sent, not when the reply arrives. So does the last contact.
                     self._contact.observe(duration)

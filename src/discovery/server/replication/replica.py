@@ -619,6 +619,8 @@ class Replica:
         entries, hard_state, started = ready.entries, ready.hard_state, time.monotonic()
 
         def persisted() -> None:
+            if self._metrics.etcd:
+                self._metrics.etcd.log_writes.observe(time.monotonic() - started)
             if self.is_leader:
                 self._metrics.raft_leader_dispatch_log.observe(time.monotonic() - started)
                 self._metrics.raft_leader_dispatch_num_logs.set(len(entries))
@@ -648,7 +650,10 @@ class Replica:
         if self._to_apply:
             started = time.monotonic()
             last = self._apply_entries(started + APPLY_BUDGET)
-            self._metrics.raft_fsm_apply.observe(time.monotonic() - started)
+            seconds = time.monotonic() - started
+            self._metrics.raft_fsm_apply.observe(seconds)
+            if self._metrics.etcd:
+                self._metrics.etcd.record_apply(seconds, has_completed_entry=last is not None)
             if last is not None:
                 self._raft.applied(last)
                 self._resolve_change(last)
@@ -764,6 +769,8 @@ class Replica:
         previous_role, previous_term, previous_leader = previous
         role, term, leader = current
         self._had_leader = self._had_leader or leader is not None
+        if self._metrics.etcd and leader not in (None, previous_leader):
+            self._metrics.etcd.leader_changes += 1
         if previous_role is Role.LEADER and (role is not Role.LEADER or term != previous_term):
             self._step_down()
         if role is not previous_role:

@@ -1,0 +1,1 @@
+"""Health checks and metrics, with the paths and names of etcd."""
