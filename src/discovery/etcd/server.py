@@ -30,6 +30,7 @@ from .services.lease import LeaseService
 from .services.lock import LockService
 from .services.maintenance import MaintenanceService
 from .services.queues import Queues
+from .services.snapshots import SnapshotService
 from .services.watch import WatchService
 
 _MAX_MONITORING_CONNECTIONS: Final = 128
@@ -58,6 +59,7 @@ class EtcdServer:
         LeaseService(context).add_to(router)
         ClusterService(context).add_to(router)
         MaintenanceService(context).add_to(router)
+        SnapshotService(context).add_to(router)
         watches.add_to(router)
         queues = Queues(context, watches.dispatcher)
         LockService(context, queues).add_to(router)

@@ -11,9 +11,6 @@ from tests.namespaces import package_registries
 from .programs import GO_MODULE, PYTHON_CLIENTS, install_python_client, run
 from .servers import Server, find_leader
 
-lacks_maintenance = pytest.mark.xfail(
-    "not os.environ.get('REAL_ETCD')", reason="defragmentation and snapshots are not implemented", strict=True
-)
 needs_go = pytest.mark.skipif(not has_suitable_go(GO_MODULE), reason="go is not in PATH, or older than go_client/go.mod requires")
 
 
@@ -26,7 +23,7 @@ def follower(servers: list[Server]) -> Server:
     ("library", "group"),
     [
         *((library, "Scenarios") for library in ("etcd3", "etcd3gw", "aetcd")),
-        pytest.param("etcd3", "Maintenance", marks=lacks_maintenance),
+        ("etcd3", "Maintenance"),
     ],
 )
 def test_python_client_passes_its_scenarios(library: str, group: str, follower: Server) -> None:
