@@ -2,13 +2,12 @@
 
 from collections.abc import Iterator
 from importlib.util import find_spec
-from typing import Final, NamedTuple
-from urllib.parse import urlsplit
+from typing import Final
 
 from msgspec.structs import replace
 
 from discovery.model.duration import Duration
-from discovery.model.identifiers import join_host_port
+from discovery.model.urls import Url, parse_url
 
 from .addresses import is_ip, is_unspecified
 from .decode import Settings
@@ -21,28 +20,6 @@ _LIBRARIES: Final = ("google", "google.protobuf", "bcrypt")
 _RANGES: Final = {"bcrypt_cost": (4, 31), "max_request_bytes": (1, 32 << 20), "max_txn_ops": (1, 1 << 20)}
 _MIN_HEARTBEATS_PER_TIMEOUT: Final = 5
 _ELECTION_SECONDS: Final = (0.01, 50.0)
-
-
-class Url(NamedTuple):
-    has_tls: bool
-    host: str
-    port: int
-
-    def __str__(self) -> str:
-        return f"{'https' if self.has_tls else 'http'}://{join_host_port(self.host, self.port)}"
-
-
-def parse_url(text: str) -> Url:
-    """Parse the URL of a listener or member. `localhost` becomes its IPv4 address. Raises `ValueError`."""
-    invalid = ValueError(f'invalid URL "{text}", expected http://HOST:PORT or https://HOST:PORT')
-    try:
-        parts = urlsplit(text)
-        host, port = parts.hostname, parts.port
-    except ValueError:
-        raise invalid from None
-    if parts.scheme not in ("http", "https") or not host or not port or parts.path.strip("/"):
-        raise invalid
-    return Url(parts.scheme == "https", "127.0.0.1" if host == "localhost" else host, port)
 
 
 def read_retention(etcd: Etcd) -> float:

@@ -14,10 +14,10 @@ import yaml
 
 from discovery.model.duration import Duration
 from discovery.model.identifiers import join_host_port
+from discovery.model.urls import Url, parse_url
 
 from .addresses import is_ip, is_unspecified
 from .decode import Decoded, Setting
-from .etcd import Url, parse_url
 from .options import Ports
 from .read import read_text
 from .tree import ConfigError, format_location

@@ -400,7 +400,7 @@ class Agent:
         await load_module("discovery.daemon.etcd")
         from .etcd import serve_etcd
 
-        backend = await mode.load_etcd()
+        backend = await mode.load_etcd(lambda: self._tasks.spawn(self.leave()))
         await self._cleanup.enter_async_context(serve_etcd(self._options, backend, self._certificates.etcd, self.metrics))
 
     async def _send_coordinates(self) -> None:

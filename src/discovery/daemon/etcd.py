@@ -4,15 +4,16 @@ import logging
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-from discovery.config.etcd import parse_url
 from discovery.config.options import Options
 from discovery.etcd.options import EtcdOptions
 from discovery.etcd.server import EtcdServer
 from discovery.etcd_store.backend import Backend
 from discovery.listeners.options import Listener
+from discovery.model.urls import parse_url
 from discovery.telemetry import Metrics, fields
 
 from . import open_files, settings
+from .certificates import rpc_options
 from .errors import opening
 
 _log = logging.getLogger(__name__)
@@ -40,6 +41,7 @@ def _etcd_options(options: Options) -> EtcdOptions:
     return EtcdOptions(
         name=options.node_name,
         advertise_client_urls=etcd.advertise_client_urls,
+        has_peer_tls=rpc_options(options).verify_outgoing,
         quota_backend_bytes=max(0, etcd.quota_backend_bytes),
         max_request_bytes=etcd.max_request_bytes,
         max_txn_ops=etcd.max_txn_ops,

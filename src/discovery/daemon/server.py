@@ -133,8 +133,11 @@ class ServerMode:
         }
         return {"consul": consul, "raft": replica.stats()}
 
-    async def load_etcd(self) -> "Backend":
-        return await self._server.load_etcd()
+    async def load_etcd(self, start_leaving: Callable[[], object]) -> "Backend":
+        """Return the backend of etcd's API. It calls `start_leaving` when a client removes this server."""
+        backend = await self._server.load_etcd()
+        backend.membership.start_leaving = start_leaving
+        return backend
 
     async def wait_for_external_node(self) -> None:
         """Wait until the own store has an external node. A query would appear in metrics and in the decisions of ACLs."""

@@ -9,6 +9,8 @@ class EtcdOptions(msgspec.Struct, frozen=True, kw_only=True):
     name: str = "default"
     """Name of this member, which is the name of the node."""
     advertise_client_urls: tuple[str, ...] = ()
+    has_peer_tls: bool = False
+    """Whether connections to other servers use TLS."""
     quota_backend_bytes: int = 2 * 1024**3
     """0: no quota."""
     max_request_bytes: int = 1536 * 1024

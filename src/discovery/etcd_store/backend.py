@@ -5,6 +5,8 @@ from contextlib import AbstractContextManager
 from hashlib import sha256
 from typing import NamedTuple, Protocol
 
+from discovery.model.requests import EtcdMemberAction
+
 from .operations import Result
 from .store import EtcdStore
 
@@ -82,6 +84,9 @@ class Backend(Protocol):
 
     async def time_to_live(self, lease_id: int) -> int:
         """Return the remaining seconds of a lease, or -1 if it is unknown. This is also a `barrier`."""
+
+    async def change_member(self, action: EtcdMemberAction, member_id: int) -> None:
+        """Make a server the leader, promote it, or remove it. A removed server exits."""
 
 
 def is_learner(backend: Backend) -> bool:

@@ -58,6 +58,30 @@ TIMEOUT: Final = _define(_UNAVAILABLE, "request timed out")
 TIMEOUT_LEADER_FAILURE: Final = _define(_UNAVAILABLE, "request timed out, possibly due to previous leader failure")
 STATE_REPLACED: Final = _define(_UNAVAILABLE, "a snapshot replaced the state during the read; try again")
 
+# --- Members ---
+
+INVALID_MEMBER_URLS: Final = _define(_INVALID_ARGUMENT, "given member URLs are invalid")
+WRONG_DOWNGRADE_FORMAT: Final = _define(_INVALID_ARGUMENT, "wrong downgrade target version format")
+INVALID_DOWNGRADE_TARGET: Final = _define(_INVALID_ARGUMENT, "invalid downgrade target version")
+MEMBER_NOT_FOUND: Final = _define(_NOT_FOUND, "member not found")
+PEER_URLS_EXIST: Final = _define(_FAILED_PRECONDITION, "Peer URLs already exists")
+NOT_ENOUGH_MEMBERS: Final = _define(_FAILED_PRECONDITION, "re-configuration failed due to not enough started members")
+NOT_LEARNER: Final = _define(_FAILED_PRECONDITION, "can only promote a learner member")
+LEARNER_NOT_READY: Final = _define(_FAILED_PRECONDITION, "can only promote a learner member which is in sync with leader")
+NOT_LEADER: Final = _define(_FAILED_PRECONDITION, "not leader")
+BAD_LEADER_TRANSFEREE: Final = _define(_FAILED_PRECONDITION, "bad leader transferee")
+NO_DOWNGRADE: Final = _define(_FAILED_PRECONDITION, "no inflight downgrade job")
+UNHEALTHY: Final = _define(_UNAVAILABLE, "unhealthy cluster")
+
+# etcd does not have these errors.
+NOT_REMOVABLE: Final = _define(_FAILED_PRECONDITION, "etcd's API is off on that server; run `discovery leave` there")
+PEER_URL_IS_CONFIGURED: Final = _define(
+    _FAILED_PRECONDITION, "a server takes its only peer URL from its configuration; change it there and restart the server"
+)
+SERVERS_NEED_TOKEN: Final = _define(
+    _PERMISSION_DENIED, "ACLs are enabled, so changes of servers need a token; use `discovery leave` or `discovery operator raft`"
+)
+
 # --- Users and roles ---
 
 USER_EMPTY: Final = _define(_INVALID_ARGUMENT, "user name is empty")

@@ -122,6 +122,18 @@ class PublishMember(Record, tag=9, frozen=True):
     """History that automatic compaction keeps, also at a leader on which etcd is off. Both 0: all of it."""
 
 
+class Announcement(Record, tag=10, frozen=True):
+    """Member that a client has added before its start. Without `peer_urls`, the entry is removed."""
+
+    member_id: MemberId
+    peer_urls: tuple[str, ...] = ()
+    addresses: tuple[str, ...] = ()
+    """The resolved URLs, as `host:port`."""
+    is_learner: bool = False
+    joined_as: MemberId = 0
+    """Id of the server that has joined with one of the addresses, or 0."""
+
+
 class Permission(Record, frozen=True):
     kind: int
     """`READ`, `WRITE` or `READ_WRITE`."""
@@ -186,7 +198,7 @@ UserChange = UserAdd | UserDelete | UserChangePassword | UserGrantRole | UserRev
 RoleChange = RoleAdd | RoleDelete | RoleGrantPermission | RoleRevokePermission
 AuthChange = AuthEnable | AuthDisable | UserChange | RoleChange
 KeyOperation = Put | DeleteRange | Range | Txn
-Operation = KeyOperation | AuthChange | Compact | LeaseGrant | LeaseRevoke | SetAlarm | PublishMember
+Operation = KeyOperation | AuthChange | Compact | LeaseGrant | LeaseRevoke | SetAlarm | PublishMember | Announcement
 
 
 class Caller(Record, frozen=True):

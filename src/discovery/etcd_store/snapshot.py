@@ -23,6 +23,7 @@ class _Summary(o.Record, tag=1, frozen=True):
     compact_revision: int
     alarms: list[o.Alarm]
     members: list[o.PublishMember]
+    announcements: list[o.Announcement]
 
 
 class _LeaseRow(o.Record, tag=2, frozen=True):
@@ -62,7 +63,7 @@ class Captured(NamedTuple):
 def capture(store: EtcdStore) -> Captured:
     """Capture the state without copying its versions. Another thread may encode it while the store changes."""
     members = [store.members[member_id] for member_id in sorted(store.members)]
-    summary = _Summary(store.revision, store.compact_revision, sorted(store.alarms), members)
+    summary = _Summary(store.revision, store.compact_revision, sorted(store.alarms), members, list(store.announcements.values()))
     # All servers have the leases in the order of their grants.
     leases = list(store.leases.values())
     history = store.keyspace.history.copy()
@@ -117,6 +118,7 @@ class Loader:
         store.keyspace.revision, store.keyspace.compact_revision = summary.revision, summary.compact_revision
         store.alarms = set(summary.alarms)
         store.members = {member.member_id: member for member in summary.members}
+        store.announcements = {each.member_id: each for each in summary.announcements}
 
     def load_versions(self, rows: list[bytes]) -> None:
         keyspace = self.store.keyspace

@@ -14,6 +14,7 @@ import msgspec
 
 from . import errors
 from . import operations as o
+from .announcements import apply_announcement
 from .auth import AuthState
 from .authorization import Authorizer
 from .errors import EtcdError
@@ -39,6 +40,7 @@ class EtcdStore:
         self.keyspace = Keyspace(self.leases)
         self.alarms: set[o.Alarm] = set()
         self.members: dict[int, o.PublishMember] = {}
+        self.announcements: dict[int, o.Announcement] = {}
         self.auth = AuthState()
         self.authorizer = Authorizer(self.auth, self.leases)
         self.on_lease_change: Callable[[int], None] | None = None
@@ -166,6 +168,8 @@ class EtcdStore:
                 yield from self._compact(operation)
             case o.SetAlarm():
                 self.alarms = self.alarms | {operation.alarm} if operation.is_active else self.alarms - {operation.alarm}
+            case o.Announcement():
+                self.announcements = apply_announcement(self.announcements, operation)
             case o.PublishMember():
                 self._publish(operation)
             case _:
@@ -212,6 +216,7 @@ class EtcdStore:
         because they may be those of another cluster.
         """
         self.members = replaced.members if replaced else {}
+        self.announcements = replaced.announcements if replaced else {}
         self.alarms.clear()
         # An up-to-date watcher waits for `replaced.revision + 1`, so that revision must be compacted too.
         self.keyspace.revision = max(index, self.revision + 1, replaced.revision + 2 if replaced else 0)

@@ -52,7 +52,9 @@ ENTRY_REPLICATION: Final = Feature(
     sections=("replication_source",),
     disposable=True,
 )
-ETCD: Final = Feature("etcd", commands=(Etcd,), methods=(m.ETCD_WRITE, m.ETCD_LEASES), sections=("etcd", "etcd_versions"))
+ETCD: Final = Feature(
+    "etcd", commands=(Etcd,), methods=(m.ETCD_WRITE, m.ETCD_LEASES, m.ETCD_MEMBER), sections=("etcd", "etcd_versions")
+)
 FEATURES: Final[tuple[Feature, ...]] = (DELAYS, UI, AGENT_COMMANDS, INTERMEDIATES, ENTRY_REPLICATION, ETCD)
 
 BY_NAME: Final = {feature.name: feature for feature in FEATURES}

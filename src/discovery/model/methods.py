@@ -63,7 +63,10 @@ STATUS_READ_INDEX: Final = Method("Status.ReadIndex", r.Empty, int)
 """Raft index that a follower must apply before it executes consistent reads. Only the leader returns it."""
 ETCD_WRITE: Final = Method("Etcd.Write", r.EtcdWriteRequest, r.EtcdReply, write=True)
 ETCD_LEASES: Final = Method("Etcd.Leases", r.EtcdLeasesRequest, r.EtcdReply)
-SERVERS_ONLY: Final[frozenset[str]] = frozenset({STATUS_BOOTSTRAP, STATUS_LEAVE, STATUS_READ_INDEX, ETCD_WRITE, ETCD_LEASES})
+ETCD_MEMBER: Final = Method("Etcd.Member", r.EtcdMemberRequest, r.EtcdReply, write=True)
+SERVERS_ONLY: Final[frozenset[str]] = frozenset(
+    {STATUS_BOOTSTRAP, STATUS_LEAVE, STATUS_READ_INDEX, ETCD_WRITE, ETCD_LEASES, ETCD_MEMBER}
+)
 """Methods that only the servers of one datacenter call on each other."""
 CATALOG_REGISTER: Final = Method("Catalog.Register", r.RegisterRequest, r.Empty, write=True, batched=True)
 CATALOG_REGISTER_MANY: Final = Method(

@@ -4,7 +4,7 @@ Read requests contain `QueryOptions`, and their replies contain `QueryMeta`. Alm
 are integers in nanoseconds. Source: RPC structs of Consul 1.8.7, as observed.
 """
 
-from typing import Any, ClassVar, Final
+from typing import Any, ClassVar, Final, Literal
 
 import msgspec
 
@@ -745,6 +745,16 @@ class EtcdLeasesRequest(Request, frozen=True, kw_only=True):
 
     leases: list[int] = always(new_list)
     renew: bool = False
+
+
+EtcdMemberAction = Literal["lead", "promote", "remove", "leave"]
+
+
+class EtcdMemberRequest(Request, frozen=True, kw_only=True):
+    """Change of a server. The leader executes all actions except `leave`, which it sends to the server that it removes."""
+
+    action: EtcdMemberAction = "lead"
+    member_id: int = 0
 
 
 class EtcdReply(Record, frozen=True, kw_only=True):

@@ -25,6 +25,7 @@ from discovery.model.requests import (
     BootstrapRequest,
     Empty,
     EtcdLeasesRequest,
+    EtcdMemberRequest,
     EtcdReply,
     EtcdWriteRequest,
     QueryMeta,
@@ -448,6 +449,7 @@ class Server:
         self.dispatcher.add_endpoint(methods.STATUS_BOOTSTRAP, self._handle_bootstrap_proposal, any_server=True)
         self.dispatcher.add_endpoint(methods.STATUS_LEAVE, self._handle_leave, any_server=True)
         self.dispatcher.add_endpoint(methods.ETCD_WRITE, self._handle_etcd_request, any_server=True)
+        self.dispatcher.add_endpoint(methods.ETCD_MEMBER, self._handle_etcd_request, any_server=True)
         self.dispatcher.add_endpoint(methods.ETCD_LEASES, self._handle_etcd_request, any_server=True)
 
     def _add_acl_endpoints(self) -> None:
@@ -524,6 +526,7 @@ class Server:
         await load_module("discovery.server.etcd.backend")
         if self._etcd is None:
             from .etcd.backend import ServerBackend
+            from .etcd.membership import Membership
 
             self._etcd = ServerBackend(
                 self._options,
@@ -531,6 +534,9 @@ class Server:
                 state=self.store,
                 leader_link=self._leader_link,
                 confirm_consistency=self.dispatcher.confirm_consistency,
+                membership=Membership(
+                    self.replica, self.autopilot, self._leader_link, has_acls=self.identities.enabled, log=self._log
+                ),
                 name_of=self._find_name,
                 log=self._log,
             )
@@ -546,7 +552,7 @@ class Server:
         backend = await self._load_etcd_when_needed()
         await backend.leader.expire_leases()
 
-    async def _handle_etcd_request(self, request: EtcdWriteRequest | EtcdLeasesRequest) -> EtcdReply:
+    async def _handle_etcd_request(self, request: EtcdWriteRequest | EtcdLeasesRequest | EtcdMemberRequest) -> EtcdReply:
         # Also without access control lists, because the caller would bypass the client certificates of the etcd port.
         if not self._is_called_by_server():
             raise PermissionDenied("Permission denied: only servers may forward etcd requests, from their advertised address")

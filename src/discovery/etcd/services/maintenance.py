@@ -1,5 +1,6 @@
-"""The Maintenance service."""
+"""The Maintenance service, except for the methods in `snapshots.py`."""
 
+import re
 from typing import Final
 
 from discovery.etcd import messages as m
@@ -16,6 +17,7 @@ from .context import Context, parse
 MIN_SIZE: Final = 20_480
 """Size of an empty database in etcd. Clients divide by the size, and JSON would omit a zero."""
 _MAX_ALARMS: Final = 256
+_VERSION_FORMAT: Final = re.compile(r"[0-9]+\.[0-9]+(\.[0-9]+([-+].+)?)?")
 
 
 class MaintenanceService:
@@ -27,6 +29,8 @@ class MaintenanceService:
         router.add_unary("/etcdserverpb.Maintenance/Status", self._status)
         router.add_unary("/etcdserverpb.Maintenance/Alarm", self._alarm)
         router.add_unary("/etcdserverpb.Maintenance/Defragment", self._defragment)
+        router.add_unary("/etcdserverpb.Maintenance/MoveLeader", self._move_leader)
+        router.add_unary("/etcdserverpb.Maintenance/Downgrade", self._refuse_downgrade)
 
     async def _alarm(self, data: bytes, call: Call) -> bytes:
         self._context.admit(call)
@@ -57,6 +61,22 @@ class MaintenanceService:
         self._context.admit(call)
         await run_in_steps(self._backend.store.keyspace.finish_cleanup())
         return self._context.encode(m.DefragmentResponse())
+
+    async def _move_leader(self, data: bytes, call: Call) -> bytes:
+        self._context.admit(call)
+        if self._backend.status().leader_id != self._backend.member_id:
+            raise errors.EtcdError(errors.NOT_LEADER)
+        await self._backend.change_member("lead", parse(m.MoveLeaderRequest, data).targetID)
+        return self._context.encode(m.MoveLeaderResponse())
+
+    async def _refuse_downgrade(self, data: bytes, call: Call) -> bytes:
+        """Raise `EtcdError`. No release of etcd can replace a server in this cluster, so no target is valid."""
+        self._context.admit(call)
+        request = parse(m.DowngradeRequest, data)
+        if request.action == m.DowngradeRequest.CANCEL:
+            raise errors.EtcdError(errors.NO_DOWNGRADE)
+        is_version = _VERSION_FORMAT.fullmatch(request.version)
+        raise errors.EtcdError(errors.INVALID_DOWNGRADE_TARGET if is_version else errors.WRONG_DOWNGRADE_FORMAT)
 
     async def _status(self, _data: bytes, call: Call) -> bytes:
         self._context.admit(call)

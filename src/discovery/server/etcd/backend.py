@@ -8,6 +8,8 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from typing import Final, TypeVar
 
+from msgspec.structs import replace
+
 from discovery.etcd_store import errors
 from discovery.etcd_store import operations as o
 from discovery.etcd_store.backend import Member, RaftStatus, Tracker, derive_id
@@ -16,7 +18,7 @@ from discovery.etcd_store.store import EtcdStore
 from discovery.model import methods
 from discovery.model.errors import DiscoveryError, NoLeader, OutcomeUnknown
 from discovery.model.identifiers import Address, ServerId
-from discovery.model.requests import EtcdLeasesRequest, EtcdReply, EtcdWriteRequest
+from discovery.model.requests import EtcdLeasesRequest, EtcdMemberAction, EtcdMemberRequest, EtcdReply, EtcdWriteRequest
 from discovery.server.endpoints.dispatch import LeaderLink
 from discovery.server.options import ServerOptions
 from discovery.server.replication.replica import Replica
@@ -26,6 +28,7 @@ from discovery.telemetry.rate_limited_log import RateLimitedLog
 
 from .compaction import Compactor
 from .leader import EtcdLeader
+from .membership import Membership, raise_refusal
 
 T = TypeVar("T")
 
@@ -48,6 +51,7 @@ class ServerBackend:
         state: StateStore,
         leader_link: LeaderLink,
         confirm_consistency: Callable[[], Awaitable[bool]],
+        membership: Membership,
         name_of: Callable[[ServerId], str],
         log: logging.Logger,
     ) -> None:
@@ -66,6 +70,7 @@ class ServerBackend:
         self._forwarding_ended = asyncio.Event()
         self.member_id = derive_id(options.node_id)
         self.has_caught_up = False
+        self.membership = membership
         self.leader = EtcdLeader(replica, lambda: self.store)
 
     def start(self, tasks: BackgroundTasks) -> None:
@@ -136,6 +141,10 @@ class ServerBackend:
     async def time_to_live(self, lease_id: int) -> int:
         return (await self._retry_until_leader(lambda: self._try_leases([lease_id], renew=False))).ttls[0]
 
+    async def change_member(self, action: EtcdMemberAction, member_id: int) -> None:
+        request = EtcdMemberRequest(datacenter=self._options.datacenter, action=action, member_id=member_id)
+        await self._retry_until_leader(lambda: self._try_member_change(request))
+
     async def _retry_until_leader(self, attempt: Callable[[], Awaitable[T]]) -> T:
         """Repeat `attempt` while it raises `NoLeader`, which means that it had no effect. Convert all errors to `EtcdError`."""
         try:
@@ -192,6 +201,16 @@ class ServerBackend:
             await self._catch_up(reply)
         return reply
 
+    async def _try_member_change(self, request: EtcdMemberRequest) -> None:
+        if self._replica.is_leader:
+            await self.membership.execute(request)
+            return
+        reply = await self._leader_link.call(self._find_leader(), methods.ETCD_MEMBER, request)
+        raise_refusal(reply)
+        # A removed server gets no further entries.
+        if (request.action, request.member_id) != ("remove", self.member_id):
+            await self._catch_up(reply)
+
     def _find_leader(self) -> Address:
         address = self._replica.leader_address
         if not (address and self.has_leader):
@@ -206,17 +225,26 @@ class ServerBackend:
 
     # --- Calls of other servers ---
 
-    async def execute(self, request: EtcdWriteRequest | EtcdLeasesRequest) -> EtcdReply:
-        """Execute a request as the leader. Raises `DiscoveryError`."""
+    async def execute(self, request: EtcdWriteRequest | EtcdLeasesRequest | EtcdMemberRequest) -> EtcdReply:
+        """Execute a request of another server. Raises `DiscoveryError`."""
         results, ttls = b"", []
         if isinstance(request, EtcdWriteRequest):
             written = await self.leader.write(request.requests, request.tracker_id)
             # Pairs may be many times as large as the store. The follower gets them without a copy when it applies the writes.
             results = o.encode([None if request.tracker_id and _may_have_pairs(each) else each for each in written])
+        elif isinstance(request, EtcdMemberRequest):
+            results = o.encode([await self._execute_member_change(request)])
         else:
             ttls = await self.leader.query_leases(request.leases, renew=request.renew)
         index = self._replica.applied_index
         return EtcdReply(results=results, ttls=ttls, index=index, term=self._replica.term_at(index))
+
+    async def _execute_member_change(self, request: EtcdMemberRequest) -> o.Result:
+        try:
+            await self.membership.execute(request)
+        except EtcdError as error:
+            return error.failure
+        return o.Done(self.store.revision)
 
     # --- Settings of this server ---
 
@@ -229,11 +257,19 @@ class ServerBackend:
             try:
                 if not self.has_caught_up:
                     await self.barrier()
+                await self._claim_announcement()
                 if self.store.members.get(self.member_id, absent) != wanted:
                     await self.write([o.encode(o.Request(wanted, caller=o.SERVER))])
             except EtcdError as error:
                 log.warning("failed to publish the etcd settings of this server, will retry", error=error)
             await asyncio.sleep(_PUBLISH_INTERVAL)
+
+    async def _claim_announcement(self) -> None:
+        """Record that this server is the member that a client has added with its address."""
+        own = self._replica.configuration.get(self._replica.server_id)
+        for announced in list(self.store.announcements.values()):
+            if own and own.address in announced.addresses and not announced.joined_as:
+                await self.write([o.encode(o.Request(replace(announced, joined_as=self.member_id), caller=o.SERVER))])
 
 
 def _may_have_pairs(result: o.Result) -> bool:

@@ -159,9 +159,13 @@ class Autopilot:
         for server_id in decision.remove:
             name = observations[server_id].status.name
             self._log.info("attempting removal of failed server node", extra=fields(name=name, id=server_id))
-            await self._replica.remove_server(server_id)
-            if name:
-                self._force_leave(name)
+            await self.remove_failed(observations[server_id].status)
+
+    async def remove_failed(self, server: ServerStatus) -> None:
+        """Remove a server from the Raft configuration, and mark it as left in gossip."""
+        await self._replica.remove_server(server.id)
+        if server.name:
+            self._force_leave(server.name)
 
     # --- Health ---
 
