@@ -158,6 +158,14 @@ def test_endless_request_is_refused(ours, path):
         assert (response.status, response.will_close) == (429, True)
 
 
+def test_deadline_ends_a_waiting_lock(server):
+    with Http(server) as http:
+        http.call("kv/put", key=b64("busy/holder"))
+        for timeout, status in (("50m", 504), ("soon", 400)):
+            with http.request("/v3/lock/lock", json.dumps({"name": b64("busy")}), f"Grpc-Timeout: {timeout}") as response:
+                assert (response.status, "message" in json.load(response)) == (status, True)
+
+
 def test_malformed_request_is_refused(server):
     with Http(server) as http:
         assert http.request("/v3/kv/put", "{}", "Content-Length: 3").status == 400

@@ -219,6 +219,10 @@ class Call(ABC):
         if self._writable is not None:
             self._writable.set()
 
+    def expire(self) -> None:
+        """End the call because the client's deadline has passed."""
+        self._finish(Status.DEADLINE_EXCEEDED, "context deadline exceeded")
+
     def cancel(self) -> None:
         """End the call without a response, because the client has cancelled it or disconnected."""
         if not self.has_ended:

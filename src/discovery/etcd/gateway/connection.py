@@ -85,8 +85,13 @@ class HttpConnection(asyncio.Protocol):
         for pending in (self._timer, self._write_timer, self._call, self._task):
             if pending is not None:
                 pending.cancel()
-        self._call = self._task = None
+        self._release_call()
         self._budget.update(self, 0)
+
+    def _release_call(self) -> None:
+        if self._call is not None and self._call.deadline_timer is not None:
+            self._call.deadline_timer.cancel()
+        self._call = self._task = None
 
     def abort(self, reason: str) -> None:
         _limited_log.warning("closing etcd connection", client=self._transport.get_extra_info("peername"), reason=reason)
@@ -328,7 +333,8 @@ class HttpConnection(asyncio.Protocol):
             self._write(parts.popleft())
 
     def end_response(self) -> None:
-        self._request = self._call = self._task = None
+        self._request = None
+        self._release_call()
         if self._counted_bytes:
             self.count_memory()
         if self._keep_alive and self._body is None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import deque
 from typing import TYPE_CHECKING, Final
 
@@ -32,6 +33,8 @@ class JsonCall(Call):
     """Call with one response."""
 
     unconsumed_requests = 0
+    deadline_timer: asyncio.TimerHandle | None = None
+    """Timer for `Grpc-Timeout`. The connection cancels it."""
     _message_bytes = 0
     """Size of the responses that a task has yet to send."""
     _json_bytes = 0
@@ -41,6 +44,8 @@ class JsonCall(Call):
         self._connection = connection
         self._method = endpoint.method
         super().__init__(endpoint.route, endpoint.metadata)
+        if endpoint.timeout_seconds:
+            self.deadline_timer = asyncio.get_running_loop().call_later(endpoint.timeout_seconds, self.expire)
 
     @property
     def is_writable(self) -> bool:

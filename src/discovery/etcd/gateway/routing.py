@@ -8,10 +8,11 @@ from urllib.parse import parse_qs, unquote
 import msgspec
 
 from discovery.etcd.calls import Metadata, Route, Router
+from discovery.etcd.grpc.encoding import parse_timeout
 from discovery.etcd.methods import METHODS, Method
 from discovery.etcd.options import EtcdOptions
 from discovery.etcd.version import CLUSTER_VERSION, SERVER_VERSION
-from discovery.grpc.streams import Status
+from discovery.grpc.streams import GrpcError, Status
 from discovery.http.browser_requests import BrowserRequests
 from discovery.http.connection.parser import RequestParser
 from discovery.http.request.http_request import Headers, HttpRequest
@@ -31,6 +32,8 @@ class Endpoint(msgspec.Struct, frozen=True):
     method: Method
     route: Route
     metadata: Metadata
+    timeout_seconds: float
+    """0: none."""
 
 
 class Page(msgspec.Struct, frozen=True):
@@ -96,5 +99,10 @@ class Gateway:
         route = self._router.routes.get(method.path)
         if route is None:
             return error_reply(Status.UNIMPLEMENTED, f"unknown method {method.name} for service {method.service}")
+        try:
+            timeout_seconds = parse_timeout((headers.get("Grpc-Timeout") or "0S").encode(errors="replace"))
+        except GrpcError as error:
+            return error_reply(Status.INVALID_ARGUMENT, str(error))
         token = headers.get("Grpc-Metadata-Token") or headers.get("Authorization") or ""
-        return Endpoint(method, route, Metadata(requires_leader=headers.get("Grpc-Metadata-Hasleader") == "true", token=token))
+        metadata = Metadata(requires_leader=headers.get("Grpc-Metadata-Hasleader") == "true", token=token)
+        return Endpoint(method, route, metadata, timeout_seconds)

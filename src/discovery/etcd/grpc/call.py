@@ -66,7 +66,7 @@ class GrpcCall(Call):
             self.fail(error)
             return
         loop = asyncio.get_running_loop()
-        self._timer = loop.call_at(deadline, self._finish, Status.DEADLINE_EXCEEDED, "context deadline exceeded")
+        self._timer = loop.call_at(deadline, self.expire)
 
     def stream_closed(self) -> None:
         self.cancel()

@@ -50,7 +50,12 @@ def encode_trailers(status: Status, text: str) -> bytes:
 
 def decode_timeout(encoded: bytes) -> float:
     """Convert the compressed value of `grpc-timeout` to seconds. Raises `GrpcError`."""
-    match = _TIMEOUT.fullmatch(decode_string(encoded) or b"")
+    return parse_timeout(decode_string(encoded) or b"")
+
+
+def parse_timeout(text: bytes) -> float:
+    """Convert a timeout such as `500m` to seconds. Raises `GrpcError`."""
+    match = _TIMEOUT.fullmatch(text)
     if match is None:
         raise GrpcError(Status.INTERNAL, "malformed grpc-timeout, expected a number and a unit such as 500m")
     return int(match[1]) * _SECONDS[match[2]]
