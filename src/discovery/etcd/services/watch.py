@@ -14,7 +14,7 @@ from discovery.etcd.watching.events import EventOptions, Selection
 from discovery.etcd_store import errors
 from discovery.etcd_store.errors import EtcdError
 from discovery.etcd_store.operations import NO_END
-from discovery.grpc.streams import Status
+from discovery.grpc.streams import GrpcError, Status
 from discovery.tasks import BackgroundTasks, Pauses, in_batches
 
 from .context import Context, parse
@@ -119,23 +119,16 @@ class WatchStream(Subscriber):
         """Return the `cancel_reason` for a watcher that cannot be created, or an empty text."""
         if watcher.next_revision < 0:
             return errors.COMPACTED.text
-        if reason := self._find_denial(watcher):
-            return reason
+        try:
+            self._context.check_read(self._call, watcher.key, watcher.range_end)
+        except EtcdError as error:
+            return _format_reason(error)
         if watcher.range_end not in (b"", NO_END) and watcher.range_end <= watcher.key:
             return "mvcc: watcher range is empty"
         if watcher.id and watcher.id in self.watchers:
             return "mvcc: duplicate watch ID provided on the WatchStream"
         if self._service.watcher_bytes + _estimate_bytes(watcher) > MAX_WATCHER_BYTES:
             return f"the watchers of this server use their limit of {MAX_WATCHER_BYTES >> 20} MiB; cancel unused watchers"
-        return ""
-
-    def _find_denial(self, watcher: Watcher) -> str:
-        """Return the `cancel_reason` if the caller may not read the watched keys now, or an empty text."""
-        try:
-            self._context.check_read(self._call, watcher.key, watcher.range_end)
-        except EtcdError as error:
-            # Clients compare this text, which is how Go prints a gRPC status, to decide whether to log in again.
-            return f"rpc error: code = {Status(error.status).name.title().replace('_', '')} desc = {error.text}"
         return ""
 
     def _choose_id(self) -> int:
@@ -168,9 +161,7 @@ class WatchStream(Subscriber):
         await self._call.drain()
 
     def deliver(self, watcher: Watcher, selection: Selection, revision: int) -> None:
-        if self._context.backend.store.auth.is_enabled and (reason := self._find_denial(watcher)):
-            self._remove(watcher)
-            self._send(0, m.WatchResponse(watch_id=watcher.id, canceled=True, cancel_reason=reason))
+        if self._context.backend.store.auth.is_enabled and not self._confirm_permission(watcher):
             return
         head = self._context.header(revision) + number_field(2, watcher.id)
         events = selection.encoded
@@ -181,6 +172,20 @@ class WatchStream(Subscriber):
         self._call.send(b"".join((head, *events)))
         if watcher in self._had_events:
             self._had_events[watcher] = True
+
+    def _confirm_permission(self, watcher: Watcher) -> bool:
+        """Return whether the caller may still read the watched keys. If not, end the watcher."""
+        try:
+            self._context.check_read(self._call, watcher.key, watcher.range_end)
+        except EtcdError as error:
+            self._remove(watcher)
+            if error.failure == errors.PERMISSION_DENIED:
+                self._send(0, m.WatchResponse(watch_id=watcher.id, canceled=True, cancel_reason=_format_reason(error)))
+            else:
+                # After this status, clients log in again and resume their watchers.
+                self._call.fail(GrpcError(Status.UNAVAILABLE, "the credentials of this stream are outdated; log in again"))
+            return False
+        return True
 
     def report_compaction(self, watcher: Watcher, compact_revision: int) -> None:
         self._remove(watcher)
@@ -227,6 +232,11 @@ class WatchStream(Subscriber):
             self._had_events[watcher] = False
         elif watcher in self.dispatcher.live and watcher.next_revision - 1 <= revision:
             self._send(revision, m.WatchResponse(watch_id=watcher.id))
+
+
+def _format_reason(error: EtcdError) -> str:
+    """Format an error as Go prints a gRPC status. Clients compare this text to decide whether to log in again."""
+    return f"rpc error: code = {Status(error.status).name.title().replace('_', '')} desc = {error.text}"
 
 
 def _estimate_bytes(watcher: Watcher) -> int:
