@@ -79,11 +79,12 @@ def test_etcdctl_prints_the_same_as_with_etcd(addresses: tuple[str, str]) -> Non
 
 def list_key_calls() -> Iterator[tuple[str, dict[str, Any]]]:
     for key in (b"ann/1", b"read", b"write", b"other"):
-        for method, field, request in [
+        operations: list[tuple[str, str, dict[str, Any]]] = [
             ("Range", "request_range", {"key": key}),
             *(("Put", "request_put", {"key": key, "prev_kv": flag}) for flag in (False, True)),
             *(("DeleteRange", "request_delete_range", {"key": key, "prev_kv": flag}) for flag in (False, True)),
-        ]:
+        ]
+        for method, field, request in operations:
             yield method, request
             yield "Txn", {"success": [{"request_txn": {"failure": [{field: request}]}}]}
         yield "Txn", {"compare": [{"key": key}]}

@@ -85,6 +85,17 @@ def test_all_keys_of_a_production_file_apply_in_both_forms(tmp_path: Path) -> No
     assert load_file(tmp_path, yaml.dump(values)).options == flat.options
 
 
+def test_file_sets_the_options_of_tokens_and_passwords(tmp_path: Path) -> None:
+    simple = load_file(tmp_path, "auth-token: simple\nauth-token-ttl: 60\nbcrypt-cost: 5")
+    assert (simple.options.etcd.auth_token_ttl, simple.options.etcd.bcrypt_cost) == (60, 5)
+    assert not [warning for warning in simple.warnings if "no effect" in warning]
+    signed = load_file(tmp_path, "auth-token: jwt,priv-key=a.pem,ttl=10m")
+    assert signed.options.etcd.auth_token_ttl == 600
+    assert any("keys for JWT have no effect" in warning for warning in signed.warnings)
+    with pytest.raises(ConfigError, match="expected one of simple, jwt"):
+        load_file(tmp_path, "auth-token: other")
+
+
 def test_file_sets_the_timing_of_raft(tmp_path: Path) -> None:
     timings = raft_options(load_file(tmp_path, "heartbeat-interval: 500\nelection-timeout: 2500").options).timings()
     assert (timings.heartbeat_interval, timings.heartbeat_timeout, timings.election_timeout) == (0.5, 2.5, 2.5)

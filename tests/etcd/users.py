@@ -1,15 +1,42 @@
 """Users for the tests of authentication."""
 
+import contextlib
+from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import grpc
 
 from discovery.etcd.methods import METHODS
 from discovery.etcd_store.operations import READ_WRITE
+from tests.cluster.agents import Agent, fresh_address
+from tests.transport.certificates import Authority
 
-from .helpers import Client
+from .helpers import ETCD_PORT, Client, etcd_flag
 
 PASSWORD = "correct horse"
+TLS_PORT = 2479
+
+
+@contextlib.contextmanager
+def run_protected_agent(folder: Path, authority: Authority, settings: str = "") -> Iterator[str]:
+    """Run a server with the users root and ann, and a second listener for TLS. Yield its IP address."""
+    address = fresh_address()
+    certificate, key = authority.issue("server", address=address)
+    settings += f"""
+        listen_client_urls = ["http://{address}:{ETCD_PORT}", "https://{address}:{TLS_PORT}"]
+        cert_file = "{certificate}"
+        key_file = "{key}"
+        bcrypt_cost = 4
+    """
+    agent = Agent(folder, "protected", "-dev", etcd_flag(settings), address=address)
+    try:
+        with Client(agent.start().ready().address) as client:
+            enable_authentication(client)
+            add_user(client, "ann")
+        yield address
+    finally:
+        agent.kill()
 
 
 def enable_authentication(client: Client) -> None:

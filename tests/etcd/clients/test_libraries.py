@@ -1,12 +1,15 @@
 """Client libraries, unchanged, against three servers. The scenarios are in `python/`, `go_client/` and `npm_etcd3/`."""
 
+import json
 import shutil
 from pathlib import Path
 
 import pytest
 
 from tests.clients.go_suite import has_suitable_go
+from tests.etcd.users import PASSWORD, TLS_PORT, run_protected_agent
 from tests.namespaces import package_registries
+from tests.transport.certificates import Authority
 
 from .programs import GO_MODULE, PYTHON_CLIENTS, install_python_client, run
 from .servers import Server, find_leader
@@ -29,6 +32,20 @@ def follower(servers: list[Server]) -> Server:
 def test_python_client_passes_its_scenarios(library: str, group: str, follower: Server) -> None:
     python = install_python_client(library)
     run(python, "-E", "-m", "unittest", f"{library}_scenarios.{group}", folder=PYTHON_CLIENTS, ETCD_HOST=follower.address)
+
+
+def test_python_clients_work_with_a_password(tmp_path: Path) -> None:
+    authority = Authority(tmp_path)
+    logins = {
+        "aetcd": {"username": "root", "password": PASSWORD},
+        # This library sends its token only over TLS.
+        "etcd3": {"user": "root", "password": PASSWORD, "port": TLS_PORT, "ca_cert": str(authority.file)},
+    }
+    selection = ("-ktransactions", "-kwatch", "-klease", "-klock")
+    with run_protected_agent(tmp_path, authority) as address:
+        for library, login in logins.items():
+            command = (install_python_client(library), "-E", "-m", "unittest", *selection, f"{library}_scenarios.Scenarios")
+            run(*command, folder=PYTHON_CLIENTS, ETCD_HOST=address, ETCD_LOGIN=json.dumps(login))
 
 
 @pytest.mark.skipif(not (shutil.which("node") and shutil.which("npm")), reason="node or npm is not in PATH")

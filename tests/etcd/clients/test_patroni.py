@@ -10,6 +10,8 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.agents import fresh_address, until
+from tests.etcd.helpers import Client
+from tests.etcd.users import PASSWORD, add_user, enable_authentication
 from tests.transport.peers import find
 
 from .programs import install_python_client, run, run_in_background
@@ -41,7 +43,7 @@ class Node:
         configuration = {
             "scope": "demo",
             "name": name,
-            "etcd3": {"hosts": [server.endpoint for server in servers]},
+            "etcd3": {"hosts": [server.endpoint for server in servers], "username": "patroni", "password": PASSWORD},
             "restapi": dict.fromkeys(["listen", "connect_address"], f"{self._address}:{REST_PORT}"),
             "bootstrap": {"dcs": SETTINGS, "initdb": ["no-locale"]},
             "watchdog": {"mode": "off"},
@@ -95,7 +97,11 @@ def test_patroni_survives_the_loss_of_our_leader_and_then_of_its_primary(
             second.wait_for_role("replica")
             leader = find_leader(own_servers)
             leader.process.kill()
-            next(server for server in own_servers if server is not leader).wait_until_ready()
+            survivor = next(server for server in own_servers if server is not leader)
+            survivor.wait_until_ready()
+            with Client(survivor.address) as client:
+                add_user(client, "patroni", "/service")
+                enable_authentication(client)
 
             # Both nodes learn of a new setting through their watches.
             first.patronictl("edit-config", "--force", "--quiet", "--pg", "work_mem=7MB")

@@ -1,16 +1,19 @@
 """Scenarios for `aetcd`, which uses gRPC with asyncio."""
 
 import asyncio
+import json
 import os
 import unittest
 
 import aetcd
 
+LOGIN = json.loads(os.environ.get("ETCD_LOGIN", "{}"))
+
 
 class Scenarios(unittest.IsolatedAsyncioTestCase):
     async def asyncSetUp(self):
         asyncio.get_running_loop().set_debug(False)
-        self.client = await self.enterAsyncContext(aetcd.Client(os.environ["ETCD_HOST"], timeout=30))
+        self.client = await self.enterAsyncContext(aetcd.Client(os.environ["ETCD_HOST"], timeout=30, **LOGIN))
         self.key = self.id().encode()
 
     async def test_concurrent_puts_have_revisions_of_their_own(self):

@@ -2,15 +2,18 @@
 
 import hashlib
 import io
+import json
 import os
 import unittest
 
 import etcd3
 
+LOGIN = json.loads(os.environ.get("ETCD_LOGIN", "{}"))
+
 
 class ClientTest(unittest.TestCase):
     def setUp(self):
-        self.client = self.enterContext(etcd3.client(os.environ["ETCD_HOST"], timeout=30))
+        self.client = self.enterContext(etcd3.client(os.environ["ETCD_HOST"], timeout=30, **LOGIN))
         self.key = self.id()
 
 
