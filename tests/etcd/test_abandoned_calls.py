@@ -15,6 +15,8 @@ from discovery.etcd.server import EtcdServer
 from discovery.etcd_store import operations as o
 from discovery.model.errors import OutcomeUnknown
 from discovery.server.etcd.backend import ServerBackend
+from discovery.telemetry import Metrics
+from discovery.telemetry.etcd import RaftMeasurements
 from tests.server.rig import TIMEOUT, start_cluster, wait_until
 
 from .helpers import write
@@ -34,7 +36,9 @@ class Api:
 
     def __init__(self, backend: ServerBackend) -> None:
         self.backend = backend
-        self.server = EtcdServer(backend, EtcdOptions(election_timeout=0.05))
+        metrics = Metrics()
+        metrics.etcd = RaftMeasurements(0.1)
+        self.server = EtcdServer(backend, EtcdOptions(election_timeout=0.05), metrics)
         self.connections = self.server._clients
         self.writers: list[asyncio.StreamWriter] = []
 
