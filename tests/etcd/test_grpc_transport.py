@@ -124,7 +124,7 @@ async def test_errors_end_only_their_call(server: Server) -> None:
 async def test_metadata_and_cancellation_reach_the_handler(server: Server) -> None:
     token_for_two_frames = "t" * 20_000
     call = server.call("Wait", metadata=[("token", token_for_two_frames), ("hasleader", "true")])
-    assert (await server.waiting.get()).metadata == Metadata(requires_leader=True, token="t" * 20_000)
+    assert (await server.waiting.get()).metadata == Metadata(requires_leader=True, token=token_for_two_frames)
     call.cancel()
     await server.cancelled.wait()
 
