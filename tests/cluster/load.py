@@ -8,7 +8,9 @@ import random
 import socket
 import threading
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Sequence
+from typing import Generic, Self, TypeVar
 
 from ..simulation.linearizability import Operation, is_linearizable, stale_read
 from .agents import HTTP_PORT, Agent
@@ -19,22 +21,25 @@ TIMEOUT = 3.0
 PAUSE = 0.02
 """Pause between the operations of a client, in seconds. It limits the time that the linearizability check needs."""
 
+T = TypeVar("T")
 
-class Load:
+
+class Load(ABC, Generic[T]):
     """Context manager that runs the clients. `history` has all operations with their results."""
 
     def __init__(self, agents: Sequence[Agent], *, clients: int = 5, seed: int = 0) -> None:
+        self.seed = seed
         self._agents = agents
         self._values = itertools.count(1)
         self._stop = threading.Event()
         self._lock = threading.Lock()
-        self.history: list[Operation] = []
+        self.history: list[T] = []
         self._threads = [
             threading.Thread(target=self._run, args=(number, random.Random(seed * 1000 + number)), daemon=True)
             for number in range(clients)
         ]
 
-    def __enter__(self) -> "Load":
+    def __enter__(self) -> Self:
         for thread in self._threads:
             thread.start()
         return self
@@ -45,8 +50,27 @@ class Load:
             thread.join(TIMEOUT * 2)
             assert not thread.is_alive(), "a client does not stop"
 
+    @abstractmethod
     def succeeded(self) -> int:
-        """Return the number of successful writes and compare-and-sets."""
+        """Return the number of successful writes."""
+
+    @abstractmethod
+    def read_without_quorum(self, server: Agent) -> None:
+        """Send a consistent read to a server that has missed writes. The test must fail if it returns data."""
+
+    @abstractmethod
+    def _run(self, client: int, rng: random.Random) -> None:
+        """Send the requests of one client until `_stop` is set."""
+
+
+class KvLoad(Load[Operation]):
+    """Clients of Consul's KV store."""
+
+    def read_without_quorum(self, server: Agent) -> None:
+        status, _, body = server.status_of("GET", "/v1/kv/load/a?consistent")
+        assert (status, body[:17]) == (500, b"No cluster leader")
+
+    def succeeded(self) -> int:
         with self._lock:
             return sum(1 for operation in self.history if operation.kind != "read" and operation.result is True)
 

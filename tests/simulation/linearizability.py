@@ -1,4 +1,4 @@
-"""Linearizability checker for the operations on one key.
+"""Linearizability checker for the operations on one key, or on several keys whose state is one value.
 
 A history is linearizable if there is an order of all operations, each within its interval, in which every result is correct. The
 search follows Wing and Gong, with Lowe's set of visited (finished operations, value) pairs. An operation with an unknown outcome
@@ -8,10 +8,23 @@ has no end: it may take effect at any later time, or never. Refused operations a
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Hashable, Iterator, Sequence
 from dataclasses import dataclass
+from typing import Any, Protocol
 
 MAX_VISITED = 100_000
+
+
+class Checkable(Protocol):
+    """What the search needs of an operation. `Operation` explains the members."""
+
+    called: int
+    returned: float
+
+    @property
+    def known(self) -> bool: ...
+
+    def apply(self, value: Any, /) -> tuple[bool, Hashable]: ...
 
 
 @dataclass(slots=True)
@@ -50,12 +63,12 @@ class SearchExhausted(Exception):
     """Search that was stopped because the history is too complex."""
 
 
-def is_linearizable(history: Sequence[Operation]) -> bool:
-    """Return whether the operations on one key, which starts as None, are linearizable. Raise `SearchExhausted`."""
+def is_linearizable(history: Sequence[Checkable], initial: Hashable = None) -> bool:
+    """Return whether the operations on a value that starts as `initial` are linearizable. Raise `SearchExhausted`."""
     operations = sorted(history, key=lambda operation: operation.called)
     required = sum(1 << number for number, operation in enumerate(operations) if operation.known)
-    visited: set[tuple[int, str | None]] = set()
-    stack: list[tuple[int, str | None]] = [(0, None)]
+    visited: set[tuple[int, Hashable]] = set()
+    stack: list[tuple[int, Hashable]] = [(0, initial)]
     while stack:
         done, value = stack.pop()
         if done & required == required:
@@ -69,7 +82,7 @@ def is_linearizable(history: Sequence[Operation]) -> bool:
     return False
 
 
-def _next_states(operations: Sequence[Operation], done: int, value: str | None) -> list[tuple[int, str | None]]:
+def _next_states(operations: Sequence[Checkable], done: int, value: Hashable) -> list[tuple[int, Hashable]]:
     """Return the possible next states. The last one is the most likely: its operation ends first."""
     states = []
     for number, operation in sorted(_candidates(operations, done), key=lambda item: -item[1].returned):
@@ -79,7 +92,7 @@ def _next_states(operations: Sequence[Operation], done: int, value: str | None) 
     return states
 
 
-def _candidates(operations: Sequence[Operation], done: int) -> Iterator[tuple[int, Operation]]:
+def _candidates(operations: Sequence[Checkable], done: int) -> Iterator[tuple[int, Checkable]]:
     """Yield all open operations that were called before the first of them returned."""
     first_return = math.inf
     first_open = (~done & (done + 1)).bit_length() - 1
