@@ -12,7 +12,7 @@ from typing import Any
 import grpc
 import pytest
 
-from discovery.etcd.methods import METHODS
+from discovery.etcd.methods import METHODS, Method
 from discovery.etcd_store import operations as o
 from discovery.etcd_store.backend import Backend
 from tests.cluster.agents import TIMEOUT_SECONDS, Agent, fresh_address, run_agent, until
@@ -73,6 +73,10 @@ async def write(backend: Backend, *operations: o.Operation) -> list[o.Result]:
     return await backend.write([o.encode(o.Request(each)) for each in operations])
 
 
+def find_method(name: str) -> Method:
+    return next(method for method in METHODS.values() if method.name == name)
+
+
 class Stream:
     """Bidirectional call. `responses` is the call object of grpcio."""
 
@@ -121,7 +125,7 @@ class Client(contextlib.AbstractContextManager):
         return Stream(*self._bind(method), tuple(self.metadata.items()))
 
     def _bind(self, name: str) -> tuple[Any, Any]:
-        method = next(method for method in METHODS.values() if method.name == name)
+        method = find_method(name)
         kind = "_".join("stream" if streams else "unary" for streams in (method.streams_requests, method.streams_responses))
         start = getattr(self.channel, kind)(method.path, method.request.SerializeToString, method.response.FromString)
         return start, method.request

@@ -13,6 +13,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from discovery.telemetry.etcd import RaftMeasurements
 from tests.cluster.agents import TIMEOUT_SECONDS, Agent, Cluster, fresh_address, running, until
+from tests.cluster.nemesis import KEEP_FAILED_SERVERS
 
 from .helpers import ETCD_PORT, Client, etcd_flag, run_real_etcd
 from .test_configuration_file import Member, run_members
@@ -142,7 +143,7 @@ def test_corruption_alarm_fails_only_the_readiness(agent: Agent, client: Client)
 
 
 def test_health_and_metrics_report_failures_of_servers(tmp_path: Path) -> None:
-    flags = [etcd_flag(), '-hcl=performance { rpc_hold_timeout = "1s" }', "-hcl=autopilot { cleanup_dead_servers = false }"]
+    flags = [etcd_flag(), '-hcl=performance { rpc_hold_timeout = "1s" }', KEEP_FAILED_SERVERS]
     with running(Cluster(tmp_path, 3, flags=flags)) as cluster:
         changes = {server: scrape(server.address)["etcd_server_leader_changes_seen_total"] for server in cluster.servers}
         (failed,) = re.findall(r'server_id=("\w+")', fetch(cluster.leader().address, "/metrics")[1])
