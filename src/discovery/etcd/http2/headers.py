@@ -1,6 +1,6 @@
 """Header compression (HPACK), with a cache of whole header blocks.
 
-The server asks for a dynamic table of size 0. Once the client has applied this, equal blocks have equal meaning. The blocks of
+Equal blocks have equal meaning while the dynamic table does not change. So the server asks for a table of size 0. The blocks of
 one method then differ only in the value of `grpc-timeout`, which is left out of the key and decoded only on demand. The decoder
 of `hpack` cannot report where that value is, so only the library's tables are used.
 """
@@ -40,6 +40,7 @@ class HeaderDecoder(Generic[Request]):
     def __init__(self, interpret: Callable[[Mapping[bytes, bytes]], Request]) -> None:
         self._interpret = interpret
         self._table = HeaderTable()
+        self._has_table_changed = False
         self._cache: dict[tuple[bytes, bytes | None], Request] = {}
         """By the bytes before and after the timeout. The latter are None for a block without one."""
         self._timeout_name = _TIMEOUT
@@ -59,16 +60,16 @@ class HeaderDecoder(Generic[Request]):
 
     def decode(self, block: bytes) -> tuple[Request, bytes]:
         """Return the request, and its timeout for `decode_string` (empty if it has none). Raises `Http2Error`."""
-        had_table = self._table.maxsize > 0
+        self._has_table_changed = False
         try:
             headers, key = self._read_fields(block, self._read_table_sizes(block))
         except (HPACKError, IndexError):
             raise Http2Error("invalid header compression", ErrorCode.COMPRESSION_ERROR) from None
         timeout = headers.pop(_TIMEOUT, None)
         request = self._interpret(headers)
-        if self._table.maxsize or len(self._cache) >= _MAX_CACHED_BLOCKS:
+        if self._has_table_changed or len(self._cache) >= _MAX_CACHED_BLOCKS:
             self._cache.clear()
-        elif not had_table and len(block) <= _MAX_CACHED_BYTES:
+        elif len(block) <= _MAX_CACHED_BYTES and (timeout is None or key[1] is not None):
             self._cache[key] = request
         return request, b"" if timeout is None else _encode_string(timeout)
 
@@ -78,6 +79,7 @@ class HeaderDecoder(Generic[Request]):
             size, position = _read_integer(block, position, 0x1F)
             if size > HeaderTable.DEFAULT_SIZE:
                 raise HPACKError
+            self._has_table_changed |= size != self._table.maxsize
             self._table.maxsize = size
         return position
 
@@ -94,7 +96,8 @@ class HeaderDecoder(Generic[Request]):
             else:
                 name, name_end = self._read_name(block, start)
                 value, position = _read_string(block, name_end)
-                if block[start] & 0x40:
+                if block[start] & 0x40 and self._table.maxsize:
+                    self._has_table_changed = True
                     self._table.add(name, value)
                 if name == _TIMEOUT and name not in headers and not self._table.maxsize:
                     self._timeout_name = block[start + 1 : name_end]
