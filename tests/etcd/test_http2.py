@@ -44,7 +44,7 @@ class Server:
         stream.listener = RepeatingStream(self.sender, stream)
         self.sender.send_headers(stream, encode_header(b":status", b"200"))
 
-    def ping_received(self) -> None: ...
+    def ping_received(self, payload: bytes) -> None: ...
 
     def exchange(self, data: bytes, step: int = 2**20) -> bytes:
         for start in range(0, len(data), step):

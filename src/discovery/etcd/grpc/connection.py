@@ -11,7 +11,7 @@ from itertools import islice
 from typing import Final, cast
 
 from discovery.etcd.calls import Router
-from discovery.etcd.http2.frames import PING, ErrorCode, Http2Error
+from discovery.etcd.http2.frames import ACK, PING, ErrorCode, Http2Error
 from discovery.etcd.http2.headers import HeaderDecoder
 from discovery.etcd.http2.receiver import Receiver
 from discovery.etcd.http2.sender import Sender, Stream
@@ -29,6 +29,8 @@ HANDSHAKE_SECONDS: Final = 20.0
 MAX_OVERHEAD_FRAMES: Final = 10_000
 """Resets, settings and the like per second. Further input is only delayed, because an honest client may cancel many calls."""
 _MAX_EARLY_PINGS: Final = 2
+_PING_DELAY_SECONDS: Final = 0.1
+"""Go's client pings after every response unless a ping is outstanding. A prompt reply would double the packets of small calls."""
 _MAX_SOCKET_BUFFER_BYTES: Final = 16 * 2**20
 """Only frames without flow control can reach this limit, because DATA waits while the socket is full."""
 _MESSAGE_MARGIN_BYTES: Final = 512 * 1024
@@ -58,6 +60,7 @@ class GrpcConnection(asyncio.Protocol):
         self._pinged_at = -math.inf
         self._progress_at_ping = 0
         self._early_pings = 0
+        self._is_ping_delayed = False
         self._awaits_reply = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -177,8 +180,8 @@ class GrpcConnection(asyncio.Protocol):
 
     # --- Keepalive ----------------------------------------------------------------------------------------------------
 
-    def ping_received(self) -> None:
-        """Limit the pings of an idle connection. On a busy one, clients use them to estimate the bandwidth."""
+    def ping_received(self, payload: bytes) -> None:
+        """Acknowledge a ping. Limit those of an idle connection; on a busy one, clients use them to estimate the bandwidth."""
         progress = self._sender.data_frames + self._receiver.last_stream_id
         is_idle = progress == self._progress_at_ping
         is_early = is_idle and self._received_at - self._pinged_at < self._options.grpc_keepalive_min_time
@@ -188,6 +191,16 @@ class GrpcConnection(asyncio.Protocol):
         if self._early_pings > _MAX_EARLY_PINGS:
             # Clients recognize this text, and double their interval.
             raise Http2Error("too_many_pings", ErrorCode.ENHANCE_YOUR_CALM)
+        if is_idle or self._is_ping_delayed or self._sender.unsent_bytes:
+            self._sender.send_frame(PING, ACK, 0, payload)
+        else:
+            self._is_ping_delayed = True
+            self._loop.call_later(_PING_DELAY_SECONDS, self._acknowledge_delayed_ping, payload)
+
+    def _acknowledge_delayed_ping(self, payload: bytes) -> None:
+        self._is_ping_delayed = False
+        self._sender.send_frame(PING, ACK, 0, payload)
+        self._flush()
 
     def _keep_alive(self) -> None:
         interval, timeout = self._options.grpc_keepalive_interval, self._options.grpc_keepalive_timeout

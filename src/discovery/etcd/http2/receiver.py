@@ -28,8 +28,8 @@ class ConnectionListener(Protocol[_Request_contra]):
     def stream_opened(self, stream: Stream, request: _Request_contra, timeout: bytes) -> None:
         """Set the listener of the stream, or end the stream. The arguments come from `HeaderDecoder.decode`."""
 
-    def ping_received(self) -> None:
-        """Check the rate of pings. It may raise `Http2Error`."""
+    def ping_received(self, payload: bytes) -> None:
+        """Acknowledge a ping. It may raise `Http2Error`."""
 
 
 class Receiver(Generic[Request]):
@@ -173,8 +173,7 @@ class Receiver(Generic[Request]):
         if kind == frames.WINDOW_UPDATE:
             self._receive_window_update(stream_id, int.from_bytes(payload) & MAX_31_BITS)
         elif kind == frames.PING and not flags & frames.ACK:
-            self._sender.send_frame(frames.PING, frames.ACK, 0, payload)
-            listener.ping_received()
+            listener.ping_received(payload)
         else:
             self.overhead_frames += 1
             if kind == frames.SETTINGS and not flags & frames.ACK:
