@@ -102,17 +102,15 @@ class Call(ABC):
     The handler of a bidirectional stream starts in the next iteration of the event loop, any other handler with the request.
     """
 
-    # Defaults in the class make unary calls cheap to create.
-    has_ended = False
-    caller: Caller | None = None
-    """The user, which `access.guard` sets before the handler starts."""
-    _has_all_requests = False
-    _task: asyncio.Task[None] | None = None
-    _writable: asyncio.Event | None = None
-
     def __init__(self, route: Route, metadata: Metadata) -> None:
         self.route = route
         self.metadata = metadata
+        self.has_ended = False
+        self.caller: Caller | None = None
+        """The user, which `access.guard` sets before the handler starts."""
+        self._has_all_requests = False
+        self._task: asyncio.Task[None] | None = None
+        self._writable: asyncio.Event | None = None
         route.counts.started += 1
         if route.counts.durations is not None:
             self._started_at = time.monotonic()
@@ -278,4 +276,5 @@ class Call(ABC):
         if self._task is not None:
             self._task.cancel()
             self._task = None
-        self.notify_writable()
+        if self._writable is not None:
+            self._writable.set()

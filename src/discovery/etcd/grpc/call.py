@@ -25,6 +25,7 @@ _SMALL_RESPONSE_BYTES: Final = 1024
 _MAX_UPLOADS: Final = 16
 _BYTES_PER_WORK: Final = 2048
 _PREFIX_BYTES: Final = MESSAGE_PREFIX.size
+_pack_prefix: Final = MESSAGE_PREFIX.pack
 
 
 @dataclass(slots=True)
@@ -43,20 +44,19 @@ class Channel:
 
 
 class GrpcCall(Call):
-    _has_sent_headers = False
-    _partial: bytearray | None = None
-    _missing_bytes = 0
-    """What `_partial` lacks, as far as the length of its message is known."""
-    _queued_bytes = 0
-    """Size of the complete requests that the handler has not taken."""
-    _counted_bytes = 0
-    """Share of this call in `Channel.unread_bytes`."""
-    _timer: asyncio.TimerHandle | None = None
-
     def __init__(self, channel: Channel, stream: Stream, head: RequestHead) -> None:
         self._channel = channel
         self._stream = stream
         self._uses_gzip = head.uses_gzip
+        self._has_sent_headers = False
+        self._partial: bytearray | None = None
+        self._missing_bytes = 0
+        """What `_partial` lacks, as far as the length of its message is known."""
+        self._queued_bytes = 0
+        """Size of the complete requests that the handler has not taken."""
+        self._counted_bytes = 0
+        """Share of this call in `Channel.unread_bytes`."""
+        self._timer: asyncio.TimerHandle | None = None
         Call.__init__(self, head.route, head.metadata)
 
     def start_timer(self, started_at: float, timeout: bytes) -> None:
@@ -195,7 +195,7 @@ class GrpcCall(Call):
         if not self._has_sent_headers:
             self._has_sent_headers = True
             sender.send_headers(stream, RESPONSE_HEADERS)
-        prefix = MESSAGE_PREFIX.pack(False, len(message))
+        prefix = _pack_prefix(False, len(message))
         if len(message) < _WRITABLE_BYTES:
             sender.send_data(stream, prefix + message)
         else:
@@ -205,8 +205,12 @@ class GrpcCall(Call):
         self._channel.schedule_flush()
 
     def _write_response(self, message: bytes) -> None:
-        self._write_message(message)
-        self._channel.sender.send_trailers(self._stream, OK_TRAILERS)
+        channel = self._channel
+        if self._has_sent_headers or len(message) >= _WRITABLE_BYTES:
+            Call._write_response(self, message)
+        else:
+            channel.sender.send_response(self._stream, RESPONSE_HEADERS, _pack_prefix(False, len(message)) + message, OK_TRAILERS)
+            channel.schedule_flush()
 
     def _write_status(self, status: Status, text: str) -> None:
         trailers = encode_trailers(status, text)

@@ -155,9 +155,14 @@ class GrpcConnection(asyncio.Protocol):
         self._schedule_flush()
 
     def _schedule_flush(self) -> None:
-        if not self._is_flush_due:
-            self._is_flush_due = True
+        """Write the output after this iteration, or at once if no open call can add to it."""
+        if self._is_flush_due:
+            return
+        self._is_flush_due = True
+        if self._sender.streams:
             self._loop.call_soon(self._flush)
+        else:
+            self._flush()
 
     def _flush(self) -> None:
         if self._is_closed or self._transport.is_closing():
@@ -200,7 +205,7 @@ class GrpcConnection(asyncio.Protocol):
     def _acknowledge_delayed_ping(self, payload: bytes) -> None:
         self._is_ping_delayed = False
         self._sender.send_frame(PING, ACK, 0, payload)
-        self._flush()
+        self._schedule_flush()
 
     def _keep_alive(self) -> None:
         interval, timeout = self._options.grpc_keepalive_interval, self._options.grpc_keepalive_timeout

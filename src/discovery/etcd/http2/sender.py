@@ -6,6 +6,8 @@ Frames never exceed the default size, which every client accepts.
 from collections import OrderedDict, deque
 from typing import Final, Protocol
 
+import msgspec
+
 from .frames import (
     DATA,
     DEFAULT_FRAME_BYTES,
@@ -39,20 +41,16 @@ class StreamListener(Protocol):
         """Note that the response is complete or the stream was reset. This is the last event."""
 
 
-class Stream:
-    """State of one stream. Defaults in the class make it cheap to create."""
-
+class Stream(msgspec.Struct, eq=False):
+    id: int
     listener: StreamListener | None = None
-    has_request_ended = False
-    receive_window = DEFAULT_WINDOW
-    send_credit = 0
+    has_request_ended: bool = False
+    receive_window: int = DEFAULT_WINDOW
+    send_credit: int = 0
     """Send window minus the client's initial window, which can change at any time."""
     unsent: deque[bytes | memoryview] | None = None
-    unsent_bytes = 0
+    unsent_bytes: int = 0
     trailers: bytes | None = None
-
-    def __init__(self, stream_id: int) -> None:
-        self.id = stream_id
 
 
 class Sender:
@@ -79,6 +77,8 @@ class Sender:
 
     def take_output(self) -> bytes:
         """Return the next bytes to write. More follow if `can_send_more` is true."""
+        if not (self._output or self._ready):
+            return b""
         while self._ready and self._available_bytes > 0 and self.can_send_more:
             self._send_queued_frame(self._ready.popitem(last=False)[1])
         output = b"".join(self._output)
@@ -96,8 +96,7 @@ class Sender:
 
     def send_data(self, stream: Stream, data: bytes) -> None:
         size = len(data)
-        fits = size <= DEFAULT_FRAME_BYTES and size <= self._window and size <= self._initial_window + stream.send_credit
-        if fits and self._available_bytes > 0 and not (stream.unsent or self._ready or self.is_paused):
+        if self._can_send_now(stream, size):
             self._send_data_frame(stream, data)
             return
         if stream.unsent is None:
@@ -117,6 +116,19 @@ class Sender:
             self.close_stream(stream)
         else:
             self.reset_stream(stream, ErrorCode.NO_ERROR)
+
+    def send_response(self, stream: Stream, headers: bytes, data: bytes, trailers: bytes) -> None:
+        """Send a whole response. This is faster than sending its three parts."""
+        size, stream_id = len(data), stream.id
+        if self._block_prefix or not (stream.has_request_ended and self._can_send_now(stream, size)):
+            self.send_headers(stream, headers)
+            self.send_data(stream, data)
+            self.send_trailers(stream, trailers)
+            return
+        self._output += (_pack_head(len(headers) << 8 | HEADERS, END_HEADERS, stream_id), headers)
+        self._send_data_frame(stream, data)
+        self._output += (_pack_head(len(trailers) << 8 | HEADERS, END_HEADERS | END_STREAM, stream_id), trailers)
+        self.close_stream(stream)
 
     def allow_data(self, stream: Stream, size: int) -> None:
         """Raise the receive window of the stream to `size` bytes, if at least half of that is used up."""
@@ -155,6 +167,10 @@ class Sender:
         if size > self._initial_window and self.unsent_bytes:
             self._ready.update((stream.id, stream) for stream in self.streams.values() if stream.unsent)
         self._initial_window = size
+
+    def _can_send_now(self, stream: Stream, size: int) -> bool:
+        fits = size <= DEFAULT_FRAME_BYTES and size <= self._window and size <= self._initial_window + stream.send_credit
+        return fits and self._available_bytes > 0 and not (stream.unsent or self._ready or self.is_paused)
 
     def _send_data_frame(self, stream: Stream, data: bytes) -> None:
         size = len(data)
