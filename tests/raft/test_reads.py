@@ -287,3 +287,18 @@ def test_no_other_leader_is_elected_during_a_lease() -> None:
             lease_end = cluster.now
     assert any(isinstance(message, RequestVote) for message in messages)
     assert 0 < lease_end < cluster.now
+
+
+def test_request_of_a_follower_confirms_a_read_only_if_it_completes_a_majority() -> None:
+    assert settled_leader(3).confirm_follower_read(S2, 1) == 1
+    assert settled_leader(3).confirm_follower_read(S1, 1) is None
+    assert settled_leader(3).confirm_follower_read(S4, 1) is None
+    assert settled_leader(4).confirm_follower_read(S2, 1) is None
+
+
+def test_follower_that_may_have_elected_another_leader_confirms_no_read() -> None:
+    assert settled_leader(3).confirm_follower_read(S2, 2) is None
+
+
+def test_new_leader_confirms_no_follower_read_before_its_first_commit() -> None:
+    assert as_leader(raft(voters=NAMES[:3])).confirm_follower_read(S2, 1) is None

@@ -80,6 +80,15 @@ class Invariants:
         if raft.role is Role.LEADER:
             self._check_member_change(node)
 
+    def on_read(self, node: Node) -> None:
+        """Check that no leader, also no deposed one, would confirm an index to `node` that some server has already passed."""
+        cores = [other.raft for other in node.cluster.nodes.values() if other.up]
+        applied = max(core.applied_index for core in cores)
+        for core in cores:
+            index = core.confirm_follower_read(node.name, node.raft.term)
+            if index is not None and index < applied:
+                raise Violation(f"{core!r} lets {node.name} read at {index}, but {applied} is applied")
+
     def _check_leader(self, node: Node) -> None:
         """Check that there is one leader per term, that its log only grows, and that its progress data is possible."""
         raft = node.raft

@@ -105,6 +105,10 @@ def start_reads_without_round(self: Leader, now: float) -> None:
         self._rounds.confirm(self._rounds.last)
 
 
+def confirm_read_of_any_term(self: Raft, follower: ServerId, term: int) -> int | None:
+    return self._leader.confirm_follower_read(follower) if self._leader else None
+
+
 def start_reads_before_own_commit(self: Leader, now: float) -> None:
     if self._rounds.has_waiting_reads():
         self._begin_round(now)
@@ -274,6 +278,7 @@ MUTANTS = [
     Mutant("vote for a shorter log", {VOTE: vote_for_any_log}),
     Mutant("second vote in a term", {VOTE: vote_for_everyone}),
     Mutant("read without a heartbeat round", {READS: start_reads_without_round}, {**PAUSES, "lease_reads": False}),
+    Mutant("follower read of a later term", {(Raft, "confirm_follower_read"): confirm_read_of_any_term}, PAUSES),
     Mutant("read before a commit in the current term", {READS: start_reads_before_own_commit}, ELECTIONS),
     Mutant("lease too long", {LEASE: has_long_lease}, PAUSES),
     Mutant("lease valid after a transfer", {LEASE: has_lease_during_transfer}),

@@ -201,6 +201,7 @@ class Node:
 
     def read(self, key: str, respond: Respond) -> None:
         """Start a linearizable read, with the lease if it is valid and with ReadIndex otherwise."""
+        self.cluster.invariants.on_read(self)
         if self.cluster.plan.lease_reads and self.cluster.plan.has_exact_clocks and self.raft.has_valid_lease(self.now()):
             self.cluster.counters["lease reads"] += 1
             respond(self.machine.read(key))

@@ -727,6 +727,20 @@ class DelaysReply(Record, frozen=True, kw_only=True):
     confirmation: list[tuple[float, float]] = always(new_list)
 
 
+class ReadIndexRequest(Record, frozen=True, kw_only=True):
+    """Id and current term of a follower that has consistent reads."""
+
+    follower: str = ""
+    term: int = 0
+
+
+class ReadIndexReply(Record, frozen=True, kw_only=True):
+    """Committed entry that the follower must apply before it reads."""
+
+    index: int = 0
+    term: int = 0
+
+
 class RaftStatsReply(Record, frozen=True, kw_only=True):
     last_contact: str = always(str)
     last_term: int = always(int)

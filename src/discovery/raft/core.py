@@ -261,6 +261,14 @@ class Raft:
         leader.add_read(self._last_token)
         return self._last_token
 
+    def confirm_follower_read(self, follower: ServerId, term: int) -> int | None:
+        """Return the index that `follower` must apply for a linearizable read, or None if this needs `read_index`.
+
+        `term` is the term that the follower had after the read arrived there. It proves the same as a reply to a heartbeat: the
+        follower had not voted for a later leader. So three servers need no heartbeat round.
+        """
+        return self._leader.confirm_follower_read(follower) if self._leader is not None and term == self.term else None
+
     def transfer_leadership(self, target: ServerId | None, now: float) -> None:
         """Transfer leadership to `target`, or to the most advanced other voter.
 
@@ -283,7 +291,7 @@ class Raft:
             self._leader.report_unreachable(peer)
 
     def report_committed(self, index: int, term: int) -> None:
-        """Report that a leader has applied this entry. A follower that has it need not wait for the next append to commit it."""
+        """Report that a leader has committed this entry. A follower that has it need not wait for the next append."""
         if self.role is Role.FOLLOWER and self._installing is None and self._log.term_at(index) == term:
             self._log.commit_to(index)
 

@@ -30,7 +30,7 @@ from .messages import (
 )
 from .options import Options, Timings
 from .progress import Progress, ProgressState, Window
-from .quorum import reached_by_majority
+from .quorum import majority, reached_by_majority
 from .rounds import HeartbeatRounds
 
 Send = Callable[[Message], None]
@@ -141,6 +141,13 @@ class Leader:
     def add_read(self, token: int) -> None:
         """Add a linearizable read. `take_released_reads` returns it once it is confirmed."""
         self._rounds.add_read(token)
+
+    def confirm_follower_read(self, follower: ServerId) -> int | None:
+        """Return the index for a read of a follower in this term, if both servers together are a majority."""
+        voters = self._log.membership.voters
+        is_confirmed = len(voters & {self._server_id, follower}) >= majority(len(voters))
+        # No server applies an entry before it is announced.
+        return self.announced_commit if is_confirmed and self.announced_commit >= self._noop_index else None
 
     def take_released_reads(self) -> list[tuple[int, int]]:
         return self._rounds.take_released()

@@ -373,7 +373,9 @@ class Server:
             blocking_queries=self.blocking_queries,
             leader_link=self._leader_link,
             follower_reads=FollowerReads(
-                self.replica, lambda leader: self._leader_link.call(leader, methods.STATUS_READ_INDEX, Empty()), self._tasks
+                self.replica,
+                lambda leader, request: self._leader_link.call(leader, methods.STATUS_READ_INDEX, request),
+                self._tasks,
             ),
             forward_to_datacenter=self._datacenters.call,
             hold_time=self._options.rpc_hold_time,

@@ -6,6 +6,7 @@ from unittest import mock
 
 import pytest
 
+from discovery.model.requests import ReadIndexReply
 from discovery.server.endpoints import follower_reads
 from discovery.tasks import BackgroundTasks
 from tests.server.rig import start_cluster, wait_until
@@ -34,9 +35,9 @@ async def test_follower_that_is_behind_forwards_the_read(tmp_path: Path) -> None
 async def test_read_does_not_share_a_request_that_was_sent_earlier(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The reply to that request may lack a write that ended before the read arrived."""
     monkeypatch.setattr(follower_reads, "_TIMEOUT_SECONDS", 10.0)
-    requests: asyncio.Queue[asyncio.Future[int]] = asyncio.Queue()
+    requests: asyncio.Queue[asyncio.Future[ReadIndexReply]] = asyncio.Queue()
 
-    def request_index(_address: str) -> asyncio.Future[int]:
+    def request_index(_address: str, _request: object) -> asyncio.Future[ReadIndexReply]:
         requests.put_nowait(reply := asyncio.get_running_loop().create_future())
         return reply
 
@@ -46,11 +47,11 @@ async def test_read_does_not_share_a_request_that_was_sent_earlier(tmp_path: Pat
         early = asyncio.create_task(reads.catch_up())
         first = await requests.get()
         late = asyncio.create_task(reads.catch_up())
-        first.set_result(1)
+        first.set_result(ReadIndexReply(index=1))
         assert await early
         second = await requests.get()
         assert not late.done()
-        second.set_result(1)
+        second.set_result(ReadIndexReply(index=1))
         assert await late
 
 

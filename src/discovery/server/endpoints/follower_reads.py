@@ -2,6 +2,8 @@
 
 A follower requests the leader's commit index, which the leader returns after a quorum has confirmed its leadership. When the
 follower has applied this index, its own store is recent enough for all reads that arrived before the request was sent.
+
+With three servers, the leader and the requesting follower are that quorum (`Raft.confirm_follower_read`).
 """
 
 import asyncio
@@ -10,6 +12,7 @@ from typing import Final
 
 from discovery.model.errors import DiscoveryError
 from discovery.model.identifiers import Address
+from discovery.model.requests import ReadIndexReply, ReadIndexRequest
 from discovery.server.replication.replica import Replica
 from discovery.tasks import BackgroundTasks
 
@@ -20,7 +23,12 @@ _TIMEOUT_SECONDS: Final = 0.5
 class FollowerReads:
     """Barrier for the consistent reads of a follower. `request_index` calls the leader at an address."""
 
-    def __init__(self, replica: Replica, request_index: Callable[[Address], Awaitable[int]], tasks: BackgroundTasks) -> None:
+    def __init__(
+        self,
+        replica: Replica,
+        request_index: Callable[[Address, ReadIndexRequest], Awaitable[ReadIndexReply]],
+        tasks: BackgroundTasks,
+    ) -> None:
         self._replica = replica
         self._request_index = request_index
         self._tasks = tasks
@@ -42,7 +50,11 @@ class FollowerReads:
                 return False
             try:
                 async with asyncio.timeout(_TIMEOUT_SECONDS):
-                    await replica.wait_until_applied(await self._request_index(replica.leader_address))
+                    request = ReadIndexRequest(follower=replica.server_id, term=replica.term)
+                    reply = await self._request_index(replica.leader_address, request)
+                    if reply.index > replica.applied_index:
+                        replica.report_committed(reply.index, reply.term)
+                        await replica.wait_until_applied(reply.index)
             except (DiscoveryError, TimeoutError):
                 # The forwarded read reports the error if it remains. A leader with an older version lacks the method.
                 return False

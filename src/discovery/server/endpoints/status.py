@@ -2,7 +2,8 @@
 
 from discovery.model import methods
 from discovery.model.errors import NoLeader
-from discovery.model.requests import DCSpecificRequest, DelaysReply, Empty, RaftStatsReply
+from discovery.model.identifiers import ServerId
+from discovery.model.requests import DCSpecificRequest, DelaysReply, Empty, RaftStatsReply, ReadIndexReply, ReadIndexRequest
 from discovery.server.replication.replica import Replica
 
 from .dispatch import Dispatcher, LeaderLink
@@ -44,7 +45,6 @@ class StatusEndpoints:
             last_contact=stats["last_contact"], last_term=int(stats["last_log_term"]), last_index=int(stats["last_log_index"])
         )
 
-    async def _confirm_read_index(self, _request: object) -> int:
-        """Return an index that covers all writes that ended before this call. Raises `NoLeader` unless this server leads."""
-        await self._replica.read_barrier()
-        return self._replica.applied_index
+    async def _confirm_read_index(self, request: ReadIndexRequest) -> ReadIndexReply:
+        index = await self._replica.confirm_follower_read(ServerId(request.follower), request.term)
+        return ReadIndexReply(index=index, term=self._replica.term_at(index))

@@ -371,6 +371,13 @@ class Replica:
         self._schedule()
         return asyncio.shield(barrier)
 
+    async def confirm_follower_read(self, follower: ServerId, term: int) -> RaftIndex:
+        """Return an index that covers all writes that ended before a follower in `term` asked for it. Raises `NoLeader`."""
+        index = None if self._stopped else self._raft.confirm_follower_read(follower, term)
+        if index is None or index > self._raft.applied_index:
+            await self.read_barrier()
+        return self.applied_index
+
     async def wait_until_applied(self, index: int) -> None:
         """Wait until the entry at `index` is applied. Raises `NoLeader` if the replica stops or installs a snapshot."""
         if self._raft.applied_index < index:
