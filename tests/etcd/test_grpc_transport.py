@@ -182,13 +182,22 @@ async def test_invalid_gzip_requests_are_processed_one_per_iteration(message: by
     assert transport.write.call_args.args[0].count(b"grpc-status") == 1
 
 
-async def test_pings_are_limited_only_without_calls(server: Server) -> None:
+async def test_pings_are_limited_only_without_calls(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("discovery.etcd.grpc.connection._PING_DELAY_SECONDS", 0.02)
     client = await server.connect(HANDSHAKE)
     for number in range(1, 40, 2):
         client.write(encode_call(number, b"Echo") + PING)
         await client.read_frame(frames.PING)
     client.write(PING * 5)
     assert (await client.read_frame(frames.GOAWAY)).endswith(b"too_many_pings")
+
+
+async def test_only_one_of_the_frequent_pings_is_delayed(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("discovery.etcd.grpc.connection._PING_DELAY_SECONDS", 600)
+    client = await server.connect(HANDSHAKE)
+    for number in (1, 3, 5):
+        client.write(encode_call(number, b"Echo") + encode_frame(frames.PING, 0, 0, number.to_bytes(8)))
+    assert [int.from_bytes(await client.read_frame(frames.PING)) for _ in range(2)] == [1, 5]
 
 
 async def test_client_that_ignores_a_ping_is_disconnected(start: Start) -> None:

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from discovery.etcd.http2 import frames
 from discovery.etcd.http2.frames import ErrorCode, Http2Error, encode_frame
 from discovery.etcd.http2.headers import HeaderDecoder, decode_string, encode_header
-from discovery.etcd.http2.receiver import Receiver
+from discovery.etcd.http2.receiver import _REFILL_BYTES, Receiver
 from discovery.etcd.http2.sender import Sender, Stream
 
 HEADERS = [(":method", "POST"), (":scheme", "http"), (":path", "/"), (":authority", "test")]
@@ -159,3 +159,32 @@ def test_fault_ends_the_connection(name: str) -> None:
     with pytest.raises(Http2Error) as raised:
         Server().exchange(HANDSHAKE + data)
     assert raised.value.code == code
+
+
+def encode_request(stream_id: int) -> bytes:
+    headers = encode_frame(frames.HEADERS, frames.END_HEADERS, stream_id, b"\x83")
+    return headers + encode_frame(frames.DATA, frames.END_STREAM, stream_id, b"body")
+
+
+@pytest.mark.parametrize("pending", [b"", b"\0", encode_frame(frames.HEADERS, 0, 5)])
+def test_short_path_accepts_only_what_the_parser_treats_the_same(pending: bytes) -> None:
+    request = encode_request(5)
+    inputs = [(int.from_bytes(request) ^ 1 << bit).to_bytes(len(request)) for bit in range(8 * len(request))]
+    inputs += [(request * 2)[:size] for size in range(2 * len(request) + 1)]
+    inputs += map(encode_request, (0, 1, 3, 4, 2**31 + 5))
+    accepted = []
+    for data in inputs:
+        short, general = Server(), Server()
+        for server in (short, general):
+            server.exchange(HANDSHAKE + encode_request(3) + pending)
+        if short.receiver.receive_single_request(data, short):
+            assert short.sender.take_output() == general.exchange(data)
+            accepted.append(data)
+    assert (request in accepted) == (not pending)
+
+
+def test_short_path_leaves_the_refill_of_the_window_to_the_parser() -> None:
+    server = Server()
+    server.exchange(HANDSHAKE + encode_request(1))
+    server.receiver._used_window = _REFILL_BYTES
+    assert not server.receiver.receive_single_request(encode_request(3), server)

@@ -44,18 +44,20 @@ class Channel:
 
 
 class GrpcCall(Call):
+    # Defaults in the class cost nothing for the small unary calls, which never use them.
+    _missing_bytes = 0
+    """What `_partial` lacks, as far as the length of its message is known."""
+    _queued_bytes = 0
+    """Size of the complete requests that the handler has not taken."""
+    _counted_bytes = 0
+    """Share of this call in `Channel.unread_bytes`."""
+
     def __init__(self, channel: Channel, stream: Stream, head: RequestHead) -> None:
         self._channel = channel
         self._stream = stream
         self._uses_gzip = head.uses_gzip
         self._has_sent_headers = False
         self._partial: bytearray | None = None
-        self._missing_bytes = 0
-        """What `_partial` lacks, as far as the length of its message is known."""
-        self._queued_bytes = 0
-        """Size of the complete requests that the handler has not taken."""
-        self._counted_bytes = 0
-        """Share of this call in `Channel.unread_bytes`."""
         self._timer: asyncio.TimerHandle | None = None
         Call.__init__(self, head.route, head.metadata)
 
@@ -95,6 +97,8 @@ class GrpcCall(Call):
             self.fail(error)
         if self.has_ended:
             self._discard_requests()
+        # The flush also counts the requests in the memory budget.
+        self._channel.schedule_flush()
 
     def _read_messages(self, buffer: bytearray, is_last: bool) -> None:
         while not self._has_all_requests and (message := self._take_message(buffer)) is not None:

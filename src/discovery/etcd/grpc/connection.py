@@ -29,7 +29,7 @@ HANDSHAKE_SECONDS: Final = 20.0
 MAX_OVERHEAD_FRAMES: Final = 10_000
 """Resets, settings and the like per second. Further input is only delayed, because an honest client may cancel many calls."""
 _MAX_EARLY_PINGS: Final = 2
-_PING_DELAY_SECONDS: Final = 0.1
+_PING_DELAY_SECONDS: Final = 0.25
 """Go's client pings after every response unless a ping is outstanding. A prompt reply would double the packets of small calls."""
 _MAX_SOCKET_BUFFER_BYTES: Final = 16 * 2**20
 """Only frames without flow control can reach this limit, because DATA waits while the socket is full."""
@@ -53,6 +53,7 @@ class GrpcConnection(asyncio.Protocol):
         self._is_closed = False
         self._is_stopping = False
         self._is_flush_due = False
+        self._counted_bytes = 0
         self._are_timers_due = False
         self._held_input: list[bytes] | None = None
         """Data that arrives although reading is paused, as it can with TLS. None while reading."""
@@ -97,6 +98,8 @@ class GrpcConnection(asyncio.Protocol):
             return
         self._received_at = now = self._loop.time()
         self._awaits_reply = False
+        if self._receiver.receive_single_request(data, self):
+            return
         if now - self._overhead_since >= 1:
             self._overhead_since, self._receiver.overhead_frames = now, 0
         self._is_flush_due = True
@@ -129,6 +132,7 @@ class GrpcConnection(asyncio.Protocol):
     def stream_opened(self, stream: Stream, request: RequestHead | bytes, timeout: bytes) -> None:
         if isinstance(request, bytes):
             self._sender.send_trailers(stream, request)
+            self._schedule_flush()
             return
         stream.listener = call = GrpcCall(self._channel, stream, request)
         if timeout:
@@ -139,11 +143,15 @@ class GrpcConnection(asyncio.Protocol):
 
     def _start_timers(self) -> None:
         timeouts = self._channel.new_timeouts
-        for call in list(islice(timeouts, _STREAMS_PER_STEP)):
-            call.start_timer(*timeouts.pop(call))
+        delay, now = 0.0, self._loop.time()
+        for call, (started_at, timeout) in list(islice(timeouts.items(), _STREAMS_PER_STEP)):
+            if (delay := started_at + _TIMER_DELAY_SECONDS - now) > 0:
+                break
+            del timeouts[call]
+            call.start_timer(started_at, timeout)
         self._are_timers_due = bool(timeouts)
         if timeouts:
-            self._loop.call_soon(self._start_timers)
+            self._loop.call_later(delay, self._start_timers)
 
     # --- Writing ------------------------------------------------------------------------------------------------------
 
@@ -171,6 +179,12 @@ class GrpcConnection(asyncio.Protocol):
         if output := sender.take_output():
             self._transport.write(output)
         self._is_flush_due = False
+        if sender.streams or sender.is_paused or self._counted_bytes or self._is_stopping:
+            self._check_buffers()
+
+    def _check_buffers(self) -> None:
+        """Continue to send what is left, and count it in the memory budget."""
+        sender = self._sender
         if sender.unsent_bytes and sender.can_send_more:
             self._schedule_flush()
         buffered = self._transport.get_write_buffer_size() if sender.is_paused else 0
@@ -179,9 +193,9 @@ class GrpcConnection(asyncio.Protocol):
         elif self._is_stopping and not sender.streams:
             self._close()
         else:
-            self._budget.update(
-                self, buffered + sender.unsent_bytes + self._channel.unread_bytes + len(sender.streams) * _STREAM_BYTES
-            )
+            buffered += sender.unsent_bytes + self._channel.unread_bytes
+            self._counted_bytes = buffered + len(sender.streams) * _STREAM_BYTES
+            self._budget.update(self, self._counted_bytes)
 
     # --- Keepalive ----------------------------------------------------------------------------------------------------
 
@@ -189,14 +203,16 @@ class GrpcConnection(asyncio.Protocol):
         """Acknowledge a ping. Limit those of an idle connection; on a busy one, clients use them to estimate the bandwidth."""
         progress = self._sender.data_frames + self._receiver.last_stream_id
         is_idle = progress == self._progress_at_ping
-        is_early = is_idle and self._received_at - self._pinged_at < self._options.grpc_keepalive_min_time
+        interval = self._received_at - self._pinged_at
+        is_early = is_idle and interval < self._options.grpc_keepalive_min_time
         self._receiver.overhead_frames += is_idle
         self._early_pings = self._early_pings + 1 if is_early else 0
         self._pinged_at, self._progress_at_ping = self._received_at, progress
         if self._early_pings > _MAX_EARLY_PINGS:
             # Clients recognize this text, and double their interval.
             raise Http2Error("too_many_pings", ErrorCode.ENHANCE_YOUR_CALM)
-        if is_idle or self._is_ping_delayed or self._sender.unsent_bytes:
+        # Keepalive pings are seconds apart, and a large response needs the window that the client derives from the reply.
+        if is_idle or interval > 2 * _PING_DELAY_SECONDS or self._is_ping_delayed or self._sender.unsent_bytes:
             self._sender.send_frame(PING, ACK, 0, payload)
         else:
             self._is_ping_delayed = True

@@ -15,10 +15,13 @@ _SETTINGS: Final = {
 }
 _CONNECTION_WINDOW: Final = 16 * 2**20
 """It is refilled on arrival. Only the windows of streams apply backpressure, so that no stream can block another."""
+_REFILL_BYTES: Final = _CONNECTION_WINDOW // 4
+_SINGLE_REQUEST_SIZES: Final = range(2 * HEAD_BYTES, frames.DEFAULT_FRAME_BYTES)
 _MAX_HEADER_FRAMES: Final = 64
 _PORTION_WORK: Final = 512
 _ITEMS_PER_WORK: Final = 16
 """Number of bytes to decode or streams to visit that take about as long as a frame."""
+_pack_head: Final = frames.HEAD.pack
 _unpack_head: Final = frames.HEAD.unpack_from
 
 _Request_contra = TypeVar("_Request_contra", contravariant=True)
@@ -81,6 +84,35 @@ class Receiver(Generic[Request]):
         self._unread = data[position:]
         return self.work >= _PORTION_WORK
 
+    def receive_single_request(self, data: bytes, listener: ConnectionListener[Request]) -> bool:
+        """Process `data` faster than `receive` if it is exactly one request with known headers, and no stream is open.
+
+        Otherwise return False, without any effect. This method produces no output.
+        """
+        total = len(data)
+        if self._streams or self._unread or self._fragments or total not in _SINGLE_REQUEST_SIZES:
+            return False
+        length_and_kind, flags, stream_id = _unpack_head(data)
+        middle = HEAD_BYTES + (length_and_kind >> 8)
+        body = data[middle + HEAD_BYTES :]
+        used_window = self._used_window + len(body)
+        if not (
+            length_and_kind & 0xFF == HEADERS
+            and flags == END_HEADERS
+            and data.startswith(_pack_head(len(body) << 8 | DATA, END_STREAM, stream_id), middle)
+            and stream_id & 1
+            and self.last_stream_id < stream_id <= self._final_stream_id
+            and used_window <= _REFILL_BYTES
+            and (decoded := self._decoder.look_up(data[HEAD_BYTES:middle]))
+        ):
+            return False
+        self.last_stream_id, self._used_window = stream_id, used_window
+        stream = self._streams[stream_id] = Stream(stream_id, has_request_ended=True)
+        listener.stream_opened(stream, decoded[0], decoded[1])
+        if stream.listener is not None:
+            stream.listener.data_received(body, True)
+        return True
+
     def go_away(self, code: ErrorCode = ErrorCode.NO_ERROR, reason: str = "") -> None:
         """Send GOAWAY, and refuse all further streams."""
         self._final_stream_id = min(self._final_stream_id, self.last_stream_id)
@@ -103,7 +135,7 @@ class Receiver(Generic[Request]):
         stream = self._streams.get(stream_id) or self._find_stream(stream_id)
         data = frames.extract_content(payload, PADDED) if flags & PADDED else payload
         self._used_window += len(payload)
-        if self._used_window > _CONNECTION_WINDOW // 4:
+        if self._used_window > _REFILL_BYTES:
             self._sender.send_frame(frames.WINDOW_UPDATE, 0, 0, self._used_window.to_bytes(4))
             self._used_window = 0
         if not flags & END_STREAM and (stream is None or not data):

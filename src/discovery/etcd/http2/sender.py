@@ -4,6 +4,9 @@ Frames never exceed the default size, which every client accepts.
 """
 
 from collections import OrderedDict, deque
+from collections.abc import Callable
+from functools import lru_cache
+from struct import Struct
 from typing import Final, Protocol
 
 import msgspec
@@ -77,8 +80,6 @@ class Sender:
 
     def take_output(self) -> bytes:
         """Return the next bytes to write. More follow if `can_send_more` is true."""
-        if not (self._output or self._ready):
-            return b""
         while self._ready and self._available_bytes > 0 and self.can_send_more:
             self._send_queued_frame(self._ready.popitem(last=False)[1])
         output = b"".join(self._output)
@@ -125,9 +126,11 @@ class Sender:
             self.send_data(stream, data)
             self.send_trailers(stream, trailers)
             return
-        self._output += (_pack_head(len(headers) << 8 | HEADERS, END_HEADERS, stream_id), headers)
-        self._send_data_frame(stream, data)
-        self._output += (_pack_head(len(trailers) << 8 | HEADERS, END_HEADERS | END_STREAM, stream_id), trailers)
+        pack, first, second, third = _lay_out_response(len(headers), size, len(trailers))
+        self._output.append(pack(first, stream_id, headers, second, stream_id, data, third, stream_id, trailers))
+        self._window -= size
+        self._available_bytes -= size
+        self.data_frames += 1
         self.close_stream(stream)
 
     def allow_data(self, stream: Stream, size: int) -> None:
@@ -194,6 +197,17 @@ class Sender:
             self.send_trailers(stream, stream.trailers)
         elif stream.listener is not None:
             stream.listener.notify_writable()
+
+
+@lru_cache(maxsize=1024)
+def _lay_out_response(headers: int, data: int, trailers: int) -> tuple[Callable[..., bytes], bytes, bytes, bytes]:
+    """Return a function that packs three frames of these sizes, and the start of each up to its stream."""
+    return (
+        Struct(f">5sI{headers}s5sI{data}s5sI{trailers}s").pack,
+        _pack_head(headers << 8 | HEADERS, END_HEADERS, 0)[:5],
+        _pack_head(data << 8 | DATA, 0, 0)[:5],
+        _pack_head(trailers << 8 | HEADERS, END_HEADERS | END_STREAM, 0)[:5],
+    )
 
 
 def _take_bytes(queue: deque[bytes | memoryview], limit: int) -> bytes:

@@ -1,5 +1,6 @@
 """Protobuf encoding by hand, for responses with pairs. Joining their stored bytes is many times faster than building messages."""
 
+from functools import lru_cache
 from typing import Final
 
 from discovery.model.varint import encode_varint
@@ -14,9 +15,10 @@ def number_field(field: int, number: int) -> bytes:
 
 def message_field(field: int, encoded: bytes) -> bytes:
     """Encode a message or bytes as the field with a number below 16."""
-    return _TAGS[field << 3 | 2] + encode_varint(len(encoded)) + encoded
+    return field_prefix(field, len(encoded)) + encoded
 
 
+@lru_cache(maxsize=1024)
 def field_prefix(field: int, size: int) -> bytes:
     """Return what `message_field` puts before `size` bytes."""
     return _TAGS[field << 3 | 2] + encode_varint(size)

@@ -13,7 +13,7 @@ from discovery.grpc.streams import GrpcError, Status
 from discovery.tasks import GroupCommit, get_scheduler, run_in_steps
 
 from .context import Context, parse
-from .encoding import message_field, number_field
+from .encoding import field_prefix, message_field, number_field
 from .kv_messages import encode_result, to_delete, to_put, to_range, to_txn
 
 _SHORT_REQUEST_BYTES: Final = 512
@@ -26,7 +26,11 @@ _THREAD_BYTES: Final = 4 << 20
 _MAX_RESPONSE_BYTES: Final = 2**31 - 1
 _COUNT_OF_ONE: Final = number_field(4, 1)
 
-_Read = tuple[o.Range, Call]
+_KEY_PREFIXES: Final = {2 + size: field_prefix(1, size) for size in range(1, 128)}
+"""First two bytes of a range request that consists of only a short key, by the size of the request."""
+
+_Read = tuple[o.Range | bytes, Call]
+"""A range of one key, or just the key if the request has no other field."""
 
 
 class KvService:
@@ -49,6 +53,10 @@ class KvService:
 
     def _range(self, data: bytes, call: Call) -> None:
         self._context.admit(call)
+        if data[:2] == _KEY_PREFIXES.get(len(data)) and self._grouped_reads < _MAX_GROUPED_READS:
+            self._grouped_reads += 1
+            self._reads.add((data[2:], call))
+            return
         is_short = len(data) <= _SHORT_REQUEST_BYTES
         operation, is_serializable = _parse_short_range(data) if is_short else _parse_range(data)
         if operation.range_end or not is_short or self._grouped_reads >= _MAX_GROUPED_READS:
@@ -63,12 +71,23 @@ class KvService:
         await self._reads.close(reads)
         try:
             await self._backend.barrier()
-            for operation, call in reads:
-                self._read_key(operation, call)
+            self._read_keys(reads)
         except Exception as error:
             for _, call in reads:
                 call.fail(error)
         self._grouped_reads -= len(reads)
+
+    def _read_keys(self, reads: list[_Read]) -> None:
+        store = self._backend.store
+        keyspace, header, is_public = store.keyspace, self._context.header(store.revision), not store.auth.is_enabled
+        for key, call in reads:
+            if isinstance(key, o.Range):
+                self._read_key(key, call)
+            elif is_public and (pair := store.get(key)) and (size := len(pair.encoded)) <= _SHORT_PAIR_BYTES:
+                keyspace.range_count += 1
+                call.respond(header + field_prefix(2, size) + pair.encoded + _COUNT_OF_ONE)
+            else:
+                self._read_key(o.Range(key), call)
 
     def _read_key(self, operation: o.Range, call: Call) -> None:
         store = self._backend.store
