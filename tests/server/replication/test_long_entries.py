@@ -2,11 +2,13 @@
 
 import asyncio
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
 from discovery.model import methods
 from discovery.model import requests as r
+from discovery.model.errors import NoLeader
 from discovery.model.records import HealthCheck, NodeService
 from discovery.server.replication import replica
 from tests.server.rig import Cluster, Node, start_cluster, wait_until
@@ -98,3 +100,25 @@ async def test_stale_read_after_a_restart_does_not_see_a_part_of_the_log(tmp_pat
         await node.restart()
         await node.server.replica.wait_until_applied(1)
         assert await count_instances(node) == 50
+
+
+async def test_stale_read_during_a_replay_survives_the_loss_of_the_leader(tmp_path: Path) -> None:
+    async with start_cluster(tmp_path, 3, rpc_hold_time=0.3) as cluster:
+        leader, follower = await cluster.wait_for_reconciliation(), (await cluster.followers())[0]
+        await leader.put("a", b"old")
+        await cluster.wait_for_replication()
+        index, has_forwarded = leader.server.replica.applied_index, asyncio.Event()
+
+        async def fail_after_the_replay(*_call: object) -> None:
+            has_forwarded.set()
+            await follower.server.replica.wait_until_applied(index)
+            await wait_until(lambda: not follower.server.replica.is_recovering, "the end of the replay")
+            raise NoLeader
+
+        with mock.patch.object(replica.Replica, "_apply"):
+            await follower.restart()
+            follower.server.dispatcher._leader_link = mock.Mock(call=fail_after_the_replay)
+            await wait_until(lambda: follower.server.replica.is_recovering, "contact with the leader")
+            read = asyncio.create_task(follower.get("a", allow_stale=True))
+            await wait_until(has_forwarded.is_set, "the forwarded read")
+        assert await read == b"old"

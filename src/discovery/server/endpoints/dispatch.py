@@ -273,7 +273,11 @@ class Dispatcher:
             raise NoLeader(self._no_leader_reason())
         if self._replica.is_recovering:
             # DNS would otherwise deny services that have existed for a long time, and resolvers would cache that.
-            return await self._execute_on_next_leader(method, request)
+            try:
+                return await self._execute_on_next_leader(method, request)
+            except NoLeader:
+                if self._replica.is_recovering or self._replica.stopped:
+                    raise
         if self._replica.is_frozen and self._replica.leader_address:
             try:
                 return WatchedReply(await self._leader_link.call(self._replica.leader_address, method, request))
