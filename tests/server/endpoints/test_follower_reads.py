@@ -6,6 +6,7 @@ from unittest import mock
 
 import pytest
 
+from discovery.model import methods
 from discovery.model.requests import ReadIndexReply
 from discovery.server.endpoints import follower_reads
 from discovery.tasks import BackgroundTasks
@@ -30,6 +31,17 @@ async def test_follower_that_is_behind_forwards_the_read(tmp_path: Path) -> None
             await leader.put("a", b"new")
             assert await follower.get("a", require_consistent=True) == b"new"
             assert await follower.get("a", allow_stale=True) is None
+
+
+async def test_bare_index_of_an_older_leader_does_not_cause_a_stale_read(tmp_path: Path) -> None:
+    async with start_cluster(tmp_path, 3) as cluster:
+        leader, follower = await cluster.wait_for_reconciliation(), (await cluster.followers())[0]
+        with mock.patch.object(follower.server.replica, "_apply"):
+            await leader.put("a", b"new")
+            old_endpoint = mock.AsyncMock(return_value=leader.server.replica.applied_index)
+            leader.server.dispatcher.add_endpoint(methods.STATUS_READ_INDEX, old_endpoint, any_server=True)
+            assert await follower.get("a", require_consistent=True) == b"new"
+            await wait_until(lambda: old_endpoint.called, "the request for the index")
 
 
 async def test_read_does_not_share_a_request_that_was_sent_earlier(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

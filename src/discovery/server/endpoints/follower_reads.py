@@ -56,6 +56,6 @@ class FollowerReads:
                         replica.report_committed(reply.index, reply.term)
                         await replica.wait_until_applied(reply.index)
             except (DiscoveryError, TimeoutError):
-                # The forwarded read reports the error if it remains. A leader with an older version lacks the method.
+                # The forwarded read reports the error if it remains. A leader of release 0.2.0 returns a bare index.
                 return False
             return True
