@@ -2,16 +2,19 @@
 
 import asyncio
 from collections.abc import AsyncIterator
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 
+from discovery.etcd import messages as m
 from discovery.etcd.access import passwords
 from discovery.etcd.access.guard import Guard
 from discovery.etcd.access.tokens import Tokens
 from discovery.etcd.calls import Call, Metadata, Router
 from discovery.etcd.options import EtcdOptions
 from discovery.etcd.services.context import Context
+from discovery.etcd.services.watch import WatchService, WatchStream
+from discovery.etcd.watching.dispatcher import Watcher
 from discovery.etcd_store import errors
 from discovery.etcd_store import operations as o
 from discovery.etcd_store.auth import AuthState
@@ -122,3 +125,21 @@ async def test_anonymous_call_is_refused_while_authentication_is_switched_off(se
     auth.apply(o.AuthDisable())
     with pytest.raises(EtcdError, match="disabled during the call"):
         await server.decide(Metadata())
+
+
+async def test_closing_stream_frees_all_watchers_while_one_is_refused(server: GuardedServer) -> None:
+    server.backend.configure_mock(term=1, cluster_id=1, member_id=1)
+    service = WatchService(server.context)
+    stream = WatchStream(service, Mock(Call, caller=None, metadata=Metadata()))
+    for _ in range(3):
+        stream._create(m.WatchCreateRequest(key=b"a"), 1)
+    enable(server.backend.store.auth)
+
+    async def deliver_between_batches(watchers: list[Watcher]) -> AsyncIterator[list[Watcher]]:
+        yield watchers[:1]
+        stream.deliver(watchers[1], Mock(), 2)
+        yield watchers[1:]
+
+    with patch("discovery.etcd.services.watch.in_batches", deliver_between_batches):
+        await stream.close()
+    assert (service.watcher_bytes, service.dispatcher.live) == (0, set())

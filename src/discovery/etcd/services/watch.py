@@ -79,7 +79,9 @@ class WatchStream(Subscriber):
         self.dispatcher.listeners.discard(self._answer_progress_request)
         async for watchers in in_batches(list(self.watchers.values())):
             for watcher in watchers:
-                self._remove(watcher)
+                # `deliver` may have ended it during a pause.
+                if watcher.id in self.watchers:
+                    self._remove(watcher)
 
     def _send(self, revision: int, response: m.WatchResponse) -> None:
         self._call.send(self._context.encode(response, revision))
