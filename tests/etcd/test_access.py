@@ -21,6 +21,7 @@ from discovery.etcd_store.auth import AuthState
 from discovery.etcd_store.backend import Backend
 from discovery.etcd_store.errors import EtcdError
 from discovery.etcd_store.store import EtcdStore
+from tests.etcd_store.helpers import finish
 
 SNAPSHOT = "/etcdserverpb.Maintenance/Snapshot"
 OTHER_HOST = Mock(asyncio.Transport, get_extra_info={"peername": ("192.0.2.1", 1)}.get)
@@ -59,6 +60,20 @@ def test_token_stays_invalid_when_authentication_is_enabled_again() -> None:
     auth.apply(o.AuthEnable(b"new key"))
     with pytest.raises(EtcdError, match="invalid auth token"):
         tokens.identify(auth, metadata)
+
+
+def test_restore_ends_tokens_and_the_logins_of_open_streams() -> None:
+    replaced, restored, tokens = EtcdStore(), EtcdStore(), Tokens(3600)
+    metadata = issue(tokens, enable(replaced.auth))
+    replaced.auth.apply(o.UserChangePassword("root", b"stolen"))
+    stream_caller = tokens.identify(replaced.auth, issue(tokens, replaced.auth))
+    enable(restored.auth)
+    finish(restored.take_over(replaced, 100))
+    with pytest.raises(EtcdError, match="invalid auth token"):
+        restored.authorizer.require_root(stream_caller)
+    with pytest.raises(EtcdError, match="invalid auth token"):
+        tokens.identify(restored.auth, metadata)
+    restored.authorizer.require_root(tokens.identify(restored.auth, issue(tokens, restored.auth)))
 
 
 async def test_full_password_queue_refuses_logins_until_callers_leave() -> None:

@@ -35,6 +35,7 @@ class AuthState:
         self.revision = 1
         """The auth revision. As in etcd, every change except `AuthEnable` raises it."""
         self.enabled_revision = 0
+        """Auth revision of the last `AuthEnable` or restore. Older logins are invalid."""
         self.token_key = b""
         self.users: dict[str, User] = {}
         self.roles: dict[str, Role] = {}

@@ -218,6 +218,9 @@ class EtcdStore:
         self.members = replaced.members if replaced else {}
         self.announcements = replaced.announcements if replaced else {}
         self.alarms.clear()
+        if replaced:
+            # Earlier logins must end, because the users in the backup may have the same names and other passwords.
+            self.auth.revision = self.auth.enabled_revision = max(self.auth.revision, replaced.auth.revision + 1)
         # An up-to-date watcher waits for `replaced.revision + 1`, so that revision must be compacted too.
         self.keyspace.revision = max(index, self.revision + 1, replaced.revision + 2 if replaced else 0)
         yield from self.keyspace.compact(self.revision)

@@ -84,6 +84,7 @@ def _verify(auth: AuthState, token: str) -> _VerifiedToken:
     if match and (user := auth.users.get(bytes.fromhex(match[1]).decode(errors="replace"))) and user.password_hash:
         revision, time_ms = int(match[2]), int(match[3])
         # A server that is behind the login may still have permissions that were revoked before it.
-        if hmac.compare_digest(token, _sign(auth, user, revision, time_ms)) and revision <= auth.revision:
+        is_current = auth.enabled_revision <= revision <= auth.revision
+        if is_current and hmac.compare_digest(token, _sign(auth, user, revision, time_ms)):
             return _VerifiedToken(Caller(user.name, revision), user, auth.token_key, time_ms / 1000)
     raise EtcdError(errors.INVALID_AUTH_TOKEN)
