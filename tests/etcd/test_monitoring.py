@@ -63,6 +63,11 @@ def scrape(address: str, port: int = ETCD_PORT) -> dict[str, float]:
     return {series: float(value) for series, value in lines}
 
 
+def scrape_leadership(server: Agent) -> tuple[float, float]:
+    values = scrape(server.address)
+    return values["etcd_server_has_leader"], values["etcd_server_is_leader"]
+
+
 def fetch_health_pages(address: str, port: int = ETCD_PORT) -> dict[str, tuple[int, list[str]]]:
     """Return status and lines of each page. The lines are sorted, because etcd runs its checks in random order."""
     pages = {f"{method} {path}": fetch(address, path, port, method) for path in PATHS for method in ("GET", "POST")}
@@ -146,16 +151,20 @@ def test_health_and_metrics_report_failures_of_servers(tmp_path: Path) -> None:
     flags = [etcd_flag(), '-hcl=performance { rpc_hold_timeout = "1s" }', KEEP_FAILED_SERVERS]
     with running(Cluster(tmp_path, 3, flags=flags)) as cluster:
         changes = {server: scrape(server.address)["etcd_server_leader_changes_seen_total"] for server in cluster.servers}
-        (failed,) = re.findall(r'server_id=("\w+")', fetch(cluster.leader().address, "/metrics")[1])
-        cluster.leader().kill()
-        leader, (follower,) = cluster.leader(), cluster.followers()
+        killed = cluster.leader()
+        (failed,) = re.findall(r'server_id=("\w+")', fetch(killed.address, "/metrics")[1])
+        killed.kill()
+        until(lambda: scrape_leadership(cluster.leader()) == (1, 1), "the metrics of a leader")
+        until(lambda: scrape_leadership(cluster.followers()[0]) == (1, 0), "the metrics of a follower")
+        leader = cluster.leader()
+        (follower,) = set(cluster.servers) - {killed, leader}
         for server in (leader, follower):
-            values = scrape(server.address)
-            assert (values["etcd_server_has_leader"], values["etcd_server_is_leader"]) == (1, server is leader)
-            assert values["etcd_server_leader_changes_seen_total"] > changes[server] > 0
+            assert scrape(server.address)["etcd_server_leader_changes_seen_total"] > changes[server] > 0
         address = leader.address
         until(lambda: scrape(address).get(f"etcd_network_peer_sent_failures_total{{To={failed}}}"), "a failed message")
         until(lambda: re.search(r"round_trip_time_seconds_count\S+ [1-9]", fetch(address, "/metrics")[1]), "a round trip")
+        # Until its first consistent read, a server refuses writes without counting them as proposals.
+        until(lambda: fetch(address, "/health")[0] == 200, "a healthy leader")
 
         follower.signal(signal.SIGSTOP)
         until(lambda: fetch(address, "/health") == (503, '{"health":"false","reason":"RAFT NO LEADER"}\n'), "no leader")
@@ -167,11 +176,8 @@ def test_health_and_metrics_report_failures_of_servers(tmp_path: Path) -> None:
         with Client(address) as client, pytest.raises(grpc.RpcError):
             client.call("Put", key=b"a")
         values = scrape(address)
-        assert [values[f"etcd_server_{name}"] for name in ("has_leader", "proposals_pending", "proposals_failed_total")] == [
-            0,
-            0,
-            1,
-        ]
+        assert values["etcd_server_has_leader"] == values["etcd_server_proposals_pending"] == 0
+        assert values["etcd_server_proposals_failed_total"] == 1
         assert values["raft_leader_last_contact_seconds"] > 1
         assert values["raft_leader_elections_total"] > 0
 
