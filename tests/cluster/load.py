@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from typing import Generic, Self, TypeVar
 
 from ..simulation.linearizability import Operation, is_linearizable, stale_read
-from .agents import HTTP_PORT, Agent
+from .agents import HTTP_PORT, TIMEOUT_SECONDS, Agent
 
 KEYS = tuple(f"load/{number}" for number in range(8))
 TIMEOUT = 3.0
@@ -47,7 +47,7 @@ class Load(ABC, Generic[T]):
     def __exit__(self, *error: object) -> None:
         self._stop.set()
         for thread in self._threads:
-            thread.join(TIMEOUT * 2)
+            thread.join(TIMEOUT_SECONDS)
             assert not thread.is_alive(), "a client does not stop"
 
     @abstractmethod

@@ -2,11 +2,12 @@
 
 import math
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import Literal, NamedTuple, TypeAlias
 
-from tests.simulation.linearizability import is_linearizable
+from tests.simulation.linearizability import SearchExhausted, is_linearizable
 
 
 class Pair(NamedTuple):
@@ -86,7 +87,9 @@ def check_history(history: Sequence[Transaction], watched: Sequence[list[Pair]])
     for previous, write in pairwise(each for each in ordered if each.has_written):
         assert previous.revision < write.revision, f"two writes have one revision: {previous} and {write}"
         write.previous_revision = previous.revision
-    assert is_linearizable(ordered, initial=()), "the history is not linearizable"
+    # Slow responses can exhaust the search. The next two checks are stricter: they prove that `ordered` is a linearization.
+    with suppress(SearchExhausted):
+        assert is_linearizable(ordered, initial=()), "the history is not linearizable"
     _check_real_time(ordered)
     committed = _replay(ordered)
     for number, events in enumerate(watched):

@@ -64,6 +64,10 @@ class EtcdLoad(Load[Transaction]):
         with self._lock:
             return sum(each.has_written for each in self.history)
 
+    def has_run_both_branches(self) -> bool:
+        with self._lock:
+            return {each.result[0] for each in self.history if each.conditions and each.result} == {True, False}
+
     def read_without_quorum(self, server: Agent) -> None:
         for step in (Step("list", self._prefix), Step("get", self._keys[0])):
             self._send(server, Transaction(b"", [step]), min(_TIMEOUTS))

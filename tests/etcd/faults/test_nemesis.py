@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.cluster import nemesis
+from tests.cluster.agents import until
 from tests.etcd.helpers import etcd_flag
 
 from .load import EtcdLoad
@@ -29,8 +30,7 @@ def test_transactions_watches_and_leases_stay_correct_under_faults(tmp_path: Pat
         nemesis.partition_servers(cluster, load)
         if ROUNDS:
             nemesis.kill_zones(cluster, load)
-    conditions = [each.result[0] for each in load.history if each.conditions and each.result]
-    assert 1 < sum(conditions) < len(conditions)
+        until(load.has_run_both_branches, "conditions that hold and conditions that fail")
     unanswered = sum(not each.known for each in load.history)
     print(f"{len(load.history)} requests, {load.succeeded()} confirmed writes, {unanswered} without a response")
 

@@ -21,7 +21,9 @@ MORE_THAN_IN_FLIGHT = bytes(600_000)
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     snapshots = '-hcl=raft_snapshot_threshold = 1 raft_snapshot_interval = "200ms" raft_trailing_logs = 1'
-    with running(Cluster(tmp_path_factory.mktemp("cluster"), 3, flags=[etcd_flag(), KEEP_FAILED_SERVERS, snapshots])) as started:
+    # While one follower is stopped, the leader steps down if the other one is silent for half of the election timeout.
+    flags = [etcd_flag('election_timeout = "4s"'), KEEP_FAILED_SERVERS, snapshots]
+    with running(Cluster(tmp_path_factory.mktemp("cluster"), 3, flags=flags)) as started:
         yield started
 
 
