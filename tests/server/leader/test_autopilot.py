@@ -52,6 +52,8 @@ async def set_zone(node: Node, zone: str) -> None:
 async def start_three_zones(cluster: Cluster) -> list[Node]:
     """Start two servers in zone a, two in b and one in c."""
     nodes = await cluster.bootstrap(5)
+    # The leader's first registration of a server would overwrite a zone that is not applied yet.
+    await cluster.wait_for_reconciliation()
     for node, zone in zip(nodes, "aabbc", strict=True):
         await set_zone(node, zone)
     return nodes
