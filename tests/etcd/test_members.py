@@ -8,7 +8,11 @@ from typing import Any
 import grpc
 import pytest
 
+from discovery.etcd_store.backend import derive_id
+from discovery.etcd_store.errors import EtcdError
+from discovery.raft.messages import AppendEntries
 from tests.cluster.agents import Agent, Cluster, running, until
+from tests.server.rig import start_cluster
 
 from .helpers import Client, etcd_flag, etcdctl, run_etcd_agent
 
@@ -119,6 +123,23 @@ def test_members_change_without_loss_of_the_quorum(cluster: Cluster, tmp_path: P
     leader.kill()
     etcdctl(alive.address, "snapshot", "save", str(tmp_path / "backup.db"))
     assert "may lack recent writes" in alive.log()
+
+
+async def test_removal_needs_a_quorum_that_stores_entries(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with start_cluster(tmp_path, 3, rpc_hold_time=15.0) as servers:
+        backends = {node: await node.server.load_etcd() for node in servers.nodes}
+        leader = await servers.wait_for_reconciliation()
+        healthy, stalled = await servers.followers()
+        backends[healthy].membership.start_leaving = lambda: None
+        # Like a server with a full disk, it still replies to heartbeats.
+        replica, receive = stalled.server.replica, stalled.server.replica.receive
+        monkeypatch.setattr(
+            replica, "receive", lambda batch: receive([each for each in batch if type(each) is not AppendEntries])
+        )
+        await leader.put("a")
+        with pytest.raises(EtcdError, match="unhealthy cluster"):
+            await backends[leader].change_member("remove", derive_id(healthy.id))
+        assert await leader.put("b") is True
 
 
 def test_etcd_clients_cannot_change_servers_while_acls_are_on(tmp_path: Path) -> None:

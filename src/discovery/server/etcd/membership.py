@@ -74,10 +74,11 @@ class Membership:
 
     async def _remove(self, target: Observation, datacenter: str) -> None:
         server = target.server
-        running = await self._find_running()
-        self._require_quorum_without(server.id, running)
+        running, up_to_date = await self._probe_servers()
+        self._require_quorum_without(server.id, up_to_date)
         if target.status.leader:
-            await self._replica.transfer_leadership(min(running.intersection(self._replica.configuration.voters()) - {server.id}))
+            candidates = up_to_date.intersection(self._replica.configuration.voters()) - {server.id}
+            await self._replica.transfer_leadership(min(candidates))
             raise NoLeader
         if server.id in running:
             # The leader would add a server again that stays in the gossip pool.
@@ -88,21 +89,26 @@ class Membership:
             await self._autopilot.remove_failed(target.status)
         self._log.info("server removed for an etcd client", extra=fields(name=target.status.name, id=server.id))
 
-    async def _find_running(self) -> set[ServerId]:
-        """Return the servers that reply in Raft from now on. Recent contact would include a server that has just failed."""
-        replica, started = self._replica, time.monotonic()
-        silent = set(replica.configuration.ids()) - {replica.server_id}
-        while silent and time.monotonic() - started < _REPLY_SECONDS:
+    async def _probe_servers(self) -> tuple[set[ServerId], set[ServerId]]:
+        """Return the servers that reply in Raft from now on, and the subset that has stored all entries committed so far.
+
+        Recent contact would include a server that has just failed. A server with a full disk replies, but stores nothing.
+        """
+        replica, started, committed = self._replica, time.monotonic(), self._replica.commit_index
+        while True:
             await asyncio.sleep(_POLL_SECONDS)
             await replica.read_barrier()
-            silent = {each for each in silent if replica.seconds_since_contact(each) > time.monotonic() - started}
-        return set(replica.configuration.ids()) - silent
+            servers, elapsed = set(replica.configuration.ids()), time.monotonic() - started
+            running = {each for each in servers if replica.seconds_since_contact(each) <= elapsed}
+            up_to_date = {each for each in running if replica.follower_state(each)[0] >= committed}
+            if up_to_date == servers or elapsed >= _REPLY_SECONDS:
+                return running, up_to_date
 
-    def _require_quorum_without(self, removed: ServerId, running: set[ServerId]) -> None:
+    def _require_quorum_without(self, removed: ServerId, up_to_date: set[ServerId]) -> None:
         voters = [each for each in self._replica.configuration.voters() if each != removed]
         if not voters:
             raise EtcdError(errors.NOT_ENOUGH_MEMBERS)
-        if len(running.intersection(voters)) <= len(voters) // 2:
+        if len(up_to_date.intersection(voters)) <= len(voters) // 2:
             raise EtcdError(errors.UNHEALTHY)
 
     def _leave(self, member_id: int) -> None:
