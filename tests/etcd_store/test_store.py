@@ -9,6 +9,7 @@ from discovery.etcd.services.kv_messages import to_txn
 from discovery.etcd_store import errors
 from discovery.etcd_store import operations as o
 from discovery.model import commands as c
+from discovery.model.varint import encode_varint
 from discovery.state.snapshot import SECTIONS, InvalidSnapshot, ScopeRow, Snapshot
 
 from .helpers import Store, command, count_keys, etcd_of, finish
@@ -178,6 +179,7 @@ def test_size_is_close_to_memory_before_and_after_compaction() -> None:
             fill(store, 1000)
         assert tracemalloc.get_traced_memory()[0] == pytest.approx(etcd_of(store).size, rel=0.2)
         store.write(o.Compact(etcd_of(store).revision))
+        encode_varint.cache_clear()  # This cache has a fixed size, and is not part of the store.
         assert tracemalloc.get_traced_memory()[0] == pytest.approx(etcd_of(store).size, rel=0.4)
     finally:
         tracemalloc.stop()
