@@ -59,7 +59,7 @@ STATUS_DELAYS: Final = Method("Status.Delays", r.Empty, r.DelaysReply)
 STATUS_BOOTSTRAP: Final = Method("Status.Bootstrap", r.BootstrapRequest, r.BootstrapReply)
 STATUS_LEAVE: Final = Method("Status.Leave", r.RaftRemovePeerRequest, r.Empty, write=True)
 """Removal of the calling server from the Raft configuration. Only the leader executes it."""
-STATUS_READ_INDEX: Final = Method("Status.ReadIndex", r.ReadIndexRequest, r.ReadIndexReply)
+STATUS_READ_INDEX: Final = Method("Status.ReadIndex", r.ReadIndexRequest, int)
 """Raft index that a follower must apply before it executes consistent reads. Only the leader returns it."""
 ETCD_WRITE: Final = Method("Etcd.Write", r.EtcdWriteRequest, r.EtcdReply, write=True)
 ETCD_LEASES: Final = Method("Etcd.Leases", r.EtcdLeasesRequest, r.EtcdReply)

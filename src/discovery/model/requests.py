@@ -728,16 +728,9 @@ class DelaysReply(Record, frozen=True, kw_only=True):
 
 
 class ReadIndexRequest(Record, frozen=True, kw_only=True):
-    """Id and current term of a follower that has consistent reads."""
+    """Id and current term of a follower that has consistent reads. Release 0.2.0 sends neither."""
 
     follower: str = ""
-    term: int = 0
-
-
-class ReadIndexReply(Record, frozen=True, kw_only=True):
-    """Committed entry that the follower must apply before it reads."""
-
-    index: int = 0
     term: int = 0
 
 

@@ -6,8 +6,7 @@ from unittest import mock
 
 import pytest
 
-from discovery.model import methods
-from discovery.model.requests import ReadIndexReply
+from discovery.model.errors import NoLeader
 from discovery.server.endpoints import follower_reads
 from discovery.tasks import BackgroundTasks
 from tests.server.rig import start_cluster, wait_until
@@ -33,23 +32,12 @@ async def test_follower_that_is_behind_forwards_the_read(tmp_path: Path) -> None
             assert await follower.get("a", allow_stale=True) is None
 
 
-async def test_bare_index_of_an_older_leader_does_not_cause_a_stale_read(tmp_path: Path) -> None:
-    async with start_cluster(tmp_path, 3) as cluster:
-        leader, follower = await cluster.wait_for_reconciliation(), (await cluster.followers())[0]
-        with mock.patch.object(follower.server.replica, "_apply"):
-            await leader.put("a", b"new")
-            old_endpoint = mock.AsyncMock(return_value=leader.server.replica.applied_index)
-            leader.server.dispatcher.add_endpoint(methods.STATUS_READ_INDEX, old_endpoint, any_server=True)
-            assert await follower.get("a", require_consistent=True) == b"new"
-            await wait_until(lambda: old_endpoint.called, "the request for the index")
-
-
 async def test_read_does_not_share_a_request_that_was_sent_earlier(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The reply to that request may lack a write that ended before the read arrived."""
     monkeypatch.setattr(follower_reads, "_TIMEOUT_SECONDS", 10.0)
-    requests: asyncio.Queue[asyncio.Future[ReadIndexReply]] = asyncio.Queue()
+    requests: asyncio.Queue[asyncio.Future[int]] = asyncio.Queue()
 
-    def request_index(_address: str, _request: object) -> asyncio.Future[ReadIndexReply]:
+    def request_index(_address: str, _request: object) -> asyncio.Future[int]:
         requests.put_nowait(reply := asyncio.get_running_loop().create_future())
         return reply
 
@@ -59,11 +47,11 @@ async def test_read_does_not_share_a_request_that_was_sent_earlier(tmp_path: Pat
         early = asyncio.create_task(reads.catch_up())
         first = await requests.get()
         late = asyncio.create_task(reads.catch_up())
-        first.set_result(ReadIndexReply(index=1))
+        first.set_result(1)
         assert await early
         second = await requests.get()
         assert not late.done()
-        second.set_result(ReadIndexReply(index=1))
+        second.set_result(1)
         assert await late
 
 
@@ -78,3 +66,15 @@ async def test_leader_that_is_behind_a_follower_returns_no_older_value(tmp_path:
             await wait_until(lambda: reading.done() or leader.metrics.raft_verify_leader.count > rounds, "the read")
         assert await writing
         assert await reading == b"new"
+
+
+async def test_up_to_date_follower_reads_without_a_heartbeat_round(tmp_path: Path) -> None:
+    async with start_cluster(tmp_path, 3) as cluster:
+        leader, follower = await cluster.wait_for_reconciliation(), (await cluster.followers())[0]
+        await leader.put("a", b"new")
+        with mock.patch.object(leader.server.replica, "read_barrier", side_effect=NoLeader):
+            async with asyncio.timeout(30):
+                # The leader needs a round until it has sent its commit index.
+                while not await follower.server.dispatcher.confirm_consistency():
+                    await asyncio.sleep(0)
+        assert await follower.get("a", allow_stale=True) == b"new"

@@ -12,7 +12,7 @@ from typing import Final
 
 from discovery.model.errors import DiscoveryError
 from discovery.model.identifiers import Address
-from discovery.model.requests import ReadIndexReply, ReadIndexRequest
+from discovery.model.requests import ReadIndexRequest
 from discovery.server.replication.replica import Replica
 from discovery.tasks import BackgroundTasks
 
@@ -26,7 +26,7 @@ class FollowerReads:
     def __init__(
         self,
         replica: Replica,
-        request_index: Callable[[Address, ReadIndexRequest], Awaitable[ReadIndexReply]],
+        request_index: Callable[[Address, ReadIndexRequest], Awaitable[int]],
         tasks: BackgroundTasks,
     ) -> None:
         self._replica = replica
@@ -51,10 +51,7 @@ class FollowerReads:
             try:
                 async with asyncio.timeout(_TIMEOUT_SECONDS):
                     request = ReadIndexRequest(follower=replica.server_id, term=replica.term)
-                    reply = await self._request_index(replica.leader_address, request)
-                    if reply.index > replica.applied_index:
-                        replica.report_committed(reply.index, reply.term)
-                        await replica.wait_until_applied(reply.index)
+                    await replica.wait_until_applied(await self._request_index(replica.leader_address, request))
             except (DiscoveryError, TimeoutError):
                 # The forwarded read reports the error if it remains. A leader of release 0.2.0 returns a bare index.
                 return False

@@ -3,7 +3,7 @@
 from discovery.model import methods
 from discovery.model.errors import NoLeader
 from discovery.model.identifiers import ServerId
-from discovery.model.requests import DCSpecificRequest, DelaysReply, Empty, RaftStatsReply, ReadIndexReply, ReadIndexRequest
+from discovery.model.requests import DCSpecificRequest, DelaysReply, Empty, RaftStatsReply, ReadIndexRequest
 from discovery.server.replication.replica import Replica
 
 from .dispatch import Dispatcher, LeaderLink
@@ -45,6 +45,5 @@ class StatusEndpoints:
             last_contact=stats["last_contact"], last_term=int(stats["last_log_term"]), last_index=int(stats["last_log_index"])
         )
 
-    async def _confirm_read_index(self, request: ReadIndexRequest) -> ReadIndexReply:
-        index = await self._replica.confirm_follower_read(ServerId(request.follower), request.term)
-        return ReadIndexReply(index=index, term=self._replica.term_at(index))
+    async def _confirm_read_index(self, request: ReadIndexRequest) -> int:
+        return await self._replica.confirm_follower_read(ServerId(request.follower), request.term)

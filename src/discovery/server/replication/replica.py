@@ -374,7 +374,9 @@ class Replica:
     async def confirm_follower_read(self, follower: ServerId, term: int) -> RaftIndex:
         """Return an index that covers all writes that ended before a follower in `term` asked for it. Raises `NoLeader`."""
         index = None if self._stopped else self._raft.confirm_follower_read(follower, term)
-        if index is None or index > self._raft.applied_index:
+        progress = self._raft.progress.get(follower)
+        # A heartbeat round also sends the commit index, for which the follower would otherwise have to wait.
+        if index is None or progress is None or index > min(self._raft.applied_index, progress.sent_commit):
             await self.read_barrier()
         return self.applied_index
 
