@@ -186,7 +186,7 @@ class Node:
     async def call(self, method: Method[Request, Reply], request: Request) -> Reply:
         # Not `wait_for`: in Python 3.11 it may swallow a cancellation.
         async with asyncio.timeout(TIMEOUT):
-            return await self.server.call(method, request)
+            return await asyncio.create_task(self.server.call(method, request))
 
     async def put(self, key: str, value: bytes = b"v") -> Any:
         return await self.call(methods.KVS_APPLY, r.KVSRequest(op="set", dir_ent=DirEntry(key=key, value=value)))
