@@ -122,10 +122,10 @@ def test_blocks_that_differ_in_the_timeout_are_cached(huffman: bool) -> None:
 
 def test_block_that_uses_the_table_is_cached_until_the_table_changes() -> None:
     encoder, decoder = hpack.Encoder(), HeaderDecoder[dict[bytes, bytes]](dict)
-    decoder.decode(encoder.encode({"token": "a"}))
-    decoder.decode(block := encoder.encode({"token": "a"}))
+    decoder.decode(encoder.encode([("token", "a")]))
+    decoder.decode(block := encoder.encode([("token", "a")]))
     assert decoder.look_up(block) == ({b"token": b"a"}, b"")
-    decoder.decode(encoder.encode({"token": "b"}))
+    decoder.decode(encoder.encode([("token", "b")]))
     assert decoder.look_up(block) is None
 
 

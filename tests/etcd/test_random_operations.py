@@ -33,6 +33,8 @@ def to_fields(record: Any) -> dict[str, Any]:
         case o.Compare():
             del fields["number"], fields["value"]
             fields[_TARGETS[record.target]] = record.value if record.target == o.TARGET_VALUE else record.number
+        case o.Compact():
+            return {"revision": record.revision}
         case o.LeaseGrant():
             return {"ID": record.id, "TTL": record.ttl}
         case o.LeaseRevoke():
