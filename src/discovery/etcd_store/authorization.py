@@ -121,6 +121,7 @@ class Authorizer:
             yield from self.check_lease(rights.writable, lease_id)
             # This stays true until a caller with other rights attaches a key, and that caller passes here first.
             self._lease_writers[lease_id] = rights
+            yield
 
     def check_lease(self, allowed: KeyRanges, lease_id: int) -> Steps[None]:
         """Check that `allowed` contains all keys of a lease."""
