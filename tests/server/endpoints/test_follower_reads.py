@@ -76,5 +76,5 @@ async def test_up_to_date_follower_reads_without_a_heartbeat_round(tmp_path: Pat
             async with asyncio.timeout(30):
                 # The leader needs a round until it has sent its commit index.
                 while not await follower.server.dispatcher.confirm_consistency():
-                    await asyncio.sleep(0)
+                    pass
         assert await follower.get("a", allow_stale=True) == b"new"
