@@ -161,8 +161,7 @@ class Server:
             datacenter=options.datacenter,
             log=DecisionLog(time.time),
             uses=TokenUseLog(time.time(), options.token_use_file if options.access.enabled else None, log),
-            is_applying=lambda: self.replica.is_applying,
-            finish_entry=self.replica.finish_entry,
+            wait_for_state=self.replica.finish_replay,
         )
 
         self._remote_tokens = RemoteTokens(self.identities, options.access, self._datacenters.call)

@@ -3,17 +3,20 @@
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
 from discovery.acl.identity import PermissionDenied, TokenUnknown
+from discovery.acl.permissions import KEY, Access
 from discovery.model import methods
 from discovery.model import requests as r
 from discovery.model.errors import DiscoveryError
 from discovery.model.records import DirEntry
+from discovery.server.replication.replica import Replica
 from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.client import RpcError, RpcPool
-from tests.server.rig import unused_host
+from tests.server.rig import unused_host, wait_until
 
 from .tokens import ROOT, start_protected_cluster
 
@@ -37,6 +40,20 @@ async def test_each_server_checks_what_it_executes(tmp_path: Path) -> None:
         # A forwarded request is refused once, by the leader.
         assert sum(node.server.identities.log.counts.total() for node in cluster.nodes) == 2
         assert leader.server.identities.log.counts.total() == 1
+
+
+@pytest.mark.parametrize("size", [1, 3])
+async def test_restarted_server_replays_its_log_before_it_checks_tokens(tmp_path: Path, size: int) -> None:
+    async with start_protected_cluster(tmp_path, size) as (cluster, tokens):
+        node = (await cluster.followers() or cluster.nodes)[0]
+        await tokens.grant("writer", "key:write:a")
+        await cluster.wait_for_replication()
+        with mock.patch.object(Replica, "_apply"):
+            await node.restart()
+            await wait_until(lambda: node.server.replica.known_leader, "a leader")
+            resolution = asyncio.create_task(node.server.identities.resolve("writer"))
+            await asyncio.sleep(0)
+        assert (await resolution).authorizer.allows(KEY, Access.WRITE, "a")
 
 
 async def test_server_leaves_without_a_token(tmp_path: Path) -> None:

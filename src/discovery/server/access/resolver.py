@@ -70,6 +70,7 @@ class ServerIdentityResolver:
     """Resolver of one server (`acl.identity.IdentityResolver`).
 
     `log` records refusals, and `uses` the tokens of requests. `clock` returns seconds since 1970.
+    `wait_for_state` returns when the store may be read: in the middle of a replay, it lacks valid tokens and has revoked ones.
     """
 
     def __init__(
@@ -80,8 +81,7 @@ class ServerIdentityResolver:
         datacenter: str,
         log: DecisionLog,
         uses: TokenUseLog | None = None,
-        is_applying: Callable[[], bool] = lambda: False,
-        finish_entry: Callable[[], Awaitable[None]] | None = None,
+        wait_for_state: Callable[[], Awaitable[None]] | None = None,
         clock: Callable[[], float] = time.time,
     ) -> None:
         self.enabled = options.enabled
@@ -93,8 +93,7 @@ class ServerIdentityResolver:
         self._store = store
         self._options = options
         self._datacenter = datacenter
-        self._is_applying = is_applying
-        self._finish_entry = finish_entry
+        self._wait_for_state = wait_for_state
         self._clock = clock
         self._authorizers = AuthorizerCache(allow_by_default=options.allow_by_default)
         self._resolved: dict[str, _Resolved] = {}
@@ -102,8 +101,8 @@ class ServerIdentityResolver:
     async def resolve(self, secret: str) -> Identity:
         if not self.enabled:
             return EVERYONE
-        if self._is_applying() and self._finish_entry is not None:
-            await self._finish_entry()
+        if self._wait_for_state is not None:
+            await self._wait_for_state()
         if self.resolve_elsewhere is not None and self._store.acl.find_token(secret or ANONYMOUS_SECRET) is None:
             return await self.resolve_elsewhere(secret)
         return self.find(secret)

@@ -50,16 +50,11 @@ class IntentionEndpoints:
         match = request.match
         if match is None:
             raise RequestFailed("must provide match criteria")
-        await self._wait_for_replay()
+        # In the middle of a replay, a stale read would miss denials.
+        await self._replica.finish_replay()
         services = [entry.service for entry in match.entries]
         result = await self._blocking_queries.run_request(request, lambda: self._store.intention_match(match.type, services))
         return build_reply(self._replica, IndexedIntentionMatches, request, result.index or 1, matches=result.value)
-
-    async def _wait_for_replay(self) -> None:
-        """Wait until a restarted server has applied its log. Until then, a stale read would miss denials."""
-        replica = self._replica
-        if replica.replaying and not replica.is_frozen:
-            await replica.wait_until_applied(replica.last_index if replica.is_leader else replica.commit_index)
 
     async def _check(self, request: IntentionQueryRequest) -> IntentionCheckResponse:
         """Return whether a connection is allowed."""
@@ -68,7 +63,7 @@ class IntentionEndpoints:
             raise RequestFailed("must provide check criteria")
         if check.source_type not in ("", "consul"):
             raise RequestFailed(f'unsupported SourceType: "{check.source_type}"')
-        await self._wait_for_replay()
+        await self._replica.finish_replay()
         allowed = self._store.intention_allows(check.source, check.destination)
         if allowed is None:
             allowed = self._access.connects_by_default((await self._resolver.resolve(request.token)).authorizer)

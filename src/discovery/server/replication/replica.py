@@ -105,6 +105,7 @@ class _PendingChange(msgspec.Struct):
 _CATCH_UP_SECONDS: Final = 30.0
 """Time after its start in which a follower usually receives the entries that it has missed."""
 _FINISH_WRITES_SECONDS: Final = 1.0
+_REPLAY_CHECK_SECONDS: Final = 0.02
 _NO_ADDRESS: Final = Address("")
 
 
@@ -396,6 +397,12 @@ class Replica:
             waiter: asyncio.Future[None] = self._loop.create_future()
             self._application_waiters.append(waiter)
             await waiter
+
+    async def finish_replay(self) -> None:
+        """Wait until a restarted server has applied its log, as far as it can. Then continue like `finish_entry`."""
+        while (self.is_recovering or (self.replaying and self._to_apply)) and not self._stopped:
+            await self.wait_for_leadership_change(_REPLAY_CHECK_SECONDS)
+        await self.finish_entry()
 
     # --- Membership changes ---
 
