@@ -11,7 +11,7 @@ export function KeyHeader({ name, children }) {
   return html`
     <header>
       <h1>${folder && html`<a class="quiet" href=${keyLink(folder)}>${folder}</a>`}${name.slice(folder.length) || "Keys"}</h1>
-      ${children}
+      <div class="actions">${children}</div>
     </header>`;
 }
 
