@@ -79,6 +79,13 @@ async def test_leader_creates_the_configured_token_and_removes_expired_ones(tmp_
         assert node.server.store.acl.find_token(SECRET) is not None
 
 
+async def test_anonymous_token_exists_as_soon_as_the_configured_one_works(tmp_path: Path) -> None:
+    async with start_cluster(tmp_path, 1, access=MANAGED) as cluster:
+        acl = (await cluster.leader()).server.store.acl
+        await wait_until(lambda: len(acl.tokens.rows) == 2, "both tokens")
+        assert acl.tokens.rows[ANONYMOUS_ACCESSOR].create_index < acl.bootstrap_index
+
+
 async def test_nothing_is_written_before_all_servers_can_read_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Servers of older versions announce `acls` = 0, and cannot read the commands."""
     monkeypatch.setattr(access, "READY_TIMEOUT", 0.2)

@@ -100,7 +100,7 @@ class AccessDuty:
             await asyncio.sleep(_RETRY_SECONDS)
 
     async def _create_objects(self) -> None:
-        """Create what is missing: policies, the configured management token, and the token of requests without one."""
+        """Create what is missing: policies, the token of requests without one, and the configured management token."""
         await self._replica.finish_entry()
         acl = self._store.acl
         policies = [
@@ -110,10 +110,11 @@ class AccessDuty:
         ]
         if policies:
             await self._propose(c.AclSet(policies=policies))
-        await self._create_management_token()
         if ANONYMOUS_ACCESSOR not in self._store.acl.tokens.rows:
             anonymous = TokenRow(ANONYMOUS_ACCESSOR, ANONYMOUS_SECRET, "Anonymous Token", created=time.time_ns())
             await self._propose(c.AclSet(tokens=[anonymous]))
+        # This comes last, because clients conclude from a working management token that everything is ready.
+        await self._create_management_token()
 
     async def _create_management_token(self) -> None:
         secret, acl = self._options.initial_management, self._store.acl
