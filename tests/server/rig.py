@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import gc
 import itertools
 import logging
 import random
@@ -287,12 +288,15 @@ class Cluster:
 async def start_cluster(folder: Path, size: int = 0, **options: Any) -> AsyncIterator[Cluster]:
     """Start a cluster of `size` servers with a leader. At the end, assert that no server has failed unexpectedly."""
     cluster = Cluster(folder, **options)
+    # A collection that visits the objects of all tests would pause the servers for longer than the leader's lease.
+    gc.freeze()
     try:
         if size:
             await cluster.bootstrap(size)
         yield cluster
     finally:
         await cluster.stop()
+        gc.unfreeze()
     assert not [failure for node in cluster.nodes for failure in node.failures]
 
 

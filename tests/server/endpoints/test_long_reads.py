@@ -77,7 +77,9 @@ async def test_write_during_long_list_fires_its_watch(tmp_path: Path, monkeypatc
 
     async with start_cluster(tmp_path, 3) as cluster:
         leader = await cluster.leader()
-        await asyncio.gather(*(leader.put(f"many/{number}") for number in range(3000)))
+        # The servers share one event loop, which all writes at once would occupy for longer than the leader's lease.
+        for start in range(0, 3000, 100):
+            await asyncio.gather(*(leader.put(f"many/{number}") for number in range(start, start + 100)))
         assert leader.server.store.kv_is_large("many/")
         assert not leader.server.store.kv_is_large("few/")
         expected = leader.server.store.kv_list("many/")
