@@ -35,6 +35,9 @@ R = TypeVar("R", Node, NodeService, HealthCheck)
 T = TypeVar("T")
 
 _KV_READS: Final = frozenset({"get", "get-or-empty", "get-tree", "check-index", "check-session", "check-not-exists"})
+_TREE_VERBS: Final = frozenset({"get-tree", "delete-tree"})
+_MAX_KEYS_AT_ONCE: Final = 128
+"""Number of operations on single keys that need no pause between them."""
 
 
 class TxnOutcome(msgspec.Struct, frozen=True):
@@ -57,6 +60,9 @@ class Txn(msgspec.Struct, frozen=True):
     def write(self, ops: Sequence[TxnOp]) -> Steps[TxnOutcome]:
         """Execute all operations. If there are errors, the caller must undo the changes."""
         errors = _validate_all(ops)
+        key_ops = [op.kv for op in ops if op.kv is not None and op.kv.verb not in _TREE_VERBS]
+        if not errors and len(key_ops) == len(ops) <= _MAX_KEYS_AT_ONCE:
+            return self._write_keys(key_ops)
         parts: list[Chunks[TxnResult]] = []
         for number, op in enumerate(ops if not errors else ()):
             try:
@@ -77,6 +83,18 @@ class Txn(msgspec.Struct, frozen=True):
             except RequestFailed as error:
                 errors.append(TxnError(op_index=number, what=error.text))
         return TxnOutcome(errors, iter(()) if errors else chain.from_iterable(parts))
+
+    def _write_keys(self, ops: Sequence[TxnKVOp]) -> TxnOutcome:
+        """Execute operations on single keys like `write`, but without steps, which would cost as much as the operations."""
+        errors: list[TxnError] = []
+        entries: list[DirEntry] = []
+        for number, op in enumerate(ops):
+            try:
+                entries += self._execute_kv(op)
+            except RequestFailed as error:
+                errors.append(TxnError(op_index=number, what=error.text))
+        # Followers never read the results, so these are created on demand.
+        return TxnOutcome(errors, ([TxnResult(kv=entry) for entry in chunk] for chunk in (() if errors else (entries,))))
 
     def _execute_write(self, op: TxnOp) -> Steps[Chunks[TxnResult]]:
         """Execute an operation. In contrast to `_execute`, it may delete thousands of rows in steps."""
@@ -244,7 +262,8 @@ def _validate_all(ops: Sequence[TxnOp]) -> list[TxnError]:
 def _validate(op: TxnOp) -> None:
     """Refuse an operation that Consul refuses before it executes the transaction."""
     if op.kv is not None:
-        _require(bool(op.kv.dir_ent.key) or op.kv.verb == "delete-tree", "Must provide key")
+        if not op.kv.dir_ent.key and op.kv.verb != "delete-tree":
+            raise RequestFailed("Must provide key")
     elif op.node is not None and op.node.verb != "get":
         _require(bool(op.node.node.node), "Must provide node")
         validate_node_id(op.node.node.id)
