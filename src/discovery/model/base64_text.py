@@ -1,12 +1,10 @@
 """Base64 decoding (RFC 4648) that accepts the same text as Go's standard decoder and raises the same errors."""
 
-import base64
 import binascii
 from typing import Final
 
 _DIGITS: Final = frozenset("ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/")
 _LINE_ENDS: Final = "\r\n"
-_REMOVE_LINE_ENDS: Final = str.maketrans("", "", _LINE_ENDS)
 
 
 class InvalidBase64(ValueError):
@@ -18,10 +16,10 @@ class InvalidBase64(ValueError):
 
 def decode(text: str) -> bytes:
     """Return the decoded bytes. Line ends in `text` are ignored. Raises `InvalidBase64`."""
-    joined = text.translate(_REMOVE_LINE_ENDS)
+    joined = text.replace("\r", "").replace("\n", "")
     try:
         if len(joined) % 4 == 0 and not joined.endswith("==="):
-            return base64.b64decode(joined, validate=True)
+            return binascii.a2b_base64(joined, strict_mode=True)
     except (binascii.Error, ValueError):
         pass
     raise InvalidBase64(_find_error(text))
