@@ -66,6 +66,7 @@ LAYERS: dict[str, tuple[str, ...]] = {
     "http": (
         "server",
         "ui",
+        "ui_modules",
         "audit",
         "browser_requests",
         "routes",

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from discovery.http.ui import FOLDER
+from discovery.http.ui_modules import COMBINED, combine_first_modules
 from tests.cluster.agents import HTTP_PORT, Agent, run_agent
 
 _SERVER = ("s1", "-server", "-bootstrap")
@@ -61,21 +62,27 @@ def test_files_of_page_are_compressed_and_immutable(agent: Agent) -> None:
         assert (body if path.endswith(".woff2") else gzip.decompress(body)) == get(agent, path)[2]
 
 
-def read_assets(agent: Agent, suffixes: set[str], encoding: str) -> dict[Path, bytes]:
-    prefix = re.findall(r'src="([^"]+)main.js"', get(agent, "/tools/ui/")[2].decode())[0]
-    paths = [path for path in FOLDER.rglob("*") if path.suffix in suffixes]
-    return {path: get(agent, f"{prefix}{path.relative_to(FOLDER)}", encoding)[2] for path in paths}
+def read_assets(agent: Agent, encoding: str) -> dict[str, bytes]:
+    """Return the page, and all code, styles and fonts by name."""
+    page = get(agent, "/tools/ui/")[2]
+    prefix = re.findall(rf'src="([^"]+){COMBINED}"', page.decode())[0]
+    paths = [path for path in FOLDER.rglob("*") if path.suffix in {".js", ".css", ".svg", ".woff2"}]
+    names = combine_first_modules({str(path.relative_to(FOLDER)): path.read_bytes() for path in paths})
+    return {"index.html": page} | {name: get(agent, prefix + name, encoding)[2] for name in names}
 
 
 def test_all_code_styles_and_fonts_have_less_than_100_kb(agent: Agent) -> None:
-    assets = read_assets(agent, {".html", ".js", ".css", ".svg", ".woff2"}, "gzip")
-    assert 0 < sum(map(len, assets.values())) < 100_000
+    assert 0 < sum(map(len, read_assets(agent, "gzip").values())) < 100_000
 
 
-def test_code_loses_only_comments_and_indentation_and_keeps_line_numbers(agent: Agent) -> None:
-    for path, body in read_assets(agent, {".js", ".css"}, "identity").items():
-        for source, sent in zip(path.read_bytes().splitlines(), body.splitlines(), strict=True):
-            assert sent == source.lstrip() or (not sent and source.lstrip().startswith((b"//", b"/*", b"*"))), path
+def test_code_loses_only_comments_indentation_and_imports_and_keeps_its_lines(agent: Agent) -> None:
+    assets = read_assets(agent, "identity")
+    _, *parts = re.split(rb"(?m)^// (\S+\.js)\n", assets.pop(COMBINED))
+    assets |= {name.decode(): body for name, body in zip(parts[::2], parts[1::2], strict=True)}
+    for path in (*FOLDER.rglob("*.js"), *FOLDER.rglob("*.css")):
+        for source, sent in zip(path.read_bytes().splitlines(), assets[str(path.relative_to(FOLDER))].splitlines(), strict=True):
+            is_import = re.match(rb'import .* from "', source) and (not sent or COMBINED.encode() in sent)
+            assert sent == source.lstrip() or is_import or (not sent and source.lstrip().startswith((b"//", b"/*", b"*"))), path
 
 
 def test_interface_is_off_by_default(tmp_path: Path) -> None:

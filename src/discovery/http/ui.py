@@ -18,13 +18,12 @@ from discovery import __version__
 from discovery.http.request.context import RequestContext
 from discovery.http.response.errors import text_reply
 from discovery.http.response.reply import GZIP_ENCODING, Reply, header
+from discovery.http.ui_modules import COMBINED, combine_first_modules, list_libraries
 
 FOLDER: Final = Path(__file__).parent.parent / "ui"
 _PAGE: Final = "index.html"
 _FIRST_ROWS: Final = 100
 """`limit` of the first request of the page Services, enough for a tall screen."""
-_MAIN_MODULE: Final = "main.js"
-_STATIC_IMPORT: Final = re.compile(rb'from ?"(\.[^"]+)"')
 _COMMENT_LINES: Final = re.compile(rb"^ *(?://.*|/\*(?:[^*]|\*(?!/))*\*/)$", re.MULTILINE)
 _INDENTATION: Final = re.compile(rb"\n +")
 _SERVICES_PAGE: Final = re.compile(r"(?:([a-z0-9][\w-]*)/services)?", re.ASCII)
@@ -50,16 +49,15 @@ _PAGE_HEADERS: Final = {
 class _Files:
     """Files of the package.
 
-    Their addresses start with `prefix`, which contains a hash of all of them. So browsers may cache them forever, and relative
-    imports need no rewriting.
+    Their addresses start with `prefix`, which contains a hash of all of them. So browsers may cache them forever.
     """
 
     def __init__(self) -> None:
         paths = sorted(path for path in FOLDER.rglob("*") if path.suffix in _CONTENT_TYPES)
-        contents = {path.relative_to(FOLDER).as_posix(): _read_asset(path) for path in paths}
+        contents = combine_first_modules({path.relative_to(FOLDER).as_posix(): _read_asset(path) for path in paths})
         self.page = Template(contents.pop(_PAGE).decode())
         self.prefix = f"assets/{hashlib.sha256(msgspec.msgpack.encode(contents)).hexdigest()[:12]}/"
-        self.first_modules = _list_first_modules(contents)
+        self.libraries = list_libraries(contents)
         self.plain = {self.prefix + name: data for name, data in contents.items()}
         self.compressed = {name: gzip.compress(data, mtime=0) for name, data in self.plain.items() if not name.endswith(".woff2")}
 
@@ -70,17 +68,6 @@ def _read_asset(path: Path) -> bytes:
     if path.suffix not in (".js", ".css"):
         return data
     return _INDENTATION.sub(b"\n", _COMMENT_LINES.sub(lambda comment: b"\n" * comment[0].count(b"\n"), data))
-
-
-def _list_first_modules(contents: Mapping[str, bytes]) -> list[str]:
-    """Return the main module and all its static imports. The page lists them, so that a browser requests them together."""
-    modules = [_MAIN_MODULE]
-    for module in modules:
-        for relative in _STATIC_IMPORT.findall(contents[module]):
-            imported = posixpath.normpath(posixpath.join(posixpath.dirname(module), relative.decode()))
-            if imported not in modules:
-                modules.append(imported)
-    return modules
 
 
 _FILES: Final = _Files()
@@ -118,9 +105,10 @@ def _render_page(context: RequestContext, can_write: bool) -> bytes:
     assets = options.ui_path + _FILES.prefix
     return _FILES.page.substitute(
         assets=assets,
+        main=COMBINED,
         parameters=html.escape(msgspec.json.encode(parameters).decode()),
         data_preload=_render_data_preload(context),
-        preloads="".join(f'<link rel="modulepreload" href="{assets}{name}">' for name in _FILES.first_modules),
+        preloads="".join(f'<link rel="modulepreload" href="{assets}{name}">' for name in _FILES.libraries),
     ).encode()
 
 

@@ -1,4 +1,7 @@
-/** @file Start of the interface: the bar, the footer, the state of the connection, and the page for each address. */
+/**
+ * @file Start of the interface: the bar, the footer, the state of the connection, and the page for each address.
+ * The agent combines this module with its imports (`http/ui_modules.py`), so their top-level names must differ.
+ */
 import { readOnlyReason } from "./components/actions.js";
 import { DialogHost, loadDialog, openDialog } from "./components/dialog.js";
 import { Headline, Imported, Shape, useNow } from "./components/page.js";
@@ -7,8 +10,8 @@ import { duration, unique } from "./core/format.js";
 import { agent, html, render, Store, useLayoutEffect, useStore } from "./core/html.js";
 import { link, navigate, route, useKeys } from "./core/router.js";
 // Letters that follow "/" must reach the search, so it cannot be loaded on demand.
-import Search from "./dialogs/search.js";
-import Services from "./pages/services.js";
+import { Search } from "./dialogs/search.js";
+import { Services } from "./pages/services.js";
 
 const MAX_SILENCE_MS = 8000;
 const SECTIONS = [

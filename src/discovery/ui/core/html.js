@@ -1,10 +1,9 @@
 /** @file Templates, hooks, and state that components share, including the settings of agent and user. */
-import { useLayoutEffect, useState } from "../vendor/hooks.js";
+import { useEffect, useLayoutEffect, useMemo, useRef, useState } from "../vendor/hooks.js";
 import htm from "../vendor/htm.js";
-import { h } from "../vendor/preact.js";
+import { h, render } from "../vendor/preact.js";
 
-export { useEffect, useLayoutEffect, useMemo, useRef, useState } from "../vendor/hooks.js";
-export { render } from "../vendor/preact.js";
+export { render, useEffect, useLayoutEffect, useMemo, useRef, useState };
 
 /** Control characters except tabs and line ends, and characters that change the direction of text. */
 const INVISIBLE = /(?![\t\n]|\r\n)[\p{Cc}\u202a-\u202e\u2066-\u2069]/gu;

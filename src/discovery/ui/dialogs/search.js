@@ -58,7 +58,7 @@ function useResults(text) {
   };
 }
 
-export default function Search() {
+export function Search() {
   const [text, setText] = useState("");
   const [cursor, setCursor] = useState(0);
   const { results, failed, isComplete } = useResults(text.trim().toLowerCase());

@@ -65,7 +65,7 @@ function renderActions(rows) {
   return html`<${Actions} actions=${actions} needs=${names.map((name) => rule("service", name))} />`;
 }
 
-export default function Services({ params }) {
+export function Services({ params }) {
   const query = useSummaries("internal/ui/service-health", "Services", toSummaryRow, agent.firstRows);
   const advice = html`<${Empty} text="No services yet. Register one:" command=${REGISTER_COMMAND} needs="service:read" />`;
   // The servers always register the service `consul`.
