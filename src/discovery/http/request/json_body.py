@@ -8,7 +8,7 @@ import asyncio
 import json
 import math
 from collections.abc import Callable, Collection, Iterator, Mapping
-from functools import cached_property
+from functools import cache, cached_property
 from itertools import accumulate
 from operator import sub
 from types import NoneType, UnionType
@@ -182,13 +182,19 @@ class _ConverterBuilder:
         return self._record_converters[kind]
 
 
+@cache
+def find_field_types(kind: Any, snake_case: tuple[str, ...]) -> Mapping[str, Any]:
+    """Return the types of a record's fields by their accepted names in lower case. msgspec evaluates them anew in each call."""
+    fields = msgspec.structs.fields(kind)
+    types = {field.encode_name.lower(): field.type for field in fields}
+    return types | {field.name: field.type for field in fields if field.name in snake_case}
+
+
 def find_unknown_fields(value: Any, kind: Any, rules: Mapping[type, FieldRules], path: str = "") -> Iterator[str]:
     """Yield the paths of all fields in `value` that the type `kind` does not have, such as `Routes[0].Mach`."""
     kind = unwrap_optional(kind)
     if isinstance(kind, type) and issubclass(kind, msgspec.Struct) and type(value) is dict:
-        known = {field.encode_name.lower(): field.type for field in msgspec.structs.fields(kind)}
-        snake_case = rules.get(kind, _NO_RULES).snake_case
-        known |= {field.name: field.type for field in msgspec.structs.fields(kind) if field.name in snake_case}
+        known = find_field_types(kind, tuple(rules.get(kind, _NO_RULES).snake_case))
         for key, item in value.items():
             item_path = f"{path}.{key}" if path else key
             if key.lower() not in known:

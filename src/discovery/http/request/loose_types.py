@@ -14,7 +14,7 @@ import msgspec
 from discovery.model.duration import Duration
 from discovery.model.go_text import parse_bool
 
-from .json_body import DecodeError, FieldRules, unwrap_optional
+from .json_body import DecodeError, FieldRules, find_field_types, unwrap_optional
 
 _ALIASES: Final = {"peer_name": "peer", "tls_min_version": "min_version", "tls_max_version": "max_version"}
 """Other names that Consul accepts for a field."""
@@ -57,8 +57,7 @@ def _coerce_values(value: dict[str, Any], kind: Any, rules: Mapping[type, FieldR
     if not (isinstance(kind, type) and issubclass(kind, msgspec.Struct)):
         return value
     snake_case = rules[kind].snake_case if kind in rules else ()
-    types = {field.encode_name.lower(): field.type for field in msgspec.structs.fields(kind)}
-    types |= {field.name: field.type for field in msgspec.structs.fields(kind) if field.name in snake_case}
+    types = find_field_types(kind, tuple(snake_case))
     value = {_ALIASES[key] if _ALIASES.get(key) in types else key: item for key, item in value.items()}
     return {key: coerce(item, types.get(key.lower(), Any), rules) for key, item in value.items()}
 
