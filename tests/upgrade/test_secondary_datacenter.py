@@ -55,5 +55,7 @@ def test_secondary_keeps_its_services_and_denials(tmp_path: Path, previous: Rele
         assert not is_allowed(secondary, "web", "db")
 
         restart(secondary, previous.prefix)
+        # Release 0.2.0 would take the trust domain from a partly replayed log. This read waits for the end of the replay.
+        assert read_roots(secondary)["TrustDomain"] == domain
         connect_all(remote, after, Service(secondary))
         assert not is_allowed(secondary, "web", "db")
