@@ -32,7 +32,7 @@ async def test_etcd_calls_of_other_hosts_are_refused(tmp_path: Path, datacenter:
 @pytest.mark.parametrize(("count", "size"), [(1, 32 << 20), (80, 1 << 20)])
 async def test_follower_forwards_large_writes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, count: int, size: int) -> None:
     # The servers share one event loop, which these writes occupy for longer than the usual timeouts.
-    monkeypatch.setattr(rig, "RAFT", msgspec.structs.replace(rig.RAFT, raft_multiplier=10))
+    monkeypatch.setattr(rig, "RAFT", msgspec.structs.replace(rig.RAFT, raft_multiplier=10, lease_timeout=0.3))
     async with start_cluster(tmp_path, 2, rpc_hold_time=60.0) as cluster:
         (await cluster.leader()).server._rpc.buffers._max_total = 70 << 20
         backend = await (await cluster.followers())[0].server.load_etcd()
