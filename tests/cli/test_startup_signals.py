@@ -4,6 +4,7 @@ import signal
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -35,9 +36,13 @@ def has_handler(agent: Agent, number: signal.Signals) -> bool:
     return bool(int(caught, 16) >> (number - 1) & 1)
 
 
+def has_reloaded(agent: Agent) -> bool:
+    return "configuration reloaded" in agent.log()
+
+
 def send_at_different_moments(agents: list[Agent], number: signal.Signals) -> None:
     for moment, agent in enumerate(agents):
-        until(lambda agent=agent: has_handler(agent, signal.SIGINT), f"{agent.name} to handle signals")  # type: ignore[misc]
+        until(partial(has_handler, agent, signal.SIGINT), f"{agent.name} to handle signals")
         time.sleep(SECONDS_BETWEEN_MOMENTS * bool(moment))
         agent.signal(number)
 
@@ -55,4 +60,4 @@ def test_signal_ends_the_agent_at_any_moment_of_its_start(agents: list[Agent], n
 def test_hangup_reloads_the_agent_at_any_moment_of_its_start(agents: list[Agent]) -> None:
     send_at_different_moments(agents, signal.SIGHUP)
     for agent in agents:
-        until(lambda agent=agent: "configuration reloaded" in agent.log(), f"{agent.name} to reload")  # type: ignore[misc]
+        until(partial(has_reloaded, agent), f"{agent.name} to reload")
