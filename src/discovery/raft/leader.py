@@ -216,8 +216,10 @@ class Leader:
         """Return whether there may be messages to send or reads to return."""
         if now >= self._commit_notice_due or self._rounds.has_reads_to_process():
             return True
-        last = self._log.last_index
-        return any(progress.next <= last or progress.append_due for progress in self.progress.values())
+        for progress in self.progress.values():  # noqa: SIM110 (a generator is several times slower)
+            if progress.next <= self._log.last_index or progress.append_due:
+                return True
+        return False
 
     # --- Heartbeat rounds ---
 
@@ -269,21 +271,17 @@ class Leader:
         A new commit index waits briefly for entries that can carry it.
         """
         notify_commit = now >= self._commit_notice_due
+        last, commit = self._log.last_index, self.announced_commit if notify_commit else 0
         for peer, progress in self.progress.items():
-            while not progress.is_paused() and self._send_append(peer, progress, now, notify_commit=notify_commit):
-                pass
+            while (progress.next <= last or progress.append_due or progress.sent_commit < commit) and not progress.is_paused():
+                if not self._send_append(peer, progress, now):
+                    break
         if notify_commit:
             self._commit_notice_due = math.inf
 
-    def _send_append(self, peer: ServerId, progress: Progress, now: float, *, notify_commit: bool) -> bool:
-        """Send the next entries, or an empty append if one is due. Return false if there was nothing to send."""
+    def _send_append(self, peer: ServerId, progress: Progress, now: float) -> bool:
+        """Send the next entries, or an empty append if there are none. Return false if the follower needs a snapshot instead."""
         log, next_index = self._log, progress.next
-        if (
-            next_index > log.last_index
-            and not progress.append_due
-            and not (notify_commit and progress.sent_commit < self.announced_commit)
-        ):
-            return False
         prev_term = log.term_at(next_index - 1)
         if prev_term is None:
             self._send_snapshot(peer, progress, now)
@@ -335,7 +333,8 @@ class Leader:
             progress.become_replicate()
         if advanced:
             self._maybe_send_timeout_now(peer)
-            self._maybe_commit(now)
+            if index > self._log.committed:
+                self._maybe_commit(now)
 
     def report_unreachable(self, peer: ServerId) -> None:
         progress = self.progress.get(peer)

@@ -42,6 +42,7 @@ class RaftLog:
         self.base_index = base_index
         self.base_term = base_term
         self._entries = list(entries)
+        self.last_index = base_index + len(entries)
         self.committed = committed
         self.applied = committed
         self.applying = committed
@@ -60,10 +61,6 @@ class RaftLog:
         return self.base_index + 1
 
     @property
-    def last_index(self) -> int:
-        return self.base_index + len(self._entries)
-
-    @property
     def last_term(self) -> int:
         return self._entries[-1].term if self._entries else self.base_term
 
@@ -72,19 +69,19 @@ class RaftLog:
         if index == self.base_index:
             return self.base_term
         if self.base_index < index <= self.last_index:
-            return self._entries[index - self.first_index].term
+            return self._entries[index - self.base_index - 1].term
         return None
 
     def entry(self, index: int) -> Entry:
-        return self._entries[index - self.first_index]
+        return self._entries[index - self.base_index - 1]
 
     def slice(self, low: int, high: int, max_bytes: int) -> tuple[Entry, ...]:
         """Return the entries from `low` to `high` (inclusive) up to `max_bytes` in total, but at least one."""
         if low > high:
             return ()
-        if low < self.first_index or high > self.last_index:
+        if low <= self.base_index or high > self.last_index:
             raise InvariantViolated(f"slice {low}..{high} outside {self!r}")
-        start, end = low - self.first_index, high - self.base_index
+        start, end = low - self.base_index - 1, high - self.base_index
         size = 0
         for position in range(start, end):
             size += entry_size(self._entries[position])
@@ -125,6 +122,7 @@ class RaftLog:
         if first <= self.last_index:
             self._truncate(first)
         self._entries.extend(entries)
+        self.last_index = self.base_index + len(self._entries)
         self.membership.append(entries)
 
     def _truncate(self, first: int) -> None:
@@ -182,5 +180,5 @@ class RaftLog:
         self._entries.clear()
         self.membership = membership
         self.base_index, self.base_term = index, term
-        self.committed = self.applied = self.applying = self.persisted = self.writing = index
+        self.last_index = self.committed = self.applied = self.applying = self.persisted = self.writing = index
         self._writes = deque(0 for _ in self._writes)

@@ -9,7 +9,6 @@ Requests that arrive together are executed together. Reads then share the checks
 
 import asyncio
 import re
-from collections import Counter
 from collections.abc import Sequence
 from itertools import zip_longest
 from time import perf_counter
@@ -215,8 +214,6 @@ class KeyRequests:
             outcomes = [error] * len(requests)
         seconds = perf_counter() - started
         is_logged = seconds > SLOW_SECONDS or self._log.is_verbose()
-        for sample, count in Counter([template.sample for template in templates]).items():
-            sample.observe_many(seconds, count)
         start = _OK + date_header()
         for client, template, request, outcome in zip(clients, templates, requests, outcomes, strict=True):
             # Consul servers reply false to successful unconditional writes.
@@ -227,6 +224,9 @@ class KeyRequests:
             if is_logged:
                 self._log_request(template.request.method, request.dir_ent.key, client, response, seconds)
             client.send_response(response)
+        samples = [template.sample for template in templates]
+        for sample in set(samples):
+            sample.observe_many(seconds, samples.count(sample))
 
     def _log_request(self, method: str, key: str, client: KeyClient, response: bytes | None, seconds: float) -> None:
         """Log a request. Without a response, it continues on the normal path."""

@@ -47,7 +47,9 @@ class DiskSpace:
         self._tasks = BackgroundTasks()
         self._free_bytes = self._required_bytes = 0
         self.is_low = False
-        self._full_since: float | None = None
+        self.is_full = False
+        """Whether the last write to the log failed for lack of space. It is repeated until it succeeds."""
+        self._full_since = 0.0
         metrics.raft_disk_free_bytes.read = lambda: float(self._free_bytes)
         metrics.raft_disk_low.read = lambda: float(self.is_low or self.is_full)
 
@@ -95,21 +97,16 @@ class DiskSpace:
     # --- No space ---
 
     @property
-    def is_full(self) -> bool:
-        """Whether the last write to the log failed for lack of space. It is repeated until it succeeds."""
-        return self._full_since is not None
-
-    @property
     def full_seconds(self) -> float:
         """Time since which this server cannot write. 0 if it can."""
-        return time.monotonic() - self._full_since if self._full_since is not None else 0.0
+        return time.monotonic() - self._full_since if self.is_full else 0.0
 
     def describe(self) -> str:
         """Return why this server cannot write, or empty text."""
         return f"no space left on the disk with {self._directory}" if self.is_full else ""
 
     def on_full(self) -> None:
-        self._full_since = time.monotonic()
+        self.is_full, self._full_since = True, time.monotonic()
         self._log.error(
             "no space left for the Raft log, this server accepts no writes until there is space; free disk space",
             extra=fields(directory=self._directory),
@@ -117,7 +114,7 @@ class DiskSpace:
 
     def on_writable(self) -> None:
         self._log.info("the Raft log can be written again", extra=fields(seconds=round(self.full_seconds, 1)))
-        self._full_since = None
+        self.is_full = False
 
 
 def _needs_space(command: c.Command) -> bool:

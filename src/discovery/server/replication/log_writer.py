@@ -38,6 +38,8 @@ class LogWriter:
         self._jobs: queue.SimpleQueue[tuple[Job, Job] | None] = queue.SimpleQueue()
         self._stopped = False
         self._running = False
+        self.busy = False
+        """Whether a job is running or queued. Deferred jobs do not count until they run."""
         self.on_idle: Job = _do_nothing
         self.on_failure: Callable[[BaseException], None] = lambda error: None
         self.on_full: Job = _do_nothing
@@ -46,17 +48,13 @@ class LogWriter:
         self._thread = threading.Thread(target=self._run, name="raft-log", daemon=True)
         self._thread.start()
 
-    @property
-    def busy(self) -> bool:
-        """Whether a job is running or queued. Deferred jobs do not count until they run."""
-        return self._running or bool(self._queued)
-
     def submit(self, job: Job, done: Job) -> None:
         """Run `job` in the thread after all queued jobs, then call `done` on the event loop.
 
         The job starts at the end of this loop iteration. Until then the thread would only compete for the interpreter lock.
         """
         self._queued.append((job, done))
+        self.busy = True
         self._loop.call_soon(self._start)
 
     def submit_deferred(self, job: Job) -> None:
@@ -78,7 +76,7 @@ class LogWriter:
             self._running = True
             self._jobs.put(self._queued.popleft())
         elif self._deferred:
-            self._running = True
+            self._running = self.busy = True
             self._jobs.put((self._deferred.popleft(), _do_nothing))
 
     def _run(self) -> None:
@@ -118,9 +116,10 @@ class LogWriter:
 
     def _on_completed(self, done: Job) -> None:
         """Start the next queued job at once. Start deferred jobs only after the replica's next iteration."""
-        self._running = False
+        self._running, self.busy = False, bool(self._queued)
         if self._queued:
             self._start()
         done()
         self.on_idle()
-        self._loop.call_soon(self._start)
+        if self._deferred:
+            self._loop.call_soon(self._start)

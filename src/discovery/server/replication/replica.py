@@ -141,7 +141,7 @@ class Replica:
         self._raft = raft
         self._log_store = log_store
         self._writer = writer
-        writer.on_idle = self._schedule_if_needed
+        writer.on_idle = self._run_if_needed
         writer.on_failure = self._on_disk_failure
         writer.on_full = self._on_disk_full
         writer.on_writable = self._on_disk_writable
@@ -490,14 +490,15 @@ class Replica:
         except Exception as error:
             self._fail(error)
         finally:
-            self._schedule_if_needed()
+            self._run_if_needed()
 
     def report_unreachable(self, server_id: ServerId) -> None:
         self._raft.report_unreachable(server_id)
 
     def report_committed(self, index: int, term: int) -> None:
         self._raft.report_committed(index, term)
-        self._schedule_if_needed()
+        if self._has_work():
+            self._schedule()
 
     def report_dead(self, server_id: ServerId) -> None:
         """Report that the process of a server has ended, so that a dead leader is replaced without waiting for the timeout."""
@@ -548,19 +549,29 @@ class Replica:
     def _schedule(self) -> None:
         if not self._scheduled and not self._stopped:
             self._scheduled = True
-            self._loop.call_soon(self._run_once)
+            self._loop.call_soon(self._run_scheduled)
 
-    def _schedule_if_needed(self) -> None:
-        """Schedule an iteration if there is work. Most replies of followers need none: a quorum had replied before."""
-        if (
+    def _run_scheduled(self) -> None:
+        self._scheduled = False
+        self._run_once()
+
+    def _run_if_needed(self) -> None:
+        """Run an iteration now if there is work and none is scheduled.
+
+        The callers of a committed entry then continue before the event loop reads the replies of slower followers.
+        """
+        if not self._scheduled and self._has_work():
+            self._run_once()
+
+    def _has_work(self) -> bool:
+        """Return whether an iteration is needed. Most replies of followers need none: a quorum had replied before."""
+        return (
             self._raft.has_ready(write=not self._writer.busy)
             or self._proposals.waiting
             or self._last_leadership != self._get_leadership()
-        ):
-            self._schedule()
+        )
 
     def _run_once(self) -> None:
-        self._scheduled = False
         if self._stopped:
             return
         try:
@@ -598,7 +609,10 @@ class Replica:
 
     def _on_timer(self) -> None:
         self._timer = None
-        self._run_once()
+        if time.monotonic() < self._raft.deadline():
+            self._set_timer()
+        else:
+            self._run_once()
 
     def _process_ready(self) -> None:
         while (ready := self._next_ready()) is not None:
@@ -652,12 +666,12 @@ class Replica:
     def _send_all(self, messages: Sequence[Message]) -> None:
         if not messages:
             return
-        self._replication_metrics.sent(messages)
         by_peer: dict[ServerId, list[Message]] = {}
         for message in messages:
             by_peer.setdefault(message.target, []).append(message)
         for peer, batch in by_peer.items():
             self._send(peer, encode(batch))
+        self._replication_metrics.sent(messages)
 
     # --- Apply ---
 

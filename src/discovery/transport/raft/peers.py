@@ -109,8 +109,8 @@ class RaftPeers:
         peer = self._peers.get(address)
         if peer is None:
             peer = self._peers[address] = _Peer(address)
-        loop = asyncio.get_running_loop()
         if peer.connection is None and peer.dial is None:
+            loop = asyncio.get_running_loop()
             if loop.time() < peer.retry_at:
                 self._report_unreachable(address)
                 return
