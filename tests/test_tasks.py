@@ -85,3 +85,47 @@ async def test_release_keeps_the_lists_that_another_reply_uses() -> None:
     reply = TxnResponse(results=[TxnResult()] * 2000, errors=[TxnError()] * 2000)
     await release_in_steps(reply, keep=TxnResponse(errors=reply.errors))
     assert (reply.results, reply.errors) == ([], [TxnError()] * 2000)
+
+
+class Groups:
+    """Group commit that records its groups. They end when `release` is set."""
+
+    def __init__(self) -> None:
+        self.started: list[list[str]] = []
+        self.release = asyncio.Event()
+        self._has_started = asyncio.Event()
+        self.tasks = tasks.BackgroundTasks()
+        self.commit: tasks.GroupCommit[str] = tasks.GroupCommit(self.tasks, self._execute)
+
+    async def _execute(self, group: list[str]) -> None:
+        await self.commit.close(group)
+        self.started.append(list(group))
+        self._has_started.set()
+        await self.release.wait()
+
+    async def add_in_consecutive_iterations(self, *requests: str) -> None:
+        for request in requests:
+            self.commit.add(request)
+            await asyncio.sleep(0)
+        while not any(requests[-1] in group for group in self.started):
+            self._has_started.clear()
+            await self._has_started.wait()
+
+
+@pytest.mark.parametrize(
+    ("previous", "has_ended", "expected"),
+    [(["p"], True, [["a"], ["b"]]), (["p"], False, [["a", "b"]]), (["p", "q"], True, [["a", "b"]])],
+    ids=["one client", "request in progress", "several clients"],
+)
+async def test_group_waits_for_further_requests_unless_there_is_one_client(
+    monkeypatch: pytest.MonkeyPatch, previous: list[str], has_ended: bool, expected: list[list[str]]
+) -> None:
+    monkeypatch.setattr(tasks, "MAX_WORK_SECONDS", 60.0)
+    groups = Groups()
+    await groups.add_in_consecutive_iterations(*previous)
+    if has_ended:
+        groups.release.set()
+        await groups.tasks.wait(60)
+    await groups.add_in_consecutive_iterations("a", "b")
+    await groups.tasks.cancel_all()
+    assert groups.started == [previous, *expected]

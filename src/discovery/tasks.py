@@ -174,6 +174,8 @@ class GroupCommit(Generic[T]):
         self._open_bytes = 0
         self._large_group: asyncio.Task[None] | None = None
         """Task of the latest large group."""
+        self._single: asyncio.Task[None] | None = None
+        """Task of the latest group, if that had only one request."""
 
     def add(self, request: T, size: int = 0) -> None:
         """Add a request of `size` bytes to the open group, or to a new one if it does not fit."""
@@ -190,7 +192,10 @@ class GroupCommit(Generic[T]):
         """
         if self._large_group is not None and not self._large_group.done():
             await asyncio.wait([self._large_group], timeout=_MAX_QUEUE_SECONDS)
-        await wait_while_growing(group, MAX_GROUP)
+        # Single requests that follow each other come from one client, so there is no other request to wait for.
+        if len(group) > 1 or self._single is None or not self._single.done():
+            await wait_while_growing(group, MAX_GROUP)
+        self._single = asyncio.current_task() if len(group) == 1 else None
         if self._open is group:
             self._open = []
         if _LARGE_GROUP <= len(group) < MAX_GROUP:

@@ -348,7 +348,11 @@ class Replica:
             for command in commands:
                 self._check_space(command)
         waiter = self._proposals.add_group(commands)
-        self._schedule()
+        if len(commands) == 1 and not self._scheduled and self._raft.applied_index == self._raft.last_index:
+            # The caller has found no other write, and none is in progress. Another loop iteration would only add latency.
+            self._run_once()
+        else:
+            self._schedule()
         return waiter
 
     def _check_space(self, command: c.Command) -> None:
