@@ -19,7 +19,7 @@ _MAX_RESUMED: Final = 16
 MAX_GROUP: Final = 128
 """Number of requests that are executed together, and answered without a pause."""
 _MAX_GROUP_BYTES: Final = 512 * 1024
-_LARGE_GROUP: Final = 8
+LARGE_GROUP: Final = 8
 """Number of simultaneous writes from which the fixed cost of each RPC call and log entry limits the rate."""
 _MAX_QUEUE_SECONDS: Final = 0.025
 """Time for which writes queue behind a large group in progress. A slow disk or a lost server delays them no further."""
@@ -198,7 +198,7 @@ class GroupCommit(Generic[T]):
         self._single = asyncio.current_task() if len(group) == 1 else None
         if self._open is group:
             self._open = []
-        if _LARGE_GROUP <= len(group) < MAX_GROUP:
+        if LARGE_GROUP <= len(group) < MAX_GROUP:
             self._large_group = asyncio.current_task()
 
 

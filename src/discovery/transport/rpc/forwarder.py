@@ -26,10 +26,11 @@ from discovery.model.errors import (
 )
 from discovery.model.methods import Method, Reply, Request
 from discovery.model.records import Record
-from discovery.tasks import replace_outcomes
+from discovery.tasks import LARGE_GROUP, replace_outcomes
 
 from .batches import BatchClient
 from .client import NoReply, RpcError, RpcPool
+from .leader_lookup import LeaderLookup
 
 T = TypeVar("T")
 
@@ -57,6 +58,9 @@ class ServerList:
 
     def __len__(self) -> int:
         return len(self._addresses)
+
+    def __contains__(self, address: object) -> bool:
+        return address in self._addresses
 
     def update(self, addresses: Sequence[str]) -> list[str]:
         """Replace the servers, and return the removed ones. The first server stays the same unless it is removed."""
@@ -111,25 +115,34 @@ class Forwarder(_Sender):
         self._servers = servers
         self._rng = rng
         self._hold_time = hold_time
+        self._leader = LeaderLookup(pool, servers, datacenter)
 
     def on_server_failed(self, address: str) -> None:
         """Fail the calls to a server that gossip reports as failed, so that they are retried on other servers at once."""
         self._servers.demote(address)
+        self._leader.forget(address)
         self._pool.disconnect(address)
 
     async def call(self, method: Method[Request, Reply], request: Request) -> Reply:
         return await self._call_within(self._hold_time, method, request)
 
     async def call_many(self, method: Method[Request, Any], requests: Sequence[Request]) -> list[Any]:
-        """Execute batched writes to the local datacenter like `call`. Return the reply or the exception of each."""
+        """Execute batched writes to the local datacenter like `call`. Return the reply or the exception of each.
+
+        Many writes go to the leader. A few go to the usual server, because a follower combines them with those of other agents.
+        """
         address = self._servers.first()
         if address is None:
             return [NoServers()] * len(requests)
+        if len(requests) >= LARGE_GROUP:
+            address = self._leader.select(address)
         deadline = time.monotonic() + self._hold_time
         outcomes = await self._batches.call_many(address, method, requests)
 
         async def handle_failure(error: RpcError | NoReply, request: Request) -> Any:
             failure, remaining = _convert_failure(error, method), deadline - time.monotonic()
+            if isinstance(failure, _Retry | OutcomeUnknown):
+                self._leader.forget(address)
             if not isinstance(failure, _Retry):
                 return failure
             self._servers.demote(address)
