@@ -16,6 +16,7 @@ import msgspec
 from discovery.acl.resolver import UNRESTRICTED, Identities
 from discovery.dns.options import DnsOptions
 from discovery.dns.server import DnsServer
+from discovery.dns.sockets import bind_all
 from discovery.model.delegate import Delegate
 from discovery.telemetry import Metrics
 from tests.dns.catalog import FakeCatalog, reference_catalog
@@ -111,7 +112,7 @@ async def running_server(
 ) -> AsyncIterator[Client]:
     options = options or DnsOptions(alt_domain="alt.example")
     server = make_server(catalog or reference_catalog(), options, datacenter=datacenter, identities=identities)
-    await server.start([(HOST, 0)])
+    await server.start(bind_all([(HOST, 0)]))
     try:
         yield Client(server)
     finally:

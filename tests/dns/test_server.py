@@ -1,6 +1,7 @@
 """Tests of the server on real sockets: catalog failures, malformed packets, TCP connections and limits."""
 
 import asyncio
+import errno
 import logging
 import random
 import socket
@@ -13,6 +14,7 @@ import dns.rcode
 import pytest
 
 from discovery.dns.options import DnsOptions
+from discovery.dns.sockets import bind_all, close_all
 from discovery.dns.tcp import MAX_PIPELINED, Connections, TcpConnection
 from discovery.dns.wire import MAX_MESSAGE_BYTES
 from discovery.model.errors import DiscoveryError, NoLeader, NoPathToDatacenter, NoServers, RemoteError, RequestFailed
@@ -312,15 +314,19 @@ async def test_tcp_connections_are_limited() -> None:
 
 async def test_start_fails_without_open_sockets_if_port_is_used() -> None:
     async with running_server() as client:
-        other = make_server(reference_catalog(), DnsOptions())
-        with pytest.raises(OSError):
-            await other.start([(HOST, 0), client.address])
-        assert other.addresses == []
+        free = bind_all([(HOST, 0)])
+        free_address = free[0][0].getsockname()
+        close_all(free)
+        with pytest.raises(OSError) as failure:
+            bind_all([free_address, client.address])
+        # The traceback refers to the sockets of the first address, so only `close` can have released it.
+        assert failure.value.errno == errno.EADDRINUSE
+        close_all(bind_all([free_address]))
 
 
 async def test_server_listens_on_several_addresses_and_restarts() -> None:
     server = make_server(reference_catalog(), DnsOptions())
-    await server.start([(HOST, 0), ("::1", 0)])
+    await server.start(bind_all([(HOST, 0), ("::1", 0)]))
     assert len(server.addresses) == 2
     for address in server.addresses:
         client = Client(server)
@@ -328,7 +334,7 @@ async def test_server_listens_on_several_addresses_and_restarts() -> None:
         assert (await client.query("web.service.consul")).rcode == "NOERROR"
         assert (await client.query("web.service.consul", tcp=True)).rcode == "NOERROR"
     await server.stop()
-    await server.start([(HOST, 0)])
+    await server.start(bind_all([(HOST, 0)]))
     assert (await Client(server).query("web.service.consul")).rcode == "NOERROR"
     await server.stop()
 
@@ -337,7 +343,7 @@ async def test_stop_cancels_pending_queries() -> None:
     catalog = reference_catalog()
     catalog.gate = asyncio.Event()
     server = make_server(catalog, DnsOptions())
-    await server.start([(HOST, 0)])
+    await server.start(bind_all([(HOST, 0)]))
     pending = asyncio.create_task(Client(server).query("web.service.consul", tcp=True))
     await wait_until(lambda: bool(catalog.calls))
     await server.stop()
@@ -360,7 +366,7 @@ async def test_concurrent_queries_all_get_responses() -> None:
 async def test_wildcard_socket_responds_from_queried_address(wildcard: str, destination: str) -> None:
     """Use a connected socket, which receives nothing from other addresses."""
     server = make_server(reference_catalog(), DnsOptions())
-    await server.start([(wildcard, 0)])
+    await server.start(bind_all([(wildcard, 0)]))
     loop = asyncio.get_running_loop()
     family = socket.AF_INET6 if ":" in destination else socket.AF_INET
     with closing(socket.socket(family, socket.SOCK_DGRAM)) as sender:

@@ -4,7 +4,6 @@ Modules that all commands import use named tuples, because dataclasses would add
 """
 
 import sys
-import textwrap
 from collections.abc import Callable, Mapping, Sequence
 from importlib import import_module
 from typing import NamedTuple, TypeAlias, cast
@@ -30,8 +29,7 @@ class Action(NamedTuple):
     """Text of the help page after the synopsis."""
 
     def __call__(self, arguments: Sequence[str]) -> int:
-        description = textwrap.fill(f"{self.synopsis}. {self.description}".strip(), 78, break_on_hyphens=False)
-        help_text = CommandHelp(self.usage, description)
+        help_text = CommandHelp(self.usage, f"{self.synopsis}. {self.description}".strip().replace("\n", " "))
         args = parse(help_text, self.flags, arguments)
         try:
             validate_format(args, self.flags)

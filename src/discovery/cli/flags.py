@@ -7,7 +7,6 @@ Source: the documentation of Go's package flag; Consul's help pages and errors, 
 """
 
 import sys
-import textwrap
 from collections.abc import Mapping, Sequence
 from enum import StrEnum
 from pathlib import PurePath
@@ -46,6 +45,7 @@ _ZERO_VALUES: Final[Mapping[FlagType, object]] = {
 _RANGES: Final = {FlagType.INT: range(-(2**63), 2**63), FlagType.UINT: range(2**64)}
 HELP_FLAGS: Final = frozenset({"-h", "-help", "--help"})
 _WIDTH: Final = 72
+_DESCRIPTION_WIDTH: Final = 80
 _INDENT: Final = " " * 5
 
 
@@ -76,7 +76,7 @@ class CommandHelp(NamedTuple):
     usage: str
     """Usage line without the program's name, such as `kv get [options] [KEY_OR_PREFIX]`."""
     description: str = ""
-    """Paragraphs with line breaks but without indentation."""
+    """Text without indentation. Long lines are wrapped."""
 
 
 class Arguments(NamedTuple):
@@ -149,17 +149,24 @@ def program_name() -> str:
 def format_help(help_text: CommandHelp, flags: Sequence[Flag]) -> str:
     parts = [f"Usage: {program_name()} {help_text.usage}"]
     if help_text.description:
-        parts.append(textwrap.indent(help_text.description.strip("\n"), "  "))
+        parts.append("\n".join(_wrap(line, "  ", _DESCRIPTION_WIDTH) for line in help_text.description.strip("\n").split("\n")))
     for group in sorted({flag.group for flag in flags}, key=lambda group: (group != HTTP_OPTIONS, group)):
         parts.append(group)
         parts += [_format_flag(flag) for flag in sorted(flags, key=lambda flag: flag.name) if flag.group == group]
     return "\n\n".join(parts)
 
 
+def _wrap(text: str, indent: str, width: int) -> str:
+    # Only help pages need this module, which takes long to import.
+    import textwrap
+
+    return textwrap.fill(text, width, initial_indent=indent, subsequent_indent=indent, break_on_hyphens=False)
+
+
 def _format_flag(flag: Flag) -> str:
     head = f"  -{flag.name}" + (f"=<{flag.value_name}>" if flag.value_name else "")
     text = flag.help if "default" in flag.help.lower() else flag.help + _format_default(flag)
-    body = textwrap.fill(text.strip(), _WIDTH, initial_indent=_INDENT, subsequent_indent=_INDENT, break_on_hyphens=False)
+    body = _wrap(text.strip(), _INDENT, _WIDTH)
     return f"{head}\n{body}" if body else head
 
 

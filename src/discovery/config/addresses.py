@@ -12,7 +12,6 @@ from .cloud_join import is_cloud_join
 from .decode import Settings
 from .error_collector import ErrorCollector
 from .interfaces import InterfaceAddress, list_interfaces
-from .templates import TemplateError, expand
 
 UNIX_PREFIX: Final = "unix://"
 _TEMPLATE_START: Final = "{{"
@@ -79,6 +78,10 @@ class AddressResolver:
         return tuple(hosts)
 
     def _expand(self, key: str, text: str) -> str:
+        if _TEMPLATE_START not in text:
+            return text.strip()
+        from .templates import TemplateError, expand
+
         try:
             return expand(text, self.interfaces)
         except (TemplateError, OSError) as error:

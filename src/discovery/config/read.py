@@ -10,7 +10,6 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-from . import json_text
 from .tree import ConfigError, Document, format_location
 
 HCL: Final = "hcl"
@@ -90,6 +89,8 @@ def parse(source: SourceText) -> Document:
         from . import hcl
 
         return Document(source.name, source.text, hcl.parse(source.name, source.text))
+    from . import json_text
+
     try:
         return Document(source.name, source.text, json_text.parse(source.name, source.text))
     except ConfigError as error:

@@ -29,8 +29,6 @@ class TemplateError(ValueError):
 
 def expand(text: str, interfaces: Callable[[], Interfaces]) -> str:
     """Replace the templates in `text`. Call `interfaces` only if there is a template. Raise `TemplateError`."""
-    if "{{" not in text:
-        return text.strip()
     return _TEMPLATE.sub(lambda match: _evaluate_template(match[1], interfaces()), text).strip()
 
 

@@ -21,7 +21,6 @@ from discovery.config.load import LoadedConfig, Sources, find_keys_requiring_res
 from discovery.config.options import Options
 from discovery.config.statsd import COLLECTOR_KEYS, read_collector
 from discovery.config.tree import ConfigError
-from discovery.dns.server import DnsServer
 from discovery.grpc.server import GrpcServer
 from discovery.http.server import HttpServer
 from discovery.lazy_imports import load_module
@@ -39,22 +38,19 @@ from discovery.telemetry import Logs, Metrics, fields
 from . import open_files, settings
 from .agent_commands import CommandReceiver
 from .agent_tokens import AgentIdentities, AgentTokens
-from .audit import open_audit_files
-from .auto_encrypt import CertificateRequester, needs_certificate, trust_issued_certificates
-from .auto_reload import reload_on_changes, require_same_verification
 from .bootstrap_entries import read_bootstrap_entries
 from .certificate_monitor import CertificateMonitor
 from .certificates import Certificates, Contexts, read_certificates
 from .consul_servers import refuse_consul_data_dir
 from .control import AgentParts, Control
 from .coordinates import send_coordinates
+from .dns import DeferredDnsServer
 from .errors import StartFailed, opening
 from .events import UserEvents
 from .gossip import GossipPools
 from .identity import DataDirectory, create_volatile_node_id
 from .info import COMPATIBLE_VERSION
 from .keyring import KeyringError
-from .lookups import LookupDelegate
 from .loop_lag import LoopLagMonitor
 from .memory_limit import MemoryLimitMonitor
 from .mode import AgentMode
@@ -65,6 +61,8 @@ from .systemd import SystemdNotifier
 from .xds import XDS_PATH, XdsHandler
 
 if TYPE_CHECKING:
+    from discovery.dns.options import DnsOptions
+    from discovery.dns.server import DnsServer
     from discovery.watches.runner import WatchRunner
 
 _log = logging.getLogger(__name__)
@@ -149,7 +147,7 @@ class Agent:
             wait_for_sync=self._syncer.wait_for_sync,
             set_token=self._set_token,
         )
-        slow_requests = SlowRequestLog(self._mode.delegate, self.metrics.loop_delays, self._tasks)
+        self._slow_requests = SlowRequestLog(self._mode.delegate, self.metrics.loop_delays, self._tasks)
         self._http = HttpServer(
             self._mode.client_delegate,
             self._local,
@@ -160,18 +158,25 @@ class Agent:
             access=self._access,
             direct_keys=self._mode.direct_keys,
             write_audit_event=self._open_audit_log(),
-            report_slow=slow_requests.report,
+            report_slow=self._slow_requests.report,
         )
-        self._dns = DnsServer(
-            LookupDelegate(self._mode, slow_requests.report),
-            settings.dns_options(options, self._tokens.slots),
+        self._dns = DeferredDnsServer(self._create_dns_server, settings.dns_options(options, self._tokens.slots))
+        self.metrics.rpc_queries_blocking.read = lambda: float(self._http.blocking_queries + self._mode.blocking_queries)
+
+    def _create_dns_server(self, options: "DnsOptions") -> "DnsServer":
+        from discovery.dns.server import DnsServer
+
+        from .lookups import LookupDelegate
+
+        return DnsServer(
+            LookupDelegate(self._mode, self._slow_requests.report),
+            options,
             self._rng,
-            node_name=options.node_name,
-            datacenter=options.datacenter,
+            node_name=self._options.node_name,
+            datacenter=self._options.datacenter,
             metrics=self.metrics,
             identities=self._mode.identities,
         )
-        self.metrics.rpc_queries_blocking.read = lambda: float(self._http.blocking_queries + self._mode.blocking_queries)
 
     def _open_data_dir(self) -> Path | None:
         """Lock the data directory and read the node ID from it. Return None in development mode, which stores nothing."""
@@ -196,6 +201,8 @@ class Agent:
         sinks = read_audit_sinks(self._options)
         if not sinks:
             return None
+        from .audit import open_audit_files
+
         with opening("the audit log"):
             write, close = open_audit_files(sinks)
         self._cleanup.callback(close)
@@ -350,6 +357,10 @@ class Agent:
 
     def _start_auto_encrypt(self) -> None:
         options, delegate = self._options, self._mode.delegate
+        if not (options.auto_encrypt.allow_tls or options.auto_encrypt.tls):
+            return
+        from .auto_encrypt import CertificateRequester, needs_certificate, trust_issued_certificates
+
         if options.auto_encrypt.allow_tls:
             self._tasks.spawn(trust_issued_certificates(delegate, self._certificates))
         if needs_certificate(options):
@@ -381,7 +392,7 @@ class Agent:
     async def _start_listeners(self) -> None:
         dns_addresses = settings.dns_addresses(self._options)
         with opening(f"DNS on {_format_addresses(dns_addresses)}"):
-            await self._dns.start(dns_addresses)
+            self._dns.start(dns_addresses)
         self._cleanup.push_async_callback(self._dns.stop)
         xds = XdsHandler(self._options, self._mode, self._local, self._http.leaf_certificates, self._access)
         grpc = GrpcServer(max_connections=open_files.get_limit() // 8, handlers={XDS_PATH: xds})
@@ -483,6 +494,8 @@ class Agent:
 
     def _start_auto_reload(self) -> None:
         if self._options.auto_reload_config and (self._auto_reload is None or self._auto_reload.done()):
+            from .auto_reload import reload_on_changes
+
             watching = reload_on_changes(self._sources, lambda: self._loaded, lambda: self.reload(is_automatic=True))
             self._auto_reload = self._tasks.spawn(watching)
 
@@ -497,6 +510,8 @@ class Agent:
         try:
             loaded = await asyncio.to_thread(load, self._sources)
             if is_automatic:
+                from .auto_reload import require_same_verification
+
                 require_same_verification(self._options, loaded.options)
             contexts = await asyncio.to_thread(read_certificates, loaded)
             await asyncio.to_thread(read_bootstrap_entries, loaded.options)

@@ -7,13 +7,13 @@ they have precedence over the configuration, also after a reload or a restart. O
 import hmac
 import logging
 import os
+from functools import cached_property
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
 from discovery.acl.authorizer_cache import AuthorizerCache
-from discovery.acl.identities import agent_recovery_rules
 from discovery.acl.identity import Identity
 from discovery.acl.resolver import Identities
 from discovery.acl.settings import TokenSlots
@@ -117,8 +117,14 @@ class AgentIdentities:
         self.own_decisions = identities.own_decisions
         self._identities = identities
         self._tokens = tokens
-        authorizer = AuthorizerCache(allow_by_default=False).get([agent_recovery_rules(node)])
-        self._recovery = Identity(authorizer, "agent-recovery", "agent recovery token")
+        self._node = node
+
+    @cached_property
+    def _recovery(self) -> Identity:
+        from discovery.acl.identities import agent_recovery_rules
+
+        authorizer = AuthorizerCache(allow_by_default=False).get([agent_recovery_rules(self._node)])
+        return Identity(authorizer, "agent-recovery", "agent recovery token")
 
     async def resolve(self, secret: str) -> Identity:
         recovery = self._tokens.agent_recovery

@@ -13,7 +13,7 @@ from discovery.config.options import Options
 from discovery.model import methods
 from discovery.model.acl import Permissions, PermissionsRequest
 from discovery.model.delegate import Delegate, DirectKeys, WatchedReply
-from discovery.model.errors import DiscoveryError, NoServers, RateExceeded
+from discovery.model.errors import DiscoveryError, NoServers, RateExceeded, is_unknown_method
 from discovery.model.methods import Method, Reply, Request
 from discovery.model.rate_limit import TokenBucket
 from discovery.model.requests import KVSRequest, QueryMeta
@@ -177,7 +177,7 @@ class ClientMode:
             try:
                 return (await self.look_up(methods.ACL_PERMISSIONS, request)).reply
             except DiscoveryError as error:
-                if not consul_permissions.is_unknown_method(error):
+                if not is_unknown_method(error):
                     raise
                 return await consul_permissions.read_permissions(self._forwarder.look_up, request)
 
@@ -185,7 +185,7 @@ class ClientMode:
         try:
             return await self._forwarder.call(methods.ACL_PERMISSIONS, request)
         except DiscoveryError as error:
-            if not consul_permissions.is_unknown_method(error):
+            if not is_unknown_method(error):
                 raise
         if request.min_query_index:
             await asyncio.sleep(request.max_query_time / 1e9)

@@ -20,19 +20,13 @@ from discovery.model.acl import (
     RoleBatchRequest,
     TokenReadRequest,
 )
-from discovery.model.errors import DiscoveryError
 from discovery.model.methods import Method, Reply, Request
 
 _ANONYMOUS_SECRET: Final = "anonymous"
-_UNKNOWN_METHOD: Final = "can't find method"
 
 
 class Call(Protocol):
     async def __call__(self, method: Method[Request, Reply], request: Request) -> Reply: ...
-
-
-def is_unknown_method(error: DiscoveryError) -> bool:
-    return _UNKNOWN_METHOD in error.text
 
 
 async def read_permissions(call: Call, request: PermissionsRequest) -> Permissions:

@@ -6,14 +6,13 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Final
 
-from discovery.model.errors import DiscoveryError
+from discovery.model.errors import DiscoveryError, is_unknown_method
 from discovery.model.identifiers import Address
 from discovery.model.server_members import ALIVE, Member, ServerMember, parse_server
 from discovery.tasks import BackgroundTasks
 from discovery.telemetry import fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
-from .consul_permissions import is_unknown_method
 from .errors import StartFailed, opening
 
 _log = logging.getLogger(__name__)

@@ -15,8 +15,25 @@ _log = logging.getLogger(__name__)
 
 _DELAY_SECONDS: Final = 0.2
 """Time in which the first requests need not share the interpreter with the imports."""
-_MODULES: Final = ("dnslib", "re2", "difflib", "discovery.local.checks.probes", "discovery.wire.archive")
-_SERVER_MODULES: Final = ("statistics", "discovery.server.endpoints.acl")
+_MODULES: Final = (
+    "discovery.dns.server",
+    "discovery.daemon.lookups",
+    "dnslib",
+    "re2",
+    "difflib",
+    "discovery.acl.identities",
+    "discovery.local.checks.factory",
+    "discovery.local.checks.probes",
+    "discovery.wire.archive",
+)
+_SERVER_MODULES: Final = (
+    "statistics",
+    "discovery.server.endpoints.acl",
+    "discovery.server.endpoints.on_demand",
+    "discovery.server.leader.access",
+    "discovery.server.leader.acl_replication",
+    "discovery.server.snapshot_archive",
+)
 
 
 async def preload_modules(*, is_server: bool) -> None:

@@ -30,7 +30,7 @@ from .refresh_cache import RefreshCache
 from .response_builder import build_response, response_limits
 from .serve_stale import ServeStaleResolver
 from .shuffled_response import shuffle_response
-from .sockets import bind
+from .sockets import Sockets
 from .stale_cache import StaleCache
 from .tcp import Connections, TcpConnection
 from .udp import UdpListener, create_listener
@@ -48,6 +48,7 @@ from .wire import (
     encode_truncated,
     format_name,
     lowercase,
+    parse_name,
     parse_query,
 )
 
@@ -123,18 +124,14 @@ class DnsServer:
         self.hits = 0
         self._config = self._configure(options)
 
-    async def start(self, addresses: Sequence[tuple[str, int]]) -> None:
-        """Listen on each host and port (0: any free port), and set `self.addresses` to the bound addresses.
-
-        Raises `OSError` if one of them cannot be bound. Then the server listens on none of them.
-        """
-        try:
-            for host, port in addresses:
-                await self._listen(host, port)
-        except OSError:
-            await self.stop()
-            raise
+    async def start(self, sockets: Sequence[Sockets]) -> None:
+        """Serve the queries that arrive on the sockets, and set `self.addresses` to their addresses. `stop` closes them."""
+        self.addresses += [udp.getsockname()[:2] for udp, _ in sockets]
         self._config.recursors.exclude(self.addresses)
+        loop = asyncio.get_running_loop()
+        for udp, tcp in sockets:
+            self._listeners.append(create_listener(udp, self))
+            self._servers.append(await loop.create_server(lambda: TcpConnection(self._connections), sock=tcp))
 
     async def stop(self) -> None:
         for listener in self._listeners:
@@ -155,7 +152,7 @@ class DnsServer:
         self._config.recursors.exclude(self.addresses)
 
     def _configure(self, options: DnsOptions) -> _Configuration:
-        zones = Zones(options.zone(), options.alt_zone())
+        zones = Zones(parse_name(options.domain), parse_name(options.alt_domain))
         recursors = Recursors(options, self._rng, self._metrics.dns_recursor_exceeded)
         self._stale_cache.set_max_age(options.serve_stale_for / 1e9)
         catalog_resolver = self._create_resolver(self._stale_cache, options, zones, recursors)
@@ -192,13 +189,6 @@ class DnsServer:
         return ResponseCache(
             self._delegate.holds_lease, max_entries=options.max_cached_responses, max_bytes=options.max_cached_bytes
         )
-
-    async def _listen(self, host: str, port: int) -> None:
-        udp, tcp = bind(host, port)
-        self.addresses.append(udp.getsockname()[:2])
-        self._listeners.append(create_listener(udp, self))
-        loop = asyncio.get_running_loop()
-        self._servers.append(await loop.create_server(lambda: TcpConnection(self._connections), sock=tcp))
 
     # --- Interface for the listeners ---------------------------------------------------------------------------------
 

@@ -1,13 +1,35 @@
 """Creation of the sockets for the DNS listeners."""
 
 import socket
+from collections.abc import Iterable
 from typing import Final
 
 _RECEIVE_BUFFER: Final = 1 << 20
 _FREE_PORT_TRIES: Final = 16
 
+Sockets = tuple[socket.socket, socket.socket]
+"""UDP socket and listening TCP socket of one address."""
 
-def bind(host: str, port: int) -> tuple[socket.socket, socket.socket]:
+
+def bind_all(addresses: Iterable[tuple[str, int]]) -> list[Sockets]:
+    """Return the sockets for each host and port. Raises `OSError` if one cannot be bound, and then leaves none open."""
+    bound: list[Sockets] = []
+    try:
+        for host, port in addresses:
+            bound.append(bind(host, port))
+    except OSError:
+        close_all(bound)
+        raise
+    return bound
+
+
+def close_all(bound: Iterable[Sockets]) -> None:
+    for udp, tcp in bound:
+        udp.close()
+        tcp.close()
+
+
+def bind(host: str, port: int) -> Sockets:
     """Return a UDP and a TCP socket with the same port. Port 0 selects one that is free for both. Raises `OSError`."""
     for _ in range(_FREE_PORT_TRIES if port == 0 else 0):
         try:
@@ -18,7 +40,7 @@ def bind(host: str, port: int) -> tuple[socket.socket, socket.socket]:
     return _bind(host, port)
 
 
-def _bind(host: str, port: int) -> tuple[socket.socket, socket.socket]:
+def _bind(host: str, port: int) -> Sockets:
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     udp = _socket(family, socket.SOCK_DGRAM)
     try:
@@ -28,6 +50,7 @@ def _bind(host: str, port: int) -> tuple[socket.socket, socket.socket]:
         try:
             tcp.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             tcp.bind((host, udp.getsockname()[1]))
+            tcp.listen()
         except OSError:
             tcp.close()
             raise

@@ -26,7 +26,6 @@ from discovery.model.records import CRITICAL, NODE_MAINTENANCE, SERVICE_MAINTENA
 from discovery.tasks import BackgroundTasks
 from discovery.telemetry import fields
 
-from .checks.factory import CheckEnvironment, create_probe, create_runner
 from .checks.http import HttpClient
 from .checks.periodic import MIN_INTERVAL_SECONDS, Periodic
 from .checks.result import Probe
@@ -45,6 +44,7 @@ from .states import CheckStates
 
 if TYPE_CHECKING:
     from .central_config import CentralConfig
+    from .checks.factory import CheckEnvironment
 
 _log = logging.getLogger(__name__)
 
@@ -294,14 +294,20 @@ class LocalState:
         )
 
     def _create_runner(self, spec: CheckSpec, output: str) -> Runner:
+        from .checks.factory import create_runner
+
         environment = self._create_environment()
         return create_runner(spec, output, lambda status, output: self._publish(spec.check_id, status, output), environment)
 
     def create_probe(self, spec: CheckSpec) -> Probe:
         """Return a probe with the settings of this agent, without registering a check. Raises `RequestFailed`."""
+        from .checks.factory import create_probe
+
         return create_probe(spec, self._create_environment())
 
-    def _create_environment(self) -> CheckEnvironment:
+    def _create_environment(self) -> "CheckEnvironment":
+        from .checks.factory import CheckEnvironment
+
         return CheckEnvironment(
             node_name=self._settings.node_name,
             datacenter=self._settings.datacenter,

@@ -109,3 +109,8 @@ class CertificateRateExceeded(DiscoveryError):
 
     def __init__(self) -> None:
         super().__init__("Rate limit reached, try again later")
+
+
+def is_unknown_method(error: DiscoveryError) -> bool:
+    """Return whether a server has refused a call because it lacks the RPC method."""
+    return "can't find method" in error.text

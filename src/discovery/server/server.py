@@ -7,6 +7,7 @@ import logging
 import random
 import time
 from collections.abc import AsyncIterable, Callable, Sequence
+from functools import cached_property
 from ipaddress import ip_address
 from typing import TYPE_CHECKING, Any, Final
 
@@ -43,37 +44,24 @@ from discovery.transport.rpc.client import RpcPool
 from discovery.transport.rpc.datacenters import DatacenterForwarder
 from discovery.transport.rpc.forwarder import LeaderForwarder, as_discovery_errors
 from discovery.transport.rpc.server import RpcServer, caller
-from discovery.transport.rpc.snapshots import SnapshotServer
 from discovery.transport.tls import Tls
 
 from .access.remote_tokens import RemoteTokens
 from .access.resolver import ServerIdentityResolver
 from .access.token_use import TokenUseLog
 from .authority_metrics import report_authority
-from .endpoints.access_decisions import AccessRecordEndpoints
 from .endpoints.agent_commands import AgentCommandEndpoints
 from .endpoints.blocking_queries import BlockingQueries
 from .endpoints.connect_ca import ConnectCaEndpoints
 from .endpoints.datacenters import Datacenters
 from .endpoints.direct_keys import ServerKeys
 from .endpoints.dispatch import Dispatcher
-from .endpoints.event import EventEndpoint
-from .endpoints.event_stream import EventStreamEndpoint
 from .endpoints.follower_reads import FollowerReads
-from .endpoints.intentions import IntentionEndpoints
-from .endpoints.keyrings import KeyringEndpoint
 from .endpoints.lock_delays import LockDelays
-from .endpoints.mesh_configuration import MeshConfigurationEndpoint
 from .endpoints.operator import CoordinateEndpoints, OperatorEndpoints
-from .endpoints.prepared_queries import PreparedQueryEndpoints, PreparedQueryExecutor
-from .endpoints.register_bulk import BulkRegistrationEndpoint
-from .endpoints.session import SessionEndpoint
 from .endpoints.status import StatusEndpoints
-from .endpoints.txn import TxnEndpoint
 from .endpoints.write_checks import WriteValidator
 from .endpoints.writes import WriteExecutor
-from .leader.access import AccessDuty
-from .leader.acl_replication import AclReplicator
 from .leader.autopilot import Autopilot, AutopilotOptions
 from .leader.bootstrap_entries import EntryBootstrap
 from .leader.cluster_id import ClusterIdCreator
@@ -90,12 +78,14 @@ from .replication.quorum_monitor import QuorumMonitor
 from .replication.raft_node import RaftNode, Storage
 from .replication.snapshots import SnapshotPolicy
 from .request_limits import RequestLimitOptions, RequestLimits, wait_for_client
-from .snapshot_archive import SnapshotArchive
 from .ui_endpoints import UiEndpoints
 
 if TYPE_CHECKING:
     from .access.guard import Guard
     from .etcd.backend import ServerBackend
+    from .leader.access import AccessDuty
+    from .leader.acl_replication import AclReplicator
+    from .snapshot_archive import SnapshotArchive
 
 __all__ = ["Gossip", "Server", "ServerOptions"]
 
@@ -171,22 +161,6 @@ class Server:
             self.identities.resolve_elsewhere = self._remote_tokens.resolve
 
         self.autopilot = self._create_autopilot()
-        self._acl_replicator = AclReplicator(
-            replica=self.replica,
-            store=self.store,
-            options=options.access,
-            datacenter=options.datacenter,
-            call=self._datacenters.call,
-            log=log,
-        )
-        self._access = AccessDuty(
-            replica=self.replica,
-            store=self.store,
-            options=options.access,
-            datacenter=options.datacenter,
-            members=gossip.members,
-            log=log,
-        )
         self._connect_ca = (
             None
             if options.connect_ca is None
@@ -203,6 +177,9 @@ class Server:
         if self._connect_ca is not None:
             report_authority(metrics, self.store)
         self.duties = self._create_leader_duties()
+        if options.access.enabled:
+            self.duties.add(self._access.run)
+            self.duties.add(self._acl_replicator.run)
         self.duties.add(self._expire_etcd_leases)
 
         self._guard = self._create_guard() if self.identities.enabled else None
@@ -231,7 +208,6 @@ class Server:
         self._add_endpoints()
         if self._primary is not None:
             self._add_entry_replication(self._primary)
-        self._archive = self._create_snapshot_archive()
         self._listener = self._create_listener(tls)
         self._request_limits = RequestLimits(RequestLimitOptions(), metrics.rpc_rate_limit_exceeded, log)
         self.limits: RequestLimits | None = None
@@ -318,8 +294,6 @@ class Server:
             cluster_id=ClusterIdCreator(
                 replica=self.replica, has_cluster_ids=self.raft_node.peer_access.has_cluster_ids, log=self._log
             ),
-            access=self._access,
-            acl_replicator=self._acl_replicator,
             connect_ca=self._connect_ca,
             entry_bootstrap=EntryBootstrap(
                 self._options.bootstrap_entries,
@@ -329,6 +303,32 @@ class Server:
                 log=self._log,
             ),
             metrics=self._metrics,
+            log=self._log,
+        )
+
+    @cached_property
+    def _access(self) -> AccessDuty:
+        from .leader.access import AccessDuty
+
+        return AccessDuty(
+            replica=self.replica,
+            store=self.store,
+            options=self._options.access,
+            datacenter=self._options.datacenter,
+            members=self._gossip.members,
+            log=self._log,
+        )
+
+    @cached_property
+    def _acl_replicator(self) -> AclReplicator:
+        from .leader.acl_replication import AclReplicator
+
+        return AclReplicator(
+            replica=self.replica,
+            store=self.store,
+            options=self._options.access,
+            datacenter=self._options.datacenter,
+            call=self._datacenters.call,
             log=self._log,
         )
 
@@ -406,15 +406,8 @@ class Server:
         self.dispatcher.route_write(methods.INTENTION_APPLY, replicator.write)
 
     def _add_endpoints(self) -> None:
+        """Add the endpoints that a start needs. The others are added with the first request for one of them."""
         replica, store, blocking_queries, gossip = self.replica, self.store, self.blocking_queries, self._gossip
-        query_executor = PreparedQueryExecutor(
-            store=store,
-            datacenter=self._options.datacenter,
-            rng=self._rng,
-            forward_to_datacenter=self._datacenters.call,
-            reachable_datacenters=self._datacenters.list_reachable_by_distance,
-            guard=self._guard,
-        )
         operator = OperatorEndpoints(
             replica=replica,
             store=store,
@@ -430,28 +423,47 @@ class Server:
         for endpoints in (
             StatusEndpoints(replica, self._leader_link),
             self._coordinates,
-            BulkRegistrationEndpoint(replica, store, self._validator),
-            SessionEndpoint(replica, store, self.duties.sessions),
-            TxnEndpoint(replica, store),
-            PreparedQueryEndpoints(replica, store, blocking_queries, query_executor),
-            IntentionEndpoints(replica, store, blocking_queries, self.identities, self._options.access),
-            MeshConfigurationEndpoint(store, blocking_queries, self._primary),
-            EventEndpoint(replica, gossip.fire),
-            EventStreamEndpoint(replica, store, blocking_queries),
             self._ui_endpoints,
             AgentCommandEndpoints(replica, store, command_queries, gossip.members),
-            KeyringEndpoint(gossip.keyring, self._datacenters),
             self._connect_ca_endpoints,
-            AccessRecordEndpoints(self.identities.log, self.identities.uses, self._find_other_servers, self._leader_link),
             operator,
         ):
             endpoints.add_to(self.dispatcher)
-        self.dispatcher.defer_endpoints([name for name in METHODS if name.startswith("ACL.")], self._add_acl_endpoints)
         self.dispatcher.add_endpoint(methods.STATUS_BOOTSTRAP, self._handle_bootstrap_proposal, any_server=True)
         self.dispatcher.add_endpoint(methods.STATUS_LEAVE, self._handle_leave, any_server=True)
         self.dispatcher.add_endpoint(methods.ETCD_WRITE, self._handle_etcd_request, any_server=True)
         self.dispatcher.add_endpoint(methods.ETCD_MEMBER, self._handle_etcd_request, any_server=True)
         self.dispatcher.add_endpoint(methods.ETCD_LEASES, self._handle_etcd_request, any_server=True)
+        self.dispatcher.defer_endpoints([name for name in METHODS if name.startswith("ACL.")], self._add_acl_endpoints)
+        self.dispatcher.defer_endpoints([name for name in METHODS if not self.dispatcher.knows(name)], self._add_other_endpoints)
+
+    def _add_other_endpoints(self) -> None:
+        from .endpoints import on_demand
+
+        replica, store, blocking_queries, gossip = self.replica, self.store, self.blocking_queries, self._gossip
+        query_executor = on_demand.PreparedQueryExecutor(
+            store=store,
+            datacenter=self._options.datacenter,
+            rng=self._rng,
+            forward_to_datacenter=self._datacenters.call,
+            reachable_datacenters=self._datacenters.list_reachable_by_distance,
+            guard=self._guard,
+        )
+        for endpoints in (
+            on_demand.BulkRegistrationEndpoint(replica, store, self._validator),
+            on_demand.SessionEndpoint(replica, store, self.duties.sessions),
+            on_demand.TxnEndpoint(replica, store),
+            on_demand.PreparedQueryEndpoints(replica, store, blocking_queries, query_executor),
+            on_demand.IntentionEndpoints(replica, store, blocking_queries, self.identities, self._options.access),
+            on_demand.MeshConfigurationEndpoint(store, blocking_queries, self._primary),
+            on_demand.EventEndpoint(replica, gossip.fire),
+            on_demand.EventStreamEndpoint(replica, store, blocking_queries),
+            on_demand.KeyringEndpoint(gossip.keyring, self._datacenters),
+            on_demand.AccessRecordEndpoints(
+                self.identities.log, self.identities.uses, self._find_other_servers, self._leader_link
+            ),
+        ):
+            endpoints.add_to(self.dispatcher)
 
     def _add_acl_endpoints(self) -> None:
         from .endpoints import acl
@@ -476,7 +488,10 @@ class Server:
         ):
             endpoints.add_to(self.dispatcher)
 
-    def _create_snapshot_archive(self) -> SnapshotArchive:
+    @cached_property
+    def _archive(self) -> SnapshotArchive:
+        from .snapshot_archive import SnapshotArchive
+
         return SnapshotArchive(
             datacenter=self._options.datacenter,
             replica=self.replica,
@@ -495,7 +510,7 @@ class Server:
             connection_types.RPC: rpc.accept_single_stream,
             connection_types.RPC_MULTIPLEXED: rpc.accept_multiplexed,
             connection_types.RAFT: self.raft_node.transport.accept,
-            connection_types.SNAPSHOT: SnapshotServer(self).accept,
+            connection_types.SNAPSHOT: self._accept_snapshot_connection,
         }
         return Listener(
             protocols,
@@ -504,6 +519,11 @@ class Server:
             handshake_timeout=self._options.rpc_handshake_timeout,
             max_per_client=self._options.rpc_max_conns_per_client,
         )
+
+    def _accept_snapshot_connection(self) -> Connection:
+        from discovery.transport.rpc.snapshots import SnapshotServer
+
+        return SnapshotServer(self).accept()
 
     def _accept_uncertified(self, tls: Tls) -> Callable[[], Connection]:
         """Return the function that creates the connections of clients without a certificate. They can only request one."""

@@ -84,6 +84,9 @@ def read_contexts(options: TlsOptions) -> TlsContexts:
         raise InvalidTls("cert_file", "auto_encrypt.allow_tls is set without cert_file and key_file, set both")
     if options.verify_incoming and not (options.cert_file or options.awaits_certificate):
         raise InvalidTls("verify_incoming", "verify_incoming is set without cert_file and key_file, set both")
+    if not _uses_tls(options):
+        # OpenSSL takes several milliseconds to create its first context.
+        return TlsContexts(options, None, None)
     incoming, outgoing = _create_context(ssl.PROTOCOL_TLS_SERVER, options), None
     if options.alpn_protocols:
         incoming.set_alpn_protocols(options.alpn_protocols)
@@ -99,6 +102,13 @@ def read_contexts(options: TlsOptions) -> TlsContexts:
         outgoing,
         _create_context(ssl.PROTOCOL_TLS_SERVER, options) if options.issues_certificates else None,
     )
+
+
+def _uses_tls(options: TlsOptions) -> bool:
+    """Return whether there is a setting that needs a context, or that only a context can check."""
+    files = options.ca_file or options.ca_path or options.cert_file or options.key_file
+    needs_context = options.verify_outgoing or options.verify_server_hostname or options.awaits_certificate
+    return bool(files or needs_context or options.cipher_suites or options.min_version not in _VERSIONS)
 
 
 class Tls:

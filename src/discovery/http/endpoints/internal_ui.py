@@ -1,7 +1,7 @@
 """`/v1/internal/ui/`: queries of Consul's web UI. This API is not public, but other clients use it as well."""
 
 from collections.abc import Sequence
-from typing import Any, Final
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -11,7 +11,7 @@ from discovery.http.request.context import RequestContext
 from discovery.http.response.cache_policy import CachePolicy
 from discovery.http.response.reply import Reply
 from discovery.model import methods
-from discovery.model.errors import RemoteError
+from discovery.model.errors import RemoteError, is_unknown_method
 from discovery.model.records import CheckServiceNode, GatewayConfig, ServiceSummary
 from discovery.model.requests import (
     DCSpecificRequest,
@@ -28,8 +28,6 @@ from discovery.tasks import in_batches, join_in_steps
 
 from .gateway_services import INGRESS, GatewayService, read_gateway_services
 from .null_lists import nullify_check_lists, nullify_service_lists
-
-_UNKNOWN_METHOD: Final = "can't find method"
 
 
 @documented("Lists the nodes with their services and checks.", params=(*READ, "filter"), reply=list[NodeInfo])
@@ -76,7 +74,7 @@ async def _read_summaries(
         summaries, cache_policy = await context.read(methods.INTERNAL_SERVICE_SUMMARIES, QueryOptions(**options))
         return summaries.services, summaries, cache_policy
     except RemoteError as error:
-        if _UNKNOWN_METHOD not in error.text:
+        if not is_unknown_method(error):
             raise
     reply, cache_policy = await context.read(methods.INTERNAL_SERVICE_DUMP, ServiceDumpRequest(**options))
     return await summarize_services(reply.nodes), reply, cache_policy

@@ -29,7 +29,6 @@ from discovery.model.requests import QueryMeta, QueryOptions, QuerySource
 from discovery.tasks import find_long_lists
 
 from .http_request import HttpRequest
-from .json_body import DecodeError, Decoder, UnknownField, run_decoder
 from .leaf_certificates import LeafCertificates
 from .query_string import NO_PARAMS, Params, blocking_options, consistency_options
 from .read_cache import ReadCache
@@ -37,6 +36,8 @@ from .read_cache import ReadCache
 if TYPE_CHECKING:
     from aiohttp import StreamReader
     from aiohttp.web import StreamResponse
+
+    from .json_body import Decoder
 
 
 T = TypeVar("T")
@@ -221,6 +222,8 @@ class RequestContext:
 
     async def decode_body(self, decoder: Decoder[T], prefix: str = "Request decode failed: ") -> T:
         """Read and decode the JSON body. Raises `InvalidRequest` with `prefix` and Go's error text if it is not valid."""
+        from .json_body import DecodeError, UnknownField, run_decoder
+
         try:
             return await run_decoder(decoder.decode, await self.read_body())
         except UnknownField as error:

@@ -5,7 +5,7 @@ compare only two of them. Tokens with the same policies share their authorizer.
 """
 
 import time
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable
 from typing import Final
 
 import msgspec
@@ -13,13 +13,10 @@ import msgspec
 from discovery.acl.authorizer import Authorizer
 from discovery.acl.authorizer_cache import AuthorizerCache
 from discovery.acl.decision_log import DecisionLog, ReportingAuthorizer
-from discovery.acl.explain import Source
-from discovery.acl.identities import identity_rules
 from discovery.acl.identity import ANONYMOUS_ACCESSOR, EVERYONE, UNKNOWN_ACCESSOR, Identity, TokenUnknown
-from discovery.acl.legacy import translate
 from discovery.acl.settings import AccessOptions
-from discovery.model.acl import AclPolicy, TokenRow
-from discovery.state.acl import ANONYMOUS_SECRET, AccessControl
+from discovery.model.acl import TokenRow
+from discovery.state.acl import ANONYMOUS_SECRET
 from discovery.state.store import StateStore
 
 from .token_use import TokenUseLog
@@ -44,26 +41,6 @@ class _Resolved(msgspec.Struct, frozen=True, gc=False):
 def is_expired(token: TokenRow, now: float) -> bool:
     """Return whether a token has expired at `now`, in seconds since 1970."""
     return bool(token.expires) and token.expires <= now * 1e9
-
-
-def list_sources(acl: AccessControl, token: TokenRow, datacenter: str) -> Iterator[Source]:
-    """Yield the text of all rules of a token in a datacenter: those of its policies, its roles and its identities."""
-    for policy in acl.linked(token.policies, acl.policies):
-        yield from _read_policy(policy, datacenter)
-    if token.legacy_rules:
-        yield Source("legacy rules", translate(token.legacy_rules))
-    for name, rules in identity_rules(token, datacenter):
-        yield Source(name, rules)
-    for role in acl.linked(token.roles, acl.roles):
-        for policy in acl.linked([link.id for link in role.policies or ()], acl.policies):
-            yield from _read_policy(policy, datacenter, role.name)
-        for name, rules in identity_rules(role, datacenter):
-            yield Source(name, rules, role.name)
-
-
-def _read_policy(policy: AclPolicy, datacenter: str, role: str = "") -> Iterator[Source]:
-    if not policy.datacenters or datacenter in policy.datacenters:
-        yield Source(policy.name, policy.rules, role)
 
 
 class ServerIdentityResolver:
@@ -139,6 +116,8 @@ class ServerIdentityResolver:
 
     def identify(self, token: TokenRow) -> Identity:
         """Return the identity of a token. Raises `InvalidRules` if one of its policies cannot be read."""
+        from .sources import list_sources
+
         sources = list_sources(self._store.acl, token, self._datacenter)
         authorizer = self.authorize(token.accessor, [source.rules for source in sources])
         return Identity(authorizer, token.accessor, token.description, self.log)

@@ -15,7 +15,8 @@ from discovery.model import acl as a
 from discovery.model import methods
 from discovery.model.commands import AclBootstrap
 from discovery.model.errors import InvalidRequest
-from discovery.server.access.resolver import is_expired, list_sources
+from discovery.server.access.resolver import is_expired
+from discovery.server.access.sources import list_sources
 from discovery.server.access.tokens import create_token
 from discovery.state.acl import ANONYMOUS_SECRET
 from discovery.telemetry import fields

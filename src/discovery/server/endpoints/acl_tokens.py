@@ -16,7 +16,8 @@ from discovery.model.commands import AclDelete, AclSet
 from discovery.model.errors import RequestFailed
 from discovery.model.query import QueryResult
 from discovery.server.access.remote_tokens import RemoteTokens
-from discovery.server.access.resolver import is_expired, list_sources
+from discovery.server.access.resolver import is_expired
+from discovery.server.access.sources import list_sources
 from discovery.server.access.tokens import create_token, update_token
 from discovery.state.acl import ANONYMOUS_SECRET, TOKENS
 from discovery.state.chunks import Chunks

@@ -137,6 +137,11 @@ class Dispatcher:
         if allow_stale:
             self._stale_methods.add(method)
 
+    def knows(self, name: str) -> bool:
+        """Return whether a method is a plain read or write, or has an endpoint. It may be deferred."""
+        tables = (STORE_READS, self._writes.validators, self._local_handlers, self._leader_handlers, self._deferred)
+        return any(name in table for table in tables)
+
     def defer_endpoints(self, names: Iterable[str], add: Callable[[], None]) -> None:
         """Call `add` before the first request for one of these methods, so that a start need not import their endpoints."""
         self._deferred.update(dict.fromkeys(names, add))

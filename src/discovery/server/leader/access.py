@@ -54,8 +54,6 @@ class AccessDuty:
 
     async def run(self) -> None:
         """Run until cancelled."""
-        if not self._options.enabled:
-            await asyncio.Event().wait()
         self._ready.clear()
         await self._wait_for_servers()
         if self._options.primary_datacenter in ("", self._datacenter):

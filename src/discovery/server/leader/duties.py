@@ -16,8 +16,6 @@ from discovery.state.store import StateStore
 from discovery.tasks import BackgroundTasks
 from discovery.telemetry import Metrics, fields
 
-from .access import AccessDuty
-from .acl_replication import AclReplicator
 from .autopilot import Autopilot
 from .bootstrap_entries import EntryBootstrap
 from .cluster_id import ClusterIdCreator
@@ -47,8 +45,6 @@ class LeaderDuties:
         reconciler: Reconciler,
         autopilot: Autopilot,
         cluster_id: ClusterIdCreator,
-        access: AccessDuty,
-        acl_replicator: AclReplicator,
         connect_ca: CertificateAuthority | None,
         entry_bootstrap: EntryBootstrap,
         metrics: Metrics,
@@ -59,8 +55,6 @@ class LeaderDuties:
         self._reconciler = reconciler
         self._autopilot = autopilot
         self._cluster_id = cluster_id
-        self._access = access
-        self._acl_replicator = acl_replicator
         self._connect_ca = connect_ca
         self.entry_bootstrap = entry_bootstrap
         self._metrics = metrics
@@ -82,8 +76,6 @@ class LeaderDuties:
         duties = (
             *((self._connect_ca.run,) if self._connect_ca is not None else ()),
             self._cluster_id.run,
-            self._access.run,
-            self._acl_replicator.run,
             self.entry_bootstrap.run,
             self._reconcile,
             self._autopilot.run,

@@ -16,7 +16,6 @@ from discovery.transport.dialer import Dialer
 
 from .client import NoReply, RpcError, RpcPool
 from .forwarder import ServerList, compute_timeout, parse_error
-from .snapshots import restore_snapshot, save_snapshot
 
 T = TypeVar("T")
 
@@ -63,6 +62,8 @@ class DatacenterForwarder:
 
     async def save_snapshot(self, datacenter: str, *, token: str, stale: bool) -> tuple[bytes, QueryMeta]:
         """Return a snapshot archive and its metadata, like `model.delegate.Delegate.save_snapshot`."""
+        from .snapshots import save_snapshot
+
         route = self._get_route(datacenter)
 
         def save(address: str) -> Awaitable[tuple[bytes, QueryMeta]]:
@@ -76,6 +77,8 @@ class DatacenterForwarder:
 
     async def restore_snapshot(self, archive: BinaryIO, datacenter: str, *, token: str) -> None:
         """Replace the state of another datacenter by that of a verified archive."""
+        from .snapshots import restore_snapshot
+
         route = self._get_route(datacenter)
 
         def restore(address: str) -> Awaitable[None]:

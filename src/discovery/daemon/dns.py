@@ -1,0 +1,79 @@
+"""Entry point of the DNS server. The start binds its ports, and the first query loads it."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Iterable
+from itertools import chain
+from typing import TYPE_CHECKING, Final
+
+from discovery.dns.options import DnsOptions
+from discovery.dns.sockets import Sockets, bind_all, close_all
+from discovery.lazy_imports import load_module
+from discovery.tasks import BackgroundTasks
+from discovery.telemetry import fields
+
+if TYPE_CHECKING:
+    from discovery.dns.server import DnsServer
+
+_log = logging.getLogger(__name__)
+
+_RETRY_SECONDS: Final = 1.0
+
+
+class DeferredDnsServer:
+    """Owns the DNS sockets. Queries wait in their buffers until `create` has returned the server for them."""
+
+    def __init__(self, create: Callable[[DnsOptions], DnsServer], options: DnsOptions) -> None:
+        self._create = create
+        self._options = options
+        self._sockets: list[Sockets] = []
+        self._server: DnsServer | None = None
+        self._tasks = BackgroundTasks()
+
+    def start(self, addresses: Iterable[tuple[str, int]]) -> None:
+        """Bind each host and port. Raises `OSError`."""
+        self._sockets = bind_all(addresses)
+        self._tasks.spawn(self._serve())
+
+    def reconfigure(self, options: DnsOptions) -> None:
+        self._options = options
+        if self._server is not None:
+            self._server.reconfigure(options)
+
+    async def stop(self) -> None:
+        await self._tasks.cancel_all()
+        if self._server is not None:
+            await self._server.stop()
+        close_all(self._sockets)
+
+    async def _serve(self) -> None:
+        # The server warns of a recursor that is this agent, and operators look for such warnings at the start.
+        if not self._options.recursors:
+            await self._wait_for_query()
+        await _load_server()
+        self._server = self._create(self._options)
+        await self._server.start(self._sockets)
+
+    async def _wait_for_query(self) -> None:
+        loop, has_arrived = asyncio.get_running_loop(), asyncio.Event()
+        for each in chain(*self._sockets):
+            loop.add_reader(each, has_arrived.set)
+        try:
+            await has_arrived.wait()
+        finally:
+            for each in chain(*self._sockets):
+                loop.remove_reader(each)
+
+
+async def _load_server() -> None:
+    """Import the server. Try again if that fails, for example because no file descriptor is free."""
+    while True:
+        try:
+            await load_module("discovery.dns.server")
+        except (ImportError, OSError) as error:
+            _log.error("failed to load the DNS server, queries wait, will retry", extra=fields(error=error))
+            await asyncio.sleep(_RETRY_SECONDS)
+        else:
+            return

@@ -1,0 +1,29 @@
+"""Rules of a token, each with the policy, role or identity that it comes from."""
+
+from collections.abc import Iterator
+
+from discovery.acl.explain import Source
+from discovery.acl.identities import identity_rules
+from discovery.acl.legacy import translate
+from discovery.model.acl import AclPolicy, TokenRow
+from discovery.state.acl import AccessControl
+
+
+def list_sources(acl: AccessControl, token: TokenRow, datacenter: str) -> Iterator[Source]:
+    """Yield the text of all rules of a token in a datacenter: those of its policies, its roles and its identities."""
+    for policy in acl.linked(token.policies, acl.policies):
+        yield from _read_policy(policy, datacenter)
+    if token.legacy_rules:
+        yield Source("legacy rules", translate(token.legacy_rules))
+    for name, rules in identity_rules(token, datacenter):
+        yield Source(name, rules)
+    for role in acl.linked(token.roles, acl.roles):
+        for policy in acl.linked([link.id for link in role.policies or ()], acl.policies):
+            yield from _read_policy(policy, datacenter, role.name)
+        for name, rules in identity_rules(role, datacenter):
+            yield Source(name, rules, role.name)
+
+
+def _read_policy(policy: AclPolicy, datacenter: str, role: str = "") -> Iterator[Source]:
+    if not policy.datacenters or datacenter in policy.datacenters:
+        yield Source(policy.name, policy.rules, role)
