@@ -14,4 +14,9 @@ if __name__ == "__main__":
     sys.meta_path.insert(0, ImportReporter())
     from discovery.cli.main import main
 
+    if sys.argv[1] == "agent":
+        from discovery.daemon import startup_imports
+
+        # It bypasses the finders, and so the reporter.
+        startup_imports.import_startup_modules = lambda: None
     sys.exit(main())

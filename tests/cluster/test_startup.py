@@ -10,11 +10,12 @@ from pathlib import Path
 
 import pytest
 
+from discovery.daemon.startup_imports import LIST_FILE
 from discovery.http.routes import list_handler_modules
 from discovery.xds.messages import LISTENERS
 from tests.xds.proxies import subscribe
 
-from .agents import HTTP_PORT, TIMEOUT_SECONDS, Agent, until
+from .agents import HTTP_PORT, TIMEOUT_SECONDS, Agent, fresh_address, until
 
 LIBRARIES_AT_START = {"httptools", "msgpack", "msgspec", "multidict", "uvloop"}
 """Each further library delays every start. Consider `lazy_imports.load_module` before adding one."""
@@ -24,12 +25,14 @@ PACKAGES_AT_START = {
     "acl", "cli", "config", "connect", "daemon", "dns", "gossip", "grpc", "http", "lazy_imports", "listeners", "local",
     "membership", "model", "raft", "server", "state", "storage", "tasks", "telemetry", "tls_handshake", "transport", "wire",
 }  # fmt: skip
-MAX_OWN_MODULES_AT_START = 435
+MAX_OWN_MODULES_AT_START = 380
 """Each module adds about half a millisecond."""
 NOT_AT_START = {
     "ctypes", "difflib", "email", "gzip", "logging.handlers", "statistics", "tarfile", "discovery.daemon.client",
     "discovery.http.endpoints.catalog", "discovery.http.openapi.document", "discovery.listeners.tls_listener",
     "discovery.local.checks.probes", "discovery.server.access.guard", "discovery.server.endpoints.acl_base",
+    "discovery.dns.wire", "discovery.http.request.json_body", "discovery.server.endpoints.on_demand",
+    "discovery.server.leader.access", "discovery.transport.rpc.snapshots",
 }  # fmt: skip
 GRPC_PORT = 8502
 
@@ -76,6 +79,20 @@ def test_start_loads_only_listed_packages(agent: Agent) -> None:
     assert len(own) <= MAX_OWN_MODULES_AT_START
 
 
+def test_list_of_startup_modules_is_current() -> None:
+    address = fresh_address()
+    command = [sys.executable, "-m", "tests.cluster.startup_modules", f"-bind={address}", f"-client={address}"]
+    imported = subprocess.check_output(command, text=True, timeout=TIMEOUT_SECONDS).split()
+    assert set(LIST_FILE.read_text().split()) == set(imported), "if the change is intended, run scripts/list-startup-modules"
+
+
+@pytest.mark.parametrize("tcp", [False, True], ids=["UDP", "TCP"])
+def test_first_dns_query_loads_the_server_in_a_thread(agent: Agent, tcp: bool) -> None:
+    agent.http("PUT", "/v1/catalog/register", {"Node": "first", "Address": "10.0.0.1"})
+    assert [str(record.rdata) for record in agent.dns("first.node.consul", tcp=tcp).rr] == ["10.0.0.1"]
+    assert re.findall(r"imported discovery\.dns\.server (\S+)", agent.log()) == ["import_0"]
+
+
 def test_requests_import_nothing_after_the_preload(agent: Agent) -> None:
     until(lambda: f"imported {list_handler_modules()[-1]} " in agent.log(), "the last preloaded module")
     start = len(agent.log())
@@ -83,6 +100,8 @@ def test_requests_import_nothing_after_the_preload(agent: Agent) -> None:
     agent.http("PUT", "/v1/agent/check/register", {"Name": "self", "Interval": "1s", "TCP": f"{agent.address}:{HTTP_PORT}"})
     agent.http("PUT", "/v1/event/fire/deploy?node=pl.*")
     assert agent.http("GET", "/v1/catalog/datacenters") == ["dc1"]
+    assert agent.http("PUT", "/v1/txn", [{"KV": {"Verb": "get-tree", "Key": "a"}}])
+    assert agent.http("GET", "/v1/snapshot")
     assert not re.findall(r"imported (\S+) MainThread", agent.log()[start:])
 
 
