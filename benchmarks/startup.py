@@ -1,9 +1,7 @@
 """Measures the time until `agent -dev` answers its first write, and the duration of `kv get`.
 
-Prints medians of the elapsed time and the processor time. Compile the sources first (`python -m compileall src`), as pip does.
-
-A virtual machine is not quiet while other guests use its processor. A fixed task before and after each measurement reveals that,
-and a second table has only the rounds in which it ran at almost its best speed.
+Prints medians and ranges of the elapsed time and the processor time. Compile the sources first (`python -m compileall src`),
+as pip does.
 """
 
 import argparse
@@ -15,18 +13,11 @@ import subprocess
 import sys
 import time
 from contextlib import closing
-from itertools import pairwise
 from pathlib import Path
 
 TIMEOUT_SECONDS = 30.0
 POLL_SECONDS = 0.005
 FIGURES = ("first write", "first write, CPU", "kv get", "kv get, CPU")
-REFERENCE_TASK = [sys.executable, "-c", "import asyncio"]
-QUIET_FACTOR = 1.25
-"""A round is quiet if the reference task never takes longer than this multiple of its best time."""
-
-Round = list[tuple[float, ...]]
-"""`FIGURES` of each program."""
 
 
 def try_write(address: str) -> bool:
@@ -67,12 +58,6 @@ def measure(program: str, address: str) -> tuple[float, ...]:
             agent.terminate()
 
 
-def print_medians(rounds: list[Round]) -> None:
-    for position, name in enumerate(FIGURES):
-        own, *others = (statistics.median(run[position] for run in runs) for runs in zip(*rounds, strict=True))
-        print(f"  {name:18}{own:.3f} s", *(f"  other {other:.3f} s, {other / own:.2f} times as long" for other in others))
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("other", nargs="?", help="Program to compare with, in alternating rounds.")
@@ -80,18 +65,12 @@ def main() -> None:
     parser.add_argument("--address", default="127.0.31.1")
     args = parser.parse_args()
     programs = [str(Path(sys.executable).with_name("discovery")), *([args.other] if args.other else [])]
-    rounds: list[Round] = []
-    references = [measure_command(REFERENCE_TASK)[0]]
-    for _ in range(args.rounds):
-        rounds.append([measure(program, args.address) for program in programs])
-        references.append(measure_command(REFERENCE_TASK)[0])
-    limit = QUIET_FACTOR * min(references)
-    quiet = [each for each, around in zip(rounds, pairwise(references), strict=True) if max(around) <= limit]
-    print(f"all {len(rounds)} rounds; reference task {min(references):.3f} to {max(references):.3f} s")
-    print_medians(rounds)
-    print(f"{len(quiet)} quiet rounds")
-    if quiet:
-        print_medians(quiet)
+    rounds = [[measure(program, args.address) for program in programs] for _ in range(args.rounds)]
+    for position, name in enumerate(FIGURES):
+        series = [[run[position] for run in runs] for runs in zip(*rounds, strict=True)]
+        own, *others = map(statistics.median, series)
+        comparisons = (f"  other {other:.3f} s, {other / own:.2f} times as long" for other in others)
+        print(f"{name:18}{own:.3f} s ({min(series[0]):.3f} to {max(series[0]):.3f})", *comparisons)
 
 
 if __name__ == "__main__":
