@@ -690,7 +690,7 @@ class Server:
         return self.dispatcher.read_now(method, request, watched=watched)
 
     def holds_lease(self) -> bool:
-        return self.dispatcher.holds_lease()
+        return self.replica.has_valid_lease()
 
     def leader_contact(self) -> LeaderContact | None:
         return self.dispatcher.leader_contact()

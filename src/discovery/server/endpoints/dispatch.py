@@ -200,7 +200,7 @@ class Dispatcher:
                 return None
             self._metrics.rpc_query.inc()
             return self._read_store(read, method, request, "stale", watched=watched)
-        if not self.holds_lease():
+        if not replica.has_valid_lease():
             return None
         reply = self._read_store(read, method, request, "leader", watched=watched)
         if not replica.has_valid_lease():
@@ -208,9 +208,6 @@ class Dispatcher:
             return None
         self._metrics.rpc_query.inc()
         return reply
-
-    def holds_lease(self) -> bool:
-        return self._replica.leader_ready and self._replica.has_valid_lease()
 
     def leader_contact(self) -> LeaderContact | None:
         replica = self._replica

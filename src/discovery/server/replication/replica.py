@@ -297,7 +297,7 @@ class Replica:
         return self._raft.term == 0 and self._raft.last_index == 0
 
     def has_valid_lease(self) -> bool:
-        """Return whether the store may be read without a barrier.
+        """Return whether the store may be read without a barrier. That implies `leader_ready`.
 
         It may not while entries wait to be applied: a follower may have returned their results to a consistent read already.
         """
