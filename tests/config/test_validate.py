@@ -9,6 +9,8 @@ from discovery.config.tree import ConfigError
 
 from .helpers import BASE, MACHINE, load_fragments, load_options, read_error
 
+INVALID_NAME = "is not a valid DNS name, expected labels of 1 to 63 bytes, separated by dots"
+
 
 @pytest.mark.parametrize(
     ("text", "message"),
@@ -38,6 +40,8 @@ from .helpers import BASE, MACHINE, load_fragments, load_options, read_error
         ('serf_lan_allowed_cidrs = ["10.0.0.0/8", "foo"]', "serf_lan_allowed_cidrs: invalid cidr: foo"),
         ('serf_wan_allowed_cidrs = ["10.0.0.1"]', "serf_wan_allowed_cidrs: invalid cidr: 10.0.0.1"),
         ('alt_domain = "service.x"', "alt_domain cannot start with {service,connect,node,query,addr,dc1}"),
+        ('domain = "a..b"', f"domain: 'a..b' {INVALID_NAME}"),
+        (f'alt_domain = "{"a" * 64}"', f"alt_domain: '{'a' * 64}' {INVALID_NAME}"),
         ('alt_domain = "dc1"', "alt_domain cannot start with {service,connect,node,query,addr,dc1}"),
         ('ui_content_path = "/a b/"', "ui-content-path can only contain alphanumeric, -, _, or /. received: /a b/"),
         ('ui_content_path = ""', "ui-content-path can only contain alphanumeric, -, _, or /. received: "),

@@ -17,7 +17,8 @@ from discovery.dns.names import (
     Zones,
     classify,
 )
-from discovery.dns.wire import SRV, A, parse_name
+from discovery.dns.wire import SRV, A
+from discovery.model.dns_name import parse_name
 
 ZONES = Zones(parse_name("consul."), parse_name("sub.consul."))
 

@@ -9,7 +9,8 @@ from discovery.dns.answers import RecordGroup, RecordSet, SoaPlacement
 from discovery.dns.options import DnsOptions
 from discovery.dns.response_builder import build_response
 from discovery.dns.shuffled_response import shuffle_response
-from discovery.dns.wire import AAAA, SRV, TXT, A, Edns, Name, Query, Record
+from discovery.dns.wire import AAAA, SRV, TXT, A, Edns, Query, Record
+from discovery.model.dns_name import Name
 
 NAME: Name = (b"web", b"service", b"consul")
 OPTIONS = DnsOptions()

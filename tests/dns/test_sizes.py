@@ -12,7 +12,8 @@ from hypothesis import strategies as st
 from discovery.dns.answers import RecordGroup, RecordSet, SoaPlacement, address_record
 from discovery.dns.options import DnsOptions
 from discovery.dns.response_builder import build_response
-from discovery.dns.wire import SRV, TXT, A, Edns, Query, Record, Response, encode_response, parse_name
+from discovery.dns.wire import SRV, TXT, A, Edns, Query, Record, Response, encode_response
+from discovery.model.dns_name import parse_name
 from tests.dns.helpers import running_server
 
 BIG, HUGE = "big.service.consul", "huge.service.consul"

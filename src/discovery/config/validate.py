@@ -12,6 +12,7 @@ from typing import Final
 
 from discovery.connect.settings import PROVIDER, InvalidSettings, parse_settings, refuse_misplaced_key, to_api_names
 from discovery.model import base64_text
+from discovery.model.dns_name import MAX_LABEL_BYTES, parse_name
 from discovery.model.identifiers import join_host_port
 from discovery.model.records import Weights
 from discovery.model.service_rules import validate_metadata, validate_weights
@@ -229,6 +230,11 @@ def _validate_enumerations(options: Options, errors: ErrorCollector) -> None:
     words = (*_DNS_LABELS, options.datacenter)
     if options.alt_domain and options.alt_domain.partition(".")[0] in words:
         errors.add(f"alt_domain cannot start with {{{','.join(words)}}}", "alt_domain")
+    for key, domain in (("domain", options.domain), ("alt_domain", options.alt_domain)):
+        try:
+            parse_name(domain)
+        except ValueError as error:
+            errors.add(f"{key}: {error}, expected labels of 1 to {MAX_LABEL_BYTES} bytes, separated by dots", key)
     for cidr in options.http_config.allow_write_http_from:
         if not _is_network(cidr):
             errors.add(f"allow_write_http_from: invalid cidr: {cidr}", "http_config.allow_write_http_from")

@@ -15,6 +15,7 @@ from typing import Final
 
 import msgspec
 
+from discovery.model.dns_name import Name, parse_name
 from discovery.model.records import CRITICAL, PASSING, WARNING, CheckServiceNode, Node
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
@@ -44,10 +45,8 @@ from .wire import (
     SRV,
     TXT,
     A,
-    Name,
     Query,
     Record,
-    parse_name,
 )
 
 _limited_log = RateLimitedLog(logging.getLogger(__name__))

@@ -6,7 +6,9 @@ options such as cookies.
 
 from typing import Final, NamedTuple
 
-from .wire import HEADER, Name, encode_name
+from discovery.model.dns_name import Name
+
+from .wire import HEADER, encode_name
 
 _RECORD_COUNTS: Final = slice(4, 12)
 _COUNTS_WITHOUT_OPT: Final = b"\0\1\0\0\0\0\0\0"

@@ -14,6 +14,7 @@ import msgspec
 
 from discovery.model import methods
 from discovery.model.delegate import Watch
+from discovery.model.dns_name import Name
 from discovery.model.duration import InvalidDuration
 from discovery.model.errors import DiscoveryError, NoPathToDatacenter, NotFound
 from discovery.model.methods import Method
@@ -59,7 +60,7 @@ from .names import AddressLookup, Lookup, NoData, NodeLookup, PreparedQueryLooku
 from .options import DnsOptions, parse_ttl, to_ttl
 from .recursor import Recursors
 from .response_builder import response_limits
-from .wire import AAAA, ANY, CNAME, NS, SOA, SRV, TXT, A, Name, Query, Record, format_name, lowercase
+from .wire import AAAA, ANY, CNAME, NS, SOA, SRV, TXT, A, Query, Record, format_name, lowercase
 
 _limited_log = RateLimitedLog(logging.getLogger(__name__))
 

@@ -10,7 +10,9 @@ from typing import Final
 
 import msgspec
 
-from .wire import SRV, Name, lowercase
+from discovery.model.dns_name import Name
+
+from .wire import SRV, lowercase
 
 
 class NodeLookup(msgspec.Struct, frozen=True):

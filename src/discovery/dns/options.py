@@ -4,6 +4,7 @@ import ipaddress
 
 import msgspec
 
+from discovery.model.dns_name import Name, parse_name
 from discovery.model.duration import Duration
 
 _SECOND = 10**9
@@ -64,6 +65,13 @@ class DnsOptions(msgspec.Struct, frozen=True, kw_only=True):
     def allows_stale_reads(self) -> bool:
         """Whether any server may execute the lookups."""
         return self.allow_stale or self.use_cache
+
+    def zone(self) -> Name:
+        return parse_name(self.domain)
+
+    def alt_zone(self) -> Name:
+        """Return the alternative domain, or an empty name if there is none."""
+        return parse_name(self.alt_domain)
 
     def service_ttl_seconds(self, service: str) -> int:
         """Return the TTL of the exact service name, or else of the longest matching `prefix*`, or else 0."""

@@ -15,12 +15,13 @@ import secrets
 from collections.abc import Callable, Coroutine, Hashable, Sequence
 from typing import Any, Final, TypeVar
 
+from discovery.model.dns_name import Name
 from discovery.telemetry import Counter, fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
 from .client_quota import ClientQuota
 from .options import DnsOptions, parse_recursor
-from .wire import HEADER, NOERROR, NXDOMAIN, A, MalformedMessage, Name, Record, encode_query, is_response_to, parse_answer_section
+from .wire import HEADER, NOERROR, NXDOMAIN, A, MalformedMessage, Record, encode_query, is_response_to, parse_answer_section
 
 _log = logging.getLogger(__name__)
 _limited_log = RateLimitedLog(_log)

@@ -14,9 +14,11 @@ from typing import Final, TypeVar
 
 import msgspec
 
+from discovery.model.dns_name import Name
+
 from .answers import RecordGroup, RecordSet, SoaPlacement, soa_record
 from .options import DnsOptions
-from .wire import AA, AAAA, CNAME, RA, SRV, TC, A, Name, Query, Record, Response, encode_response, lowercase, parse_name
+from .wire import AA, AAAA, CNAME, RA, SRV, TC, A, Query, Record, Response, encode_response, lowercase
 
 _PLAIN_UDP_BYTES: Final = 512
 _MAX_PLAIN_ANSWERS: Final = 8
@@ -64,7 +66,7 @@ def build_response(
     if not complete:
         response.additional = _addresses_of_targets(response.answer, response.additional)
     if record_set.soa is SoaPlacement.IF_EMPTY and not response.answer:
-        response.authority = [soa_record(parse_name(options.domain), options, serial)]
+        response.authority = [soa_record(options.zone(), options, serial)]
     compress = not options.disable_compression
     # Consul compares the uncompressed size with the limit if it has removed records from a response for plain UDP.
     measure_compressed = compress and (complete or not limits.plain_udp)
@@ -116,9 +118,9 @@ def _assemble(record_set: RecordSet, groups: Sequence[RecordGroup], options: Dns
         subnet_scoped=record_set.subnet_scoped,
     )
     if record_set.soa is SoaPlacement.ANSWER:
-        response.answer, response.authority = [soa_record(parse_name(options.domain), options, serial)], records
+        response.answer, response.authority = [soa_record(options.zone(), options, serial)], records
     elif record_set.soa is SoaPlacement.AUTHORITY:
-        response.authority = [soa_record(parse_name(options.domain), options, serial)]
+        response.authority = [soa_record(options.zone(), options, serial)]
     return response
 
 

@@ -48,7 +48,6 @@ from .wire import (
     encode_truncated,
     format_name,
     lowercase,
-    parse_name,
     parse_query,
 )
 
@@ -152,7 +151,7 @@ class DnsServer:
         self._config.recursors.exclude(self.addresses)
 
     def _configure(self, options: DnsOptions) -> _Configuration:
-        zones = Zones(parse_name(options.domain), parse_name(options.alt_domain))
+        zones = Zones(options.zone(), options.alt_zone())
         recursors = Recursors(options, self._rng, self._metrics.dns_recursor_exceeded)
         self._stale_cache.set_max_age(options.serve_stale_for / 1e9)
         catalog_resolver = self._create_resolver(self._stale_cache, options, zones, recursors)

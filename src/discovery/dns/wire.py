@@ -12,6 +12,8 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from discovery.model.dns_name import MAX_LABEL_BYTES, MAX_NAME_BYTES, Name
+
 if TYPE_CHECKING:
     from dnslib import DNSRecord
 
@@ -47,8 +49,6 @@ MAX_MESSAGE_BYTES: Final = 4096
 """Size of the largest message that is decoded."""
 MAX_UDP_BYTES: Final = 65467
 """Size of the largest message in a UDP packet."""
-MAX_LABEL_BYTES: Final = 63
-MAX_NAME_BYTES: Final = 255
 MAX_CACHED_NAMES: Final = 2048
 """Names whose conversions are cached. The name of a node occurs in the responses for all its services."""
 HEADER: Final = struct.Struct("!6H")
@@ -65,8 +65,6 @@ _ADDRESS_BYTES: Final = {0: 0, 1: 4, 2: 16}
 _DATA_BYTES: Final = {A: 4, AAAA: 16}
 """Size of the data in address records."""
 """Size of an address by the family in a client subnet. Family 0 means that there is no subnet."""
-
-Name = tuple[bytes, ...]
 
 
 class MalformedMessage(Exception):
@@ -118,15 +116,6 @@ class Response(msgspec.Struct, kw_only=True):
 
 
 # --- Names -----------------------------------------------------------------------------------------------------------
-
-
-def parse_name(text: str) -> Name:
-    """Parse a name like `web.service.consul.`. Raises `ValueError` if DNS does not allow it."""
-    text = text.removesuffix(".")
-    labels = tuple(label.encode() for label in text.split(".")) if text else ()
-    if not all(0 < len(label) <= MAX_LABEL_BYTES for label in labels) or sum(map(len, labels)) + len(labels) >= MAX_NAME_BYTES:
-        raise ValueError(f"{text!r} is not a valid DNS name")
-    return labels
 
 
 def format_name(name: Name) -> str:
