@@ -160,7 +160,9 @@ class Agent:
             write_audit_event=self._open_audit_log(),
             report_slow=self._slow_requests.report,
         )
-        self._dns = DeferredDnsServer(self._create_dns_server, settings.dns_options(options, self._tokens.slots))
+        self._dns = DeferredDnsServer(
+            self._create_dns_server, settings.dns_options(options, self._tokens.slots), lambda: self.finish(1)
+        )
         self.metrics.rpc_queries_blocking.read = lambda: float(self._http.blocking_queries + self._mode.blocking_queries)
 
     def _create_dns_server(self, options: "DnsOptions") -> "DnsServer":

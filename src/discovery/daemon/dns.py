@@ -23,9 +23,13 @@ _RETRY_SECONDS: Final = 1.0
 
 
 class DeferredDnsServer:
-    """Owns the DNS sockets. Queries wait in their buffers until `create` has returned the server for them."""
+    """Owns the DNS sockets. Queries wait in their buffers until `create` has returned the server for them.
 
-    def __init__(self, create: Callable[[DnsOptions], DnsServer], options: DnsOptions) -> None:
+    `on_failure` is called if the server cannot be created. No query is answered then.
+    """
+
+    def __init__(self, create: Callable[[DnsOptions], DnsServer], options: DnsOptions, on_failure: Callable[[], None]) -> None:
+        self._on_failure = on_failure
         self._create = create
         self._options = options
         self._sockets: list[Sockets] = []
@@ -49,12 +53,16 @@ class DeferredDnsServer:
         close_all(self._sockets)
 
     async def _serve(self) -> None:
-        # The server warns of a recursor that is this agent, and operators look for such warnings at the start.
+        # With recursors, start at once: the server logs a warning if one of them is the agent's own address.
         if not self._options.recursors:
             await self._wait_for_query()
         await _load_server()
-        self._server = self._create(self._options)
-        await self._server.start(self._sockets)
+        try:
+            self._server = self._create(self._options)
+            await self._server.start(self._sockets)
+        except Exception:
+            _log.critical("failed to start the DNS server, the agent stops", exc_info=True)
+            self._on_failure()
 
     async def _wait_for_query(self) -> None:
         loop, has_arrived = asyncio.get_running_loop(), asyncio.Event()
@@ -72,8 +80,9 @@ async def _load_server() -> None:
     while True:
         try:
             await load_module("discovery.dns.server")
+            await load_module("discovery.daemon.lookups")
         except (ImportError, OSError) as error:
-            _log.error("failed to load the DNS server, queries wait, will retry", extra=fields(error=error))
+            _log.error("failed to load the DNS server, queries get no response until a retry succeeds", extra=fields(error=error))
             await asyncio.sleep(_RETRY_SECONDS)
         else:
             return
