@@ -32,7 +32,9 @@ def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
     forget_package()
 
 
-@pytest.mark.parametrize("names", [["sample.base", "sample.user"], ["sample.user", "sample.base"], ["sample.user"]])
+@pytest.mark.parametrize(
+    "names", [["sample.base", "sample.user"], ["sample.user", "sample.base"], ["sample.removed", "sample.user"]]
+)
 def test_each_module_is_executed_once_whatever_the_list(directory: str, names: list[str]) -> None:
     import_all(names, directory)
     import_all(names, directory)

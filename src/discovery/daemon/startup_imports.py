@@ -4,13 +4,14 @@ Import statements search, read, lock and execute one module at a time. With more
 if all are read first and then executed in the order of their dependencies. The result is the same.
 
 `scripts/list-startup-modules` writes the list. A module that is missing from it, or out of order, is imported as usual.
-Run the script after you have removed or renamed a module: the agent cannot start while the list names it.
+A listed module that no longer exists is skipped. So an outdated list only slows the start.
 
 Source: Python documentation, importlib, "Importing a source file directly".
 """
 
 import os
 import sys
+from contextlib import suppress
 from importlib import import_module
 from importlib.machinery import SourceFileLoader
 from importlib.util import module_from_spec, spec_from_file_location
@@ -30,7 +31,12 @@ def import_startup_modules() -> None:
 
 def import_all(names: list[str], directory: str) -> None:
     """Import modules whose top package is in `directory`. They must not be packages. Raises what an import statement would."""
-    for module, code in [_read(name, directory) for name in names if name not in sys.modules]:
+    found: list[tuple[ModuleType, CodeType]] = []
+    for name in names:
+        if name not in sys.modules:
+            with suppress(FileNotFoundError):
+                found.append(_read(name, directory))
+    for module, code in found:
         package, _, attribute = module.__name__.rpartition(".")
         parent = sys.modules.get(package) or import_module(package)
         if module.__name__ not in sys.modules:
