@@ -192,7 +192,7 @@ class GroupCommit(Generic[T]):
         """
         if self._large_group is not None and not self._large_group.done():
             await asyncio.wait([self._large_group], timeout=_MAX_QUEUE_SECONDS)
-        # Single requests that follow each other come from one client, so there is no other request to wait for.
+        # A single request after another one that has ended probably comes from the only client, so it need not wait.
         if len(group) > 1 or self._single is None or not self._single.done():
             await wait_while_growing(group, MAX_GROUP)
         self._single = asyncio.current_task() if len(group) == 1 else None

@@ -17,6 +17,6 @@ if __name__ == "__main__":
     if sys.argv[1] == "agent":
         from discovery.daemon import startup_imports
 
-        # It bypasses the finders, and so the reporter.
+        # The import in one pass does not call finders, so the reporter would miss its modules.
         startup_imports.import_startup_modules = lambda: None
     sys.exit(main())

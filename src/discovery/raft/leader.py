@@ -271,7 +271,9 @@ class Leader:
         A new commit index waits briefly for entries that can carry it.
         """
         notify_commit = now >= self._commit_notice_due
-        last, commit = self._log.last_index, self.announced_commit if notify_commit else 0
+        last = self._log.last_index
+        # A follower that has been sent a lower commit index than this gets an append, even an empty one.
+        commit = self.announced_commit if notify_commit else 0
         for peer, progress in self.progress.items():
             while (progress.next <= last or progress.append_due or progress.sent_commit < commit) and not progress.is_paused():
                 if not self._send_append(peer, progress, now):

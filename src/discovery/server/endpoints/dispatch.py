@@ -138,7 +138,7 @@ class Dispatcher:
             self._stale_methods.add(method)
 
     def knows(self, name: str) -> bool:
-        """Return whether a method is a plain read or write, or has an endpoint. It may be deferred."""
+        """Return whether a method is a plain read or write, has an endpoint, or has a deferred one."""
         tables = (STORE_READS, self._writes.validators, self._local_handlers, self._leader_handlers, self._deferred)
         return any(name in table for table in tables)
 

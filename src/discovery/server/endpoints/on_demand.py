@@ -1,4 +1,4 @@
-"""Endpoints that a server does not need to start. It imports this module with the first request for one of them."""
+"""Endpoints that are not needed during the start. They are collected here, so that one import loads them all later."""
 
 from .access_decisions import AccessRecordEndpoints
 from .event import EventEndpoint

@@ -297,9 +297,10 @@ class Replica:
         return self._raft.term == 0 and self._raft.last_index == 0
 
     def has_valid_lease(self) -> bool:
-        """Return whether the store may be read without a barrier. That implies `leader_ready`.
+        """Return whether the store may be read without a barrier. If so, `leader_ready` is true too.
 
-        It may not while entries wait to be applied: a follower may have returned their results to a consistent read already.
+        The store may not be read while entries wait to be applied: a follower may have returned their results to a consistent
+        read already.
         """
         return not (self._stopped or self._is_behind) and self._raft.has_valid_lease(time.monotonic())
 

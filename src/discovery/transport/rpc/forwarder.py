@@ -129,7 +129,8 @@ class Forwarder(_Sender):
     async def call_many(self, method: Method[Request, Any], requests: Sequence[Request]) -> list[Any]:
         """Execute batched writes to the local datacenter like `call`. Return the reply or the exception of each.
 
-        Many writes go to the leader. A few go to the usual server, because a follower combines them with those of other agents.
+        A list of `LARGE_GROUP` or more goes to the leader. A shorter one goes to the usual server, because a follower combines it
+        with the writes of other agents.
         """
         address = self._servers.first()
         if address is None:

@@ -22,6 +22,7 @@ log = logging.getLogger(__name__)
 REFRESH_SECONDS: Final = 1.0
 """Time between two lookups while the address is in use. Also the time limit of each of their calls."""
 VALID_SECONDS: Final = 2 * REFRESH_SECONDS
+"""Time for which an address is used after a lookup has confirmed it."""
 
 
 class LeaderLookup:
