@@ -28,6 +28,7 @@ EXPECTED_FAILURES = {
 """Reason of each expected failure, by package and test. `goclient` has our own tests."""
 
 
+# These are the tests of Consul's own Go client, so only a Go compiler can run them. `scripts/test` must pass with Python alone.
 @pytest.mark.timeout(1200)
 @pytest.mark.skipif(not has_suitable_go(), reason="go is not in PATH, or older than tests/clients/go_client/go.mod requires")
 @pytest.mark.parametrize("package", EXPECTED_FAILURES)

@@ -36,6 +36,7 @@ def scenario_folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     shutil.copytree(SCENARIOS, folder, ignore=shutil.ignore_patterns("node_modules"))
     with package_registries():
         result = run("npm", "ci", "--prefer-offline", "--ignore-scripts", "--no-audit", "--no-fund", folder=folder)
+        # The client under test comes from npm's registry, whose outage says nothing about the agent. Other failures are errors.
         if result.returncode != 0 and run("npm", "ping", folder=folder).returncode != 0:
             pytest.skip("npm cannot reach its registry")
     assert result.returncode == 0, result.stdout

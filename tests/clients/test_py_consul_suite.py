@@ -9,7 +9,7 @@ from tests.namespaces import package_registries
 
 SUITE = Path(__file__).parents[2] / "scripts/py-consul-suite"
 EXIT_CODE_UNAVAILABLE = 77
-"""Exit code of the script if the suite cannot be installed."""
+"""Exit code of the script if the suite cannot be started."""
 TIMEOUT_SECONDS = 1200.0
 
 
@@ -19,6 +19,7 @@ def test_py_consul_suite_passes() -> None:
         result = subprocess.run(
             [str(SUITE)], stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=TIMEOUT_SECONDS
         )
+    # No test has run in this case: the suite could not be downloaded, or its fixed port 8500 is in use. The last line says which.
     if result.returncode == EXIT_CODE_UNAVAILABLE:
         pytest.skip(result.stdout.strip().rpartition("\n")[2])
     assert result.returncode == 0, result.stdout
