@@ -150,7 +150,10 @@ def test_new_server_reports_its_progress(cluster: Cluster, tmp_path: Path) -> No
         return int(leader.http("GET", "/v1/agent/self")["Stats"]["raft"]["last_snapshot_index"]) > 20
 
     until(has_compacted, "a snapshot")
-    new = with_slow_disk(Agent(tmp_path, "new", "-server", "-read-replica", f"-retry-join={leader.address}"))
+    # The new server must not become a voter, because the next test counts them.
+    settings = leader.http("GET", "/v1/operator/autopilot/configuration")
+    leader.http("PUT", "/v1/operator/autopilot/configuration", settings | {"ServerStabilizationTime": "1h"})
+    new = with_slow_disk(Agent(tmp_path, "new", "-server", f"-retry-join={leader.address}"))
     command = [sys.executable, "-m", "discovery", "operator", "raft", "list-peers"]
     command.append(f"-http-addr={cluster.clients[0].address}:{HTTP_PORT}")
     try:
@@ -165,6 +168,7 @@ def test_new_server_reports_its_progress(cluster: Cluster, tmp_path: Path) -> No
 
 
 def test_finding_7_missing_leader_names_the_missing_voters(cluster: Cluster) -> None:
+    assert len(cluster.leader().http("GET", "/v1/operator/autopilot/state")["Voters"]) == 3
     survivor = cluster.followers()[0]
     lost = [server for server in cluster.servers if server is not survivor]
     for server in lost:
