@@ -45,6 +45,18 @@ def describe_error(client: Client, method: str, **fields: Any) -> tuple[Any, str
     return caught.value.code(), caught.value.details()
 
 
+class SequentialClient(Client):
+    """Client that writes a key before each call.
+
+    etcd replies to a change of the members before its Raft loop has recorded the change as applied. Until then it drops the
+    next change and never replies to it ("ignoring conf change" in its log). The loop has caught up once a later write is done.
+    """
+
+    def call(self, method: str, /, **fields: Any) -> Any:
+        super().call("Put", key=b"barrier")
+        return super().call(method, **fields)
+
+
 def test_unstarted_members_and_errors_are_those_of_etcd(agent: Agent, real_etcd: str) -> None:
     def run(client: Client) -> list[Any]:
         [own] = client.call("MemberList").members
@@ -68,7 +80,7 @@ def test_unstarted_members_and_errors_are_those_of_etcd(agent: Agent, real_etcd:
         assert client.call("MemberRemove", ID=added.ID).members == [own]
         return refusals
 
-    with Client(agent.address) as ours, Client(real_etcd) as theirs:
+    with Client(agent.address) as ours, SequentialClient(real_etcd) as theirs:
         assert run(ours) == run(theirs)
 
 
