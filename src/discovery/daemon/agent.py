@@ -238,7 +238,7 @@ class Agent:
                 options,
                 self.node_id,
                 directory,
-                await asyncio.to_thread(open_storage, directory, ServerId(self.node_id), _log),
+                await asyncio.to_thread(open_storage, directory, ServerId(self.node_id), _log, is_temporary=data_dir is None),
                 self._gossip,
                 access=self._access,
                 tls=tls,

@@ -79,9 +79,13 @@ class StoredLog(msgspec.Struct, frozen=True):
 class LogStore:
     """Stored log of one server. Any thread may use it, but only one at a time."""
 
-    def __init__(self, path: Path) -> None:
-        """Open or create the database at `path` and lock it. Raise `DataDirectoryLocked`, `CorruptLog` or `StorageFailed`."""
+    def __init__(self, path: Path, *, is_temporary: bool = False) -> None:
+        """Open or create the database at `path` and lock it. Raise `DataDirectoryLocked`, `CorruptLog` or `StorageFailed`.
+
+        Writes to a temporary log do not wait for the disk. Such a log must never be opened again.
+        """
         self.path = path
+        self._is_temporary = is_temporary
         self._hard_state = HardState()
         self._base_index = 0
         self._last_index = 0
@@ -218,11 +222,12 @@ class LogStore:
             raise
 
     def _configure(self) -> None:
-        """Enable one fsync per transaction, and disable automatic checkpoints in favour of `checkpoints`.
+        """Set the fsyncs of transactions, and disable automatic checkpoints in favour of `checkpoints`.
 
         Without secure deletion, compaction needs little space. With it, SQLite would write zeros over all deleted entries.
         """
-        for setting in ("journal_mode = WAL", "synchronous = FULL", "wal_autocheckpoint = 0", "secure_delete = OFF"):
+        synchronous = "OFF" if self._is_temporary else "FULL"
+        for setting in (f"synchronous = {synchronous}", "journal_mode = WAL", "wal_autocheckpoint = 0", "secure_delete = OFF"):
             self._database.execute(f"PRAGMA {setting}")
 
     def _check_acknowledged_writes(self) -> None:

@@ -147,13 +147,14 @@ class RaftNode:
         self.log_store.close()
 
 
-def open_storage(directory: Path, server_id: ServerId, log: logging.Logger) -> Storage:
+def open_storage(directory: Path, server_id: ServerId, log: logging.Logger, *, is_temporary: bool = False) -> Storage:
     """Open the log and the snapshots, apply a `peers.json`, and load the newest snapshot.
 
     Call this in a thread: it takes seconds with much data. Raises `StorageError`, `InvalidPeersFile` and `OSError`.
+    `is_temporary` is that of `LogStore`.
     """
     store = StateStore()
-    log_store = LogStore(directory / LOG_FILE)
+    log_store = LogStore(directory / LOG_FILE, is_temporary=is_temporary)
     try:
         log_store.claim(server_id)
         snapshot_files = SnapshotStore(directory / SNAPSHOTS)
