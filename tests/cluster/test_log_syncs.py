@@ -1,4 +1,4 @@
-"""Which agents wait for the disk, according to their system calls."""
+"""A server syncs its Raft log for each write, and a development agent never does. strace counts the system calls."""
 
 import re
 from pathlib import Path

@@ -46,7 +46,7 @@ def describe_error(client: Client, method: str, **fields: Any) -> tuple[Any, str
 
 
 class SequentialClient(Client):
-    """Client that writes a key before each call.
+    """Client that lets a real etcd finish the previous call, by writing a key before each call.
 
     etcd replies to a change of the members before its Raft loop has recorded the change as applied. Until then it drops the
     next change and never replies to it ("ignoring conf change" in its log). The loop has caught up once a later write is done.

@@ -181,7 +181,7 @@ class Agent:
         )
 
     def _open_data_dir(self) -> Path | None:
-        """Lock the data directory and read the node ID from it. Return None in development mode, which stores nothing."""
+        """Lock the data directory and read the node ID from it. Return None in development mode, which has none."""
         options = self._options
         if options.dev_mode:
             self.node_id = create_volatile_node_id(options.node_id)

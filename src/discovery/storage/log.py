@@ -222,7 +222,7 @@ class LogStore:
             raise
 
     def _configure(self) -> None:
-        """Set the fsyncs of transactions, and disable automatic checkpoints in favour of `checkpoints`.
+        """Enable one fsync per transaction unless the log is temporary. Replace automatic checkpoints with `checkpoints`.
 
         Without secure deletion, compaction needs little space. With it, SQLite would write zeros over all deleted entries.
         """

@@ -151,7 +151,7 @@ def open_storage(directory: Path, server_id: ServerId, log: logging.Logger, *, i
     """Open the log and the snapshots, apply a `peers.json`, and load the newest snapshot.
 
     Call this in a thread: it takes seconds with much data. Raises `StorageError`, `InvalidPeersFile` and `OSError`.
-    `is_temporary` is that of `LogStore`.
+    With `is_temporary`, writes to the log do not wait for the disk, and the caller must delete `directory` afterwards.
     """
     store = StateStore()
     log_store = LogStore(directory / LOG_FILE, is_temporary=is_temporary)
