@@ -61,10 +61,9 @@ _MAX_POINTER_OFFSET: Final = 0x4000
 _QUESTION_POINTER: Final = (_POINTER | HEADER.size).to_bytes(2)
 _CLIENT_SUBNET: Final = 8
 _ADDRESS_BYTES: Final = {0: 0, 1: 4, 2: 16}
-"""Size of an address by address family (RFC 7871)."""
+"""Size of an address by the family in a client subnet (RFC 7871). Family 0 means that there is no subnet."""
 _DATA_BYTES: Final = {A: 4, AAAA: 16}
 """Size of the data in address records."""
-"""Size of an address by the family in a client subnet. Family 0 means that there is no subnet."""
 
 
 class MalformedMessage(Exception):
