@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 from pathlib import Path
 from typing import Final
@@ -10,6 +11,48 @@ LOG_FILE: Final = "raft.db"
 """Name of the file with the Raft log and vote, in the server's Raft directory."""
 SNAPSHOTS: Final = "snapshots"
 """Name of the snapshot directory, in the same directory."""
+SYNC_BYTES: Final = 4 << 20
+"""Bytes of a `LargeFile` that may wait for the disk."""
+
+
+class LargeFile:
+    """New file that is synced in small pieces while it is written. The methods block, and raise `OSError`.
+
+    One fsync at the end would occupy the disk for seconds, and each fsync of the Raft log would wait behind it.
+    Call either `finish` or `discard` at the end.
+    """
+
+    def __init__(self, path: Path, mode: int = 0o666) -> None:
+        self.path = path
+        self._file = os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb")
+        self._unsynced = 0
+
+    def write(self, data: bytes) -> None:
+        self._file.write(data)
+        self._unsynced += len(data)
+        if self._unsynced >= SYNC_BYTES:
+            self._sync()
+
+    def flush(self) -> None:
+        """Make the written data visible to readers."""
+        self._file.flush()
+
+    def finish(self) -> None:
+        """Make the content durable, and close the file."""
+        self._sync()
+        self._file.close()
+
+    def discard(self) -> None:
+        """Close and delete the file, also on a full disk. May be called twice."""
+        # Closing writes the buffer, which fails again after a failed write. The descriptor is closed nevertheless.
+        with contextlib.suppress(OSError):
+            self._file.close()
+        self.path.unlink(missing_ok=True)
+
+    def _sync(self) -> None:
+        self._file.flush()
+        os.fsync(self._file.fileno())
+        self._unsynced = 0
 
 
 def fsync_dir(directory: Path) -> None:

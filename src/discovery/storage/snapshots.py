@@ -24,7 +24,7 @@ from discovery.model.errors import NewerFormat, RequestFailed
 from discovery.raft.messages import SnapshotMeta
 
 from .errors import CorruptSnapshot, UnsupportedFormat
-from .files import fsync_dir, make_directory
+from .files import LargeFile, fsync_dir, make_directory
 
 log = logging.getLogger(__name__)
 
@@ -169,36 +169,26 @@ class Receiver:
         self._file.discard()
 
 
-class _SnapshotFile:
+class _SnapshotFile(LargeFile):
     """Snapshot file that is being written under a temporary name."""
 
     def __init__(self, path: Path) -> None:
-        self.path = path
+        super().__init__(path)
         self.size = 0
         self._digest = hashlib.sha256()
-        self._file = path.open("xb")
 
     def write(self, data: bytes) -> None:
-        self._file.write(data)
+        super().write(data)
         self._digest.update(data)
         self.size += len(data)
-
-    def flush(self) -> None:
-        self._file.flush()
 
     def checksum(self) -> str:
         return self._digest.hexdigest()
 
     def seal(self, meta: SnapshotMeta) -> None:
         encoded = msgspec.msgpack.encode(meta)
-        self._file.write(encoded + TRAILER.pack(zlib.crc32(encoded), len(encoded), MAGIC))
-        self._file.flush()
-        os.fsync(self._file.fileno())
-        self._file.close()
-
-    def discard(self) -> None:
-        self._file.close()
-        self.path.unlink(missing_ok=True)
+        super().write(encoded + TRAILER.pack(zlib.crc32(encoded), len(encoded), MAGIC))
+        self.finish()
 
 
 def _read_state(path: Path, meta: SnapshotMeta) -> Iterator[bytes]:
