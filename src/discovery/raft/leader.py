@@ -72,7 +72,6 @@ class Leader:
         """Commit index that followers receive. It waits for this server's disk, so that they seldom apply an entry first."""
         self._uncommitted_bytes = 0
         self._rounds = HeartbeatRounds()
-        self._timed_round = 0
         self._heartbeat_due = now
         self._commit_notice_due = math.inf
         self._assumed_contact = -math.inf
@@ -232,7 +231,10 @@ class Leader:
 
     def _send_heartbeats(self, now: float) -> None:
         self._heartbeat_due = now + self._timings.heartbeat_interval
-        self._timed_round = self._begin_round(now)
+        number = self._begin_round(now)
+        for progress in self.progress.values():
+            # Keep an earlier round: on a slow network, a newer one always begins before the reply arrives.
+            progress.resume_round = progress.resume_round or number
         self._confirm_rounds()
 
     def _begin_round(self, now: float) -> int:
@@ -258,8 +260,8 @@ class Leader:
             )
         progress.last_contact = now
         progress.acked_round = max(progress.acked_round, message.sequence)
-        if message.sequence >= self._timed_round > progress.resumed_round:
-            progress.resumed_round = self._timed_round
+        if 0 < progress.resume_round <= message.sequence:
+            progress.resume_round = 0
             progress.resume(self._log.last_index)
         self._confirm_rounds()
 

@@ -59,8 +59,8 @@ class Progress:
         """Time of the last reply. For a new follower, the time when it was added."""
         self.acked_round = 0
         """Newest heartbeat round that the follower has replied to."""
-        self.resumed_round = 0
-        """Heartbeat round whose reply last called `resume`."""
+        self.resume_round = 0
+        """First timed heartbeat round since the last `resume`, or 0. A reply to it or to a later round calls `resume` again."""
         self.sent_commit = 0
         """Highest commit index sent to the follower."""
         self.append_due = True
