@@ -55,6 +55,8 @@ class Agent:
     def __init__(self, folder: Path, name: str, *flags: str, address: str | None = None) -> None:
         self.name = name
         self.address = address or fresh_address()
+        self.advertised = self.address
+        """Address at which the other agents reach this one."""
         self.data_dir = folder / name
         self.log_file = folder / f"{name}.log"
         self.flags = flags
@@ -186,7 +188,7 @@ class Cluster:
         def agreed() -> Agent | None:
             named = {server.leader() for server in self.servers if server.process is not None}
             running = (server for server in self.servers if server.process is not None)
-            return next((server for server in running if {server.address} == named), None)
+            return next((server for server in running if {server.advertised} == named), None)
 
         found = until(agreed, "the servers to agree on a leader")
         assert found is not None
