@@ -1,14 +1,19 @@
-"""The agent never runs a collection that visits all objects, but frees young ones that refer to each other."""
+"""Python frees young objects in reference cycles, and the agent frees old ones when its heap has grown."""
 
+import asyncio
 import gc
 from collections.abc import Iterator
 
 import pytest
 
-from discovery.daemon.garbage_collection import configure_collector
+from discovery.daemon.garbage_collection import CollectionSchedule, HeapSize, collect_when_grown, configure_collector
+from discovery.telemetry import Metrics
+from discovery.telemetry.process_memory import read_resident_bytes
 
 ALL_OBJECTS = 2
 """Oldest generation."""
+MIB = 1 << 20
+START = HeapSize(100 * MIB, 500_000)
 
 
 @pytest.fixture(autouse=True)
@@ -24,7 +29,8 @@ class Circle:
 
     count = 0
 
-    def __init__(self) -> None:
+    def __init__(self, size: int = 0) -> None:
+        self.data = b"x" * size
         self.itself = self
         Circle.count += 1
 
@@ -48,3 +54,58 @@ def test_only_young_objects_are_collected() -> None:
         gc.callbacks.remove(record)
     assert collected == {0, 1}
     assert Circle.count < len(objects) / 10
+
+
+async def test_few_old_cycles_with_many_bytes_are_returned_to_the_system() -> None:
+    configure_collector()
+    metrics = Metrics()
+    collector = asyncio.create_task(collect_when_grown(metrics, interval_seconds=0.01))
+    await asyncio.sleep(0)
+    size = read_resident_bytes()
+    # Every hundredth object remains in use, so the allocator cannot simply shorten its heap.
+    circles = [Circle(50_000) for _ in range(2 * size // 50_000)]
+    in_use = [circle.data for circle in circles[::-100]]
+    count = len(circles)
+    gc.collect(ALL_OBJECTS - 1)
+    del circles
+    async with asyncio.timeout(60):
+        while not metrics.full_gc_pause.count:  # noqa: ASYNC110 - metrics have no event
+            await asyncio.sleep(0.01)
+    collector.cancel()
+    assert in_use
+    assert metrics.full_gc_freed_objects.total >= count
+    assert metrics.full_gc_freed_bytes.total > size
+
+
+def list_collections(seconds: int, *, data: HeapSize, garbage: HeapSize) -> list[HeapSize]:
+    """Return the size before each collection, if data and garbage grow by these amounts every ten seconds."""
+    schedule, live, size, sizes = CollectionSchedule(START, 0), START, START, []
+    for now in range(10, seconds, 10):
+        live = HeapSize(*map(sum, zip(live, data, strict=True)))
+        size = HeapSize(*map(sum, zip(size, data, garbage, strict=True)))
+        if schedule.is_due(size, now):
+            sizes.append(size)
+            schedule.record_collection(size, live, now)
+            size = live
+    return sizes
+
+
+def test_constant_heap_is_never_collected() -> None:
+    assert list_collections(86_400, data=HeapSize(0, 0), garbage=HeapSize(0, 0)) == []
+
+
+def test_loading_eight_gigabytes_causes_few_collections() -> None:
+    assert len(list_collections(1000, data=HeapSize(80 * MIB, 100_000), garbage=HeapSize(0, 0))) <= 6
+
+
+@pytest.mark.parametrize("garbage", [HeapSize(MIB, 0), HeapSize(0, 5000), HeapSize(MIB // 50, 1)])
+def test_garbage_remains_below_a_third_of_the_heap(garbage: HeapSize) -> None:
+    _, *sizes = list_collections(86_400, data=HeapSize(0, 0), garbage=garbage)
+    assert sizes
+    assert all(size.resident_bytes < 1.3 * START.resident_bytes and size.blocks < 1.3 * START.blocks for size in sizes)
+
+
+def test_growth_is_measured_from_the_smallest_size() -> None:
+    schedule = CollectionSchedule(HeapSize(1000 * MIB, START.blocks), 0)
+    assert not schedule.is_due(START, 10)
+    assert schedule.is_due(HeapSize(300 * MIB, START.blocks), 20)

@@ -47,6 +47,7 @@ from .coordinates import send_coordinates
 from .dns import DeferredDnsServer
 from .errors import StartFailed, opening
 from .events import UserEvents
+from .garbage_collection import collect_when_grown
 from .gossip import GossipPools
 from .identity import DataDirectory, create_volatile_node_id
 from .info import COMPATIBLE_VERSION
@@ -306,6 +307,7 @@ class Agent:
         if self._options.enable_external_checks and not self._is_standby:
             self._tasks.spawn(self._run_external_checks())
         self._tasks.spawn(preload_modules(is_server=self._options.server))
+        self._tasks.spawn(collect_when_grown(self.metrics))
         if not self._options.disable_coordinates:
             self._tasks.spawn(self._send_coordinates())
 

@@ -1,15 +1,24 @@
-"""Settings of Python's garbage collector for an agent.
+"""Garbage collection in an agent.
 
-Reference counts free most objects. The collector only finds those that refer to each other in a circle. A full collection visits
-every object that may do so. With 100,000 instances or thousands of connections this takes more than 100 ms, and a thread would
-not help, because the event loop cannot run meanwhile. So only the two young generations are collected, in small portions.
+Reference counts free most objects. The collector only finds those in reference cycles. A full collection visits every object that
+may be part of one, and the event loop cannot run meanwhile. Python would start it whenever there are a quarter more such objects,
+however small they are. So Python collects only the two young generations, and `collect_when_grown` the rest.
 
-Objects that are in use for long must therefore not be part of a circle when they are released. The usual cause is a cancelled
-task: its exception refers to all frames of the task. `tests/cluster/test_memory.py` finds such objects.
+The rows of the stores are invisible to the collector (`gc=False`), which keeps the pause short. Cycles in our own code are still
+faults, because they hold memory until the next full collection. `tests/cluster/test_memory.py` finds them.
 """
 
+import asyncio
 import gc
-from typing import Final
+import logging
+import sys
+import time
+from typing import Final, NamedTuple
+
+from discovery.telemetry import Metrics, fields
+from discovery.telemetry.process_memory import read_resident_bytes, release_free_memory
+
+_log = logging.getLogger(__name__)
 
 _YOUNG_OBJECTS: Final = 2_000
 """Number of new objects that start a collection of the youngest generation. To visit one object takes up to 2 µs."""
@@ -17,9 +26,79 @@ _YOUNG_COLLECTIONS: Final = 2
 """Number of these collections after which the next generation is collected too."""
 _NEVER: Final = 2**31 - 1
 
+_INTERVAL_SECONDS: Final = 10.0
+"""Time between two measurements of the heap, and so the shortest time between two full collections."""
+_LOW_GROWTH: Final = 0.25
+"""Growth, as a fraction of the heap, that starts a collection if the last one was useful."""
+_HIGH_GROWTH: Final = 1.0
+"""The same if the last one freed little. Then it is probably the data that grows."""
+_SLOW_GROWTH: Final = 0.05
+"""The same after `_SLOW_SECONDS` without a collection."""
+_SLOW_SECONDS: Final = 3600.0
+_USEFUL_FRACTION: Final = 0.25
+"""Part of the growth that a collection must free to count as useful."""
+
 
 def configure_collector() -> None:
     """Configure the collector. Call this before the event loop starts."""
     # The objects of the program itself are never garbage. The imports leave too little of it to justify a collection.
     gc.freeze()
     gc.set_threshold(_YOUNG_OBJECTS, _YOUNG_COLLECTIONS, _NEVER)
+
+
+class HeapSize(NamedTuple):
+    """Two measures, because each misses one kind of garbage.
+
+    A few large objects add hardly any blocks. Small objects reuse the pages of earlier ones, which often remain resident.
+    """
+
+    resident_bytes: int
+    blocks: int
+
+
+def measure_heap() -> HeapSize:
+    return HeapSize(read_resident_bytes(), sys.getallocatedblocks())
+
+
+class CollectionSchedule:
+    """Decides when a full collection is due. Times are in seconds."""
+
+    def __init__(self, size: HeapSize, now: float) -> None:
+        self._lowest = size
+        """Smallest size since the last collection."""
+        self._collected_at = now
+        self._growth = _HIGH_GROWTH
+
+    def is_due(self, size: HeapSize, now: float) -> bool:
+        """Record the current size, and return whether it has grown enough."""
+        self._lowest = HeapSize(*map(min, self._lowest, size))
+        growth = self._growth if now - self._collected_at < _SLOW_SECONDS else _SLOW_GROWTH
+        return any(current > lowest * (1 + growth) for lowest, current in zip(self._lowest, size, strict=True))
+
+    def record_collection(self, before: HeapSize, after: HeapSize, now: float) -> None:
+        was_useful = any(
+            high - low > max(_USEFUL_FRACTION * (high - lowest), _USEFUL_FRACTION * _SLOW_GROWTH * high)
+            for lowest, high, low in zip(self._lowest, before, after, strict=True)
+        )
+        self._growth = _LOW_GROWTH if was_useful else _HIGH_GROWTH
+        self._lowest, self._collected_at = after, now
+
+
+async def collect_when_grown(metrics: Metrics, interval_seconds: float = _INTERVAL_SECONDS) -> None:
+    """Collect all generations whenever the heap has grown, and return the free memory to the system. Run until cancelled."""
+    schedule = CollectionSchedule(measure_heap(), time.monotonic())
+    while True:
+        await asyncio.sleep(interval_seconds)
+        before, started = measure_heap(), time.monotonic()
+        if not schedule.is_due(before, started):
+            continue
+        objects = gc.collect()
+        seconds = time.monotonic() - started
+        await asyncio.to_thread(release_free_memory)
+        after = measure_heap()
+        schedule.record_collection(before, after, started)
+        freed_bytes = max(0, before.resident_bytes - after.resident_bytes)
+        metrics.full_gc_pause.observe(seconds)
+        metrics.full_gc_freed_objects.inc(objects)
+        metrics.full_gc_freed_bytes.inc(freed_bytes)
+        _log.debug("garbage collected", extra=fields(objects=objects, freed_bytes=freed_bytes, pause=f"{seconds * 1000:.0f}ms"))

@@ -9,9 +9,7 @@ Source: Consul documentation (telemetry, `agent/metrics`).
 
 import asyncio
 import gc
-import os
 import re
-import resource
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -21,6 +19,7 @@ import msgspec
 
 from .delays import Delays
 from .instruments import MILLISECONDS, PLAIN, QUANTILES, WINDOW, Counter, Family, Gauge, Histogram, Instrument, Sample, go_float
+from .process_memory import read_resident_bytes
 
 if TYPE_CHECKING:
     from .etcd import RaftMeasurements
@@ -262,11 +261,14 @@ class Metrics:
         self.backup_consecutive_failures = self._gauge("backup.consecutive_failures", "Failed backups since the last success")
         self.loop_lag = self._sample("runtime.loop_lag", "Delay of the event loop")
         self.loop_delays = Delays()
-        self._gauge("runtime.alloc_bytes", "Resident memory").read = _resident_bytes
-        self._gauge("runtime.sys_bytes", "Resident memory").read = _resident_bytes
+        self._gauge("runtime.alloc_bytes", "Resident memory").read = read_resident_bytes
+        self._gauge("runtime.sys_bytes", "Resident memory").read = read_resident_bytes
         self._gauge("runtime.heap_objects", "Blocks that Python has allocated").read = sys.getallocatedblocks
         self._gauge("runtime.num_goroutines", "Tasks of the event loop").read = _task_count
         self._gauge("runtime.total_gc_runs", "Runs of the garbage collector").read = _gc_runs
+        self.full_gc_pause = self._sample("runtime.full_gc.pause", "Duration of a full garbage collection")
+        self.full_gc_freed_objects = self._counter("runtime.full_gc.freed_objects", "Objects freed by full collections")
+        self.full_gc_freed_bytes = self._counter("runtime.full_gc.freed_bytes", "Resident memory freed by full collections")
 
     def _add(self, name: str, kind: str, text: str, instrument: Instrument) -> None:
         self._series.append(_Series(name, kind, text, (), lambda: (((), instrument),)))
@@ -399,16 +401,6 @@ def _window_json(name: str, labels: dict[str, str], counter: Counter) -> dict[st
         "Stddev": window.deviation * scale,
         "Labels": labels,
     }
-
-
-def _resident_bytes() -> float:
-    """Return the resident memory, or its peak on a system without `/proc`."""
-    try:
-        with open("/proc/self/statm", "rb") as statm:
-            return float(int(statm.read().split()[1]) * os.sysconf("SC_PAGE_SIZE"))
-    except OSError:
-        unit_bytes = 1 if sys.platform == "darwin" else 1024
-        return float(resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * unit_bytes)
 
 
 def _task_count() -> float:
