@@ -303,7 +303,7 @@ async def test_hello_is_completed_for_each_address() -> None:
         await sender.peers.send_hello(Address(address))
         await sender.peers.close()
         await receiver.wait_until(lambda: len(receiver.hellos) == 3)
-    expected = [Hello(FORMAT, "", ServerId("sender"), is_snapshot, f"for {address}") for is_snapshot in (False, True, False)]
+    expected = [Hello(FORMAT, "", ServerId("sender"), each, f"for {address}", pipelining=each) for each in (False, True, False)]
     assert receiver.hellos == [(hello, "127.0.0.1") for hello in expected]
 
 
@@ -418,8 +418,9 @@ async def test_interrupted_snapshot_resumes_at_last_offset(size: int) -> None:
     sender, receiver = Server("sender"), Server("receiver")
     receiver.resumes_transfers = True
 
-    def interrupted_chunks() -> Iterator[bytes]:
+    async def interrupted_chunks() -> AsyncIterator[bytes]:
         yield SNAPSHOT[:2_500_000]
+        await receiver.wait_until(lambda: receiver.sinks[0].offset == 2_500_000)
         raise ValueError("cut")
 
     async with start_server(receiver) as address:
@@ -482,9 +483,62 @@ async def test_invalid_snapshot_frame_is_refused(frames: list[bytes], reason: by
         assert all(sink.aborted.is_set() and not sink.finished for sink in receiver.sinks)
 
 
-async def test_sender_that_does_not_wait_is_disconnected() -> None:
-    receiver = Server("receiver")
-    data = bytes([RAFT]) + encode_hello(snapshot=True) + encode_frame(b"\x00meta") + encode_chunk(0, b"abc")
-    async with start_server(receiver) as address, RawConnection.open(address, data) as connection:
-        await connection.read_until_closed()
-        assert all(not sink.data for sink in receiver.sinks)
+async def test_sender_does_not_wait_for_acknowledgements_of_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
+    sender, receiver, all_sent, write = Server("sender"), Server("receiver"), asyncio.Event(), Sink.write
+
+    async def write_late(sink: Sink, data: bytes) -> None:
+        await all_sent.wait()
+        await write(sink, data)
+
+    async def chunks() -> AsyncIterator[bytes]:
+        for _ in range(20):
+            yield b"x" * 1000
+        all_sent.set()
+
+    monkeypatch.setattr(Sink, "write", write_late)
+    async with start_server(receiver) as address:
+        await sender.peers.send_snapshot(Address(address), b"meta", chunks(), timeout=10)
+    assert receiver.sinks[0].data == b"x" * 20_000
+
+
+async def test_stalled_receiver_limits_the_data_in_flight(monkeypatch: pytest.MonkeyPatch) -> None:
+    sender, receiver, chunks = Server("sender"), Server("receiver"), iter([bytes(1 << 20)] * 200)
+    released = asyncio.Event()
+    monkeypatch.setattr(Sink, "write", lambda _sink, _data: released.wait())
+    async with start_server(receiver) as address:
+        with pytest.raises(OSError):
+            await sender.peers.send_snapshot(Address(address), b"meta", chunks, timeout=1)
+        released.set()
+    assert len(list(chunks)) > 140
+
+
+async def test_refusal_in_the_middle_reaches_a_pipelining_sender(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def fail(_sink: Sink, _data: bytes) -> None:
+        raise OSError(28, "No space left on device")
+
+    sender, receiver = Server("sender"), Server("receiver")
+    monkeypatch.setattr(Sink, "write", fail)
+    async with start_server(receiver) as address:
+        with pytest.raises(SnapshotRefused, match="No space left"):
+            await sender.peers.send_snapshot(Address(address), b"meta", iter([bytes(1 << 20)] * 200))
+    assert receiver.sinks[0].aborted.is_set()
+
+
+async def test_sender_waits_for_a_receiver_without_pipelining(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Release 0.2.0 closes the connection if a frame arrives before the last one is acknowledged."""
+    sender = Server("sender", complete_hello=lambda hello, _address: msgspec.structs.replace(hello, pipelining=False))
+    receiver, write = Server("receiver"), Sink.write
+
+    async def write_late(sink: Sink, data: bytes) -> None:
+        await asyncio.to_thread(lambda: None)
+        await write(sink, data)
+
+    async def chunks() -> AsyncIterator[bytes]:
+        for count in range(20):
+            assert receiver.sinks[0].writes == count
+            yield b"x"
+
+    monkeypatch.setattr(Sink, "write", write_late)
+    async with start_server(receiver) as address:
+        await sender.peers.send_snapshot(Address(address), b"meta", chunks())
+    assert receiver.sinks[0].finished

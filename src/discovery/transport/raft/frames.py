@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from typing import Final
 
 from discovery.telemetry.rate_limited_log import RateLimitedLog
-from discovery.transport.connection import Connection
+from discovery.transport.connection import WRITE_TIMEOUT_SECONDS, Connection
 
 _limited_log = RateLimitedLog(logging.getLogger(__name__))
 
@@ -21,8 +21,8 @@ class FrameConnection(Connection, ABC):
     `max_first_frame` is the limit for the first frame in bytes. It may be lower, because the peer is not verified yet.
     """
 
-    def __init__(self, max_first_frame: int = MAX_FRAME_BYTES) -> None:
-        super().__init__()
+    def __init__(self, max_first_frame: int = MAX_FRAME_BYTES, write_timeout: float = WRITE_TIMEOUT_SECONDS) -> None:
+        super().__init__(write_timeout)
         self._max_frame = max_first_frame
         self._partial = bytearray()
         """Start of a frame that is not complete."""

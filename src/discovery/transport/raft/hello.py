@@ -27,6 +27,8 @@ class Hello(msgspec.Struct, frozen=True):
     challenge: str = ""
     """Text that the receiver must send back as `proof` to show that it receives data at its known address."""
     proof: str = ""
+    pipelining: bool = False
+    """Whether the sender of a snapshot can send chunks without waiting for their acknowledgements."""
 
 
 class PeerRefused(Exception):

@@ -163,7 +163,8 @@ class RaftPeers:
             self._report_disconnected(server_id)
 
     def _encode_hello(self, address: Address, *, snapshot: bool) -> bytes:
-        return msgspec.msgpack.encode(self._complete_hello(Hello(FORMAT, self._cluster, self._server_id, snapshot), address))
+        hello = Hello(FORMAT, self._cluster, self._server_id, snapshot, pipelining=snapshot)
+        return msgspec.msgpack.encode(self._complete_hello(hello, address))
 
     def _accept_hello(self, frame: bytes, host: str) -> Hello:
         """Decode and check the first frame of a connection from `host`. Raises `PeerRefused`."""
@@ -303,7 +304,7 @@ class _InboundConnection(FrameConnection):
         """Return the function for the frames that follow the `Hello`."""
         self._hello_timer.cancel()
         if hello.snapshot:
-            snapshot = InboundSnapshot(self, hello.server_id, self._receive_snapshot)
+            snapshot = InboundSnapshot(self, hello, self._receive_snapshot)
             self.close_callbacks.append(snapshot.on_connection_lost)
             return snapshot.handle_frames
         self.close_callbacks.append(lambda: self._on_disconnected(hello.server_id))

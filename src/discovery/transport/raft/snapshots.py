@@ -1,9 +1,11 @@
 """Transfer of one snapshot on a connection between two servers.
 
 After the `Hello`, the sender sends an offer with the metadata, then the chunks, then an end frame. The receiver acknowledges each
-frame with the offset that it has reached, or refuses the snapshot with a reason. The sender waits for each acknowledgement. The
-acknowledgement of the offer is greater than 0 if the receiver has the beginning of the snapshot from an interrupted transfer,
-which then continues at this offset.
+frame with the offset that it has reached, or refuses the snapshot with a reason. The acknowledgement of the offer is greater than
+0 if the receiver has the beginning of the snapshot from an interrupted transfer, which then continues at this offset.
+
+If the `Hello` has `pipelining`, the receiver adds a zero byte to its acknowledgement of the offer. The sender then does not wait
+for the other acknowledgements, so that only TCP limits the data in flight. Release 0.2.0 does neither, and waits for each.
 
     offer            0 | metadata
     chunk            1 | offset u64 | CRC-32 of the data u32 | data
@@ -15,12 +17,14 @@ import asyncio
 import logging
 import struct
 import zlib
+from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Final, Protocol
 
 from discovery.telemetry import fields
 
 from .frames import FrameConnection
+from .hello import Hello
 
 log = logging.getLogger(__name__)
 
@@ -29,6 +33,9 @@ _CHECKED_HEADER: Final = struct.Struct(">BQI")
 """Header of chunk and end frames."""
 _OFFSET: Final = struct.Struct(">Q")
 _MAX_CHUNK_BYTES: Final = 1 << 20
+_PIPELINING: Final = b"\x00"
+_MAX_QUEUED_BYTES: Final = 4 << 20
+"""Received bytes that may wait until they are stored."""
 _IDLE_TIMEOUT_SECONDS: Final = 120.0
 """Time after which the receiver closes the connection if the sender sends no frame."""
 
@@ -51,7 +58,7 @@ class SnapshotSink(Protocol):
         """Store the complete, verified snapshot durably and install it. The sender waits until this returns."""
 
     def pause(self) -> None:
-        """Prepare to resume the transfer, because the connection was lost. May be called during `write` or `finish`."""
+        """Prepare to resume the transfer, because the connection was lost."""
 
     def abort(self) -> None:
         """Discard the snapshot, because it was refused."""
@@ -62,16 +69,22 @@ ReceiveSnapshot = Callable[[str, bytes], SnapshotSink]
 
 
 class OutboundSnapshot(FrameConnection):
-    """Connection that sends a snapshot. `timeout` is the time limit for each acknowledgement, in seconds."""
+    """Connection that sends a snapshot. `timeout` is the time in seconds for which the transfer may stand still."""
 
     def __init__(self, timeout: float) -> None:
-        super().__init__()
+        super().__init__(write_timeout=timeout)
         self._timeout = timeout
-        self._acknowledgement: asyncio.Future[bytes] | None = None
+        self._expected: deque[int | None] = deque()
+        """Offsets that the acknowledgements of the sent frames must have. None: any, for the offer."""
+        self._acknowledged = 0
+        self._is_pipelining = False
+        self._error: Exception | None = None
+        self._progress = asyncio.Event()
 
     async def send(self, meta: bytes, chunks: AsyncIterator[bytes] | Iterator[bytes]) -> None:
         """Send the whole snapshot. `chunks` may have any size. Raises `SnapshotRefused` and `OSError`."""
-        offset = await self._send_frame(bytes([_OFFER]) + meta)
+        await self._send_frame(bytes([_OFFER]) + meta, None, waits=True)
+        offset = self._acknowledged
         position = checksum = 0
         async for source_chunk in _iterate_in_thread(chunks):
             missing = source_chunk[max(0, offset - position) :]
@@ -80,90 +93,108 @@ class OutboundSnapshot(FrameConnection):
                 data = missing[start : start + _MAX_CHUNK_BYTES]
                 checksum = zlib.crc32(data, checksum)
                 header = _CHECKED_HEADER.pack(_CHUNK, offset, zlib.crc32(data))
-                await self._send_frame_up_to(offset + len(data), header + data)
                 offset += len(data)
-        await self._send_frame_up_to(position, _CHECKED_HEADER.pack(_END, position, checksum))
+                await self._send_frame(header + data, offset, waits=not self._is_pipelining)
+        await self._send_frame(_CHECKED_HEADER.pack(_END, position, checksum), position, waits=True)
 
-    async def _send_frame_up_to(self, expected_offset: int, frame: bytes) -> None:
-        """Send a frame, and check that the receiver has reached the expected offset after it."""
-        offset = await self._send_frame(frame)
-        if offset != expected_offset:
-            raise ConnectionAbortedError(f"expected the acknowledgement of offset {expected_offset}, got {offset}")
-
-    async def _send_frame(self, frame: bytes) -> int:
-        """Send a frame, and return the offset that the receiver acknowledges."""
-        if self.closing:
-            raise ConnectionResetError("connection lost")
-        self._acknowledgement = asyncio.get_running_loop().create_future()
-        self.send_frames([frame])
-        async with asyncio.timeout(self._timeout):
-            acknowledgement = await self._acknowledgement
-        if len(acknowledgement) < _OFFSET.size:
-            raise ConnectionAbortedError("invalid acknowledgement of a snapshot frame")
-        if reason := acknowledgement[_OFFSET.size :]:
-            raise SnapshotRefused(reason.decode(errors="replace"))
-        return int(_OFFSET.unpack_from(acknowledgement)[0])
+    async def _send_frame(self, frame: bytes, expected_offset: int | None, *, waits: bool) -> None:
+        """Send a frame, and wait until the next one may be sent. With `waits`, wait for all acknowledgements."""
+        self._expected.append(expected_offset)
+        if not self.closing:
+            self.send_frames([frame])
+        while self._expected and (waits or self.congested or self.closing):
+            if self._error is not None:
+                raise self._error
+            self._progress.clear()
+            async with asyncio.timeout(self._timeout):
+                await self._progress.wait()
 
     def frames_received(self, frames: list[bytes]) -> None:
-        if len(frames) > 1 or self._acknowledgement is None or self._acknowledgement.done():
-            log.warning("closing connection, the peer sent an unexpected frame during a snapshot", extra=fields(peer=self.peer))
+        try:
+            for frame in frames:
+                self._check_acknowledgement(frame)
+        except (ConnectionAbortedError, SnapshotRefused) as error:
+            self._error = error
             self.transport.abort()
-            return
-        self._acknowledgement.set_result(frames[0])
+        self._progress.set()
+
+    def _check_acknowledgement(self, frame: bytes) -> None:
+        if len(frame) < _OFFSET.size or not self._expected:
+            raise ConnectionAbortedError("invalid acknowledgement of a snapshot frame")
+        offset, reason, expected = _OFFSET.unpack_from(frame)[0], frame[_OFFSET.size :], self._expected[0]
+        if reason == _PIPELINING:
+            self._is_pipelining = True
+        elif reason:
+            raise SnapshotRefused(reason.decode(errors="replace"))
+        if expected not in (None, offset):
+            raise ConnectionAbortedError(f"expected the acknowledgement of offset {expected}, got {offset}")
+        self._expected.popleft()
+        self._acknowledged = offset
+
+    def resume_writing(self) -> None:
+        super().resume_writing()
+        self._progress.set()
 
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
-        if self._acknowledgement is not None and not self._acknowledgement.done():
-            self._acknowledgement.set_exception(exc or ConnectionResetError("connection lost"))
+        self._error = self._error or exc or ConnectionResetError("connection lost")
+        self._progress.set()
 
 
 class InboundSnapshot:
-    """Receiver of a snapshot, on a connection whose `Hello` announced one. `sender` is the server ID of the peer."""
+    """Receiver of a snapshot, on a connection whose `Hello` announced one."""
 
-    def __init__(self, connection: FrameConnection, sender: str, receive_snapshot: ReceiveSnapshot) -> None:
+    def __init__(self, connection: FrameConnection, hello: Hello, receive_snapshot: ReceiveSnapshot) -> None:
         self._connection = connection
-        self._sender = sender
+        self._sender = hello.server_id
+        self._offers_pipelining = hello.pipelining
         self._receive_snapshot = receive_snapshot
         self._sink: SnapshotSink | None = None
         self._offset = 0
         self._checksum = 0
+        self._frames: deque[bytes] = deque()
+        self._queued_bytes = 0
+        self._is_refused = False
         self._task: asyncio.Task[None] | None = None
         self._idle_timer = self._start_idle_timer()
 
     def handle_frames(self, frames: list[bytes]) -> None:
-        """Process the next frame. Close the connection if the sender did not wait for the last acknowledgement."""
-        if len(frames) > 1 or self._task is not None:
-            log.warning(
-                "closing connection, the sender of a snapshot did not wait for an acknowledgement",
-                extra=fields(peer=self._connection.peer),
-            )
-            self._connection.transport.abort()
+        """Queue frames. Those after a refusal are dropped: to close a connection with unread data would discard the reason."""
+        if self._is_refused:
             return
-        self._idle_timer.cancel()
-        self._task = asyncio.get_running_loop().create_task(self._process_frame(frames[0]))
+        self._frames += frames
+        self._queued_bytes += sum(len(frame) + _CHECKED_HEADER.size for frame in frames)
+        if self._queued_bytes > _MAX_QUEUED_BYTES:
+            self._connection.transport.pause_reading()
+        if self._task is None:
+            self._idle_timer.cancel()
+            self._task = asyncio.get_running_loop().create_task(self._process_frames())
 
     def on_connection_lost(self) -> None:
-        """Cancel the current step, and let the sink prepare to resume the transfer."""
+        """Let the sink prepare to resume the transfer, when it has stored the received frames."""
         self._idle_timer.cancel()
-        if self._task is not None:
-            self._task.cancel()
-        if self._sink is not None:
+        if self._task is None and self._sink is not None:
             self._sink.pause()
             self._sink = None
 
-    async def _process_frame(self, frame: bytes) -> None:
-        """Handle a frame, and acknowledge it or refuse the snapshot."""
-        reason = ""
-        try:
-            await self._handle_frame(frame)
-        except Exception as error:
-            reason = str(error) or type(error).__name__
-            log.warning("refusing snapshot", extra=fields(sender=self._sender, peer=self._connection.peer, reason=reason))
-            self._discard()
+    async def _process_frames(self) -> None:
+        """Handle the queued frames, and acknowledge each or refuse the snapshot."""
+        while self._frames:
+            frame = self._frames.popleft()
+            self._queued_bytes -= len(frame) + _CHECKED_HEADER.size
+            try:
+                await self._handle_frame(frame)
+                reason = _PIPELINING if self._offers_pipelining and frame[0] == _OFFER else b""
+            except Exception as error:
+                reason = self._refuse(str(error) or type(error).__name__)
+            if not self._connection.closing:
+                self._connection.send_frames([_OFFSET.pack(self._offset) + reason])
+                if self._queued_bytes <= _MAX_QUEUED_BYTES:
+                    self._connection.transport.resume_reading()
         self._task = None
         self._idle_timer = self._start_idle_timer()
-        if not self._connection.closing:
-            self._connection.send_frames([_OFFSET.pack(self._offset) + reason.encode()])
+        if self._connection.closed.is_set():
+            self.on_connection_lost()
 
     async def _handle_frame(self, frame: bytes) -> None:
         kind = frame[0] if frame else None
@@ -197,10 +228,15 @@ class InboundSnapshot:
         await sink.finish()
         self._sink = None
 
-    def _discard(self) -> None:
+    def _refuse(self, reason: str) -> bytes:
+        """Discard the snapshot, and return the reason for the acknowledgement."""
+        log.warning("refusing snapshot", extra=fields(sender=self._sender, peer=self._connection.peer, reason=reason))
+        self._is_refused, self._queued_bytes = True, 0
+        self._frames.clear()
         if self._sink is not None:
             self._sink.abort()
             self._sink = None
+        return reason.encode()
 
     def _start_idle_timer(self) -> asyncio.TimerHandle:
         return asyncio.get_running_loop().call_later(_IDLE_TIMEOUT_SECONDS, self._connection.transport.abort)
