@@ -91,7 +91,9 @@ def test_intentions_in_entries_keep_their_effect_and_id() -> None:
     ]
     conversion = Conversion(build_archive(records))
     assert conversion.describe_losses() == []
-    intentions = StateStore().load_snapshot(conversion.encode()).database.intentions
+    store = StateStore()
+    store.restore(conversion.encode())
+    intentions = store._database.intentions
     assert [intentions.allows(("default", name), ("default", "db")) for name in ("web", "other")] == [True, False]
     assert intentions.table.rows[legacy_id].created_at == str(created)
 

@@ -47,11 +47,9 @@ def test_restore_loads_and_releases_rows_in_steps() -> None:
 
 def test_installed_snapshot_releases_the_replaced_rows_in_steps() -> None:
     source, store = create_store(), StateStore()
-    steps = store.install_snapshot(store.load_snapshot(encode(source)))
+    assert len(list(store.install_snapshot(encode(source)))) > (KEYS + 2 * INSTANCES) / 128
     assert encode(store) == encode(source)
-    assert not list(steps)
-    empty = store.load_snapshot(encode(StateStore()))
-    assert len(list(store.install_snapshot(empty))) > KEYS / 256
+    assert len(list(store.install_snapshot(encode(StateStore())))) > KEYS / 256
 
 
 def test_tombstones_are_reaped_in_steps() -> None:

@@ -2,6 +2,7 @@
 
 import struct
 import threading
+import tracemalloc
 from collections.abc import Iterable, Iterator
 
 import msgspec
@@ -9,11 +10,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from discovery.etcd_store import operations as o
+from discovery.etcd_store.errors import EtcdError
 from discovery.model import commands as c
 from discovery.model import records as m
 from discovery.model.duration import Duration
 from discovery.state.snapshot import FORMAT, InvalidSnapshot
-from discovery.state.store import LoadedSnapshot, StateStore
+from discovery.state.store import StateStore, verify_snapshot
 
 from .store_helpers import (
     StoreHarness,
@@ -233,6 +236,7 @@ NO_ROWS = frame(255, {"rows": 0})
 ONE_ROW = frame(255, {"rows": 1})
 KEY = {"Key": "k", "Value": None, "Flags": 0, "LockIndex": 0, "CreateIndex": 1, "ModifyIndex": 1}
 NODE = {"Node": "n", "Address": "", "ID": "", "Datacenter": "", "CreateIndex": 1, "ModifyIndex": 1}
+TOMBSTONE = {"name": "k", "index": 1}
 SERVICE = {"node": "n", "service": {"ID": "s", "Service": "s", "CreateIndex": 1, "ModifyIndex": 1}}
 
 
@@ -258,6 +262,11 @@ SERVICE = {"node": "n", "service": {"ID": "s", "Service": "s", "CreateIndex": 1,
         (HEADER + frame(2, {"Key": "k"}) + ONE_ROW, "Expected `array`, got `object`"),
         (HEADER + struct.pack(">IB", 1, 2) + b"\xc1" + NO_ROWS, "MessagePack data is malformed"),
         (HEADER + frame(2, [KEY, KEY]) + frame(255, {"rows": 2}), "kv: keys are not in ascending order: 'k' follows 'k'"),
+        (HEADER + frame(2, [KEY]) * 2 + frame(255, {"rows": 2}), "kv: keys are not in ascending order"),
+        (HEADER + frame(3, [TOMBSTONE]) * 2 + frame(255, {"rows": 2}), "key_tombstones: keys are not in ascending order"),
+        (HEADER + frame(4, [TOMBSTONE]) * 2 + frame(255, {"rows": 2}), "tree_tombstones: keys are not in ascending order"),
+        (HEADER + frame(14, [{"restore_id": "r", "data": NO_ROWS}]) + ONE_ROW, "the header is missing"),
+        (HEADER + frame(26, [msgspec.msgpack.encode([b"k", 2, 2, 1, b"v"])]) + ONE_ROW, "found revision 2, expected 1 to 1"),
         (HEADER + frame(6, [SERVICE]) + ONE_ROW, 'services: node "n" is missing'),
         (HEADER + frame(7, [{"Node": "n", "CheckID": "c"}]) + ONE_ROW, 'checks: node "n" is missing'),
         (HEADER + frame(11, [{"Kind": "mesh"}]) + ONE_ROW, "config_entries: an entry has Name None, expected str"),
@@ -272,6 +281,9 @@ def test_invalid_snapshot_is_refused_without_changes(data: bytes, reason: str) -
         store.restore([data])
     assert error.value.text.startswith("failed to restore snapshot: ")
     assert reason in error.value.text
+    with pytest.raises(InvalidSnapshot) as verification:
+        verify_snapshot([data])
+    assert verification.value.text == error.value.text
     assert encode_snapshot(store) == before
     assert not watch.fired
 
@@ -292,6 +304,24 @@ def test_damaged_snapshot_never_crashes_the_store(data: st.DataObject) -> None:
         store.restore([bytes(whole[: data.draw(st.integers(0, len(whole)))])])
     except InvalidSnapshot:
         assert encode_snapshot(store) == encode_snapshot(StateStore())
+
+
+@given(st.data())
+def test_verified_snapshot_can_be_loaded(data: st.DataObject) -> None:
+    """A server drops its state between the two. Frames are repeated, left out and moved, and single bytes are changed."""
+    header, *frames, _ = create_full_store().store.capture().chunks()
+    frames = data.draw(st.lists(st.sampled_from(frames), max_size=30) | st.just(frames))
+    count = sum(len(msgspec.msgpack.decode(each[5:])) for each in frames)
+    whole = bytearray(header + b"".join(frames) + frame(255, {"rows": count}))
+    for _ in range(data.draw(st.integers(0, 2))):
+        whole[data.draw(st.integers(0, len(whole) - 1))] = data.draw(st.integers(0, 127))
+    try:
+        verify_snapshot([bytes(whole)])
+    except InvalidSnapshot:
+        with pytest.raises(InvalidSnapshot):
+            restore_store([bytes(whole)])
+    else:
+        restore_store([bytes(whole)])
 
 
 def test_unknown_fields_in_rows_are_ignored() -> None:
@@ -365,32 +395,69 @@ def test_invalid_restore_is_refused_without_changes() -> None:
         assert harness.apply(command) is None
 
 
-def test_snapshot_contains_an_unfinished_restore() -> None:
+def test_restore_continues_from_a_snapshot_of_the_previous_release() -> None:
     source = encode_snapshot(create_full_store().store)
     first, *rest = restore_commands(source, len(source) // 3)
-    harness = StoreHarness()
-    harness.set("old")
-    harness.apply(first)
-    copy = StoreHarness(restore_store(harness.store.capture().chunks()))
-    assert encode_snapshot(copy.store) == encode_snapshot(harness.store)
+    rows = frame(14, [{"restore_id": first.restore_id, "data": first.data}])
+    harness = StoreHarness(restore_store([HEADER + rows + ONE_ROW]))
     for command in rest:
-        assert copy.apply(command) is None
+        assert harness.store.is_restoring
         assert harness.apply(command) is None
-    assert encode_snapshot(copy.store) == encode_snapshot(harness.store)
-    assert read_all(copy.store) == read_all(create_full_store().store)
+    assert not harness.store.is_restoring
+    assert read_all(harness.store) == read_all(create_full_store().store)
 
 
-def test_snapshot_can_be_loaded_in_another_thread() -> None:
-    """Load a snapshot in a thread while the store executes commands, and then install it."""
-    harness = StoreHarness()
-    harness.set("old")
-    data = encode_snapshot(create_full_store().store)
-    loaded: list[LoadedSnapshot] = []
-    reader = threading.Thread(target=lambda: loaded.append(harness.store.load_snapshot(split_data(data, [100]))))
-    reader.start()
-    while reader.is_alive():
-        harness.set("old", str(harness.store.index).encode())
-    reader.join()
-    assert harness.store.kv_get("old").value is not None
-    harness.store.install_snapshot(loaded[0])
-    assert encode_snapshot(harness.store) == data
+def fill_large_tables(store: StateStore, kind: str) -> None:
+    for number in range(5000):
+        if kind == "instances":
+            instance = service(f"web-{number}")
+            checks = [check(f"check-{number}", service_id=instance.id)]
+            store.apply([registration(f"node-{number % 100}", service=instance, checks=checks)])
+        elif kind == "etcd":
+            store.apply([c.Etcd(o.encode(o.Request(o.Put(b"key/%d" % number, bytes(2000)))))])
+        else:
+            store.apply([c.KV("set", f"key/{number}", bytes(2000 if kind == "large keys" else 2))])
+
+
+@pytest.mark.parametrize("kind", ["large keys", "small keys", "instances", "etcd"])
+@pytest.mark.parametrize("through_log", [False, True], ids=["snapshot", "restore"])
+def test_replacement_never_holds_two_states(kind: str, through_log: bool) -> None:
+    source = StateStore()
+    fill_large_tables(source, kind)
+    data = encode_snapshot(source)
+    commands = restore_commands(data, 20_000)
+    chunks = [command.data for command in commands]
+    tracemalloc.start()
+    try:
+        store = restore_store(chunks)
+        size, _ = tracemalloc.get_traced_memory()
+        tracemalloc.reset_peak()
+        if through_log:
+            assert set(store.apply(commands)) == {None}
+        else:
+            verify_snapshot(chunks)
+            list(store.install_snapshot(chunks))
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak < 1.5 * size
+
+
+def test_access_rules_and_etcd_users_remain_during_replacement() -> None:
+    """Requests are decided between the steps too. Without the users, etcd's API would be open."""
+    store = create_full_store().store
+    fill_large_tables(store, "etcd")
+    acl, etcd, chunks = store.acl, store.etcd, list(store.capture().chunks())
+    assert etcd is not None
+    refused = 0
+    for _ in store.install_snapshot(chunks):
+        if store.etcd is etcd:
+            assert store.acl is acl
+            try:
+                assert etcd.read_key(o.Range(b"key/999")).count == 1
+            except EtcdError:
+                refused += 1
+        else:
+            assert list(store.capture().chunks()) == chunks
+            break
+    assert refused

@@ -56,7 +56,7 @@ NO_LEADER: Final = _define(_UNAVAILABLE, "no leader")
 STOPPED: Final = _define(_UNAVAILABLE, "server stopped")
 TIMEOUT: Final = _define(_UNAVAILABLE, "request timed out")
 TIMEOUT_LEADER_FAILURE: Final = _define(_UNAVAILABLE, "request timed out, possibly due to previous leader failure")
-STATE_REPLACED: Final = _define(_UNAVAILABLE, "a snapshot replaced the state during the read; try again")
+STATE_REPLACED: Final = _define(_UNAVAILABLE, "a snapshot is replacing the state; try again")
 
 # --- Members ---
 

@@ -121,13 +121,21 @@ class Loader:
         store.announcements = {each.member_id: each for each in summary.announcements}
 
     def load_versions(self, rows: list[bytes]) -> None:
-        keyspace = self.store.keyspace
-        for row in map(_version_decoder.decode, rows):
-            revision = row.mod_revision
-            if not (self._last_revision or 1) <= revision <= keyspace.revision:
-                raise ValueError(f"found revision {revision}, expected {self._last_revision or 1} to {keyspace.revision}")
-            self._last_revision = revision
+        add = self.store.keyspace.add
+        for row in map(self._decode_version, rows):
             if row.version:
-                keyspace.add(make_pair(row.key, row.create_revision, revision, row.version, row.value, row.lease))
+                add(make_pair(row.key, row.create_revision, row.mod_revision, row.version, row.value, row.lease))
             else:
-                keyspace.add(make_deletion(row.key, revision))
+                add(make_deletion(row.key, row.mod_revision))
+
+    def check_versions(self, rows: list[bytes]) -> None:
+        """Refuse the rows that `load_versions` refuses, but do not store them."""
+        for row in rows:
+            self._decode_version(row)
+
+    def _decode_version(self, encoded: bytes) -> _VersionRow:
+        row, first, last = _version_decoder.decode(encoded), self._last_revision or 1, self.store.revision
+        if not first <= row.mod_revision <= last:
+            raise ValueError(f"found revision {row.mod_revision}, expected {first} to {last}")
+        self._last_revision = row.mod_revision
+        return row

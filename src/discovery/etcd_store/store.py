@@ -225,13 +225,6 @@ class EtcdStore:
         self.keyspace.revision = max(index, self.revision + 1, replaced.revision + 2 if replaced else 0)
         yield from self.keyspace.compact(self.revision)
 
-    def release(self) -> Steps[None]:
-        """Free the data of a replaced store in steps."""
-        yield from self.keyspace.release()
-        while self.leases:
-            self.leases.popitem()
-            yield
-
 
 def needs_space(operation: o.Operation) -> bool:
     return any(isinstance(each, o.Put | o.LeaseGrant) for each in iterate_operations(operation))

@@ -70,6 +70,7 @@ from .leader.duties import LeaderDuties
 from .leader.new_servers import NewServers
 from .leader.primary import PrimaryDatacenter
 from .leader.reconcile import Reconciler
+from .leader.restores import Restores
 from .options import Gossip, ServerOptions
 from .replication.bootstrap import Bootstrap
 from .replication.catch_up import CatchUpMonitor
@@ -181,6 +182,7 @@ class Server:
             self.duties.add(self._access.run)
             self.duties.add(self._acl_replicator.run)
         self.duties.add(self._expire_etcd_leases)
+        self._restores = Restores(self.replica, self.store, self.duties)
 
         self._guard = self._create_guard() if self.identities.enabled else None
         self.blocking_queries = BlockingQueries(
@@ -499,7 +501,7 @@ class Server:
             dialer=self._dialer,
             forwarder=self._forwarder,
             no_leader_reason=self._no_leader_reason,
-            on_restored=self.duties.start,
+            restores=self._restores,
             guard=self._guard,
         )
 

@@ -3,21 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import time
-import uuid
-from collections.abc import AsyncIterable, Callable, Iterator
-from typing import TYPE_CHECKING, BinaryIO
+from collections.abc import AsyncIterable, Callable
+from typing import TYPE_CHECKING
 
 from discovery.acl.permissions import ACL, Access
-from discovery.model import commands as c
-from discovery.model import features
-from discovery.model.errors import DiscoveryError, NoLeader
+from discovery.model.errors import NoLeader
 from discovery.model.requests import QueryMeta
+from discovery.server.leader.restores import Restores
 from discovery.server.replication.replica import Replica
 from discovery.server.replication.snapshots import Snapshots
-from discovery.state.store import StateStore
-from discovery.telemetry import fields
 from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.archive_receiver import ArchiveReceiver
 from discovery.transport.rpc.datacenters import DatacenterForwarder
@@ -27,14 +22,12 @@ from discovery.transport.rpc.snapshots import restore_snapshot, save_snapshot
 if TYPE_CHECKING:
     from discovery.server.access.guard import Guard
 
-_log = logging.getLogger(__name__)
-
 
 class SnapshotArchive:
     """Saves and restores the state of any datacenter. Forwards requests that this server cannot execute itself.
 
-    `no_leader_reason` explains why there is no leader. `on_restored` is called on the leader when the state was replaced. An
-    archive contains all tokens, so `guard` requires the permission to change them. None: there are no access control lists.
+    `no_leader_reason` explains why there is no leader. An archive contains all tokens, so `guard` requires the permission to
+    change them. None: there are no access control lists.
     """
 
     def __init__(
@@ -46,7 +39,7 @@ class SnapshotArchive:
         dialer: Dialer,
         forwarder: DatacenterForwarder,
         no_leader_reason: Callable[[], str],
-        on_restored: Callable[[], None],
+        restores: Restores,
         guard: Guard | None = None,
     ) -> None:
         self._datacenter = datacenter
@@ -55,12 +48,11 @@ class SnapshotArchive:
         self._dialer = dialer
         self._forwarder = forwarder
         self._no_leader_reason = no_leader_reason
-        self._on_restored = on_restored
+        self._restores = restores
         self._guard = guard
         self._archives = ArchiveReceiver()
         self._save_lock = asyncio.Lock()
         """Only one archive is created at a time, because it needs memory for the whole state."""
-        self._restore_lock = asyncio.Lock()
 
     async def save(self, *, datacenter: str, token: str, stale: bool) -> tuple[bytes, QueryMeta]:
         """Return an archive of the state and its metadata. With `stale`, any server may return its own state."""
@@ -111,7 +103,7 @@ class SnapshotArchive:
             if datacenter not in ("", self._datacenter):
                 await self._forwarder.restore_snapshot(file, datacenter, token=token)
             elif self._replica.is_leader:
-                await self._restore_own_state(file)
+                await self._restores.restore(file)
             else:
                 leader = self._leader_address()
                 call = restore_snapshot(self._dialer, leader, file, datacenter=self._datacenter, token=token)
@@ -128,41 +120,7 @@ class SnapshotArchive:
         elif not self._replica.is_leader:
             self._leader_address()
 
-    async def _restore_own_state(self, file: BinaryIO) -> None:
-        """Write the state to the log in chunks, so that all servers replace it at the same index."""
-        chunks, used_features = await asyncio.to_thread(_read_valid_state, file)
-        for name in used_features:
-            self._replica.hooks.require_feature(features.BY_NAME[name])
-        restore_id = str(uuid.uuid4())
-        async with self._restore_lock:
-            chunk: bytes | None = await asyncio.to_thread(next, chunks)
-            while chunk is not None:
-                following = await asyncio.to_thread(next, chunks, None)
-                result = await self._replica.propose(c.RestoreChunk(restore_id, chunk, last=following is None))
-                if isinstance(result, DiscoveryError):
-                    raise result
-                chunk = following
-        if self._replica.leader_ready:
-            self._on_restored()
-
     def _leader_address(self) -> str:
         if not self._replica.leader_address:
             raise NoLeader(self._no_leader_reason())
         return self._replica.leader_address
-
-
-def _read_valid_state(file: BinaryIO) -> tuple[Iterator[bytes], set[str]]:
-    """Check the state of our own or of Consul's archive, and return it in our format with its features. Call this in a thread."""
-    from discovery.wire import archive
-
-    if not archive.is_from_consul(file):
-        loaded = StateStore().load_snapshot(archive.read_state(file))
-        file.seek(0)
-        return archive.read_state(file), loaded.database.used_features
-    from discovery.consul_snapshot.conversion import Conversion
-
-    conversion = Conversion(file)
-    StateStore().load_snapshot(conversion.encode())
-    for loss in conversion.describe_losses():
-        _log.warning("part of Consul's snapshot is not restored", extra=fields(part=loss))
-    return conversion.encode(), set()

@@ -419,14 +419,14 @@ class Catalog:
     def load_services(self, services: Iterable[tuple[str, NodeService]]) -> None:
         """Load instances by node name. Raises `ValueError` if a node is missing."""
         for node_name, service in services:
-            node = fold(self._require_node(node_name).node)
+            node = fold(self.require_node(node_name).node)
             self.services.load({(node, fold(service.id)): with_shared_index(self._intern_service(service, None))})
         self.services.changed_names.clear()
 
     def load_checks(self, checks: Iterable[HealthCheck]) -> None:
         """Load checks. Raises `ValueError` if a node is missing."""
         for check in checks:
-            node = self._require_node(check.node).node
+            node = self.require_node(check.node).node
             service = self.find_service(node, check.service_id) if check.service_id else None
             key = (fold(node), fold(check.check_id))
             if check.status_changed_at:
@@ -449,7 +449,8 @@ class Catalog:
             connect=NO_CONNECT if connect == NO_CONNECT else connect,
         )
 
-    def _require_node(self, name: str) -> Node:
+    def require_node(self, name: str) -> Node:
+        """Return the node that a row of a snapshot names. Raises `ValueError` if it is missing."""
         node = self.find_node(name)
         if node is None:
             raise ValueError(f'node "{name}" is missing')

@@ -1,7 +1,8 @@
 """All tables of the replicated state, and their conversion to and from a snapshot."""
 
+import copy
 import weakref
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import cached_property, partial
 from itertools import chain
 from typing import TYPE_CHECKING, Any, Final
@@ -19,6 +20,7 @@ from .connect_ca import ConnectCa
 from .coordinate import Coordinates
 from .intentions import Intentions
 from .kv import KVStore
+from .ordered_map import OrderedMap
 from .prepared_queries import PreparedQueries
 from .replication_source import ReplicationSource
 from .service_intentions import ServiceIntentions
@@ -93,10 +95,16 @@ class Database:
         """Return whether `reap(index)` would remove anything."""
         return self.kv.graveyard.has_tombstones(index) or self.topics.has_tombstones(index)
 
-    def release(self) -> Steps[None]:
-        """Remove all rows of a database that was replaced. To free a million objects at once takes long.
+    def copy_small_tables(self, changes: Changes) -> "Database":
+        """Return a database without keys and catalog that shares all other tables, to stand in while this one is released."""
+        small, empty = copy.copy(self), Database(changes)
+        small.kv, small.catalog, small.topics, small.reads = empty.kv, empty.catalog, empty.topics, empty.reads
+        return small
 
-        Views that were taken before remain valid.
+    def release(self) -> Steps[None]:
+        """Remove the keys, the catalog and etcd's keys from a replaced database. To free a million objects at once takes long.
+
+        Views that were taken before remain valid. Tokens, users and leases remain, so that requests are still decided by them.
         """
         yield from self.catalog.node_rows.release()
         # A read that still builds summaries skips the services that are missing here.
@@ -110,10 +118,10 @@ class Database:
         for entries in (self.catalog.health_cache, self.topics.indexes, self.topics.tombstones):
             yield from release_dict(entries)
         if self.etcd is not None:
-            yield from self.etcd.release()
+            yield from self.etcd.keyspace.release()
 
-    def capture(self, index: int, restore: list[RestoreRow]) -> Snapshot:
-        """Return a snapshot of all tables at state index `index`. `restore` has the received chunks of an unfinished restore."""
+    def capture(self, index: int) -> Snapshot:
+        """Return a snapshot of all tables at state index `index`."""
         entries = self.kv.ordered.view()
         key_tombstones, tree_tombstones = self.kv.graveyard.keys.ordered.view(), self.kv.graveyard.trees.ordered.view()
         topics, topic_tombstones = self.topics.indexes.copy(), self.topics.tombstones.copy()
@@ -147,7 +155,7 @@ class Database:
                 "checks": lambda: chain.from_iterable(
                     map(with_status_time, rows.checks, rows.status_times) for rows in node_rows.rows()
                 ),
-                "restore": lambda: restore,
+                "restore": tuple,
                 "scope": tuple,
                 **etcd_sections,
                 **{name: _sorted_rows(rows) for name, rows in tables.items()},
@@ -170,12 +178,12 @@ def _sorted_rows(rows: dict[Any, Any]) -> Any:
 
 
 class SnapshotLoader:
-    """Loader that fills a new database from a snapshot. The current one stays in use, so another thread may run this."""
+    """Loader that fills a new database from a snapshot."""
 
     def __init__(self, changes: Changes) -> None:
         self.database = Database(changes)
         self.restore: list[RestoreRow] = []
-        """Received chunks of a restore that was unfinished when the snapshot was taken."""
+        """Chunks of a restore that was unfinished when release 0.2.0 took the snapshot."""
         self.scopes: list[ScopeRow] = []
         """Rows that a partial snapshot replaces. Empty for a whole snapshot."""
         self._reader = SnapshotReader(self._load_rows)
@@ -236,3 +244,38 @@ class SnapshotLoader:
         topics = {row.topic: row.index for row in rows}
         self.database.kv.latest_index = topics.pop(ALL_KEYS, self.database.kv.latest_index)
         self.database.topics.indexes.update(topics)
+
+
+class SnapshotVerifier(SnapshotLoader):
+    """Loader that accepts the same snapshots, but does not store keys, instances and checks. Another thread may run it.
+
+    A server verifies a snapshot, drops its state, and only then loads the snapshot. So each rule by which the loader of one of
+    these sections refuses rows must also be applied here.
+    """
+
+    def __init__(self) -> None:
+        super().__init__(Changes())
+        self._last_names: dict[str, list[str]] = {}
+        """Name of the last row of each ordered section."""
+
+    def _make_section_loaders(self) -> Mapping[str, Callable[[list[Any]], None]]:
+        return {
+            **super()._make_section_loaders(),
+            "topics": lambda _rows: None,
+            "topic_tombstones": lambda _rows: None,
+            "kv": lambda rows: self._check_order("kv", (row.key for row in rows)),
+            "key_tombstones": lambda rows: self._check_order("key_tombstones", (row.name for row in rows)),
+            "tree_tombstones": lambda rows: self._check_order("tree_tombstones", (row.name for row in rows)),
+            "services": self._check_nodes,
+            "checks": self._check_nodes,
+            "etcd_versions": lambda rows: self._etcd_loader.check_versions(rows),
+        }
+
+    def _check_order(self, section: str, added: Iterable[str]) -> None:
+        names = [*self._last_names.get(section, ()), *added]
+        OrderedMap[None]().load((name, None) for name in names)
+        self._last_names[section] = names[-1:]
+
+    def _check_nodes(self, rows: list[Any]) -> None:
+        for row in rows:
+            self.database.catalog.require_node(row.node)

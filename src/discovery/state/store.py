@@ -56,7 +56,7 @@ from .catalog_reads import CatalogReads, MetaFilters
 from .change_feed import ChangeBatch, ChangeFeed, to_change, watched_topics
 from .chunks import Chunks, join_chunks
 from .connect_ca import ConnectCa
-from .database import ALL_KEYS, Database, SnapshotLoader
+from .database import ALL_KEYS, Database, SnapshotLoader, SnapshotVerifier
 from .discovery_chain import ChainFormat, ConfigEntry
 from .intentions import ServiceName
 from .lookup import fold
@@ -75,6 +75,8 @@ Result = (
     None | bool | int | str | TxnResponse | TxnOutcome | RegisterManyResponse | tuple[AclRow, ...] | RequestFailed | c.EtcdRecord
 )
 
+ReadChunk = Callable[[], bytes]
+
 LONG_LIST: Final = 4096
 """Number of rows from which on a list is read in chunks."""
 _LONG_LIST_WITH_TIMES: Final = 1024
@@ -84,6 +86,10 @@ _KV_STEP_MASK: Final = 0x7F
 _MAX_CHECKS: Final = 100
 """Number of checks up to which a registration is applied in one step."""
 _NO_TOPICS: Final = ()
+
+
+class StateLost(Exception):
+    """The state was dropped, and the next one could not be loaded. The store must no longer be used."""
 
 
 class Usage(msgspec.Struct, frozen=True):
@@ -107,6 +113,8 @@ class StateStore:
         self.feed = ChangeFeed(0)
         self.etcd_results: dict[int, list[Any]] = {}
         """Lists that receive the results of etcd commands, by `tracker_id`. They are not part of the replicated state."""
+        self.keep_chunk: Callable[[bytes], ReadChunk] = _keep_in_memory
+        """Called while a chunk of a restore is applied. A server returns a function that reads the chunk from its log again."""
         self._restore: _PendingRestore | None = None
         self._set_database(Database(self._changes))
 
@@ -562,45 +570,75 @@ class StateStore:
 
     # --- Snapshots ----------------------------------------------------------------------------------------------------
 
+    @property
+    def is_restoring(self) -> bool:
+        """Whether a restore has begun, and its last chunk has not been applied yet."""
+        return self._restore is not None
+
     def capture(self) -> Snapshot:
-        """Return a snapshot of the current state. This is fast after `prepare_catalog_reads`. A thread may encode it."""
-        restore = self._restore
-        rows = [RestoreRow(restore.restore_id, chunk) for chunk in restore.chunks] if restore is not None else []
-        return self._database.capture(self.index, rows)
+        """Return a snapshot of the current state. This is fast after `prepare_catalog_reads`. A thread may encode it.
+
+        It lacks the chunks of an unfinished restore, so it must not replace the log while `is_restoring` holds.
+        """
+        return self._database.capture(self.index)
 
     def restore(self, chunks: Iterable[bytes]) -> None:
         """Replace the state and its index by a snapshot. Raises `InvalidSnapshot` and changes nothing if it is damaged."""
-        _run_all(self.install_snapshot(self.load_snapshot(chunks)))
+        _run_all(self._install(chunks))
 
-    def load_snapshot(self, chunks: Iterable[bytes]) -> "LoadedSnapshot":
-        """Load a snapshot for `install_snapshot`. May run in another thread. Raises `InvalidSnapshot`."""
-        loader = SnapshotLoader(self._changes)
-        for chunk in chunks:
-            _run_all(loader.feed(chunk))
-        index = loader.finish()
-        restore = None
-        for row in loader.restore:
-            restore = self._continue_restore(restore, row.restore_id)
-            _run_all(restore.add(row.data))
-        return LoadedSnapshot(index, loader.database, restore)
+    def install_snapshot(self, chunks: Iterable[bytes]) -> Steps[None]:
+        """Drop the state, and then load a snapshot that `verify_snapshot` has accepted. Do not read the store between the steps.
 
-    def install_snapshot(self, loaded: "LoadedSnapshot") -> Steps[None]:
-        """Replace the state by a loaded snapshot at once.
-
-        The caller must run the returned steps, which notify the blocking queries and release the old state.
+        If the steps raise an exception, the state is lost.
         """
-        self.index = loaded.index
-        steps = self._replace_database(loaded.database)
-        self._restore = loaded.restore
-        return steps
+        yield from self._drop_large_tables()
+        yield from self._install(chunks)
+
+    def _install(self, chunks: Iterable[bytes]) -> Steps[None]:
+        loader = SnapshotLoader(self._changes)
+        index = yield from _load(loader, chunks)
+        restore = yield from _resume_restore(loader.restore)
+        self.index = index
+        steps = self._replace_database(loader.database)
+        self._restore = restore
+        yield from steps
+
+    def _drop_large_tables(self) -> Steps[None]:
+        """Free most of the memory of the state, so that the next one can use it."""
+        dropped = self._database
+        self._set_database(dropped.copy_small_tables(self._changes))
+        yield from dropped.release()
 
     def _replace_database(self, database: Database) -> Steps[None]:
         """Replace the database at once. The returned steps notify the blocking queries and release the old one."""
         replaced = self._database
         self._set_database(database)
-        self._restore = None
         self.feed.reset(self.index)
         return _notify_and_release(self.watches.fire_all(), replaced)
+
+    def _apply_restore(self, command: c.RestoreChunk) -> Steps[None]:
+        """Verify a chunk of a restore. The last chunk replaces the state; the state index never becomes lower."""
+        restore = self._restore = _continue_restore(self._restore, command.restore_id)
+        try:
+            yield from restore.add(command.data, self.keep_chunk(command.data))
+            if command.last:
+                yield from self._finish_restore(restore)
+                self._restore = None
+        except InvalidSnapshot:
+            self._restore = None
+            raise
+
+    def _finish_restore(self, restore: "_PendingRestore") -> Steps[None]:
+        index = restore.verifier.finish()
+        loader = SnapshotLoader(self._changes)
+        try:
+            if not restore.verifier.scopes:
+                yield from self._drop_large_tables()
+            yield from _load(loader, (read() for read in restore.chunks))
+        except Exception as error:
+            raise StateLost(f"failed to load the verified chunks of a restore: {error}") from error
+        self.index = max(self.index, index)
+        yield from self._restore_partially(loader) if loader.scopes else self._restore_fully(loader.database)
 
     def _restore_fully(self, database: Database) -> Steps[None]:
         # Revisions of the etcd API never decrease, even if the backup has no such data.
@@ -609,35 +647,29 @@ class StateStore:
         yield from self._replace_database(database)
 
     def _restore_partially(self, loader: SnapshotLoader) -> Steps[None]:
-        self._restore = None
         self._changes.index = self.index
         for scope in loader.scopes:
             yield from restore_scope(self._database, loader.database, scope, self.index)
         self.feed.reset(self.index)
         yield from _notify_and_release(self.watches.fire_all(), loader.database)
 
-    def _continue_restore(self, restore: "_PendingRestore | None", restore_id: str) -> "_PendingRestore":
-        """Return `restore`, or a new one if it has a different id."""
-        if restore is not None and restore.restore_id == restore_id:
-            return restore
-        return _PendingRestore(restore_id, [], SnapshotLoader(self._changes))
 
-    def _apply_restore(self, command: c.RestoreChunk) -> Steps[None]:
-        """Add a chunk to the current restore. The last chunk replaces the state; the state index never becomes lower."""
-        try:
-            restore = self._restore = self._continue_restore(self._restore, command.restore_id)
-            yield from restore.add(command.data)
-            index = restore.loader.finish() if command.last else None
-        except InvalidSnapshot:
-            self._restore = None
-            raise
-        if index is not None:
-            self.index = max(self.index, index)
-            loader = restore.loader
-            yield from self._restore_partially(loader) if loader.scopes else self._restore_fully(loader.database)
-            while restore.chunks:
-                restore.chunks.pop()
-                yield
+def verify_snapshot(chunks: Iterable[bytes]) -> set[str]:
+    """Check that a snapshot can be loaded, with little memory, and return the names of the features that it uses.
+
+    May run in another thread. Raises `InvalidSnapshot`.
+    """
+    verifier = SnapshotVerifier()
+    _run_all(_load(verifier, chunks))
+    _run_all(_resume_restore(verifier.restore))
+    return verifier.database.used_features
+
+
+def _load(loader: SnapshotLoader, chunks: Iterable[bytes]) -> Steps[int]:
+    """Pass all chunks to a loader, and return the state index of the snapshot. Raises `InvalidSnapshot`."""
+    for chunk in chunks:
+        yield from loader.feed(chunk)
+    return loader.finish()
 
 
 def _notify_and_release(notifications: Iterator[None], replaced: Database) -> Steps[None]:
@@ -645,7 +677,7 @@ def _notify_and_release(notifications: Iterator[None], replaced: Database) -> St
     yield from replaced.release()
 
 
-def _run_all(steps: Iterator[None]) -> None:
+def _run_all(steps: Iterator[object]) -> None:
     for _ in steps:
         pass
 
@@ -654,22 +686,34 @@ def _join(result: QueryResult[Chunks[T]]) -> QueryResult[list[T]]:
     return QueryResult(result.index, join_chunks(result.value), result.topics)
 
 
-class LoadedSnapshot(msgspec.Struct, frozen=True):
-    """Complete snapshot in memory, with its state index."""
-
-    index: int
-    database: Database
-    restore: "_PendingRestore | None"
-
-
 class _PendingRestore(msgspec.Struct, frozen=True):
-    """Restore whose last chunk has not been applied yet. A snapshot contains its chunks."""
+    """Restore whose last chunk has not been applied yet."""
 
     restore_id: str
-    chunks: list[bytes]
-    loader: SnapshotLoader
+    chunks: list[ReadChunk]
+    verifier: SnapshotVerifier
 
-    def add(self, chunk: bytes) -> Iterator[None]:
-        """Load the next chunk in steps. Raises `InvalidSnapshot`."""
-        self.chunks.append(chunk)
-        return self.loader.feed(chunk)
+    def add(self, chunk: bytes, read_again: ReadChunk) -> Iterator[None]:
+        """Verify the next chunk in steps. Raises `InvalidSnapshot`."""
+        self.chunks.append(read_again)
+        return self.verifier.feed(chunk)
+
+
+def _continue_restore(restore: _PendingRestore | None, restore_id: str) -> _PendingRestore:
+    """Return `restore`, or a new one if it has a different id."""
+    if restore is not None and restore.restore_id == restore_id:
+        return restore
+    return _PendingRestore(restore_id, [], SnapshotVerifier())
+
+
+def _resume_restore(rows: list[RestoreRow]) -> Steps[_PendingRestore | None]:
+    """Return the unfinished restore whose chunks a snapshot contains. Raises `InvalidSnapshot`."""
+    restore = None
+    for row in rows:
+        restore = _continue_restore(restore, row.restore_id)
+        yield from restore.add(row.data, _keep_in_memory(row.data))
+    return restore
+
+
+def _keep_in_memory(chunk: bytes) -> ReadChunk:
+    return lambda: chunk

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from discovery.model import commands as c
 from discovery.model.errors import DiscoveryError
 from discovery.model.identifiers import ServerId
 from discovery.server.replication import log_retention, replica, snapshots
@@ -144,6 +145,7 @@ async def test_no_snapshot_is_taken_during_installation(tmp_path: Path, monkeypa
         assert snapshot_files(behind) == before
         with pytest.raises(DiscoveryError, match="being installed"):
             await behind.server.save_snapshot(datacenter="", token="", stale=True)
+        assert await behind.get("more/1", allow_stale=True) == b"1"
         restart(*delayed[0])
         await cluster.wait_for_replication()
         await check(behind, 200, "more")
@@ -260,6 +262,33 @@ async def test_damaged_archive_is_refused_without_changes(tmp_path: Path) -> Non
                 await restore(only, bad)
             assert only.server.replica.last_index == before
         assert await only.get("unchanged") == b"1"
+
+
+async def test_abandoned_restore_is_discarded_so_that_the_log_is_compacted(tmp_path: Path) -> None:
+    async with start_cluster(tmp_path, 3, snapshots=OFTEN) as cluster:
+        leader = await cluster.leader()
+        await fill(leader, 5)
+        await leader.server.replica.propose(c.RestoreChunk("abandoned", next(leader.server.store.capture().chunks()), last=False))
+        assert leader.server.store.is_restoring
+        await fill(leader, 200)
+        await wait_until(lambda: all(log_length(node) < 100 for node in cluster.nodes), "the logs to be compacted")
+        await check(leader, 200)
+
+
+async def test_restart_during_a_restore_finds_its_chunks(tmp_path: Path) -> None:
+    async with start_cluster(tmp_path, 3) as cluster:
+        leader, (follower, _) = await cluster.leader(), await cluster.followers()
+        await leader.put("saved", b"1")
+        first, *rest = leader.server.store.capture().chunks()
+        await leader.put("later", b"1")
+        async with leader.server._restores._lock:
+            await leader.server.replica.propose(c.RestoreChunk("r", first, last=False))
+            await cluster.wait_for_replication()
+            await follower.server.raft_node.snapshots.take()
+            await follower.restart()
+            assert await leader.server.replica.propose(c.RestoreChunk("r", b"".join(rest), last=True)) is None
+        await cluster.wait_for_replication()
+        assert [await follower.get(key, allow_stale=True) for key in ("saved", "later")] == [b"1", None]
 
 
 async def test_restored_sessions_get_new_timers(tmp_path: Path) -> None:

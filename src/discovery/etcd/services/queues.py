@@ -129,7 +129,9 @@ class Queues:
         return self._is_queued(own)
 
     def _is_queued(self, own: m.KeyValue) -> bool:
-        pair = self._context.backend.store.get(own.key)
+        store = self._context.backend.store
+        store.keyspace.check_retained(store.revision)
+        pair = store.get(own.key)
         return pair is not None and pair.create_revision == own.create_revision
 
     async def _leave_when_joined(self, name: bytes, joining: asyncio.Task[m.KeyValue]) -> None:

@@ -135,7 +135,9 @@ def _needs_space(command: c.Command) -> bool:
         case c.Txn(request=transaction):
             parts = (operation.kv or operation.node or operation.service for operation in transaction.ops)
             return any(part is not None and part.verb in _GROWING_OPERATIONS for part in parts)
-        case c.RestoreChunk() | c.RegisterMany():
+        case c.RestoreChunk(data=data):
+            return bool(data)
+        case c.RegisterMany():
             return True
         case _:
             return False

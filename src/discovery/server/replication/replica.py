@@ -40,7 +40,7 @@ from discovery.raft.messages import (
     encode,
 )
 from discovery.server.timestamps import current_time
-from discovery.state.store import Result, StateStore
+from discovery.state.store import Result, StateLost, StateStore
 from discovery.storage.log import LogStore
 from discovery.telemetry import Metrics, fields
 
@@ -264,9 +264,9 @@ class Replica:
 
     @property
     def is_recovering(self) -> bool:
-        """Whether this server is applying the log that it had at its start. Its state is then older than before the restart."""
+        """Whether the state is older than it once was: this server applies the log of its last run, or loads a snapshot."""
         raft = self._raft
-        return (
+        return raft.installing is not None or (
             raft.applied_index < self._last_recovered_index
             and raft.applied_index < raft.last_index
             and self.known_leader
@@ -393,12 +393,12 @@ class Replica:
 
     @property
     def is_applying(self) -> bool:
-        """Whether an entry is half applied. The store must not be read then: call `finish_entry` before."""
-        return self._application is not None
+        """Whether an entry or a snapshot is half applied. The store must not be read then: call `finish_entry` before."""
+        return self._application is not None or self._raft.installing is not None
 
     async def finish_entry(self) -> None:
         """Wait until no entry is half applied. The caller must then read from the store without another `await`."""
-        while self._application is not None and not self._stopped:
+        while self.is_applying and not self._stopped:
             waiter: asyncio.Future[None] = self._loop.create_future()
             self._application_waiters.append(waiter)
             await waiter
@@ -493,7 +493,7 @@ class Replica:
         except MalformedMessage as error:
             raise MessageRefused(message, error) from None
         except Exception as error:
-            self._fail(error)
+            self.fail(error)
         finally:
             self._run_if_needed()
 
@@ -531,6 +531,7 @@ class Replica:
     def snapshot_installed(self, meta: SnapshotMeta) -> None:
         """Continue after the snapshot that replaced the state. The stored log must begin after it."""
         self._raft.snapshot_installed(meta)
+        self._end_application()
         self.apply_failure = ""
         self._raft.set_electable(True)
         self._schedule()
@@ -591,7 +592,7 @@ class Replica:
             self._is_behind = self._raft.applied_index < self._raft.announced_commit
             self._check_leadership()
         except Exception as error:
-            self._fail(error)
+            self.fail(error)
             return
         self._set_timer()
 
@@ -711,7 +712,7 @@ class Replica:
             try:
                 if not self._apply_entry(entry, deadline):
                     break
-            except MemoryError:
+            except (MemoryError, StateLost):
                 raise
             except Exception as error:
                 self._on_apply_failure(entry, error)
@@ -865,7 +866,7 @@ class Replica:
                 try:
                     action()
                 except Exception as error:
-                    self._fail(error)
+                    self.fail(error)
 
         return run
 
@@ -877,7 +878,7 @@ class Replica:
         for waiter in self._application_waiters:
             fail_future(waiter, error)
 
-    def _fail(self, error: Exception) -> None:
+    def fail(self, error: Exception) -> None:
         """Stop after an unexpected exception: the state may be half applied, and must be neither served nor replicated."""
         if not self._stopped:
             text = str(error) or type(error).__name__

@@ -13,9 +13,8 @@ import msgspec
 
 from discovery.model.errors import RequestFailed
 from discovery.model.identifiers import StateIndex
-from discovery.raft.errors import InvariantViolated
 from discovery.raft.messages import InstallSnapshot, SnapshotMeta, SnapshotProgress
-from discovery.state.store import LoadedSnapshot, StateStore
+from discovery.state.store import StateStore, verify_snapshot
 from discovery.storage.snapshots import Receiver, SnapshotStore
 from discovery.tasks import BackgroundTasks, run_in_steps
 from discovery.telemetry import Metrics, fields
@@ -62,9 +61,9 @@ class Snapshots:
         self._last_index = StateIndex(store.index)
         """State index of the last snapshot."""
         self._lock = asyncio.Lock()
-        self._installing = False
-        self._loaded: LoadedSnapshot | None = None
-        """Received state that replaces the present one when the replica requests it."""
+        self._installation: asyncio.Task[None] | None = None
+        """Task that verifies and installs the last received snapshot."""
+        self._installed = asyncio.Event()
         self._interrupted: Receiver | None = None
         """Partial snapshot of a transfer whose connection was lost."""
         self._log_too_large = asyncio.Event()
@@ -100,18 +99,23 @@ class Snapshots:
         """Take a snapshot and compact the log. If this fails, log the error and leave log and older snapshots unchanged."""
         async with self._lock:
             await self._prepare_capture()
-            if self._installing or self._replica.applied_index == 0 or self._replica.apply_failure:
+            if self._is_outdated() or self._replica.applied_index == 0 or self._replica.apply_failure:
                 return
             try:
                 await self._take()
             except OSError as error:
                 self._log.error("failed to take a snapshot, the log is not compacted", extra=fields(error=error))
 
+    def _is_outdated(self) -> bool:
+        """Return whether the state is about to be replaced. An unfinished restore also needs its entries in the log."""
+        return self._replica.installing is not None or self._store.is_restoring
+
     async def _prepare_capture(self) -> None:
         """Do the slow part of a capture in steps. The caller must then capture the state without another `await`."""
-        await self._replica.finish_entry()
-        await run_in_steps(self._store.prepare_catalog_reads())
-        await self._replica.finish_entry()
+        if not self._replica.installing:
+            await self._replica.finish_entry()
+            await run_in_steps(self._store.prepare_catalog_reads())
+            await self._replica.finish_entry()
 
     async def _take(self) -> None:
         clock = time.monotonic
@@ -134,7 +138,7 @@ class Snapshots:
     async def capture(self) -> tuple[SnapshotMeta, StateIndex, Iterator[bytes]]:
         """Return the metadata, the state index and the encoded chunks of the current state. Raises `RequestFailed`."""
         await self._prepare_capture()
-        if self._installing:
+        if self._replica.installing:
             raise RequestFailed("a snapshot is being installed")
         return self._replica.describe_snapshot(), StateIndex(self._store.index), self._store.capture().chunks()
 
@@ -149,8 +153,7 @@ class Snapshots:
         if header.sender != sender:
             raise SnapshotRefused(f"server {sender} sends a snapshot in the name of {header.sender}")
         self._replica.check_snapshot(header)
-        if self._installing:
-            raise SnapshotRefused("another snapshot is being installed")
+        self._require_no_installation()
         if header.meta.index <= self._replica.applied_index:
             # Raft's reply tells the leader which entries are applied here.
             self._replica.receive([header])
@@ -158,19 +161,34 @@ class Snapshots:
         self._log.info("receiving snapshot", extra=fields(sender=sender, index=header.meta.index, bytes=header.meta.size))
         return _IncomingSnapshot(self, self._replica, self._open_receiver(header.meta), header)
 
-    def load(self, receiver: Receiver) -> LoadedSnapshot:
-        """Verify and decode a received snapshot completely. Changes neither the state nor the stored snapshots.
+    def _require_no_installation(self) -> None:
+        if self._replica.stopped:
+            raise SnapshotRefused("the server has stopped")
+        if self._installation is not None and not self._installation.done():
+            raise SnapshotRefused("another snapshot is being installed")
 
-        May run in another thread. Raises `CorruptSnapshot` and `InvalidSnapshot`.
+    async def install(self, header: InstallSnapshot, receiver: Receiver) -> None:
+        """Verify a received snapshot and store it. Then replace the state by it, if the replica still needs it.
+
+        Raises `CorruptSnapshot`, `InvalidSnapshot`, `MessageRefused` and `OSError`. The state is unchanged then.
         """
-        return self._store.load_snapshot(receiver.read_chunks())
+        self._require_no_installation()
+        self._installation = self._tasks.spawn(self._verify_and_install(header, receiver))
+        try:
+            await self._installation
+        finally:
+            self._installation = None
 
-    def install(self, header: InstallSnapshot, loaded: LoadedSnapshot) -> None:
-        """Pass a verified and stored snapshot to the replica, which replaces the state if it still needs the snapshot."""
-        self._loaded = loaded
+    async def _verify_and_install(self, header: InstallSnapshot, receiver: Receiver) -> None:
+        await asyncio.to_thread(lambda: verify_snapshot(receiver.read_chunks()))
+        self._replica.check_snapshot(header)
+        await asyncio.to_thread(receiver.finish)
+        # The replica would otherwise finish the entry without a pause, and it may be a restore of gigabytes.
+        await self._replica.finish_entry()
+        self._installed.clear()
         self._replica.receive([header])
-        if self._replica.installing != header.meta:
-            self._loaded = None
+        if self._replica.installing:
+            await self._installed.wait()
 
     def _open_receiver(self, meta: SnapshotMeta) -> Receiver:
         """Resume the interrupted transfer if it was of the same snapshot. Otherwise start a new one."""
@@ -192,22 +210,24 @@ class Snapshots:
         self._interrupted = receiver
 
     def _start_install(self, meta: SnapshotMeta) -> None:
-        """Install a received snapshot in the background.
+        self._tasks.spawn(self._replace_state(meta))
 
-        Until the end, the state is ahead of the index that Raft counts as applied. No snapshot must be captured then.
-        """
-        loaded, self._loaded = self._loaded, None
-        if loaded is None:
-            raise InvariantViolated(f"snapshot {meta.index} is to be installed, but was not received")
-        self._installing = True
+    async def _replace_state(self, meta: SnapshotMeta) -> None:
+        """Drop the state, load a stored snapshot, and restart the log after it. Reads wait or go to the leader meanwhile."""
         started = time.monotonic()
-        self._tasks.spawn(run_in_steps(self._store.install_snapshot(loaded)))
+        self._log.info("loading snapshot", extra=fields(index=meta.index, bytes=meta.size))
+        try:
+            await run_in_steps(self._store.install_snapshot(self._files.read_chunks(meta)))
+        except Exception as error:
+            # The old state is lost. The next start loads the newest intact snapshot.
+            self._replica.fail(error)
+            return
         self._last_index = StateIndex(self._store.index)
         self._metrics.raft_fsm_restore.observe(time.monotonic() - started)
 
         def on_log_restarted() -> None:
-            self._installing = False
             self._replica.snapshot_installed(meta)
+            self._installed.set()
             self._log.info("snapshot installed", extra=fields(index=meta.index))
 
         self._replica.restart_log_after(meta, on_log_restarted)
@@ -232,34 +252,23 @@ class _IncomingSnapshot:
         self._replica = replica
         self._receiver = receiver
         self._header = header
-        self._writing = False
 
     @property
     def offset(self) -> int:
         return self._receiver.offset
 
     async def write(self, data: bytes) -> None:
-        self._writing = True
         await asyncio.to_thread(self._receiver.write, self._receiver.offset, data)
-        self._writing = False
         self._owner.log_progress(self._receiver)
         header = self._header
         self._replica.receive([SnapshotProgress(sender=header.sender, target=header.target, term=header.term)])
 
     async def finish(self) -> None:
         """Install the snapshot, if it is valid and the sender still leads."""
-        self._writing = True
-        loaded = await asyncio.to_thread(self._owner.load, self._receiver)
-        self._replica.check_snapshot(self._header)
-        await asyncio.to_thread(self._receiver.finish)
-        self._owner.install(self._header, loaded)
+        await self._owner.install(self._header, self._receiver)
 
     def pause(self) -> None:
-        """Keep the partial snapshot so that the transfer can resume. Discard it if a thread is still writing to it."""
-        if self._writing:
-            self._receiver.abort()
-        else:
-            self._owner.keep_interrupted(self._receiver)
+        self._owner.keep_interrupted(self._receiver)
 
     def abort(self) -> None:
         self._receiver.abort()

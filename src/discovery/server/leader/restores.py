@@ -1,0 +1,104 @@
+"""Restores of the whole state. The leader writes it to the log in chunks, so that all servers replace it at the same index.
+
+Each server verifies the chunks while it applies them. At the last one it drops its state, and loads the chunks from its log.
+"""
+
+import asyncio
+import logging
+import uuid
+from collections import deque
+from collections.abc import Iterator
+from typing import BinaryIO, Final
+
+from discovery.model import commands as c
+from discovery.model import features
+from discovery.model.errors import DiscoveryError, RequestFailed
+from discovery.server.replication.replica import Replica
+from discovery.state.store import Result, StateStore, verify_snapshot
+from discovery.telemetry import fields
+
+from .duties import LeaderDuties
+
+_log = logging.getLogger(__name__)
+
+_CHUNK_BYTES: Final = 768 * 1024
+"""More than half a block, so that each chunk is a log entry of its own."""
+_CHUNKS_IN_FLIGHT: Final = 8
+
+
+class Restores:
+    """Executes restores on the leader, one at a time."""
+
+    def __init__(self, replica: Replica, store: StateStore, duties: LeaderDuties) -> None:
+        self._replica = replica
+        self._store = store
+        self._duties = duties
+        self._lock = asyncio.Lock()
+        duties.add(self._discard_unfinished)
+
+    async def restore(self, archive: BinaryIO) -> None:
+        """Replace the state by that of our own or of Consul's archive.
+
+        Raises `RequestFailed` for a damaged archive, before anything is written, and the errors of `Replica.propose`.
+        """
+        chunks, used_features = await asyncio.to_thread(_read_valid_state, archive)
+        for name in used_features:
+            self._replica.hooks.require_feature(features.BY_NAME[name])
+        async with self._lock:
+            restore_id, term = str(uuid.uuid4()), self._replica.term
+            proposed: deque[asyncio.Future[Result]] = deque()
+            while chunk := await asyncio.to_thread(_join_chunks, chunks):
+                await _wait_for_results(proposed, remaining=_CHUNKS_IN_FLIGHT - 1)
+                proposed.append(self._propose(c.RestoreChunk(restore_id, chunk, last=False), term))
+            await _wait_for_results(proposed, remaining=0)
+            proposed.append(self._propose(c.RestoreChunk(restore_id, b"", last=True), term))
+            # The leader's tasks would take the dropped state for the real one, and they must start again with the new one.
+            self._duties.stop()
+            proposed[0].add_done_callback(lambda _: self._duties.start() if self._replica.leader_ready else None)
+            await _wait_for_results(proposed, remaining=0)
+
+    def _propose(self, command: c.RestoreChunk, term: int) -> asyncio.Future[Result]:
+        """Propose a chunk, unless the leader has changed: earlier chunks may be missing then."""
+        if self._replica.term != term:
+            raise RequestFailed("the leader changed during the restore, the state is unchanged; repeat the restore")
+        return self._replica.propose(command)
+
+    async def _discard_unfinished(self) -> None:
+        """End a restore that failed, or that an earlier leader began. No server can compact its log until then."""
+        if self._store.is_restoring and not self._lock.locked():
+            # An empty snapshot is invalid, so all servers refuse it and forget the chunks before it.
+            await self._replica.propose(c.RestoreChunk(str(uuid.uuid4()), b"", last=True))
+            _log.warning("unfinished restore discarded, the state is unchanged; repeat the restore if it is still needed")
+
+
+async def _wait_for_results(proposed: deque[asyncio.Future[Result]], *, remaining: int) -> None:
+    """Wait until at most `remaining` commands are in progress. Raise the error of one that has failed."""
+    while proposed and (len(proposed) > remaining or proposed[0].done()):
+        result = await asyncio.shield(proposed.popleft())
+        if isinstance(result, DiscoveryError):
+            raise result
+
+
+def _join_chunks(chunks: Iterator[bytes]) -> bytes:
+    """Return enough of the next chunks to fill a log entry. Empty at the end."""
+    joined = bytearray()
+    while len(joined) < _CHUNK_BYTES and (chunk := next(chunks, None)) is not None:
+        joined += chunk
+    return bytes(joined)
+
+
+def _read_valid_state(file: BinaryIO) -> tuple[Iterator[bytes], set[str]]:
+    """Check the state of an archive, and return it in our format with its features. Call this in a thread."""
+    from discovery.wire import archive
+
+    if not archive.is_from_consul(file):
+        used_features = verify_snapshot(archive.read_state(file))
+        file.seek(0)
+        return archive.read_state(file), used_features
+    from discovery.consul_snapshot.conversion import Conversion
+
+    conversion = Conversion(file)
+    verify_snapshot(conversion.encode())
+    for loss in conversion.describe_losses():
+        _log.warning("part of Consul's snapshot is not restored", extra=fields(part=loss))
+    return conversion.encode(), set()
