@@ -270,7 +270,7 @@ def test_heartbeats_are_sent_while_appends_are_paused() -> None:
 
 
 def progress(*, following: int = 5, messages: int = 4, size: int = 1000) -> Progress:
-    return Progress(next_index=following, now=0.0, window=Window(messages, size))
+    return Progress(next_index=following, now=0.0, window=Window(messages, size, size))
 
 
 @covers(91)
@@ -278,12 +278,12 @@ def progress(*, following: int = 5, messages: int = 4, size: int = 1000) -> Prog
 @given(st.lists(st.tuples(st.integers(1, 3), st.integers(1, 400), st.integers(-2, 6)), max_size=40))
 def test_window_matches_a_list_of_appends(steps: list[tuple[int, int, int]]) -> None:
     """Each step sends an append and frees the window up to an index. The result is compared with a plain list."""
-    window, expected, last = Window(4, 1000), [], 0
+    window, expected, last = Window(4, 1000, 1000), [], 0
     for count, size, freed in steps:
         last += count
-        window.add(last, size)
+        window.add(last, size, 0.0)
         expected.append((last, size))
-        window.free_to(last - freed)
+        window.free_to(last - freed, 0.0)
         expected = [(index, bytes_) for index, bytes_ in expected if index > last - freed]
         assert (len(window), window.bytes) == (len(expected), sum(bytes_ for _, bytes_ in expected))
         assert window.is_full() is (len(expected) >= 4 or window.bytes >= 1000)
@@ -294,11 +294,11 @@ def test_window_matches_a_list_of_appends(steps: list[tuple[int, int, int]]) -> 
 @covers(92)
 def test_match_never_decreases() -> None:
     follower = progress(following=9)
-    assert follower.succeeded(5)
-    assert not follower.succeeded(3)
-    assert not follower.succeeded(5)
+    assert follower.succeeded(5, 0.0)
+    assert not follower.succeeded(3, 0.0)
+    assert not follower.succeeded(5, 0.0)
     assert (follower.match, follower.next) == (5, 9)
-    assert follower.succeeded(12)
+    assert follower.succeeded(12, 0.0)
     assert (follower.match, follower.next) == (12, 13)
 
 
@@ -310,23 +310,23 @@ def test_match_never_decreases() -> None:
 def test_refusal_lowers_next_but_not_below_match(prev_index: int, probe_next: int, following: int) -> None:
     """Match is 3 and next is 9. Only a refusal of 8 refers to the probe in flight."""
     follower = progress(following=9)
-    follower.succeeded(3)
+    follower.succeeded(3, 0.0)
     follower.refused(prev_index, probe_next)
     assert (follower.state, follower.next) == (ProgressState.PROBE, following)
 
 
 def test_refusal_while_replicating_restarts_after_match() -> None:
     follower = progress(following=9)
-    follower.succeeded(3)
+    follower.succeeded(3, 0.0)
     follower.become_replicate()
-    follower.sent(6, 10, 0)
+    follower.sent(6, 10, 0, 0.0)
     follower.refused(6, 2)
     assert (follower.state, follower.next, len(follower.window)) == (ProgressState.PROBE, 4, 0)
 
 
 def test_probe_at_match_raises_an_error() -> None:
     follower = progress(following=9)
-    follower.succeeded(8)
+    follower.succeeded(8, 0.0)
     with pytest.raises(InvariantViolated, match="not above match"):
         follower.become_probe(8)
 
@@ -343,13 +343,13 @@ def test_match_stays_below_next_for_random_events(events: list[tuple[str, int, i
     for event, index, other in events:
         match event:
             case "success":
-                follower.succeeded(index)
+                follower.succeeded(index, 0.0)
                 if follower.state is ProgressState.PROBE and index == follower.match:
                     follower.become_replicate()
             case "refusal":
                 follower.refused(index, other)
             case "sent" if not follower.is_paused() and follower.next <= last:
-                follower.sent(follower.next, 10, 0)
+                follower.sent(follower.next, 10, 0, 0.0)
             case "lost" if follower.state is ProgressState.REPLICATE:
                 follower.become_probe(follower.match + 1)
             case "resume":

@@ -4,8 +4,15 @@ from __future__ import annotations
 
 import math
 import random
+from typing import Final
 
 from .options import Timings
+
+_CAMPAIGN_SPACING: Final = 0.2
+"""Share of the election timeout between the campaigns of two servers after the leader's death.
+
+A request for votes must reach the next server in this time, which is more than half of the longest supported round trip.
+"""
 
 
 class ElectionTimer:
@@ -55,7 +62,7 @@ class ElectionTimer:
         """
         self._support_timeout = self._timings.dead_leader_grace
         first = max(now, self.last_contact + self._support_timeout)
-        self.deadline = min(self.deadline, first + (rank * 2 + 0.5) * self._timings.heartbeat_interval)
+        self.deadline = min(self.deadline, first + (rank + 0.25) * _CAMPAIGN_SPACING * self._timings.election_timeout)
 
     def restart(self, now: float) -> None:
         """Restart the current timeout after contact with the leader or after granting a vote."""

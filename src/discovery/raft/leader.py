@@ -233,8 +233,7 @@ class Leader:
         self._heartbeat_due = now + self._timings.heartbeat_interval
         number = self._begin_round(now)
         for progress in self.progress.values():
-            # Keep an earlier round: on a slow network, a newer one always begins before the reply arrives.
-            progress.resume_round = progress.resume_round or number
+            progress.await_round(number, now)
         self._confirm_rounds()
 
     def _begin_round(self, now: float) -> int:
@@ -260,9 +259,9 @@ class Leader:
             )
         progress.last_contact = now
         progress.acked_round = max(progress.acked_round, message.sequence)
-        if 0 < progress.resume_round <= message.sequence:
-            progress.resume_round = 0
+        if progress.finish_round(message.sequence, now):
             progress.resume(self._log.last_index)
+            self._maybe_send_timeout_now(message.sender)
         self._confirm_rounds()
 
     # --- Replication ---
@@ -294,7 +293,7 @@ class Leader:
         if not progress.window.is_full():
             entries = log.slice(next_index, log.last_index, self._options.max_message_bytes)
         self._send(AppendEntries(self._server_id, peer, self._term, next_index - 1, prev_term, self.announced_commit, entries))
-        progress.sent(next_index - 1 + len(entries), sum(map(entry_size, entries)), self.announced_commit)
+        progress.sent(next_index - 1 + len(entries), sum(map(entry_size, entries)), self.announced_commit, now)
         return True
 
     def _send_snapshot(self, peer: ServerId, progress: Progress, now: float) -> None:
@@ -331,12 +330,14 @@ class Leader:
 
         Any success that reaches this log ends the SNAPSHOT state: the follower may have received a different snapshot.
         """
-        advanced = progress.succeeded(index)
+        advanced = progress.succeeded(index, now)
         has_snapshot = progress.state is ProgressState.SNAPSHOT and progress.match >= self._log.base_index
         if has_snapshot or (progress.state is ProgressState.PROBE and index == progress.match):
             progress.become_replicate()
         if advanced:
-            self._maybe_send_timeout_now(peer)
+            if self._maybe_send_timeout_now(peer):
+                # The election gets its own time. An entry that is accepted during it would make the target lose.
+                self._transfer_deadline = now + self._timings.election_timeout
             if index > self._log.committed:
                 self._maybe_commit(now)
 
@@ -391,7 +392,8 @@ class Leader:
         """
         for server in self._log.membership.configuration.servers:
             if server.id != self._server_id and server.id not in self.progress:
-                window = Window(self._options.max_inflight_messages, self._options.max_inflight_bytes)
+                options = self._options
+                window = Window(options.max_inflight_messages, options.min_inflight_bytes, options.max_inflight_bytes)
                 self.progress[server.id] = Progress(next_index=self._log.last_index + 1, now=now, window=window)
 
     def _on_configuration_committed(self, now: float) -> None:
@@ -424,7 +426,10 @@ class Leader:
         others = sorted(self._log.membership.voters - {self._server_id})
         return max(others, key=lambda peer: (self.progress[peer].match, self.progress[peer].last_contact), default=None)
 
-    def _maybe_send_timeout_now(self, peer: ServerId) -> None:
-        if peer == self.transfer_target and self.progress[peer].match == self._log.last_index:
-            self._timeout_now_sent = True
-            self._send(TimeoutNow(self._server_id, peer, self._term))
+    def _maybe_send_timeout_now(self, peer: ServerId) -> bool:
+        """Let `peer` campaign if it is the target of a transfer and has all entries. Return whether it was asked to."""
+        if peer != self.transfer_target or self.progress[peer].match != self._log.last_index:
+            return False
+        self._timeout_now_sent = True
+        self._send(TimeoutNow(self._server_id, peer, self._term))
+        return True

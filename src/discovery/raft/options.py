@@ -23,7 +23,7 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     election_timeout: float = 1.0
     """Minimum time that a candidate waits for votes; the maximum is twice as long.
 
-    A leadership transfer times out after this time.
+    A leadership transfer has this time to bring its target up to date, and the same time again for the election.
     """
     lease_timeout: float = 0.5
     """Time after which a leader without contact to a majority steps down.
@@ -45,8 +45,10 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     """Time for which a new commit index waits for an append that can carry it. Not scaled by `raft_multiplier`."""
     raft_multiplier: int = 1
     max_inflight_messages: int = 64
-    max_inflight_bytes: int = 512 << 10
-    """Maximum size of the unacknowledged entries for one follower. Both sides may have to process all of them at once."""
+    min_inflight_bytes: int = 512 << 10
+    """Limit for the unacknowledged entries of a nearby follower. Both sides may have to process all of them at once."""
+    max_inflight_bytes: int = 8 << 20
+    """Size up to which that limit grows with the round trip. With the largest entry, it must fit into a peer's send queue."""
     max_message_bytes: int = 128 << 10
     """Maximum size of the entries in one append. A larger entry is sent alone."""
     max_uncommitted_bytes: int = 64 << 20

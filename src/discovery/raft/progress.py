@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import enum
 from collections import deque
+from typing import NamedTuple
 
 from .errors import InvariantViolated
 
@@ -22,31 +23,54 @@ class ProgressState(enum.StrEnum):
 
 
 class Window:
-    """Appends in flight, oldest first, limited in number and bytes."""
+    """Appends in flight, oldest first, limited in number and bytes.
 
-    def __init__(self, max_messages: int, max_bytes: int) -> None:
+    The limit is `min_bytes` plus twice the bytes that the follower acknowledges in one round trip, and at most `max_bytes`. It
+    doubles with each round trip until the link or the follower is busy. Then appends take longer and the limit stops growing, so
+    a heartbeat waits behind no more than `min_bytes`, one append, and the data of one more round trip.
+    """
+
+    def __init__(self, max_messages: int, min_bytes: int, max_bytes: int) -> None:
         self._max_messages = max_messages
+        self._min_bytes = min_bytes
         self._max_bytes = max_bytes
-        self._sent: deque[tuple[int, int]] = deque()
+        self._sent: deque[tuple[int, int, int, float]] = deque()
+        """Last index and size of each append, the bytes in flight including it, and the time when it was sent."""
+        self._bytes_per_round_trip = 0.0
         self.bytes = 0
+        self.round_trip = 0.0
+        """Seconds for a message and its reply, if they do not wait behind appends. 0 until it is measured."""
 
     def __len__(self) -> int:
         return len(self._sent)
 
     def is_full(self) -> bool:
-        return len(self._sent) >= self._max_messages or self.bytes >= self._max_bytes
+        limit = min(self._min_bytes + 2 * self._bytes_per_round_trip, self._max_bytes)
+        return len(self._sent) >= self._max_messages or self.bytes >= limit
 
-    def add(self, last_index: int, size: int) -> None:
-        self._sent.append((last_index, size))
+    def add(self, last_index: int, size: int, now: float) -> None:
         self.bytes += size
+        self._sent.append((last_index, size, self.bytes, now))
 
-    def free_to(self, index: int) -> None:
+    def free_to(self, index: int, now: float) -> None:
         while self._sent and self._sent[0][0] <= index:
-            self.bytes -= self._sent.popleft()[1]
+            _, size, delivered, sent_at = self._sent.popleft()
+            self.bytes -= size
+            if now > sent_at:
+                self._bytes_per_round_trip = delivered * min(1.0, self.round_trip / (now - sent_at))
 
     def clear(self) -> None:
         self._sent.clear()
+        self._bytes_per_round_trip = 0.0
         self.bytes = 0
+
+
+class _AwaitedRound(NamedTuple):
+    """Timed heartbeat round that a follower has not replied to. `is_behind_appends` tells whether appends were in flight."""
+
+    number: int
+    sent_at: float
+    is_behind_appends: bool
 
 
 class Progress:
@@ -59,14 +83,13 @@ class Progress:
         """Time of the last reply. For a new follower, the time when it was added."""
         self.acked_round = 0
         """Newest heartbeat round that the follower has replied to."""
-        self.resume_round = 0
-        """First timed heartbeat round since the last `resume`, or 0. A reply to it or to a later round calls `resume` again."""
         self.sent_commit = 0
         """Highest commit index sent to the follower."""
         self.append_due = True
         """Whether to send one append even if it is empty, to check the follower's log or whether earlier appends arrived."""
         self.pending_snapshot = 0
         self._probe_paused = False
+        self._awaited: _AwaitedRound | None = None
 
     def __repr__(self) -> str:
         return f"Progress({self.state}, match {self.match}, next {self.next}, {len(self.window)} in flight)"
@@ -81,7 +104,7 @@ class Progress:
             case ProgressState.SNAPSHOT:
                 return True
 
-    def sent(self, last_index: int, size: int, commit: int) -> None:
+    def sent(self, last_index: int, size: int, commit: int, now: float) -> None:
         """Record that an append up to `last_index` was sent. `size` is 0 if it had no entries."""
         self.sent_commit = max(self.sent_commit, commit)
         self.append_due = False
@@ -89,11 +112,11 @@ class Progress:
             self._probe_paused = True
         elif size:
             self.next = last_index + 1
-            self.window.add(last_index, size)
+            self.window.add(last_index, size, now)
 
-    def succeeded(self, index: int) -> bool:
+    def succeeded(self, index: int, now: float) -> bool:
         """Record that the follower has all entries up to `index`. Return whether `match` has advanced."""
-        self.window.free_to(index)
+        self.window.free_to(index, now)
         if index <= self.match:
             return False
         self.match = index
@@ -108,6 +131,26 @@ class Progress:
             self.become_probe(self.match + 1)
         elif prev_index == self.next - 1:
             self.become_probe(max(min(prev_index, probe_next), self.match + 1))
+
+    def await_round(self, number: int, now: float) -> None:
+        """Wait for the reply to a timed heartbeat round, unless an earlier one is still awaited.
+
+        On a slow network, a newer round always begins before the reply arrives.
+        """
+        if self._awaited is None:
+            self._awaited = _AwaitedRound(number, now, is_behind_appends=len(self.window) > 0)
+
+    def finish_round(self, number: int, now: float) -> bool:
+        """Record a reply to a heartbeat. Return whether it ends the wait: at most once per round trip and heartbeat interval."""
+        awaited = self._awaited
+        if awaited is None or number < awaited.number:
+            return False
+        self._awaited = None
+        if number == awaited.number:
+            seconds, known = now - awaited.sent_at, self.window.round_trip
+            # A longer time may be caused by the window itself, which would then grow without end.
+            self.window.round_trip = min(seconds, known) if awaited.is_behind_appends and known else seconds
+        return True
 
     def resume(self, last_index: int) -> None:
         """Allow another append after a reply to a heartbeat, because earlier appends may be lost.
