@@ -2,7 +2,7 @@
 
 Each command is encoded when it arrives. A command that cannot be encoded thus fails only its own caller, and the size of a block
 is known. While `MAX_BLOCKS_IN_FLIGHT` blocks are not applied yet, new commands wait for the next block: blocks grow with the
-load.
+load. Only a block that cannot grow any more is proposed at once.
 """
 
 import asyncio
@@ -26,6 +26,8 @@ MAX_BLOCK_BYTES: Final = 1 << 20
 """A command that exceeds this size gets a block of its own."""
 MAX_BLOCKS_IN_FLIGHT: Final = 2
 """A higher limit would lead to smaller blocks, and each block has a fixed cost."""
+MAX_FULL_BLOCKS_IN_FLIGHT: Final = 8
+"""Limit while `MAX_BLOCK_BYTES` or more are waiting. So many blocks fill the largest window of a distant follower."""
 
 IsCommitted = Callable[[int, int], bool]
 """Returns whether the entry with this index and term is known to be committed."""
@@ -59,6 +61,7 @@ class Proposals:
         self._loop = loop
         self._metrics = metrics
         self._waiting: deque[_Proposal] = deque()
+        self._waiting_bytes = 0
         self._blocks: dict[int, _Block] = {}
         self._is_paused = False
 
@@ -84,12 +87,17 @@ class Proposals:
         except (ValueError, OverflowError) as error:
             raise RequestFailed(f"the request can't be stored: {error}") from None
         future = self._loop.create_future()
-        self._waiting.append(_Proposal(encoded, sum(map(len, encoded)), is_group, future))
+        size = sum(map(len, encoded))
+        self._waiting.append(_Proposal(encoded, size, is_group, future))
+        self._waiting_bytes += size
         return future
 
     def propose_to(self, raft: Raft) -> None:
         """Propose the waiting commands in blocks. During a transfer of leadership they continue to wait."""
-        while self._waiting and len(self._blocks) < MAX_BLOCKS_IN_FLIGHT and not self._is_paused:
+        while self._waiting and not self._is_paused:
+            is_full = self._waiting_bytes >= MAX_BLOCK_BYTES
+            if len(self._blocks) >= (MAX_FULL_BLOCKS_IN_FLIGHT if is_full else MAX_BLOCKS_IN_FLIGHT):
+                return
             count, commands = self._next_block()
             try:
                 index, term = raft.propose(c.join_block(commands))
@@ -99,6 +107,7 @@ class Proposals:
             except ProposalRefused:
                 return
             self._blocks[index] = _Block(term, time.monotonic(), [self._waiting.popleft() for _ in range(count)])
+            self._waiting_bytes -= sum(map(len, commands))
             self._metrics.raft_apply.inc(len(commands))
 
     async def finish_blocks(self, timeout: float) -> None:
@@ -150,7 +159,7 @@ class Proposals:
                 _fail_all(self._blocks.pop(index).proposals, error)
 
     def _fail_queued(self) -> None:
-        waiting, self._waiting = self._waiting, deque()
+        waiting, self._waiting, self._waiting_bytes = self._waiting, deque(), 0
         _fail_all(waiting, NoLeader())
 
 
