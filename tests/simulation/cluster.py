@@ -1,8 +1,9 @@
 """Simulated cluster: virtual time, servers, a network, clients with their histories, and injected faults, all from one seed.
 
 A run starts with a phase with faults. The invariants are checked after every event. In the phase without faults, all servers run
-and all links work. The cluster must elect a leader, finish all requests and become consistent in time, and then remain stable. At
-the end, the histories of the clients are checked for linearizability.
+and all links work, but links and disks may be slow. The cluster must elect a leader, finish all requests and become consistent in
+time. Then it must serve a write and a read, and remain stable. At the end, the histories of the clients are checked for
+linearizability.
 """
 
 from __future__ import annotations
@@ -15,11 +16,12 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Callable
 from pathlib import Path
 
+from discovery.model import commands as c
 from discovery.model.identifiers import ServerId
 from discovery.raft.core import Role
 from discovery.raft.messages import Configuration, Server
 from tests.simulation.attacker import Attacker
-from tests.simulation.client import Client
+from tests.simulation.client import REFUSED, Client
 from tests.simulation.disk import Disk, FramedDisk
 from tests.simulation.invariants import Invariants, Violation
 from tests.simulation.linearizability import Operation, SearchExhausted, is_linearizable, stale_read
@@ -35,9 +37,9 @@ from .fault_plan import FaultPlan
 QUIET_SECONDS = 3.0
 """Time for which clients continue after the last fault has ended."""
 SETTLING_SECONDS = 30.0
-"""Time within which the cluster must then elect a leader, commit and become consistent."""
+"""Time within which the cluster must then elect a leader, commit and become consistent, if network and disks are fast."""
 STEADY_SECONDS = 3.0
-"""Time for which nothing may change afterwards."""
+"""Time for which the leader must remain afterwards, and in which it must serve a write and a read."""
 
 
 class SimulationFailed(AssertionError):
@@ -143,14 +145,24 @@ class SimulatedCluster:
         last_fault = max(max(node.paused_until, node.disk_stuck_until) for node in self.nodes.values())
         self._advance_seconds(max(0.0, last_fault - self.time) + QUIET_SECONDS)
         self.clients_active = False
-        end = self.time + SETTLING_SECONDS
+        # With the smallest window, each entry takes a round trip and an fsync.
+        entry_seconds = (self.plan.slow_network + self.plan.slow_disk) * self.plan.options.timings().election_timeout
+        end = self.time + SETTLING_SECONDS + entry_seconds * max(node.raft.last_index for node in self.nodes.values())
         self._advance(lambda: self.time < end and self._find_unsettled_reason() is not None)
         self._require_settled()
         terms = {node.raft.term for node in self._leaders()}
+        results: list[object] = []
+        (leader,) = self._leaders()
+        leader.propose(c.KV("set", "last", b""), results.append)
+        leader.read("last", results.append)
         self._advance_seconds(STEADY_SECONDS)
         self._require_settled()
         if {node.raft.term for node in self._leaders()} != terms:
             raise Violation(f"election without faults after terms {terms}")
+        if len(results) != 2 or REFUSED in results:
+            raise Violation(f"a write and a read without faults returned {results}")
+        self.counters["slow networks"] += self.plan.slow_network > 0
+        self.counters["slow disks"] += self.plan.slow_disk > 0
 
     def _advance_seconds(self, seconds: float) -> None:
         end = self.time + seconds
@@ -177,7 +189,7 @@ class SimulatedCluster:
     def _require_settled(self) -> None:
         reason = self._find_unsettled_reason()
         if reason is not None:
-            raise Violation(f"not settled {SETTLING_SECONDS} s after the last fault: {reason}")
+            raise Violation(f"not settled in time after the last fault: {reason}")
 
     def _check_histories(self) -> None:
         for key, operations in self.history.items():

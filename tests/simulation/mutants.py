@@ -236,6 +236,14 @@ def accept_outdated_refusals(self: Progress, prev_index: int, probe_next: int) -
     self.next = max(1, min(prev_index, probe_next))
 
 
+def await_newest_round(self: Progress, number: int, now: float) -> None:
+    self._awaited = None
+    _await_round(self, number, now)
+
+
+_await_round = Progress.await_round
+
+
 def apply_in_reverse_order(self: Machine, entry: Entry) -> Any:
     """Apply the commands of an entry in reverse order on every second state machine."""
     if entry.kind is EntryKind.COMMAND and self.__dict__.setdefault("_number", next(_machines)) % 2:
@@ -256,12 +264,15 @@ EARLY_CHANGE = allow_early_change(own_commit=False, one_at_a_time=True)
 DUPLICATE_VOTERS = {(leader_module, "change_configuration"): add_voter_twice, MEMBERSHIP: count_voters_twice}
 
 PAUSES: dict[str, Any] = {"servers": 3, "clients": 5, "keys": 1, "think_time": 0.1, "loss": 0, "delay": 0.005}
-PAUSES |= {"faults": ("pause",), "fault_interval": 2.0}
+PAUSES |= {"faults": ("pause",), "fault_interval": 2.0, "slow_network": 0, "slow_disk": 0}
 IDLE = {"servers": 3, "spares": 0, "clients": 2, "think_time": 4.0, "faults": ("one-way",), "fault_interval": 2.0}
 CRASHES = {"faults": ("crash",), "fault_interval": 0.3, "fsync": 0.03, "snapshot_threshold": 5}
 MEMBERS = {"servers": 3, "spares": 2, "faults": ("members", "isolate", "crash"), "fault_interval": 0.3}
 REWRITES = {"servers": 3, "faults": ("isolate", "stall"), "fsync": 0.03, "overlapping_writes": True, "think_time": 0.1}
+REWRITES |= {"slow_disk": 0}
 FALSE_REPORTS = PAUSES | {"faults": ("false-report",), "fault_interval": 0.3, "lease_reads": True, "clock_skew": 0}
+TRANSFERS = PAUSES | {"faults": ("transfer", "one-way"), "fault_interval": 0.8}
+DISTANT = {"servers": 5, "faults": ("crash",), "slow_network": 0.22, "varying_delays": False}
 ELECTIONS = {"servers": 3, "faults": ("crash", "isolate"), "fault_interval": 0.3, "lease_reads": False, "keys": 1}
 
 MUTANTS = [
@@ -281,7 +292,7 @@ MUTANTS = [
     Mutant("follower read of a later term", {(Raft, "confirm_follower_read"): confirm_read_of_any_term}, PAUSES),
     Mutant("read before a commit in the current term", {READS: start_reads_before_own_commit}, ELECTIONS),
     Mutant("lease too long", {LEASE: has_long_lease}, PAUSES),
-    Mutant("lease valid after a transfer", {LEASE: has_lease_during_transfer}),
+    Mutant("lease valid after a transfer", {LEASE: has_lease_during_transfer}, TRANSFERS),
     Mutant(
         "dead leader loses support before its lease ends", {(ElectionTimer, "on_leader_dead"): end_leader_support}, FALSE_REPORTS
     ),
@@ -297,6 +308,7 @@ MUTANTS = [
     Mutant("torn write accepted", plan_overrides=CRASHES, ignores_checksums=True),
     Mutant("outdated refusal lowers next below match", {(Progress, "refused"): accept_outdated_refusals}),
     Mutant("full window never checked", {(Progress, "resume"): lambda self, last_index: None}),
+    Mutant("only a reply to the newest heartbeat resumes a probe", {(Progress, "await_round"): await_newest_round}, DISTANT),
     Mutant("failed snapshot never reported", {(Leader, "report_snapshot"): lambda self, peer, ok: None}),
     Mutant("apply is not deterministic", {(Machine, "apply"): apply_in_reverse_order}),
 ]

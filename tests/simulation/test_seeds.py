@@ -49,6 +49,8 @@ REQUIRED_EVENTS = (
     "pause",
     "read done",
     "replay",
+    "slow disks",
+    "slow networks",
     "snapshots installed",
     "snapshots taken",
     "split",
