@@ -52,7 +52,7 @@ PACKAGES: dict[str, set[str]] = {
     },
     "cli": {
         "acl", "config", "connect", "consul_snapshot", "daemon", "gossip", "local", "membership", "model", "server", "state",
-        "tasks", "telemetry", "tls_handshake", "wire", "envoy_config",
+        "storage", "tasks", "telemetry", "tls_handshake", "wire", "envoy_config",
     },
     "lazy_imports": set(),
     "tasks": set(),
@@ -83,6 +83,7 @@ LAYERS: dict[str, tuple[str, ...]] = {
     "server": (
         "server",
         "snapshot_archive",
+        "archive_receiver",
         "etcd",
         "options",
         "request_limits",

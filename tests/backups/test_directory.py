@@ -8,16 +8,23 @@ from discovery.backups.directory import BackupDirectory
 from discovery.model.errors import RequestFailed
 from discovery.state.store import StateStore
 from discovery.wire import archive
+from tests.archives import pack
 
 STATE = b"".join(StateStore().capture().chunks())
 META = archive.ArchiveMeta(archive.VERSION, "1-1-1", 1, 1, None, {}, 1, len(STATE))
-VALID = archive.pack(META, STATE)
+VALID = pack(META, STATE)
 
 
-@pytest.mark.parametrize("data", [VALID[:-1], archive.pack(META, STATE[:-1])], ids=["archive", "state"])
+def add(directory: BackupDirectory, data: bytes) -> Path:
+    file = directory.create()
+    file.write(data)
+    return directory.add(file).path
+
+
+@pytest.mark.parametrize("data", [VALID[:-1], pack(META, STATE[:-1])], ids=["archive", "state"])
 def test_damaged_backup_leaves_no_file(tmp_path: Path, data: bytes) -> None:
     with pytest.raises(RequestFailed):
-        BackupDirectory(tmp_path, "dc1-a").add(data)
+        add(BackupDirectory(tmp_path, "dc1-a"), data)
     assert not list(tmp_path.iterdir())
 
 
@@ -28,7 +35,7 @@ def test_retention_deletes_only_own_old_backups(tmp_path: Path, retain: int, del
     for name in [*own, *others, ".dc1-a.unverified"]:
         (tmp_path / name).touch()
     directory = BackupDirectory(tmp_path, "dc1-a")
-    newest = directory.add(VALID).path
+    newest = add(directory, VALID)
     directory.delete_old(retain, newest)
     assert {path.name for path in tmp_path.iterdir()} == {newest.name, *own[deleted:], *others}
     assert newest.stat().st_mode & 0o777 == 0o600

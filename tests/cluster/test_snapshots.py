@@ -1,7 +1,11 @@
 """Snapshot archives on a cluster with TLS: damaged ones get the same error everywhere, and none needs much memory."""
 
 import gzip
+import http.client
+import random
 import re
+import subprocess
+import sys
 import tarfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -66,3 +70,38 @@ def test_small_archive_with_much_content_needs_little_memory(cluster: Cluster, r
         assert (status, text.startswith(b"failed to read snapshot file")) == (500, True)
     assert peak_memory(agent) - before < MAX_GROWTH_BYTES
     assert agent.get("before") == b"1"
+
+
+def test_large_archive_passes_all_agents_without_much_memory(cluster: Cluster, tmp_path: Path) -> None:
+    agents, value = roles(cluster), random.Random(1).randbytes(500_000)
+    for number in range(160):
+        agents["leader"].put(f"large/{number}", value)
+    agents["follower"].wait_for_value("large/159", value)
+    before = {role: reset_peak_memory(agent) for role, agent in agents.items()}
+    for role, agent in agents.items():
+        run_snapshot(agent, "save", tmp_path / "large.snap")
+        assert peak_memory(agent) - before[role] < 30 << 20, role
+    agents["leader"].http("DELETE", "/v1/kv/large?recurse")
+    run_snapshot(agents["client"], "restore", tmp_path / "large.snap")
+    assert peak_memory(agents["client"]) - before["client"] < 30 << 20
+    assert agents["client"].get("large/159") == value
+
+    connection = http.client.HTTPConnection(agents["client"].address, 8500, timeout=30)
+    connection.request("GET", "/v1/snapshot")
+    with connection.getresponse() as response:
+        response.read(1000)
+        agents["leader"].kill()
+        with pytest.raises(http.client.IncompleteRead):
+            response.read()
+    connection.close()
+    agents["leader"].start().ready()
+
+
+def reset_peak_memory(agent: Agent) -> int:
+    assert agent.process is not None
+    Path(f"/proc/{agent.process.pid}/clear_refs").write_text("5")
+    return peak_memory(agent)
+
+
+def run_snapshot(agent: Agent, action: str, file: Path) -> None:
+    subprocess.run([sys.executable, "-m", "discovery", "snapshot", action, f"-http-addr={agent.address}:8500", file], check=True)

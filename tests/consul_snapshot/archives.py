@@ -9,6 +9,7 @@ import msgpack
 
 from discovery.consul_snapshot.records import split_records
 from discovery.wire import archive
+from tests.archives import pack as pack_archive
 
 PLAIN = Path(__file__).parent / "recorded" / "consul-1.8.7.snap"
 PROTECTED = PLAIN.with_name("consul-1.8.7-acl-connect.snap")
@@ -28,4 +29,4 @@ def read_records() -> list[bytes]:
 
 def build_archive(records: Iterable[bytes]) -> io.BytesIO:
     meta = archive.verify(io.BytesIO(PROTECTED.read_bytes()))
-    return io.BytesIO(archive.pack(meta, pack({"LastIndex": 1}) + b"".join(records)))
+    return io.BytesIO(pack_archive(meta, pack({"LastIndex": 1}) + b"".join(records)))

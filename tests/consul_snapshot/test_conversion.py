@@ -1,5 +1,6 @@
 """Conversion of unusual snapshots, and of differences."""
 
+import tracemalloc
 from collections.abc import Iterable
 from typing import Any
 
@@ -115,10 +116,10 @@ def test_failed_node_does_not_become_healthy() -> None:
 def test_difference_gives_same_state_as_whole_snapshot(removed: bytes, is_reversed: bool) -> None:
     changed = [record.replace(b"81 %", b"99 %") for record in read_records() if removed not in record]
     first, second = (changed, read_records()) if is_reversed else (read_records(), changed)
-    old = Conversion(build_archive(first))
+    old = Conversion(build_archive(first), holds_keys=True)
     store = restore(StateStore(), old.encode())
     store.apply([c.SessionChange(SessionRequest(op="destroy", session=each)) for each in store.session_list().value])
-    restore(store, encode_difference(old, Conversion(build_archive(second), old)))
+    restore(store, encode_difference(old, Conversion(build_archive(second), old, holds_keys=True)))
     expected = restore(StateStore(), Conversion(build_archive(second)).encode())
     assert list_rows(store) == list_rows(expected)
     assert store.usage() == expected.usage()
@@ -150,3 +151,22 @@ def test_source_in_other_scope_does_not_allow_local_service(field: str, legacy_i
     conversion = Conversion(build_archive([encode_entry("service-intentions", Name="db", Sources=sources)]))
     assert restore(StateStore(), conversion.encode()).intention_allows(("default", "web"), ("default", "db")) is False
     assert conversion.describe_losses() == ["field ServiceIntentions.Sources of 'db' in another namespace or partition"]
+
+
+def test_keys_are_converted_without_memory_for_their_values() -> None:
+    entries = ({"Key": f"{n:03}", "Value": bytes(200_000), "CreateIndex": 1, "ModifyIndex": 1} for n in range(100))
+    file = build_archive(encode_record(RecordType.KEY, entry) for entry in entries)
+    tracemalloc.start()
+    try:
+        conversion = Conversion(file)
+        assert sum(map(len, conversion.encode())) > 20_000_000
+        assert tracemalloc.get_traced_memory()[1] < 8_000_000
+    finally:
+        tracemalloc.stop()
+    assert conversion.count_rows() == {"Keys": 100}
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_keys_from_the_file_equal_those_in_memory(order: int) -> None:
+    file = build_archive(read_records()[::order])
+    assert list(Conversion(file).encode()) == list(Conversion(file, holds_keys=True).encode())

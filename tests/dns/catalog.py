@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 
 from discovery.model import methods
-from discovery.model.delegate import LeaderContact, WatchedReply
+from discovery.model.delegate import ArchiveSink, LeaderContact, WatchedReply
 from discovery.model.errors import DiscoveryError, NoPathToDatacenter, NotFound
 from discovery.model.records import (
     CheckServiceNode,
@@ -28,7 +28,6 @@ from discovery.model.requests import (
     NodeServices,
     PreparedQueryExecuteRequest,
     PreparedQueryExecuteResponse,
-    QueryMeta,
     ServiceSpecificRequest,
 )
 
@@ -172,7 +171,7 @@ class FakeCatalog:
         finally:
             self.blocked_queries -= 1
 
-    async def save_snapshot(self, *, datacenter: str, token: str, stale: bool) -> tuple[bytes, QueryMeta]:
+    async def save_snapshot(self, sink: ArchiveSink, *, datacenter: str, token: str, stale: bool) -> None:
         raise NotImplementedError
 
     async def restore_snapshot(self, archive: AsyncIterable[bytes], *, datacenter: str, token: str) -> None:

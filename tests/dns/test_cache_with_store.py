@@ -12,9 +12,9 @@ from hypothesis import strategies as st
 from discovery.dns.options import DnsOptions
 from discovery.dns.server import DnsServer
 from discovery.model.commands import Command, Deregister, Register
-from discovery.model.delegate import LeaderContact, WatchedReply
+from discovery.model.delegate import ArchiveSink, LeaderContact, WatchedReply
 from discovery.model.records import HealthCheck, NodeService
-from discovery.model.requests import DeregisterRequest, QueryMeta, RegisterRequest
+from discovery.model.requests import DeregisterRequest, RegisterRequest
 from discovery.server.endpoints.store_reads import STORE_READS
 from discovery.state.store import StateStore
 from tests.dns.helpers import make_server
@@ -55,7 +55,7 @@ class StoreDelegate:
         reply = read.reply_type(index=result.index, **{read.field: result.value})
         return WatchedReply(reply, self._store.watches.watch(result.topics))
 
-    async def save_snapshot(self, *, datacenter: str, token: str, stale: bool) -> tuple[bytes, QueryMeta]:
+    async def save_snapshot(self, sink: ArchiveSink, *, datacenter: str, token: str, stale: bool) -> None:
         raise NotImplementedError
 
     async def restore_snapshot(self, archive: AsyncIterable[bytes], *, datacenter: str, token: str) -> None:

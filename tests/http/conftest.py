@@ -45,6 +45,10 @@ class Client:
         head = (await self.reader.readuntil(b"\r\n\r\n")).decode().split("\r\n")
         headers = dict(line.split(": ", 1) for line in head[1:] if line)
         data = await self.reader.readexactly(int(headers.get("Content-Length", "0"))) if body else b""
+        if body and headers.get("Transfer-Encoding") == "chunked":
+            while size := int(await self.reader.readuntil(b"\r\n"), 16):
+                data += (await self.reader.readexactly(size + 2))[:-2]
+            await self.reader.readexactly(2)
         return Response(int(head[0].split()[1]), headers, data)
 
     async def request(self, method: str, target: str, body: bytes = b"", /, **headers: str) -> Response:

@@ -9,7 +9,7 @@ import msgspec
 from discovery.model import methods
 from discovery.model.agent import AgentService, CheckRun, MemberInfo, Permit, UserEvent, permit_all
 from discovery.model.definitions import CheckSpec, ServiceSpec
-from discovery.model.delegate import LeaderContact, WatchedReply
+from discovery.model.delegate import ArchiveSink, LeaderContact, WatchedReply
 from discovery.model.errors import DiscoveryError, NotFound, RemoteError
 from discovery.model.records import Coordinate, HealthCheck
 from discovery.model.requests import IndexedDirEntries, QueryMeta
@@ -102,8 +102,9 @@ class FakeDelegate:
         self.on_confirm()
         return self.confirmed
 
-    async def save_snapshot(self, *, datacenter: str, token: str, stale: bool) -> tuple[bytes, QueryMeta]:
-        return self.archive, QueryMeta(**META)
+    async def save_snapshot(self, sink: ArchiveSink, *, datacenter: str, token: str, stale: bool) -> None:
+        await sink.start(QueryMeta(**META))
+        await sink.write(self.archive)
 
     async def restore_snapshot(self, archive: AsyncIterable[bytes], *, datacenter: str, token: str) -> None:
         self.restored = b"".join([chunk async for chunk in archive])

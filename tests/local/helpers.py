@@ -15,7 +15,7 @@ from discovery.local.services import LocalState
 from discovery.local.settings import Settings
 from discovery.local.sync import Syncer
 from discovery.model import methods
-from discovery.model.delegate import LeaderContact, WatchedReply
+from discovery.model.delegate import ArchiveSink, LeaderContact, WatchedReply
 from discovery.model.errors import DiscoveryError
 from discovery.model.records import DirEntry, HealthCheck, Node, NodeService, Record
 from discovery.model.requests import (
@@ -30,7 +30,6 @@ from discovery.model.requests import (
     NodeServiceList,
     NodeServices,
     NodeSpecificRequest,
-    QueryMeta,
     RegisterRequest,
 )
 from discovery.telemetry import Metrics
@@ -164,7 +163,7 @@ class Catalog:
     async def confirm_consistency(self) -> bool:
         return False
 
-    async def save_snapshot(self, *, datacenter: str, token: str, stale: bool) -> tuple[bytes, QueryMeta]:
+    async def save_snapshot(self, sink: ArchiveSink, *, datacenter: str, token: str, stale: bool) -> None:
         raise NotImplementedError
 
     async def restore_snapshot(self, archive: AsyncIterable[bytes], *, datacenter: str, token: str) -> None:

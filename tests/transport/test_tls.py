@@ -2,16 +2,19 @@
 
 import asyncio
 import gzip
-import io
 import logging
+import socket
 import ssl
+import threading
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
 import pytest
+import uvloop
 
+from discovery.model.requests import QueryMeta
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.transport import connection
 from discovery.transport.connection_types import RAFT, RPC, RPC_MULTIPLEXED, SNAPSHOT, TLS
@@ -22,6 +25,7 @@ from discovery.transport.rpc.server import RpcServer
 from discovery.transport.rpc.snapshots import SnapshotServer, restore_snapshot, save_snapshot
 from discovery.transport.tls import InvalidTls, Tls, TlsOptions
 from discovery.wire import msgpack_rpc
+from tests.archives import MemorySink, iterate
 from tests.transport.certificates import Authority
 from tests.transport.rpc import helpers
 from tests.transport.rpc.helpers import METHODS, FakeSnapshotDelegate, RawConnection, first_refusal, open_pool, start_listener
@@ -249,9 +253,42 @@ async def test_snapshot_is_saved_and_restored_over_tls(certificates: Certificate
     protocols = {SNAPSHOT: SnapshotServer(delegate).accept}
     async with start_listener(Listener(protocols, certificates.tls(certificates.server))) as address:
         dialer = Dialer(certificates.tls(None, verify_outgoing=True))
-        await restore_snapshot(dialer, address, io.BytesIO(archive), datacenter="dc1", token="")
-        saved, _ = await save_snapshot(dialer, address, datacenter="dc1", token="", stale=False)
-    assert saved == delegate.archive == archive
+        await restore_snapshot(dialer, address, iterate(archive), datacenter="dc1", token="")
+        await save_snapshot(dialer, address, sink := MemorySink(), datacenter="dc1", token="", stale=False)
+    assert sink.data == delegate.archive == archive
+
+
+def test_snapshot_is_complete_if_the_server_closes_while_reading_is_paused(certificates: Certificates) -> None:
+    """Consul closes its socket without waiting for the end of TLS."""
+    archive, is_closed = gzip.compress(bytes(1_200_000), 0), threading.Event()
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(*certificates.server)
+
+    def serve(listener: socket.socket, is_started: threading.Event) -> None:
+        plain = listener.accept()[0]
+        plain.recv(1)
+        with context.wrap_socket(plain, server_side=True) as connection:
+            request = connection.recv(1000)
+            while not request[1:]:
+                request += connection.recv(1000)
+            connection.sendall(b"\x80")
+            is_started.wait()
+            connection.sendall(archive)
+        is_closed.set()
+
+    class Slow(MemorySink):
+        async def start(self, meta: QueryMeta) -> None:
+            is_started.set()
+            await asyncio.to_thread(is_closed.wait)
+            await asyncio.sleep(0.2)
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        is_started, sink = threading.Event(), Slow()
+        threading.Thread(target=serve, args=(listener, is_started), daemon=True).start()
+        dialer, address = Dialer(certificates.tls(None, verify_outgoing=True)), f"127.0.0.1:{listener.getsockname()[1]}"
+        with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+            runner.run(save_snapshot(dialer, address, sink, datacenter="dc1", token="", stale=False))
+    assert sink.data == archive
 
 
 async def test_reloaded_certificate_applies_to_new_connections(certificates: Certificates) -> None:

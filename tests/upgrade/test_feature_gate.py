@@ -4,10 +4,9 @@ import io
 import sys
 from pathlib import Path
 
-from msgspec.structs import replace
-
 from discovery.state.store import StateStore
 from discovery.wire import archive
+from tests.archives import pack
 from tests.cluster.agents import Agent, Cluster, until
 
 from . import later_agent
@@ -23,7 +22,7 @@ def build_archive(server: Agent, feature: str) -> bytes:
     store.used_features.add(feature)
     state = b"".join(store.capture().chunks())
     meta = archive.verify(io.BytesIO(server.exchange("GET", "/v1/snapshot")[2]))
-    return archive.pack(replace(meta, size=len(state)), state)
+    return pack(meta, state)
 
 
 def test_feature_needs_all_servers_and_then_prevents_rollback(tmp_path: Path, previous: Release) -> None:

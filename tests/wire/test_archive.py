@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from discovery.model.errors import NewerFormat, RequestFailed
 from discovery.wire import archive
+from tests.archives import pack
 
 META = archive.ArchiveMeta(
     version=1, id="2-7-1", index=7, term=2, peers=None, configuration={"Servers": []}, configuration_index=1, size=5
@@ -29,7 +30,7 @@ def unpack(data: bytes) -> tuple[archive.ArchiveMeta, bytes]:
 
 def replace_member(replaced_name: str, data: bytes) -> bytes:
     """Return an archive in which one file has other contents."""
-    packed = archive.pack(META, b"state")
+    packed = pack(META, b"state")
     buffer = io.BytesIO()
     with tarfile.open(fileobj=io.BytesIO(packed)) as source, tarfile.open(fileobj=buffer, mode="w:gz") as target:
         for member in source:
@@ -42,17 +43,17 @@ def replace_member(replaced_name: str, data: bytes) -> bytes:
 
 
 def test_unpack_returns_packed_metadata_and_state() -> None:
-    assert unpack(archive.pack(META, b"state")) == (META, b"state")
+    assert unpack(pack(META, b"state")) == (META, b"state")
 
 
 def test_archive_of_later_release_is_refused() -> None:
     later = archive.VERSION + 1
     with pytest.raises(NewerFormat, match=f"has version {later}, expected {archive.VERSION}; use the release that wrote it"):
-        unpack(archive.pack(replace(META, version=later), b"state"))
+        unpack(pack(replace(META, version=later), b"state"))
 
 
 def test_archive_ends_with_two_empty_blocks() -> None:
-    raw = gzip.decompress(archive.pack(META, b"state"))
+    raw = gzip.decompress(pack(META, b"state"))
     headers_and_data = sum(512 + (len(content) + 511) // 512 * 512 for content in read_members(raw))
     assert len(raw) == headers_and_data + 1024
     assert raw[-1024:] == bytes(1024)
@@ -82,7 +83,7 @@ def test_data_that_is_not_an_archive_is_refused(data: bytes) -> None:
 
 
 def test_truncated_archive_is_refused() -> None:
-    packed = archive.pack(META, b"state" * 1000)
+    packed = pack(META, b"state" * 1000)
     with pytest.raises(RequestFailed):
         unpack(packed[: len(packed) // 2])
 
@@ -142,7 +143,7 @@ def test_archive_that_no_server_creates_is_refused_without_much_memory(
 
 
 def test_data_after_the_archive_is_refused() -> None:
-    raw = gzip.decompress(archive.pack(META, b"state"))
+    raw = gzip.decompress(pack(META, b"state"))
     assert unpack(gzip.compress(raw + bytes(9000)))[1] == b"state"
     for rest in (b"x", bytes(10 << 20)):
         with pytest.raises(RequestFailed, match="data after the end"):
@@ -150,7 +151,39 @@ def test_data_after_the_archive_is_refused() -> None:
 
 
 def test_archive_cut_off_at_any_position_is_refused() -> None:
-    packed = archive.pack(META, random.Random(1).randbytes(3000))
+    packed = pack(META, random.Random(1).randbytes(3000))
     for end in range(len(packed)):
         with pytest.raises(RequestFailed, match="EOF"):
             archive.verify(io.BytesIO(packed[:end]))
+
+
+def test_large_state_is_compressed_only_where_that_helps() -> None:
+    noise, zeros = random.Random(1).randbytes(1 << 20), bytes(1 << 20)
+    chunks = [noise, zeros] * 20
+    tracemalloc.start()
+    try:
+        assert 20 << 20 < sum(map(len, archive.pack(replace(META, size=40 << 20), chunks))) < 21 << 20
+        assert tracemalloc.get_traced_memory()[1] < 10 << 20
+    finally:
+        tracemalloc.stop()
+    packed = b"".join(archive.pack(replace(META, size=40 << 20), chunks))
+    assert read_members(gzip.decompress(packed))[1] == unpack(packed)[1] == b"".join(chunks)
+
+
+def test_state_of_another_size_is_not_packed() -> None:
+    with pytest.raises(RequestFailed, match="has 4 bytes, expected 5"):
+        list(archive.pack(META, [b"four"]))
+
+
+@pytest.mark.parametrize("writer", ["discovery", "consul"])
+def test_size_of_more_than_8_gib_is_read(writer: str) -> None:
+    """Only the start of the archive exists. A reader that took the size for 0 would find no state."""
+    large = member("state.bin")
+    large.size = 9 << 30
+    if writer == "consul":
+        start = gzip.compress(large.tobuf(tarfile.PAX_FORMAT) + bytes(1 << 20))
+    else:
+        start = next(archive.pack(replace(META, size=large.size), [bytes(1 << 20)]))
+    with tarfile.open(fileobj=io.BytesIO(start), mode="r|gz") as opened:
+        assert next(each.size for each in opened if each.name == "state.bin") == large.size
+    assert next(archive.read_state(io.BytesIO(start))) == bytes(256 << 10)

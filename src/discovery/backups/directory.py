@@ -1,12 +1,12 @@
 """Backup files of one server. All operations block, and raise `OSError`."""
 
-import os
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final, NamedTuple
 from urllib.parse import quote
 
 from discovery.state.snapshot import read_rows
+from discovery.storage.archive_file import ArchiveFile
 from discovery.storage.files import fsync_dir, make_directory
 from discovery.wire import archive
 
@@ -32,21 +32,22 @@ class BackupDirectory:
         paths = self._list()
         return _describe(paths[-1]) if paths else None
 
-    def add(self, data: bytes) -> BackupFile:
-        """Store an archive durably. Raises `RequestFailed` if the written file is invalid, and then leaves no file."""
+    def create(self) -> ArchiveFile:
+        """Return the temporary file of the next backup. The caller passes it to `add`, or discards it."""
         make_directory(self._path)
-        path = self._path / f"{self._owner}-{datetime.now(UTC):{_TIME_FORMAT}}.snap"
         temporary = self._path / f".{self._owner}.unverified"
         temporary.unlink(missing_ok=True)
+        return ArchiveFile(temporary)
+
+    def add(self, file: ArchiveFile) -> BackupFile:
+        """Store an archive durably. Raises `RequestFailed` if the written file is invalid, and then leaves no file."""
+        path = self._path / f"{self._owner}-{datetime.now(UTC):{_TIME_FORMAT}}.snap"
         try:
-            with os.fdopen(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
-                file.write(data)
-                file.flush()
-                os.fsync(file.fileno())
-            _verify(temporary)
-            temporary.replace(path)
+            file.finish()
+            _verify(file.path)
+            file.path.replace(path)
         finally:
-            temporary.unlink(missing_ok=True)
+            file.discard()
         fsync_dir(self._path)
         return _describe(path)
 

@@ -10,7 +10,10 @@ from typing import Final
 
 from discovery.config.options import Backup
 from discovery.local.checks.program import ProgramTimeout, run_program
+from discovery.model.delegate import ArchiveSink
 from discovery.model.errors import DiscoveryError
+from discovery.model.requests import QueryMeta
+from discovery.storage.archive_file import ArchiveFile
 from discovery.telemetry import Metrics, fields
 
 from .directory import BackupDirectory, BackupFile
@@ -23,8 +26,19 @@ _RETRY_SECONDS: Final = 60.0
 _LEADER_POLL_SECONDS: Final = 1.0
 
 
+class _FileSink:
+    def __init__(self, file: ArchiveFile) -> None:
+        self._file = file
+
+    async def start(self, meta: QueryMeta) -> None:
+        pass
+
+    async def write(self, chunk: bytes) -> None:
+        await asyncio.to_thread(self._file.write, chunk)
+
+
 class BackupSchedule:
-    """Backups of the server `owner`. `save` returns an archive of its state, and `is_current` whether that has all writes."""
+    """Backups of the server `owner`. `save` writes an archive of its state. `is_current` returns whether that has all writes."""
 
     def __init__(
         self,
@@ -33,7 +47,7 @@ class BackupSchedule:
         metrics: Metrics,
         *,
         is_current: Callable[[], Awaitable[bool]],
-        save: Callable[[], Awaitable[bytes]],
+        save: Callable[[ArchiveSink], Awaitable[None]],
     ) -> None:
         self._options = options
         self._directory = BackupDirectory(Path(options.directory), owner)
@@ -69,7 +83,13 @@ class BackupSchedule:
 
     async def _back_up(self) -> None:
         await self._wait_until_current()
-        file = await asyncio.to_thread(self._directory.add, await self._save())
+        temporary = await asyncio.to_thread(self._directory.create)
+        try:
+            await self._save(_FileSink(temporary))
+        except BaseException:
+            await asyncio.to_thread(temporary.discard)
+            raise
+        file = await asyncio.to_thread(self._directory.add, temporary)
         self._record(file, age_seconds=0.0)
         _log.info("backup saved and verified", extra=fields(file=file.path, bytes=file.size_bytes))
         if all([await self._delete_old(file), await self._run_command(file)]):

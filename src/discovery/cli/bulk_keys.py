@@ -1,7 +1,9 @@
 """Reads and writes of many keys. Writes use transactions, which Consul and this agent both accept."""
 
 import base64
+import codecs
 import json
+import re
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
@@ -12,6 +14,7 @@ _MAX_OPERATIONS: Final = 64
 """Limit of Consul 1.8. Later releases allow more."""
 _MAX_BODY_BYTES: Final = 512 * 1024
 """Default of `limits.txn_max_req_len`."""
+_SEPARATORS: Final = re.compile(r"[\s\[,]*")
 
 
 class KeyChange(NamedTuple):
@@ -30,8 +33,22 @@ def decode_value(pair: dict[str, Any]) -> bytes:
     return base64.b64decode(pair["Value"] or "")
 
 
-def read_pairs(client: Client, prefix: str) -> list[dict[str, Any]]:
-    return decode_pairs(client.get(key_path(prefix), {"recurse": True}, accept=(200, 404)))
+def read_pairs(client: Client, prefix: str) -> Iterator[dict[str, Any]]:
+    """Yield the entries below `prefix` while the response arrives. Raises `RequestError`."""
+    text_decoder, decoder = codecs.getincrementaldecoder("utf-8")("replace"), json.JSONDecoder()
+    pending, has_body = "", False
+    for chunk in client.download(key_path(prefix), {"recurse": True}, accept=(200, 404)):
+        text = text_decoder.decode(chunk)
+        pending, position, has_body = pending + text, 0, True
+        while "}" in text and (separators := _SEPARATORS.match(pending, position)):
+            try:
+                pair, position = decoder.raw_decode(pending, separators.end())
+            except ValueError:
+                break
+            yield pair
+        pending = pending[position:]
+    if has_body and pending.strip() not in ("]", "[]"):
+        raise RequestError(f"unexpected response, not JSON: expected a list of keys, found {pending[:50]!r}")
 
 
 def decode_pairs(response: Response) -> list[dict[str, Any]]:

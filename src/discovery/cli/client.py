@@ -101,6 +101,15 @@ class Client(NamedTuple):
                     raise StatusError(response.status, response.readall())
             yield io.BufferedReader(response)
 
+    def download(self, path: str, params: Params | None = None, *, accept: Sequence[int] = (200,)) -> Iterator[bytes]:
+        """Yield the body of the response to a GET request in chunks. Raise `RequestError`, also if it is incomplete."""
+        target = self._build_target(path, {"stale": self.stale, **(params or {})})
+        with self._translate_errors("GET", target), self._send("GET", target, None) as response:
+            if response.status not in accept:
+                raise StatusError(response.status, response.readall())
+            if response.status == 200:
+                yield from self._read_chunks(io.BufferedReader(response))
+
     def _request(self, method: str, path: str, params: Params, body: object, accept: Sequence[int]) -> Response:
         target = self._build_target(path, params)
         with self._translate_errors(method, target), self._send(method, target, body) as response:
@@ -132,8 +141,7 @@ class Client(NamedTuple):
         with _connect(self.endpoint, self.timeout_seconds or _CONNECT_SECONDS) as connection:
             # By default, only connecting has a timeout, because the agent decides how long a blocking query takes.
             connection.settimeout(self.timeout_seconds)
-            send_request(connection, method, target, headers, chunks if length else ())
-            yield ResponseReader(connection)
+            yield ResponseReader(connection, send_request(connection, method, target, headers, chunks if length else ()))
 
     @contextlib.contextmanager
     def _translate_errors(self, method: str, target: str) -> Iterator[None]:

@@ -22,23 +22,41 @@ class ProtocolError(OSError):
     """Failure above TCP. The text is complete, and worded like that of Go's client."""
 
 
-def send_request(connection: socket.socket, method: str, target: str, headers: Mapping[str, str], body: Iterable[bytes]) -> None:
-    """Send a request. `target` must be escaped, and `headers` must state the length of a body. Raise `OSError`."""
+def send_request(connection: socket.socket, method: str, target: str, headers: Mapping[str, str], body: Iterable[bytes]) -> bytes:
+    """Send a request. `target` must be escaped, and `headers` must state the length of a body. Raise `OSError`.
+
+    If the agent responds before the end of the body, stop and return the start of its response.
+    """
     lines = [f"{method} {target} HTTP/1.1"]
     for name, value in headers.items():
         if any(character in value for character in "\r\n\0"):
             raise ProtocolError(f'invalid header field value for "{name}"')
         lines.append(f"{name}: {value}")
     connection.sendall("\r\n".join([*lines, "", ""]).encode(errors="surrogateescape"))
-    for chunk in body:
+    for number, chunk in enumerate(body):
+        if number and (start := _receive_now(connection)):
+            return start
         connection.sendall(chunk)
+    return b""
+
+
+def _receive_now(connection: socket.socket) -> bytes:
+    timeout = connection.gettimeout()
+    connection.setblocking(False)
+    try:
+        return connection.recv(_RECEIVE_BYTES)
+    except OSError:
+        # Usually nothing has arrived. The next write reports a broken connection.
+        return b""
+    finally:
+        connection.settimeout(timeout)
 
 
 class ResponseReader(io.RawIOBase):
     """Response whose body is read like a file. Reads raise `OSError`, also if the body is incomplete."""
 
-    def __init__(self, connection: socket.socket) -> None:
-        """Wait for the status and the headers. Raise `OSError`."""
+    def __init__(self, connection: socket.socket, start: bytes = b"") -> None:
+        """Wait for the status and the headers. `start` has been received already. Raise `OSError`."""
         self.status = 0
         self.headers: dict[str, str] = {}
         """Values by lower-case name."""
@@ -46,7 +64,7 @@ class ResponseReader(io.RawIOBase):
         self._parser = httptools.HttpResponseParser(self)
         self._body = bytearray()
         self._is_complete = False
-        received = 0
+        received = self._parse(start)
         while not self.status:
             if received > _MAX_HEAD_BYTES:
                 raise ProtocolError(f"malformed HTTP response: headers are longer than {_MAX_HEAD_BYTES} bytes")
@@ -71,7 +89,9 @@ class ResponseReader(io.RawIOBase):
             if not self.status or "content-length" in self.headers or "transfer-encoding" in self.headers:
                 raise ProtocolError("EOF")
             self._is_complete = True
-            return 0
+        return self._parse(data)
+
+    def _parse(self, data: bytes) -> int:
         try:
             self._parser.feed_data(data)
         except (httptools.HttpParserError, httptools.HttpParserUpgrade) as error:

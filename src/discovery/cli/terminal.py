@@ -62,6 +62,10 @@ class Progress:
     def advance(self, units: int) -> None:
         self._done += units
 
+    def restart(self, activity: str) -> None:
+        """Count from zero for the next step of the work. The total is the amount of the previous step."""
+        self.activity, self._total, self._done = activity, self._done, 0
+
     def print(self, text: str) -> None:
         """Print a line to stdout without mixing it with the report."""
         with self._output_lock:

@@ -1,7 +1,8 @@
 """Conversion of a whole snapshot. All rows keep their indexes, so that check-and-set continues to work."""
 
+import hashlib
 from collections import Counter, defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
 from typing import Any, BinaryIO, Final
 
@@ -18,7 +19,7 @@ from discovery.state.snapshot import SECTIONS, IndexRow, Snapshot, TopicRow
 from discovery.state.tables import START
 from discovery.wire import archive
 
-from .records import identify_record, split_records
+from .records import RecordType, identify_record, split_records
 from .rows import CA_KEYS, CA_SETTINGS, ConvertedRecord, convert_record
 
 _INDEX_MARGIN: Final = 1000
@@ -45,10 +46,11 @@ _LABELS: Final = {
 class Conversion:
     """Converted state of the Consul archive in `file`. Raises `RequestFailed` if the archive is damaged.
 
-    Records that are unchanged since the conversion `previous` are not decoded again.
+    Records that are unchanged since the conversion `previous` are not decoded again. With `holds_keys`, `sections` has the
+    keys too. Otherwise `encode` reads them from `file` again, so that they need no memory.
     """
 
-    def __init__(self, file: BinaryIO, previous: "Conversion | None" = None) -> None:
+    def __init__(self, file: BinaryIO, previous: "Conversion | None" = None, *, holds_keys: bool = False) -> None:
         file.seek(0)
         self.meta = archive.verify(file)
         self.sections: defaultdict[str, list[Any]] = defaultdict(list)
@@ -57,36 +59,65 @@ class Conversion:
         self.failed_nodes: list[str] = []
         """Nodes whose agent has failed. The leader removes them until they join again."""
         self._records: dict[bytes, ConvertedRecord] = {}
-        file.seek(0)
-        self._read(file, previous._records if previous is not None else {})
+        self._file = file
+        self._key_count = None if holds_keys else self._check_keys()
+        """Number of the keys that remain in the file. None: they are in `sections`."""
+        self._read(previous._records if previous is not None else {})
         self._remove_membership()
         self._create_authority()
         self._check_policies()
 
     def count_rows(self) -> dict[str, int]:
         """Return the numbers of the objects that are taken over, by their label."""
-        return {label: len(self.sections[name]) for name, label in _LABELS.items() if self.sections[name]}
+        counts = {name: len(self.sections[name]) for name in _LABELS}
+        counts["kv"] += self._key_count or 0
+        return {label: counts[name] for name, label in _LABELS.items() if counts[name]}
 
     def describe_losses(self) -> list[str]:
         return [text if count == 1 else f"{text}, {count} times" for text, count in sorted(self.losses.items())]
 
     def encode(self) -> Iterator[bytes]:
         """Yield the state in our format."""
-        return self.encode_sections(self.sections)
+        if self._key_count is None:
+            return self.encode_sections(self.sections)
+        keys = (row for record in self._convert_keys() for _, row in record.rows)
+        return self.encode_sections({**self.sections, "kv": keys})
 
-    def encode_sections(self, sections: dict[str, list[Any]]) -> Iterator[bytes]:
+    def encode_sections(self, sections: Mapping[str, Iterable[Any]]) -> Iterator[bytes]:
         """Yield a snapshot with the given rows and the index of this state."""
         index = self.meta.index + _INDEX_MARGIN
-        sections = defaultdict(list, sections) | {
+        rows: dict[str, Iterable[Any]] = {
+            **{name: sections.get(name, ()) for name, _ in SECTIONS.values()},
             "topics": [TopicRow(START, index), TopicRow(ALL_KEYS, index)],
             # This tombstone raises the index of all prefixes and missing keys, and so replaces those of Consul.
             "tree_tombstones": [IndexRow("", index)],
         }
-        return Snapshot(index, {name: partial(sections.__getitem__, name) for name, _ in SECTIONS.values()}).chunks()
+        return Snapshot(index, {name: partial(rows.__getitem__, name) for name in rows}).chunks()
 
-    def _read(self, file: BinaryIO, known: dict[bytes, ConvertedRecord]) -> None:
-        for record in split_records(archive.read_state(file)):
-            key = identify_record(record)
+    def _split_records(self) -> Iterator[bytes]:
+        self._file.seek(0)
+        return split_records(archive.read_state(self._file))
+
+    def _convert_keys(self) -> Iterator[ConvertedRecord]:
+        yield from (convert_record(record) for record in self._split_records() if record[0] == RecordType.KEY)
+
+    def _check_keys(self) -> int | None:
+        """Count the keys and their losses. Return None if they need to be sorted. Consul writes them in order."""
+        count, last, losses = 0, "", Counter[str]()
+        for record in self._convert_keys():
+            losses.update(record.losses)
+            for _, entry in record.rows:
+                if entry.key < last:
+                    return None
+                count, last = count + 1, entry.key
+        self.losses += losses
+        return count
+
+    def _read(self, known: dict[bytes, ConvertedRecord]) -> None:
+        for record in self._split_records():
+            if self._key_count is not None and record[0] == RecordType.KEY:
+                continue
+            key = hashlib.sha256(identify_record(record)).digest()
             converted = self._records[key] = known.get(key) or convert_record(record)
             for section, row in converted.rows:
                 self.sections[section].append(row)

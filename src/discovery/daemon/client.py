@@ -12,15 +12,14 @@ from discovery.acl.settings import AccessOptions
 from discovery.config.options import Options
 from discovery.model import methods
 from discovery.model.acl import Permissions, PermissionsRequest
-from discovery.model.delegate import Delegate, DirectKeys, WatchedReply
+from discovery.model.delegate import ArchiveSink, Delegate, DirectKeys, WatchedReply
 from discovery.model.errors import DiscoveryError, NoServers, RateExceeded, is_unknown_method
 from discovery.model.methods import Method, Reply, Request
 from discovery.model.rate_limit import TokenBucket
-from discovery.model.requests import KVSRequest, QueryMeta
+from discovery.model.requests import KVSRequest
 from discovery.model.server_members import ALIVE, CONFIRMATION_TIME, FAILED, Member, ServerMember, find_servers, parse_server
 from discovery.telemetry import Metrics
 from discovery.transport.dialer import Dialer
-from discovery.transport.rpc.archive_receiver import ArchiveReceiver
 from discovery.transport.rpc.client import RpcPool
 from discovery.transport.rpc.forwarder import Forwarder, ServerList, as_discovery_errors
 from discovery.transport.rpc.snapshots import restore_snapshot, save_snapshot
@@ -65,7 +64,6 @@ class ClientMode:
         self._forwarder = Forwarder(
             self._pool, self._servers, rng, datacenter=options.datacenter, hold_time=options.performance.rpc_hold_timeout
         )
-        self._archives = ArchiveReceiver()
         self.identities = ClientIdentityResolver(
             access, datacenter=options.datacenter, read=self._read_permissions, wait=self._wait_for_permissions
         )
@@ -236,22 +234,18 @@ class ClientMode:
     async def confirm_consistency(self) -> bool:
         return False
 
-    async def save_snapshot(self, *, datacenter: str, token: str, stale: bool) -> tuple[bytes, QueryMeta]:
+    async def save_snapshot(self, sink: ArchiveSink, *, datacenter: str, token: str, stale: bool) -> None:
         datacenter = datacenter or self._datacenter
-        return await as_discovery_errors(
-            save_snapshot(self._dialer, self._preferred_server(), datacenter=datacenter, token=token, stale=stale)
+        await as_discovery_errors(
+            save_snapshot(self._dialer, self._preferred_server(), sink, datacenter=datacenter, token=token, stale=stale)
         )
 
     async def restore_snapshot(self, archive: AsyncIterable[bytes], *, datacenter: str, token: str) -> None:
         datacenter = datacenter or self._datacenter
-        # Fail before the archive is received.
-        self._preferred_server()
+        server = self._preferred_server()
         if datacenter == self._datacenter:
             (await self.identities.resolve(token)).require(ACL, Access.WRITE)
-        async with self._archives.receive(archive) as file:
-            await as_discovery_errors(
-                restore_snapshot(self._dialer, self._preferred_server(), file, datacenter=datacenter, token=token)
-            )
+        await as_discovery_errors(restore_snapshot(self._dialer, server, archive, datacenter=datacenter, token=token))
 
     def _preferred_server(self) -> str:
         address = self._servers.first()

@@ -15,6 +15,16 @@ from .requests import KVSRequest, QueryMeta
 ReplyT = TypeVar("ReplyT")
 
 
+class ArchiveSink(Protocol):
+    """Destination of a snapshot archive."""
+
+    async def start(self, meta: QueryMeta) -> None:
+        """Accept the metadata. Called once, before the first `write`."""
+
+    async def write(self, chunk: bytes) -> None:
+        """Accept the next part, and wait until the destination can take more."""
+
+
 class Watch(Protocol):
     """Tells whether data that was read has changed since."""
 
@@ -90,8 +100,8 @@ class Delegate(Protocol):
         A cached response may then serve a consistent read, if its watch has not fired when this returns.
         """
 
-    async def save_snapshot(self, *, datacenter: str, token: str, stale: bool) -> tuple[bytes, QueryMeta]:
-        """Return a snapshot archive (gzip-compressed tar) and its metadata."""
+    async def save_snapshot(self, sink: ArchiveSink, *, datacenter: str, token: str, stale: bool) -> None:
+        """Write a snapshot archive (gzip-compressed tar) to `sink`. After an error, the written part must not be used."""
 
     async def restore_snapshot(self, archive: AsyncIterable[bytes], *, datacenter: str, token: str) -> None:
         """Replace the whole state by the state in `archive`, which is received in chunks.

@@ -11,11 +11,10 @@ from typing import Any, Final
 
 import msgspec
 
-from discovery.model.delegate import Delegate, LeaderContact, WatchedReply
+from discovery.model.delegate import ArchiveSink, Delegate, LeaderContact, WatchedReply
 from discovery.model.errors import RequestLimitExceeded
 from discovery.model.methods import Method, Reply, Request
 from discovery.model.rate_limit import ClientRateLimit, TokenBucket
-from discovery.model.requests import QueryMeta
 from discovery.tasks import client_address
 from discovery.telemetry import Counter
 from discovery.telemetry.rate_limited_log import RateLimitedLog
@@ -117,8 +116,8 @@ class LimitedDelegate:
     async def confirm_consistency(self) -> bool:
         return await self._server.confirm_consistency()
 
-    async def save_snapshot(self, *, datacenter: str, token: str, stale: bool) -> tuple[bytes, QueryMeta]:
-        return await self._server.save_snapshot(datacenter=datacenter, token=token, stale=stale)
+    async def save_snapshot(self, sink: ArchiveSink, *, datacenter: str, token: str, stale: bool) -> None:
+        await self._server.save_snapshot(sink, datacenter=datacenter, token=token, stale=stale)
 
     async def restore_snapshot(self, archive: AsyncIterable[bytes], *, datacenter: str, token: str) -> None:
         await self._server.restore_snapshot(archive, datacenter=datacenter, token=token)

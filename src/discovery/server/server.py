@@ -16,7 +16,7 @@ from discovery.acl.identity import PermissionDenied
 from discovery.lazy_imports import load_module
 from discovery.model import features, methods
 from discovery.model.connect import AgentCertificate, CaSignRequest
-from discovery.model.delegate import LeaderContact, WatchedReply
+from discovery.model.delegate import ArchiveSink, LeaderContact, WatchedReply
 from discovery.model.errors import DiscoveryError, NoLeader
 from discovery.model.identifiers import Address, ServerId, join_host_port
 from discovery.model.methods import METHODS, Method, Reply, Request
@@ -29,7 +29,6 @@ from discovery.model.requests import (
     EtcdMemberRequest,
     EtcdReply,
     EtcdWriteRequest,
-    QueryMeta,
     RaftRemovePeerRequest,
 )
 from discovery.model.server_members import ALIVE, FAILED, Member, ServerMember, find_servers, parse_server
@@ -498,6 +497,8 @@ class Server:
             datacenter=self._options.datacenter,
             replica=self.replica,
             snapshots=self.raft_node.snapshots,
+            store=self.store,
+            directory=self._options.directory,
             dialer=self._dialer,
             forwarder=self._forwarder,
             no_leader_reason=self._no_leader_reason,
@@ -700,13 +701,12 @@ class Server:
     async def confirm_consistency(self) -> bool:
         return await self.dispatcher.confirm_consistency()
 
-    async def save_snapshot(self, *, datacenter: str, token: str, stale: bool) -> tuple[bytes, QueryMeta]:
-        return await self._archive.save(datacenter=datacenter, token=token, stale=stale)
+    async def save_snapshot(self, sink: ArchiveSink, *, datacenter: str, token: str, stale: bool) -> None:
+        await self._archive.save(sink, datacenter=datacenter, token=token, stale=stale)
 
-    async def save_backup(self) -> bytes:
-        """Return an archive of the state of this server without requiring a token. Never call this for a client."""
-        data, _ = await self._archive.save_own_state()
-        return data
+    async def save_backup(self, sink: ArchiveSink) -> None:
+        """Write an archive of the state of this server without requiring a token. Never call this for a client."""
+        await self._archive.save_own_state(sink)
 
     async def restore_snapshot(self, archive: AsyncIterable[bytes], *, datacenter: str, token: str) -> None:
         await self._archive.restore(archive, datacenter=datacenter, token=token)

@@ -5,29 +5,44 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterable, Callable
-from typing import TYPE_CHECKING
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
 
 from discovery.acl.permissions import ACL, Access
-from discovery.model.errors import NoLeader
+from discovery.model.delegate import ArchiveSink
+from discovery.model.errors import NoLeader, RequestFailed
 from discovery.model.requests import QueryMeta
+from discovery.raft.messages import SnapshotMeta
 from discovery.server.leader.restores import Restores
 from discovery.server.replication.replica import Replica
 from discovery.server.replication.snapshots import Snapshots
+from discovery.state.snapshot import Snapshot
+from discovery.state.store import StateStore
+from discovery.tasks import Pauses, run_in_steps
 from discovery.transport.dialer import Dialer
-from discovery.transport.rpc.archive_receiver import ArchiveReceiver
 from discovery.transport.rpc.datacenters import DatacenterForwarder
 from discovery.transport.rpc.forwarder import as_discovery_errors
 from discovery.transport.rpc.snapshots import restore_snapshot, save_snapshot
+from discovery.wire import archive
+
+from .archive_receiver import ArchiveReceiver
 
 if TYPE_CHECKING:
     from discovery.server.access.guard import Guard
+
+_MAX_DOWNLOADS: Final = 4
+"""Archives that clients receive at once. Each keeps the rows in memory that are changed or deleted meanwhile."""
+_QUEUE_SECONDS: Final = 60.0
+_MIN_BYTES_PER_SECOND: Final = 64 * 1024
+_GRACE_SECONDS: Final = 120.0
+"""Time by which the destination of an archive may lag behind the minimum rate."""
 
 
 class SnapshotArchive:
     """Saves and restores the state of any datacenter. Forwards requests that this server cannot execute itself.
 
     `no_leader_reason` explains why there is no leader. An archive contains all tokens, so `guard` requires the permission to
-    change them. None: there are no access control lists.
+    change them. None: there are no access control lists. Received archives are stored in `directory`.
     """
 
     def __init__(
@@ -36,6 +51,8 @@ class SnapshotArchive:
         datacenter: str,
         replica: Replica,
         snapshots: Snapshots,
+        store: StateStore,
+        directory: Path,
         dialer: Dialer,
         forwarder: DatacenterForwarder,
         no_leader_reason: Callable[[], str],
@@ -45,82 +62,114 @@ class SnapshotArchive:
         self._datacenter = datacenter
         self._replica = replica
         self._snapshots = snapshots
+        self._store = store
         self._dialer = dialer
         self._forwarder = forwarder
         self._no_leader_reason = no_leader_reason
         self._restores = restores
         self._guard = guard
-        self._archives = ArchiveReceiver()
-        self._save_lock = asyncio.Lock()
-        """Only one archive is created at a time, because it needs memory for the whole state."""
+        self._archives = ArchiveReceiver(directory)
+        self._downloads = asyncio.Semaphore(_MAX_DOWNLOADS)
 
-    async def save(self, *, datacenter: str, token: str, stale: bool) -> tuple[bytes, QueryMeta]:
-        """Return an archive of the state and its metadata. With `stale`, any server may return its own state."""
+    async def save(self, sink: ArchiveSink, *, datacenter: str, token: str, stale: bool) -> None:
+        """Write an archive of the state to `sink`. With `stale`, any server may write its own state."""
         if datacenter not in ("", self._datacenter):
-            return await self._forwarder.save_snapshot(datacenter, token=token, stale=stale)
-        if not stale:
-            if not self._replica.is_leader:
-                leader = self._leader_address()
-                call = save_snapshot(self._dialer, leader, datacenter=self._datacenter, token=token, stale=False)
-                return await as_discovery_errors(call)
-            await self._replica.read_barrier()
-        await self._require_permission(token)
-        return await self.save_own_state()
+            await self._forwarder.save_snapshot(sink, datacenter, token=token, stale=stale)
+        elif not stale and not self._replica.is_leader:
+            leader = self._leader_address()
+            call = save_snapshot(self._dialer, leader, sink, datacenter=self._datacenter, token=token, stale=False)
+            await as_discovery_errors(call)
+        else:
+            if not stale:
+                await self._replica.read_barrier()
+            await self._require_permission(token)
+            await self._serve_download(sink)
 
-    async def save_own_state(self) -> tuple[bytes, QueryMeta]:
-        """Return an archive of the state of this server. The caller checks permissions and consistency."""
-        async with self._save_lock:
-            return await self._create_archive()
+    async def _serve_download(self, sink: ArchiveSink) -> None:
+        try:
+            async with asyncio.timeout(_QUEUE_SECONDS):
+                await self._downloads.acquire()
+        except TimeoutError:
+            raise RequestFailed(f"{_MAX_DOWNLOADS} other snapshots are being saved, try again later") from None
+        try:
+            await self.save_own_state(sink)
+        finally:
+            self._downloads.release()
 
-    async def _create_archive(self) -> tuple[bytes, QueryMeta]:
-        snapshot, index, chunks = await self._snapshots.capture()
-        state = await asyncio.to_thread(b"".join, chunks)
-        servers = [
-            {"Suffrage": 0 if server.voter else 1, "ID": server.id, "Address": server.address}
-            for server in snapshot.configuration.servers
-        ]
-        from discovery.wire import archive
+    async def save_own_state(self, sink: ArchiveSink) -> None:
+        """Write an archive of the state of this server to `sink`. The caller checks permissions and consistency.
 
-        meta = archive.ArchiveMeta(
-            version=archive.VERSION,
-            id=f"{snapshot.term}-{index}-{int(time.time() * 1000)}",
-            index=index,
-            term=snapshot.term,
-            peers=None,
-            configuration={"Servers": servers},
-            configuration_index=snapshot.configuration_index,
-            size=len(state),
-        )
-        data = await asyncio.to_thread(archive.pack, meta, state)
-        last_contact = int(self._replica.last_contact() * 1e9)
-        return data, QueryMeta(index=index, known_leader=self._replica.known_leader, last_contact=last_contact)
+        The state is encoded twice, because the archive begins with its size. So a backup needs neither memory nor disk space.
+        """
+        position, view = await self._snapshots.capture()
+        restores = self._store.watches.restores
+        try:
+            meta = _describe(position, view.index, await _measure(view))
+            last_contact = int(self._replica.last_contact() * 1e9)
+            await sink.start(QueryMeta(index=view.index, known_leader=self._replica.known_leader, last_contact=last_contact))
+            pieces, allowed_seconds = archive.pack(meta, view.chunks()), _GRACE_SECONDS
+            while piece := await asyncio.to_thread(next, pieces, b""):
+                if self._store.watches.restores != restores:
+                    # The view would keep the whole old state in memory.
+                    raise RequestFailed("the state was replaced while the snapshot was saved, try again")
+                allowed_seconds = await _write_in_time(sink, piece, allowed_seconds)
+        finally:
+            await run_in_steps(view.release())
 
     async def restore(self, chunks: AsyncIterable[bytes], *, datacenter: str, token: str) -> None:
         """Replace the whole state by that of an archive. Refuse a damaged archive before anything changes."""
         await self._require_permission(token)
-        self._check_restore(datacenter)
-        async with self._archives.receive(chunks) as file:
-            if datacenter not in ("", self._datacenter):
-                await self._forwarder.restore_snapshot(file, datacenter, token=token)
-            elif self._replica.is_leader:
+        if datacenter not in ("", self._datacenter):
+            await self._forwarder.restore_snapshot(chunks, datacenter, token=token)
+        elif self._replica.is_leader:
+            async with self._archives.receive(chunks) as file:
                 await self._restores.restore(file)
-            else:
-                leader = self._leader_address()
-                call = restore_snapshot(self._dialer, leader, file, datacenter=self._datacenter, token=token)
-                await as_discovery_errors(call)
+        else:
+            leader = self._leader_address()
+            await as_discovery_errors(restore_snapshot(self._dialer, leader, chunks, datacenter=self._datacenter, token=token))
 
     async def _require_permission(self, token: str) -> None:
         if self._guard is not None:
             await self._guard.require(token, ACL, Access.WRITE)
 
-    def _check_restore(self, datacenter: str) -> None:
-        """Refuse a restore that cannot succeed. Nothing of the archive has been received yet."""
-        if datacenter not in ("", self._datacenter):
-            self._forwarder.require_route(datacenter)
-        elif not self._replica.is_leader:
-            self._leader_address()
-
     def _leader_address(self) -> str:
         if not self._replica.leader_address:
             raise NoLeader(self._no_leader_reason())
         return self._replica.leader_address
+
+
+async def _measure(view: Snapshot) -> int:
+    """Return the size of the encoded state in bytes."""
+    size, pauses = 0, Pauses()
+    for chunk in view.chunks():
+        size += len(chunk)
+        await pauses.pause_if_due()
+    return size
+
+
+def _describe(position: SnapshotMeta, index: int, size: int) -> archive.ArchiveMeta:
+    servers = [
+        {"Suffrage": 0 if server.voter else 1, "ID": server.id, "Address": server.address}
+        for server in position.configuration.servers
+    ]
+    return archive.ArchiveMeta(
+        version=archive.VERSION,
+        id=f"{position.term}-{index}-{int(time.time() * 1000)}",
+        index=index,
+        term=position.term,
+        peers=None,
+        configuration={"Servers": servers},
+        configuration_index=position.configuration_index,
+        size=size,
+    )
+
+
+async def _write_in_time(sink: ArchiveSink, piece: bytes, allowed_seconds: float) -> float:
+    """Write a piece, and return the time that the sink has left. Raises `RequestFailed` if it is too slow."""
+    deadline = time.monotonic() + allowed_seconds + len(piece) / _MIN_BYTES_PER_SECOND
+    try:
+        async with asyncio.timeout(deadline - time.monotonic()):
+            await sink.write(piece)
+    except TimeoutError:
+        raise RequestFailed(f"the snapshot is read too slowly, expected {_MIN_BYTES_PER_SECOND} bytes per second") from None
+    return deadline - time.monotonic()

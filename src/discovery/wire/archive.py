@@ -6,12 +6,12 @@ An archive may come from any client, and a small one can expand to gigabytes. It
 an archive of a server does not contain is refused: other members, special types of members, and larger ones.
 """
 
-import gzip
 import hashlib
-import io
+import re
+import struct
 import tarfile
 import zlib
-from collections.abc import Iterator
+from collections.abc import Generator, Iterable, Iterator
 from typing import BinaryIO, Final, NoReturn
 
 import msgspec
@@ -20,13 +20,25 @@ from discovery.model.errors import NEWER_FORMAT_ADVICE, NewerFormat, RequestFail
 
 _META, _STATE, _CHECKSUMS = "meta.json", "state.bin", "SHA256SUMS"
 _MEMBERS: Final = (_META, _STATE, _CHECKSUMS)
-_SIZE_LIMITS: Final = {_META: 1 << 20, _STATE: 4 << 30, _CHECKSUMS: 4096}
+_SIZE_LIMITS: Final = {_META: 1 << 20, _STATE: 1 << 63, _CHECKSUMS: 4096}
 """Limits for the members in bytes."""
 _CONSUL_HEADER: Final = b"\x81\xa9LastIndex"
 VERSION: Final = 1
 _CHUNK_BYTES: Final = 256 * 1024
 _MAX_PADDING_BYTES: Final = 64 * 1024
 """Limit for the empty blocks at the end. Tools write up to 10 KiB."""
+_USTAR_LIMIT_BYTES: Final = 8 << 30
+_PAX_SIZE: Final = re.compile(rb"\d+ size=(\d{1,19})\n")
+_GZIP_HEADER: Final = b"\x1f\x8b\x08\x00\x00\x00\x00\x00\x00\xff"
+_LAST_DEFLATE_BLOCK: Final = b"\x03\x00"
+_PIECE_BYTES: Final = 512 * 1024
+"""Amount of data that is compressed at once."""
+_SMALL_STATE_BYTES: Final = 32 << 20
+"""Size up to which a state is compressed thoroughly. That takes about a second."""
+_SAMPLES: Final = 8
+_SAMPLE_BYTES: Final = 1024
+_USEFUL_RATIO: Final = 0.7
+"""Ratio above which data is stored without compression. zlib needs half a minute for a gigabyte of random bytes."""
 
 
 class ArchiveMeta(msgspec.Struct, frozen=True, rename="pascal"):
@@ -42,21 +54,61 @@ class ArchiveMeta(msgspec.Struct, frozen=True, rename="pascal"):
     size: int
 
 
-def pack(meta: ArchiveMeta, state: bytes) -> bytes:
-    """Return an archive of `state`."""
+def pack(meta: ArchiveMeta, state: Iterable[bytes]) -> Iterator[bytes]:
+    """Yield an archive in pieces. Raises `RequestFailed` if `state` does not have `meta.size` bytes.
+
+    Each piece is compressed by itself, so that it can have its own level. Together they are one gzip stream (RFC 1952).
+    """
+    header, checksum, size = _GZIP_HEADER, 0, 0
+    for piece in _join_small(_encode_tar(meta, state)):
+        level = 6 if meta.size <= _SMALL_STATE_BYTES else 1 if _is_compressible(piece) else 0
+        compressor = zlib.compressobj(level, wbits=-zlib.MAX_WBITS)
+        yield b"".join((header, compressor.compress(piece), compressor.flush(zlib.Z_SYNC_FLUSH)))
+        header, checksum, size = b"", zlib.crc32(piece, checksum), size + len(piece)
+    yield _LAST_DEFLATE_BLOCK + struct.pack("<II", checksum, size % 2**32)
+
+
+def _encode_tar(meta: ArchiveMeta, state: Iterable[bytes]) -> Iterator[bytes]:
     document = msgspec.json.encode(meta)
-    checksums = "".join(
-        f"{hashlib.sha256(data).hexdigest()}  {name}\n" for name, data in (("meta.json", document), ("state.bin", state))
-    )
-    buffer = io.BytesIO()
-    with tarfile.open(fileobj=buffer, mode="w", format=tarfile.USTAR_FORMAT) as archive:
-        for name, data in zip(_MEMBERS, (document, state, checksums.encode()), strict=True):
-            member = tarfile.TarInfo(name)
-            member.size, member.mode = len(data), 0o600
-            archive.addfile(member, io.BytesIO(data))
-        end = archive.offset + 2 * tarfile.BLOCKSIZE
+    checksums = yield from _encode_member(_META, len(document), [document])
+    checksums += yield from _encode_member(_STATE, meta.size, state)
+    yield from _encode_member(_CHECKSUMS, len(checksums), [checksums])
     # Consul refuses archives with padding after the two empty blocks at the end.
-    return gzip.compress(buffer.getbuffer()[:end], compresslevel=6, mtime=0)
+    yield bytes(2 * tarfile.BLOCKSIZE)
+
+
+def _encode_member(name: str, size: int, chunks: Iterable[bytes]) -> Generator[bytes, None, bytes]:
+    """Yield a member, and return its line for the list of checksums."""
+    member = tarfile.TarInfo(name)
+    member.size, member.mode = size, 0o600
+    yield member.tobuf(tarfile.USTAR_FORMAT if size < _USTAR_LIMIT_BYTES else tarfile.GNU_FORMAT)
+    digest, written = hashlib.sha256(), 0
+    for chunk in chunks:
+        digest.update(chunk)
+        written += len(chunk)
+        yield chunk
+    if written != size:
+        raise RequestFailed(f"failed to write snapshot file: {name} has {written} bytes, expected {size}")
+    yield bytes(-size % tarfile.BLOCKSIZE)
+    return f"{digest.hexdigest()}  {name}\n".encode()
+
+
+def _join_small(chunks: Iterable[bytes]) -> Iterator[bytes]:
+    pending: list[bytes] = []
+    size = 0
+    for chunk in chunks:
+        pending.append(chunk)
+        size += len(chunk)
+        if size >= _PIECE_BYTES:
+            yield b"".join(pending)
+            pending, size = [], 0
+    yield b"".join(pending)
+
+
+def _is_compressible(data: bytes) -> bool:
+    starts = range(0, len(data), max(_SAMPLE_BYTES, len(data) // _SAMPLES))
+    sample = b"".join(data[start : start + _SAMPLE_BYTES] for start in starts)
+    return len(zlib.compress(sample, 1)) < len(sample) * _USEFUL_RATIO
 
 
 def verify(file: BinaryIO) -> ArchiveMeta:
@@ -109,7 +161,7 @@ def _read_members(file: BinaryIO) -> Iterator[tuple[str, bytes]]:
     reader = _GzipReader(file)
     found: set[str] = set()
     while any(block := reader.read(tarfile.BLOCKSIZE)):
-        name, size = _read_member_header(block)
+        name, size = _read_member_header(block, reader)
         if name in found:
             _refuse(f"it contains {name} twice")
         found.add(name)
@@ -123,12 +175,14 @@ def _read_members(file: BinaryIO) -> Iterator[tuple[str, bytes]]:
     reader.finish()
 
 
-def _read_member_header(block: bytes) -> tuple[str, int]:
+def _read_member_header(block: bytes, reader: "_GzipReader") -> tuple[str, int]:
     """Return the name and the size of a member."""
-    try:
-        member = tarfile.TarInfo.frombuf(block, "utf-8", "replace")
-    except tarfile.HeaderError as error:
-        _refuse(f"invalid tar header: {error}")
+    member = _parse_header(block)
+    if member.type == tarfile.XHDTYPE and 0 < member.size <= tarfile.BLOCKSIZE:
+        # Consul states a size of 8 GiB or more in an extended header.
+        extended = _PAX_SIZE.search(reader.read(tarfile.BLOCKSIZE))
+        member = _parse_header(reader.read(tarfile.BLOCKSIZE))
+        member.size = int(extended[1]) if extended else member.size
     if member.type not in (tarfile.REGTYPE, tarfile.AREGTYPE):
         _refuse(f"it contains an unexpected member of type {member.type!r}")
     if member.name not in _MEMBERS:
@@ -138,6 +192,44 @@ def _read_member_header(block: bytes) -> tuple[str, int]:
     return member.name, member.size
 
 
+def _parse_header(block: bytes) -> tarfile.TarInfo:
+    try:
+        return tarfile.TarInfo.frombuf(block, "utf-8", "replace")
+    except tarfile.HeaderError as error:
+        _refuse(f"invalid tar header: {error}")
+
+
+def _check_gzip_header(start: bytes) -> None:
+    if not start.startswith(_GZIP_HEADER[:3]):
+        reason = "EOF" if not start else "unexpected EOF" if len(start) < len(_GZIP_HEADER) else "gzip: invalid header"
+        raise RequestFailed(f"failed to decompress snapshot: {reason}")
+
+
+class EndFinder:
+    """Search for the end of an archive of unknown size. It checks only the gzip stream, which has a checksum of its own."""
+
+    def __init__(self) -> None:
+        self._decompressor = zlib.decompressobj(wbits=16 + zlib.MAX_WBITS)
+        self._start = b""
+
+    def is_in(self, chunk: bytes) -> bool:
+        """Return whether the archive ends in the next chunk. Raises `RequestFailed` if it is damaged."""
+        self._start += chunk[: len(_GZIP_HEADER) - len(self._start)]
+        try:
+            while chunk and not self._decompressor.eof:
+                self._decompressor.decompress(chunk, _CHUNK_BYTES)
+                chunk = self._decompressor.unconsumed_tail
+        except zlib.error as error:
+            _check_gzip_header(self._start)
+            _refuse(str(error))
+        return self._decompressor.eof
+
+    def refuse_incomplete(self) -> NoReturn:
+        """Raise the `RequestFailed` that `verify` would raise for the chunks so far."""
+        _check_gzip_header(self._start)
+        _refuse("unexpected EOF")
+
+
 class _GzipReader:
     """Reader of a gzip stream. It decompresses no more than the caller needs."""
 
@@ -145,9 +237,7 @@ class _GzipReader:
         self._file = file
         self._decompressor = zlib.decompressobj(wbits=16 + zlib.MAX_WBITS)
         start = file.read(_CHUNK_BYTES)
-        if not start.startswith(b"\x1f\x8b\x08"):
-            reason = "EOF" if not start else "unexpected EOF" if len(start) < 10 else "gzip: invalid header"
-            raise RequestFailed(f"failed to decompress snapshot: {reason}")
+        _check_gzip_header(start)
         self._compressed = start
 
     def read(self, size: int) -> bytes:

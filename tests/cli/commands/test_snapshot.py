@@ -4,7 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from discovery.wire.archive import ArchiveMeta, pack
+from discovery.wire.archive import ArchiveMeta
+from tests.archives import pack
 from tests.cli.programs import FakeAgent, run
 
 META = ArchiveMeta(

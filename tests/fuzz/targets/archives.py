@@ -11,9 +11,11 @@ import tarfile
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
 from discovery.model.errors import RequestFailed
-from discovery.wire.archive import ArchiveMeta, pack, read_state, verify
+from discovery.wire.archive import ArchiveMeta, read_state, verify
+from tests.archives import pack
 from tests.fuzz.target import Target
 
 _STATE: Final = b"state"
@@ -32,7 +34,7 @@ def _check(data: bytes) -> None:
         meta, state = _unpack(content)
     except RequestFailed:
         return
-    assert _unpack(pack(meta, state)) == (meta, state)
+    assert _unpack(pack(meta, state)) == (replace(meta, size=len(state)), state)
 
 
 def _unpack(data: bytes) -> tuple[ArchiveMeta, bytes]:

@@ -12,10 +12,12 @@ import pytest
 
 from discovery.http.connection import connection as connection_module
 from discovery.http.connection.parser import ChunkedBody
+from discovery.http.endpoints import kv
 from discovery.http.options import HttpOptions
+from discovery.http.response.reply import Reply
 from discovery.listeners.options import Listener
 from discovery.model import methods
-from discovery.model.requests import ChangesReply, QueryMeta
+from discovery.model.requests import ChangesReply
 from tests.http.conftest import ApiHarness, Client, encode_request
 from tests.server.rig import wait_until
 from tests.transport.certificates import Authority
@@ -229,38 +231,33 @@ async def test_response_before_end_of_body_keeps_connection_usable(api: ApiHarne
 
 
 async def test_long_response_is_released_when_its_client_disconnects(api: ApiHarness, monkeypatch: pytest.MonkeyPatch) -> None:
-    archive = bytes(16 << 20)
-
-    async def save_snapshot(**_options: object) -> tuple[bytes, QueryMeta]:
-        return archive, QueryMeta()
-
-    monkeypatch.setattr(api.delegate, "save_snapshot", save_snapshot)
-    references = sys.getrefcount(archive)
+    body = bytes(16 << 20)
+    monkeypatch.setattr(kv, "raw_query_reply", lambda *_args, **_options: Reply(parts=(body,)))
+    references = sys.getrefcount(body)
     client = await api.connect()
     gc.disable()
     try:
-        client.send(encode_request("GET", "/v1/snapshot"))
+        client.send(GET)
         await client.reader.readuntil(b"\r\n\r\n")
-        assert sys.getrefcount(archive) > references
+        assert sys.getrefcount(body) > references
         client.writer.transport.abort()
         async with asyncio.timeout(5):
-            while sys.getrefcount(archive) > references:  # noqa: ASYNC110
+            while sys.getrefcount(body) > references:  # noqa: ASYNC110
                 await asyncio.sleep(0.01)
     finally:
         gc.enable()
 
 
+@pytest.mark.parametrize("path", ["/v1/kv/a", "/v1/snapshot"])
 async def test_client_that_does_not_read_is_disconnected(
-    api: ApiHarness, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    api: ApiHarness, path: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async def save_snapshot(**_options: object) -> tuple[bytes, QueryMeta]:
-        return bytes(64 << 20), QueryMeta()
-
-    monkeypatch.setattr(api.delegate, "save_snapshot", save_snapshot)
+    api.delegate.archive = bytes(64 << 20)
+    monkeypatch.setattr(kv, "raw_query_reply", lambda *_args, **_options: Reply(parts=(api.delegate.archive,)))
     monkeypatch.setattr(connection_module, "WRITE_TIMEOUT_SECONDS", 0.1)
     caplog.set_level(logging.INFO)
     client = await api.connect()
-    client.send(encode_request("GET", "/v1/snapshot"))
+    client.send(encode_request("GET", path))
     await wait_until(lambda: "the client does not read its response" in caplog.text, "the end of the connection")
     with pytest.raises((asyncio.IncompleteReadError, ConnectionResetError)):
         await client.receive()

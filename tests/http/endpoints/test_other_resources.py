@@ -7,6 +7,7 @@ import pytest
 
 from discovery.http.options import HttpOptions
 from discovery.model import methods
+from discovery.model.delegate import ArchiveSink
 from discovery.model.duration import Duration
 from discovery.model.errors import NotFound, RequestFailed
 from discovery.model.records import (
@@ -36,6 +37,7 @@ from discovery.model.requests import (
     OperatorHealthReply,
     PreparedQueryExecuteResponse,
     PreparedQueryExplainResponse,
+    QueryMeta,
     RaftConfigurationResponse,
 )
 from tests.http.conftest import ApiHarness
@@ -194,6 +196,28 @@ async def test_snapshot_is_saved_and_restored(api: ApiHarness) -> None:
     assert (saved.body, saved.headers["Content-Type"], saved.headers["X-Consul-Index"]) == (b"archive", "application/x-gzip", "7")
     assert (await api.put("/v1/snapshot", b"z" * 3_000_000)).body == b""
     assert api.delegate.restored == b"z" * 3_000_000
+
+
+async def test_snapshot_is_saved_with_http_1_0(api: ApiHarness) -> None:
+    client = await api.connect()
+    client.send(b"GET /v1/snapshot HTTP/1.0\r\nConnection: keep-alive\r\n\r\n")
+    assert (await client.reader.read()).endswith(b"\r\n\r\narchive")
+
+
+@pytest.mark.parametrize("version", [b"1.0", b"1.1"])
+async def test_broken_snapshot_is_not_a_complete_response(
+    api: ApiHarness, monkeypatch: pytest.MonkeyPatch, version: bytes
+) -> None:
+    async def save_snapshot(sink: ArchiveSink, **_options: object) -> None:
+        await sink.start(QueryMeta())
+        await sink.write(b"start")
+        raise RequestFailed("broken")
+
+    monkeypatch.setattr(api.delegate, "save_snapshot", save_snapshot)
+    client = await api.connect()
+    client.send(b"GET /v1/snapshot HTTP/%b\r\nHost: a\r\n\r\n" % version)
+    with pytest.raises((asyncio.IncompleteReadError, ConnectionResetError)):
+        await (client.receive() if version == b"1.1" else client.reader.read())
 
 
 # --- Prepared queries ----------------------------------------------------------------------------------------------

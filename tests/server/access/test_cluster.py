@@ -16,6 +16,7 @@ from discovery.model.records import DirEntry
 from discovery.server.replication.replica import Replica
 from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.client import RpcError, RpcPool
+from tests.archives import MemorySink
 from tests.server.rig import unused_host, wait_until
 
 from .tokens import ROOT, start_protected_cluster
@@ -92,7 +93,9 @@ async def test_snapshot_needs_permission_before_any_data_is_received(tmp_path: P
                 with pytest.raises(error):
                     await node.server.restore_snapshot(archive(), datacenter="dc1", token=token)
                 with pytest.raises(DiscoveryError, match=r"Permission denied|ACL not found"):
-                    await node.server.save_snapshot(datacenter="dc1", token=token, stale=False)
+                    await node.server.save_snapshot(MemorySink(), datacenter="dc1", token=token, stale=False)
         assert received == 0
         for node in cluster.nodes:
-            assert (await asyncio.wait_for(node.server.save_snapshot(datacenter="dc1", token=ROOT, stale=False), 10))[0]
+            sink = MemorySink()
+            await asyncio.wait_for(node.server.save_snapshot(sink, datacenter="dc1", token=ROOT, stale=False), 10)
+            assert sink.data

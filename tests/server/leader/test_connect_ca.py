@@ -21,6 +21,7 @@ from discovery.model.connect import (
 from discovery.model.errors import CertificateRateExceeded, DiscoveryError
 from discovery.model.requests import DCSpecificRequest
 from discovery.server.leader.connect_ca import AuthorityOptions
+from tests.archives import MemorySink
 from tests.connect.test_certificates import verify
 from tests.server.access.tokens import start_protected_cluster
 from tests.server.rig import Node, start_cluster, wait_until
@@ -110,11 +111,11 @@ async def test_restored_snapshot_brings_back_its_authority(tmp_path: Path) -> No
     async with start_cluster(tmp_path, 1, connect_ca=OPTIONS) as cluster:
         node = cluster.nodes[0]
         before = await read_roots(node)
-        archive, _ = await node.server.save_snapshot(datacenter="", token="", stale=False)
+        await node.server.save_snapshot(sink := MemorySink(), datacenter="", token="", stale=False)
         await configure(node, PrivateKey=certificates.create_key("ec", 256))
 
         async def chunks() -> Any:
-            yield archive
+            yield sink.data
 
         await node.server.restore_snapshot(chunks(), datacenter="", token="")
         after = await read_roots(node)

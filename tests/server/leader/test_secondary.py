@@ -14,6 +14,7 @@ from discovery.model.errors import DiscoveryError, NoPathToDatacenter, RequestFa
 from discovery.model.requests import ConfigEntryRequest
 from discovery.server.endpoints.datacenters import Datacenters
 from discovery.server.leader.connect_ca import AuthorityOptions
+from tests.archives import MemorySink
 from tests.connect.test_certificates import verify
 from tests.server.rig import Node, start_cluster, wait_until
 
@@ -108,7 +109,8 @@ async def test_dependent_changes_arrive_after_an_outage_and_a_restore(link: Link
     await write(link.primary, "service-defaults", Protocol="tcp")
 
     async def save() -> AsyncIterator[bytes]:
-        yield await link.secondary.server.save_backup()
+        await link.secondary.server.save_backup(sink := MemorySink())
+        yield sink.data
 
     await link.secondary.server.restore_snapshot(save(), datacenter="", token="")
     link.error = None

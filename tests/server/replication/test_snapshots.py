@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import os
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any
@@ -11,10 +12,12 @@ import pytest
 from discovery.model import commands as c
 from discovery.model.errors import DiscoveryError
 from discovery.model.identifiers import ServerId
+from discovery.server import snapshot_archive
 from discovery.server.replication import log_retention, replica, snapshots
 from discovery.server.replication.snapshots import SnapshotPolicy
 from discovery.storage.snapshots import SnapshotStore
 from discovery.transport.raft.snapshots import SnapshotRefused
+from tests.archives import MemorySink
 from tests.server.leader.test_session_timers import count_timers, create_session
 from tests.server.rig import Node, start_cluster, wait_until
 
@@ -144,7 +147,7 @@ async def test_no_snapshot_is_taken_during_installation(tmp_path: Path, monkeypa
         await behind.server.raft_node.snapshots.take()
         assert snapshot_files(behind) == before
         with pytest.raises(DiscoveryError, match="being installed"):
-            await behind.server.save_snapshot(datacenter="", token="", stale=True)
+            await behind.server.save_snapshot(MemorySink(), datacenter="", token="", stale=True)
         assert await behind.get("more/1", allow_stale=True) == b"1"
         restart(*delayed[0])
         await cluster.wait_for_replication()
@@ -197,8 +200,8 @@ async def test_failed_snapshot_leaves_log_unchanged(tmp_path: Path, monkeypatch:
 
 
 async def save(node: Node, *, stale: bool = False) -> bytes:
-    archive, _ = await node.server.save_snapshot(datacenter="dc1", token="", stale=stale)
-    return archive
+    await node.server.save_snapshot(sink := MemorySink(), datacenter="dc1", token="", stale=stale)
+    return sink.data
 
 
 async def restore(node: Node, archive: bytes) -> None:
@@ -240,6 +243,50 @@ async def test_archive_can_be_restored_in_other_cluster(tmp_path: Path) -> None:
         await cluster.nodes[1].restart()
         await cluster.wait_for_replication()
         await check(cluster.nodes[1], 30)
+
+
+class BlockedSink(MemorySink):
+    """Destination that takes nothing until `resume` is set."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.is_blocked, self.resume = asyncio.Event(), asyncio.Event()
+
+    async def write(self, chunk: bytes) -> None:
+        self.is_blocked.set()
+        await self.resume.wait()
+
+
+async def test_stalled_download_blocks_no_other_and_ends_after_a_restore(tmp_path: Path) -> None:
+    async with start_cluster(tmp_path, 1) as cluster:
+        (only,), sink = cluster.nodes, BlockedSink()
+        await fill(only, 5)
+        download = asyncio.create_task(only.server.save_snapshot(sink, datacenter="", token="", stale=False))
+        await sink.is_blocked.wait()
+        await restore(only, await save(only))
+        sink.resume.set()
+        with pytest.raises(DiscoveryError, match="the state was replaced while the snapshot was saved"):
+            await download
+
+
+async def test_slow_download_is_ended(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(snapshot_archive, "_GRACE_SECONDS", 0.0)
+    async with start_cluster(tmp_path, 1) as cluster:
+        await fill(cluster.nodes[0], 1)
+        with pytest.raises(DiscoveryError, match="the snapshot is read too slowly"):
+            await cluster.nodes[0].server.save_snapshot(BlockedSink(), datacenter="", token="", stale=False)
+
+
+async def test_restore_leaves_disk_space_for_the_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with start_cluster(tmp_path, 1) as cluster:
+        (only,) = cluster.nodes
+        await fill(only, 5)
+        archive = await save(only)
+        monkeypatch.setattr(os, "statvfs", lambda _path: os.statvfs_result((1, 1, 100 << 30, 0, 200 << 20, 0, 0, 0, 0, 0)))
+        with pytest.raises(DiscoveryError, match=r"cannot store the snapshot in .*; free disk space"):
+            await restore(only, archive)
+        await only.put("accepted", b"1")
+        await check(only, 5)
 
 
 def damaged(archive: bytes) -> Iterator[bytes]:

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from discovery.model.delegate import ArchiveSink
 from discovery.model.errors import NoLeader
 from discovery.model.methods import Method
 from discovery.model.requests import QueryMeta
@@ -122,11 +123,12 @@ class FakeSnapshotDelegate:
         self.archive = ARCHIVE
         self.requests: list[dict[str, Any]] = []
 
-    async def save_snapshot(self, *, datacenter: str, token: str, stale: bool) -> tuple[bytes, QueryMeta]:
+    async def save_snapshot(self, sink: ArchiveSink, *, datacenter: str, token: str, stale: bool) -> None:
         self.requests.append({"datacenter": datacenter, "token": token, "stale": stale})
         if not self.archive:
             raise NoLeader
-        return self.archive, QueryMeta(index=35, known_leader=True)
+        await sink.start(QueryMeta(index=35, known_leader=True))
+        await sink.write(self.archive)
 
     async def restore_snapshot(self, archive: AsyncIterable[bytes], *, datacenter: str, token: str) -> None:
         self.requests.append({"datacenter": datacenter, "token": token})

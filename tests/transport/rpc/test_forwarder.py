@@ -31,6 +31,7 @@ from discovery.transport.rpc.datacenters import DatacenterForwarder
 from discovery.transport.rpc.forwarder import Forwarder, LeaderForwarder, ServerList
 from discovery.transport.rpc.server import RpcServer
 from discovery.transport.tls import Tls, TlsOptions
+from tests.archives import MemorySink
 from tests.transport.certificates import Authority
 
 READ = r.KeyRequest(key="a")
@@ -317,7 +318,7 @@ async def test_datacenter_without_servers_has_no_path(cluster: Cluster) -> None:
     with pytest.raises(NoPathToDatacenter):
         await forwarder.call("east", methods.KVS_GET, READ)
     with pytest.raises(NoPathToDatacenter):
-        await forwarder.save_snapshot("east", token="", stale=False)
+        await forwarder.save_snapshot(MemorySink(), "east", token="", stale=False)
 
 
 async def test_each_server_of_remote_datacenter_is_tried_once(cluster: Cluster) -> None:

@@ -2,20 +2,23 @@
 
 import asyncio
 import gzip
-import io
 from collections.abc import AsyncIterable, AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
 
 import pytest
 
+from discovery.model.delegate import ArchiveSink
 from discovery.model.errors import NoLeader, RequestFailed
+from discovery.model.requests import QueryMeta
 from discovery.transport.connection_types import SNAPSHOT
 from discovery.transport.dialer import Dialer
 from discovery.transport.listener import Listener
+from discovery.transport.rpc import snapshots
 from discovery.transport.rpc.client import NoReply, RpcError
 from discovery.transport.rpc.snapshots import SnapshotReply, SnapshotRequest, SnapshotServer, restore_snapshot, save_snapshot
 from discovery.wire import go_msgpack, msgpack_rpc
+from tests.archives import MemorySink, iterate
 
 from .helpers import ARCHIVE, FakeSnapshotDelegate, RawConnection, start_listener
 
@@ -32,16 +35,16 @@ async def start_snapshot_server(delegate: FakeSnapshotDelegate, **options: Any) 
 async def test_save_returns_archive_and_metadata() -> None:
     delegate = FakeSnapshotDelegate()
     async with start_snapshot_server(delegate) as address:
-        archive, meta = await save_snapshot(Dialer(), address, stale=True, **ARGUMENTS)
-    assert archive == ARCHIVE
-    assert (meta.index, meta.known_leader) == (35, True)
+        await save_snapshot(Dialer(), address, sink := MemorySink(), stale=True, **ARGUMENTS)
+    assert sink.data == ARCHIVE
+    assert (sink.meta.index, sink.meta.known_leader) == (35, True)
     assert delegate.requests == [ARGUMENTS | {"stale": True}]
 
 
 async def test_restore_transfers_archive() -> None:
     delegate, archive = FakeSnapshotDelegate(), gzip.compress(b"other")
     async with start_snapshot_server(delegate) as address:
-        await restore_snapshot(Dialer(), address, io.BytesIO(archive), **ARGUMENTS)
+        await restore_snapshot(Dialer(), address, iterate(archive), **ARGUMENTS)
     assert delegate.archive == archive
     assert delegate.requests == [ARGUMENTS]
 
@@ -51,7 +54,7 @@ async def test_error_of_save_is_returned() -> None:
     delegate.archive = b""
     async with start_snapshot_server(delegate) as address:
         with pytest.raises(RpcError, match="No cluster leader"):
-            await save_snapshot(Dialer(), address, stale=False, **ARGUMENTS)
+            await save_snapshot(Dialer(), address, MemorySink(), stale=False, **ARGUMENTS)
 
 
 async def test_captured_request_gets_captured_reply() -> None:
@@ -93,14 +96,13 @@ async def test_restore_starts_at_end_of_gzip_stream(chunk_size: int) -> None:
         (go_msgpack.encode({"Op": "x"}), "failed to decode request: SnapshotRequest.Op"),
         (b"\xdb\x00\xff\xff\xff" + bytes(70_000), "failed to decode request: too large"),
         (go_msgpack.encode(SnapshotRequest(op=7)), "unrecognized snapshot op: 7"),
-        (go_msgpack.encode(SnapshotRequest(op=1)) + ARCHIVE[:5000], "archive exceeds 4000 bytes"),
-        (go_msgpack.encode(SnapshotRequest(op=1, archive_size=4001)), "archive exceeds 4000 bytes"),
+        (go_msgpack.encode(SnapshotRequest(op=1)) + b"not an archive", "failed to decompress snapshot: gzip: invalid header"),
     ],
 )
 async def test_invalid_snapshot_request_returns_error(data: bytes, error: str) -> None:
     delegate = FakeSnapshotDelegate()
     async with (
-        start_snapshot_server(delegate, max_archive=4000) as address,
+        start_snapshot_server(delegate) as address,
         RawConnection.open(address, bytes([SNAPSHOT]) + data) as connection,
     ):
         reply = await connection.read_until_closed()
@@ -114,13 +116,12 @@ async def test_save_from_closed_port_fails() -> None:
     async with start_snapshot_server(FakeSnapshotDelegate()) as address:
         pass
     with pytest.raises(NoReply):
-        await save_snapshot(Dialer(), address, stale=False, **ARGUMENTS)
+        await save_snapshot(Dialer(), address, MemorySink(), stale=False, **ARGUMENTS)
 
 
-@pytest.mark.parametrize("archive_size", [0, 5000])
-async def test_incomplete_archive_on_open_connection_is_refused(archive_size: int) -> None:
+async def test_incomplete_archive_on_open_connection_is_refused() -> None:
     """With TLS, a client cannot close only its direction of the connection."""
-    request = go_msgpack.encode(SnapshotRequest(op=1, archive_size=archive_size)) + ARCHIVE[:4000]
+    request = go_msgpack.encode(SnapshotRequest(op=1)) + ARCHIVE[:4000]
     async with (
         start_snapshot_server(FakeSnapshotDelegate(), archive_timeout=0.05) as address,
         RawConnection.open(address, bytes([SNAPSHOT]) + request) as connection,
@@ -136,7 +137,7 @@ async def test_refused_restore_is_reported_while_the_archive_is_sent() -> None:
 
     async with start_snapshot_server(Refusing()) as address:
         with pytest.raises(RpcError, match="No cluster leader"):
-            await restore_snapshot(Dialer(), address, io.BytesIO(bytes(40 << 20)), **ARGUMENTS)
+            await restore_snapshot(Dialer(), address, iterate(gzip.compress(bytes(40 << 20), 0)), **ARGUMENTS)
 
 
 async def test_restore_without_reply_times_out() -> None:
@@ -146,7 +147,7 @@ async def test_restore_without_reply_times_out() -> None:
 
     async with start_snapshot_server(Hanging()) as address:
         with pytest.raises(NoReply, match="no data within"):
-            await restore_snapshot(Dialer(), address, io.BytesIO(b"x"), reply_timeout=0.05, **ARGUMENTS)
+            await restore_snapshot(Dialer(), address, iterate(gzip.compress(b"x")), reply_timeout=0.05, **ARGUMENTS)
 
 
 async def test_archive_is_not_received_faster_than_it_is_stored() -> None:
@@ -158,13 +159,14 @@ async def test_archive_is_not_received_faster_than_it_is_stored() -> None:
                 await asyncio.sleep(0.05)
                 raise RequestFailed(f"sent {sent}")
 
-    request = go_msgpack.encode(SnapshotRequest(op=1, archive_size=100 << 20))
+    request = go_msgpack.encode(SnapshotRequest(op=1)) + gzip.compress(b"")[:10]
+    stored_block = b"\x00\xff\xff\x00\x00" + bytes(0xFFFF)
     async with start_snapshot_server(Slow()) as address, RawConnection.open(address, bytes([SNAPSHOT]) + request) as connection:
 
         async def send() -> None:
             nonlocal sent
             while sent < 100 << 20:
-                connection.write(bytes(1 << 20))
+                connection.write(stored_block * 16)
                 await connection.writer.drain()
                 sent += 1 << 20
 
@@ -173,3 +175,52 @@ async def test_archive_is_not_received_faster_than_it_is_stored() -> None:
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
     assert int(reply.error.removeprefix("sent ")) < 50 << 20
+
+
+async def test_restore_may_take_longer_than_the_reply_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    class Slow(FakeSnapshotDelegate):
+        async def restore_snapshot(self, archive: AsyncIterable[bytes], *, datacenter: str, token: str) -> None:
+            await super().restore_snapshot(archive, datacenter=datacenter, token=token)
+            await asyncio.sleep(1.5)
+
+    monkeypatch.setattr(snapshots, "_KEEPALIVE_SECONDS", 0.001)
+    delegate = Slow()
+    delegate.archive = b""
+    async with start_snapshot_server(delegate) as address:
+        await restore_snapshot(Dialer(), address, iterate(ARCHIVE), reply_timeout=1, **ARGUMENTS)
+    assert delegate.archive == ARCHIVE
+
+
+async def test_save_that_ends_early_fails() -> None:
+    delegate = FakeSnapshotDelegate()
+    delegate.archive = ARCHIVE[:-1]
+    async with start_snapshot_server(delegate) as address:
+        with pytest.raises(RequestFailed, match=f"the transfer of the snapshot from {address} failed: .* unexpected EOF"):
+            await save_snapshot(Dialer(), address, MemorySink(), stale=False, **ARGUMENTS)
+
+
+async def test_archive_is_not_sent_faster_than_it_is_read() -> None:
+    sent, ended = 0, asyncio.Event()
+
+    class Endless(FakeSnapshotDelegate):
+        async def save_snapshot(self, sink: ArchiveSink, *, datacenter: str, token: str, stale: bool) -> None:
+            nonlocal sent
+            await sink.start(QueryMeta())
+            await sink.write(ARCHIVE[:10])
+            try:
+                while sent < 200 << 20:
+                    await sink.write(b"\x00\xff\xff\x00\x00" + bytes(0xFFFF))
+                    sent += 0xFFFF
+            finally:
+                ended.set()
+
+    class Slow(MemorySink):
+        async def write(self, chunk: bytes) -> None:
+            await asyncio.sleep(0.3)
+            raise ConnectionResetError
+
+    async with start_snapshot_server(Endless()) as address:
+        with pytest.raises(ConnectionResetError):
+            await save_snapshot(Dialer(), address, Slow(), stale=False, **ARGUMENTS)
+        await ended.wait()
+    assert sent < 50 << 20

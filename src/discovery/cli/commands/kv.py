@@ -38,7 +38,7 @@ def _get(args: Arguments) -> None:
         if args.flag("keys"):
             _show_keys(args, client, key)
         elif args.flag("recurse"):
-            _show_pairs(args, read_pairs(client, key))
+            _show_pairs(args, list(read_pairs(client, key)))
         else:
             _show_pair(args, key, decode_pairs(client.get(key_path(key), accept=(200, 404))))
 
@@ -169,9 +169,13 @@ def _export(args: Arguments) -> None:
     prefix = args.positional[0].removeprefix("/") if args.positional else ""
     with error_context(_QUERY_FAILED), Progress("Exporting keys", "bytes") as progress:
         pairs = read_pairs(create_client(args).with_progress(progress.advance), prefix)
-        entries = [{"key": pair["Key"], "flags": pair["Flags"], "value": pair["Value"] or ""} for pair in pairs]
-        text = json.dumps(entries, indent="\t", ensure_ascii=False)
-    print(text)
+        # The last entry is printed later, because it has no comma. A list without its end is invalid, so an error is noticed.
+        lines = "["
+        for number, pair in enumerate(pairs):
+            progress.print(lines + ("," if number else ""))
+            entry = {"key": pair["Key"], "flags": pair["Flags"], "value": pair["Value"] or ""}
+            lines = json.dumps([entry], indent="\t", ensure_ascii=False)[2:-2]
+    print("[]" if lines == "[" else f"{lines}\n]")
 
 
 def _import(args: Arguments) -> None:

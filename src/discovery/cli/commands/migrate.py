@@ -48,7 +48,7 @@ def _check_and_run(args: Arguments) -> None:
         # -datacenter is an option of the new server here.
         client = create_client(args)._replace(scope={}, timeout_seconds=TIMEOUT_SECONDS)
         plan = create_plan(loaded.options, ConsulAgent(client))
-        conversion = plan.consul.read_state()
+        conversion = plan.consul.read_state(plan.options.data_dir)
     _review(args, plan, conversion)
     if args.flag("dry-run"):
         print_detail("This server is ready for the migration. Nothing was changed.")

@@ -1,13 +1,14 @@
 """`snapshot`: snapshots of the server state as files."""
 
-import io
 import os
 import secrets
 import sys
+from collections.abc import Iterable
 from pathlib import Path
 from typing import BinaryIO, Final
 
 from discovery.cli.action import Action, Group
+from discovery.cli.archive_file import open_archive
 from discovery.cli.client import create_client, error_context
 from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError, format_file_error
@@ -16,6 +17,7 @@ from discovery.cli.output import FORMAT, format_fields, print_result
 from discovery.cli.terminal import Progress
 from discovery.cli.values import require_arguments
 from discovery.model.errors import RequestFailed
+from discovery.storage.files import LargeFile
 from discovery.wire.archive import ArchiveMeta, is_from_consul, verify
 
 _MISSING_FILE: Final = "Missing FILE argument"
@@ -26,57 +28,54 @@ def _save(args: Arguments) -> None:
     require_arguments(1, args.positional, _MISSING_FILE)
     path = Path(args.positional[0])
     with error_context("Error saving snapshot"), Progress("Saving snapshot", "bytes") as progress:
-        archive = create_client(args).with_progress(progress.advance).get("/v1/snapshot").body
-        progress.activity = "Verifying snapshot"
-        meta = _verify(io.BytesIO(archive))
-        _write_atomically(path, archive)
+        meta = _write_verified(path, create_client(args).with_progress(progress.advance).download("/v1/snapshot"), progress)
     print_result(args, f"Saved and verified snapshot to index {meta.index}", {"File": str(path), "Index": meta.index})
 
 
-def _write_atomically(path: Path, archive: bytes) -> None:
-    """Write the snapshot. An earlier file with this name remains complete until the new one is on disk."""
-    temporary = path.with_name(f"{path.name}.unverified.tmp{secrets.token_hex(4)}")
+def _write_verified(path: Path, chunks: Iterable[bytes], progress: Progress) -> ArchiveMeta:
+    """Write the snapshot. An earlier file with this name remains complete until the new one is on disk and verified."""
     try:
-        with temporary.open("xb") as file:
-            os.fchmod(file.fileno(), 0o600)
-            file.write(archive)
-            file.flush()
-            os.fsync(file.fileno())
-        temporary.replace(path)
+        file = LargeFile(path.with_name(f"{path.name}.unverified.tmp{secrets.token_hex(4)}"), 0o600)
     except OSError as error:
-        temporary.unlink(missing_ok=True)
         raise CommandError(f"Error writing unverified snapshot file: {format_file_error('open', error)}") from None
+    try:
+        for chunk in chunks:
+            file.write(chunk)
+        file.finish()
+        progress.restart("Verifying snapshot")
+        with open_archive(str(file.path), progress) as written:
+            meta = _verify(written)
+        file.path.replace(path)
+    except OSError as error:
+        raise CommandError(f"Error writing unverified snapshot file: write {file.path}: {error.strerror}") from None
+    finally:
+        file.discard()
+    return meta
 
 
 def _inspect(args: Arguments) -> None:
     require_arguments(1, args.positional, _MISSING_FILE)
-    with _open(args.positional[0]) as file:
+    with Progress("Verifying snapshot", "bytes read") as progress, open_archive(args.positional[0], progress) as file:
         meta = _verify(file)
-        report = _report_conversion(file)
+        report, text = _describe_conversion(file)
+    print(text, end="", file=sys.stderr)
     fields = {"ID": meta.id, "Size": meta.size, "Index": meta.index, "Term": meta.term, "Version": meta.version}
     print_result(args, format_fields(((name, str(value)) for name, value in fields.items()), _GAP) + "\n", fields | report)
 
 
-def _report_conversion(file: BinaryIO) -> dict[str, object]:
-    """Return what a restore takes over from an archive of Consul, and print it to stderr. Empty for ours, and for pipes."""
+def _describe_conversion(file: BinaryIO) -> tuple[dict[str, object], str]:
+    """Return what a restore takes over from an archive of Consul, as fields and as text. Empty for ours, and for pipes."""
     try:
         if not file.seekable() or not is_from_consul(file):
-            return {}
+            return {}, ""
         from discovery.cli.migration.report import format_conversion
         from discovery.consul_snapshot.conversion import Conversion
 
         conversion = Conversion(file)
     except RequestFailed as error:
         raise CommandError(f"Error verifying snapshot: {error}") from None
-    print(f"Consul wrote this snapshot. Our servers convert it in a restore.\n{format_conversion(conversion)}\n", file=sys.stderr)
-    return {"TakenOver": conversion.count_rows(), "NotTakenOver": conversion.describe_losses()}
-
-
-def _open(path: str) -> BinaryIO:
-    try:
-        return Path(path).open("rb")
-    except OSError as error:
-        raise CommandError(f"Error opening snapshot file: {format_file_error('open', error)}") from None
+    text = f"Consul wrote this snapshot. Our servers convert it in a restore.\n{format_conversion(conversion)}\n\n"
+    return {"TakenOver": conversion.count_rows(), "NotTakenOver": conversion.describe_losses()}, text
 
 
 def _verify(archive: BinaryIO) -> ArchiveMeta:
@@ -92,8 +91,8 @@ def _restore(args: Arguments) -> None:
     if args.texts("only"):
         from discovery.cli.key_restore import restore_keys
 
-        with _open(name) as archive, error_context("Error restoring keys"):
-            restore_keys(args, archive)
+        with error_context("Error restoring keys"):
+            restore_keys(args, name)
     elif args.flag("dry-run"):
         raise CommandError('-dry-run requires -only. Use "snapshot inspect" to verify a whole snapshot.')
     else:
@@ -101,10 +100,11 @@ def _restore(args: Arguments) -> None:
 
 
 def _restore_all(args: Arguments, name: str) -> None:
-    with _open(name) as archive, error_context("Error restoring snapshot"):
+    with open_archive(name) as archive, error_context("Error restoring snapshot"):
         with Progress("Restoring snapshot", "bytes sent", os.fstat(archive.fileno()).st_size) as progress:
             create_client(args).with_progress(progress.advance).put("/v1/snapshot", archive)
-        report = _report_conversion(archive)
+        report, text = _describe_conversion(archive)
+    print(text, end="", file=sys.stderr)
     print_result(args, "Restored snapshot", {"File": name} | report)
 
 

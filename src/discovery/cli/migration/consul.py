@@ -1,6 +1,5 @@
 """The running Consul cluster, as its HTTP API shows it."""
 
-import io
 from typing import Any, NamedTuple
 
 import msgspec
@@ -12,6 +11,8 @@ from discovery.model.agent import MemberInfo
 from discovery.model.identifiers import join_host_port
 from discovery.model.records import RaftServer
 from discovery.wire.archive import is_from_consul
+
+from .temporary_files import store_temporarily
 
 
 class RaftStatus(NamedTuple):
@@ -61,12 +62,13 @@ class ConsulAgent:
     def _read_stats(self) -> Any:
         return self.client.get("/v1/agent/self").json()["Stats"]
 
-    def read_state(self, previous: Conversion | None = None) -> Conversion:
+    def read_state(self, data_dir: str, previous: Conversion | None = None) -> Conversion:
         """Convert a new snapshot. A server returns its own state, also without a leader."""
-        archive = io.BytesIO(self.client.get("/v1/snapshot", {"stale": True}).body)
-        if not is_from_consul(archive):
-            raise CommandError(f"the servers behind {self.client.endpoint.url} run discovery already, expected Consul")
-        return Conversion(archive, previous)
+        with store_temporarily(self.client.download("/v1/snapshot", {"stale": True}), data_dir) as archive:
+            if not is_from_consul(archive):
+                raise CommandError(f"the servers behind {self.client.endpoint.url} run discovery already, expected Consul")
+            # The next copy is compared with these keys.
+            return Conversion(archive, previous, holds_keys=True)
 
     def connect_to(self, server: RaftServer) -> "ConsulAgent":
         """Return a client of `server`, which is this agent or has the same HTTP port. Raises `CommandError`."""

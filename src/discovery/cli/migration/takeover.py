@@ -3,10 +3,12 @@
 The leader is stopped last. Without its followers it cannot commit, so that its snapshot is final.
 """
 
+import os
 import shlex
 import subprocess
 import time
 from collections.abc import Iterable, Sequence
+from functools import partial
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -23,6 +25,7 @@ from .new_server import NewServer
 from .plan import Plan
 from .polling import is_closed
 from .report import print_detail
+from .temporary_files import store_temporarily
 
 _FINAL_COPY_SECONDS: Final = 20.0
 """Time for which the final copy is repeated if Consul's state has changed meanwhile."""
@@ -131,15 +134,18 @@ class Takeover:
             raise CommandError(f"Consul runs again on {_format_servers(running)}: stop it so that nothing restarts it")
 
     def _copy_again(self, *, is_complete: bool = False) -> None:
-        conversion = self._consul.read_state(self._conversion)
+        conversion = self._consul.read_state(self._plan.options.data_dir, self._conversion)
         if new_losses := conversion.losses.keys() - self._conversion.losses.keys():
             raise CommandError(f"Consul has new data that cannot be taken over: {'; '.join(sorted(new_losses))}")
         chunks = conversion.encode() if is_complete else encode_difference(self._conversion, conversion)
         self._restore(self._server.client, conversion, chunks)
 
     def _restore(self, client: Client, conversion: Conversion, chunks: Iterable[bytes]) -> None:
-        state = b"".join(chunks)
-        client.put("/v1/snapshot", archive.pack(replace(conversion.meta, size=len(state)), state))
+        data_dir = self._plan.options.data_dir
+        with store_temporarily(chunks, data_dir) as state:
+            meta = replace(conversion.meta, size=os.fstat(state.fileno()).st_size)
+            with store_temporarily(archive.pack(meta, iter(partial(state.read, 1 << 18), b"")), data_dir) as packed:
+                client.put("/v1/snapshot", packed)
         self._conversion = conversion
 
     def _stop(self, servers: Sequence[RaftServer], consequence: str) -> None:

@@ -1,29 +1,67 @@
 """`/v1/snapshot`: backup and restore of the whole state."""
 
-from typing import Final
+from __future__ import annotations
+
+import logging
+import socket
+import struct
+import sys
+from typing import TYPE_CHECKING
 
 from discovery.http.openapi.operation import documented
 from discovery.http.request.context import DONE, RequestContext
 from discovery.http.response.cache_policy import meta_headers
 from discovery.http.response.reply import Reply
+from discovery.model.errors import DiscoveryError
+from discovery.model.requests import QueryMeta
+from discovery.telemetry import fields
 
-_GZIP_TYPE: Final = b"Content-Type: application/x-gzip\r\n"
-_MAX_ARCHIVE_SIZE: Final = 1024**3
-"""Maximum size of an archive in bytes."""
+if TYPE_CHECKING:
+    from aiohttp.web import StreamResponse
+
+_log = logging.getLogger(__name__)
 
 
 @documented("Saves the whole state to a snapshot archive.", params=("dc", "token", "stale"), reply="application/x-gzip")
-async def save(context: RequestContext) -> Reply:
-    archive, meta = await context.api.delegate.save_snapshot(
-        datacenter=context.datacenter, token=context.token, stale="stale" in context.params
-    )
-    reply = Reply(200, b"", _GZIP_TYPE, meta_headers(meta), compressible=False)
-    reply.set_body((archive,))
-    return reply
+async def save(context: RequestContext) -> StreamResponse:
+    download = _Download(context)
+    try:
+        await context.api.delegate.save_snapshot(
+            download, datacenter=context.datacenter, token=context.token, stale="stale" in context.params
+        )
+    except DiscoveryError as error:
+        if context.streaming:
+            _log.warning("snapshot was not sent completely", extra=fields(client=context.request.remote, error=error))
+        raise
+    download.reset_on_close(False)
+    return download.response
+
+
+class _Download:
+    """Response with an archive. Implements `ArchiveSink`."""
+
+    def __init__(self, context: RequestContext) -> None:
+        self._context = context
+        self.response: StreamResponse
+
+    async def start(self, meta: QueryMeta) -> None:
+        headers = dict(line.split(": ") for line in meta_headers(meta).decode().splitlines())
+        self.reset_on_close(True)
+        self.response = await self._context.start_stream("application/x-gzip", headers)
+
+    async def write(self, chunk: bytes) -> None:
+        await self.response.write(chunk)
+
+    def reset_on_close(self, enabled: bool) -> None:
+        """Make a broken transfer visible with HTTP/1.0, where a normal close is the end of the body. Proxies use that version."""
+        request = self._context.request
+        if request.head.is_http_1_0 and request.aiohttp is not None and (connection := request.aiohttp.get_extra_info("socket")):
+            connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", enabled, 0))
 
 
 @documented("Replaces the whole state with the state in a snapshot archive.", params=("dc", "token"), body=bytes)
 async def restore(context: RequestContext) -> Reply:
-    archive = context.iterate_body(_MAX_ARCHIVE_SIZE)
+    # The leader limits the size by its free disk space.
+    archive = context.iterate_body(sys.maxsize)
     await context.api.delegate.restore_snapshot(archive, datacenter=context.datacenter, token=context.token)
     return DONE

@@ -336,7 +336,10 @@ class RequestContext:
 
         configured = self.api.options.response_headers
         response = StreamResponse(headers={**configured, **headers, **({"Content-Type": content_type} if content_type else {})})
-        response.enable_chunked_encoding()
+        if self.request.head.is_http_1_0:
+            response.force_close()
+        else:
+            response.enable_chunked_encoding()
         self.streaming = True
         assert self.request.aiohttp is not None
         await response.prepare(self.request.aiohttp)

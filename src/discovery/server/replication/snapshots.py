@@ -14,6 +14,7 @@ import msgspec
 from discovery.model.errors import RequestFailed
 from discovery.model.identifiers import StateIndex
 from discovery.raft.messages import InstallSnapshot, SnapshotMeta, SnapshotProgress
+from discovery.state.snapshot import Snapshot
 from discovery.state.store import StateStore, verify_snapshot
 from discovery.storage.snapshots import Receiver, SnapshotStore
 from discovery.tasks import BackgroundTasks, run_in_steps
@@ -135,12 +136,12 @@ class Snapshots:
         )
         await run_in_steps(view.release())
 
-    async def capture(self) -> tuple[SnapshotMeta, StateIndex, Iterator[bytes]]:
-        """Return the metadata, the state index and the encoded chunks of the current state. Raises `RequestFailed`."""
+    async def capture(self) -> tuple[SnapshotMeta, Snapshot]:
+        """Return the metadata and a view of the current state, which the caller releases. Raises `RequestFailed`."""
         await self._prepare_capture()
         if self._replica.installing:
             raise RequestFailed("a snapshot is being installed")
-        return self._replica.describe_snapshot(), StateIndex(self._store.index), self._store.capture().chunks()
+        return self._replica.describe_snapshot(), self._store.capture()
 
     # --- Receive and install ---
 

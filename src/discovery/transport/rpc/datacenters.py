@@ -6,12 +6,12 @@ leader. Source: Consul's documented multi-datacenter behaviour.
 
 import asyncio
 import random
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import BinaryIO, TypeVar
+from collections.abc import AsyncIterable, Awaitable, Callable, Mapping, Sequence
+from typing import TypeVar
 
+from discovery.model.delegate import ArchiveSink
 from discovery.model.errors import NoLeader, NoPathToDatacenter, OutcomeUnknown, RemoteError, RequestFailed
 from discovery.model.methods import Method, Reply, Request
-from discovery.model.requests import QueryMeta
 from discovery.transport.dialer import Dialer
 
 from .client import NoReply, RpcError, RpcPool
@@ -60,23 +60,19 @@ class DatacenterForwarder:
 
         return await self._try_servers(route, call, repeatable=not method.write)
 
-    async def save_snapshot(self, datacenter: str, *, token: str, stale: bool) -> tuple[bytes, QueryMeta]:
-        """Return a snapshot archive and its metadata, like `model.delegate.Delegate.save_snapshot`."""
+    async def save_snapshot(self, sink: ArchiveSink, datacenter: str, *, token: str, stale: bool) -> None:
+        """Write a snapshot archive to `sink`, like `model.delegate.Delegate.save_snapshot`."""
         from .snapshots import save_snapshot
 
         route = self._get_route(datacenter)
 
-        def save(address: str) -> Awaitable[tuple[bytes, QueryMeta]]:
-            return save_snapshot(route.dialer, address, datacenter=datacenter, token=token, stale=stale)
+        def save(address: str) -> Awaitable[None]:
+            return save_snapshot(route.dialer, address, sink, datacenter=datacenter, token=token, stale=stale)
 
-        return await self._try_servers(route, save, repeatable=True)
+        await self._try_servers(route, save, repeatable=True)
 
-    def require_route(self, datacenter: str) -> None:
-        """Raise `NoPathToDatacenter` if no server of a datacenter is known."""
-        self._get_route(datacenter)
-
-    async def restore_snapshot(self, archive: BinaryIO, datacenter: str, *, token: str) -> None:
-        """Replace the state of another datacenter by that of a verified archive."""
+    async def restore_snapshot(self, archive: AsyncIterable[bytes], datacenter: str, *, token: str) -> None:
+        """Replace the state of another datacenter by that of an archive."""
         from .snapshots import restore_snapshot
 
         route = self._get_route(datacenter)

@@ -1,0 +1,33 @@
+"""Files for snapshot archives, which contain secrets and may share their disk with the Raft log."""
+
+import errno
+import os
+from pathlib import Path
+from typing import Final
+
+from .files import LargeFile
+
+_RESERVE_BYTES: Final = 256 << 20
+_RESERVE_FRACTION: Final = 0.1
+"""Limit for the reserve on small file systems. Both values exceed those at which a server refuses writes."""
+
+
+class ArchiveFile(LargeFile):
+    """New file that only its owner can read. A write fails before the disk is full."""
+
+    def __init__(self, path: Path) -> None:
+        super().__init__(path, 0o600)
+
+    def write(self, data: bytes) -> None:
+        require_space(self.path.parent, len(data))
+        super().write(data)
+
+
+def require_space(directory: Path, size: int) -> None:
+    """Raise `OSError` if `size` more bytes in `directory` would leave too little space for the Raft log."""
+    stats = os.statvfs(directory)
+    free = stats.f_bavail * stats.f_frsize
+    reserve = min(_RESERVE_BYTES, int(stats.f_blocks * stats.f_frsize * _RESERVE_FRACTION))
+    # Some network file systems report no sizes.
+    if stats.f_blocks and free - size < reserve:
+        raise OSError(errno.ENOSPC, f"{free} bytes are free, expected at least {size + reserve}; free disk space")
