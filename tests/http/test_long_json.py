@@ -1,13 +1,18 @@
 """JSON that is encoded in parts equals the JSON that is encoded at once."""
 
+import hashlib
+import tracemalloc
 from typing import Any
 
 import pytest
 
+from discovery.http.response import long_json
 from discovery.http.response.long_json import encode_json
 from discovery.http.response.reply import to_json
+from discovery.model import methods
 from discovery.model.records import CheckServiceNode, DirEntry, HealthCheck, Node, NodeService
-from discovery.model.requests import NodeInfo, NodeServiceList, NodeServices, TxnError, TxnResponse, TxnResult
+from discovery.model.requests import IndexedDirEntries, NodeInfo, NodeServiceList, NodeServices, TxnError, TxnResponse, TxnResult
+from tests.http.conftest import ApiHarness, encode_request
 
 
 def instance(number: int) -> CheckServiceNode:
@@ -46,3 +51,22 @@ VALUES: dict[str, Any] = {
 @pytest.mark.parametrize("name", VALUES)
 async def test_json_in_parts_equals_json_at_once(name: str, pretty: bool) -> None:
     assert b"".join(await encode_json(VALUES[name], pretty=pretty)) == to_json(VALUES[name], pretty=pretty)
+
+
+async def test_very_long_list_is_sent_without_being_held(api: ApiHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(long_json, "_MAX_HELD_BYTES", 1 << 20)
+    entries = [DirEntry(key="k", value=bytes(10_000))] * 2000
+    expected = to_json(entries)
+    api.delegate.replies[methods.KVS_LIST] = IndexedDirEntries(index=1, entries=entries)
+    client, digest, size = await api.connect(), hashlib.sha256(), 0
+    tracemalloc.start()
+    try:
+        client.send(encode_request("GET", "/v1/kv/?recurse", headers={"Accept-Encoding": "gzip"}))
+        assert (await client.receive(body=False)).headers["Content-Length"] == str(len(expected))
+        while size < len(expected) and (data := await client.reader.read(1 << 16)):
+            digest.update(data)
+            size += len(data)
+        assert tracemalloc.get_traced_memory()[1] < len(expected) / 3
+    finally:
+        tracemalloc.stop()
+    assert digest.digest() == hashlib.sha256(expected).digest()

@@ -1,5 +1,7 @@
 """Tests of `snapshot`."""
 
+import socket
+import threading
 from pathlib import Path
 
 import pytest
@@ -83,3 +85,17 @@ def test_restore_prints_the_error_of_the_server(fake_agent: FakeAgent, archive: 
     fake_agent.set_response("PUT /v1/snapshot", reason.encode(), 500)
     text = f"Error restoring snapshot: Unexpected response code: 500 ({reason})\n"
     assert fake_agent.run("snapshot", "restore", str(archive)) == (1, "", text)
+
+
+def test_restore_prints_an_error_that_arrives_during_the_upload(archive: Path) -> None:
+    def refuse(listener: socket.socket) -> None:
+        with listener.accept()[0] as connection:
+            connection.sendall(b"HTTP/1.1 500 Error\r\nContent-Length: 8\r\n\r\nno space")
+            for _ in range(100):
+                connection.recv(1 << 16)
+
+    archive.write_bytes(bytes(30 << 20))
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        threading.Thread(target=refuse, args=(listener,), daemon=True).start()
+        result = run("snapshot", "restore", f"-http-addr=127.0.0.1:{listener.getsockname()[1]}", str(archive))
+    assert result == (1, "", "Error restoring snapshot: Unexpected response code: 500 (no space)\n")

@@ -17,7 +17,7 @@ import asyncio
 import logging
 import re
 import socket
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable
 from http import HTTPStatus
 from time import perf_counter
 from typing import TYPE_CHECKING, Final, TypeAlias, cast
@@ -78,7 +78,7 @@ class EncodedResponse(msgspec.Struct, gc=False):
 
     data: bytes
     keep_alive: bool
-    parts: Sequence[bytes] = ()
+    parts: Iterable[bytes] = ()
     cached: CachedResponse | None = None
 
 
@@ -627,7 +627,7 @@ class Connection(asyncio.Protocol):
         if not self._transport.is_closing():
             self._transport.write(data)
 
-    async def _write_parts(self, parts: Sequence[bytes]) -> None:
+    async def _write_parts(self, parts: Iterable[bytes]) -> None:
         """Write a long body as fast as the client reads it, with pauses for other requests."""
         pauses = Pauses()
         for data in parts:
@@ -637,6 +637,7 @@ class Connection(asyncio.Protocol):
                     await self._wait_until_writable()
                 self.write(part[start : start + _WRITE_BYTES])
                 await pauses.pause_if_due()
+            await pauses.pause_if_due()
 
     async def _wait_until_writable(self) -> None:
         """Wait until the client has read enough. Raises `ConnectionResetError` if it disconnects."""

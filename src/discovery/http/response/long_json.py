@@ -5,6 +5,7 @@ The result equals that of `to_json`. Long lists and maps are encoded in batches,
 """
 
 from collections.abc import Iterator
+from functools import partial
 from typing import Any, Final
 
 import msgspec
@@ -13,34 +14,51 @@ from discovery.model.records import Record
 from discovery.model.requests import NodeInfo
 from discovery.tasks import Pauses
 
-from .reply import to_json
+from .reply import LazyParts, to_json
 
 _MAX_ROWS: Final = 32
 """Number of rows that are encoded at once. A row may be a key with a value of 512 KiB."""
 _PART_BYTES: Final = 256 * 1024
 """Approximate size of the parts."""
+_MAX_HELD_BYTES: Final = 32 << 20
+"""Size from which a list is encoded twice: to count its bytes, and while it is sent."""
 _INDENT: Final = 4
 _PLACEHOLDER: Final = "\x00placeholder for a long value\x00"
 """Text that replaces a long value while the rest of its record is encoded."""
 _ENCODED_PLACEHOLDER: Final = to_json(_PLACEHOLDER)
 
 
-async def encode_json(value: Any, *, pretty: bool = False) -> list[bytes]:
+async def encode_json(value: Any, *, pretty: bool = False) -> list[bytes] | LazyParts:
     """Return `to_json(value)` in one or more parts."""
     if _count_rows(value) <= _MAX_ROWS:
         return [to_json(value, pretty=pretty)]
     pauses = Pauses()
     parts: list[bytes] = []
+    size, is_held = 0, True
+    for part in _encode_parts(value, pretty=pretty):
+        size += len(part)
+        if size > _MAX_HELD_BYTES and type(value) is list:
+            parts, is_held = [], False
+        elif part:
+            parts.append(part)
+        await pauses.pause_if_due()
+    # The caller may empty its list afterwards.
+    return parts if is_held else LazyParts(size, partial(_encode_parts, list(value), pretty=pretty))
+
+
+def _encode_parts(value: Any, *, pretty: bool) -> Iterator[bytes]:
+    """Yield the parts, and in between empty ones, at which the caller can pause."""
     pending: list[bytes] = []
     size = 0
     for piece in _encode(value, 0 if pretty else None):
         pending.append(piece)
         size += len(piece)
         if size >= _PART_BYTES:
-            parts.append(b"".join(pending))
+            yield b"".join(pending)
             pending, size = [], 0
-        await pauses.pause_if_due()
-    return [*parts, b"".join(pending) + (b"\n" if pretty else b"")]
+        else:
+            yield b""
+    yield b"".join(pending) + (b"\n" if pretty else b"")
 
 
 def _count_rows(value: Any) -> int:

@@ -9,7 +9,7 @@ import functools
 import struct
 import time
 import zlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from http import HTTPStatus
 from typing import Any, Final
 
@@ -39,6 +39,17 @@ _MIN_THREAD_BYTES: Final = 256 * 1024
 """Size in bytes from which a body is compressed in a thread."""
 
 
+class LazyParts:
+    """Body of `size` bytes that is encoded while it is sent, because it is too long to be held in memory."""
+
+    def __init__(self, size: int, encode: Callable[[], Iterator[bytes]]) -> None:
+        self.size = size
+        self._encode = encode
+
+    def __iter__(self) -> Iterator[bytes]:
+        return self._encode()
+
+
 class Reply(msgspec.Struct, gc=False):
     """Result of a handler.
 
@@ -57,10 +68,13 @@ class Reply(msgspec.Struct, gc=False):
     close: bool = False
     compressible: bool = True
     sample: Sample | None = None
-    parts: Sequence[bytes] = ()
+    parts: Sequence[bytes] | LazyParts = ()
 
-    def set_body(self, parts: Sequence[bytes]) -> None:
+    def set_body(self, parts: Sequence[bytes] | LazyParts) -> None:
         """Set the body, which consists of `parts`."""
+        if isinstance(parts, LazyParts):
+            self.body, self.parts, self.compressible = b"", parts, False
+            return
         is_long = sum(map(len, parts)) >= _LONG_BODY_BYTES
         self.body = b"" if is_long else parts[0] if len(parts) == 1 else b"".join(parts)
         self.parts = parts if is_long else ()
@@ -140,7 +154,7 @@ async def compress_in_thread(reply: Reply) -> None:
     reply.compressible = False
 
 
-def _gzip_parts(parts: Sequence[bytes]) -> list[bytes]:
+def _gzip_parts(parts: Iterable[bytes]) -> list[bytes]:
     """Compress a body that consists of `parts`. The interpreter is free for other threads between the parts."""
     compressor = zlib.compressobj(_GZIP_LEVEL, zlib.DEFLATED, _GZIP_WBITS)
     return [*(compressor.compress(part) for part in parts), compressor.flush()]
@@ -159,6 +173,7 @@ def encode_response(
     if compress and body:
         body = gzip(body)
         headers += GZIP_ENCODING
-    length = b"Content-Length: %d\r\n\r\n" % (len(body) or sum(map(len, reply.parts)))
+    size = len(body) or (reply.parts.size if isinstance(reply.parts, LazyParts) else sum(map(len, reply.parts)))
+    length = b"Content-Length: %d\r\n\r\n" % size
     parts = (reply.content_type, common_headers, headers, connection_header, length, body if with_body else b"")
     return _status_line(reply.status), b"".join(parts)
