@@ -2,11 +2,12 @@
 
 import itertools
 import os
+import threading
 from pathlib import Path
 
 import pytest
 
-from discovery.storage.files import SYNC_BYTES
+from discovery.storage.files import RELEASE_BYTES, SYNC_BYTES, remove_large_file
 from discovery.storage.snapshots import CHUNK_SIZE, SnapshotStore
 from tests.storage.rig import meta, small_disk
 
@@ -29,3 +30,20 @@ def test_full_disk_leaves_no_partial_file_of_small_chunks(tmp_path: Path) -> Non
         with pytest.raises(OSError, match="No space left"):
             SnapshotStore(disk).save(meta(1), itertools.repeat(b"x" * 100))
         assert list(disk.iterdir()) == []
+
+
+@pytest.mark.parametrize("other_use", ["none", "reader", "link"])
+def test_deleted_file_is_freed_in_steps_unless_in_use(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, other_use: str) -> None:
+    path, other, sizes = tmp_path / "large", tmp_path / "other", []
+    path.touch()
+    os.truncate(path, 3 * RELEASE_BYTES)
+    if other_use == "link":
+        other.hardlink_to(path)
+    monkeypatch.setattr(os, "fsync", lambda descriptor: sizes.append(os.fstat(descriptor).st_size))
+    with (path if other_use == "reader" else other).open("ab+"):
+        remove_large_file(path)
+        for thread in threading.enumerate():
+            if thread.name == "release-file":
+                thread.join()
+    assert not path.exists()
+    assert sizes == ([2 * RELEASE_BYTES, RELEASE_BYTES] if other_use == "none" else [])

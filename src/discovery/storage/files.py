@@ -3,7 +3,12 @@
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import os
+import signal
+import sys
+import threading
+import time
 from pathlib import Path
 from typing import Final
 
@@ -13,6 +18,9 @@ SNAPSHOTS: Final = "snapshots"
 """Name of the snapshot directory, in the same directory."""
 SYNC_BYTES: Final = 4 << 20
 """Bytes of a `LargeFile` that may wait for the disk."""
+RELEASE_BYTES: Final = 32 << 20
+"""Bytes of a deleted file that are freed at once."""
+_RELEASE_PAUSE: Final = 0.01
 
 
 class LargeFile:
@@ -47,12 +55,46 @@ class LargeFile:
         # Closing writes the buffer, which fails again after a failed write. The descriptor is closed nevertheless.
         with contextlib.suppress(OSError):
             self._file.close()
-        self.path.unlink(missing_ok=True)
+        remove_large_file(self.path)
 
     def _sync(self) -> None:
         self._file.flush()
         os.fsync(self._file.fileno())
         self._unsynced = 0
+
+
+def remove_large_file(path: Path) -> None:
+    """Delete a file if it exists, and free its space in the background. Raise `OSError`. Open readers are not affected.
+
+    To free a gigabyte at once delays each fsync on the same file system by about 0.2 s.
+    """
+    try:
+        descriptor = os.open(path, os.O_WRONLY)
+    except OSError:
+        path.unlink(missing_ok=True)
+        return
+    try:
+        path.unlink(missing_ok=True)
+    finally:
+        if os.fstat(descriptor).st_size > RELEASE_BYTES:
+            threading.Thread(target=_release, args=(descriptor,), name="release-file", daemon=True).start()
+        else:
+            os.close(descriptor)
+
+
+def _release(descriptor: int) -> None:
+    """Shorten a deleted file in steps, and close it. If it is still in use or a step fails, the last close frees the rest."""
+    with contextlib.suppress(OSError), open(descriptor, "wb", buffering=0):
+        status = os.fstat(descriptor)
+        if sys.platform != "linux" or status.st_nlink:
+            return
+        # Linux grants this lease only if the file has no other descriptor. Its default signal would end the process.
+        fcntl.fcntl(descriptor, fcntl.F_SETSIG, signal.SIGURG)
+        fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_WRLCK)
+        for size in range(status.st_size - RELEASE_BYTES, 0, -RELEASE_BYTES):
+            os.ftruncate(descriptor, size)
+            os.fsync(descriptor)
+            time.sleep(_RELEASE_PAUSE)
 
 
 def fsync_dir(directory: Path) -> None:

@@ -24,7 +24,7 @@ from discovery.model.errors import NewerFormat, RequestFailed
 from discovery.raft.messages import SnapshotMeta
 
 from .errors import CorruptSnapshot, UnsupportedFormat
-from .files import LargeFile, fsync_dir, make_directory
+from .files import LargeFile, fsync_dir, make_directory, remove_large_file
 
 log = logging.getLogger(__name__)
 
@@ -112,6 +112,12 @@ class SnapshotStore:
         """
         return _read_state(self._path(meta), meta)
 
+    def remove_older(self, meta: SnapshotMeta) -> None:
+        """Delete the snapshots before `meta`, to free their space. Raise `OSError`."""
+        for path in self.directory.glob("*" + SUFFIX):
+            if path < self._path(meta):
+                remove_large_file(path)
+
     def _path(self, meta: SnapshotMeta) -> Path:
         return self.directory / f"{meta.index:020d}-{meta.term:020d}{SUFFIX}"
 
@@ -123,7 +129,7 @@ class SnapshotStore:
         file.path.rename(self._path(meta))
         fsync_dir(self.directory)
         for retired in sorted(self.directory.glob("*" + SUFFIX), reverse=True)[self._retain :]:
-            retired.unlink(missing_ok=True)
+            remove_large_file(retired)
 
 
 class Receiver:
