@@ -9,9 +9,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from discovery.raft.errors import InvariantViolated
-from discovery.raft.log import ENTRY_OVERHEAD, RaftLog
+from discovery.raft.log import ENTRY_OVERHEAD, RaftLog, entry_size
 from discovery.raft.membership import Membership
 from discovery.raft.messages import Configuration, Entry, EntryKind, encode_configuration
+from discovery.raft.restart import outline
 
 from .rig import covers, log_of, members
 
@@ -257,3 +258,56 @@ def test_conflict_hints_never_skip_matching_entries() -> None:
         while common < 3 and ours[common] == theirs[common]:
             common += 1
         assert common <= match <= 3
+
+
+# --- Entries on the disk ---
+
+
+@settings(deadline=None)
+@given(
+    st.integers(0, 200),
+    st.lists(st.tuples(st.sampled_from(["append", "write", "apply", "compact", "restart"]), st.integers(0, 3)), max_size=40),
+)
+def test_log_with_little_memory_behaves_like_a_list(recent_bytes: int, steps: list[tuple[str, int]]) -> None:
+    expected: list[Entry] = []
+    membership, term = Membership(0, Configuration()), 1
+    subject = RaftLog(0, 0, [], committed=0, membership=membership, recent_bytes=recent_bytes)
+
+    def read(low: int) -> tuple[Entry, ...]:
+        subject.slice(low, subject.last_index, 100, "follower")
+        while subject.new_reads:
+            request = subject.new_reads.pop()
+            subject.finish_read(request, expected[request.low - 1 : request.high])
+        return subject.slice(low, subject.last_index, 100, "follower")
+
+    for action, number in steps:
+        if action == "append":
+            term += number > 0
+            first = max(subject.committed + 1, subject.last_index + 1 - number)
+            expected[first - 1 :] = log_of([term] * 4, first)
+            subject.append(expected[first - 1 :])
+        elif action == "write":
+            subject.start_write(with_entries=True)
+            subject.finish_write()
+            assert sum(map(entry_size, subject._entries)) <= recent_bytes
+        elif action == "apply":
+            subject.committed = subject.applying = subject.applied = min(subject.applied + number, subject.persisted)
+        elif action == "compact":
+            subject.compact(subject.applied)
+        else:
+            base, stored = (subject.base_index, subject.base_term), outline(expected[subject.base_index :], recent_bytes)
+            subject = RaftLog(*base, stored, committed=subject.applied, membership=membership, recent_bytes=recent_bytes)
+        assert subject.last_term == (expected[-1].term if expected else 0)
+        for entry in reversed(expected[subject.base_index :]):
+            found = read(entry.index)
+            assert (subject.term_at(entry.index), found[0]) == (entry.term, entry)
+            assert list(found) == expected[entry.index - 1 : found[-1].index]
+
+
+def test_read_of_replaced_entries_is_ignored() -> None:
+    subject = RaftLog(0, 0, outline(log_of([1, 1, 1, 1]), 0), committed=0, membership=Membership(0, Configuration()))
+    assert subject.slice(2, 4, 1000) == ()
+    subject.append(log_of([2], 3))
+    subject.finish_read(subject.new_reads.pop(), log_of([1, 1], 2))
+    assert subject.slice(2, 3, 1000) == ()
+    assert [(read.low, read.high) for read in subject.new_reads] == [(2, 2)]

@@ -424,6 +424,28 @@ def test_unreachable_follower_behind_compaction_receives_a_snapshot() -> None:
     assert [(sent.target, sent.meta.index) for sent in outcome.snapshots] == [(S2, 7)]
 
 
+@pytest.mark.parametrize(
+    ("max_trailing", "silence", "base"), [(3, 0, 4), (3, 30, 4), (3, 61, 7), (2, 0, 7)], ids=["live", "loading", "dead", "limit"]
+)
+def test_leader_keeps_the_entries_after_a_sent_snapshot(max_trailing: int, silence: int, base: int) -> None:
+    """`silence` is in election timeouts."""
+    core = as_leader(raft(terms=[1] * 3))
+    step(core, AppendReply(S3, S1, 2, True, 4))
+    core.compact(core.describe_snapshot(4), trailing=0)
+    assert [sent.meta.index for sent in step(core, HeartbeatReply(S2, S1, 2, 1)).snapshots] == [4]
+    for _ in range(3):
+        core.propose(b"x")
+    process_ready(core)
+    core.step(AppendReply(S3, S1, 2, True, 7), core.progress[S2].last_contact + silence * core.options.election_timeout)
+    process_ready(core)
+    meta = core.describe_snapshot(7)
+    assert core.compact(meta, 0, max_trailing) == base
+    core.report_snapshot(S2, ok=True)
+    assert core.compact(meta, 0, max_trailing) == base
+    step(core, AppendReply(S2, S1, 2, True, 7))
+    assert core.compact(meta, 0, max_trailing) == 7
+
+
 def test_snapshot_with_empty_configuration_is_installed() -> None:
     core = as_follower(raft(voters=()), S2, 9)
     step(core, InstallSnapshot(S2, S1, 9, SnapshotMeta(3, 2, Configuration(), 0)))

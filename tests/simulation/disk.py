@@ -6,6 +6,7 @@ be on disk or not.
 
 from __future__ import annotations
 
+import math
 import random
 import struct
 import zlib
@@ -18,6 +19,7 @@ from pathlib import Path
 import msgspec
 
 from discovery.raft.messages import Entry, HardState, SnapshotMeta
+from discovery.raft.restart import outline
 from discovery.storage.errors import CorruptLog
 from discovery.storage.log import StoredLog
 
@@ -111,8 +113,13 @@ class Disk(ABC):
     # --- Implementation ---
 
     @abstractmethod
-    def load(self) -> StoredLog:
+    def load(self, recent_bytes: float = math.inf) -> StoredLog:
         """Return the stored log after a restart. Raise `CorruptLog`."""
+
+    def read(self, low: int, high: int, max_bytes: int) -> list[Entry]:
+        """Return durable entries like `LogStore.read`."""
+        found = self.entries[low - self.base_index - 1 : high - self.base_index] if low > self.base_index else []
+        return found[: max(1, max_bytes // 100)]
 
     @abstractmethod
     def reset(self, meta: SnapshotMeta) -> None: ...
@@ -155,7 +162,7 @@ class FramedDisk(Disk):
         self._ignores_checksums = ignores_checksums
         self._rewrite()
 
-    def load(self) -> StoredLog:
+    def load(self, recent_bytes: float = math.inf) -> StoredLog:
         """Read the file from the start. Remove an incomplete frame at the end, and raise `CorruptLog` for any other damage."""
         self.hard_state, self.base_index, self.entries = HardState(), 0, []
         offset = 0
@@ -167,7 +174,7 @@ class FramedDisk(Disk):
         if offset < len(self._file):
             self._counters["torn writes dropped"] += 1
             del self._file[offset:]
-        return StoredLog(self.hard_state, self.base_index, list(self.entries))
+        return StoredLog(self.hard_state, self.base_index, outline(self.entries, recent_bytes))
 
     def reset(self, meta: SnapshotMeta) -> None:
         self.entries = []

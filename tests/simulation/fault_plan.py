@@ -129,4 +129,5 @@ def _draw_options(rng: random.Random) -> Options:
         max_apply_bytes=rng.choice((1, 300, 1 << 20)),
         commit_notice_delay=rng.choice((0.0, 0.005, 0.05)),
         heartbeats_per_timeout=rng.choice((5, 10, 10, 10, 10, 25)),
+        recent_bytes=rng.choice((0, 500, 1 << 20)),
     )

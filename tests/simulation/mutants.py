@@ -217,7 +217,7 @@ def end_leader_support(self: ElectionTimer, now: float, rank: int) -> None:
 
 
 def persist_replaced_entries(self: RaftLog, first: int) -> None:
-    del self._entries[first - self.first_index :]
+    self._remove_from(first)
     self.writing = min(self.writing, first - 1)
     self.persisted = min(self.persisted, first - 1)
 

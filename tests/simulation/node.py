@@ -30,6 +30,7 @@ from discovery.raft.messages import (
     decode,
     decode_configuration,
 )
+from discovery.raft.ready import LogRead
 from discovery.server.replication.peer_access import PeerAccess
 from discovery.server.replication.received_blocks import ReceivedBlocks
 from discovery.server.replication.server_addresses import ServerAddresses
@@ -90,7 +91,7 @@ class Node:
         self._snapshot_running = False
         self._installing = False
         self._was_leader = False
-        recovered = recover(self.disk, self.disk)  # type: ignore[arg-type]
+        recovered = recover(self.disk, self.disk, recent_bytes=self.cluster.plan.options.recent_bytes)  # type: ignore[arg-type]
         self.machine = Machine()
         if recovered.snapshot is not None:
             self.cluster.counters["starts from a snapshot"] += 1
@@ -301,8 +302,8 @@ class Node:
 
     def _take_ready(self) -> Ready | None:
         write = self.cluster.plan.overlapping_writes or not self._disk_busy
-        expected = self.raft.has_ready(write=write)
-        ready = self.raft.ready(write=write)
+        expected = self.raft.has_ready(write=write, apply=not self._to_apply)
+        ready = self.raft.ready(write=write, apply=not self._to_apply)
         assert ready is None or expected, f"{self.raft!r} had pending actions, but has_ready returned false"
         return ready
 
@@ -312,6 +313,8 @@ class Node:
         self.cluster.network.send(self.name, ready.messages)
         if ready.write_id is not None:
             self._write(ready, ready.write_id)
+        for read in ready.log_reads:
+            self._read_log(read)
         for token in ready.reads_failed:
             self._reads.pop(token)[1](REFUSED)
         self._confirmed_reads += [(index, *self._reads.pop(token)) for token, index in ready.reads]
@@ -340,6 +343,23 @@ class Node:
 
         self.disk.append(ready.entries, mutant.stored_hard_state(ready.hard_state), done)
         self._run_disk()
+
+    def _read_log(self, read: LogRead) -> None:
+        """Read entries after a delay, and pass them on after another one. The log may change during both."""
+        self.cluster.counters["entries read for a follower" if read.reader else "entries read to apply them"] += 1
+
+        def draw_delay() -> float:
+            return self.cluster.plan.fsync_time(self.rng, fault_free=self.cluster.fault_free) / 4
+
+        def run() -> None:
+            entries = self.disk.read(read.low, read.high, self.rng.choice((1, 500, 1 << 20)))
+            self.schedule(draw_delay(), lambda: finish(entries))
+
+        def finish(entries: list[Entry]) -> None:
+            self.raft.finish_log_read(read, entries)
+            self.process_ready()
+
+        self.schedule(draw_delay(), run)
 
     def _send_after_persist(self, messages: list[Message]) -> None:
         for message in messages:
@@ -423,7 +443,10 @@ class Node:
         self.process_ready()
 
     def _compact(self, meta: SnapshotMeta) -> None:
-        self.disk.compact(self.raft.compact(meta, self.cluster.plan.trailing))
+        trailing = self.cluster.plan.trailing
+        up_to = self.raft.compact(meta, trailing, trailing + self.rng.choice((0, 10, 1000)))
+        self.cluster.counters["entries kept for a follower"] += up_to < meta.index - trailing
+        self.disk.compact(up_to)
         self._run_disk()
 
     def _stream(self, header: InstallSnapshot) -> None:

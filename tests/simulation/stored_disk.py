@@ -6,12 +6,13 @@ the end of the write-ahead log. The content of the store is compared with the im
 
 from __future__ import annotations
 
+import math
 import random
 import shutil
 from collections import Counter
 from pathlib import Path
 
-from discovery.raft.messages import SnapshotMeta
+from discovery.raft.messages import Entry, SnapshotMeta
 from discovery.storage.log import LogStore, StoredLog
 from tests.simulation.disk import Append, Disk, tear
 
@@ -33,14 +34,17 @@ class StoredDisk(Disk):
         assert self._store_of_life is not None
         return self._store_of_life
 
-    def load(self) -> StoredLog:
+    def load(self, recent_bytes: float = math.inf) -> StoredLog:
         """Return the content of the store, and check that it is exactly what was synced."""
         LogStore(self.path).close()
         self._store_of_life = LogStore(self.path)
         stored = self._log.load()
         found = (stored.hard_state, stored.base_index, stored.entries)
         assert found == (self.hard_state, self.base_index, self.entries), f"{self.path} holds {found}"
-        return stored
+        return self._log.load(recent_bytes)
+
+    def read(self, low: int, high: int, max_bytes: int) -> list[Entry]:
+        return self._log.read(low, high, max_bytes)
 
     def reset(self, meta: SnapshotMeta) -> None:
         self._log.reset(meta)

@@ -29,8 +29,8 @@ def main(directory: Path, seed: int, limit: int) -> None:
         os.write(1, f"{last} {term}\n".encode())
         if rng.random() < 0.05:
             base = max(base, last - 500)
-            for step in store.compaction_steps(base):
-                step()
+            while store.base_index < base:
+                store.compact_step(base)
 
 
 if __name__ == "__main__":

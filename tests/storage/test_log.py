@@ -8,7 +8,7 @@ from discovery.model.identifiers import ServerId
 from discovery.raft.errors import InvariantViolated
 from discovery.raft.messages import Entry, EntryKind, HardState
 from discovery.storage.errors import DataDirectoryLocked, DataDirectoryOwnerMismatch
-from discovery.storage.log import COMPACTION_STEP
+from discovery.storage.log import COMPACTION_STEP, COMPACTION_STEP_BYTES
 from tests.storage.rig import SERVER, entries, entry, meta, open_log, read_log
 
 
@@ -55,10 +55,9 @@ def test_append_after_gap_or_to_compacted_entries_is_refused(tmp_path: Path, fir
 def test_compaction_deletes_entries_in_steps(tmp_path: Path) -> None:
     store = open_log(tmp_path)
     store.append(entries(1, 3 * COMPACTION_STEP), None)
-    steps = store.compaction_steps(2 * COMPACTION_STEP + 7)
-    assert len(steps) == 3
-    for number, step in enumerate(steps):
-        step()
+    for number in range(3):
+        assert store.base_index == number * COMPACTION_STEP
+        store.compact_step(2 * COMPACTION_STEP + 7)
         store.append([entry(3 * COMPACTION_STEP + 1 + number)], None)
     store.close()
     log = read_log(tmp_path)
@@ -66,13 +65,39 @@ def test_compaction_deletes_entries_in_steps(tmp_path: Path) -> None:
     assert log.entries == entries(2 * COMPACTION_STEP + 8, 3 * COMPACTION_STEP + 3)
 
 
+def test_compaction_step_is_limited_in_bytes(tmp_path: Path) -> None:
+    store = open_log(tmp_path)
+    store.append([entry(index, 1, bytes(COMPACTION_STEP_BYTES // 2)) for index in (1, 2, 3)], None)
+    store.compact_step(3)
+    assert store.base_index == 2
+    store.close()
+
+
+def test_read_returns_stored_entries_up_to_a_size(tmp_path: Path) -> None:
+    store = open_log(tmp_path)
+    store.append(entries(1, 10), None)
+    assert store.read(3, 5, 1000) == entries(3, 5)
+    assert store.read(3, 5, 1) == [entry(3)]
+    store.compact(3)
+    store.append([entry(6, 2)], None)
+    assert store.read(3, 5, 1000) == []
+    assert store.read(5, 10, 1000) == [entry(5), entry(6, 2)]
+    store.close()
+
+
+def test_load_of_a_large_log_returns_an_outline(tmp_path: Path) -> None:
+    store = open_log(tmp_path)
+    configuration = Entry(31, 2, EntryKind.CONFIGURATION, b"")
+    store.append([*entries(1, 20), *entries(21, 30, 2), configuration, *entries(32, 50, 2)], None)
+    assert store.load(110).entries == [entry(1), entry(21, 2), configuration, *entries(49, 50, 2)]
+    store.close()
+
+
 def test_compaction_steps_after_a_reset_have_no_effect(tmp_path: Path) -> None:
     store = open_log(tmp_path)
     store.append(entries(1, 10), HardState(4, "x"))
-    steps = store.compaction_steps(8)
     store.reset(meta(100))
-    for step in steps:
-        step()
+    store.compact_step(8)
     store.append([entry(101)], None)
     store.close()
     log = read_log(tmp_path)

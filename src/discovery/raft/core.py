@@ -55,7 +55,7 @@ from .options import Options
 from .persistence import Persistence
 from .progress import Progress
 from .quorum import VoteResult, tally
-from .ready import Ready
+from .ready import LogRead, Ready
 from .restart import build_log
 
 __all__ = ["Options", "Raft", "Ready", "Role"]
@@ -90,7 +90,8 @@ class Raft:
     ) -> None:
         """Start from the durable state: term and vote, newest snapshot, and log, as `storage.recovery` returns them.
 
-        The log may begin before the end of the snapshot, but there must be no gap between them.
+        The log may begin before the end of the snapshot, but there must be no gap between them. `entries` may be a
+        `restart.outline`.
         """
         self.server_id = server_id
         self.options = options
@@ -102,7 +103,7 @@ class Raft:
         """Newest durable snapshot."""
         self._timings = options.timings()
         self._now = now
-        self._log = build_log(snapshot, entries)
+        self._log = build_log(snapshot, entries, options.recent_bytes)
         self._persistence = Persistence(self._log, hard_state)
         self._leader: Leader | None = None
         self._votes: dict[ServerId, bool] = {}
@@ -312,15 +313,18 @@ class Raft:
         if self._leader is not None:
             self._leader.report_snapshot(peer, ok=ok)
 
-    def compact(self, meta: SnapshotMeta, trailing: int) -> int:
+    def compact(self, meta: SnapshotMeta, trailing: int, max_trailing: int = 0) -> int:
         """Remove the entries covered by the durable snapshot `meta`, except for the last `trailing` ones.
 
+        A leader keeps up to `max_trailing` entries if that spares a follower a snapshot. Call again later to remove them.
         Return the index up to which the stored log may be deleted.
         """
         if meta.index > self._log.applied:
             raise InvariantViolated(f"snapshot at {meta.index} is beyond the applied index {self._log.applied}")
         self._update_snapshot(meta)
-        self._log.compact(max(meta.index - trailing, self._log.base_index))
+        positions = self._leader.find_follower_positions(self._now) if self._leader is not None else ()
+        lowest = max(meta.index - max_trailing, self._log.base_index)
+        self._log.compact(min([meta.index - trailing, *(index for index in positions if index >= lowest)]))
         self._log.membership.discard_before(meta.index)
         return self._log.base_index
 
@@ -355,6 +359,10 @@ class Raft:
         """Report that all entries up to `index` have been applied to the state machine."""
         self._log.applied_to(index)
 
+    def finish_log_read(self, read: LogRead, entries: Sequence[Entry]) -> None:
+        """Pass the result of one of `Ready.log_reads`: at least the first entry, or none if it is no longer stored."""
+        self._log.finish_read(read, entries)
+
     def persisted(self, write_id: int) -> None:
         """Report that the write with this ID and all earlier ones are durable."""
         self._persistence.finish(write_id)
@@ -376,12 +384,13 @@ class Raft:
         elif self._can_campaign() and self._timer.has_expired(now):
             self._start_pre_vote()
 
-    def has_ready(self, *, write: bool = True) -> bool:
+    def has_ready(self, *, write: bool = True, apply: bool = True) -> bool:
         """Return whether `ready` may return anything. This is cheaper than `ready`, and a false result is always correct."""
         log = self._log
         return bool(
             self._messages
-            or log.applying < min(log.committed, log.persisted)
+            or (apply and log.applying < min(log.committed, log.persisted))
+            or log.new_reads
             or (write and self._persistence.has_pending(HardState(self.term, self.vote)))
             or (self._leader is not None and self._leader.has_ready(self._now))
             or self._snapshots_to_send
@@ -390,10 +399,11 @@ class Raft:
             or (self._installing is not None and not self._install_announced)
         )
 
-    def ready(self, *, write: bool = True) -> Ready | None:
+    def ready(self, *, write: bool = True, apply: bool = True) -> Ready | None:
         """Return the pending actions, or None. With `write` false, hold back everything that needs the disk.
 
-        To group commits, pass false while a write is in progress and true when it has finished.
+        To group commits, pass false while a write is in progress and true when it has finished. With `apply` false, hold
+        back committed entries, so that they do not pile up in the caller's memory.
         """
         ready = Ready()
         if self._leader is not None:
@@ -407,9 +417,11 @@ class Raft:
         ready.reads, self._reads_released = self._reads_released, []
         ready.reads_failed, self._reads_failed = self._reads_failed, []
         if self._installing is None:
-            ready.committed = self._log.take_committed(self.options.max_apply_bytes)
+            ready.committed = self._log.take_committed(self.options.max_apply_bytes) if apply else ()
         elif not self._install_announced:
             ready.install_snapshot, self._install_announced = self._installing, True
+        if self._log.new_reads:
+            ready.log_reads, self._log.new_reads = self._log.new_reads, []
         return None if ready.is_empty else ready
 
     def step(self, message: Message, now: float) -> None:
@@ -727,6 +739,7 @@ class Raft:
         if meta.index > self._log.committed and self._log.term_at(meta.index) != meta.term:
             # Entries that are not on disk yet will not be written, so their acknowledgements must not be sent.
             self._persistence.discard_messages()
+            self._log.cancel_reads()
             self._installing, self._install_announced = meta, False
             return
         if meta.index > self._log.applied:

@@ -8,6 +8,7 @@ transfers leadership (3.10).
 from __future__ import annotations
 
 import math
+from collections import deque
 from collections.abc import Callable, Iterator
 
 from discovery.model.identifiers import ServerId
@@ -34,6 +35,9 @@ from .quorum import majority, reached_by_majority
 from .rounds import HeartbeatRounds
 
 Send = Callable[[Message], None]
+
+SNAPSHOT_GRACE_TIMEOUTS = 60
+"""Election timeouts for which the log waits for a silent follower that has been sent a snapshot. Loading it may stall it."""
 
 
 class Leader:
@@ -71,6 +75,10 @@ class Leader:
         self.announced_commit = log.committed
         """Commit index that followers receive. It waits for this server's disk, so that they seldom apply an entry first."""
         self._uncommitted_bytes = 0
+        self._uncommitted: deque[tuple[int, int]] = deque()
+        """(index, size) of the uncommitted proposals."""
+        self._snapshot_receivers: set[ServerId] = set()
+        """Followers that have been sent a snapshot, and have not caught up since."""
         self._rounds = HeartbeatRounds()
         self._heartbeat_due = now
         self._commit_notice_due = math.inf
@@ -110,6 +118,7 @@ class Leader:
         if self._uncommitted_bytes and self._uncommitted_bytes + size > self._options.max_uncommitted_bytes:
             raise ProposalRefused(f"too many uncommitted proposals ({self._uncommitted_bytes} bytes), retry later")
         self._uncommitted_bytes += size
+        self._uncommitted.append((entry.index, size))
         self._log.append((entry,))
         return entry.index
 
@@ -283,7 +292,10 @@ class Leader:
             self._commit_notice_due = math.inf
 
     def _send_append(self, peer: ServerId, progress: Progress, now: float) -> bool:
-        """Send the next entries, or an empty append if there are none. Return false if the follower needs a snapshot instead."""
+        """Send the next entries, or an empty append if there are none.
+
+        Return false if the follower needs a snapshot instead, or if the entries must be read first.
+        """
         log, next_index = self._log, progress.next
         prev_term = log.term_at(next_index - 1)
         if prev_term is None:
@@ -291,7 +303,9 @@ class Leader:
             return False
         entries: tuple[Entry, ...] = ()
         if not progress.window.is_full():
-            entries = log.slice(next_index, log.last_index, self._options.max_message_bytes)
+            entries = log.slice(next_index, log.last_index, self._options.max_message_bytes, peer)
+            if not entries and next_index <= log.last_index:
+                return False
         self._send(AppendEntries(self._server_id, peer, self._term, next_index - 1, prev_term, self.announced_commit, entries))
         progress.sent(next_index - 1 + len(entries), sum(map(entry_size, entries)), self.announced_commit, now)
         return True
@@ -303,6 +317,7 @@ class Leader:
         if self.snapshot is None:
             raise InvariantViolated(f"no snapshot covers the entries before {self._log!r}")
         progress.become_snapshot(self.snapshot.index)
+        self._snapshot_receivers.add(peer)
         self._send(InstallSnapshot(self._server_id, peer, self._term, self.snapshot))
 
     def on_append_reply(self, message: AppendReply, now: float) -> None:
@@ -334,6 +349,8 @@ class Leader:
         has_snapshot = progress.state is ProgressState.SNAPSHOT and progress.match >= self._log.base_index
         if has_snapshot or (progress.state is ProgressState.PROBE and index == progress.match):
             progress.become_replicate()
+        if self._snapshot_receivers and index >= self._log.committed:
+            self._snapshot_receivers.discard(peer)
         if advanced:
             if self._maybe_send_timeout_now(peer):
                 # The election gets its own time. An entry that is accepted during it would make the target lose.
@@ -352,6 +369,14 @@ class Leader:
             match = max(progress.match, progress.pending_snapshot if ok else 0)
             progress.become_probe(match + 1, wait=True)
 
+    def find_follower_positions(self, now: float) -> Iterator[int]:
+        """Yield the index after which each live follower needs the log, now or after its snapshot."""
+        for peer, progress in self.progress.items():
+            timeouts = SNAPSHOT_GRACE_TIMEOUTS if peer in self._snapshot_receivers else 1
+            if now - progress.last_contact <= timeouts * self._timings.election_timeout:
+                is_replicating = progress.state is ProgressState.REPLICATE
+                yield progress.pending_snapshot or (progress.match if is_replicating else progress.next - 1)
+
     # --- Commits ---
 
     def _maybe_commit(self, now: float) -> None:
@@ -367,9 +392,8 @@ class Leader:
     def _commit_to(self, index: int, now: float) -> None:
         log, before = self._log, self._log.committed
         log.commit_to(index)
-        for entry in map(log.entry, range(max(before + 1, self._noop_index), index + 1)):
-            if entry.kind is EntryKind.COMMAND:
-                self._uncommitted_bytes -= entry_size(entry)
+        while self._uncommitted and self._uncommitted[0][0] <= index:
+            self._uncommitted_bytes -= self._uncommitted.popleft()[1]
         self._announce_commit(now)
         if before < log.membership.index <= index:
             self._on_configuration_committed(now)

@@ -11,6 +11,7 @@ DEAD_LEADER_GRACE_LEASES: Final = 1.25
 
 If the report is wrong, the leader's lease remains safe as long as clock rates differ by less than this factor.
 """
+RECENT_BYTES: Final = 8 << 20
 
 
 class Options(msgspec.Struct, frozen=True, kw_only=True):
@@ -55,6 +56,8 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     """Maximum size of all uncommitted proposals. Further proposals are refused."""
     max_apply_bytes: int = 4 << 20
     """Maximum size of the committed entries returned at once. A larger entry is returned alone."""
+    recent_bytes: int = RECENT_BYTES
+    """Maximum size of the durable entries in memory. Older ones are read from the disk."""
 
     def __post_init__(self) -> None:
         if not 0.005 <= self.lease_timeout <= self.heartbeat_timeout <= self.election_timeout:

@@ -10,9 +10,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import msgspec
 
 from .messages import Entry, HardState, InstallSnapshot, Message, SnapshotMeta
+
+
+class LogRead(msgspec.Struct, frozen=True):
+    """Request for stored entries from `low` to at most `high` (inclusive). `reader` names who waits for them."""
+
+    reader: str
+    low: int
+    high: int
 
 
 class Ready(msgspec.Struct, kw_only=True):
@@ -30,6 +40,8 @@ class Ready(msgspec.Struct, kw_only=True):
     messages_after_persist: list[Message] = msgspec.field(default_factory=list)
     committed: tuple[Entry, ...] = ()
     """Entries to apply in order. Report them with `Raft.applied`."""
+    log_reads: Sequence[LogRead] = ()
+    """Entries to read from the disk, in any order and at any time. Pass each result to `Raft.finish_log_read`."""
     reads: list[tuple[int, int]] = msgspec.field(default_factory=list)
     """(token, index) of confirmed reads. The caller may respond when the state machine has applied `index`."""
     reads_failed: list[int] = msgspec.field(default_factory=list)
@@ -52,6 +64,7 @@ class Ready(msgspec.Struct, kw_only=True):
             self.write_id is None
             and not self.messages
             and not self.committed
+            and not self.log_reads
             and not self.reads
             and not self.reads_failed
             and not self.snapshots_to_send

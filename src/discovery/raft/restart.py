@@ -2,12 +2,39 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from bisect import bisect_right
+from collections import deque
+from collections.abc import Iterable, Sequence
 
 from .errors import InvariantViolated
-from .log import RaftLog
+from .log import RaftLog, entry_size
 from .membership import Membership
-from .messages import Configuration, Entry, SnapshotMeta
+from .messages import Configuration, Entry, EntryKind, SnapshotMeta
+from .options import RECENT_BYTES
+
+
+def outline(entries: Iterable[Entry], recent_bytes: float) -> list[Entry]:
+    """Return the entries that a server needs to start, so that a log of any size fits into memory.
+
+    These are the first entry of each term, all configurations, and the newest entries up to `recent_bytes`, at least one.
+    """
+    older: list[Entry] = []
+    recent: deque[Entry] = deque()
+    size = 0
+    for entry in entries:
+        recent.append(entry)
+        size += entry_size(entry)
+        while size > recent_bytes and len(recent) > 1:
+            oldest = recent.popleft()
+            size -= entry_size(oldest)
+            if not older or older[-1].term != oldest.term or oldest.kind is EntryKind.CONFIGURATION:
+                older.append(oldest)
+    return [*older, *recent]
+
+
+def find_term(entries: Sequence[Entry], index: int) -> int:
+    """Return the term at `index`, which must be within the outline `entries`."""
+    return entries[bisect_right(entries, index, key=lambda entry: entry.index) - 1].term
 
 
 def is_contiguous(snapshot: SnapshotMeta | None, entries: Sequence[Entry]) -> bool:
@@ -17,10 +44,10 @@ def is_contiguous(snapshot: SnapshotMeta | None, entries: Sequence[Entry]) -> bo
         return first == 1
     if first == snapshot.index + 1:
         return True
-    return first <= snapshot.index <= last and entries[snapshot.index - first].term == snapshot.term
+    return first <= snapshot.index <= last and find_term(entries, snapshot.index) == snapshot.term
 
 
-def build_log(snapshot: SnapshotMeta | None, entries: Sequence[Entry]) -> RaftLog:
+def build_log(snapshot: SnapshotMeta | None, entries: Sequence[Entry], recent_bytes: int = RECENT_BYTES) -> RaftLog:
     """Return a log that starts at index 1 or after the snapshot. Otherwise its oldest entry becomes the base.
 
     Entries included in the snapshot count as applied. Raise `InvariantViolated` if `entries` do not continue the snapshot.
@@ -38,4 +65,4 @@ def build_log(snapshot: SnapshotMeta | None, entries: Sequence[Entry]) -> RaftLo
             entries = entries[1:]
     if later := [entry for entry in entries if entry.index > snapshot_index]:
         membership.append(later)
-    return RaftLog(base_index, base_term, entries, committed=snapshot_index, membership=membership)
+    return RaftLog(base_index, base_term, entries, committed=snapshot_index, membership=membership, recent_bytes=recent_bytes)

@@ -12,13 +12,14 @@ everything older and reports missing or changed data, so the log never becomes s
 from __future__ import annotations
 
 import fcntl
+import math
 import os
 import sqlite3
 import struct
+import threading
 import zlib
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
-from functools import partial
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 import msgspec
@@ -26,7 +27,9 @@ import msgspec
 from discovery.model.errors import NEWER_FORMAT_ADVICE
 from discovery.model.identifiers import ServerId
 from discovery.raft.errors import InvariantViolated
+from discovery.raft.log import entry_size
 from discovery.raft.messages import Entry, EntryKind, HardState, SnapshotMeta
+from discovery.raft.restart import outline
 
 from .acknowledged_writes import AcknowledgedWrites
 from .checkpoints import Checkpointer, checkpoint
@@ -35,8 +38,10 @@ from .files import fsync_dir, make_directory
 from .wal import check_wal
 
 FORMAT_VERSION = b"2"
-COMPACTION_STEP = 256
+COMPACTION_STEP = 2048
 """Maximum number of entries deleted in one transaction, so that compaction does not delay other writes."""
+COMPACTION_STEP_BYTES = 16 << 20
+"""Size of the entries at which such a step ends early. SQLite reads all pages of an entry to delete it."""
 WRITE_OVERHEAD = 4096
 """Bytes that a transaction adds to the write-ahead log in addition to its entries."""
 OWNER = "server-id"
@@ -69,7 +74,7 @@ _Row = tuple[int, int, int, int, bytes, int]
 
 
 class StoredLog(msgspec.Struct, frozen=True):
-    """Content of a stored log. `entries` follow `base_index`, up to which the log was deleted."""
+    """Content of a stored log. `entries` follow `base_index`, up to which the log was deleted. They may be an outline."""
 
     hard_state: HardState
     base_index: int
@@ -77,7 +82,7 @@ class StoredLog(msgspec.Struct, frozen=True):
 
 
 class LogStore:
-    """Stored log of one server. Any thread may use it, but only one at a time."""
+    """Stored log of one server. Any thread may use it, but only one at a time. `read` may run beside the other methods."""
 
     def __init__(self, path: Path, *, is_temporary: bool = False) -> None:
         """Open or create the database at `path` and lock it. Raise `DataDirectoryLocked`, `CorruptLog` or `StorageFailed`.
@@ -91,6 +96,8 @@ class LogStore:
         self._last_index = 0
         self._writes = 0
         self._broken = False
+        self._reader: sqlite3.Connection | None = None
+        self._reader_lock = threading.Lock()
         try:
             make_directory(path.parent)
             self._lock = _lock(path.with_name(path.name + ".lock"))
@@ -101,6 +108,10 @@ class LogStore:
         except BaseException:
             os.close(self._lock)
             raise
+
+    @property
+    def base_index(self) -> int:
+        return self._base_index
 
     @property
     def last_index(self) -> int:
@@ -114,16 +125,47 @@ class LogStore:
         elif owner.decode() != server_id:
             raise DataDirectoryOwnerMismatch(self.path.parent, owner.decode(), server_id)
 
-    def load(self) -> StoredLog:
-        """Return all stored data after verifying it. Raise `CorruptLog` with the index of the first missing or damaged entry."""
+    def load(self, recent_bytes: float = math.inf) -> StoredLog:
+        """Verify all stored data, and return it with an `outline` of the entries.
+
+        Raise `CorruptLog` with the index of the first missing or damaged entry.
+        """
+        entries = outline(self.iterate(self._base_index + 1), recent_bytes)
+        last = entries[-1].index if entries else self._base_index
+        if last != self._last_index:
+            raise CorruptLog(self.path, last + 1, f"expected entries up to {self._last_index}")
+        return StoredLog(self._hard_state, self._base_index, entries)
+
+    def iterate(self, low: int) -> Iterator[Entry]:
+        """Yield the verified entries from `low` on. Raise `CorruptLog` or `StorageFailed`."""
         try:
-            rows: Iterable[_Row] = self._database.execute("SELECT * FROM entries ORDER BY idx")
-            entries = [self._verify(expected, row) for expected, row in enumerate(rows, self._base_index + 1)]
+            rows: Iterable[_Row] = self._database.execute("SELECT * FROM entries WHERE idx >= ? ORDER BY idx", (low,))
+            for expected, row in enumerate(rows, low):
+                yield self._verify(expected, row)
         except sqlite3.Error as error:
             raise _to_storage_error(self.path, error) from error
-        if self._base_index + len(entries) != self._last_index:
-            raise CorruptLog(self.path, self._base_index + len(entries) + 1, f"expected entries up to {self._last_index}")
-        return StoredLog(self._hard_state, self._base_index, entries)
+
+    def read(self, low: int, high: int, max_bytes: int) -> list[Entry]:
+        """Return the entries from `low` to `high` (inclusive), but end with the one that reaches `max_bytes` in total.
+
+        Return none if the entry at `low` is not stored. Raise `CorruptLog` or `StorageFailed`. Writes do not wait for this.
+        """
+        entries: list[Entry] = []
+        with self._reader_lock:
+            if self._lock < 0:
+                raise StorageFailed(f"{self.path} is closed")
+            try:
+                self._reader = self._reader or sqlite3.connect(self.path, isolation_level=None, check_same_thread=False)
+                query = "SELECT * FROM entries WHERE idx BETWEEN ? AND ? ORDER BY idx"
+                with closing(self._reader.execute(query, (low, high))) as rows:
+                    for expected, row in enumerate(rows, low):
+                        if max_bytes <= 0 or (not entries and row[0] != low):
+                            break
+                        entries.append(self._verify(expected, row))
+                        max_bytes -= entry_size(entries[-1])
+            except sqlite3.Error as error:
+                raise _to_storage_error(self.path, error) from error
+        return entries
 
     def append(self, entries: Sequence[Entry], hard_state: HardState | None) -> None:
         """Store `entries`, which replace the log from their first index on, and `hard_state` if given, in one durable write.
@@ -146,10 +188,17 @@ class LogStore:
             self._last_index = first - 1 + len(entries)
             self._hard_state = hard_state or self._hard_state
 
-    def compaction_steps(self, up_to: int) -> list[Callable[[], None]]:
-        """Return short steps that replace one long `compact`, so that other writes can run in between."""
-        ends = [*range(self._base_index + COMPACTION_STEP, up_to, COMPACTION_STEP), up_to]
-        return [partial(self.compact, end) for end in ends]
+    def compact_step(self, up_to: int) -> None:
+        """Do a short part of `compact`, so that other writes can run in between. Repeat until `base_index` is `up_to`."""
+        end, size = self._base_index, 0
+        query = "SELECT length(data) FROM entries WHERE idx <= ? ORDER BY idx LIMIT ?"
+        try:
+            with closing(self._database.execute(query, (up_to, COMPACTION_STEP))) as rows:
+                while size < COMPACTION_STEP_BYTES and (row := rows.fetchone()):
+                    end, size = end + 1, size + row[0]
+        except sqlite3.Error as error:
+            raise _to_storage_error(self.path, error) from error
+        self.compact(end if end > self._base_index else up_to)
 
     def compact(self, up_to: int) -> None:
         """Delete the entries up to `up_to`, which a durable snapshot must cover. Raise `StorageFailed`."""
@@ -191,7 +240,11 @@ class LogStore:
 
     def close(self) -> None:
         """Close the files and release the lock. May be called twice."""
-        if self._lock >= 0:
+        with self._reader_lock:
+            if self._lock < 0:
+                return
+            if self._reader is not None:
+                self._reader.close()
             self._checkpointer.close()
             self._database.close()
             self._acknowledged_writes.close()

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 import msgspec
 
 from discovery.raft.messages import Entry, HardState, SnapshotMeta
+from discovery.raft.options import RECENT_BYTES
 from discovery.raft.restart import is_contiguous
 
 from .errors import CorruptLog
@@ -15,21 +16,21 @@ from .snapshots import Load, SnapshotStore, read_all
 
 
 class RecoveredState(msgspec.Struct, frozen=True):
-    """Stored state from which `raft.core.Raft` starts."""
+    """Stored state from which `raft.core.Raft` starts. `entries` have gaps if the log is large (`raft.restart.outline`)."""
 
     hard_state: HardState
     snapshot: SnapshotMeta | None
     entries: Sequence[Entry]
 
 
-def recover(log: LogStore, snapshots: SnapshotStore, load: Load = read_all) -> RecoveredState:
+def recover(log: LogStore, snapshots: SnapshotStore, load: Load = read_all, recent_bytes: int = RECENT_BYTES) -> RecoveredState:
     """Load and verify the stored state. `load` receives the state in the newest snapshot. If it refuses it, try an older one.
 
     If a received snapshot is ahead of the log, reset the log: the server crashed after storing the snapshot and before resetting
     the log. If the log starts after the end of the snapshot, entries are missing: raise `CorruptLog`.
     """
     snapshot = snapshots.newest(load)
-    stored = log.load()
+    stored = log.load(recent_bytes)
     snapshot_index = snapshot.index if snapshot else 0
     if stored.base_index > snapshot_index:
         raise CorruptLog(

@@ -50,7 +50,7 @@ async def test_snapshot_compacts_the_log(tmp_path: Path) -> None:
         await fill(only, 300)
         await wait_until(lambda: log_length(only) < 70, "the log to be compacted")
         assert 1 <= len(snapshot_files(only)) <= 2
-        await wait_until(lambda: not only.server.raft_node.log_writer._deferred, "the stored log to be compacted")
+        await wait_until(lambda: not only.server.replica._compaction_end, "the stored log to be compacted")
         await only.restart()
         await cluster.leader()
         await check(only, 300)
@@ -348,15 +348,15 @@ async def test_restored_sessions_get_new_timers(tmp_path: Path) -> None:
 
 
 async def test_log_with_large_commands_is_compacted_by_size(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(replica, "LARGE_LOG", 3_000_000)
-    monkeypatch.setattr(log_retention, "MAX_BYTES", 1_000_000)
+    monkeypatch.setattr(log_retention, "LARGE_LOG", 3_000_000)
+    monkeypatch.setattr(replica, "compute_trailing_limit", lambda *_sizes: 1_000_000)
     rare = SnapshotPolicy(threshold=1 << 40, interval=3600, trailing=10_000)
     async with start_cluster(tmp_path, 1, snapshots=rare) as cluster:
         (only,) = cluster.nodes
         for number in range(8):
             await only.put(f"large/{number}", b"x" * 500_000)
         await wait_until(lambda: snapshot_files(only) and log_length(only) <= 5, "the log to be compacted")
-        assert only.server.replica._applied.size < 3_000_000
+        assert only.server.replica._applied.measure_after(0)[1] < 3_000_000
 
 
 async def test_interrupted_snapshot_transfer_is_resumed(

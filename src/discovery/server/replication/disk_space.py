@@ -5,9 +5,11 @@ before the disk is full. Results of health checks are accepted too, so that clie
 """
 
 import asyncio
+import errno
 import logging
 import os
 import time
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
@@ -60,6 +62,24 @@ class DiskSpace:
         await self._tasks.cancel_all()
 
     # --- Little space ---
+
+    @property
+    def spare_bytes(self) -> int:
+        """Free space above the reserve at the last check. Negative below it."""
+        return self._free_bytes - self._required_bytes
+
+    def guard(self, chunks: Iterable[bytes]) -> Iterator[bytes]:
+        """Yield the chunks of a file, but raise `OSError` before they take the space that the log needs. Blocks.
+
+        The file may use half of the free space in any case, because a snapshot is the only way to shorten the log.
+        """
+        self._measure()
+        limit = min(int(self._required_bytes * _RECOVERY_FACTOR), self._free_bytes // 2)
+        for chunk in chunks:
+            stats = os.statvfs(self._directory)
+            if stats.f_bavail * stats.f_frsize - len(chunk) < limit:
+                raise OSError(errno.ENOSPC, f"no space left in {self._directory}, except {limit} bytes for the Raft log")
+            yield chunk
 
     async def _check_periodically(self) -> None:
         while True:

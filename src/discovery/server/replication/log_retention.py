@@ -1,47 +1,117 @@
-"""Number of log entries that remain behind a snapshot.
+"""Rules for the size of the log: when a snapshot is worth its cost, and how many entries remain behind it.
 
-The number is configured in commands, but an entry is a block of one to about a thousand commands. It is also limited in bytes,
-because the log is held in memory.
+Operators configure numbers of commands, but an entry is a block of one to about a thousand commands, of any size.
 """
 
-from collections import deque
+from array import array
+from bisect import bisect_left
 from typing import Final
 
-MAX_BYTES: Final = 64 << 20
+import msgspec
+
+SMALL_STATE: Final = 128 << 20
+"""Bytes of state that are written in about a second. Up to this size, the configured threshold alone causes a snapshot."""
+LARGE_LOG: Final = 256 << 20
+"""Bytes that a snapshot must save at least if the threshold is not reached, as with few but large commands."""
+COMMAND_COST: Final = 1024
+"""Bytes counted for each command in addition to its size, because a restart takes longer to apply it than to read it."""
+MIN_TRAILING_LIMIT: Final = 1 << 30
+"""Bytes of entries that may remain behind a snapshot, however small that is."""
+_MAX_AGE: Final = 24 * 3600.0
+"""Seconds after which the threshold alone causes a snapshot. The estimate of the size does not notice all deletions."""
+_SHORT_SPACE_DIVISOR: Final = 8
+
+
+class StateSize(msgspec.Struct, frozen=True):
+    """Measures of the state that cost nothing to read: its keys, nodes and instances, and the bytes of etcd's data."""
+
+    rows: int
+    etcd_bytes: int
+
+
+class LastSnapshot(msgspec.Struct, frozen=True):
+    """Newest snapshot of a server. `time` is monotonic, in seconds."""
+
+    bytes: int
+    state: StateSize
+    time: float
+
+    def estimate_remaining_bytes(self, state: StateSize) -> int:
+        """Return how much of this snapshot is still in a later `state`."""
+        etcd_bytes = min(self.state.etcd_bytes, self.bytes)
+        return int(
+            etcd_bytes * _remaining_share(self.state.etcd_bytes, state.etcd_bytes)
+            + (self.bytes - etcd_bytes) * _remaining_share(self.state.rows, state.rows)
+        )
+
+    def is_outdated(
+        self, state: StateSize, *, commands: int, log_bytes: int, is_threshold_reached: bool, free_bytes: int, now: float
+    ) -> bool:
+        """Return whether a new snapshot saves about as many bytes as it writes.
+
+        It saves the log and the deleted data, on the disk and in a restart. Snapshots thus add a constant factor to the cost of
+        writes, whatever the size of the state. `commands` and `log_bytes` have followed this snapshot. `free_bytes` is the
+        space on the disk above the reserve.
+        """
+        cost = self.estimate_remaining_bytes(state)
+        saved = log_bytes + commands * COMMAND_COST + self.bytes - cost
+        if free_bytes < 2 * (cost + log_bytes):
+            # A later snapshot might not fit beside the log.
+            cost //= _SHORT_SPACE_DIVISOR
+        if is_threshold_reached:
+            return saved >= cost - SMALL_STATE or now - self.time >= _MAX_AGE
+        return saved - commands * COMMAND_COST >= max(cost, min(LARGE_LOG, max(free_bytes, 1 << 20)))
+
+
+def _remaining_share(before: int, now: int) -> float:
+    return now / before if now < before else 1.0
+
+
+def compute_trailing_limit(snapshot_bytes: int, available_bytes: int) -> int:
+    """Return the bytes of entries that may remain behind a snapshot. `available_bytes` is what the log uses or could use.
+
+    A follower that lacks more than the size of the snapshot catches up faster with the snapshot.
+    """
+    return min(max(MIN_TRAILING_LIMIT, snapshot_bytes), max(0, available_bytes) // 4)
 
 
 class AppliedEntries:
-    """Number of commands and size of each applied entry in the log, oldest entry first."""
+    """Running totals of commands and bytes for the entries in the log that were applied after the one at `index`."""
 
-    def __init__(self) -> None:
-        self._entries: deque[tuple[int, int, int]] = deque()
-        """(index, number of commands, size in bytes)"""
-        self.size = 0
-        """Total size in bytes."""
+    def __init__(self, index: int) -> None:
+        self._base = index
+        self._commands = array("q", [0])
+        self._bytes = array("q", [0])
 
-    def add(self, index: int, commands: int, size: int) -> None:
-        """Record that the entry at `index` was applied. `size` is in bytes."""
-        self._entries.append((index, commands, size))
-        self.size += size
+    def add(self, commands: int, size: int) -> None:
+        """Record that the next entry was applied. `size` is in bytes."""
+        self._commands.append(self._commands[-1] + commands)
+        self._bytes.append(self._bytes[-1] + size)
 
-    def clear(self) -> None:
-        self._entries.clear()
-        self.size = 0
+    def measure_after(self, index: int) -> tuple[int, int]:
+        """Return the commands and the bytes of the entries after `index`."""
+        position = self._find(index)
+        return self._commands[-1] - self._commands[position], self._bytes[-1] - self._bytes[position]
 
-    def count_trailing(self, end: int, commands: int) -> int:
-        """Return how many entries up to the index `end` hold the last `commands` commands, and forget the older ones.
+    def count_by_commands(self, end: int, commands: int) -> int:
+        """Return how many entries up to the index `end` have at most `commands` commands."""
+        position = self._find(end)
+        return position - bisect_left(self._commands, self._commands[position] - commands, hi=position)
 
-        If these entries exceed `MAX_BYTES`, return a lower number.
+    def count_by_bytes(self, end: int, size: int) -> int:
+        """Return how many entries up to the index `end` have at most `size` bytes.
+
+        If all recorded ones fit, count also those from before the start of the server, which met the limit then.
         """
-        first, size = end + 1, 0
-        for index, count, length in reversed(self._entries):
-            if index > end:
-                continue
-            commands -= count
-            size += length
-            if commands < 0 or size > MAX_BYTES:
-                break
-            first = index
-        while self._entries and self._entries[0][0] < first:
-            self.size -= self._entries.popleft()[2]
-        return end + 1 - first
+        position = self._find(end)
+        first = bisect_left(self._bytes, self._bytes[position] - size, hi=position)
+        return position - first if first else end
+
+    def discard(self, index: int) -> None:
+        """Forget the entries up to `index`."""
+        position = self._find(index)
+        del self._commands[:position], self._bytes[:position]
+        self._base += position
+
+    def _find(self, index: int) -> int:
+        return min(max(0, index - self._base), len(self._bytes) - 1)

@@ -16,6 +16,8 @@ from discovery.storage.errors import DiskFull
 
 _RETRY_SECONDS: Final = 0.5
 """Pause before a write to a full disk is repeated."""
+_MAX_OVERTAKING_JOBS: Final = 4
+"""Jobs that may run before a waiting deferred one. The log of a server that writes without a pause must be compacted too."""
 
 Job = Callable[[], None]
 
@@ -34,7 +36,8 @@ class LogWriter:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         self._queued: deque[tuple[Job, Job]] = deque()
-        self._deferred: deque[Job] = deque()
+        self._deferred: deque[tuple[Job, Job]] = deque()
+        self._overtaking_jobs = 0
         self._jobs: queue.SimpleQueue[tuple[Job, Job] | None] = queue.SimpleQueue()
         self._stopped = False
         self._running = False
@@ -57,9 +60,9 @@ class LogWriter:
         self.busy = True
         self._loop.call_soon(self._start)
 
-    def submit_deferred(self, job: Job) -> None:
-        """Run `job` in the thread when no other job is queued."""
-        self._deferred.append(job)
+    def submit_deferred(self, job: Job, done: Job) -> None:
+        """Run `job` like `submit`, but let a few later jobs run first."""
+        self._deferred.append((job, done))
         self._loop.call_soon(self._start)
 
     def stop(self) -> None:
@@ -72,12 +75,14 @@ class LogWriter:
     def _start(self) -> None:
         if self._running or self._stopped:
             return
-        if self._queued:
+        if self._queued and self._overtaking_jobs < _MAX_OVERTAKING_JOBS:
             self._running = True
+            self._overtaking_jobs += bool(self._deferred)
             self._jobs.put(self._queued.popleft())
         elif self._deferred:
             self._running = self.busy = True
-            self._jobs.put((self._deferred.popleft(), _do_nothing))
+            self._overtaking_jobs = 0
+            self._jobs.put(self._deferred.popleft())
 
     def _run(self) -> None:
         while (work := self._jobs.get()) is not None:

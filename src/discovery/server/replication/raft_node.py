@@ -174,8 +174,8 @@ def _refuse_unknown_commands(log_store: LogStore, recovered: RecoveredState) -> 
     if unknown := features.find_unknown(previous.split()):
         applied = recovered.snapshot.index if recovered.snapshot else 0
         try:
-            for entry in recovered.entries:
-                if entry.kind is EntryKind.COMMAND and entry.index > applied:
+            for entry in log_store.iterate(applied + 1):
+                if entry.kind is EntryKind.COMMAND:
                     commands.decode_block(entry.data)
         except commands.UnknownCommand as error:
             raise UnsupportedFormat(f"{log_store.path} needs one of the features {', '.join(unknown)}: {error}") from None

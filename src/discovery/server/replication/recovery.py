@@ -14,6 +14,7 @@ import msgspec
 
 from discovery.model.identifiers import Address, ServerId
 from discovery.raft.messages import Configuration, Server
+from discovery.raft.restart import find_term
 from discovery.storage.errors import StorageError
 from discovery.storage.files import LOG_FILE, SNAPSHOTS, fsync_dir
 from discovery.storage.force_configuration import force_configuration, last_entry, latest_configuration
@@ -98,6 +99,7 @@ def _read_log(directory: Path, log: LogStore) -> Survivor:
         raise RecoveryRefused(f"{directory}: this server was never part of a cluster")
     last_term, last_index = last_entry(recovered)
     snapshot = recovered.snapshot
+    first_index = recovered.entries[0].index if recovered.entries else last_index + 1
     return Survivor(
         directory=directory,
         id=ServerId(owner.decode()),
@@ -106,8 +108,8 @@ def _read_log(directory: Path, log: LogStore) -> Survivor:
         last_index=last_index,
         snapshot_term=snapshot.term if snapshot is not None else 0,
         snapshot_index=snapshot.index if snapshot is not None else 0,
-        first_index=recovered.entries[0].index if recovered.entries else last_index + 1,
-        terms=tuple(entry.term for entry in recovered.entries),
+        first_index=first_index,
+        terms=tuple(find_term(recovered.entries, index) for index in range(first_index, last_index + 1)),
         configuration=configuration,
     )
 

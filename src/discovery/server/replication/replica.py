@@ -4,8 +4,8 @@ The replica works in batches. Each iteration of the event loop combines all wait
 entry. It writes to the disk once, sends one frame to each follower, and applies committed entries in one pass that also resolves
 the futures of the callers.
 
-The event loop owns all state of this module. Only disk writes (`log_writer`) and the encoding of snapshots (`snapshots`) run in
-threads.
+The event loop owns all state of this module. Only disk writes (`log_writer`), reads of old entries and the encoding of snapshots
+(`snapshots`) run in threads.
 
 The replica reads the monotonic clock, not the loop's time. The loop's time may stand still during an iteration: after a pause of
 the process, an expired lease would look valid.
@@ -39,14 +39,17 @@ from discovery.raft.messages import (
     TimeoutNow,
     encode,
 )
+from discovery.raft.ready import LogRead
 from discovery.server.timestamps import current_time
 from discovery.state.store import Result, StateLost, StateStore
+from discovery.storage.errors import StorageError
 from discovery.storage.log import LogStore
+from discovery.tasks import BackgroundTasks
 from discovery.telemetry import Metrics, fields
 
 from .disk_space import DiskSpace
 from .leader_delays import LeaderDelays
-from .log_retention import AppliedEntries
+from .log_retention import AppliedEntries, compute_trailing_limit
 from .log_writer import LogWriter
 from .metrics import ReplicationMetrics
 from .proposals import IsCommitted, Proposals, fail_future, nothing_committed
@@ -56,8 +59,8 @@ from .received_blocks import ReceivedBlocks
 APPLY_BUDGET: Final = 0.005
 """Seconds after which a pass of apply ends, so that heartbeats and requests are not delayed. The next iteration continues."""
 
-LARGE_LOG: Final = 256 << 20
-"""Bytes of applied entries in memory at which a snapshot is due. Four times the limit for entries behind a snapshot."""
+READ_BYTES: Final = 1 << 20
+"""Size of the entries that are read from the disk at once, for a follower or to apply them."""
 
 Send = Callable[[ServerId, bytes], None]
 """Sends a frame to the server with this id. Does not block, and may drop the frame."""
@@ -82,8 +85,6 @@ class Hooks(msgspec.Struct):
     leadership_lost: Callable[[], None] = lambda: None
     applied: Callable[[], None] = lambda: None
     """A pass of apply has ended."""
-    log_too_large: Callable[[], None] = lambda: None
-    """The log exceeds `LARGE_LOG`: take a snapshot and compact it."""
     configuration_changed: Callable[[Configuration], None] = lambda configuration: None
     """A change of the Raft configuration was committed."""
     require_feature: Callable[[features.Feature], None] = lambda feature: None
@@ -163,7 +164,10 @@ class Replica:
         self._is_behind = False
         """Whether the last iteration has let followers apply entries that this leader has not applied yet."""
         self._application_waiters: list[asyncio.Future[None]] = []
-        self._applied = AppliedEntries()
+        self._applied = AppliedEntries(raft.applied_index)
+        self._compaction_end = 0
+        """Index up to which the stored log is being deleted. 0 if it is not."""
+        self._reads = BackgroundTasks()
         self._received_blocks = ReceivedBlocks()
         self.apply_failure = ""
         """Why this server cannot apply the log, and what to do. It then returns only stale data. Empty: it can."""
@@ -405,9 +409,13 @@ class Replica:
 
     async def finish_replay(self) -> None:
         """Wait until a restarted server has applied its log, as far as it can. Then continue like `finish_entry`."""
-        while (self.is_recovering or (self.replaying and self._to_apply)) and not self._stopped:
+        while (self.is_recovering or (self.replaying and self._has_unapplied())) and not self._stopped:
             await self.wait_for_leadership_change(_REPLAY_CHECK_SECONDS)
         await self.finish_entry()
+
+    def _has_unapplied(self) -> bool:
+        raft = self._raft
+        return raft.applied_index < raft.commit_index and raft.applied_index < raft.persisted_index and not self.apply_failure
 
     # --- Membership changes ---
 
@@ -540,11 +548,36 @@ class Replica:
         """Return the metadata of a snapshot of the current state. Size and checksum are not set."""
         return self._raft.describe_snapshot(self._raft.applied_index)
 
-    def compact(self, meta: SnapshotMeta, trailing: int) -> None:
-        """Delete the log entries that a durable snapshot covers, except the last `trailing` commands."""
-        up_to = self._raft.compact(meta, self._applied.count_trailing(meta.index, trailing))
-        for step in self._log_store.compaction_steps(up_to):
-            self._writer.submit_deferred(step)
+    @property
+    def snapshot(self) -> SnapshotMeta | None:
+        """Newest durable snapshot."""
+        return self._raft.snapshot
+
+    def measure_log(self) -> tuple[int, int]:
+        """Return the commands and the bytes that were applied after the newest snapshot."""
+        return self._applied.measure_after(self._raft.snapshot.index if self._raft.snapshot else 0)
+
+    def compact(self, meta: SnapshotMeta, trailing: int) -> bool:
+        """Delete the log entries that a durable snapshot covers, except the last `trailing` commands, within a limit in bytes.
+
+        Return False if further entries remain because followers need them. Call again later then.
+        """
+        limit = compute_trailing_limit(meta.size, self.space.spare_bytes + self._applied.measure_after(0)[1])
+        max_count = self._applied.count_by_bytes(meta.index, limit)
+        count = min(self._applied.count_by_commands(meta.index, trailing), max_count)
+        up_to = self._raft.compact(meta, count, max_count)
+        self._applied.discard(up_to)
+        is_running, self._compaction_end = bool(self._compaction_end), up_to
+        if not is_running:
+            self._continue_compaction()
+        return up_to >= meta.index - count
+
+    def _continue_compaction(self) -> None:
+        end = self._compaction_end
+        if self._log_store.base_index < end:
+            self._writer.submit_deferred(lambda: self._log_store.compact_step(end), self._guarded(self._continue_compaction))
+        else:
+            self._compaction_end = 0
 
     def restart_log_after(self, meta: SnapshotMeta, done: Callable[[], None]) -> None:
         """Replace the stored log by an empty one that begins after a snapshot, then call `done`."""
@@ -572,7 +605,7 @@ class Replica:
     def _has_work(self) -> bool:
         """Return whether an iteration is needed. Most replies of followers need none: a quorum had replied before."""
         return (
-            self._raft.has_ready(write=not self._writer.busy)
+            self._raft.has_ready(write=not self._writer.busy, apply=not self.apply_failure)
             or self._proposals.waiting
             or self._last_leadership != self._get_leadership()
         )
@@ -630,19 +663,30 @@ class Replica:
                 if self._application is not None:
                     self._continue_application(self._to_apply[0], math.inf)
                 self._to_apply.clear()
-                self._applied.clear()
+                self._applied = AppliedEntries(ready.install_snapshot.index)
                 self._received_blocks.clear()
                 self._fail_waiting(OutcomeUnknown())
                 self.hooks.install_snapshot(ready.install_snapshot)
             for header in ready.snapshots_to_send:
                 self.hooks.send_snapshot(header)
             self._barriers.process(ready)
-            if not self.apply_failure:
-                self._to_apply.extend(ready.committed)
+            self._to_apply.extend(ready.committed)
+            for read in ready.log_reads:
+                self._reads.spawn(self._read_log(read))
 
     def _next_ready(self) -> Ready | None:
-        write = not self._writer.busy
-        return self._raft.ready(write=write) if self._raft.has_ready(write=write) else None
+        write, apply = not self._writer.busy, not (self._to_apply or self.apply_failure)
+        return self._raft.ready(write=write, apply=apply) if self._raft.has_ready(write=write, apply=apply) else None
+
+    async def _read_log(self, read: LogRead) -> None:
+        try:
+            entries = await asyncio.to_thread(self._log_store.read, read.low, read.high, READ_BYTES)
+            self._raft.finish_log_read(read, entries)
+        except StorageError as error:
+            self._on_disk_failure(error, "failed to read the Raft log, the server stops")
+        except Exception as error:
+            self.fail(error)
+        self._schedule()
 
     def _persist(self, ready: Ready) -> None:
         if ready.write_id is None:
@@ -694,9 +738,7 @@ class Replica:
                 self._raft.applied(last)
                 self._resolve_change(last)
                 self.hooks.applied()
-            if self._applied.size >= LARGE_LOG:
-                self.hooks.log_too_large()
-            if self._to_apply or self._proposals.waiting:
+            if self._proposals.waiting or self._has_unapplied():
                 self._schedule()
         self._barriers.applied_to(self._raft.applied_index)
 
@@ -732,6 +774,7 @@ class Replica:
             self.hooks.configuration_changed(self._raft.configuration)
         elif self.is_leader and entry.term == self._raft.term:
             self._ready_term = entry.term
+        self._applied.add(0, len(entry.data))
         return True
 
     def _may_be_old(self, entry: Entry) -> bool:
@@ -748,7 +791,7 @@ class Replica:
             if time.monotonic() >= deadline:
                 return False
         self._end_application()
-        self._applied.add(entry.index, len(application.results), len(entry.data))
+        self._applied.add(len(application.results), len(entry.data))
         self._proposals.applied(entry, application.results)
         return True
 
@@ -886,9 +929,9 @@ class Replica:
             self._halt(OutcomeUnknown("the server failed"))
             self.hooks.failed(error)
 
-    def _on_disk_failure(self, error: BaseException) -> None:
+    def _on_disk_failure(self, error: BaseException, text: str = "failed to write the Raft log, the server stops") -> None:
         if not self._stopped:
-            self._log.critical("failed to write the Raft log, the server stops", extra=fields(error=error))
+            self._log.critical(text, extra=fields(error=error))
             self._halt(OutcomeUnknown("the server's disk failed"))
             self.hooks.failed(error)
 

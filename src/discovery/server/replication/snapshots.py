@@ -12,7 +12,6 @@ from typing import Final
 import msgspec
 
 from discovery.model.errors import RequestFailed
-from discovery.model.identifiers import StateIndex
 from discovery.raft.messages import InstallSnapshot, SnapshotMeta, SnapshotProgress
 from discovery.state.snapshot import Snapshot
 from discovery.state.store import StateStore, verify_snapshot
@@ -22,17 +21,22 @@ from discovery.telemetry import Metrics, fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.transport.raft.snapshots import SnapshotRefused
 
+from .log_retention import LastSnapshot, StateSize
 from .replica import Replica
 
 _CHUNK_PAUSE: Final = 0.001
 """Seconds. About the time it takes to encode a chunk."""
+_CHECK_INTERVAL: Final = 1.0
+"""Maximum seconds between two checks of the size of the log."""
+_RETRY_FACTOR: Final = 10
+"""Pause after a failed snapshot, as a multiple of its duration. Each attempt may fill the disk again."""
 
 
 class SnapshotPolicy(msgspec.Struct, frozen=True):
     """Conditions for taking a snapshot."""
 
     threshold: int = 16384
-    """Number of commands since the last snapshot."""
+    """Minimum number of commands since the last snapshot, unless they are large. See `log_retention`."""
     interval: float = 30.0
     """Seconds between two checks of the threshold."""
     trailing: int = 10000
@@ -59,18 +63,18 @@ class Snapshots:
         self._metrics = metrics
         self._log = log
         self._progress_log = RateLimitedLog(log)
-        self._last_index = StateIndex(store.index)
-        """State index of the last snapshot."""
+        self._last = LastSnapshot(replica.snapshot.size if replica.snapshot else 0, self._measure_state(), time.monotonic())
+        self._is_compacted = True
+        """False while the log has entries that only lagging followers need."""
+        self._retry_at = 0.0
         self._lock = asyncio.Lock()
         self._installation: asyncio.Task[None] | None = None
         """Task that verifies and installs the last received snapshot."""
         self._installed = asyncio.Event()
         self._interrupted: Receiver | None = None
         """Partial snapshot of a transfer whose connection was lost."""
-        self._log_too_large = asyncio.Event()
         self._tasks = BackgroundTasks()
         replica.hooks.install_snapshot = self._start_install
-        replica.hooks.log_too_large = self._log_too_large.set
 
     def start(self) -> None:
         self._tasks.spawn(self._take_when_due())
@@ -85,27 +89,48 @@ class Snapshots:
     # --- Take ---
 
     async def _take_when_due(self) -> None:
+        checked_at = time.monotonic()
         while True:
-            try:
-                # Not `wait_for`: in Python 3.11 it may swallow a cancellation.
-                async with asyncio.timeout(self.policy.interval):
-                    await self._log_too_large.wait()
-            except TimeoutError:
-                pass
-            if self._log_too_large.is_set() or self._store.index - self._last_index >= self.policy.threshold:
+            await asyncio.sleep(min(self.policy.interval, _CHECK_INTERVAL))
+            now, snapshot = time.monotonic(), self._replica.snapshot
+            if checks_threshold := now - checked_at >= self.policy.interval:
+                checked_at = now
+            if now >= self._retry_at and self._is_due(now, checks_threshold=checks_threshold):
                 await self.take()
-            self._log_too_large.clear()
+            elif not self._is_compacted and snapshot is not None and snapshot.index <= self._replica.applied_index:
+                self._is_compacted = self._replica.compact(snapshot, self.policy.trailing)
+
+    def _is_due(self, now: float, *, checks_threshold: bool) -> bool:
+        commands, log_bytes = self._replica.measure_log()
+        return commands > 0 and self._last.is_outdated(
+            self._measure_state(),
+            commands=commands,
+            log_bytes=log_bytes,
+            is_threshold_reached=checks_threshold and commands >= self.policy.threshold,
+            free_bytes=self._replica.space.spare_bytes,
+            now=now,
+        )
+
+    def _measure_state(self) -> StateSize:
+        usage, etcd = self._store.usage(), self._store.etcd
+        return StateSize(usage.keys + usage.nodes + usage.instances, etcd.size if etcd else 0)
 
     async def take(self) -> None:
-        """Take a snapshot and compact the log. If this fails, log the error and leave log and older snapshots unchanged."""
+        """Take a snapshot and compact the log. If this fails, log the error and keep the log and the last snapshot."""
         async with self._lock:
             await self._prepare_capture()
             if self._is_outdated() or self._replica.applied_index == 0 or self._replica.apply_failure:
                 return
+            started = time.monotonic()
             try:
                 await self._take()
             except OSError as error:
-                self._log.error("failed to take a snapshot, the log is not compacted", extra=fields(error=error))
+                pause = max(min(self.policy.interval, 30.0), _RETRY_FACTOR * (time.monotonic() - started))
+                self._retry_at = time.monotonic() + pause
+                self._log.error(
+                    "failed to take a snapshot, the log is not compacted; check the disk and its free space",
+                    extra=fields(error=error, last_snapshot_bytes=self._last.bytes, retry_seconds=round(pause, 1)),
+                )
 
     def _is_outdated(self) -> bool:
         """Return whether the state is about to be replaced. An unfinished restore also needs its entries in the log."""
@@ -121,13 +146,21 @@ class Snapshots:
     async def _take(self) -> None:
         clock = time.monotonic
         started = clock()
-        meta, index, view = self._replica.describe_snapshot(), StateIndex(self._store.index), self._store.capture()
+        meta, state, view = self._replica.describe_snapshot(), self._measure_state(), self._store.capture()
         captured = clock()
-        finished = await asyncio.to_thread(self._files.save, meta, _throttle(view.chunks()))
+        try:
+            expected_bytes = self._last.estimate_remaining_bytes(state) + self._replica.measure_log()[1]
+            if self._replica.space.spare_bytes < expected_bytes and self._replica.snapshot is not None:
+                await asyncio.to_thread(self._files.remove_older, self._replica.snapshot)
+            finished = await asyncio.to_thread(self._files.save, meta, self._replica.space.guard(_throttle(view.chunks())))
+        except OSError:
+            await run_in_steps(view.release())
+            raise
         self._metrics.raft_fsm_snapshot.observe(captured - started)
         self._metrics.fsm_persist.observe(clock() - captured)
-        self._replica.compact(finished, self.policy.trailing)
-        self._last_index = index
+        self._is_compacted = self._replica.compact(finished, self.policy.trailing)
+        if self._replica.snapshot == finished:
+            self._last = LastSnapshot(finished.size, state, started)
         self._metrics.raft_snapshot_take.observe(clock() - started)
         seconds, capture_seconds = round(clock() - started, 3), round(captured - started, 3)
         self._log.info(
@@ -135,6 +168,8 @@ class Snapshots:
             extra=fields(index=finished.index, bytes=finished.size, seconds=seconds, capture_seconds=capture_seconds),
         )
         await run_in_steps(view.release())
+        if self._replica.space.spare_bytes < finished.size:
+            await asyncio.to_thread(self._files.remove_older, finished)
 
     async def capture(self) -> tuple[SnapshotMeta, Snapshot]:
         """Return the metadata and a view of the current state, which the caller releases. Raises `RequestFailed`."""
@@ -223,7 +258,7 @@ class Snapshots:
             # The old state is lost. The next start loads the newest intact snapshot.
             self._replica.fail(error)
             return
-        self._last_index = StateIndex(self._store.index)
+        self._last = LastSnapshot(meta.size, self._measure_state(), started)
         self._metrics.raft_fsm_restore.observe(time.monotonic() - started)
 
         def on_log_restarted() -> None:
