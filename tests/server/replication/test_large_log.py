@@ -7,11 +7,13 @@ from pathlib import Path
 
 import pytest
 
+from discovery.model import commands as c
 from discovery.raft.options import RECENT_BYTES
 from discovery.server.replication import log_retention
 from discovery.server.replication.log_retention import AppliedEntries, LastSnapshot, StateSize, compute_trailing_limit
 from discovery.server.replication.log_writer import LogWriter
 from discovery.server.replication.snapshots import SnapshotPolicy
+from discovery.state.store import StateStore
 from discovery.storage.errors import CorruptLog
 from discovery.storage.log import LogStore
 from tests.server.replication.test_snapshots import snapshot_files
@@ -44,6 +46,30 @@ async def test_large_log_is_written_and_replayed_with_little_memory(tmp_path: Pa
             tracemalloc.stop()
         assert not snapshot_files(only)
         assert peak < 50 * MIB
+
+
+async def test_restore_reads_its_chunks_from_the_log(tmp_path: Path) -> None:
+    source = StateStore()
+    source.apply([c.KV("set", f"large/{number}", bytes([number]) * VALUE_BYTES) for number in range(80)])
+    encoded = b"".join(source.capture().chunks())
+    async with start_cluster(tmp_path, 1) as cluster:
+        (only,) = cluster.nodes
+        await cluster.leader()
+        # Without this lock, the leader would discard the restore as unfinished.
+        await only.server._restores._lock.acquire()
+        propose = only.server.replica.propose
+        tracemalloc.start()
+        try:
+            for start in range(0, len(encoded), VALUE_BYTES):
+                chunk = c.RestoreChunk("id", encoded[start : start + VALUE_BYTES], last=False)
+                await asyncio.gather(propose(c.KV("set", "in the same entry", b"")), propose(chunk))
+            held = tracemalloc.get_traced_memory()[0]
+        finally:
+            tracemalloc.stop()
+        assert held < len(encoded) / 2
+        await only.server.raft_node.snapshots.take()
+        assert await propose(c.RestoreChunk("id", b"", last=True)) is None
+        assert await only.get("large/79") == bytes([79]) * VALUE_BYTES
 
 
 async def test_follower_catches_up_from_the_disk_of_the_leader(tmp_path: Path) -> None:

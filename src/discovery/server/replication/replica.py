@@ -41,7 +41,7 @@ from discovery.raft.messages import (
 )
 from discovery.raft.ready import LogRead
 from discovery.server.timestamps import current_time
-from discovery.state.store import Result, StateLost, StateStore
+from discovery.state.store import ReadChunk, Result, StateLost, StateStore
 from discovery.storage.errors import StorageError
 from discovery.storage.log import LogStore
 from discovery.tasks import BackgroundTasks
@@ -148,6 +148,7 @@ class Replica:
         writer.on_writable = self._on_disk_writable
         self.space = space
         self._store = store
+        store.keep_chunk = self._locate_chunk
         self._send: Send = lambda server_id, frame: None
         self._address_of = address_of
         self._metrics = metrics
@@ -794,6 +795,22 @@ class Replica:
         self._applied.add(len(application.results), len(entry.data))
         self._proposals.applied(entry, application.results)
         return True
+
+    def _locate_chunk(self, _chunk: bytes) -> ReadChunk:
+        """Return a function that reads the chunk of a restore that is being applied from the log again.
+
+        No snapshot is taken during a restore, so its entries remain. The function blocks while it reads one entry.
+        """
+        assert self._application is not None
+        log_store, index, position = self._log_store, self._to_apply[0].index, len(self._application.results)
+
+        def read() -> bytes:
+            (entry,) = log_store.read(index, index, READ_BYTES)
+            command = c.decode_block(entry.data)[position]
+            assert isinstance(command, c.RestoreChunk)
+            return command.data
+
+        return read
 
     def _end_application(self) -> None:
         """Let the reads continue that wait for the end of the current entry."""

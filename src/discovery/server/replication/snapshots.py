@@ -95,6 +95,8 @@ class Snapshots:
             now, snapshot = time.monotonic(), self._replica.snapshot
             if checks_threshold := now - checked_at >= self.policy.interval:
                 checked_at = now
+            if self._is_outdated():
+                continue
             if now >= self._retry_at and self._is_due(now, checks_threshold=checks_threshold):
                 await self.take()
             elif not self._is_compacted and snapshot is not None and snapshot.index <= self._replica.applied_index:
