@@ -593,6 +593,7 @@ class Server:
         self._tasks.spawn(self._coordinates.write_updates())
         self._tasks.spawn(self._repeat_bootstrap())
         self._tasks.spawn(self._quorum.run())
+        self._tasks.spawn(self.duties.reap_tombstones())
         self._tasks.spawn(self._load_etcd_when_needed())
         self._tasks.spawn(self._catch_up.run())
         if self._options.serves_ui:

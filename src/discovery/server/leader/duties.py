@@ -3,6 +3,7 @@
 import asyncio
 import logging
 import time
+from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import Final
 
@@ -64,6 +65,8 @@ class LeaderDuties:
         self._added: list[Callable[[], Awaitable[None]]] = []
         self._tasks = BackgroundTasks()
         self._running: list[asyncio.Task[None]] = []
+        self._index_history: deque[tuple[float, int]] = deque()
+        """Monotonic times in seconds, each with the state index at that time."""
 
     def add(self, duty: Callable[[], Awaitable[None]]) -> None:
         """Add a task that runs until it is cancelled. Call this before `start`."""
@@ -80,7 +83,6 @@ class LeaderDuties:
             self._reconcile,
             self._autopilot.run,
             self._watch_sessions,
-            self._reap_tombstones,
             *self._added,
         )
         self._running = [self._tasks.spawn(self._run_forever(duty)) for duty in duties]
@@ -148,18 +150,27 @@ class LeaderDuties:
         await self._propose(c.SessionChange(r.SessionRequest(op="destroy", session=Session(id=session_id))))
         self._metrics.session_ttl_invalidate.observe(time.monotonic() - started)
 
+    async def reap_tombstones(self) -> None:
+        """Delete tombstones after 15 minutes. Until then they give blocking queries on a prefix a new index after a deletion.
+
+        Every server runs this all the time. A new leader then knows the age of the tombstones, however often the leader changes.
+        And `has_tombstones` drops the records of keys that were written again, which no command removes on a follower.
+        """
+        await self._run_forever(self._reap_tombstones)
+
     async def _reap_tombstones(self) -> None:
-        """Delete tombstones after 15 minutes. Until then they give blocking queries on a prefix a new index after a deletion."""
-        history: list[tuple[float, int]] = []
+        history = self._index_history
         while True:
             history.append((time.monotonic(), self._store.index))
             await asyncio.sleep(TOMBSTONE_GRANULARITY)
-            expired = [index for recorded, index in history if recorded <= time.monotonic() - TOMBSTONE_TTL]
-            if expired and self._store.has_tombstones(expired[-1]):
+            expired = 0
+            while history and history[0][0] <= time.monotonic() - TOMBSTONE_TTL:
+                _, expired = history.popleft()
+            await self._replica.finish_entry()
+            if self._store.has_tombstones(expired) and self._replica.leader_ready:
                 started = time.monotonic()
-                await self._propose(c.ReapTombstones(expired[-1]))
+                await self._propose(c.ReapTombstones(expired))
                 self._metrics.leader_reap_tombstones.observe(time.monotonic() - started)
-            del history[: len(expired)]
 
     async def _propose(self, command: c.Command) -> None:
         result = await self._replica.propose(command)
