@@ -1,6 +1,7 @@
 """Tests of the resolver of servers: which secret has which permissions, and when a change takes effect."""
 
 import asyncio
+import sys
 import uuid
 from typing import Any
 
@@ -125,3 +126,14 @@ def test_report_mode_allows_and_records_unknown_tokens() -> None:
     rig = Rig(report_only=True)
     assert rig.find("never created").authorizer.allows(KEY, Access.WRITE, "a")
     assert [refusal.accessor_id for refusal in rig.resolver.log.refusals()] == ["unknown"]
+
+
+def test_permissions_of_deleted_tokens_do_not_accumulate() -> None:
+    rig = Rig()
+    identities = []
+    for _ in range(1000):
+        token = rig.add_token(policies=("p",))
+        identities.append(rig.resolver.find(token.secret))
+        rig.store.apply([c.AclDelete(tokens=[token.accessor])])
+    references = [sys.getrefcount(identity) for identity in identities]
+    assert sum(count > min(references) for count in references) in range(1, 100)

@@ -23,6 +23,7 @@ from .token_use import TokenUseLog
 
 _CAPACITY: Final = 65_536
 """Number of tokens whose permissions are cached."""
+_MIN_CAPACITY: Final = 64
 _NEVER: Final = float("inf")
 
 ResolveElsewhere = Callable[[str], Awaitable[Identity]]
@@ -105,7 +106,8 @@ class ServerIdentityResolver:
             raise TokenUnknown(needs_bootstrap=self._options.reports_missing_bootstrap and self._needs_bootstrap())
         identity = self.identify(token)
         self.uses.last_uses[token.accessor] = now
-        if len(self._resolved) >= _CAPACITY:
+        # Entries of deleted tokens remain until they are the oldest, so the limit follows the number of existing tokens.
+        if len(self._resolved) >= min(_CAPACITY, _MIN_CAPACITY + 2 * len(acl.tokens.rows)):
             del self._resolved[next(iter(self._resolved))]
         self._resolved[secret] = _Resolved(token, acl.version, token.expires / 1e9 or _NEVER, identity)
         return identity
