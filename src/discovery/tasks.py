@@ -4,9 +4,10 @@ import asyncio
 import time
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterable, Sequence, Sized
+from contextlib import suppress
 from contextvars import ContextVar
 from typing import Any, Final, Generic, TypeVar
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakMethod
 
 T = TypeVar("T")
 
@@ -26,6 +27,23 @@ _MAX_QUEUE_SECONDS: Final = 0.025
 
 client_address: Final[ContextVar[str]] = ContextVar("client_address", default="")
 """IP address of the client for which a task works. Empty: the task belongs to this agent, or to a Unix socket."""
+
+
+def cancel_task(task: asyncio.Task[Any] | None) -> None:
+    """Cancel a task, if there is one. Use this instead of `task.cancel()` if the task can reach an object that stores it.
+
+    A cancelled task stores its exception, which refers to all its frames and so to that object: a reference cycle.
+    """
+    if task is not None:
+        task.cancel()
+        task.add_done_callback(_drop_cancellation)
+
+
+def _drop_cancellation(task: asyncio.Task[Any]) -> None:
+    if task.cancelled():
+        # A task hands its exception to the first caller, and creates new ones for the others.
+        with suppress(asyncio.CancelledError):
+            task.result()
 
 
 class BackgroundTasks:
@@ -57,7 +75,7 @@ class BackgroundTasks:
         """Cancel all tasks except the calling one, and wait until they have ended."""
         tasks = self._tasks - {asyncio.current_task()}
         for task in tasks:
-            task.cancel()
+            cancel_task(task)
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
@@ -169,7 +187,8 @@ class GroupCommit(Generic[T]):
 
     def __init__(self, tasks: BackgroundTasks, execute: Callable[[list[T]], Coroutine[Any, Any, None]]) -> None:
         self._tasks = tasks
-        self._execute = execute
+        self._execute = WeakMethod(execute)
+        """Method of the object that stores this one. A normal reference would form a cycle."""
         self._open: list[T] = []
         self._open_bytes = 0
         self._large_group: asyncio.Task[None] | None = None
@@ -182,7 +201,9 @@ class GroupCommit(Generic[T]):
         self._open_bytes += size
         if not 0 < len(self._open) < MAX_GROUP or self._open_bytes > _MAX_GROUP_BYTES:
             self._open, self._open_bytes = [], size
-            self._tasks.spawn(self._execute(self._open))
+            execute = self._execute()
+            assert execute is not None
+            self._tasks.spawn(execute(self._open))
         self._open.append(request)
 
     async def close(self, group: list[T]) -> None:

@@ -1,37 +1,64 @@
-"""Agent that reports the objects that only a full garbage collection frees.
+"""Agent that runs a full garbage collection on request, and reports its objects.
 
-    GARBAGE_REPORT=FILE python -m tests.cluster.garbage_agent agent ...
+    HEAP_REPORT=FILE [KEEP_GARBAGE=1] python -m tests.cluster.garbage_agent agent ...
 
-Each SIGUSR2 runs a full collection, and appends a line of JSON to FILE: the types of the freed objects. After the first one,
-there are no automatic collections.
+Each SIGUSR2 replaces FILE with a `HeapReport`. With KEEP_GARBAGE, there are no automatic collections after the first signal, so
+the next report has all reference cycles, however short their life was.
 """
 
 import gc
-import json
 import os
 import signal
 import sys
 import threading
+from collections import Counter
+from collections.abc import Iterable
 from pathlib import Path
 
+import msgspec
+
 from discovery.cli.main import main
+from discovery.daemon.garbage_collection import CollectionSchedule
+from discovery.telemetry.process_memory import read_resident_bytes, release_free_memory
+
+
+class HeapReport(msgspec.Struct):
+    """Result of a full collection. `garbage` and `live` count the objects that the collector sees, by type."""
+
+    garbage: dict[str, int]
+    live: dict[str, int]
+    resident_bytes: int
+    blocks: int
+
+
+def count_types(objects: Iterable[object]) -> dict[str, int]:
+    return {f"{kind.__module__}.{kind.__qualname__}": count for kind, count in Counter(map(type, objects)).items()}
+
+
+def collect() -> HeapReport:
+    gc.set_debug(gc.DEBUG_SAVEALL)
+    gc.collect()
+    gc.set_debug(0)
+    garbage = count_types(gc.garbage)
+    gc.garbage.clear()
+    gc.collect()
+    live = count_types(gc.get_objects())
+    release_free_memory()
+    return HeapReport(garbage, live, read_resident_bytes(), sys.getallocatedblocks())
 
 
 def report(path: Path) -> None:
     while signal.sigwait({signal.SIGUSR2}):
-        gc.disable()
-        gc.set_debug(gc.DEBUG_SAVEALL)
-        gc.collect()
-        types = sorted({f"{type(garbage).__module__}.{type(garbage).__name__}" for garbage in gc.garbage})
-        gc.set_debug(0)
-        gc.garbage.clear()
-        gc.collect()
-        with path.open("a") as file:
-            file.write(json.dumps(types) + "\n")
+        if os.environ.get("KEEP_GARBAGE"):
+            gc.disable()
+            CollectionSchedule.is_due = lambda *_: False  # type: ignore[method-assign]
+        unfinished = path.with_suffix(".new")
+        unfinished.write_bytes(msgspec.json.encode(collect()))
+        unfinished.replace(path)
 
 
 if __name__ == "__main__":
     # All threads inherit the mask, so that only `sigwait` receives the signal.
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGUSR2})
-    threading.Thread(target=report, args=(Path(os.environ["GARBAGE_REPORT"]),), daemon=True).start()
+    threading.Thread(target=report, args=(Path(os.environ["HEAP_REPORT"]),), daemon=True).start()
     sys.exit(main())

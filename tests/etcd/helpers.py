@@ -100,11 +100,17 @@ class Stream:
 
 
 class Client(contextlib.AbstractContextManager):
-    """Client on grpcio: `client.call("Put", key=b"a")`. Nested messages may be dictionaries. Errors are `grpc.RpcError`."""
+    """Client on grpcio: `client.call("Put", key=b"a")`. Nested messages may be dictionaries. Errors are `grpc.RpcError`.
 
-    def __init__(self, address: str, **metadata: str) -> None:
+    With `credentials`, the client uses TLS.
+    """
+
+    def __init__(self, address: str, credentials: Any = None, /, **metadata: str) -> None:
         options = {"grpc.max_receive_message_length": -1, "grpc.use_local_subchannel_pool": 1, "grpc.enable_http_proxy": 0}
-        self.channel = grpc.insecure_channel(f"{address}:{ETCD_PORT}", list(options.items()))
+        target, settings = f"{address}:{ETCD_PORT}", list(options.items())
+        self.channel = (
+            grpc.secure_channel(target, credentials, settings) if credentials else grpc.insecure_channel(target, settings)
+        )
         self.metadata = metadata
 
     def __exit__(self, *_: object) -> None:

@@ -19,7 +19,7 @@ from discovery.acl.identity import EVERYONE, UNKNOWN_ACCESSOR, Identity, Permiss
 from discovery.acl.settings import AccessOptions
 from discovery.model.acl import Permissions, PermissionsRequest
 from discovery.model.errors import DiscoveryError
-from discovery.tasks import BackgroundTasks
+from discovery.tasks import BackgroundTasks, cancel_task
 from discovery.telemetry import fields
 
 _log = logging.getLogger(__name__)
@@ -186,8 +186,8 @@ class ClientIdentityResolver:
 
     def _forget(self, secret: str) -> None:
         known = self._known.pop(secret, None)
-        if known is not None and known.task is not None:
-            known.task.cancel()
+        if known is not None:
+            cancel_task(known.task)
 
     def _follow(self, secret: str, known: _Known) -> None:
         if known.task is None:

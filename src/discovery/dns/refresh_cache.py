@@ -20,6 +20,7 @@ from discovery.model import methods
 from discovery.model.errors import DiscoveryError
 from discovery.model.methods import Method, Reply
 from discovery.model.requests import QueryOptions
+from discovery.tasks import cancel_task
 
 from .catalog import Catalog, CatalogReply, QueryT
 
@@ -109,8 +110,7 @@ class RefreshCache:
     def close(self) -> None:
         """Cancel all blocking queries."""
         for lookup in self._lookups.values():
-            if lookup.task is not None:
-                lookup.task.cancel()
+            cancel_task(lookup.task)
 
     def _record_lookup(self, key: bytes, now: float) -> bool:
         """Record a lookup. Return whether it repeats a recent one."""

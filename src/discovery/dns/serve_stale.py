@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 
 import msgspec
 
+from discovery.tasks import cancel_task
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
 from .answers import LOOKUP_FAILED, RecordGroup, RecordSet
@@ -44,7 +45,7 @@ class ServeStaleResolver:
             _limited_log.warning("catalog cannot be read, DNS response contains stale data", name=format_name(query.name))
             return stale_result
         finally:
-            fresh.cancel()
+            cancel_task(fresh)
 
     async def _resolve_stale(self, query: Query, lookup: Lookup, client: str) -> LookupResult | None:
         record_set = (await self._stale_resolver.resolve(query, lookup, client)).record_set

@@ -292,14 +292,14 @@ class DnsServer:
         if isinstance(lookup, OutOfZone):
             return await self._forward(config, packet, query, REJECTED, client, tcp=tcp)
         if query.type == AXFR:
-            return self._encode(config, query, UNSUPPORTED, tcp=tcp)
+            return self._encode(config.options, query, UNSUPPORTED, tcp=tcp)
         normalized = config.normalize_query(packet) if isinstance(lookup, _CACHEABLE) else None
         if normalized is not None and normalized.has_name(query.name):
             return await self._create_cacheable_response(config, packet, normalized, query, lookup, client, tcp=tcp)
         result = await config.resolver.resolve(query, lookup, client)
         if result.record_set is UNRESOLVED:
             return await self._forward(config, packet, query, UNRESOLVED, client, tcp=tcp)
-        return self._encode(config, query, result.record_set, tcp=tcp)
+        return self._encode(config.options, query, result.record_set, tcp=tcp)
 
     async def _create_cacheable_response(
         self,
@@ -342,12 +342,12 @@ class DnsServer:
                 query = msgspec.structs.replace(query, name=lowercase(query.name))
             result = await config.resolver.resolve(query, lookup, client)
             if result.watch is None:
-                return self._encode(config, query, result.record_set, tcp=tcp)[2:]
+                return self._encode(config.options, query, result.record_set, tcp=tcp)[2:]
             response = self._cache_response(config, cache, normalized.key, query, result, tcp=tcp)
         return response
 
-    def _encode(self, config: _Configuration, query: Query, record_set: RecordSet, *, tcp: bool) -> bytes:
-        return build_response(query, record_set, config.options, self._rng, tcp=tcp, serial=int(time.time()))
+    def _encode(self, options: DnsOptions, query: Query, record_set: RecordSet, *, tcp: bool) -> bytes:
+        return build_response(query, record_set, options, self._rng, tcp=tcp, serial=int(time.time()))
 
     def _cache_response(
         self, config: _Configuration, cache: ResponseCache, key: bytes, query: Query, result: LookupResult, *, tcp: bool
@@ -355,7 +355,9 @@ class DnsServer:
         """Add the result of a lookup to the cache, and return a first response without its id."""
         assert result.watch is not None
         shuffled = shuffle_response(query, result.record_set, config.options, self._rng, tcp=tcp)
-        encode = shuffled.encode if shuffled else functools.partial(self._encode, config, query, result.record_set, tcp=tcp)
+        encode = (
+            shuffled.encode if shuffled else functools.partial(self._encode, config.options, query, result.record_set, tcp=tcp)
+        )
         encoded = encode()
         cached = CachedResponse(
             encode,
@@ -373,11 +375,11 @@ class DnsServer:
     ) -> bytes:
         """Return the response of a recursor, or a response with `default` if no recursor is configured."""
         if not config.recursors:
-            return self._encode(config, query, default, tcp=tcp)
+            return self._encode(config.options, query, default, tcp=tcp)
         try:
             response = await config.recursors.forward(packet, client, tcp=tcp)
         except NoResponse:
-            return self._encode(config, query, UNRESOLVED, tcp=tcp)
+            return self._encode(config.options, query, UNRESOLVED, tcp=tcp)
         if not tcp and len(response) > response_limits(query, config.options, tcp=False).size:
             return encode_truncated(query, response)
         return response

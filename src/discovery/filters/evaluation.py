@@ -8,6 +8,7 @@ Source: Consul's documentation of filtering. The error texts are those of Consul
 
 import re
 from collections.abc import Callable, Mapping, Sequence
+from functools import cache
 from types import NoneType, UnionType
 from typing import Any, Final, TypeVar, Union, get_args, get_origin
 
@@ -29,6 +30,9 @@ _NOT_SELECTABLE: Final = frozenset(
         "SidecarService", "DefaultAddr", "DefaultPort", "CreatedAt", "UpdatedAt", "Hash", "StatusChangedAt",
     }
 )  # fmt: skip
+
+_list_fields: Final = cache(msgspec.structs.fields)
+"""msgspec evaluates the annotations in each call, which also leaves a reference cycle."""
 
 
 def compile_filter(expression: str, record_type: type) -> Predicate:
@@ -94,7 +98,7 @@ def _compile_step(kind: Any, path: tuple[str, ...], comparison: Comparison) -> P
         return _match_map_value(name, _compile_selector(get_args(kind)[1], rest, comparison), comparison)
     if not _is_record(kind) or name in _NOT_SELECTABLE:
         return None
-    for field in msgspec.structs.fields(kind):
+    for field in _list_fields(kind):
         if field.encode_name == name:
             return _match_field(field.name, _compile_selector(field.type, rest, comparison))
     return None

@@ -67,7 +67,7 @@ class GrpcConnection(asyncio.Protocol):
         self._transports.discard(self._transport)
         for stream_id in list(self._streams):
             self._cancel_stream(stream_id)
-        # The object refers to its own methods, and old objects are never garbage collected.
+        # The object refers to its own methods, which is a reference cycle.
         vars(self._http2).clear()
 
     def pause_writing(self) -> None:

@@ -16,7 +16,7 @@ from discovery.model import methods
 from discovery.model.delegate import Delegate
 from discovery.model.errors import DiscoveryError
 from discovery.model.requests import ConfigEntryQuery
-from discovery.tasks import BackgroundTasks, Pauses
+from discovery.tasks import BackgroundTasks, Pauses, cancel_task
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
 from .central_merge import EntryName, list_entry_names, merge_defaults
@@ -92,7 +92,7 @@ class CentralConfig:
         for key in keys:
             self._watches[key].service_ids.discard(service_id)
             if not self._watches[key].service_ids:
-                self._watches.pop(key).task.cancel()
+                cancel_task(self._watches.pop(key).task)
                 self._folder.remove(key.storage_key)
 
     async def _watch(self, key: _Key) -> None:

@@ -3,6 +3,8 @@
 import os
 import resource
 import sys
+from collections.abc import Callable
+from functools import cache
 
 
 def read_resident_bytes() -> int:
@@ -20,9 +22,16 @@ def release_free_memory() -> None:
 
     By itself, glibc returns only the end of its heap. Other C libraries have no such function, and then nothing happens.
     """
+    if (trim := _find_malloc_trim()) is not None:
+        trim(0)
+
+
+@cache
+def _find_malloc_trim() -> Callable[[int], int] | None:
     # Imported here, because an agent starts without ctypes.
     import ctypes
 
     trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
     if trim is not None:
-        trim(ctypes.c_size_t(0))
+        trim.argtypes = [ctypes.c_size_t]
+    return trim

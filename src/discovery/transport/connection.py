@@ -58,6 +58,8 @@ class Connection(asyncio.Protocol):
         self._stop_first_message_timer()
         for callback in self.close_callbacks:
             callback()
+        # Most callbacks refer to this connection.
+        self.close_callbacks.clear()
 
     def pause_writing(self) -> None:
         self.congested = True

@@ -14,7 +14,7 @@ from functools import partial
 from typing import Final
 
 from discovery.model.identifiers import join_host_port
-from discovery.tasks import BackgroundTasks
+from discovery.tasks import BackgroundTasks, cancel_task
 from discovery.telemetry import fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.tls_handshake import HandshakeRefused, accept_tls
@@ -66,8 +66,8 @@ class _Slot:
     def close(self) -> None:
         if self.connection is not None:
             self.connection.transport.abort()
-        elif self.handshake is not None:
-            self.handshake.cancel()
+        else:
+            cancel_task(self.handshake)
 
 
 class Listener:

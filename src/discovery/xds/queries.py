@@ -7,6 +7,7 @@ from typing import Any, Concatenate, Final, Generic, ParamSpec, TypeAlias, TypeV
 
 from discovery.acl.identity import is_refusal
 from discovery.model.errors import DiscoveryError, RequestFailed
+from discovery.tasks import cancel_task
 
 _log = logging.getLogger(__name__)
 
@@ -39,9 +40,7 @@ class Query(Generic[T]):
         return self.value is None and self.error is not None and is_refusal(self.error)
 
     def stop(self) -> None:
-        self._task.cancel()
-        # The exception of the cancelled task refers to this object, and old objects are never garbage collected.
-        del self._task
+        cancel_task(self._task)
 
     async def _run(self, read: Callable[[int], Awaitable[tuple[int, T]]]) -> None:
         index, loop = 0, asyncio.get_running_loop()

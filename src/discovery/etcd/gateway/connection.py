@@ -21,7 +21,7 @@ from discovery.http.connection.connection import (
 )
 from discovery.http.connection.parser import MAX_HEAD_BYTES, ChunkedBody, MalformedRequest, RequestParser, SizedBody
 from discovery.http.response.reply import date_header
-from discovery.tasks import Pauses
+from discovery.tasks import Pauses, cancel_task
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
 from .from_json import decode_request
@@ -82,9 +82,10 @@ class HttpConnection(asyncio.Protocol):
 
     def connection_lost(self, exc: BaseException | None) -> None:
         self._is_open = False
-        for pending in (self._timer, self._write_timer, self._call, self._task):
+        for pending in (self._timer, self._write_timer, self._call):
             if pending is not None:
                 pending.cancel()
+        cancel_task(self._task)
         self._release_call()
         self._budget.update(self, 0)
 

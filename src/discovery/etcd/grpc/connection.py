@@ -84,7 +84,7 @@ class GrpcConnection(asyncio.Protocol):
         self._is_closed = True
         self._timer.cancel()
         self._budget.update(self, 0)
-        # This breaks a reference cycle, because old objects are never garbage collected.
+        # This breaks a reference cycle.
         self._channel.schedule_flush = lambda: None
         self._cancel_calls()
 

@@ -9,7 +9,7 @@ from discovery.etcd import messages as m
 from discovery.etcd.calls import Call, Router
 from discovery.etcd_store import operations as o
 from discovery.etcd_store.steps import Steps
-from discovery.tasks import GroupCommit, in_batches, run_in_steps
+from discovery.tasks import GroupCommit, cancel_task, in_batches, run_in_steps
 
 from .context import Context, parse
 from .encoding import message_field, number_field
@@ -106,7 +106,7 @@ class LeaseService:
                 await pending.put(None)
                 await sender
             finally:
-                sender.cancel()
+                cancel_task(sender)
 
     async def _send_renewals(self, pending: asyncio.Queue[_Renewal | None], call: Call) -> None:
         """Respond in the order of the requests. None follows the last one."""

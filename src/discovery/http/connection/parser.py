@@ -10,6 +10,7 @@ The lines of the headers are often the same in many requests. They are parsed on
 import functools
 from collections.abc import Iterator
 from itertools import islice
+from types import SimpleNamespace
 from typing import Final
 
 from httptools import HttpParserError, HttpParserInvalidMethodError, HttpParserUpgrade, HttpRequestParser
@@ -61,12 +62,10 @@ class RequestParser:
     """Parser for the heads of requests. All connections can share it, because each call parses one complete head."""
 
     def __init__(self) -> None:
-        self._parser = HttpRequestParser(self)
-        self._target = b""
-
-    def on_url(self, url: bytes) -> None:
-        """Receive a part of the request target from httptools."""
-        self._target += url
+        self._target = bytearray()
+        # A parser stores its callbacks, so methods of this object would form a reference cycle.
+        self._callbacks = SimpleNamespace(on_url=self._target.extend)
+        self._parser = HttpRequestParser(self._callbacks)
 
     def parse(self, head: bytes, remote: str) -> HttpRequest:
         """Parse `head`, which ends before the empty line. Raises `MalformedRequest`."""
@@ -78,16 +77,16 @@ class RequestParser:
         if b"\n" in line:
             # llhttp would take the rest for a header of an HTTP/0.9 request.
             raise MalformedRequest("line feed in the request line")
-        self._target = b""
+        self._target.clear()
         try:
             self._parser.feed_data(line + _END_OF_HEAD)
             method = self._parser.get_method().decode()
         except (HttpParserError, HttpParserUpgrade) as error:
-            self._parser = HttpRequestParser(self)
+            self._parser = HttpRequestParser(self._callbacks)
             raise _describe(error) from None
         is_http_1_0 = not line.endswith(b" HTTP/1.1")
         if is_http_1_0:
-            self._parser = HttpRequestParser(self)
+            self._parser = HttpRequestParser(self._callbacks)
             if not line.endswith(b" HTTP/1.0"):
                 raise MalformedRequest("unsupported protocol version")
         parse = _parse_headers if len(lines) <= _CACHED_HEADERS_BYTES else _parse_headers.__wrapped__
@@ -139,6 +138,9 @@ def _parse_headers(lines: bytes, is_http_1_0: bool) -> Headers:
         pass  # The server may ignore the request to change the protocol (RFC 9110, section 7.8).
     except HttpParserError as error:
         raise _describe(error) from None
+    finally:
+        # The parser refers to the methods of the collector.
+        del collector.parser
     headers = CIMultiDict(collector.headers)
     _check_headers(headers, is_http_1_0)
     content_length = int(headers.get("Content-Length", 0))
@@ -216,29 +218,38 @@ class SizedBody:
         return part, len(part)
 
 
+class _ChunkCollector:
+    """Receiver of the parts of a body that httptools finds."""
+
+    def __init__(self) -> None:
+        self.parts: list[bytes] = []
+        self.is_complete = False
+
+    def on_body(self, part: bytes) -> None:
+        self.parts.append(part)
+
+    def on_message_complete(self) -> None:
+        self.is_complete = True
+
+
 class ChunkedBody:
     """Body in chunks (RFC 9112, section 7.1). Trailers are ignored."""
 
     def __init__(self) -> None:
-        self.is_complete = False
-        self._parts: list[bytes] = []
-        self._parser = HttpRequestParser(self)
+        self._chunks = _ChunkCollector()
+        self._parser = HttpRequestParser(self._chunks)
         self._parser.feed_data(b"POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n")
 
-    def on_body(self, part: bytes) -> None:
-        """Receive a part of the body from httptools."""
-        self._parts.append(part)
-
-    def on_message_complete(self) -> None:
-        """Receive the end of the body from httptools."""
-        self.is_complete = True
+    @property
+    def is_complete(self) -> bool:
+        return self._chunks.is_complete
 
     def decode(self, data: bytes) -> tuple[bytes, int]:
         """Return the part of the body that `data` contains, and the number of bytes it occupied. Raises `MalformedRequest`.
 
         If `data` has thousands of empty lines, decode only its beginning, so that the caller can pause.
         """
-        self._parts.clear()
+        self._chunks.parts.clear()
         view, start = memoryview(data), 0
         try:
             for end in islice(_possible_ends(data), _MAX_ENDS):
@@ -248,7 +259,7 @@ class ChunkedBody:
                     break
         except HttpParserError as error:
             raise _describe(error) from None
-        return b"".join(self._parts), start
+        return b"".join(self._chunks.parts), start
 
 
 def _possible_ends(data: bytes) -> Iterator[int]:

@@ -20,6 +20,7 @@ from discovery.model.connect import CaRoots, CaSignRequest, IssuedCertificate
 from discovery.model.delegate import Delegate
 from discovery.model.errors import DiscoveryError
 from discovery.model.requests import DCSpecificRequest
+from discovery.tasks import cancel_task
 from discovery.telemetry import fields
 
 from .read_cache import CachedReply, ReadCache
@@ -103,8 +104,7 @@ class LeafCertificates:
     def _remove(self, subject: _Subject, entry: _Entry) -> None:
         if self._entries.get(subject) is entry:
             del self._entries[subject]
-        if entry.renewal is not None:
-            entry.renewal.cancel()
+        cancel_task(entry.renewal)
         entry.changed.set()
 
     async def _create(self, subject: _Subject, token: str) -> _Entry:

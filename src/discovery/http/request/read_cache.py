@@ -22,6 +22,7 @@ from discovery.model.delegate import Delegate
 from discovery.model.errors import DiscoveryError
 from discovery.model.methods import Method
 from discovery.model.requests import QueryOptions
+from discovery.tasks import cancel_task
 from discovery.telemetry import fields
 
 _log = logging.getLogger(__name__)
@@ -171,8 +172,7 @@ class ReadCache:
         entry = self._entries.pop(key)
         entry.is_dropped = True
         entry.changed.set()
-        if entry.refresh_task is not None:
-            entry.refresh_task.cancel()
+        cancel_task(entry.refresh_task)
 
     async def _refresh(self, key: bytes, entry: _Entry, method: Method[Any, Any], request: QueryOptions) -> None:
         """Repeat the query while its reply is in use. Then remove the entry."""

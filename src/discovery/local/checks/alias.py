@@ -17,6 +17,7 @@ from discovery.model.errors import DiscoveryError
 from discovery.model.methods import Method, Reply
 from discovery.model.records import CRITICAL, PASSING, WARNING, HealthCheck
 from discovery.model.requests import NodeSpecificRequest
+from discovery.tasks import cancel_task
 
 from .result import Publish, Result, Spawn, critical, passing
 
@@ -69,6 +70,7 @@ class LocalAlias:
     def stop(self) -> None:
         if self._unwatch is not None:
             self._unwatch()
+            self._unwatch = None
         if self._scheduled is not None:
             self._scheduled.cancel()
 
@@ -117,8 +119,7 @@ class RemoteAlias:
         self._task = self._spawn(self._run())
 
     def stop(self) -> None:
-        if self._task is not None:
-            self._task.cancel()
+        cancel_task(self._task)
 
     async def _run(self) -> None:
         index, failures = 0, 0

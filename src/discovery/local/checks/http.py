@@ -76,6 +76,7 @@ class HttpProbe:
         except TimeoutError:
             return self._failed("context deadline exceeded (Client.Timeout exceeded while awaiting headers)")
         except (aiohttp.ClientError, tls.CertificateError, OSError, ValueError) as error:
+            _drop_tracebacks(error)
             return self._failed(_error_text(error))
 
     async def _request(self) -> Result:
@@ -111,6 +112,12 @@ def _request_headers(spec: CheckSpec) -> CIMultiDict[str]:
     defaults = CIMultiDict((name, value) for name, value in _HEADERS.items() if name not in given)
     defaults.extend(given)
     return defaults
+
+
+def _drop_tracebacks(error: BaseException | None) -> None:
+    """Break the reference cycles of an error and its causes: aiohttp stores them in variables of the frames that raise them."""
+    while error is not None:
+        error.__traceback__, error = None, error.__cause__
 
 
 def _error_text(error: Exception) -> str:

@@ -98,6 +98,8 @@ class Connection:
 
     def close(self) -> None:
         self._writer.close()
+        # The object refers to its own methods, which is a reference cycle.
+        vars(self._h2).clear()
 
 
 def _error_name(code: object) -> str:

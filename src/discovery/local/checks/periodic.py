@@ -14,6 +14,7 @@ import msgspec
 
 from discovery.model.errors import RequestFailed
 from discovery.model.records import PASSING
+from discovery.tasks import cancel_task
 
 from .result import Probe, Publish, Result, Spawn
 
@@ -57,8 +58,7 @@ class Periodic:
         self._task = self._spawn(self._run())
 
     def stop(self) -> None:
-        if self._task is not None:
-            self._task.cancel()
+        cancel_task(self._task)
         for future in self._waiting:
             if not future.done():
                 future.set_exception(RequestFailed("the check was removed or changed"))

@@ -93,6 +93,8 @@ class Backlog:
         if self._connection is not None:
             self._buffers.set_replies(self._connection, 0)
             self._connection = None
+            # The function refers to the connection too.
+            self._get_unsent_bytes = lambda: 0
 
     def _add_waiting(self, change: int) -> None:
         if not change:

@@ -26,7 +26,7 @@ from discovery.model.errors import (
 )
 from discovery.model.methods import Method, Reply, Request
 from discovery.model.records import Record
-from discovery.tasks import LARGE_GROUP, replace_outcomes
+from discovery.tasks import LARGE_GROUP, cancel_task, replace_outcomes
 
 from .batches import BatchClient
 from .client import NoReply, RpcError, RpcPool
@@ -204,7 +204,7 @@ class Forwarder(_Sender):
             raise failure
         finally:
             for attempt, address in attempts.items():
-                attempt.cancel()
+                cancel_task(attempt)
                 self._servers.demote(address)
 
     async def _call(self, address: str, method: Method[Request, Reply], request: Request) -> Reply:

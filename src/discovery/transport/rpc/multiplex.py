@@ -4,7 +4,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Callable
-from contextvars import copy_context
+from contextvars import Context, copy_context
 from typing import Any, Final
 
 from discovery.tasks import client_address, get_scheduler
@@ -134,6 +134,9 @@ class MultiplexedConnection(Connection):
     def connection_lost(self, exc: Exception | None) -> None:
         if self._keep_alive_timer is not None:
             self._keep_alive_timer.cancel()
+        # The handlers and the variables of the context refer to this connection.
+        self._handlers.clear()
+        self.context = Context()
         super().connection_lost(exc)
 
     def data_received(self, data: bytes) -> None:

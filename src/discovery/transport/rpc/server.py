@@ -15,7 +15,7 @@ from typing import Any, Final, Protocol
 
 from discovery.model.errors import DiscoveryError
 from discovery.model.methods import Method
-from discovery.tasks import client_address, get_scheduler, run_in_steps
+from discovery.tasks import cancel_task, client_address, get_scheduler, run_in_steps
 from discovery.telemetry import fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.transport.connection import Connection
@@ -252,13 +252,7 @@ class _CallQueue:
         self._ended = True
         self._queue.clear()
         self._release_buffers()
-        if self._task is not None:
-            self._task.cancel()
-            self._task.add_done_callback(self._forget_task)
-
-    def _forget_task(self, _task: asyncio.Task[None]) -> None:
-        """Drop a cancelled task. It refers to its frames, and thereby to this object. Together they would remain in memory."""
-        self._task = None
+        cancel_task(self._task)
 
     def _update_buffers(self) -> None:
         """Record the size of the buffers, and limit the time for the rest of an incomplete request.
@@ -476,6 +470,8 @@ class _SingleStreamCalls(Connection):
     def connection_lost(self, exc: Exception | None) -> None:
         self._backlog.close()
         self._calls.cancel()
+        # The queue refers to this connection.
+        del self._calls
         super().connection_lost(exc)
 
     def resume_writing(self) -> None:
