@@ -1,0 +1,49 @@
+"""Measurements of a soak, and the decision whether one of them keeps growing."""
+
+from collections.abc import Sequence
+from itertools import combinations
+from statistics import median
+from typing import Final, NamedTuple
+
+MIN_SAMPLES: Final = 5
+"""Number of samples from which the second half of a run has a trend."""
+
+
+class Resource(NamedTuple):
+    """Measured quantity. It may grow by `fraction` of its level, or by `slack` in its own unit, whichever is more."""
+
+    title: str
+    fraction: float
+    slack: float
+
+
+MEMORY: Final = Resource("memory (MiB)", 0.05, 0)
+# The queries of client agents move between the servers, and the log on disk grows between two snapshots.
+DESCRIPTORS: Final = Resource("descriptors", 0.1, 10)
+TASKS: Final = Resource("tasks", 0.1, 40)
+DISK: Final = Resource("disk (MiB)", 0.25, 4)
+RESOURCES: Final = (MEMORY, DESCRIPTORS, TASKS, DISK)
+
+Series = Sequence[tuple[float, float]]
+"""Minutes since the start and value of each sample, in the order of time."""
+
+
+class Trend(NamedTuple):
+    """Straight line through the second half of a series: its value in the middle of the run, and its growth until the end."""
+
+    level: float
+    growth: float
+
+    def exceeds(self, resource: Resource) -> bool:
+        return self.growth >= max(resource.fraction * self.level, resource.slack)
+
+
+def find_trend(series: Series) -> Trend:
+    """Return the trend of at least `MIN_SAMPLES` samples.
+
+    The slope is the median of the slopes between all pairs of samples (Theil-Sen estimator), so single peaks do not count.
+    """
+    half = series[(len(series) - 1) // 2 :]
+    slope = median((last - first) / (end - start) for (start, first), (end, last) in combinations(half, 2))
+    begin = half[0][0]
+    return Trend(median(value - slope * (minute - begin) for minute, value in half), slope * (half[-1][0] - begin))
