@@ -37,6 +37,14 @@ groups:
     annotations:
       summary: The failure of one more server would stop the cluster
       description: Restart or add servers until at least three voters are healthy.
+  - alert: DiscoveryMemoryLow
+    expr: 'process_resident_memory_bytes / on (job, instance) {__name__=~"consul_(.+_)?runtime_memory_limit_bytes"} > 0.7'
+    for: 5m
+    labels:
+      severity: warning
+    annotations:
+      summary: The agent uses more than 70% of its memory
+      description: Delete data, or give all servers more memory.
   - alert: DiscoveryDiskFilling
     expr: '{__name__=~"consul_(.+_)?raft_disk_free_bytes"} > 0 < 2^30'
     for: 5m

@@ -131,6 +131,23 @@ tests:
     exp_samples:
     - labels: '{alertname="DiscoveryNoFailureTolerance",instance="bad"}'
       value: 1
+- name: DiscoveryMemoryLow
+  interval: 1m
+  input_series:
+  - series: process_resident_memory_bytes{job="discovery",instance="bad"}
+    values: 800+0x30
+  - series: consul_runtime_memory_limit_bytes{job="discovery",instance="bad"}
+    values: 1000+0x30
+  - series: process_resident_memory_bytes{job="discovery",instance="good"}
+    values: 800+0x30
+  - series: consul_runtime_memory_limit_bytes{job="discovery",instance="good"}
+    values: 2000+0x30
+  promql_expr_test:
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+    eval_time: 20m
+    exp_samples:
+    - labels: '{alertname="DiscoveryMemoryLow",instance="bad"}'
+      value: 1
 - name: DiscoveryDiskFilling
   interval: 1m
   input_series:

@@ -53,7 +53,7 @@ from .identity import DataDirectory, create_volatile_node_id
 from .info import COMPATIBLE_VERSION
 from .keyring import KeyringError
 from .loop_lag import LoopLagMonitor
-from .memory_limit import MemoryLimitMonitor
+from .memory_limit import MemoryLimitMonitor, warn_of_low_memory
 from .mode import AgentMode
 from .preload import preload_modules
 from .server import ServerMode
@@ -308,6 +308,8 @@ class Agent:
             self._tasks.spawn(self._run_external_checks())
         self._tasks.spawn(preload_modules(is_server=self._options.server))
         self._tasks.spawn(collect_when_grown(self.metrics))
+        if self._options.server:
+            self._tasks.spawn(warn_of_low_memory())
         if not self._options.disable_coordinates:
             self._tasks.spawn(self._send_coordinates())
 

@@ -1,18 +1,20 @@
-"""Clean end of the agent before a limit for its address space (`ulimit -v`, `LimitAS=`) is reached.
+"""Limits of the memory: a warning before the data outgrows it, and a clean end before the address space is exhausted.
 
-Extensions written in C do not all survive a failed allocation: msgspec's encoder ends the process by a segmentation fault if its
-buffer cannot grow. The kernel's own handling of a machine without memory is not affected.
+The latter is limited by `ulimit -v` or `LimitAS=`. Extensions written in C do not all survive a failed allocation: msgspec's
+encoder ends the process by a segmentation fault if its buffer cannot grow.
 """
 
 import asyncio
 import logging
 import mmap
 import resource
+import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
 from discovery.telemetry import fields
+from discovery.telemetry.process_memory import HIGH_MEMORY_USAGE, read_memory_limit, read_resident_bytes
 
 _log = logging.getLogger(__name__)
 
@@ -20,6 +22,25 @@ INTERVAL_SECONDS: Final = 0.2
 RESERVE_BYTES: Final = 32 << 20
 """Rest of the address space at which the agent ends."""
 _STATM: Final = Path("/proc/self/statm")
+_WARNING_INTERVAL_SECONDS: Final = 2.0
+_REPEAT_SECONDS: Final = 3600.0
+_REPEAT_GROWTH: Final = 0.05
+"""Further growth, as a fraction of the limit, at which the warning is repeated at once."""
+
+
+async def warn_of_low_memory(interval_seconds: float = _WARNING_INTERVAL_SECONDS) -> None:
+    """Log a warning while this process uses more than `HIGH_MEMORY_USAGE` of its limit. Run until cancelled."""
+    warned_usage = warned_at = 0.0
+    while True:
+        await asyncio.sleep(interval_seconds)
+        used, limit, now = read_resident_bytes(), read_memory_limit(), time.monotonic()
+        usage = used / limit
+        if usage > HIGH_MEMORY_USAGE and (usage > warned_usage + _REPEAT_GROWTH or now > warned_at + _REPEAT_SECONDS):
+            warned_usage, warned_at = usage, now
+            _log.warning(
+                "memory is running out, and every server holds all data in memory; delete data or give all servers more memory",
+                extra=fields(used_mib=used >> 20, limit_mib=limit >> 20),
+            )
 
 
 def read_available_bytes() -> int | None:

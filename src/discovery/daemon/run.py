@@ -21,6 +21,7 @@ from discovery.storage.errors import StorageError
 from discovery.tasks import BackgroundTasks
 from discovery.telemetry import Logs, fields
 from discovery.telemetry.metrics import PROMETHEUS_MODULE
+from discovery.telemetry.process_memory import share_heap_between_threads
 
 from . import open_files, settings, startup_signals
 from .agent import Agent
@@ -42,6 +43,8 @@ def run_agent(sources: Sources, loaded: LoadedConfig, *, is_standby: bool = Fals
         print(f"==> {error}", file=sys.stderr)
         return 1
     configure_collector()
+    if loaded.options.server and not loaded.options.dev_mode:
+        share_heap_between_threads()
     try:
         return uvloop.run(_Process(sources, loaded, logs).run(is_standby=is_standby))
     except Exception:

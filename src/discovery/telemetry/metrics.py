@@ -19,7 +19,7 @@ import msgspec
 
 from .delays import Delays
 from .instruments import MILLISECONDS, PLAIN, QUANTILES, WINDOW, Counter, Family, Gauge, Histogram, Instrument, Sample, go_float
-from .process_memory import read_resident_bytes
+from .process_memory import read_memory_limit, read_resident_bytes
 
 if TYPE_CHECKING:
     from .etcd import RaftMeasurements
@@ -263,6 +263,7 @@ class Metrics:
         self.loop_delays = Delays()
         self._gauge("runtime.alloc_bytes", "Resident memory").read = read_resident_bytes
         self._gauge("runtime.sys_bytes", "Resident memory").read = read_resident_bytes
+        self._gauge("runtime.memory_limit_bytes", "Memory of the machine or of the control group").read = read_memory_limit
         self._gauge("runtime.heap_objects", "Blocks that Python has allocated").read = sys.getallocatedblocks
         self._gauge("runtime.num_goroutines", "Tasks of the event loop").read = _task_count
         self._gauge("runtime.total_gc_runs", "Runs of the garbage collector").read = _gc_runs

@@ -4,7 +4,15 @@ import os
 import resource
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from functools import cache
+from pathlib import Path
+from typing import Final
+
+HIGH_MEMORY_USAGE: Final = 0.7
+"""Part of the limit above which a server warns. Large reads, snapshots and the cache of the log's file need the rest."""
+
+_M_ARENA_MAX: Final = -8
 
 
 def read_resident_bytes() -> int:
@@ -17,21 +25,45 @@ def read_resident_bytes() -> int:
         return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * unit_bytes
 
 
+def read_memory_limit(root: Path = Path("/")) -> int:
+    """Return the bytes that this process may use: the machine's memory, or the lowest limit of its control groups."""
+    limits = [os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")]
+    try:
+        groups = (root / "proc/self/cgroup").read_text().splitlines()
+    except OSError:
+        groups = []
+    for _, controller, group in (line.split(":", 2) for line in groups):
+        if controller in ("", "memory"):
+            own = Path(group.lstrip("/"))
+            name = "memory.limit_in_bytes" if controller else "memory.max"
+            for directory in (own, *own.parents):
+                # A container sees only some of these files, and "max" means that there is no limit.
+                with suppress(OSError, ValueError):
+                    limits.append(int((root / "sys/fs/cgroup" / controller / directory / name).read_text()))
+    return min(limits)
+
+
+def share_heap_between_threads() -> None:
+    """Make all threads allocate from one heap. Call this before the first thread starts.
+
+    glibc has a heap for each thread. A thread loads the state at the start, and the event loop could not reuse its memory.
+    """
+    if mallopt := _find_c_function("mallopt"):
+        mallopt(_M_ARENA_MAX, 1)
+
+
 def release_free_memory() -> None:
     """Return the free pages of the C allocator to the system. Call this in a thread: the time grows with the freed memory.
 
-    By itself, glibc returns only the end of its heap. Other C libraries have no such function, and then nothing happens.
+    By itself, glibc returns only the end of its heap.
     """
-    if (trim := _find_malloc_trim()) is not None:
+    if trim := _find_c_function("malloc_trim"):
         trim(0)
 
 
 @cache
-def _find_malloc_trim() -> Callable[[int], int] | None:
-    # Imported here, because an agent starts without ctypes.
+def _find_c_function(name: str) -> Callable[..., int] | None:
+    # Imported here, because a client agent starts without ctypes.
     import ctypes
 
-    trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
-    if trim is not None:
-        trim.argtypes = [ctypes.c_size_t]
-    return trim
+    return getattr(ctypes.CDLL(None), name, None)

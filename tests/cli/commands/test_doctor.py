@@ -64,7 +64,7 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
 def test_healthy_server_has_no_errors(server: Agent) -> None:
     for report in (examine(server), doctor(f"-http-addr={server.address}:{HTTP_PORT}")):
         assert list_errors(report) == []
-        assert report.keys() >= {"ok agent", "ok ports", "ok clocks", "ok gossip", "ok members", "ok raft"}
+        assert report.keys() >= {"ok agent", "ok ports", "ok clocks", "ok gossip", "ok members", "ok raft", "ok memory"}
         assert "skipped disk" not in report
 
 

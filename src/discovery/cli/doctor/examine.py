@@ -17,6 +17,7 @@ _CHECKS: Final[Mapping[str, Callable[[Target], Findings]]] = {
     "certificates": agent.check_certificates,
     "clocks": clocks.check_clocks,
     "disk": resources.check_disk,
+    "memory": resources.check_memory,
     "descriptors": resources.check_descriptors,
     "gossip": gossip.check_gossip,
     "members": cluster.check_members,

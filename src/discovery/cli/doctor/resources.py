@@ -1,4 +1,4 @@
-"""Checks of the disk and of the limit for open files."""
+"""Checks of the disk, the memory and the limit for open files."""
 
 import os
 import resource
@@ -11,6 +11,7 @@ from typing import Final
 
 from discovery.daemon.open_files import RECOMMENDED_LIMIT
 from discovery.server.replication.disk_space import SpaceReserve
+from discovery.telemetry.process_memory import HIGH_MEMORY_USAGE
 
 from .findings import Finding, Findings, Level
 from .target import Target
@@ -22,6 +23,7 @@ _SLOW_FSYNC_MS: Final = 10.0
 _LOW_SPACE_RESERVES: Final = 4
 """Multiple of a server's reserve below which the free space gets a warning."""
 _HIGH_USAGE: Final = 0.8
+_MEMORY_GAUGES: Final = ("runtime.sys_bytes", "runtime.memory_limit_bytes")
 _FREE_SPACE: Final = "Free disk space or enlarge the disk."
 
 
@@ -68,6 +70,17 @@ def _measure_fsync_ms(directory: Path) -> float:
             os.fsync(file.fileno())
             seconds.append(time.monotonic() - start)
     return statistics.median(seconds) * 1000
+
+
+def check_memory(target: Target) -> Findings:
+    used, limit = (sum(gauge["Value"] for gauge in target.read_gauges(name)) for name in _MEMORY_GAUGES)
+    text = f"The agent uses {used / 2**20:.0f} of {limit / 2**20:.0f} MiB of memory."
+    if not limit:
+        yield Finding(Level.SKIPPED, "The agent does not report the limit of its memory.")
+    elif used > limit * HIGH_MEMORY_USAGE:
+        yield Finding(Level.WARNING, text, "Delete data, or add memory. Every server holds all data in memory.")
+    else:
+        yield Finding(Level.OK, text)
 
 
 def check_descriptors(target: Target) -> Findings:
