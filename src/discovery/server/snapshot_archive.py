@@ -102,14 +102,14 @@ class SnapshotArchive:
         The state is encoded twice, because the archive begins with its size. So a backup needs neither memory nor disk space.
         """
         position, view = await self._snapshots.capture()
-        restores = self._store.watches.restores
+        drops = self._store.drops
         try:
             meta = _describe(position, view.index, await _measure(view))
             last_contact = int(self._replica.last_contact() * 1e9)
             await sink.start(QueryMeta(index=view.index, known_leader=self._replica.known_leader, last_contact=last_contact))
             pieces, allowed_seconds = archive.pack(meta, view.chunks()), _GRACE_SECONDS
             while piece := await asyncio.to_thread(next, pieces, b""):
-                if self._store.watches.restores != restores:
+                if self._store.drops != drops:
                     # The view would keep the whole old state in memory.
                     raise RequestFailed("the state was replaced while the snapshot was saved, try again")
                 allowed_seconds = await _write_in_time(sink, piece, allowed_seconds)

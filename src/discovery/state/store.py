@@ -108,6 +108,8 @@ class StateStore:
     def __init__(self) -> None:
         self.index = 0
         """State index: the number of commands applied so far, or higher after a restore."""
+        self.drops = 0
+        """Number of times that the state was dropped for another one. A view from before keeps the old state in memory."""
         self.watches = Watches()
         self._changes = Changes()
         self.feed = ChangeFeed(0)
@@ -605,6 +607,7 @@ class StateStore:
 
     def _drop_large_tables(self) -> Steps[None]:
         """Free most of the memory of the state, so that the next one can use it."""
+        self.drops += 1
         dropped = self._database
         self._set_database(dropped.copy_small_tables(self._changes))
         yield from dropped.release()

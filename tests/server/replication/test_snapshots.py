@@ -3,6 +3,7 @@
 import asyncio
 import logging
 import os
+import threading
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any
@@ -336,6 +337,26 @@ async def test_restart_during_a_restore_finds_its_chunks(tmp_path: Path) -> None
             assert await leader.server.replica.propose(c.RestoreChunk("r", b"".join(rest), last=True)) is None
         await cluster.wait_for_replication()
         assert [await follower.get(key, allow_stale=True) for key in ("saved", "later")] == [b"1", None]
+
+
+async def test_restore_cancels_the_snapshot_of_the_old_state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with start_cluster(tmp_path, 1) as cluster:
+        (only,) = cluster.nodes
+        archive, write = await save(only), SnapshotStore.save
+        has_begun, is_restored = threading.Event(), threading.Event()
+
+        def write_late(*arguments: Any) -> object:
+            has_begun.set()
+            assert is_restored.wait(60)
+            return write(*arguments)
+
+        monkeypatch.setattr(SnapshotStore, "save", write_late)
+        taking = asyncio.create_task(only.server.raft_node.snapshots.take())
+        await wait_until(has_begun.is_set, "the snapshot to begin")
+        await restore(only, archive)
+        is_restored.set()
+        await taking
+        assert not list((only.directory / "snapshots").iterdir())
 
 
 async def test_restored_sessions_get_new_timers(tmp_path: Path) -> None:

@@ -126,6 +126,8 @@ class Snapshots:
             started = time.monotonic()
             try:
                 await self._take()
+            except _StateReplaced:
+                self._log.info("snapshot cancelled, the state is being replaced")
             except OSError as error:
                 pause = max(min(self.policy.interval, 30.0), _RETRY_FACTOR * (time.monotonic() - started))
                 self._retry_at = time.monotonic() + pause
@@ -149,13 +151,14 @@ class Snapshots:
         clock = time.monotonic
         started = clock()
         meta, state, view = self._replica.describe_snapshot(), self._measure_state(), self._store.capture()
-        captured = clock()
+        captured, drops = clock(), self._store.drops
         try:
             expected_bytes = self._last.estimate_remaining_bytes(state) + self._replica.measure_log()[1]
             if self._replica.space.spare_bytes < expected_bytes and self._replica.snapshot is not None:
                 await asyncio.to_thread(self._files.remove_older, self._replica.snapshot)
-            finished = await asyncio.to_thread(self._files.save, meta, self._replica.space.guard(_throttle(view.chunks())))
-        except OSError:
+            chunks = self._throttle(view.chunks(), drops)
+            finished = await asyncio.to_thread(self._files.save, meta, self._replica.space.guard(chunks))
+        except (OSError, _StateReplaced):
             await run_in_steps(view.release())
             raise
         self._metrics.raft_fsm_snapshot.observe(captured - started)
@@ -172,6 +175,18 @@ class Snapshots:
         await run_in_steps(view.release())
         if self._replica.space.spare_bytes < finished.size:
             await asyncio.to_thread(self._files.remove_older, finished)
+
+    def _throttle(self, chunks: Iterable[bytes], drops: int) -> Iterator[bytes]:
+        """Pause after each chunk. Raise `_StateReplaced` if the store drops its state, which the view would keep in memory.
+
+        Encoding competes with the event loop for the interpreter lock, and all servers take their snapshots at about the same
+        time. A snapshot is not urgent.
+        """
+        for chunk in chunks:
+            if self._store.drops != drops:
+                raise _StateReplaced
+            yield chunk
+            time.sleep(_CHUNK_PAUSE)
 
     async def capture(self) -> tuple[SnapshotMeta, Snapshot]:
         """Return the metadata and a view of the current state, which the caller releases. Raises `RequestFailed`."""
@@ -271,15 +286,8 @@ class Snapshots:
         self._replica.restart_log_after(meta, on_log_restarted)
 
 
-def _throttle(chunks: Iterable[bytes]) -> Iterator[bytes]:
-    """Pause after each chunk.
-
-    Encoding competes with the event loop for the interpreter lock, and all servers take their snapshots at about the same time. A
-    snapshot is not urgent.
-    """
-    for chunk in chunks:
-        yield chunk
-        time.sleep(_CHUNK_PAUSE)
+class _StateReplaced(Exception):
+    """The state is replaced while a snapshot of it is written."""
 
 
 class _IncomingSnapshot:
