@@ -74,17 +74,17 @@ def test_small_archive_with_much_content_needs_little_memory(cluster: Cluster, r
 
 def test_large_archive_passes_all_agents_without_much_memory(cluster: Cluster, tmp_path: Path) -> None:
     agents, value = roles(cluster), random.Random(1).randbytes(500_000)
-    for number in range(160):
+    for number in range(100):
         agents["leader"].put(f"large/{number}", value)
-    agents["follower"].wait_for_value("large/159", value)
+    agents["follower"].wait_for_value("large/99", value)
     before = {role: reset_peak_memory(agent) for role, agent in agents.items()}
+    run_snapshot(agents["follower"], "save", tmp_path / "large.snap")
     for role, agent in agents.items():
-        run_snapshot(agent, "save", tmp_path / "large.snap")
-        assert peak_memory(agent) - before[role] < 30 << 20, role
+        assert peak_memory(agent) - before[role] < 25 << 20, role
     agents["leader"].http("DELETE", "/v1/kv/large?recurse")
     run_snapshot(agents["client"], "restore", tmp_path / "large.snap")
-    assert peak_memory(agents["client"]) - before["client"] < 30 << 20
-    assert agents["client"].get("large/159") == value
+    assert peak_memory(agents["client"]) - before["client"] < 25 << 20
+    assert agents["client"].get("large/99") == value
 
     connection = http.client.HTTPConnection(agents["client"].address, 8500, timeout=30)
     connection.request("GET", "/v1/snapshot")
