@@ -170,6 +170,11 @@ def test_large_state_is_compressed_only_where_that_helps() -> None:
     assert read_members(gzip.decompress(packed))[1] == unpack(packed)[1] == b"".join(chunks)
 
 
+def test_distant_repetitions_are_stored_without_compression() -> None:
+    chunk = bytes(random.Random(1).choices(range(200), k=128 << 10)) * 8
+    assert len(next(archive.pack(replace(META, size=1 << 30), [chunk]))) > len(chunk)
+
+
 def test_state_of_another_size_is_not_packed() -> None:
     with pytest.raises(RequestFailed, match="has 4 bytes, expected 5"):
         list(archive.pack(META, [b"four"]))

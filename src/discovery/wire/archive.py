@@ -35,8 +35,8 @@ _PIECE_BYTES: Final = 512 * 1024
 """Amount of data that is compressed at once."""
 _SMALL_STATE_BYTES: Final = 32 << 20
 """Size up to which a state is compressed thoroughly. That takes about a second."""
-_SAMPLES: Final = 8
-_SAMPLE_BYTES: Final = 1024
+_SAMPLES: Final = 4
+_SAMPLE_BYTES: Final = 2048
 _USEFUL_RATIO: Final = 0.7
 """Ratio above which data is stored without compression. zlib needs half a minute for a gigabyte of random bytes."""
 
@@ -107,8 +107,9 @@ def _join_small(chunks: Iterable[bytes]) -> Iterator[bytes]:
 
 def _is_compressible(data: bytes) -> bool:
     starts = range(0, len(data), max(_SAMPLE_BYTES, len(data) // _SAMPLES))
-    sample = b"".join(data[start : start + _SAMPLE_BYTES] for start in starts)
-    return len(zlib.compress(sample, 1)) < len(sample) * _USEFUL_RATIO
+    samples = [data[start : start + _SAMPLE_BYTES] for start in starts]
+    # Together, the samples would show repetitions that are too far apart for zlib to use.
+    return sum(len(zlib.compress(sample, 1)) for sample in samples) < sum(map(len, samples)) * _USEFUL_RATIO
 
 
 def verify(file: BinaryIO) -> ArchiveMeta:
