@@ -58,6 +58,8 @@ class SimulatedPool:
         self.rng = random.Random(seed)
         self.now = 100.0
         self.loss = loss
+        self.latency = LATENCY
+        """Range of the time in seconds that a packet takes."""
         self.peers: dict[Address, Peer] = {}
         self.can_deliver: Callable[[Peer, Peer], bool] = lambda sender, receiver: True
         self.packets = 0
@@ -173,7 +175,7 @@ class SimulatedPool:
     # --- Network ---
 
     def _latency(self) -> float:
-        return self.rng.uniform(*LATENCY)
+        return self.rng.uniform(*self.latency)
 
     def _send(self, sender: Peer, data: bytes, destination: Address) -> None:
         self.packets += 1
@@ -200,6 +202,8 @@ class SimulatedPool:
         receiver = self.peers.get(stream.destination)
         is_reachable = receiver is not None and self.can_deliver(sender, receiver) and self.can_deliver(receiver, sender)
 
+        deadline = self.now + stream.timeout
+
         def respond() -> None:
             is_silent = receiver is None or self.now < max(receiver.stalled_until, receiver.blocked_until, sender.blocked_until)
             if receiver is None or is_silent or not is_reachable or not receiver.is_running:
@@ -210,13 +214,16 @@ class SimulatedPool:
             self.call_at(self.now + self._latency(), lambda: receive(response))
 
         def receive(response: bytes) -> None:
-            if sender.is_running:
+            if self.now > deadline:
+                stream.fail("timed out")
+            elif sender.is_running:
                 stream.receive(response, self.now)
                 if stream.error is None:
                     on_finished()
                 self.process_output(sender)
 
-        self.call_at(self.now + self._latency(), respond)
+        # The handshake of TCP takes a round trip before the request is sent.
+        self.call_at(self.now + 3 * self._latency(), respond)
 
     def split(self, *sides: Iterable[Peer]) -> None:
         """Partition the network. Only peers of the same side can reach each other."""

@@ -33,6 +33,20 @@ def test_cluster_converges_and_detects_crash(seed: int, size: int) -> None:
         assert peer.event_names(MemberLeft) == []
 
 
+@pytest.mark.parametrize("round_trip", [0.33, 0.66, 1.6])
+@pytest.mark.parametrize("seed", SEEDS)
+def test_lost_packets_cause_no_suspicion_of_distant_members(seed: int, round_trip: float) -> None:
+    pool = SimulatedPool(seed, loss=0.02)
+    pool.latency = (0.45 * round_trip, 0.5 * round_trip)
+    *peers, victim = everyone = pool.start_cluster(5)
+    pool.run(120)
+    failed_probes = sum(peer.core.swim.counters["failed probes"] for peer in everyone)
+    pool.run(120)
+    assert sum(peer.core.swim.counters["failed probes"] for peer in everyone) == failed_probes
+    pool.crash(victim)
+    assert pool.run_until(lambda: have_converged(peers, peers), 60)
+
+
 @pytest.mark.parametrize("seed", SEEDS)
 def test_graceful_leave_is_not_reported_as_failure(seed: int) -> None:
     pool = SimulatedPool(seed, loss=0.05)

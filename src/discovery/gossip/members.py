@@ -79,6 +79,8 @@ class Node(msgspec.Struct, eq=False):
     updated_at: float
     suspicion: Suspicion | None = None
     suspicion_timer: Timer | None = None
+    round_trip: float = 0.0
+    """Shortest time in seconds that a probe of the node has taken. 0 before the first ack."""
 
     @property
     def is_dead_or_left(self) -> bool:

@@ -87,6 +87,8 @@ _NACK_DELAY_FRACTION: Final = 0.8
 
 After the whole timeout, the nack would be too late for the requester (Lifeguard, section IV.A).
 """
+_MIN_PROBE_ROUND_TRIPS: Final = 4
+"""Minimum duration of a probe, in round trips to its node. After a lost packet, the indirect pings and TCP each take two."""
 _FAST_PROBE_FACTOR: Final = 10
 _FAST_PROBE_INTERVALS: Final = 3
 """Acceleration of probes after a node became suspect, and the number of probe intervals for which it lasts."""
@@ -239,6 +241,8 @@ class _Probe(msgspec.Struct):
     node: Node
     seq_no: int
     sent_at: float
+    duration: float
+    """Seconds after which the probe fails."""
     timers: list[Timer] = msgspec.field(default_factory=list)
     is_indirect: bool = False
     has_successor: bool = False
@@ -470,12 +474,13 @@ class Swim:
         if node is None or any(probe.node is node for probe in self._probes.values()):
             self._schedule_probe(now + self._current_probe_interval(now))
             return
-        probe = _Probe(node, self._next_seq_no(), now)
+        duration = max(self.awareness.scale(self._timing.probe_interval), _MIN_PROBE_ROUND_TRIPS * node.round_trip)
+        probe = _Probe(node, self._next_seq_no(), now, duration)
         self._probes[probe.seq_no] = probe
         self.counters["degraded probes"] += self.awareness.score > 0
         probe.timers = [
             self._call_later(self._timing.probe_timeout, partial(self._send_indirect_pings, probe), now),
-            self._call_later(self.awareness.scale(self._timing.probe_interval), partial(self._on_probe_timeout, probe), now),
+            self._call_later(duration, partial(self._on_probe_timeout, probe), now),
         ]
         self._send_probe(probe, now)
 
@@ -518,7 +523,7 @@ class Swim:
         return node is not self.local_node and node is not target and node.state is NodeState.ALIVE
 
     def _ping_over_tcp(self, probe: _Probe, now: float) -> None:
-        remaining = probe.sent_at + self.awareness.scale(self._timing.probe_interval) - now
+        remaining = probe.sent_at + probe.duration - now
         if remaining <= 0:
             return
         ping = encode(Ping(probe.seq_no, probe.node.name, *self._source_fields()))
@@ -641,6 +646,7 @@ class Swim:
         if probe is None:
             return
         self._finish_probe(probe, -1, now)
+        probe.node.round_trip = min(probe.node.round_trip or math.inf, now - probe.sent_at)
         if not probe.is_indirect and ack.payload:
             self._delegate.on_ping_completed(probe.node, now - probe.sent_at, ack.payload)
 
