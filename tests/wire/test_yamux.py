@@ -392,3 +392,17 @@ def exchange_and_consume(pair: SessionPair, received: dict[int, bytes]) -> None:
         if isinstance(event, DataReceived):
             received[event.stream_id] += event.data
             pair.server.extend_window(event.stream_id, len(event.data))
+
+
+@pytest.mark.parametrize(("max_window", "round_trips"), [(INITIAL_WINDOW, 128), (MEBIBYTE, 34), (yamux.LARGE_WINDOW, 8)])
+def test_window_doubles_with_each_round_trip_up_to_its_limit(max_window: int, round_trips: int) -> None:
+    sender, receiver = Session(client=True), Session(client=False, max_window=max_window)
+    stream_id = sender.open_stream()
+    sender.send(stream_id, bytes(32 * MEBIBYTE))
+    sizes = []
+    while sender.unsent_bytes:
+        events = receiver.receive_data(read_output(sender))
+        sizes.append(sum(len(event.data) for event in events if isinstance(event, DataReceived)))
+        receiver.extend_window(stream_id, sizes[-1])
+        sender.receive_data(read_output(receiver))
+    assert (len(sizes), max(sizes)) == (round_trips, max_window)

@@ -11,7 +11,8 @@ SYN opens a stream, ACK accepts it, FIN closes one direction, and RST closes bot
 have even IDs, and ID 0 is the session.
 
 Each direction of a stream begins with a window of 262,144 bytes. The receiver sends a window update when the application has
-consumed half of the window. A frame that exceeds the window or is malformed ends the session.
+consumed half of the initial window. Each update may also enlarge the window, so that a long message needs few round trips.
+A frame that exceeds the window or is malformed ends the session.
 
 The caller passes received bytes to `receive_data`, handles the returned events, and writes the result of `data_to_send`. While
 the connection is congested, it requests control frames only, and the data stays in the queues of the streams.
@@ -24,6 +25,8 @@ from typing import Final
 import msgspec
 
 INITIAL_WINDOW: Final = 262_144
+LARGE_WINDOW: Final = 16 << 20
+"""Window for trusted peers. It allows about 50 MiB per second at a round trip of 300 ms."""
 ACCEPT_BACKLOG: Final = 256
 """Default limit for open streams of the peer. Other implementations limit the streams that wait to be accepted."""
 
@@ -91,12 +94,14 @@ class _Stream:
 
     __slots__ = (
         "consumed", "end_requested", "local_ended", "queue", "receive_window", "remote_ended", "send_window", "stale",
-        "unsent_bytes",
+        "unsent_bytes", "window_size",
     )  # fmt: skip
 
     def __init__(self) -> None:
         self.send_window = INITIAL_WINDOW
         self.receive_window = INITIAL_WINDOW
+        self.window_size = INITIAL_WINDOW
+        """Value of `receive_window` when all data is consumed and confirmed."""
         self.consumed = 0
         """Bytes that the application has consumed since the last window update."""
         self.queue: deque[memoryview] = deque()
@@ -111,9 +116,13 @@ class _Stream:
 
 
 class Session:
-    """One side of a yamux connection. `max_streams` limits the open streams of the peer. Further ones are reset."""
+    """One side of a yamux connection. `max_streams` limits the open streams of the peer. Further ones are reset.
 
-    def __init__(self, *, client: bool, max_streams: int = ACCEPT_BACKLOG) -> None:
+    The window of a stream doubles with each round trip in which the application consumes it, up to `max_window` bytes.
+    """
+
+    def __init__(self, *, client: bool, max_streams: int = ACCEPT_BACKLOG, max_window: int = INITIAL_WINDOW) -> None:
+        self.max_window = max_window
         self._next_stream = 1 if client else 2
         self._max_streams = max_streams
         self._accepted_count = 0
@@ -210,8 +219,10 @@ class Session:
             return
         stream.consumed += count
         if stream.consumed >= INITIAL_WINDOW // 2:
-            self._send_frame(WINDOW_UPDATE, 0, stream_id, stream.consumed)
-            stream.receive_window += stream.consumed
+            growth = min(stream.consumed, self.max_window - stream.window_size)
+            self._send_frame(WINDOW_UPDATE, 0, stream_id, stream.consumed + growth)
+            stream.receive_window += stream.consumed + growth
+            stream.window_size += growth
             stream.consumed = 0
 
     def ping(self) -> int:

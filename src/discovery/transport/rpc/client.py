@@ -171,7 +171,7 @@ class _ServerConnection(MultiplexedConnection):
     def __init__(
         self, address: str, max_reply: int, keep_alive: float, on_unusable: Callable[["_ServerConnection"], None]
     ) -> None:
-        super().__init__(yamux.Session(client=True, max_streams=0), keep_alive=keep_alive)
+        super().__init__(yamux.Session(client=True, max_streams=0, max_window=yamux.LARGE_WINDOW), keep_alive=keep_alive)
         self.address = address
         self._max_reply = max_reply
         self._on_unusable = on_unusable

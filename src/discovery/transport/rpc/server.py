@@ -85,7 +85,7 @@ class RpcServer:
         self._max_request = max_request
         self.request_timeout = request_timeout
         self._keep_alive = keep_alive
-        self._is_server = is_server
+        self.is_server = is_server
         self.buffers = buffers or RpcBuffers(is_server=is_server)
         self.limited_log = RateLimitedLog(log)
         self._decoding = asyncio.Semaphore(1)
@@ -116,7 +116,7 @@ class RpcServer:
 
     def create_parser(self, host: str) -> msgpack_rpc.MessageParser:
         """Return a parser for the calls of one stream from `host`."""
-        return msgpack_rpc.MessageParser(MAX_SERVER_REQUEST_BYTES if self._is_server(host) else self._max_request)
+        return msgpack_rpc.MessageParser(MAX_SERVER_REQUEST_BYTES if self.is_server(host) else self._max_request)
 
     async def execute(self, message: msgpack_rpc.Message, output: ReplyOutput) -> bool:
         """Execute a call and send its reply. Return whether the stream stays open.
@@ -349,6 +349,8 @@ class _MultiplexedCalls(MultiplexedConnection):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
         self._server.connections.add(self)
+        if self._server.is_server(self.peer_host):
+            self.session.max_window = yamux.LARGE_WINDOW
 
     def drain(self) -> None:
         """Request that the client starts no more calls. End its blocking queries, which it continues on another server."""
