@@ -86,6 +86,10 @@ class ClientMode:
         return self
 
     @property
+    def connect_seconds(self) -> float:
+        return self._dialer.connect_seconds
+
+    @property
     def blocking_queries(self) -> int:
         return 0
 
@@ -171,7 +175,7 @@ class ClientMode:
 
     async def _read_permissions(self, request: PermissionsRequest) -> Permissions:
         """Ask a server about a token. Fail soon if none can be reached, because a client of the agent waits."""
-        async with as_timely_reply():
+        async with as_timely_reply(self):
             try:
                 return (await self.look_up(methods.ACL_PERMISSIONS, request)).reply
             except DiscoveryError as error:

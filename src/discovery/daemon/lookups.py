@@ -20,16 +20,20 @@ from .mode import AgentMode
 
 TIMEOUT_SECONDS: Final = 1.2
 """Time for a first connection to a distant datacenter with TLS, but less than any DNS client waits."""
+_MAX_TIMEOUT_SECONDS: Final = 4.5
+_CONNECTIONS_PER_LOOKUP: Final = 3
+"""Addition for distant servers: this agent connects to a follower, the follower to the leader, and both wait for a reply."""
 
 
 @asynccontextmanager
-async def as_timely_reply() -> AsyncIterator[None]:
+async def as_timely_reply(mode: AgentMode) -> AsyncIterator[None]:
     """Limit the time of a call to a server. Raises `RequestFailed`."""
+    seconds = min(TIMEOUT_SECONDS + _CONNECTIONS_PER_LOOKUP * mode.connect_seconds, _MAX_TIMEOUT_SECONDS)
     try:
-        async with asyncio.timeout(TIMEOUT_SECONDS):
+        async with asyncio.timeout(seconds):
             yield
     except TimeoutError:
-        raise RequestFailed(f"no server responded within {TIMEOUT_SECONDS:g} s") from None
+        raise RequestFailed(f"no server responded within {seconds:.1f} s") from None
 
 
 class LookupDelegate:
@@ -48,7 +52,7 @@ class LookupDelegate:
             return reply
         started = time.monotonic()
         try:
-            async with as_timely_reply():
+            async with as_timely_reply(self._mode):
                 return await self._mode.look_up(method, request)
         finally:
             if (seconds := time.monotonic() - started) > SLOW_SECONDS:

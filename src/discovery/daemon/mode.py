@@ -31,6 +31,10 @@ class AgentMode(Protocol):
         """Execute a read like `delegate`, but do not wait for servers that cannot be reached. Raises `DiscoveryError`."""
 
     @property
+    def connect_seconds(self) -> float:
+        """Time that it takes to connect to the most distant server of the datacenter."""
+
+    @property
     def direct_keys(self) -> DirectKeys | None:
         """Faster access to single keys for the clients of the HTTP API. None: all requests must use `client_delegate`."""
 

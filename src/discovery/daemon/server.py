@@ -118,6 +118,10 @@ class ServerMode:
         return await self._server.call_watched(method, request)
 
     @property
+    def connect_seconds(self) -> float:
+        return self._server.connect_seconds
+
+    @property
     def blocking_queries(self) -> int:
         return self._server.blocking_queries.waiting
 

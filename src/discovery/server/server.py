@@ -89,8 +89,10 @@ if TYPE_CHECKING:
 
 __all__ = ["Gossip", "Server", "ServerOptions"]
 
-_LEADERSHIP_TRANSFER_TIMEOUT: Final = 2.0
-_REMOVAL_TIMEOUT: Final = 3.0
+_MIN_TRANSFER_SECONDS: Final = 2.0
+_MIN_REMOVAL_SECONDS: Final = 3.0
+"""Time limits for the steps of a stop. They grow with the election timeout, which allows for three round trips."""
+_REMOVAL_RETRY_SECONDS: Final = 0.1
 _DRAIN_TIMEOUT: Final = 3.0
 _PING_TIMEOUT: Final = 3.0
 _PROBE_TIMEOUT: Final = 10.0
@@ -641,7 +643,7 @@ class Server:
             return
         target = max(candidates, key=lambda server: self.replica.follower_state(server.id)[0])
         try:
-            async with asyncio.timeout(_LEADERSHIP_TRANSFER_TIMEOUT):
+            async with asyncio.timeout(max(_MIN_TRANSFER_SECONDS, self.replica.timings.election_timeout)):
                 await self.replica.transfer_leadership(target.id)
         except (DiscoveryError, TimeoutError) as error:
             self._log.warning("failed to transfer leadership", extra=fields(target=target.id, error=str(error) or "timeout"))
@@ -656,18 +658,27 @@ class Server:
             return
         request = RaftRemovePeerRequest(datacenter=self._options.datacenter, id=own_id)
         try:
-            async with asyncio.timeout(_REMOVAL_TIMEOUT):
-                if self._guard is None:
-                    await self.call(methods.OPERATOR_RAFT_REMOVE_PEER_BY_ID, request)
-                elif self.replica.is_leader:
-                    await self._handle_leave(request)
-                else:
-                    await self._leader_link.call(self.replica.leader_address, methods.STATUS_LEAVE, request)
+            async with asyncio.timeout(max(_MIN_REMOVAL_SECONDS, self.replica.timings.election_timeout)):
+                while not await self._try_removal(request):
+                    await self.replica.wait_for_leadership_change(_REMOVAL_RETRY_SECONDS)
         except (DiscoveryError, TimeoutError) as error:
             self._log.warning(
                 "leader did not remove this server from the cluster, it will do so when this server has stopped",
                 extra=fields(error=str(error) or "timeout"),
             )
+
+    async def _try_removal(self, request: RaftRemovePeerRequest) -> bool:
+        """Return False if no leader is ready, as for a few round trips after a transfer. Raises `DiscoveryError`."""
+        try:
+            if self._guard is None:
+                await self.call(methods.OPERATOR_RAFT_REMOVE_PEER_BY_ID, request)
+            elif self.replica.is_leader or not self.replica.leader_address:
+                await self._handle_leave(request)
+            else:
+                await self._leader_link.call(self.replica.leader_address, methods.STATUS_LEAVE, request)
+        except NoLeader:
+            return False
+        return True
 
     def set_snapshot_policy(self, policy: SnapshotPolicy) -> None:
         """Change the snapshot policy. It applies from the next check on."""
@@ -692,6 +703,10 @@ class Server:
 
     def read_now(self, method: Method[Request, Reply], request: Request, *, watched: bool) -> WatchedReply[Reply] | None:
         return self.dispatcher.read_now(method, request, watched=watched)
+
+    @property
+    def connect_seconds(self) -> float:
+        return self._dialer.connect_seconds
 
     def holds_lease(self) -> bool:
         return self.replica.has_valid_lease()
@@ -792,7 +807,7 @@ class Server:
 
     async def _handle_leave(self, request: RaftRemovePeerRequest) -> Empty:
         """Remove a server from the Raft configuration at its own request."""
-        if not self.replica.is_leader:
+        if not self.replica.leader_ready:
             raise NoLeader
         await self.replica.remove_server(ServerId(request.id))
         return Empty()

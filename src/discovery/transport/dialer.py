@@ -1,9 +1,11 @@
 """Outgoing connections to the server port of other agents, with TLS if it is configured."""
 
 import asyncio
+import math
 import socket
 import ssl
-from typing import TypeVar
+import time
+from typing import Final, TypeVar
 
 from discovery.tls_handshake import describe_tls_error
 
@@ -12,6 +14,8 @@ from .connection_types import TLS, TLS_INSECURE
 from .tls import Tls
 
 ConnectionT = TypeVar("ConnectionT", bound=Connection)
+
+_MAX_MEASURED_SERVERS: Final = 16
 
 
 class TlsHandshakeFailed(OSError):
@@ -32,6 +36,12 @@ class Dialer:
         self._bind_address = bind_address
         self._timeout = timeout
         self._datacenter = datacenter
+        self._fastest_seconds: dict[str, float] = {}
+
+    @property
+    def connect_seconds(self) -> float:
+        """Time that the handshakes with the most distant server take: at least one round trip. 0 before the first connection."""
+        return max(self._fastest_seconds.values(), default=0.0)
 
     def for_datacenter(self, datacenter: str) -> "Dialer":
         """Return a dialer for the servers of another datacenter, whose certificates contain its name.
@@ -42,7 +52,11 @@ class Dialer:
 
     async def dial(self, address: str, type_byte: int, connection: ConnectionT, *, timeout: float | None = None) -> ConnectionT:
         """Connect to `ip:port`, with `connection` as the protocol, and send the type byte. Raises `OSError`."""
+        started = time.monotonic()
         await self._open(address, TLS, connection, self._timeout if timeout is None else timeout)
+        self._fastest_seconds[address] = min(time.monotonic() - started, self._fastest_seconds.pop(address, math.inf))
+        if len(self._fastest_seconds) > _MAX_MEASURED_SERVERS:
+            del self._fastest_seconds[next(iter(self._fastest_seconds))]
         connection.transport.write(bytes([type_byte]))
         return connection
 

@@ -55,6 +55,21 @@ async def test_read_does_not_share_a_request_that_was_sent_earlier(tmp_path: Pat
         assert await late
 
 
+async def test_follower_waits_for_a_slow_leader_until_the_leader_changes(tmp_path: Path) -> None:
+    async def reply_late(_address: str, _request: object) -> int:
+        await asyncio.sleep(2 * follower_reads._TIMEOUT_SECONDS)
+        return 1
+
+    async with start_cluster(tmp_path, 3) as cluster, asyncio.timeout(30):
+        await cluster.wait_for_replication()
+        leader, replica = await cluster.leader(), (await cluster.followers())[0].server.replica
+        assert await follower_reads.FollowerReads(replica, reply_late, BackgroundTasks()).catch_up()
+        silent = follower_reads.FollowerReads(replica, lambda *_: asyncio.Future(), BackgroundTasks())
+        reading = asyncio.create_task(silent.catch_up())
+        await leader.stop()
+        assert not await reading
+
+
 async def test_leader_that_is_behind_a_follower_returns_no_older_value(tmp_path: Path) -> None:
     async with start_cluster(tmp_path, 3) as cluster:
         leader, follower = await cluster.wait_for_reconciliation(), (await cluster.followers())[0]

@@ -7,6 +7,7 @@ With three servers, the leader and the requesting follower are that quorum (`Raf
 """
 
 import asyncio
+import time
 from collections.abc import Awaitable, Callable
 from typing import Final
 
@@ -17,7 +18,10 @@ from discovery.server.replication.replica import Replica
 from discovery.tasks import BackgroundTasks
 
 _TIMEOUT_SECONDS: Final = 0.5
-"""Time after which the reads are forwarded instead, because the follower is far behind or the leader does not reply."""
+"""Time after which the reads are forwarded instead, because the follower is far behind.
+
+It counts from the reply of the leader, and is extended by the time that this reply took, which grows with the distance.
+"""
 
 
 class FollowerReads:
@@ -49,9 +53,11 @@ class FollowerReads:
             if not replica.leader_address or replica.is_leader or replica.is_frozen or replica.apply_failure or replica.stopped:
                 return False
             try:
-                async with asyncio.timeout(_TIMEOUT_SECONDS):
-                    request = ReadIndexRequest(follower=replica.server_id, term=replica.term)
-                    await replica.wait_until_applied(await self._request_index(replica.leader_address, request))
+                request, started = ReadIndexRequest(follower=replica.server_id, term=replica.term), time.monotonic()
+                index = await replica.wait_for_leader_reply(self._request_index(replica.leader_address, request))
+                if replica.applied_index < index:
+                    async with asyncio.timeout(_TIMEOUT_SECONDS + time.monotonic() - started):
+                        await replica.wait_until_applied(index)
             except (DiscoveryError, TimeoutError):
                 # The forwarded read reports the error if it remains. A leader of release 0.2.0 returns a bare index.
                 return False

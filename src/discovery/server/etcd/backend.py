@@ -33,8 +33,6 @@ from .membership import Membership, raise_refusal
 T = TypeVar("T")
 
 _RETRY_SECONDS: Final = 0.05
-_LEASE_ATTEMPT_SECONDS: Final = 1.0
-"""Time after which a keep-alive is sent again. If it waited for a silent leader, the next leader would let the lease expire."""
 _PUBLISH_INTERVAL: Final = 1.0
 _MAX_FORWARDED_BYTES: Final = 16 << 20
 """Size of the unfinished forwarded writes from which further ones wait. The leader closes connections when its buffers fill."""
@@ -192,11 +190,9 @@ class ServerBackend:
         request = EtcdLeasesRequest(datacenter=self._options.datacenter, leases=list(lease_ids), renew=renew)
         if self._replica.is_leader:
             return await self.execute(request)
-        try:
-            async with asyncio.timeout(_LEASE_ATTEMPT_SECONDS):
-                reply = await self._leader_link.call(self._find_leader(), methods.ETCD_LEASES, request)
-        except TimeoutError:
-            raise NoLeader from None
+        # If a keep-alive waited for a silent leader, the next leader would let the lease expire.
+        call = self._leader_link.call(self._find_leader(), methods.ETCD_LEASES, request)
+        reply = await self._replica.wait_for_leader_reply(call)
         if not renew:
             await self._catch_up(reply)
         return reply

@@ -19,7 +19,7 @@ from discovery.server.leader.autopilot import Autopilot, Observation
 from discovery.server.replication.replica import Replica
 from discovery.telemetry import fields
 
-_REPLY_SECONDS: Final = 1.5
+_MIN_REPLY_SECONDS: Final = 1.5
 _POLL_SECONDS: Final = 0.05
 
 
@@ -101,7 +101,7 @@ class Membership:
             servers, elapsed = set(replica.configuration.ids()), time.monotonic() - started
             running = {each for each in servers if replica.seconds_since_contact(each) <= elapsed}
             up_to_date = {each for each in running if replica.follower_state(each)[0] >= committed}
-            if up_to_date == servers or elapsed >= _REPLY_SECONDS:
+            if up_to_date == servers or elapsed >= max(_MIN_REPLY_SECONDS, replica.timings.election_timeout / 2):
                 return running, up_to_date
 
     def _require_quorum_without(self, removed: ServerId, up_to_date: set[ServerId]) -> None:

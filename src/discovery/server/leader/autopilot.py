@@ -189,7 +189,7 @@ class Autopilot:
         leader = server.id == self._replica.server_id
         last_index, last_contact = self._replica.follower_state(server.id)
         gossip_status = member.status if member is not None else None
-        trailing_logs = self._replica.last_index - last_index
+        trailing_logs = self._replica.count_trailing_entries(server.id)
         delay = last_contact - self._options.heartbeat_interval
         in_sync = leader or (delay <= settings.last_contact_threshold.seconds and trailing_logs <= settings.max_trailing_logs)
         healthy = gossip_status == ALIVE and in_sync

@@ -9,17 +9,28 @@ from discovery.raft.messages import AppendEntries, AppendReply, Heartbeat, Heart
 from discovery.telemetry import Metrics
 
 _MAX_PENDING: Final = 64
-"""Messages of each kind to one follower whose response time is measured. Older ones are dropped."""
+"""Messages of each kind to one follower whose response time is measured."""
+_MIN_PENDING_SECONDS: Final = 5.0
+"""Age from which a message is dropped for a new one. Otherwise a busy leader would drop all before a distant follower replies."""
+
+_Pending = deque[tuple[int, float, int]]
+"""Messages without a reply, oldest first: (index or sequence number, time sent in seconds, last index of the leader then)."""
 
 
 class _PendingMessages:
-    """Messages without a reply from one follower, oldest first: (index or sequence number, time sent in seconds)."""
+    """Messages without a reply from one follower."""
 
-    __slots__ = ("appends", "heartbeats")
+    __slots__ = ("announced_index", "appends", "heartbeats")
 
     def __init__(self) -> None:
-        self.appends: deque[tuple[int, float]] = deque(maxlen=_MAX_PENDING)
-        self.heartbeats: deque[tuple[int, float]] = deque(maxlen=_MAX_PENDING)
+        self.appends: _Pending = deque(maxlen=_MAX_PENDING)
+        self.heartbeats: _Pending = deque(maxlen=_MAX_PENDING)
+        self.announced_index = 0
+
+
+def _record(pending: _Pending, number: int, now: float, last_index: int) -> None:
+    if len(pending) < _MAX_PENDING or now - pending[0][1] > _MIN_PENDING_SECONDS:
+        pending.append((number, now, last_index))
 
 
 class ReplicationMetrics:
@@ -33,14 +44,19 @@ class ReplicationMetrics:
         self._etcd = metrics.etcd
         self._followers: dict[str, _PendingMessages] = {}
 
-    def sent(self, messages: Sequence[Message]) -> None:
+    def find_announced_index(self, follower: str) -> int:
+        """Return the last index of the leader when it sent the newest heartbeat that has a reply. 0 if there is none."""
+        pending = self._followers.get(follower)
+        return pending.announced_index if pending else 0
+
+    def sent(self, messages: Sequence[Message], last_index: int) -> None:
         now = time.monotonic()
         for message in messages:
             if type(message) is AppendEntries and message.entries:
-                self._pending_for(message.target).appends.append((message.entries[-1].index, now))
+                _record(self._pending_for(message.target).appends, message.entries[-1].index, now, last_index)
                 self._entries.inc(len(message.entries))
             elif type(message) is Heartbeat:
-                self._pending_for(message.target).heartbeats.append((message.sequence, now))
+                _record(self._pending_for(message.target).heartbeats, message.sequence, now, last_index)
                 if self._etcd:
                     self._etcd.record_heartbeat(message.target, message.term, now)
 
@@ -54,9 +70,10 @@ class ReplicationMetrics:
                 while appends and appends[0][0] <= message.index:
                     self._appends.observe(now - appends.popleft()[1])
             elif type(message) is HeartbeatReply:
-                heartbeats = self._pending_for(message.sender).heartbeats
+                pending = self._pending_for(message.sender)
+                heartbeats = pending.heartbeats
                 while heartbeats and heartbeats[0][0] <= message.sequence:
-                    sequence, sent_at = heartbeats.popleft()
+                    sequence, sent_at, pending.announced_index = heartbeats.popleft()
                     duration = now - sent_at
                     if self._etcd and sequence == message.sequence:
                         self._etcd.peers[message.sender].round_trips.observe(duration)

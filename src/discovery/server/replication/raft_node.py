@@ -87,6 +87,7 @@ class RaftNode:
         self._space = DiskSpace(directory, space_reserve, metrics, log)
         self.replica = Replica(
             raft=raft,
+            timings=options.timings(),
             log_store=self.log_store,
             writer=self.log_writer,
             space=self._space,
@@ -124,6 +125,7 @@ class RaftNode:
     def start(self) -> None:
         self._space.start()
         self.replica.start(self.transport.send)
+        self.transport.start()
         self.snapshots.start()
 
     def has_contact(self, server_id: ServerId) -> bool:

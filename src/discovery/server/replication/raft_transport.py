@@ -22,9 +22,9 @@ from .server_addresses import ServerAddresses
 _REMOVED_PEER_GRACE: Final = 5.0
 """Seconds for which a removed server still gets messages, so that it learns of its removal."""
 
+_MIN_DIAL_SECONDS: Final = 1.0
 _PROBES: Final = 3
 _PROBE_INTERVAL: Final = 0.05
-_PROBE_TIMEOUT: Final = 1.0
 """Seconds. After the leader's connection was lost, it is probed `_PROBES` times to find out whether its process has ended."""
 
 
@@ -54,6 +54,8 @@ class RaftTransport:
         self._metrics = metrics
         self._log = log
         self._configuration = replica.configuration
+        # The handshakes of TCP and TLS take up to three round trips, and thus up to one election timeout.
+        self._dial_timeout = max(_MIN_DIAL_SECONDS, 2 * replica.timings.election_timeout)
         self._tasks = BackgroundTasks()
         self.peers = RaftPeers(
             replica.server_id,
@@ -66,12 +68,30 @@ class RaftTransport:
             rng=rng,
             cluster=datacenter,
             dialer=dialer,
+            dial_timeout=self._dial_timeout,
             hello_timeout=hello_timeout,
         )
         self._greeting: set[ServerId] = set()
         """Servers to which a `Hello` is being sent."""
         access.send_hello = self._greet
         replica.hooks.configuration_changed = self._on_configuration_changed
+
+    def start(self) -> None:
+        self._tasks.spawn(self._keep_voters_connected())
+
+    async def _keep_voters_connected(self) -> None:
+        """Connect to the other voters before an election needs them.
+
+        Followers send nothing to each other. With the handshakes in both directions, a vote would take five round trips.
+        """
+        replica = self._replica
+        while True:
+            await asyncio.sleep(replica.timings.heartbeat_timeout)
+            voters = replica.configuration.voters()
+            # A peer refuses a server that does not know the cluster id yet.
+            if replica.known_leader and replica.server_id in voters and replica.configuration.cluster_id:
+                for address in filter(None, map(self._addresses.find, voters - {replica.server_id})):
+                    self.peers.connect(address)
 
     def accept(self) -> Connection:
         """Return the protocol for a new connection from another server."""
@@ -138,7 +158,7 @@ class RaftTransport:
         """
         for _ in range(_PROBES):
             address = self._addresses.find(leader_id)
-            if address and await self._dialer.is_port_closed(address, timeout=_PROBE_TIMEOUT):
+            if address and await self._dialer.is_port_closed(address, timeout=self._dial_timeout):
                 self._log.info("process of the leader has ended", extra=fields(leader=leader_id))
                 self._replica.report_dead(leader_id)
                 return

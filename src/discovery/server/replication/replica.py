@@ -16,8 +16,8 @@ import logging
 import math
 import time
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import Any, Final, TypeVar
 
 import msgspec
 
@@ -39,6 +39,7 @@ from discovery.raft.messages import (
     TimeoutNow,
     encode,
 )
+from discovery.raft.options import Timings
 from discovery.raft.ready import LogRead
 from discovery.server.timestamps import current_time
 from discovery.state.store import ReadChunk, Result, StateLost, StateStore
@@ -105,9 +106,10 @@ class _PendingChange(msgspec.Struct):
 
 _CATCH_UP_SECONDS: Final = 30.0
 """Time after its start in which a follower usually receives the entries that it has missed."""
-_FINISH_WRITES_SECONDS: Final = 1.0
 _REPLAY_CHECK_SECONDS: Final = 0.02
 _NO_ADDRESS: Final = Address("")
+
+T = TypeVar("T")
 
 
 class _Application:
@@ -130,6 +132,7 @@ class Replica:
         self,
         *,
         raft: Raft,
+        timings: Timings,
         log_store: LogStore,
         writer: LogWriter,
         space: DiskSpace,
@@ -140,6 +143,8 @@ class Replica:
         loop: asyncio.AbstractEventLoop,
     ) -> None:
         self._raft = raft
+        self.timings = timings
+        """Timeouts of Raft. A round trip between servers takes at most a third of the election timeout."""
         self._log_store = log_store
         self._writer = writer
         writer.on_idle = self._run_if_needed
@@ -175,6 +180,7 @@ class Replica:
         self._change_lock = asyncio.Lock()
         self._pending_change: _PendingChange | None = None
         self._leadership_waiters: list[asyncio.Future[None]] = []
+        self._leader_calls: set[asyncio.Timeout] = set()
         self._last_leadership = self._get_leadership()
         self._ready_term = -1
         self._leading_reported = False
@@ -234,6 +240,11 @@ class Replica:
         if progress is None:
             return (self.last_index, 0.0) if server_id == self.server_id else (RaftIndex(0), math.inf)
         return RaftIndex(progress.match), max(0.0, time.monotonic() - progress.last_contact)
+
+    def count_trailing_entries(self, server_id: ServerId) -> int:
+        """Return how many entries a follower lacks, without those of the last round trip. Only for the leader."""
+        expected = self._replication_metrics.find_announced_index(server_id)
+        return max(0, (expected or self.last_index) - self.follower_state(server_id)[0])
 
     def seconds_since_contact(self, server_id: ServerId) -> float:
         """Return the seconds since the last Raft message of another server. Infinity if it does not send any to this one."""
@@ -327,6 +338,21 @@ class Replica:
         finally:
             if future.cancel():
                 self._leadership_waiters.remove(future)
+
+    async def wait_for_leader_reply(self, call: Awaitable[T]) -> T:
+        """Await a call to the leader that may be repeated. Cancel it and raise `NoLeader` when the known leader changes.
+
+        A fixed time limit would be too short for a distant leader, or too long for one that has failed.
+        """
+        limit = asyncio.timeout(None)
+        try:
+            async with limit:
+                self._leader_calls.add(limit)
+                return await call
+        except TimeoutError:
+            raise NoLeader from None
+        finally:
+            self._leader_calls.discard(limit)
 
     # --- Writes and reads ---
 
@@ -469,7 +495,7 @@ class Replica:
         """
         try:
             # The outcome of a write would be unknown if the target took over before it is committed.
-            await self._proposals.finish_blocks(_FINISH_WRITES_SECONDS)
+            await self._proposals.finish_blocks(self.timings.election_timeout)
             self._raft.transfer_leadership(target, time.monotonic())
         except NotLeader:
             raise NoLeader from None
@@ -722,7 +748,7 @@ class Replica:
             by_peer.setdefault(message.target, []).append(message)
         for peer, batch in by_peer.items():
             self._send(peer, encode(batch))
-        self._replication_metrics.sent(messages)
+        self._replication_metrics.sent(messages, self._raft.last_index)
 
     # --- Apply ---
 
@@ -876,6 +902,8 @@ class Replica:
             self._log.info("cluster leadership acquired", extra=fields(term=term))
         elif leader != previous_leader:
             self._log.info("leader changed", extra=fields(leader=leader or "unknown", term=term))
+        while self._leader_calls:
+            self._leader_calls.pop().reschedule(0)
         self._wake_leadership_waiters()
 
     def _wake_leadership_waiters(self) -> None:

@@ -100,6 +100,15 @@ class RaftPeers:
             self._hello_timeout,
         )
 
+    def connect(self, address: Address) -> None:
+        """Begin to connect to a peer, unless there is a connection or the last attempt has just failed."""
+        peer = self._peers.get(address)
+        if peer is None:
+            peer = self._peers[address] = _Peer(address)
+        loop = asyncio.get_running_loop()
+        if peer.connection is None and peer.dial is None and loop.time() >= peer.retry_at and not self._closed:
+            peer.dial = loop.create_task(self._dial(peer))
+
     def send(self, address: Address, frame: bytes) -> None:
         """Send an encoded message without waiting. If that is not possible soon, drop it and report the peer as unreachable."""
         if len(frame) > MAX_FRAME_BYTES:
@@ -107,14 +116,12 @@ class RaftPeers:
         if self._closed:
             return
         peer = self._peers.get(address)
-        if peer is None:
-            peer = self._peers[address] = _Peer(address)
-        if peer.connection is None and peer.dial is None:
-            loop = asyncio.get_running_loop()
-            if loop.time() < peer.retry_at:
+        if peer is None or peer.connection is None:
+            self.connect(address)
+            peer = self._peers[address]
+            if peer.dial is None:
                 self._report_unreachable(address)
                 return
-            peer.dial = loop.create_task(self._dial(peer))
         unsent = peer.unsent_bytes
         if unsent and unsent + len(frame) > self._max_buffer:
             self._report_unreachable(address)
