@@ -19,6 +19,14 @@ groups:
     annotations:
       summary: The agent has restarted more than twice in 15 minutes
       description: Read the last log lines before a restart, and check the memory limit.
+  - alert: DiscoveryCommitsStalled
+    expr: '{__name__=~"consul_(.+_)?raft_commit_stalled_seconds"} > 0'
+    for: 30s
+    labels:
+      severity: critical
+    annotations:
+      summary: The leader commits no writes although its followers reply
+      description: Check the disks and logs of the followers that "discovery doctor" names.
   - alert: DiscoveryServerUnhealthy
     expr: '{__name__=~"consul_(.+_)?autopilot_healthy"} == 0 and on (job, instance) {__name__=~"consul_(.+_)?server_isLeader"}
       == 1'

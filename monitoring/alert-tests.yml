@@ -89,6 +89,19 @@ tests:
     exp_samples:
     - labels: '{alertname="DiscoveryAgentRestarting",instance="bad"}'
       value: 1
+- name: DiscoveryCommitsStalled
+  interval: 1m
+  input_series:
+  - series: consul_host_1_raft_commit_stalled_seconds{job="discovery",instance="bad"}
+    values: 0+0x17 10+60x12
+  - series: consul_host_1_raft_commit_stalled_seconds{job="discovery",instance="good"}
+    values: 0+0x19 6 0+0x9
+  promql_expr_test:
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+    eval_time: 20m
+    exp_samples:
+    - labels: '{alertname="DiscoveryCommitsStalled",instance="bad"}'
+      value: 1
 - name: DiscoveryServerUnhealthy
   interval: 1m
   input_series:

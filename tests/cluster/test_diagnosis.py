@@ -12,6 +12,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.cli.commands.test_doctor import doctor
+
 from .agents import HTTP_PORT, Agent, Cluster, running, until
 
 FAULT_SECONDS = 1.5
@@ -114,6 +116,26 @@ def test_slow_write_names_the_disk(cluster: Cluster) -> None:
 
 def test_slow_write_names_the_followers(cluster: Cluster) -> None:
     assert find_causes(stalled_disks(*cluster.followers()), cluster.agents, "PUT /v1/kv/c") == {"followers"}
+
+
+def read_stalled_seconds(agent: Agent) -> float:
+    gauges = agent.http("GET", "/v1/agent/metrics")["Gauges"]
+    return float(sum(gauge["Value"] for gauge in gauges if gauge["Name"].endswith("raft.commit_stalled_seconds")))
+
+
+def test_leader_reports_followers_that_reply_but_store_nothing(cluster: Cluster) -> None:
+    leader, followers, address = cluster.leader(), cluster.followers(), f"-http-addr={cluster.clients[0].address}:{HTTP_PORT}"
+    warning = "no write is committed although followers reply"
+    assert warning not in leader.log(), "idle periods and short faults are no stall"
+    with stalled_disks(*followers):
+        write = send(leader, "PUT /v1/kv/stalled")
+        until(lambda: read_stalled_seconds(leader), "the metric")
+        names = f"{followers[0].name}, {followers[1].name}"
+        assert re.search(rf'\[WARN\].*{warning}.*waiting_for="{names}"', leader.log())
+        assert re.search(rf"stopped at the leader {leader.name}: .* waiting for {names}", doctor(address)["error raft"])
+    finish(write)
+    until(lambda: not read_stalled_seconds(leader), "the metric to return to 0")
+    assert "error raft" not in doctor(address)
 
 
 def test_slow_write_names_the_leader(cluster: Cluster) -> None:

@@ -589,6 +589,10 @@ class AutopilotConfig(Record, frozen=True):
     modify_index: int = always(int)
 
 
+COMMITS_STALLED = "no write committed"
+"""First words of `RaftServer.progress` for a leader whose commit index stands still."""
+
+
 class RaftServer(Record, frozen=True):
     """Server in the Raft configuration, as returned by the operator endpoint."""
 

@@ -77,6 +77,7 @@ from .replication.feature_gate import FeatureGate
 from .replication.quorum_monitor import QuorumMonitor
 from .replication.raft_node import RaftNode, Storage
 from .replication.snapshots import SnapshotPolicy
+from .replication.stall_monitor import StallMonitor
 from .request_limits import RequestLimitOptions, RequestLimits, wait_for_client
 from .ui_endpoints import UiEndpoints
 
@@ -144,6 +145,7 @@ class Server:
         self.replica = self.raft_node.replica
         self._bootstrap = self._create_bootstrap()
         self._catch_up = CatchUpMonitor(self.replica, self.raft_node.snapshot_sender.percent_sent, self._find_name, log)
+        self._stalls = StallMonitor(self.replica, self._find_name, metrics, log)
         self._quorum = QuorumMonitor(
             self.replica, ping=self._ping, address_of=self.raft_node.addresses.find, name_of=self._find_name, log=log
         )
@@ -415,7 +417,7 @@ class Server:
             replica=replica,
             store=store,
             autopilot=self.autopilot,
-            catch_up=self._catch_up,
+            describe_progress=self._describe_progress,
             blocking_queries=blocking_queries,
             datacenter=self._options.datacenter,
             members=gossip.members,
@@ -598,6 +600,7 @@ class Server:
         self._tasks.spawn(self.duties.reap_tombstones())
         self._tasks.spawn(self._load_etcd_when_needed())
         self._tasks.spawn(self._catch_up.run())
+        self._tasks.spawn(self._stalls.run())
         if self._options.serves_ui:
             self._tasks.spawn(self._ui_endpoints.prepare_first_visit())
         self._tasks.spawn(self._rebalance_datacenters())
@@ -629,6 +632,11 @@ class Server:
         """Return the name of a server, or its address if gossip does not know it."""
         servers = find_servers(self._gossip.members(), self._options.datacenter)
         return next((server.name for server in servers if server.id == server_id), self.raft_node.addresses.find(server_id))
+
+    def _describe_progress(self, server_id: ServerId) -> str:
+        """Return how far a server is behind, or an empty text."""
+        stall = self._stalls.reason if server_id == self._options.node_id else ""
+        return stall or self._catch_up.progress.get(server_id, "")
 
     def _find_other_servers(self) -> list[ServerMember]:
         """Return the other live servers of the datacenter."""
@@ -814,7 +822,7 @@ class Server:
 
     def _no_leader_reason(self) -> str:
         replica = self.replica
-        if own_failure := replica.apply_failure or replica.space.describe():
+        if own_failure := replica.apply_failure or replica.space.describe() or self._stalls.reason:
             return own_failure
         if replica.configuration.servers:
             return self._quorum.reason

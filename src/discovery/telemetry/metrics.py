@@ -131,6 +131,9 @@ class Metrics:
         self.raft_commit_num_logs = self._gauge("raft.commitNumLogs", "Entries of the last commit")
         self.raft_applied_index = self._gauge("raft.applied_index", "Last applied index")
         self.raft_last_index = self._gauge("raft.last_index", "Last index of the log")
+        self.raft_commit_stalled_seconds = self._gauge(
+            "raft.commit_stalled_seconds", "Time for which the leader has committed none of its entries, or 0"
+        )
         self.raft_disk_free_bytes = self._gauge("raft.disk_free_bytes", "Free space on the disk with the Raft log")
         self.raft_disk_low = self._gauge("raft.disk_low", "1 if writes are refused because the disk is almost full")
         self.raft_leader_contact = self._sample(

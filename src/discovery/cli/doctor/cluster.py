@@ -7,6 +7,7 @@ from discovery.cli.connections import try_connections
 from discovery.cli.member_fields import get_status
 from discovery.config.options import Ports
 from discovery.membership.pool import split_address
+from discovery.model.records import COMMITS_STALLED
 
 from .findings import Finding, Findings, Level, format_names
 from .target import Target
@@ -44,9 +45,27 @@ def check_raft(target: Target) -> Findings:
         return
     if leader:
         yield Finding(Level.OK, f"The leader is {leader}.")
+        yield from _check_commits(target)
         yield from _check_health(target.client.get("/v1/operator/autopilot/health", accept=(200, 429)).json())
     else:
         yield _explain_missing_leader(target)
+
+
+def _check_commits(target: Target) -> Findings:
+    action = (
+        "Check the disks and logs of the followers, and run this command on each server. If all are well, restart the leader."
+    )
+    try:
+        servers = target.client.get("/v1/operator/raft/configuration").json()["Servers"]
+    except StatusError as error:
+        if "No cluster leader" not in error.text:
+            raise
+        # A leader executes no request until it has committed an entry of its own term.
+        yield Finding(Level.ERROR, f"The leader executes no requests: {error.text}.", action)
+        return
+    for server in servers:
+        if server.get("Progress", "").startswith(COMMITS_STALLED):
+            yield Finding(Level.ERROR, f"Writes have stopped at the leader {server['Node']}: {server['Progress']}.", action)
 
 
 def _check_health(health: dict[str, Any]) -> Findings:

@@ -13,7 +13,6 @@ from discovery.model.identifiers import ServerId
 from discovery.model.records import AutopilotConfig, Coordinate, RaftServer
 from discovery.model.server_members import Member, find_servers
 from discovery.server.leader.autopilot import Autopilot
-from discovery.server.replication.catch_up import CatchUpMonitor
 from discovery.server.replication.replica import Replica
 from discovery.state.store import StateStore
 
@@ -36,7 +35,7 @@ class OperatorEndpoints:
         replica: Replica,
         store: StateStore,
         autopilot: Autopilot,
-        catch_up: CatchUpMonitor,
+        describe_progress: Callable[[ServerId], str],
         blocking_queries: BlockingQueries,
         datacenter: str,
         members: Callable[[], Iterable[Member]],
@@ -45,7 +44,7 @@ class OperatorEndpoints:
         self._replica = replica
         self._store = store
         self._autopilot = autopilot
-        self._catch_up = catch_up
+        self._describe_progress = describe_progress
         self._blocking_queries = blocking_queries
         self._datacenter = datacenter
         self._members = members
@@ -75,7 +74,7 @@ class OperatorEndpoints:
                     leader=server.address == leader,
                     protocol_version="3",
                     voter=server.voter,
-                    progress=self._catch_up.progress.get(server.id, ""),
+                    progress=self._describe_progress(server.id),
                 )
                 for server in self._replica.configuration.servers
             ],
