@@ -103,3 +103,12 @@ async def test_leader_survives_lost_connection(tmp_path: Path, monkeypatch: pyte
         await leader.put("a")
         assert await other.get("a", allow_stale=False) == b"v"
         assert await cluster.leader() is leader
+
+
+async def test_followers_connect_to_each_other_before_an_election(tmp_path: Path) -> None:
+    async with start_cluster(tmp_path, 3) as cluster:
+        await cluster.wait_for_reconciliation()
+        one, other = await cluster.followers()
+        peers = one.server.raft_node.transport.peers
+        peers.disconnect(Address(other.address))
+        await wait_until(lambda: (peer := peers._peers.get(other.address)) and peer.connection, "a new connection")

@@ -64,6 +64,18 @@ async def test_server_leaves_without_a_token(tmp_path: Path) -> None:
         assert leader.voters() == {leader.id}
 
 
+async def test_former_leader_leaves_before_it_knows_the_next_one(tmp_path: Path) -> None:
+    async with start_protected_cluster(tmp_path, 3) as (cluster, _):
+        former = await cluster.leader()
+        with former.isolated():
+            leader = await cluster.leader(other_than=former)
+            await wait_until(lambda: not former.server.replica.known_leader, "the former leader to step down")
+            leaving = asyncio.create_task(former.server.leave_raft())
+            await asyncio.sleep(0)
+        await leaving
+        assert former.id not in leader.voters()
+
+
 async def test_methods_between_servers_are_refused_to_other_hosts(tmp_path: Path) -> None:
     async with start_protected_cluster(tmp_path) as (cluster, _):
         pool = RpcPool(Dialer(None, bind_address=unused_host()))

@@ -5,6 +5,7 @@ import contextlib
 from collections.abc import Coroutine
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import msgspec
 import pytest
@@ -15,6 +16,7 @@ from discovery.model.duration import Duration
 from discovery.model.errors import DiscoveryError
 from discovery.model.identifiers import Address, ServerId
 from discovery.model.records import AutopilotConfig, RaftServer
+from discovery.raft.messages import Heartbeat, Message
 from discovery.server.leader import autopilot
 from discovery.server.leader.autopilot import DEFAULTS
 from tests.server.rig import ALIVE, FAILED, Cluster, Node, node_id, start_cluster, wait_until
@@ -390,3 +392,26 @@ async def test_configuration_request_waits_for_first_settings(tmp_path: Path) ->
         configuration = await node.call(methods.OPERATOR_AUTOPILOT_GET_CONFIGURATION, r.DCSpecificRequest())
         assert configuration is not None
         assert configuration == node.server.store.autopilot_config().value
+
+
+async def test_entries_in_flight_do_not_make_a_distant_server_unhealthy(tmp_path: Path) -> None:
+    async with start_cluster(tmp_path, 3, autopilot=settings(max_trailing_logs=3)) as cluster, asyncio.timeout(20):
+        leader, distant = await cluster.wait_for_reconciliation(), (await cluster.followers())[0]
+        replica, send = leader.server.replica, distant.server.replica._send
+        loop, receive = asyncio.get_running_loop(), distant.server.replica.receive
+
+        def receive_heartbeats(messages: list[Message]) -> None:
+            receive([message for message in messages if isinstance(message, Heartbeat)])
+
+        async def write_until(*, is_healthy: bool) -> None:
+            while True:
+                await leader.put("a")
+                (server,) = (each for each in leader.server.autopilot.get_health().servers or () if each.id == distant.id)
+                if replica.last_index - server.last_index > 10 and server.healthy == is_healthy and server.last_index > start:
+                    return
+
+        start = replica.last_index + 10
+        with mock.patch.object(distant.server.replica, "_send", lambda *frame: loop.call_later(1.0, send, *frame)):
+            await write_until(is_healthy=True)
+        with mock.patch.object(distant.server.replica, "receive", receive_heartbeats):
+            await write_until(is_healthy=False)

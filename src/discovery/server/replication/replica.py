@@ -106,6 +106,7 @@ class _PendingChange(msgspec.Struct):
 
 _CATCH_UP_SECONDS: Final = 30.0
 """Time after its start in which a follower usually receives the entries that it has missed."""
+_MIN_FINISH_WRITES_SECONDS: Final = 1.0
 _REPLAY_CHECK_SECONDS: Final = 0.02
 _NO_ADDRESS: Final = Address("")
 
@@ -495,7 +496,7 @@ class Replica:
         """
         try:
             # The outcome of a write would be unknown if the target took over before it is committed.
-            await self._proposals.finish_blocks(self.timings.election_timeout)
+            await self._proposals.finish_blocks(max(_MIN_FINISH_WRITES_SECONDS, self.timings.election_timeout))
             self._raft.transfer_leadership(target, time.monotonic())
         except NotLeader:
             raise NoLeader from None
