@@ -140,3 +140,12 @@ def test_checkpoints_limit_the_write_ahead_log(tmp_path: Path) -> None:
     store.close()
     assert size < 30_000_000
     assert len(read_log(tmp_path).entries) == 400
+
+
+def test_log_reuses_the_space_of_compacted_entries(tmp_path: Path) -> None:
+    store = open_log(tmp_path)
+    for index in range(1, 101):
+        store.append([entry(index, 1, bytes(100_000))], None)
+        store.compact(index // 10 * 10)
+    store.close()
+    assert (tmp_path / "raft.db").stat().st_size < 1_500_000
