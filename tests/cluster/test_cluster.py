@@ -206,7 +206,7 @@ def test_late_follower_catches_up_from_snapshot(tmp_path: Path) -> None:
         leader = cluster.leader()
         for number in range(300):
             assert leader.put(f"snap/{number}", b"x" * 100)
-        until(lambda: list((leader.data_dir / "raft" / "snapshots").glob("*.snapshot")), "a snapshot")
+        until(lambda: "log compacted" in leader.log(), "the leader to compact its log")
         late.start().ready()
         late.wait_for_value("snap/299", b"x" * 100)
         until(lambda: "snapshot installed" in late.log(), "the line in the log")

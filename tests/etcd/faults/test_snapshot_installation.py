@@ -28,7 +28,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 
 def find_snapshot_index(server: Agent, event: str) -> int:
-    return max(map(int, re.findall(rf"snapshot {event}.*?index=(\d+)", server.log())), default=0)
+    return max(map(int, re.findall(rf"{event}.*?index=(\d+)", server.log())), default=0)
 
 
 @contextmanager
@@ -40,10 +40,10 @@ def replicated_by_snapshot(leader: Agent, follower: Agent) -> Iterator[None]:
             client.call("Put", key=b"filler", value=MORE_THAN_IN_FLIGHT)
             yield
             index = client.call("Status").raftIndex
-        until(lambda: find_snapshot_index(leader, "taken") >= index, "a snapshot of the leader")
+        until(lambda: find_snapshot_index(leader, "log compacted") >= index, "the leader to compact its log")
     finally:
         follower.signal(signal.SIGCONT)
-    until(lambda: find_snapshot_index(follower, "installed") >= index, "the follower to install the snapshot")
+    until(lambda: find_snapshot_index(follower, "snapshot installed") >= index, "the follower to install the snapshot")
 
 
 def watch(client: Client, prefix: bytes) -> Stream:

@@ -100,7 +100,12 @@ class Snapshots:
             if now >= self._retry_at and self._is_due(now, checks_threshold=checks_threshold):
                 await self.take()
             elif not self._is_compacted and snapshot is not None and snapshot.index <= self._replica.applied_index:
-                self._is_compacted = self._replica.compact(snapshot, self.policy.trailing)
+                self._compact(snapshot)
+
+    def _compact(self, snapshot: SnapshotMeta) -> None:
+        self._is_compacted = self._replica.compact(snapshot, self.policy.trailing)
+        if self._is_compacted:
+            self._log.info("log compacted behind the snapshot", extra=fields(index=snapshot.index))
 
     def _is_due(self, now: float, *, checks_threshold: bool) -> bool:
         commands, log_bytes = self._replica.measure_log()
@@ -163,7 +168,7 @@ class Snapshots:
             raise
         self._metrics.raft_fsm_snapshot.observe(captured - started)
         self._metrics.fsm_persist.observe(clock() - captured)
-        self._is_compacted = self._replica.compact(finished, self.policy.trailing)
+        self._compact(finished)
         if self._replica.snapshot == finished:
             self._last = LastSnapshot(finished.size, state, started)
         self._metrics.raft_snapshot_take.observe(clock() - started)
