@@ -172,6 +172,13 @@ def test_label_values_above_limit_share_one_series() -> None:
     assert children[("other",)].count == 5000 - 1024
 
 
+def test_very_long_label_values_are_not_stored() -> None:
+    family = Family(Counter, ("service",))
+    for length in (256, 257, 60_000):
+        family.of("a" * length).inc()
+    assert {values: child.count for values, child in family.children()} == {("a" * 256,): 1, ("other",): 2}
+
+
 def test_prefix_filter_applies_longest_match() -> None:
     metrics = Metrics()
     metrics.set_filter(["-consul.raft", "+consul.raft.apply"])
