@@ -22,6 +22,9 @@ from tests.cluster.activity import FAILURES, Activity, ProtectedCluster
 from tests.cluster.agents import Agent, running
 from tests.cluster.garbage_agent import HeapReport
 
+from benchmarks.loop_callbacks import registration
+from discovery.state import change_feed
+
 from .report import draw_charts, format_tables
 from .trends import DESCRIPTORS, DISK, MEMORY, MIN_SAMPLES, RESOURCES, TASKS, Resource, find_trend
 
@@ -30,6 +33,7 @@ ROUND_SECONDS: Final = 1.0
 """Time for all frequent steps at one agent. On a busy machine, there are fewer rounds."""
 RARE_ROUNDS: Final = 3
 """Rounds for each rare step. It has no divisor in common with the number of agents, so that each gets every step."""
+FEED_BATCH: Final = 256
 SAMPLES: Final = 60
 MIN_SAMPLE_SECONDS: Final = 2.0
 SAMPLES_PER_LEADER: Final = 4
@@ -53,6 +57,15 @@ class Soak:
         self.measurements: dict[Resource, dict[str, list[tuple[float, float]]]] = {
             resource: {agent.name: [] for agent in cluster.agents} for resource in RESOURCES
         }
+
+    def fill_change_feed(self) -> None:
+        """Fill the servers' buffer of recent changes, which the activity alone would do only in the second half of an hour."""
+        server = self._cluster.servers[0]
+        # Each instance and its check are added and removed: four changes.
+        for start in range(0, change_feed.CAPACITY // 4, FEED_BATCH):
+            rows = [registration("temporary", number, "temporary") for number in range(start, start + FEED_BATCH)]
+            self._activity.call(server, "PUT", "/v1/catalog/register/bulk", rows)
+            self._activity.call(server, "PUT", "/v1/catalog/deregister", {"Node": "temporary"})
 
     def run(self, minutes: float) -> None:
         agents, started = self._cluster.agents, time.monotonic()
@@ -157,6 +170,7 @@ def main() -> int:
         with running(cluster), contextlib.closing(Activity(cluster)) as activity:
             activity.wait_until_ready()
             soak = Soak(cluster, activity)
+            soak.fill_change_feed()
             soak.run(options.minutes)
     verdict = [f"FAILED: {problem}" for problem in soak.list_problems()]
     report = "\n".join([*soak.describe(), "", *(verdict or ["PASSED: nothing keeps growing"])])
