@@ -121,7 +121,7 @@ class AiohttpBridge(asyncio.Transport):
             self.connection.on_aiohttp_close()
 
     def abort(self) -> None:
-        self.close()
+        self._transport.abort()
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
         if not self._is_closing:

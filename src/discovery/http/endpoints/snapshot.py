@@ -32,6 +32,7 @@ async def save(context: RequestContext) -> StreamResponse:
     except DiscoveryError as error:
         if context.streaming:
             _log.warning("snapshot was not sent completely", extra=fields(client=context.request.remote, error=error))
+            download.abort()
         raise
     download.reset_on_close(False)
     return download.response
@@ -51,6 +52,12 @@ class _Download:
 
     async def write(self, chunk: bytes) -> None:
         await self.response.write(chunk)
+
+    def abort(self) -> None:
+        """Close the connection without the message with which TLS confirms a normal end."""
+        request = self._context.request.aiohttp
+        if request is not None and request.transport is not None:
+            request.transport.abort()
 
     def reset_on_close(self, enabled: bool) -> None:
         """Make a broken transfer visible with HTTP/1.0, where a normal close is the end of the body. Proxies use that version."""
