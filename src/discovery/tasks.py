@@ -173,6 +173,31 @@ class Pauses:
             self._resumed_at = time.monotonic()
 
 
+class MinimumRate:
+    """Limit for the time that a download waits for its client, so that a slow one cannot keep an old state in memory for ever."""
+
+    BYTES_PER_SECOND: Final = 64 * 1024
+    GRACE_SECONDS = 120.0
+    """Time by which the client may lag behind that rate."""
+
+    def __init__(self) -> None:
+        self._allowed_seconds = self.GRACE_SECONDS
+
+    async def wait(self, sending: Awaitable[None], size: int) -> bool:
+        """Wait until `size` bytes are sent. Cancel that and return False if the client is too slow."""
+        seconds = self._allowed_seconds + size / self.BYTES_PER_SECOND
+        deadline, timeout = time.monotonic() + seconds, asyncio.timeout(seconds)
+        try:
+            async with timeout:
+                await sending
+        except TimeoutError:
+            if not timeout.expired():
+                raise
+            return False
+        self._allowed_seconds = deadline - time.monotonic()
+        return True
+
+
 async def wait_while_growing(items: Sized, limit: int) -> None:
     """Let the event loop read the requests that have arrived, until an iteration adds none to `items`, or up to `limit`."""
     # On a busy loop, every iteration may add one.

@@ -108,6 +108,18 @@ def test_etcd_serves_the_state_at_the_start_of_the_snapshot(client: Client, tmp_
         etcd.call("Defragment")
 
 
+def test_restore_ends_a_running_snapshot(tmp_path: Path) -> None:
+    with run_etcd_agent(tmp_path) as agent, Client(agent.address) as client:
+        empty = agent.exchange("GET", "/v1/snapshot")[2]
+        for number in range(24):
+            client.call("Put", key=b"large/%d" % number, value=bytes([number]) * 1_000_000)
+        stream = client.call("Snapshot")
+        next(stream)
+        agent.exchange("PUT", "/v1/snapshot", empty)
+        with pytest.raises(grpc.RpcError, match="a snapshot is replacing the state"):
+            list(stream)
+
+
 def test_etcd_enforces_the_saved_users_and_roles(tmp_path: Path) -> None:
     file = tmp_path / "backup.db"
     setup = ["user add root:secret", "user grant-role root root", "user add ann:word", "user add host --no-password", "put a/1 x"]

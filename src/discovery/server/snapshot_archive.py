@@ -18,7 +18,7 @@ from discovery.server.replication.replica import Replica
 from discovery.server.replication.snapshots import Snapshots
 from discovery.state.snapshot import Snapshot
 from discovery.state.store import StateStore
-from discovery.tasks import Pauses, run_in_steps
+from discovery.tasks import MinimumRate, Pauses, run_in_steps
 from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.datacenters import DatacenterForwarder
 from discovery.transport.rpc.forwarder import as_discovery_errors
@@ -33,9 +33,6 @@ if TYPE_CHECKING:
 _MAX_DOWNLOADS: Final = 4
 """Archives that clients receive at once. Each keeps the rows in memory that are changed or deleted meanwhile."""
 _QUEUE_SECONDS: Final = 60.0
-_MIN_BYTES_PER_SECOND: Final = 64 * 1024
-_GRACE_SECONDS: Final = 120.0
-"""Time by which the destination of an archive may lag behind the minimum rate."""
 
 
 class SnapshotArchive:
@@ -107,12 +104,13 @@ class SnapshotArchive:
             meta = _describe(position, view.index, await _measure(view))
             last_contact = int(self._replica.last_contact() * 1e9)
             await sink.start(QueryMeta(index=view.index, known_leader=self._replica.known_leader, last_contact=last_contact))
-            pieces, allowed_seconds = archive.pack(meta, view.chunks()), _GRACE_SECONDS
+            pieces, rate = archive.pack(meta, view.chunks()), MinimumRate()
             while piece := await asyncio.to_thread(next, pieces, b""):
                 if self._store.drops != drops:
                     # The view would keep the whole old state in memory.
                     raise RequestFailed("the state was replaced while the snapshot was saved, try again")
-                allowed_seconds = await _write_in_time(sink, piece, allowed_seconds)
+                if not await rate.wait(sink.write(piece), len(piece)):
+                    raise RequestFailed(f"the snapshot is read too slowly, expected {rate.BYTES_PER_SECOND} bytes per second")
         finally:
             await run_in_steps(view.release())
 
@@ -162,14 +160,3 @@ def _describe(position: SnapshotMeta, index: int, size: int) -> archive.ArchiveM
         configuration_index=position.configuration_index,
         size=size,
     )
-
-
-async def _write_in_time(sink: ArchiveSink, piece: bytes, allowed_seconds: float) -> float:
-    """Write a piece, and return the time that the sink has left. Raises `RequestFailed` if it is too slow."""
-    deadline = time.monotonic() + allowed_seconds + len(piece) / _MIN_BYTES_PER_SECOND
-    try:
-        async with asyncio.timeout(deadline - time.monotonic()):
-            await sink.write(piece)
-    except TimeoutError:
-        raise RequestFailed(f"the snapshot is read too slowly, expected {_MIN_BYTES_PER_SECOND} bytes per second") from None
-    return deadline - time.monotonic()

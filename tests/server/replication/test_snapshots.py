@@ -13,10 +13,10 @@ import pytest
 from discovery.model import commands as c
 from discovery.model.errors import DiscoveryError
 from discovery.model.identifiers import ServerId
-from discovery.server import snapshot_archive
 from discovery.server.replication import log_retention, replica, snapshots
 from discovery.server.replication.snapshots import SnapshotPolicy
 from discovery.storage.snapshots import SnapshotStore
+from discovery.tasks import MinimumRate
 from discovery.transport.raft.snapshots import SnapshotRefused
 from tests.archives import MemorySink
 from tests.server.leader.test_session_timers import count_timers, create_session
@@ -271,7 +271,7 @@ async def test_stalled_download_blocks_no_other_and_ends_after_a_restore(tmp_pat
 
 
 async def test_slow_download_is_ended(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(snapshot_archive, "_GRACE_SECONDS", 0.0)
+    monkeypatch.setattr(MinimumRate, "GRACE_SECONDS", 0.0)
     async with start_cluster(tmp_path, 1) as cluster:
         await fill(cluster.nodes[0], 1)
         with pytest.raises(DiscoveryError, match="the snapshot is read too slowly"):

@@ -13,7 +13,7 @@ from discovery.etcd.export import bbolt
 from discovery.etcd.export.buckets import StoreView, hash_buckets
 from discovery.etcd_store.errors import EtcdError
 from discovery.grpc.streams import GrpcError, Status
-from discovery.tasks import Pauses, run_in_steps
+from discovery.tasks import MinimumRate, Pauses, run_in_steps
 from discovery.telemetry import fields
 
 from .context import Context, parse
@@ -57,6 +57,7 @@ class SnapshotService:
         self._context.admit(call)
         backend = self._backend
         async with self._open_view(call) as view:
+            store, rate = backend.store, MinimumRate()
             voter_ids = [member.id for member in backend.members() if member.is_voter]
             buckets = view.file_buckets(backend.status().applied_index, backend.term, voter_ids)
             layout = await run_in_steps(bbolt.measure(buckets))
@@ -65,7 +66,10 @@ class SnapshotService:
                 digest.update(blob)
                 remaining -= len(blob)
                 call.send(self._context.encode(m.SnapshotResponse(remaining_bytes=remaining, blob=blob), view.revision))
-                await _wait_for_client(call)
+                if not await rate.wait(_wait_for_client(call), len(blob)):
+                    raise GrpcError(Status.ABORTED, f"the client reads less than {rate.BYTES_PER_SECOND} bytes per second")
+                # Fails if a restore has replaced the store. The view would keep all of the old one in memory.
+                store.keyspace.check_retained(store.revision)
                 await pauses.pause_if_due()
             call.send(self._context.encode(m.SnapshotResponse(blob=digest.digest()), view.revision))
             _log.info("etcd snapshot sent", extra=fields(revision=view.revision, size=layout.size))
