@@ -11,6 +11,7 @@ from typing import Final
 
 from .pairs import Pair, revision_of
 from .steps import Steps
+from .untracked import untrack
 
 _RUN_SIZE: Final = 128
 """Number of keys in a run after a split. A run is split when it reaches twice this number."""
@@ -28,6 +29,11 @@ class _Run:
         self.keys = [pair.key for pair in newest]
         self.newest = newest
         self.older = older
+        # An empty run is the first one. The runs that replace it come from a split.
+        if newest:
+            untrack(self.keys)
+            untrack(newest)
+            untrack(older)
         self.existing = sum(1 for pair in newest if pair.version)
         self.count_changed_at = count_changed_at
         """Revision from which on `existing` is valid."""
@@ -137,7 +143,7 @@ class KeyIndex:
         if older := run.older[place]:
             older.append(replaced)
         else:
-            run.older[place] = [replaced]
+            run.older[place] = untrack([replaced])
         if not pair.version or not replaced.version:
             run.existing += bool(pair.version) - bool(replaced.version)
             run.count_changed_at = pair.mod_revision
