@@ -359,7 +359,7 @@ class Server:
 
     async def _ping(self, address: Address) -> None:
         """Check that there is a server at `address`. Raises `NoReply` and `RpcError`."""
-        await self._pool.call(address, methods.STATUS_PING, Empty(), timeout=_PING_TIMEOUT)
+        await self._pool.call(address, methods.STATUS_PING, Empty(), timeout=_PING_TIMEOUT + self.connect_seconds)
 
     def _create_dispatcher(self) -> Dispatcher:
         writes = WriteExecutor(
