@@ -72,12 +72,11 @@ from .leader.reconcile import Reconciler
 from .leader.restores import Restores
 from .options import Gossip, ServerOptions
 from .replication.bootstrap import Bootstrap
-from .replication.catch_up import CatchUpMonitor
+from .replication.catch_up import CatchUpMonitor, StallMonitor
 from .replication.feature_gate import FeatureGate
 from .replication.quorum_monitor import QuorumMonitor
 from .replication.raft_node import RaftNode, Storage
 from .replication.snapshots import SnapshotPolicy
-from .replication.stall_monitor import StallMonitor
 from .request_limits import RequestLimitOptions, RequestLimits, wait_for_client
 from .ui_endpoints import UiEndpoints
 
