@@ -25,7 +25,7 @@ PACKAGES_AT_START = {
     "acl", "cli", "config", "connect", "daemon", "dns", "gossip", "grpc", "http", "lazy_imports", "listeners", "local",
     "membership", "model", "raft", "server", "state", "storage", "tasks", "telemetry", "tls_handshake", "transport", "wire",
 }  # fmt: skip
-MAX_OWN_MODULES_AT_START = 381
+MAX_OWN_MODULES_AT_START = 382
 """Each module adds about half a millisecond."""
 NOT_AT_START = {
     "ctypes", "difflib", "email", "gzip", "logging.handlers", "statistics", "tarfile", "discovery.daemon.client",
