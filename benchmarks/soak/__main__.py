@@ -115,7 +115,7 @@ class Soak:
             heap = self._cluster.collect_garbage(agent)
             self._heaps[agent.name].append(heap)
             values = {
-                MEMORY: heap.resident_bytes / MIB,
+                MEMORY: heap.memory_bytes / MIB,
                 DESCRIPTORS: len(os.listdir(f"/proc/{agent.process.pid}/fd")),
                 TASKS: heap.live.get("_asyncio.Task", 0),
                 DISK: sum(_list_file_sizes(agent.data_dir)) / MIB,

@@ -8,6 +8,7 @@ the next report has all reference cycles, however short their life was.
 
 import gc
 import os
+import re
 import signal
 import sys
 import threading
@@ -19,7 +20,7 @@ import msgspec
 
 from discovery.cli.main import main
 from discovery.daemon.garbage_collection import CollectionSchedule
-from discovery.telemetry.process_memory import read_resident_bytes, release_free_memory
+from discovery.telemetry.process_memory import release_free_memory
 
 
 class HeapReport(msgspec.Struct):
@@ -27,7 +28,8 @@ class HeapReport(msgspec.Struct):
 
     garbage: dict[str, int]
     live: dict[str, int]
-    resident_bytes: int
+    memory_bytes: int
+    """Resident or swapped memory without the pages of files, which the kernel drops and reads again on a busy machine."""
     blocks: int
 
 
@@ -44,7 +46,8 @@ def collect() -> HeapReport:
     gc.collect()
     live = count_types(gc.get_objects())
     release_free_memory()
-    return HeapReport(garbage, live, read_resident_bytes(), sys.getallocatedblocks())
+    kibibytes = re.findall(r"(?:RssAnon|VmSwap):\s*(\d+)", Path("/proc/self/status").read_text())
+    return HeapReport(garbage, live, sum(map(int, kibibytes)) << 10, sys.getallocatedblocks())
 
 
 def report(path: Path) -> None:
