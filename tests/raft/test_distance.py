@@ -26,7 +26,8 @@ class DistantCluster(Cluster):
     """Cluster led by s1, in which a round trip takes `share` of the election timeout. Links keep the order of messages."""
 
     def __init__(self, voters: int, share: float, **changed: Any) -> None:
-        super().__init__(voters, **changed)
+        # The rig does not read entries from its disks, so all of them stay in memory.
+        super().__init__(voters, recent_bytes=1 << 40, **changed)
         self.timings = self[S1].options.timings()
         self.round_trip = 0.0
         self.bytes_per_second = math.inf
