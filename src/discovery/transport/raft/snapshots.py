@@ -171,7 +171,7 @@ class InboundSnapshot:
             self._task = asyncio.get_running_loop().create_task(self._process_frames())
 
     def on_connection_lost(self) -> None:
-        """Let the sink prepare to resume the transfer, when it has stored the received frames."""
+        """Let the sink prepare to resume the transfer, when it has finished the current frame."""
         self._idle_timer.cancel()
         if self._task is None and self._sink is not None:
             self._sink.pause()
@@ -179,7 +179,7 @@ class InboundSnapshot:
 
     async def _process_frames(self) -> None:
         """Handle the queued frames, and acknowledge each or refuse the snapshot."""
-        while self._frames:
+        while self._frames and not self._connection.closing:
             frame = self._frames.popleft()
             self._queued_bytes -= len(frame) + _CHECKED_HEADER.size
             try:
