@@ -21,7 +21,7 @@ from discovery.storage.errors import StorageError
 from discovery.tasks import BackgroundTasks
 from discovery.telemetry import Logs, fields
 from discovery.telemetry.metrics import PROMETHEUS_MODULE
-from discovery.telemetry.process_memory import share_heap_between_threads
+from discovery.telemetry.process_memory import configure_heap
 
 from . import open_files, settings, startup_signals
 from .agent import Agent
@@ -44,7 +44,7 @@ def run_agent(sources: Sources, loaded: LoadedConfig, *, is_standby: bool = Fals
         return 1
     configure_collector()
     if loaded.options.server and not loaded.options.dev_mode:
-        share_heap_between_threads()
+        configure_heap()
     try:
         return uvloop.run(_Process(sources, loaded, logs).run(is_standby=is_standby))
     except Exception:

@@ -12,7 +12,10 @@ from typing import Final
 HIGH_MEMORY_USAGE: Final = 0.7
 """Part of the limit above which a server warns. Large reads, snapshots and the cache of the log's file need the rest."""
 
-_M_ARENA_MAX: Final = -8
+_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8
+_MMAP_BYTES: Final = 4 << 20
+_MAX_RELEASED_BYTES: Final = 1 << 30
+"""To return so many bytes takes about 0.15 s, in which no thread can allocate."""
 
 
 def read_resident_bytes() -> int:
@@ -43,21 +46,23 @@ def read_memory_limit(root: Path = Path("/")) -> int:
     return min(limits)
 
 
-def share_heap_between_threads() -> None:
-    """Make all threads allocate from one heap. Call this before the first thread starts.
-
-    glibc has a heap for each thread. A thread loads the state at the start, and the event loop could not reuse its memory.
-    """
+def configure_heap() -> None:
+    """Prepare the C allocator for gigabytes of state (mallopt(3)). Call this before the first thread starts."""
     if mallopt := _find_c_function("mallopt"):
+        # A thread loads the state at the start. With a heap for each thread, a restore could not reuse that memory.
         mallopt(_M_ARENA_MAX, 1)
+        # One call of `free` could otherwise return a whole dropped state to the system, which takes long enough for an election.
+        mallopt(_M_TRIM_THRESHOLD, -1)
+        # That setting also fixes this one, at a size below that of a log entry.
+        mallopt(_M_MMAP_THRESHOLD, _MMAP_BYTES)
 
 
 def release_free_memory() -> None:
-    """Return the free pages of the C allocator to the system. Call this in a thread: the time grows with the freed memory.
+    """Return the free pages of the C allocator to the system. Call this in a thread.
 
-    By itself, glibc returns only the end of its heap.
+    A process of more than a gigabyte keeps them for later data, because the pause could cause an election.
     """
-    if trim := _find_c_function("malloc_trim"):
+    if read_resident_bytes() <= _MAX_RELEASED_BYTES and (trim := _find_c_function("malloc_trim")):
         trim(0)
 
 
