@@ -3,7 +3,8 @@
 import asyncio
 import time
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterable, Sequence, Sized
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterable, Iterator, Sequence, Sized
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import suppress
 from contextvars import ContextVar
 from typing import Any, Final, Generic, TypeVar
@@ -266,6 +267,23 @@ async def run_in_steps(steps: Generator[object, None, T]) -> T:
             result: T = end.value
             return result
         await pauses.pause_if_due()
+
+
+def read_in_thread(chunks: Iterator[bytes]) -> Iterator[bytes]:
+    """Yield chunks that a thread reads from a disk, for work in steps. An empty chunk: the disk is slow, so pause and go on."""
+    thread = ThreadPoolExecutor(1, "reader")
+    try:
+        reading = thread.submit(next, chunks, None)
+        while True:
+            if not wait([reading], MAX_WORK_SECONDS).done:
+                yield b""
+            elif (chunk := reading.result()) is None:
+                return
+            else:
+                reading = thread.submit(next, chunks, None)
+                yield chunk
+    finally:
+        thread.shutdown(wait=False)
 
 
 async def join_in_steps(chunks: Iterable[Iterable[T]]) -> list[T]:

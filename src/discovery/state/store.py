@@ -117,6 +117,8 @@ class StateStore:
         """Lists that receive the results of etcd commands, by `tracker_id`. They are not part of the replicated state."""
         self.keep_chunk: Callable[[bytes], ReadChunk] = _keep_in_memory
         """Called while a chunk of a restore is applied. A server returns a function that reads the chunk from its log again."""
+        self.read_ahead: Callable[[Iterator[bytes]], Iterator[bytes]] = iter
+        """Passes on the chunks that are read again. A server reads them in a thread, and may insert empty ones."""
         self._restore: _PendingRestore | None = None
         self._set_database(Database(self._changes))
 
@@ -637,7 +639,7 @@ class StateStore:
         try:
             if not restore.verifier.scopes:
                 yield from self._drop_large_tables()
-            yield from _load(loader, (read() for read in restore.chunks))
+            yield from _load(loader, self.read_ahead(read() for read in restore.chunks))
         except Exception as error:
             raise StateLost(f"failed to load the verified chunks of a restore: {error}") from error
         self.index = max(self.index, index)
@@ -672,6 +674,7 @@ def _load(loader: SnapshotLoader, chunks: Iterable[bytes]) -> Steps[int]:
     """Pass all chunks to a loader, and return the state index of the snapshot. Raises `InvalidSnapshot`."""
     for chunk in chunks:
         yield from loader.feed(chunk)
+        yield
     return loader.finish()
 
 

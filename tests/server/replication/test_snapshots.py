@@ -15,6 +15,7 @@ from discovery.model.errors import DiscoveryError
 from discovery.model.identifiers import ServerId
 from discovery.server.replication import log_retention, replica, snapshots
 from discovery.server.replication.snapshots import SnapshotPolicy
+from discovery.storage.log import LogStore
 from discovery.storage.snapshots import SnapshotStore
 from discovery.tasks import MinimumRate
 from discovery.transport.raft.snapshots import SnapshotRefused
@@ -357,6 +358,21 @@ async def test_restore_cancels_the_snapshot_of_the_old_state(tmp_path: Path, mon
         is_restored.set()
         await taking
         assert not list((only.directory / "snapshots").iterdir())
+
+
+async def test_slow_disk_does_not_block_the_loop_during_a_restore(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with start_cluster(tmp_path, 1) as cluster:
+        (only,) = cluster.nodes
+        await only.put("saved", b"1")
+        archive, read, loop = await save(only), LogStore.read, asyncio.get_running_loop()
+
+        def read_when_the_loop_has_run(*arguments: Any) -> object:
+            asyncio.run_coroutine_threadsafe(asyncio.sleep(0.05), loop).result(10)
+            return read(*arguments)
+
+        monkeypatch.setattr(LogStore, "read", read_when_the_loop_has_run)
+        await restore(only, archive)
+        assert await only.get("saved") == b"1"
 
 
 async def test_restored_sessions_get_new_timers(tmp_path: Path) -> None:

@@ -45,7 +45,7 @@ from discovery.server.timestamps import current_time
 from discovery.state.store import ReadChunk, Result, StateLost, StateStore
 from discovery.storage.errors import StorageError
 from discovery.storage.log import LogStore
-from discovery.tasks import BackgroundTasks
+from discovery.tasks import BackgroundTasks, read_in_thread
 from discovery.telemetry import Metrics, fields
 
 from .disk_space import DiskSpace
@@ -154,7 +154,7 @@ class Replica:
         writer.on_writable = self._on_disk_writable
         self.space = space
         self._store = store
-        store.keep_chunk = self._locate_chunk
+        store.keep_chunk, store.read_ahead = self._locate_chunk, read_in_thread
         self._send: Send = lambda server_id, frame: None
         self._address_of = address_of
         self._metrics = metrics
@@ -826,7 +826,7 @@ class Replica:
     def _locate_chunk(self, _chunk: bytes) -> ReadChunk:
         """Return a function that reads the chunk of a restore that is being applied from the log again.
 
-        No snapshot is taken during a restore, so its entries remain. The function blocks while it reads one entry.
+        No snapshot is taken during a restore, so its entries remain. The function may run in another thread.
         """
         assert self._application is not None
         log_store, index, position = self._log_store, self._to_apply[0].index, len(self._application.results)

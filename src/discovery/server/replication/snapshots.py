@@ -16,7 +16,7 @@ from discovery.raft.messages import InstallSnapshot, SnapshotMeta, SnapshotProgr
 from discovery.state.snapshot import Snapshot
 from discovery.state.store import StateStore, verify_snapshot
 from discovery.storage.snapshots import Receiver, SnapshotStore
-from discovery.tasks import BackgroundTasks, run_in_steps
+from discovery.tasks import BackgroundTasks, read_in_thread, run_in_steps
 from discovery.telemetry import Metrics, fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.transport.raft.snapshots import SnapshotRefused
@@ -275,7 +275,7 @@ class Snapshots:
         started = time.monotonic()
         self._log.info("loading snapshot", extra=fields(index=meta.index, bytes=meta.size))
         try:
-            await run_in_steps(self._store.install_snapshot(self._files.read_chunks(meta)))
+            await run_in_steps(self._store.install_snapshot(read_in_thread(self._files.read_chunks(meta))))
         except Exception as error:
             # The old state is lost. The next start loads the newest intact snapshot.
             self._replica.fail(error)
