@@ -407,6 +407,7 @@ async def test_interrupted_snapshot_transfer_is_resumed(
             await leader.put(f"large/{number}", str(number).encode() * 250_000)
         leader.server.set_snapshot_policy(SnapshotPolicy(threshold=1, interval=3600, trailing=0))
         await leader.server.raft_node.snapshots.take()
+        await wait_until(lambda: log_length(leader) < 3, "the log to be compacted")
         write, written = snapshots._IncomingSnapshot.write, []
 
         async def write_and_disconnect(self: snapshots._IncomingSnapshot, data: bytes) -> None:
