@@ -6,6 +6,7 @@ import socket
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -131,3 +132,19 @@ async def test_lock_that_timed_out_spares_the_key_of_a_repeated_call(api: Api) -
     await api.backend.leader.write(*delayed)
     await wait_until(lambda: not api.backend._state.etcd_results, "the cleanup to end")
     assert api.backend.store.get(LOCK_KEY) is not None
+
+
+async def test_lock_key_is_deleted_if_its_call_ends_while_a_snapshot_is_loaded(api: Api) -> None:
+    await write(api.backend, o.Put(b"a/holder"))
+    await api.send(LOCK)
+    await wait_until(lambda: api.backend.store.get(LOCK_KEY), "the call to wait for the lock")
+    state = api.backend._state
+    chunks, keyspace = list(state.capture().chunks()), api.backend.store.keyspace
+    with mock.patch.object(keyspace, "check_retained", wraps=keyspace.check_retained) as check:
+        steps = state.install_snapshot(chunks)
+        while not keyspace._is_released:
+            next(steps)
+        api.disconnect()
+        await wait_until(lambda: check.called, "the first attempt to delete the key")
+    list(steps)
+    await wait_until(lambda: api.backend.store.get(LOCK_KEY) is None, "the key to be deleted")

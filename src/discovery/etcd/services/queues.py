@@ -157,10 +157,11 @@ class Queues:
             key, end = queue_range(name)
             is_first = o.Compare(key, o.TARGET_CREATE, o.GREATER, own.create_revision - 1, range_end=end)
             txn = o.Txn([is_first], failure=[txn])
-        while self._is_queued(own):
+        while True:
             try:
-                # The key must not block the queue if its user has lost the permission meanwhile.
-                await self.execute(txn, o.SERVER)
+                if self._is_queued(own):
+                    # The key must not block the queue if its user has lost the permission meanwhile.
+                    await self.execute(txn, o.SERVER)
                 return
             except EtcdError as error:
                 if error.status not in (Status.UNAVAILABLE, Status.RESOURCE_EXHAUSTED):
