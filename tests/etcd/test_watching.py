@@ -5,6 +5,7 @@ import random
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Generator
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -147,3 +148,20 @@ async def test_watchers_continue_in_the_history_of_an_installed_snapshot(server:
     server.dispatcher.notify()
     await run_until(lambda: recorder.seen or recorder.compacted)
     assert recorder.seen[watcher] == ([] if is_compacted else [(revision, b"a") for revision in revisions])
+
+
+async def test_lagging_watcher_waits_without_work_while_a_snapshot_is_loaded(server: Server) -> None:
+    recorder, leader = Recorder(server), Server()
+    await leader.tasks.cancel_all()
+    revision = server.write(o.Put(b"a"))
+    assert leader.write(o.Put(b"a")) == revision
+    list(server.store.keyspace.release())
+    with mock.patch.object(server.store, "changes_from", wraps=server.store.changes_from) as read:
+        recorder.add(watcher := Watcher(recorder, b"a", b"", revision))
+        for _ in range(20):
+            await asyncio.sleep(0)
+    assert read.call_count == 1
+    server.store = leader.store
+    server.dispatcher.notify()
+    await run_until(lambda: recorder.seen)
+    assert recorder.seen[watcher] == [(revision, b"a")]

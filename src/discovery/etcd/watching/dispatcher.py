@@ -9,7 +9,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from discovery.etcd_store.errors import EtcdError
+from discovery.etcd_store.errors import STATE_REPLACED, EtcdError
 from discovery.etcd_store.steps import Steps
 from discovery.etcd_store.store import EtcdStore
 from discovery.tasks import Pauses, run_in_steps
@@ -50,9 +50,11 @@ class Dispatcher:
         self._batches: deque[Batch[Watcher] | None] = deque()
         """Batches that wait for delivery. None stands for changes that the history no longer has."""
         self._changed = asyncio.Event()
+        self._notified = asyncio.Event()
         self.notify()
 
     def notify(self) -> None:
+        self._notified.set()
         store = self.get_store()
         store.before_compaction = self._read_all
         if store.revision <= self.revision:
@@ -61,6 +63,12 @@ class Dispatcher:
             self._changed.set()
         else:
             self.revision = self._read_revision = self._started_revision = store.revision
+
+    async def wait_for_replacement(self, store: EtcdStore) -> None:
+        """Wait until a dropped store has a successor. Repeated reads would take the time that is needed to load it."""
+        while self.get_store() is store:
+            self._notified.clear()
+            await self._notified.wait()
 
     def try_add(self, watcher: Watcher) -> bool:
         """Make a watcher live. Return False if it needs the history first."""
@@ -208,9 +216,12 @@ class Subscriber(ABC):
         while position <= end and self.lagging:
             await pauses.pause_if_due()
             await self.drain()
+            store = get_store()
             try:
-                batch = await run_in_steps(read_batch(get_store(), position, index))
-            except EtcdError:
+                batch = await run_in_steps(read_batch(store, position, index))
+            except EtcdError as error:
+                if error.failure == STATE_REPLACED:
+                    await self.dispatcher.wait_for_replacement(store)
                 break  # `_settle` ends the watchers that need a compacted revision. The others get a new pass.
             await self._deliver_batch(batch, pauses)
             position = batch.revision + 1
