@@ -3,25 +3,32 @@
 import asyncio
 import logging
 import os
+import shutil
 import threading
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
+from msgspec.structs import replace
 
 from discovery.model import commands as c
+from discovery.model import methods
 from discovery.model.errors import DiscoveryError
 from discovery.model.identifiers import ServerId
+from discovery.model.requests import KeyRequest
 from discovery.server.replication import log_retention, replica, snapshots
 from discovery.server.replication.snapshots import SnapshotPolicy
+from discovery.state.store import LONG_LIST, StateLost
 from discovery.storage.log import LogStore
 from discovery.storage.snapshots import SnapshotStore
 from discovery.tasks import MinimumRate
 from discovery.transport.raft.snapshots import SnapshotRefused
 from tests.archives import MemorySink
 from tests.server.leader.test_session_timers import count_timers, create_session
-from tests.server.rig import Node, start_cluster, wait_until
+from tests.server.rig import Cluster, Node, start_cluster, wait_until
+from tests.storage.rig import small_disk
 
 OFTEN = SnapshotPolicy(threshold=50, interval=0.05, trailing=10)
 
@@ -426,3 +433,118 @@ async def test_interrupted_snapshot_transfer_is_resumed(
         assert sum(written) <= size
         for number in range(12):
             assert await behind.get(f"large/{number}", allow_stale=True) == str(number).encode() * 250_000
+
+
+# --- Faults during a transfer or an installation ---
+
+
+async def fall_behind(cluster: Cluster, behind: Node) -> Node:
+    """Stop a follower, and write 3 MB that only a snapshot can give it. Return the leader."""
+    await behind.stop()
+    leader = await cluster.leader()
+    for number in range(12):
+        await leader.put(f"large/{number}", bytes(250_000))
+    leader.server.set_snapshot_policy(SnapshotPolicy(threshold=1, interval=3600, trailing=0))
+    await leader.server.raft_node.snapshots.take()
+    await wait_until(lambda: log_length(leader) < 5, "the log to be compacted")
+    return leader
+
+
+async def test_snapshot_that_does_not_fit_is_refused_before_the_transfer(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with start_cluster(tmp_path, 3) as cluster:
+        behind = (await cluster.followers())[0]
+        await behind.put("old", b"1")
+        await cluster.wait_for_replication()
+        await fall_behind(cluster, behind)
+        with small_disk(tmp_path / "disk", "8m") as disk:
+            behind.directory = shutil.copytree(behind.directory, disk / "raft")
+            (disk / "filler").write_bytes(bytes(shutil.disk_usage(disk).free - 2_500_000))
+            await behind.start()
+            await wait_until(lambda: "failed to send snapshot" in caplog.text, "the refusal")
+            (first, *_) = (each for each in caplog.records if each.msg == "refusing snapshot")
+            assert "; free disk space" in vars(first)["fields"]["reason"]
+            assert await behind.get("old", allow_stale=True) == b"1"
+            (disk / "filler").unlink()
+            await cluster.wait_for_replication()
+            assert await behind.get("large/11", allow_stale=True)
+            await behind.stop()
+
+
+async def test_older_snapshot_is_deleted_to_make_room_for_a_received_one(tmp_path: Path) -> None:
+    async with start_cluster(tmp_path, 3) as cluster:
+        behind = (await cluster.followers())[0]
+        for _ in range(2):
+            for number in range(8):
+                await behind.put(f"large/{number}", bytes(250_000))
+            await cluster.wait_for_replication()
+            await behind.server.raft_node.snapshots.take()
+        await fall_behind(cluster, behind)
+        with small_disk(tmp_path / "disk", "20m") as disk:
+            behind.directory = shutil.copytree(behind.directory, disk / "raft")
+            (disk / "filler").write_bytes(bytes(shutil.disk_usage(disk).free - 2_800_000))
+            await behind.start()
+            await cluster.wait_for_replication()
+            await behind.stop()
+
+
+async def test_partial_snapshot_is_deleted_when_the_log_has_replaced_it(tmp_path: Path) -> None:
+    async with start_cluster(tmp_path, 1, snapshots=SnapshotPolicy(interval=0.05)) as cluster:
+        (only,) = cluster.nodes
+        node, directory = only.server.raft_node, only.directory / "snapshots"
+        meta = replace(node.replica.describe_snapshot(), index=node.replica.last_index + 20, size=100)
+        node.snapshots.keep_interrupted(node.snapshots._open_receiver(meta))
+        assert list(directory.glob("*.partial"))
+        await fill(only, 20)
+        await wait_until(lambda: not list(directory.glob("*.partial")), "the partial snapshot to be deleted")
+
+
+async def test_dropped_state_is_not_read_after_a_failed_load(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with start_cluster(tmp_path, 1) as cluster:
+        (only,) = cluster.nodes
+        await only.put("key")
+        archive = await save(only)
+        blocked = asyncio.create_task(only.get("key", allow_stale=True, min_query_index=1 << 40))
+        await wait_until(lambda: only.server.blocking_queries.waiting, "the query to wait")
+        monkeypatch.setattr(only.server.store, "keep_chunk", lambda _chunk: mock.Mock(side_effect=OSError("disk failed")))
+        with pytest.raises(DiscoveryError):
+            await restore(only, archive)
+        assert isinstance(only.failures.pop(), StateLost)
+        with pytest.raises(DiscoveryError):
+            await only.server.save_backup(MemorySink())
+        # As at the end of its waiting time.
+        list(only.server.store.watches.fire_all())
+        with pytest.raises(DiscoveryError):
+            await blocked
+
+
+async def test_long_list_is_read_in_chunks_after_a_restore(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A read that arrives while the state is dropped must not take the list for short, and then block the event loop."""
+    monkeypatch.setattr(replica, "APPLY_BUDGET", 0.0)
+    async with start_cluster(tmp_path, 1) as cluster:
+        (only,) = cluster.nodes
+        await only.server.replica.propose_keys([c.KV("set", f"k/{number}", b"") for number in range(2 * LONG_LIST)])
+        is_dropped = asyncio.Event()
+
+        def read_again(chunk: bytes) -> bytes:
+            is_dropped.set()
+            return chunk
+
+        monkeypatch.setattr(only.server.store, "keep_chunk", lambda chunk: lambda: read_again(chunk))
+        restoring = asyncio.create_task(restore(only, await save(only)))
+        await is_dropped.wait()
+        with mock.patch.object(only.server.dispatcher, "_read_long", wraps=only.server.dispatcher._read_long) as read_long:
+            reply = await only.server.call(methods.KVS_LIST, KeyRequest(key="k/", allow_stale=True))
+        assert (len(reply.entries or ()), read_long.call_count) == (2 * LONG_LIST, 1)
+        await restoring
+
+
+async def test_interrupted_restore_says_that_the_state_is_unchanged(tmp_path: Path) -> None:
+    async with start_cluster(tmp_path, 3) as cluster:
+        leader = await cluster.leader()
+        archive = await save(leader)
+        await leader.put("later", b"1")
+        with leader.isolated(), pytest.raises(DiscoveryError, match="the leader changed; the state is unchanged"):
+            await restore(leader, archive)
+        assert await leader.get("later") == b"1"

@@ -332,6 +332,8 @@ class Dispatcher:
         self._metrics.rpc_query.inc()
         confirm = self._confirm_leadership if consistency_level == "consistent" else None
         store = self._store
+        if self._replica.is_applying:
+            await self._replica.finish_entry()
         if read.long is not None and read.long.is_long(store, request):
             result, watch = await self._read_long(read.long, request, confirm)
             return WatchedReply(self._reply(read, result, consistency_level), watch)
@@ -339,8 +341,6 @@ class Dispatcher:
             wait = request.max_query_time / 1e9
             result = await self._blocking_queries.run(partial(read.query, store, request), request.min_query_index, wait, confirm)
             return WatchedReply(self._reply(read, result, consistency_level), store.watches.watch(result.topics))
-        if self._replica.is_applying:
-            await self._replica.finish_entry()
         return self._read_store(read, method, request, consistency_level)
 
     def _read_store(

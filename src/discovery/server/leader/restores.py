@@ -12,7 +12,7 @@ from typing import BinaryIO, Final
 
 from discovery.model import commands as c
 from discovery.model import features
-from discovery.model.errors import DiscoveryError, RequestFailed
+from discovery.model.errors import DiscoveryError, NoLeader, OutcomeUnknown, RequestFailed
 from discovery.server.replication.replica import Replica
 from discovery.state.store import Result, StateStore, verify_snapshot
 from discovery.telemetry import fields
@@ -39,7 +39,7 @@ class Restores:
     async def restore(self, archive: BinaryIO) -> None:
         """Replace the state by that of our own or of Consul's archive.
 
-        Raises `RequestFailed` for a damaged archive, before anything is written, and the errors of `Replica.propose`.
+        Raises `RequestFailed` if the state is unchanged, and the errors of `Replica.propose` for the last chunk.
         """
         chunks, used_features = await asyncio.to_thread(_read_valid_state, archive)
         for name in used_features:
@@ -47,11 +47,16 @@ class Restores:
         async with self._lock:
             restore_id, term = str(uuid.uuid4()), self._replica.term
             proposed: deque[asyncio.Future[Result]] = deque()
-            while chunk := await asyncio.to_thread(_join_chunks, chunks):
-                await _wait_for_results(proposed, remaining=_CHUNKS_IN_FLIGHT - 1)
-                proposed.append(self._propose(c.RestoreChunk(restore_id, chunk, last=False), term))
-            await _wait_for_results(proposed, remaining=0)
-            proposed.append(self._propose(c.RestoreChunk(restore_id, b"", last=True), term))
+            try:
+                while chunk := await asyncio.to_thread(_join_chunks, chunks):
+                    await _wait_for_results(proposed, remaining=_CHUNKS_IN_FLIGHT - 1)
+                    proposed.append(self._propose(c.RestoreChunk(restore_id, chunk, last=False), term))
+                await _wait_for_results(proposed, remaining=0)
+                proposed.append(self._propose(c.RestoreChunk(restore_id, b"", last=True), term))
+            except (NoLeader, OutcomeUnknown):
+                # Only the last chunk changes the state, so the outcome is known.
+                reason = self._replica.space.describe() or "the leader changed"
+                raise RequestFailed(f"restore interrupted: {reason}; the state is unchanged, repeat the restore") from None
             # The leader's tasks would take the dropped state for the real one, and they must start again with the new one.
             self._duties.stop()
             proposed[0].add_done_callback(lambda _: self._duties.start() if self._replica.leader_ready else None)
@@ -60,7 +65,7 @@ class Restores:
     def _propose(self, command: c.RestoreChunk, term: int) -> asyncio.Future[Result]:
         """Propose a chunk, unless the leader has changed: earlier chunks may be missing then."""
         if self._replica.term != term:
-            raise RequestFailed("the leader changed during the restore, the state is unchanged; repeat the restore")
+            raise NoLeader
         return self._replica.propose(command)
 
     async def _discard_unfinished(self) -> None:

@@ -68,13 +68,18 @@ class DiskSpace:
         """Free space above the reserve at the last check. Negative below it."""
         return self._free_bytes - self._required_bytes
 
-    def guard(self, chunks: Iterable[bytes]) -> Iterator[bytes]:
-        """Yield the chunks of a file, but raise `OSError` before they take the space that the log needs. Blocks.
+    def measure_snapshot_space(self) -> int:
+        """Return the bytes that a new snapshot may have. Raises `OSError`.
 
-        The file may use half of the free space in any case, because a snapshot is the only way to shorten the log.
+        It may use half of the free space in any case, because a snapshot is the only way to shorten the log.
         """
         self._measure()
-        limit = min(int(self._required_bytes * _RECOVERY_FACTOR), self._free_bytes // 2)
+        return max(self._free_bytes - int(self._required_bytes * _RECOVERY_FACTOR), self._free_bytes // 2)
+
+    def guard(self, chunks: Iterable[bytes]) -> Iterator[bytes]:
+        """Yield the chunks of a snapshot, but raise `OSError` before they take the space that the log needs. Blocks."""
+        usable = self.measure_snapshot_space()
+        limit = self._free_bytes - usable
         for chunk in chunks:
             stats = os.statvfs(self._directory)
             if stats.f_bavail * stats.f_frsize - len(chunk) < limit:

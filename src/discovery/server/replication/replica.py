@@ -429,8 +429,13 @@ class Replica:
         return self._application is not None or self._raft.installing is not None
 
     async def finish_entry(self) -> None:
-        """Wait until no entry is half applied. The caller must then read from the store without another `await`."""
-        while self.is_applying and not self._stopped:
+        """Wait until no entry is half applied. The caller must then read from the store without another `await`.
+
+        Raises `DiscoveryError` if the replica stops before, because the state remains incomplete then.
+        """
+        while self.is_applying:
+            if self._stopped:
+                raise NoLeader("this server has stopped")
             waiter: asyncio.Future[None] = self._loop.create_future()
             self._application_waiters.append(waiter)
             await waiter

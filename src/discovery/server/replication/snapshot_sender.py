@@ -1,5 +1,6 @@
 """Sends snapshots to followers that need entries which the leader's log no longer has."""
 
+import asyncio
 import logging
 import time
 from collections.abc import Iterable, Iterator
@@ -70,6 +71,9 @@ class SnapshotSender:
         except (OSError, SnapshotRefused) as error:
             reason = str(error) or type(error).__name__
             self._log.warning("failed to send snapshot, will retry", extra=fields(server=target, index=index, error=reason))
+            if isinstance(error, SnapshotRefused):
+                # The reason, such as a full disk, seldom ends before the next heartbeat, and both servers log each attempt.
+                await asyncio.sleep(self._replica.timings.election_timeout)
             self._replica.report_snapshot_sent(target, False)
         else:
             self._metrics.raft_replication_install_snapshot.observe(time.monotonic() - started)

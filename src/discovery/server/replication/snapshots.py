@@ -82,9 +82,7 @@ class Snapshots:
     async def stop(self) -> None:
         """Cancel all work. The next start removes partial files."""
         await self._tasks.cancel_all()
-        if self._interrupted is not None:
-            self._interrupted.abort()
-            self._interrupted = None
+        self._discard_interrupted()
 
     # --- Take ---
 
@@ -95,6 +93,8 @@ class Snapshots:
             now, snapshot = time.monotonic(), self._replica.snapshot
             if checks_threshold := now - checked_at >= self.policy.interval:
                 checked_at = now
+            if self._interrupted is not None and self._interrupted.meta.index <= self._replica.applied_index:
+                self._discard_interrupted()
             if self._is_outdated():
                 continue
             if now >= self._retry_at and self._is_due(now, checks_threshold=checks_threshold):
@@ -216,8 +216,9 @@ class Snapshots:
             # Raft's reply tells the leader which entries are applied here.
             self._replica.receive([header])
             raise SnapshotRefused(f"all entries up to index {self._replica.applied_index} are applied already")
+        receiver = self._open_receiver(header.meta)
         self._log.info("receiving snapshot", extra=fields(sender=sender, index=header.meta.index, bytes=header.meta.size))
-        return _IncomingSnapshot(self, self._replica, self._open_receiver(header.meta), header)
+        return _IncomingSnapshot(self, self._replica, receiver, header)
 
     def _require_no_installation(self) -> None:
         if self._replica.stopped:
@@ -256,16 +257,29 @@ class Snapshots:
             return interrupted
         if interrupted is not None:
             interrupted.abort()
+        self._require_space(meta.size)
         return self._files.receive(meta)
+
+    def _require_space(self, size: int) -> None:
+        """Refuse a snapshot that does not fit. The leader would otherwise fill the disk with it again and again."""
+        space = self._replica.space
+        if space.measure_snapshot_space() < size and self._replica.snapshot is not None:
+            self._files.remove_older(self._replica.snapshot)
+        if (usable := space.measure_snapshot_space()) < size:
+            raise SnapshotRefused(f"{self._files.directory} has space for {usable} bytes, expected {size}; free disk space")
 
     def log_progress(self, receiver: Receiver) -> None:
         self._progress_log.info("receiving snapshot", received_bytes=receiver.offset, total_bytes=receiver.meta.size)
 
     def keep_interrupted(self, receiver: Receiver) -> None:
         """Keep a partial snapshot, so that the leader can resume the transfer."""
+        self._discard_interrupted()
+        self._interrupted = receiver
+
+    def _discard_interrupted(self) -> None:
         if self._interrupted is not None:
             self._interrupted.abort()
-        self._interrupted = receiver
+            self._interrupted = None
 
     def _start_install(self, meta: SnapshotMeta) -> None:
         self._tasks.spawn(self._replace_state(meta))
