@@ -42,7 +42,7 @@ PACKAGES: dict[str, set[str]] = {
     "watches": {"config", "lazy_imports", "local", "model", "telemetry", "tasks"},
     "external_checks": {"acl", "config", "local", "model", "telemetry", "tasks"},
     "grpc": {"lazy_imports", "listeners", "telemetry", "tasks"},
-    "listeners": {"telemetry", "tls_handshake"},
+    "listeners": {"tasks", "telemetry", "tls_handshake"},
     "dns": {"acl", "model", "telemetry", "tasks"},
     "daemon": {
         "acl", "cloud", "config", "connect", "dns", "gossip", "grpc", "http", "listeners", "local", "membership", "model", "raft",

@@ -11,6 +11,7 @@ import socket
 import tempfile
 from collections.abc import Callable, Iterable
 from contextlib import AsyncExitStack
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -32,7 +33,7 @@ from discovery.model.identifiers import ServerId, join_host_port
 from discovery.model.redaction import Redactor
 from discovery.model.server_members import ALIVE, find_servers
 from discovery.server.replication.raft_node import open_storage
-from discovery.tasks import BackgroundTasks
+from discovery.tasks import BackgroundTasks, keep_running, stop_agent_on_failure, supervise
 from discovery.telemetry import Logs, Metrics, fields
 
 from . import open_files, settings
@@ -217,6 +218,7 @@ class Agent:
         metrics = Metrics(prefix=telemetry.metrics_prefix, host=host, node=self._options.node_name, version=COMPATIBLE_VERSION)
         metrics.set_filter(telemetry.prefix_filter, default=telemetry.filter_default)
         loop = asyncio.get_running_loop()
+        supervise(metrics.task_failures.inc, lambda: self.finish(1))
         metrics.start(loop)
         self._cleanup.callback(metrics.stop)
         loop_lag = LoopLagMonitor(loop, metrics.loop_lag, metrics.loop_delays)
@@ -294,24 +296,24 @@ class Agent:
         self._mode.on_gossip_started()
         if not self._is_standby:
             self._start_local_state()
-            self._tasks.spawn(self._receive_commands())
+            self._tasks.spawn(keep_running(self._receive_commands))
         await self._start_listeners()
         self._certificate_monitor.start()
         self._cleanup.push_async_callback(self._certificate_monitor.stop)
-        self._tasks.spawn(self._gossip.join_configured())
+        self._tasks.spawn(stop_agent_on_failure(self._gossip.join_configured))
         self._start_auto_encrypt()
         await self._start_metric_exporters()
         async with self._reload_lock:
             await self._configure_watches()
         self._start_auto_reload()
         if self._options.enable_external_checks and not self._is_standby:
-            self._tasks.spawn(self._run_external_checks())
+            self._tasks.spawn(keep_running(self._run_external_checks))
         self._tasks.spawn(preload_modules(is_server=self._options.server))
-        self._tasks.spawn(collect_when_grown(self.metrics))
+        self._tasks.spawn(keep_running(collect_when_grown, self.metrics))
         if self._options.server:
-            self._tasks.spawn(warn_of_low_memory())
+            self._tasks.spawn(keep_running(warn_of_low_memory))
         if not self._options.disable_coordinates:
-            self._tasks.spawn(self._send_coordinates())
+            self._tasks.spawn(keep_running(self._send_coordinates))
 
     async def _receive_commands(self) -> None:
         await CommandReceiver(
@@ -348,7 +350,7 @@ class Agent:
                 await load_module("discovery.telemetry.statsd")
                 from discovery.telemetry.statsd import export_metrics
 
-                self._tasks.spawn(export_metrics(self.metrics, protocol, address, telemetry.dogstatsd_tags))
+                self._tasks.spawn(keep_running(export_metrics, self.metrics, protocol, address, telemetry.dogstatsd_tags))
 
     async def _configure_watches(self) -> None:
         """Run the watches of the current options, instead of any earlier ones."""
@@ -368,7 +370,7 @@ class Agent:
         from .auto_encrypt import CertificateRequester, needs_certificate, trust_issued_certificates
 
         if options.auto_encrypt.allow_tls:
-            self._tasks.spawn(trust_issued_certificates(delegate, self._certificates))
+            self._tasks.spawn(keep_running(trust_issued_certificates, delegate, self._certificates))
         if needs_certificate(options):
             requester = CertificateRequester(
                 options,
@@ -379,7 +381,7 @@ class Agent:
                 on_issued=lambda: self._syncer.request_full_sync(stagger=False),
                 rng=self._rng,
             )
-            self._tasks.spawn(requester.run())
+            self._tasks.spawn(keep_running(requester.run))
 
     def _list_servers(self) -> list[str]:
         """Return the RPC addresses of the live servers in the datacenter."""
@@ -417,7 +419,7 @@ class Agent:
         await load_module("discovery.daemon.etcd")
         from .etcd import serve_etcd
 
-        backend = await mode.load_etcd(lambda: self._tasks.spawn(self.leave()))
+        backend = await mode.load_etcd(lambda: self._tasks.spawn(stop_agent_on_failure(self.leave)))
         await self._cleanup.enter_async_context(serve_etcd(self._options, backend, self._certificates.etcd, self.metrics))
 
     async def _send_coordinates(self) -> None:
@@ -502,8 +504,8 @@ class Agent:
         if self._options.auto_reload_config and (self._auto_reload is None or self._auto_reload.done()):
             from .auto_reload import reload_on_changes
 
-            watching = reload_on_changes(self._sources, lambda: self._loaded, lambda: self.reload(is_automatic=True))
-            self._auto_reload = self._tasks.spawn(watching)
+            reload = partial(self.reload, is_automatic=True)
+            self._auto_reload = self._tasks.spawn(keep_running(reload_on_changes, self._sources, lambda: self._loaded, reload))
 
     async def reload(self, *, is_automatic: bool = False) -> None:
         """Read the configuration again, and apply the options that can change while the agent runs. Raises `RequestFailed`."""

@@ -12,6 +12,7 @@ import msgspec
 from discovery.config.read import read_file_versions
 from discovery.config.tree import ConfigError
 from discovery.model.certificate_roles import is_authority
+from discovery.tasks import keep_running, start_task
 from discovery.telemetry import Gauge, Metrics, fields
 from discovery.transport.tls import BEGIN_CERTIFICATE
 
@@ -86,7 +87,7 @@ class CertificateMonitor:
     def start(self) -> None:
         """Start the task if it is not running and there are files. Call this again after a reload."""
         if self._certificates.files and (self._task is None or self._task.done()):
-            self._task = asyncio.get_running_loop().create_task(self._run())
+            self._task = start_task(keep_running(self._run))
 
     async def stop(self) -> None:
         if self._task is not None:

@@ -18,6 +18,7 @@ from discovery.model.methods import Method, Reply, Request
 from discovery.model.rate_limit import TokenBucket
 from discovery.model.requests import KVSRequest
 from discovery.model.server_members import ALIVE, CONFIRMATION_TIME, FAILED, Member, ServerMember, find_servers, parse_server
+from discovery.tasks import keep_running, start_task
 from discovery.telemetry import Metrics
 from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.client import RpcPool
@@ -103,7 +104,7 @@ class ClientMode:
     # --- Start and stop ----------------------------------------------------------------------------------------------
 
     async def start(self) -> None:
-        self._rebalancing = asyncio.create_task(self._rebalance_forever())
+        self._rebalancing = start_task(keep_running(self._rebalance_forever))
 
     async def _rebalance_forever(self) -> None:
         while True:

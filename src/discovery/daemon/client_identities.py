@@ -19,7 +19,7 @@ from discovery.acl.identity import EVERYONE, UNKNOWN_ACCESSOR, Identity, Permiss
 from discovery.acl.settings import AccessOptions
 from discovery.model.acl import Permissions, PermissionsRequest
 from discovery.model.errors import DiscoveryError
-from discovery.tasks import BackgroundTasks, cancel_task
+from discovery.tasks import BackgroundTasks, cancel_task, keep_running
 from discovery.telemetry import fields
 
 _log = logging.getLogger(__name__)
@@ -99,7 +99,7 @@ class ClientIdentityResolver:
             return self._decide(known)
         lookup = self._lookups.get(secret)
         if lookup is None:
-            lookup = self._lookups[secret] = self._tasks.spawn(self._look_up(secret))
+            lookup = self._lookups[secret] = self._tasks.spawn(self._look_up(secret), expected=(DiscoveryError,))
             lookup.add_done_callback(lambda ended: self._end_lookup(secret, ended))
         return await asyncio.shield(lookup)
 
@@ -191,7 +191,7 @@ class ClientIdentityResolver:
 
     def _follow(self, secret: str, known: _Known) -> None:
         if known.task is None:
-            known.task = self._tasks.spawn(self._receive_changes(secret, known))
+            known.task = self._tasks.spawn(keep_running(self._receive_changes, secret, known))
 
     async def _receive_changes(self, secret: str, known: _Known) -> None:
         """Keep the permissions of a token up to date while it is in use."""

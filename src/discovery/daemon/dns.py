@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 from discovery.dns.options import DnsOptions
 from discovery.dns.sockets import Sockets, bind_all, close_all
 from discovery.lazy_imports import load_module
-from discovery.tasks import BackgroundTasks
+from discovery.tasks import BackgroundTasks, stop_agent_on_failure
 from discovery.telemetry import fields
 
 if TYPE_CHECKING:
@@ -39,7 +39,7 @@ class DeferredDnsServer:
     def start(self, addresses: Iterable[tuple[str, int]]) -> None:
         """Bind each host and port. Raises `OSError`."""
         self._sockets = bind_all(addresses)
-        self._tasks.spawn(self._serve())
+        self._tasks.spawn(stop_agent_on_failure(self._serve))
 
     def reconfigure(self, options: DnsOptions) -> None:
         self._options = options

@@ -38,6 +38,7 @@ class LoopLagMonitor:
 
     def _on_timer(self) -> None:
         lag = max(0.0, self._loop.time() - self._due)
+        self.start()
         self._sample.observe(lag)
         now = time.monotonic()
         self._delays.add(now - lag, now)
@@ -46,4 +47,3 @@ class LoopLagMonitor:
                 "event loop was blocked, check whether this machine is short of CPU or memory",
                 extra=fields(lag=f"{lag * 1000:.0f}ms"),
             )
-        self.start()

@@ -73,10 +73,11 @@ class MemoryLimitMonitor:
             self._timer.cancel()
 
     def _on_timer(self) -> None:
+        self.start()
         available = self._read_available()
         if available is None or available >= RESERVE_BYTES:
-            self.start()
             return
+        self.stop()
         _log.critical(
             "address space is almost exhausted, the agent stops; raise the limit (ulimit -v, LimitAS)",
             extra=fields(available_bytes=available, required_bytes=RESERVE_BYTES),

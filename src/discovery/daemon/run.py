@@ -18,7 +18,7 @@ from discovery.lazy_imports import load_module
 from discovery.model.errors import DiscoveryError
 from discovery.model.redaction import Redactor
 from discovery.storage.errors import StorageError
-from discovery.tasks import BackgroundTasks
+from discovery.tasks import BackgroundTasks, stop_agent_on_failure
 from discovery.telemetry import Logs, fields
 from discovery.telemetry.metrics import PROMETHEUS_MODULE
 from discovery.telemetry.process_memory import configure_heap
@@ -110,7 +110,7 @@ class _Process:
             return
         self._shutting_down = True
         _log.info("Gracefully shutting down agent...")
-        self._tasks.spawn(self._leave())
+        self._tasks.spawn(stop_agent_on_failure(self._leave))
 
     async def _leave(self) -> None:
         await self._started.wait()

@@ -20,7 +20,7 @@ from discovery.server.endpoints.datacenters import WanPool
 from discovery.server.replication.raft_node import Storage
 from discovery.server.request_limits import LimitedDelegate
 from discovery.server.server import Gossip, Server
-from discovery.tasks import BackgroundTasks, join_in_steps
+from discovery.tasks import BackgroundTasks, join_in_steps, keep_running
 from discovery.telemetry import Metrics
 from discovery.transport.tls import Tls
 
@@ -166,7 +166,7 @@ class ServerMode:
         with opening(f"RPC on {join_host_port(options.bind_addr, options.ports.server)}"):
             await self._server.start()
         if options.backup.directory:
-            self._tasks.spawn(self._run_backups())
+            self._tasks.spawn(keep_running(self._run_backups))
 
     async def _run_backups(self) -> None:
         await load_module("discovery.backups.schedule")

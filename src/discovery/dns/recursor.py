@@ -16,6 +16,7 @@ from collections.abc import Callable, Coroutine, Hashable, Sequence
 from typing import Any, Final, TypeVar
 
 from discovery.model.dns_name import Name
+from discovery.tasks import start_task
 from discovery.telemetry import Counter, fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
@@ -99,7 +100,7 @@ class Recursors:
             if task is None:
                 if not self._sockets.acquire(client):
                     raise self._refuse(client)
-                task = self._attempts[key] = asyncio.create_task(attempt())
+                task = self._attempts[key] = start_task(attempt())
                 task.add_done_callback(lambda _: self._on_attempt_done(key, client))
             return await asyncio.shield(task)
         finally:

@@ -20,7 +20,7 @@ from discovery.model import methods
 from discovery.model.errors import DiscoveryError
 from discovery.model.methods import Method, Reply
 from discovery.model.requests import QueryOptions
-from discovery.tasks import cancel_task
+from discovery.tasks import cancel_task, start_task
 
 from .catalog import Catalog, CatalogReply, QueryT
 
@@ -122,7 +122,7 @@ class RefreshCache:
 
     def _start_refresh(self, key: bytes, method: Method[Any, Any], request: QueryOptions, reply: Any) -> CatalogReply[Any]:
         lookup = self._lookups[key] = _RefreshedLookup(reply, self._clock())
-        lookup.task = asyncio.create_task(self._refresh(key, lookup, method, request))
+        lookup.task = start_task(self._refresh(key, lookup, method, request))
         return lookup.cached
 
     async def _refresh(self, key: bytes, lookup: _RefreshedLookup, method: Method[Any, Any], request: QueryOptions) -> None:

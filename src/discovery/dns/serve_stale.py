@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 
 import msgspec
 
-from discovery.tasks import cancel_task
+from discovery.tasks import cancel_task, start_task
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
 from .answers import LOOKUP_FAILED, RecordGroup, RecordSet
@@ -33,7 +33,7 @@ class ServeStaleResolver:
             stale_result = await self._resolve_stale(query, lookup, client)
             if stale_result is not None:
                 return stale_result
-        fresh = asyncio.create_task(self._resolver.resolve(query, lookup, client))
+        fresh = start_task(self._resolver.resolve(query, lookup, client))
         try:
             done, _ = await asyncio.wait([fresh], timeout=CLIENT_RESPONSE_SECONDS)
             if done and fresh.result().record_set is not LOOKUP_FAILED:

@@ -18,6 +18,7 @@ from typing import Final, Literal, TypeAlias
 from discovery.etcd_store.errors import EtcdError
 from discovery.etcd_store.operations import Caller
 from discovery.grpc.streams import GrpcError, Status
+from discovery.tasks import start_task
 from discovery.telemetry.instruments import Histogram
 
 _log = logging.getLogger(__name__)
@@ -138,7 +139,7 @@ class Call(ABC):
     def respond_with(self, work: Callable[[], Awaitable[bytes | None]]) -> None:
         """Run `work` in a task, and end the call with its result or error. None ends a stream."""
         if not self.has_ended:
-            self._task = asyncio.get_running_loop().create_task(self._run(work))
+            self._task = start_task(self._run(work))
 
     def start_after(self, check: Callable[[], Awaitable[None]], start: Callable[[], None]) -> None:
         """Run `check` in a task, and then `start` the handler. An error of either ends the call."""
@@ -153,7 +154,7 @@ class Call(ABC):
                 self._task = None
                 self.fail(error)
 
-        self._task = asyncio.get_running_loop().create_task(run())
+        self._task = start_task(run())
 
     async def receive(self) -> bytes | None:
         """Return the next request of a bidirectional stream, or None after the last one. Sending remains possible."""

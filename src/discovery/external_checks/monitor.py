@@ -19,7 +19,7 @@ from discovery.model.duration import Duration
 from discovery.model.errors import DiscoveryError
 from discovery.model.records import ANY, EXTERNAL_NODE_META, PASSING
 from discovery.model.server_members import Member
-from discovery.tasks import BackgroundTasks, Pauses
+from discovery.tasks import BackgroundTasks, Pauses, keep_running
 from discovery.telemetry import Metrics, fields
 
 from .assignment import CheckKey, choose_agent, find_agents
@@ -76,9 +76,9 @@ class ExternalMonitor:
         """Run until the task is cancelled."""
         try:
             async with asyncio.TaskGroup() as group:
-                group.create_task(self._assign_forever())
-                group.create_task(self._read_forever())
-                group.create_task(self._write_forever())
+                group.create_task(keep_running(self._assign_forever))
+                group.create_task(keep_running(self._read_forever))
+                group.create_task(keep_running(self._write_forever))
         finally:
             await self._tasks.cancel_all()
 

@@ -14,6 +14,7 @@ from h2.connection import H2Connection
 from h2.events import DataReceived, Event, RequestReceived, StreamEnded, StreamReset
 from h2.exceptions import ProtocolError, StreamClosedError
 
+from discovery.tasks import start_task
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
 from .streams import GrpcError, Status, Stream, StreamHandler, escape_status_text
@@ -123,7 +124,7 @@ class GrpcConnection(asyncio.Protocol):
         elif path in self._handlers:
             self._http2.send_headers(stream_id, _HEADERS)
             self._streams[stream_id] = Stream(metadata, self._flush)
-            self._tasks[stream_id] = self._loop.create_task(self._serve_stream(stream_id, self._handlers[path]))
+            self._tasks[stream_id] = start_task(self._serve_stream(stream_id, self._handlers[path]))
         else:
             served = " and ".join([_HEALTH_CHECK, *self._handlers])
             self._fail(stream_id, Status.UNIMPLEMENTED, f"unknown method, this agent serves {served}")

@@ -7,6 +7,7 @@ import ssl
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, Final
 
+from discovery.tasks import keep_running, start_task
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.tls_handshake import HandshakeRefused, accept_tls
 
@@ -45,7 +46,7 @@ class TlsListener:
         self._timeout = timeout
         self._name = name
         self._tasks: set[asyncio.Task[None]] = set()
-        self._spawn(self._accept(listening))
+        self._spawn(keep_running(self._accept, listening))
 
     def close(self) -> None:
         """Stop listening, and close connections whose handshake has not finished. The others stay open."""
@@ -56,7 +57,7 @@ class TlsListener:
         self.sockets = ()
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        task = asyncio.get_running_loop().create_task(work)
+        task = start_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 

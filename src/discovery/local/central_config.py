@@ -16,7 +16,7 @@ from discovery.model import methods
 from discovery.model.delegate import Delegate
 from discovery.model.errors import DiscoveryError
 from discovery.model.requests import ConfigEntryQuery
-from discovery.tasks import BackgroundTasks, Pauses, cancel_task
+from discovery.tasks import BackgroundTasks, Pauses, cancel_task, keep_running
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
 from .central_merge import EntryName, list_entry_names, merge_defaults
@@ -80,7 +80,7 @@ class CentralConfig:
         for key in keys:
             if key not in self._watches:
                 saved = self._folder.load(key.storage_key) or SavedDefaults()
-                self._watches[key] = _Watch(saved.entry, self._tasks.spawn(self._watch(key)), set())
+                self._watches[key] = _Watch(saved.entry, self._tasks.spawn(keep_running(self._watch, key)), set())
             self._watches[key].service_ids.add(service.id)
         proxy = merge_defaults(service, {key.name: self._watches[key].entry for key in keys})
         return msgspec.structs.replace(registered, service=msgspec.structs.replace(service, proxy=proxy), unmerged=registered)

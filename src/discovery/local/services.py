@@ -23,7 +23,7 @@ from discovery.model.definitions import CheckSpec, ServiceSpec
 from discovery.model.delegate import Delegate
 from discovery.model.errors import DiscoveryError, InvalidRequest, NotFound, RequestFailed
 from discovery.model.records import CRITICAL, NODE_MAINTENANCE, SERVICE_MAINTENANCE_PREFIX, HealthCheck, NodeService
-from discovery.tasks import BackgroundTasks
+from discovery.tasks import BackgroundTasks, keep_running
 from discovery.telemetry import fields
 
 from .checks.http import HttpClient
@@ -102,8 +102,8 @@ class LocalState:
         self._states.remove_except(self._registry.checks)
         self._drains.restore()
         self._states.save_heartbeat()
-        self._tasks.spawn(self._states.save_heartbeats_forever())
-        self._tasks.spawn(self._reap_forever())
+        self._tasks.spawn(keep_running(self._states.save_heartbeats_forever))
+        self._tasks.spawn(keep_running(self._reap_forever))
 
     async def close(self) -> None:
         """Stop all checks, and wait until they have cleaned up. Registrations stay on disk."""

@@ -34,6 +34,7 @@ from discovery.model.requests import (
     NodeSpecificRequest,
     RegisterRequest,
 )
+from discovery.tasks import keep_running, report_failure, start_task
 from discovery.telemetry import Counter, Metrics, fields
 
 from .definitions import FILE
@@ -127,7 +128,7 @@ class Syncer:
         loop = asyncio.get_running_loop()
         self._full_sync_at = loop.time()
         self._local.on_change(self._on_change)
-        self._task = loop.create_task(self._run())
+        self._task = start_task(keep_running(self._run))
         _log.info("started state syncer")
 
     async def stop(self) -> None:
@@ -224,8 +225,8 @@ class Syncer:
                 self._schedule_retry()
                 if self._has_waited_for_first_leader(error, started):
                     self.request_full_sync(stagger=False)
-            except Exception:
-                _log.exception("failed to sync changes because of an internal error, will retry")
+            except Exception as error:
+                report_failure("failed to sync changes, will retry", error)
                 self._schedule_retry()
             else:
                 self._failures, self._is_stalled = 0, False

@@ -41,7 +41,7 @@ from discovery.gossip.timing import LAN, LOCAL, WAN, Timing
 from discovery.gossip.vivaldi import Coordinate as GossipCoordinate
 from discovery.model.errors import RequestFailed
 from discovery.model.records import Coordinate
-from discovery.tasks import BackgroundTasks
+from discovery.tasks import BackgroundTasks, Guard
 from discovery.telemetry import Metrics, fields
 
 from .allowed_networks import AllowedNetworks
@@ -428,10 +428,13 @@ class GossipPool:
 
     def _on_deadline(self) -> None:
         self._deadline_handle = None
-        # After a stall, more packets are waiting. Half of its duration is enough for them, and a flood cannot prolong the stall.
-        self._receive(max(_RECEIVE_SECONDS, (time.monotonic() - self._next_deadline) / 2))
-        self._require_core().tick(time.monotonic())
-        self._process_output()
+        with Guard("gossip timer failed, will restart"):
+            # After a stall, more packets are waiting. Half of its duration is enough for them, and a flood cannot prolong it.
+            self._receive(max(_RECEIVE_SECONDS, (time.monotonic() - self._next_deadline) / 2))
+            self._require_core().tick(time.monotonic())
+            self._process_output()
+            return
+        self._schedule_deadline(time.monotonic() + _RECEIVE_SECONDS)
 
     def _process_output(self) -> None:
         """Process the output of the core: packets, streams, events, warnings and the next deadline."""
@@ -463,10 +466,8 @@ class GossipPool:
     def _deliver(self, event: Event) -> None:
         if self._snapshot is not None:
             self._snapshot.record(event)
-        try:
+        with Guard(f"cannot handle gossip event {type(event).__name__}"):
             self._on_event(event)
-        except Exception:
-            self._log.exception("cannot handle gossip event", extra=fields(event=repr(event)))
 
     def _schedule_flush(self) -> None:
         if self._snapshot is not None and self._flush_handle is None:
@@ -478,10 +479,10 @@ class GossipPool:
             self._snapshot.flush(self._require_core().clocks())
 
     def _update_metrics(self, pool_metrics: PoolMetrics) -> None:
-        pool_metrics.update()
         self._metrics_handle = asyncio.get_running_loop().call_later(
             _METRICS_INTERVAL_SECONDS, self._update_metrics, pool_metrics
         )
+        pool_metrics.update()
 
     async def _run_stream(self, stream: OutboundStream) -> None:
         await run_stream(stream, self._stream_worker, self._metrics, self._allowed)

@@ -32,7 +32,7 @@ from discovery.model.requests import (
     RaftRemovePeerRequest,
 )
 from discovery.model.server_members import ALIVE, FAILED, Member, ServerMember, find_servers, parse_server
-from discovery.tasks import BackgroundTasks, client_address
+from discovery.tasks import BackgroundTasks, client_address, keep_running
 from discovery.telemetry import Metrics, fields
 from discovery.transport import connection_types
 from discovery.transport.connection import Connection
@@ -593,17 +593,17 @@ class Server:
         await self._listener.start(self._options.bind_address, self._options.port)
         self.raft_node.addresses.update_from_gossip(self._gossip.members())
         self.raft_node.start()
-        self._tasks.spawn(self._coordinates.write_updates())
-        self._tasks.spawn(self._repeat_bootstrap())
-        self._tasks.spawn(self._quorum.run())
-        self._tasks.spawn(self.duties.reap_tombstones())
-        self._tasks.spawn(self._load_etcd_when_needed())
-        self._tasks.spawn(self._catch_up.run())
-        self._tasks.spawn(self._stalls.run())
+        self._tasks.spawn(keep_running(self._coordinates.write_updates))
+        self._tasks.spawn(keep_running(self._repeat_bootstrap))
+        self._tasks.spawn(keep_running(self._quorum.run))
+        self._tasks.spawn(keep_running(self.duties.reap_tombstones))
+        self._tasks.spawn(keep_running(self._load_etcd_when_needed))
+        self._tasks.spawn(keep_running(self._catch_up.run))
+        self._tasks.spawn(keep_running(self._stalls.run))
         if self._options.serves_ui:
             self._tasks.spawn(self._ui_endpoints.prepare_first_visit())
-        self._tasks.spawn(self._rebalance_datacenters())
-        self._tasks.spawn(self.identities.uses.save_regularly(lambda: self.store.acl.tokens.rows))
+        self._tasks.spawn(keep_running(self._rebalance_datacenters))
+        self._tasks.spawn(keep_running(self.identities.uses.save_regularly, lambda: self.store.acl.tokens.rows))
 
     async def _rebalance_datacenters(self) -> None:
         """Spread requests to other datacenters over their servers, also over those that have returned."""

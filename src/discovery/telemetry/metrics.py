@@ -86,8 +86,8 @@ class Metrics:
         self._timer = loop.call_at(at, self._next_window, loop, at)
 
     def _next_window(self, loop: asyncio.AbstractEventLoop, at: float) -> None:
-        self.end_window()
         self._schedule(loop, at + WINDOW)
+        self.end_window()
 
     def end_window(self) -> None:
         """Complete the current window, which `as_json` then returns."""
@@ -262,6 +262,7 @@ class Metrics:
         self.backup_size_bytes = self._gauge("backup.size_bytes", "Size of the newest backup")
         self.backup_overdue_seconds = self._gauge("backup.overdue_seconds", "Time since the next backup became due")
         self.backup_consecutive_failures = self._gauge("backup.consecutive_failures", "Failed backups since the last success")
+        self.task_failures = self._counter("runtime.task_failures", "Unexpected exceptions in tasks, threads and callbacks")
         self.loop_lag = self._sample("runtime.loop_lag", "Delay of the event loop")
         self.loop_delays = Delays()
         self._gauge("runtime.alloc_bytes", "Resident memory").read = read_resident_bytes

@@ -14,7 +14,7 @@ from functools import partial
 from typing import Final
 
 from discovery.model.identifiers import join_host_port
-from discovery.tasks import BackgroundTasks, cancel_task
+from discovery.tasks import BackgroundTasks, cancel_task, keep_running, start_task
 from discovery.telemetry import fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.tls_handshake import HandshakeRefused, accept_tls
@@ -108,7 +108,7 @@ class Listener:
         self._socket = socket.create_server((host, port), family=family, backlog=_BACKLOG)
         self._socket.setblocking(False)
         bound: tuple[str, int] = self._socket.getsockname()[:2]
-        self._tasks.spawn(self._accept_connections(self._socket))
+        self._tasks.spawn(keep_running(self._accept_connections, self._socket))
         return bound
 
     async def stop_listening(self) -> None:
@@ -292,7 +292,7 @@ async def _attach(create: CreateConnection, sock: socket.socket, context: ssl.SS
 
     An interrupted transport of uvloop never reports the loss of the connection, whose timers and buffers would remain.
     """
-    attaching = asyncio.ensure_future(asyncio.get_running_loop().connect_accepted_socket(create, sock, ssl=context))
+    attaching = start_task(asyncio.get_running_loop().connect_accepted_socket(create, sock, ssl=context), expected=(OSError,))
     try:
         return (await asyncio.shield(attaching))[1]
     except asyncio.CancelledError:

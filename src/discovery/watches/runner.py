@@ -9,7 +9,7 @@ from discovery.config.options import Options
 from discovery.config.watches import HttpHandler, Watch, read_watches
 from discovery.model.errors import DiscoveryError, RequestFailed
 from discovery.model.watches import WatchProgress, WatchQuery
-from discovery.tasks import BackgroundTasks
+from discovery.tasks import BackgroundTasks, keep_running
 from discovery.telemetry import fields
 
 from .handlers import HandlerFailed, HttpSender, run_script
@@ -35,7 +35,7 @@ class WatchRunner:
         """Replace all watches by those in the validated `options`. Running handlers continue."""
         await self._watches.cancel_all()
         for watch in read_watches(options):
-            self._watches.spawn(self._run(watch))
+            self._watches.spawn(keep_running(self._run, watch))
 
     async def stop(self) -> None:
         """End all watches, and kill the running handlers."""

@@ -7,7 +7,7 @@ from typing import Any, Concatenate, Final, Generic, ParamSpec, TypeAlias, TypeV
 
 from discovery.acl.identity import is_refusal
 from discovery.model.errors import DiscoveryError, RequestFailed
-from discovery.tasks import cancel_task
+from discovery.tasks import cancel_task, keep_running, report_failure, start_task
 
 _log = logging.getLogger(__name__)
 
@@ -32,7 +32,7 @@ class Query(Generic[T]):
         self.value: T | None = None
         self.error: DiscoveryError | None = None
         self.subscribers: set[asyncio.Event] = set()
-        self._task = asyncio.create_task(self._run(read))
+        self._task = start_task(keep_running(self._run, read))
 
     @property
     def is_refused(self) -> bool:
@@ -50,7 +50,7 @@ class Query(Generic[T]):
                 index, value = await read(index)
             except Exception as error:
                 if not isinstance(error, DiscoveryError):
-                    _log.exception("query for a proxy failed, will retry")
+                    report_failure("query for a proxy failed, will retry", error)
                 self._publish(self.value, RequestFailed(str(error)))
                 index, pause = 0, _REFUSAL_RETRY_SECONDS if self.is_refused else _RETRY_SECONDS
             else:

@@ -84,7 +84,7 @@ class _Session:
         tasks = BackgroundTasks()
         try:
             loops = (self._watch_registration(), self._receive_requests(), self._update_on_changes())
-            await next(asyncio.as_completed([tasks.spawn(loop) for loop in loops]))
+            await next(asyncio.as_completed([tasks.spawn(loop, expected=(DiscoveryError, GrpcError)) for loop in loops]))
         finally:
             asyncio.get_running_loop().call_later(_RETENTION_SECONDS, self._queries.close)
             await tasks.cancel_all()

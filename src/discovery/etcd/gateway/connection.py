@@ -21,7 +21,7 @@ from discovery.http.connection.connection import (
 )
 from discovery.http.connection.parser import MAX_HEAD_BYTES, ChunkedBody, MalformedRequest, RequestParser, SizedBody
 from discovery.http.response.reply import date_header
-from discovery.tasks import Pauses, cancel_task
+from discovery.tasks import Pauses, cancel_task, start_task
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
 from .from_json import decode_request
@@ -285,7 +285,7 @@ class HttpConnection(asyncio.Protocol):
 
     def run(self, work: Callable[[], Awaitable[None]]) -> None:
         """Continue the response in a task, which ends with the connection."""
-        self._task = self._loop.create_task(self._run(work))
+        self._task = start_task(self._run(work))
 
     async def _run(self, work: Callable[[], Awaitable[None]]) -> None:
         try:

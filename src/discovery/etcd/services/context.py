@@ -14,7 +14,7 @@ from discovery.etcd_store import operations as o
 from discovery.etcd_store.backend import Backend, Tracker
 from discovery.etcd_store.errors import EtcdError
 from discovery.grpc.streams import GrpcError, Status
-from discovery.tasks import BackgroundTasks
+from discovery.tasks import BackgroundTasks, keep_running
 
 from .encoding import message_field, number_field
 from .writer import Writer
@@ -49,7 +49,7 @@ class Context:
         self._is_starting = True
         """Whether the server still waits for its first leader. A refusal then would end the watches of reconnecting clients."""
         self._leader_streams: set[Call] = set()
-        self.tasks.spawn(self._monitor_leader())
+        self.tasks.spawn(keep_running(self._monitor_leader))
 
     async def close(self) -> None:
         await self.tasks.cancel_all()

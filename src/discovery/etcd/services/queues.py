@@ -56,7 +56,7 @@ class Queues:
         context = self._context
         context.admit(call)
         context.check_read(call, *queue_range(name))
-        joining = context.tasks.spawn(self._join(call.caller, name, lease, value))
+        joining = context.tasks.spawn(self._join(call.caller, name, lease, value), expected=(EtcdError, GrpcError))
         try:
             own: m.KeyValue = await asyncio.shield(joining)
             is_first = await self._wait_until_first(name, own)

@@ -15,7 +15,7 @@ from discovery.etcd_store import errors
 from discovery.etcd_store.errors import EtcdError
 from discovery.etcd_store.operations import NO_END
 from discovery.grpc.streams import GrpcError, Status
-from discovery.tasks import BackgroundTasks, Pauses, in_batches
+from discovery.tasks import BackgroundTasks, Pauses, in_batches, stop_agent_on_failure
 
 from .context import Context, parse
 from .encoding import number_field
@@ -34,7 +34,7 @@ class WatchService:
         self.streams: set[WatchStream] = set()
         self.dispatcher = Dispatcher(lambda: context.backend.store)
         context.backend.subscribe(self.dispatcher.notify)
-        context.tasks.spawn(self.dispatcher.run())
+        context.tasks.spawn(stop_agent_on_failure(self.dispatcher.run))
 
     def add_to(self, router: Router) -> None:
         router.add_bidi_stream("/etcdserverpb.Watch/Watch", self._watch)
@@ -72,7 +72,7 @@ class WatchStream(Subscriber):
     async def run(self) -> None:
         """Serve the call until it ends. Watchers continue after the last request, on which the JSON gateway relies."""
         loops = (self._read_requests(), self._replay_history(), self._notify_periodically())
-        await asyncio.gather(*map(self._tasks.spawn, loops))
+        await asyncio.gather(*(self._tasks.spawn(loop, expected=(EtcdError, GrpcError)) for loop in loops))
 
     async def close(self) -> None:
         await self._tasks.cancel_all()

@@ -31,7 +31,7 @@ from discovery.http.request_log import RequestLog, read_status
 from discovery.http.response.errors import text_reply
 from discovery.http.response.reply import date_header, encode_response
 from discovery.model.rate_limit import ClientRateLimit
-from discovery.tasks import BackgroundTasks, Pauses, client_address
+from discovery.tasks import BackgroundTasks, Pauses, client_address, start_task
 from discovery.telemetry import fields
 from discovery.telemetry.delays import SLOW_SECONDS
 
@@ -441,7 +441,7 @@ class Connection(asyncio.Protocol):
             self._send(request, response)
             self._end_response(response.keep_alive)
         else:
-            self._task = self._loop.create_task(self._respond(request, response))
+            self._task = start_task(self._respond(request, response))
 
     def _send(self, request: HttpRequest, response: EncodedResponse) -> None:
         """Cache the response if possible, and send it up to a long body."""
@@ -571,7 +571,7 @@ class Connection(asyncio.Protocol):
         if query.index and query.index == cached.index:
             self._blocking_query = BlockingQuery(fast_path, self, request, query, cached)
         elif cached.policy.consistent:
-            self._task = self._loop.create_task(self._respond_consistently(request, key))
+            self._task = start_task(self._respond_consistently(request, key))
         else:
             if data is not None and not query.index:
                 fast_path.remember(data, query, cached)

@@ -20,7 +20,7 @@ from discovery.model.connect import CaRoots, CaSignRequest, IssuedCertificate
 from discovery.model.delegate import Delegate
 from discovery.model.errors import DiscoveryError
 from discovery.model.requests import DCSpecificRequest
-from discovery.tasks import cancel_task
+from discovery.tasks import cancel_task, keep_running, start_task
 from discovery.telemetry import fields
 
 from .read_cache import CachedReply, ReadCache
@@ -110,15 +110,9 @@ class LeafCertificates:
     async def _create(self, subject: _Subject, token: str) -> _Entry:
         task = self._pending.get(subject)
         if task is None:
-            task = self._pending[subject] = asyncio.create_task(self._create_entry(subject, token))
-            task.add_done_callback(lambda done: self._finish(subject, done))
+            task = self._pending[subject] = start_task(self._create_entry(subject, token), expected=(DiscoveryError,))
+            task.add_done_callback(lambda _: self._pending.pop(subject, None))
         return await asyncio.shield(task)
-
-    def _finish(self, subject: _Subject, task: asyncio.Task[_Entry]) -> None:
-        self._pending.pop(subject, None)
-        if not task.cancelled():
-            # Without this, asyncio reports the error as unhandled if all clients have disconnected.
-            task.exception()
 
     async def _create_entry(self, subject: _Subject, token: str) -> _Entry:
         certificate, root_id = await self._issue(subject, token)
@@ -127,7 +121,7 @@ class LeafCertificates:
         if expired := self._entries.get(subject):
             self._remove(subject, expired)
         self._entries[subject] = entry
-        entry.renewal = asyncio.create_task(self._renew(subject, entry))
+        entry.renewal = start_task(keep_running(self._renew, subject, entry))
         return entry
 
     async def _issue(self, subject: _Subject, token: str) -> tuple[IssuedCertificate, str]:

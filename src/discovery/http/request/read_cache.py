@@ -22,7 +22,7 @@ from discovery.model.delegate import Delegate
 from discovery.model.errors import DiscoveryError
 from discovery.model.methods import Method
 from discovery.model.requests import QueryOptions
-from discovery.tasks import cancel_task
+from discovery.tasks import cancel_task, keep_running, start_task
 from discovery.telemetry import fields
 
 _log = logging.getLogger(__name__)
@@ -103,7 +103,7 @@ class ReadCache:
             # A concurrent request for the same reply may have stored an entry in the meantime.
             entry = self._entries.get(key) or self._store(key, entry)
             if entry.refresh_task is None:
-                entry.refresh_task = asyncio.create_task(self._refresh(key, entry, method, query))
+                entry.refresh_task = start_task(keep_running(self._refresh, key, entry, method, query))
         else:
             self._entries.move_to_end(key)
             age = 0 if entry.failing_since is None else int(self._clock() - entry.failing_since)

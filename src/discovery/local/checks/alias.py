@@ -19,7 +19,7 @@ from discovery.model.records import CRITICAL, PASSING, WARNING, HealthCheck
 from discovery.model.requests import NodeSpecificRequest
 from discovery.tasks import cancel_task
 
-from .result import Publish, Result, Spawn, critical, passing
+from .result import Publish, Result, Spawn, critical, critical_on_failure, passing
 
 _REFRESH_SECONDS: Final = 60.0
 """Duration of a blocking query, and the longest pause after failures."""
@@ -81,11 +81,10 @@ class LocalAlias:
 
     def _update(self) -> None:
         self._scheduled = None
-        has_service = self._checks.has_service(self._service_id)
-        result = aggregate_status(
-            self._service_id, "", has_service, self._checks.relevant_checks(self._service_id), self._check_id
-        )
-        self._publish(result.status, result.output[: self._limit])
+        with critical_on_failure(self._publish):
+            has_service, checks = self._checks.has_service(self._service_id), self._checks.relevant_checks(self._service_id)
+            result = aggregate_status(self._service_id, "", has_service, checks, self._check_id)
+            self._publish(result.status, result.output[: self._limit])
 
 
 class RemoteAlias:
@@ -124,13 +123,14 @@ class RemoteAlias:
     async def _run(self) -> None:
         index, failures = 0, 0
         while True:
-            try:
-                index = await self._update(index)
-                failures = 0
-            except DiscoveryError as error:
-                index, failures = 0, failures + 1
-                self._publish(CRITICAL, f"Failure checking alias: {error.text}")
-                await asyncio.sleep(self._pause_after(failures))
+            with critical_on_failure(self._publish):
+                try:
+                    index, failures = await self._update(index), 0
+                    continue
+                except DiscoveryError as error:
+                    self._publish(CRITICAL, f"Failure checking alias: {error.text}")
+            index, failures = 0, failures + 1
+            await asyncio.sleep(self._pause_after(failures))
 
     def _pause_after(self, failures: int) -> float:
         excess = max(0, failures - _FAILURES_BEFORE_BACKOFF)

@@ -14,9 +14,9 @@ import msgspec
 
 from discovery.model.errors import RequestFailed
 from discovery.model.records import PASSING
-from discovery.tasks import cancel_task
+from discovery.tasks import Guard, cancel_task
 
-from .result import Probe, Publish, Result, Spawn
+from .result import Probe, Publish, Result, Spawn, critical_on_failure, internal_error
 
 MIN_INTERVAL_SECONDS: Final = 1.0
 
@@ -78,16 +78,21 @@ class Periodic:
             on_demand = await self._wait_for_request(due)
             # Requests that arrive during the run get the result of the next one.
             waiting = len(self._waiting)
-            self._handle_result(await self._probe.run(), waiting)
+            self._handle_result(await self._run_probe(), waiting)
             if not on_demand:
                 ended = loop.time()
                 due = (due if ended - due < self._interval / 2 else ended) + self._interval
+
+    async def _run_probe(self) -> Result:
+        with Guard("check failed") as guard:
+            return await self._probe.run()
+        return internal_error(guard.reason)
 
     async def _run_early(self) -> None:
         for pause in self._early_pauses:
             if await self._wait_for_request(asyncio.get_running_loop().time() + pause):
                 return
-            result = await self._probe.run()
+            result = await self._run_probe()
             if result.status == PASSING:
                 self._handle_result(result, 0)
                 return
@@ -107,9 +112,9 @@ class Periodic:
 
     def _handle_result(self, result: Result, waiting: int) -> None:
         """Publish `result`, and return it to the first `waiting` requests."""
-        published = self._filter(result)
-        if published is not None:
-            self._publish(*published)
+        with critical_on_failure(self._publish):
+            if (published := self._filter(result)) is not None:
+                self._publish(*published)
         for future in self._waiting[:waiting]:
             if not future.done():
                 future.set_result(result)

@@ -7,6 +7,8 @@ from asyncio.subprocess import DEVNULL, PIPE, STDOUT
 from collections.abc import Mapping, Sequence
 from typing import Final
 
+from discovery.tasks import start_task
+
 from .result import Tail
 
 _KILL_TIMEOUT_SECONDS: Final = 1.0
@@ -71,10 +73,11 @@ async def _start(
     asyncio cannot cancel the start itself: it would wait forever for pipes that were never connected.
     """
     # A new session makes the program the leader of a process group, so that it can be killed with its children.
-    starting = asyncio.ensure_future(
+    starting = start_task(
         asyncio.get_running_loop().subprocess_exec(
             lambda: _ProgramEvents(limit), *args, stdin=stdin, stdout=PIPE, stderr=STDOUT, env=environment, start_new_session=True
-        )
+        ),
+        expected=(OSError, ValueError),
     )
     try:
         return await asyncio.shield(starting)

@@ -1,10 +1,12 @@
 """Results of checks, and limits for the size of their output."""
 
 import asyncio
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import contextmanager
 from typing import Any, NamedTuple, Protocol
 
 from discovery.model.records import CRITICAL, PASSING, WARNING
+from discovery.tasks import Guard
 
 
 class Result(NamedTuple):
@@ -29,6 +31,20 @@ def warning(output: str) -> Result:
 
 def critical(output: str) -> Result:
     return Result(CRITICAL, output)
+
+
+@contextmanager
+def critical_on_failure(publish: Publish) -> Iterator[None]:
+    """Report an unexpected exception, and publish it as a critical result instead of raising it."""
+    with Guard("check failed") as guard:
+        yield
+    if guard.reason:
+        with Guard("result of a check not published"):
+            publish(*internal_error(guard.reason))
+
+
+def internal_error(reason: str) -> Result:
+    return critical(f"The agent could not run the check: {reason}")
 
 
 class Probe(Protocol):

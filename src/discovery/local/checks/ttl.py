@@ -5,7 +5,7 @@ from typing import Final
 
 from discovery.model.records import CRITICAL
 
-from .result import Publish, truncate
+from .result import Publish, critical_on_failure, truncate
 
 _EXPIRED: Final = "TTL expired"
 
@@ -33,9 +33,11 @@ class TtlCheck:
         """Publish a report and restart the timer. Return the output, cut to `limit` bytes."""
         self._last_output = truncate(output, self._limit)
         self.start()
-        self._publish(status, self._last_output)
+        with critical_on_failure(self._publish):
+            self._publish(status, self._last_output)
         return self._last_output
 
     def _expire(self) -> None:
         text = f"{_EXPIRED} (last output before timeout follows): {self._last_output}" if self._last_output else _EXPIRED
-        self._publish(CRITICAL, text)
+        with critical_on_failure(self._publish):
+            self._publish(CRITICAL, text)

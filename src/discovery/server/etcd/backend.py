@@ -23,7 +23,7 @@ from discovery.server.endpoints.dispatch import LeaderLink
 from discovery.server.options import ServerOptions
 from discovery.server.replication.replica import Replica
 from discovery.state.store import StateStore
-from discovery.tasks import BackgroundTasks
+from discovery.tasks import BackgroundTasks, keep_running
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
 from .compaction import Compactor
@@ -73,8 +73,8 @@ class ServerBackend:
 
     def start(self, tasks: BackgroundTasks) -> None:
         self._watch_restores()
-        tasks.spawn(self._keep_published())
-        tasks.spawn(Compactor(self, self._log).run())
+        tasks.spawn(keep_running(self._keep_published))
+        tasks.spawn(keep_running(Compactor(self, self._log).run))
 
     # --- State ---
 

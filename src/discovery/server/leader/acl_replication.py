@@ -93,7 +93,7 @@ class AclReplicator:
             rounds = [self._replicate_policies, self._replicate_roles]
             if self._options.replicate_tokens:
                 rounds.append(self._replicate_tokens)
-            await asyncio.gather(*(tasks.spawn(self._repeat(one)) for one in rounds))
+            await asyncio.gather(*(tasks.spawn(self._repeat(one), expected=(NoLeader,)) for one in rounds))
         finally:
             self._is_running = False
             await tasks.cancel_all()

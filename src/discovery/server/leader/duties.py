@@ -14,8 +14,8 @@ from discovery.model.records import Session
 from discovery.model.server_members import Member
 from discovery.server.replication.replica import Replica
 from discovery.state.store import StateStore
-from discovery.tasks import BackgroundTasks
-from discovery.telemetry import Metrics, fields
+from discovery.tasks import BackgroundTasks, keep_running
+from discovery.telemetry import Metrics
 
 from .autopilot import Autopilot
 from .bootstrap_entries import EntryBootstrap
@@ -85,7 +85,7 @@ class LeaderDuties:
             self._watch_sessions,
             *self._added,
         )
-        self._running = [self._tasks.spawn(self._run_forever(duty)) for duty in duties]
+        self._running = [self._tasks.spawn(keep_running(self._repeat, duty)) for duty in duties]
 
     def stop(self) -> None:
         for task in self._running:
@@ -99,15 +99,13 @@ class LeaderDuties:
         self.stop()
         await self._tasks.cancel_all()
 
-    async def _run_forever(self, duty: Callable[[], Awaitable[None]]) -> None:
-        """Run a task, and restart it if it fails."""
+    async def _repeat(self, duty: Callable[[], Awaitable[None]]) -> None:
+        """Run a task again when it has ended."""
         while True:
             try:
                 await duty()
             except (NoLeader, OutcomeUnknown):
                 self._log.debug("leader task ended, leadership lost")
-            except Exception:
-                self._log.exception("leader task failed, will retry", extra=fields(retry_seconds=RETRY_PAUSE))
             await asyncio.sleep(RETRY_PAUSE)
 
     # --- Members ---
@@ -156,7 +154,7 @@ class LeaderDuties:
         Every server runs this all the time. A new leader then knows the age of the tombstones, however often the leader changes.
         And `has_tombstones` drops the records of keys that were written again, which no command removes on a follower.
         """
-        await self._run_forever(self._reap_tombstones)
+        await self._repeat(self._reap_tombstones)
 
     async def _reap_tombstones(self) -> None:
         history = self._index_history

@@ -17,7 +17,7 @@ import msgspec
 
 from discovery.model import commands as c
 from discovery.model.errors import RequestFailed
-from discovery.tasks import BackgroundTasks
+from discovery.tasks import BackgroundTasks, keep_running
 from discovery.telemetry import Metrics, fields
 
 _CHECK_INTERVAL: Final = 1.0
@@ -56,7 +56,7 @@ class DiskSpace:
         metrics.raft_disk_low.read = lambda: float(self.is_low or self.is_full)
 
     def start(self) -> None:
-        self._tasks.spawn(self._check_periodically())
+        self._tasks.spawn(keep_running(self._check_periodically))
 
     async def stop(self) -> None:
         await self._tasks.cancel_all()

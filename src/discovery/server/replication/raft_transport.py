@@ -7,7 +7,7 @@ from typing import Final
 
 from discovery.model.identifiers import Address, ServerId
 from discovery.raft.messages import Configuration, decode
-from discovery.tasks import BackgroundTasks
+from discovery.tasks import BackgroundTasks, keep_running
 from discovery.telemetry import Metrics, fields
 from discovery.transport.connection import Connection
 from discovery.transport.dialer import Dialer
@@ -77,7 +77,7 @@ class RaftTransport:
         replica.hooks.configuration_changed = self._on_configuration_changed
 
     def start(self) -> None:
-        self._tasks.spawn(self._keep_voters_connected())
+        self._tasks.spawn(keep_running(self._keep_voters_connected))
 
     async def _keep_voters_connected(self) -> None:
         """Connect to the other voters before an election needs them.

@@ -16,7 +16,7 @@ from discovery.raft.messages import InstallSnapshot, SnapshotMeta, SnapshotProgr
 from discovery.state.snapshot import Snapshot
 from discovery.state.store import StateStore, verify_snapshot
 from discovery.storage.snapshots import Receiver, SnapshotStore
-from discovery.tasks import BackgroundTasks, read_in_thread, run_in_steps
+from discovery.tasks import BackgroundTasks, keep_running, read_in_thread, run_in_steps
 from discovery.telemetry import Metrics, fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.transport.raft.snapshots import SnapshotRefused
@@ -77,7 +77,7 @@ class Snapshots:
         replica.hooks.install_snapshot = self._start_install
 
     def start(self) -> None:
-        self._tasks.spawn(self._take_when_due())
+        self._tasks.spawn(keep_running(self._take_when_due))
 
     async def stop(self) -> None:
         """Cancel all work. The next start removes partial files."""

@@ -18,6 +18,7 @@ from typing import Final
 import msgspec
 
 from discovery.model.identifiers import Address, ServerId
+from discovery.tasks import keep_running, start_task
 from discovery.telemetry import fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.transport.connection import Connection
@@ -107,7 +108,7 @@ class RaftPeers:
             peer = self._peers[address] = _Peer(address)
         loop = asyncio.get_running_loop()
         if peer.connection is None and peer.dial is None and loop.time() >= peer.retry_at and not self._closed:
-            peer.dial = loop.create_task(self._dial(peer))
+            peer.dial = start_task(keep_running(self._dial, peer))
 
     def send(self, address: Address, frame: bytes) -> None:
         """Send an encoded message without waiting. If that is not possible soon, drop it and report the peer as unreachable."""

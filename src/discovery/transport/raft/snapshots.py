@@ -21,6 +21,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Final, Protocol
 
+from discovery.tasks import start_task
 from discovery.telemetry import fields
 
 from .frames import FrameConnection
@@ -168,7 +169,7 @@ class InboundSnapshot:
             self._connection.transport.pause_reading()
         if self._task is None:
             self._idle_timer.cancel()
-            self._task = asyncio.get_running_loop().create_task(self._process_frames())
+            self._task = start_task(self._process_frames())
 
     def on_connection_lost(self) -> None:
         """Let the sink prepare to resume the transfer, when it has finished the current frame."""

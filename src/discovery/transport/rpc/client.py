@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import Final
 
 from discovery.model.methods import Method, Reply, Request
+from discovery.tasks import start_task
 from discovery.telemetry import fields
 from discovery.transport.connection_types import RPC_MULTIPLEXED
 from discovery.transport.dialer import Dialer
@@ -123,7 +124,7 @@ class RpcPool:
             raise NoReply(address, sent=False, reason="the pool is closed")
         dial = self._dials.get(address)
         if dial is None:
-            dial = asyncio.get_running_loop().create_task(self._dial(address), name=address)
+            dial = start_task(self._dial(address), expected=(OSError,), name=address)
             self._dials[address] = dial
             dial.add_done_callback(self._on_dial_done)
         try:
@@ -137,9 +138,6 @@ class RpcPool:
 
     def _on_dial_done(self, dial: "asyncio.Task[_ServerConnection]") -> None:
         del self._dials[dial.get_name()]
-        if not dial.cancelled():
-            # Retrieve the exception here: if all callers have been cancelled, asyncio would report it as unhandled.
-            dial.exception()
 
     async def _dial(self, address: str) -> "_ServerConnection":
         connection = _ServerConnection(address, self._max_reply, self._keep_alive, self._remove)

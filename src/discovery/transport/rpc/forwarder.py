@@ -26,7 +26,7 @@ from discovery.model.errors import (
 )
 from discovery.model.methods import Method, Reply, Request
 from discovery.model.records import Record
-from discovery.tasks import LARGE_GROUP, cancel_task, replace_outcomes
+from discovery.tasks import LARGE_GROUP, cancel_task, replace_outcomes, start_task
 
 from .batches import BatchClient
 from .client import NoReply, RpcError, RpcPool
@@ -189,8 +189,7 @@ class Forwarder(_Sender):
             while untried or attempts:
                 if untried:
                     address = untried.pop(0)
-                    attempt = asyncio.create_task(self._call(address, method, request))
-                    attempt.add_done_callback(_retrieve_exception)
+                    attempt = start_task(self._call(address, method, request), expected=(DiscoveryError, _Retry))
                     attempts[attempt] = address
                 timeout = LOOKUP_ATTEMPT_SECONDS if untried else None
                 done, _ = await asyncio.wait(attempts, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
@@ -255,12 +254,6 @@ class _Retry(Exception):
         super().__init__(error.text)
         self.error = error
         self.pause = pause
-
-
-def _retrieve_exception(attempt: asyncio.Task[Any]) -> None:
-    """Retrieve the exception of an attempt whose result is not needed. Otherwise asyncio would report it as unhandled."""
-    if not attempt.cancelled():
-        attempt.exception()
 
 
 def _set_datacenter(request: Request, datacenter: str) -> Request:

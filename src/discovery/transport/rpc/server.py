@@ -15,7 +15,7 @@ from typing import Any, Final, Protocol
 
 from discovery.model.errors import DiscoveryError
 from discovery.model.methods import Method
-from discovery.tasks import cancel_task, client_address, get_scheduler, run_in_steps
+from discovery.tasks import cancel_task, client_address, get_scheduler, run_in_steps, start_task
 from discovery.telemetry import fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.transport.connection import Connection
@@ -233,7 +233,7 @@ class _CallQueue:
             self._queued_bytes += len(message.body)
         if self._queue and self._task is None:
             self._connection.confirm()
-            self._task = asyncio.get_running_loop().create_task(self._execute_queue(), context=self._context)
+            self._task = start_task(self._execute_queue(), context=self._context)
         if self._queue:
             self._unconsumed_bytes += len(data)
         else:

@@ -17,6 +17,7 @@ from discovery.model.errors import DiscoveryError, RequestFailed
 from discovery.model.naming import always
 from discovery.model.records import Record
 from discovery.model.requests import QueryMeta
+from discovery.tasks import start_task
 from discovery.telemetry import fields
 from discovery.transport.connection import Connection
 from discovery.transport.connection_types import SNAPSHOT
@@ -307,7 +308,7 @@ class _ServerConnection(_StreamConnection):
         self._request = go_msgpack.decode(bytes(self._received[:end]), SnapshotRequest)
         self.confirm()
         loop = asyncio.get_running_loop()
-        self._task = loop.create_task(self._execute(self._request))
+        self._task = start_task(self._execute(self._request))
         if self._request.wants_keepalive:
             loop.call_later(_KEEPALIVE_SECONDS, self._send_keepalive)
         return bytes(self._received[end:])
