@@ -1,5 +1,7 @@
 """Lookup of the proxy that `-sidecar-for` selects."""
 
+from discovery.model.identifiers import fold
+
 from .client import Client, error_context
 from .errors import CommandError
 
@@ -11,8 +13,7 @@ def find_sidecar_id(client: Client, service_id: str) -> str:
     ids: list[str] = sorted(
         service["ID"]
         for service in services.values()
-        if service.get("Kind") == "connect-proxy"
-        and service["Proxy"].get("DestinationServiceID", "").lower() == service_id.lower()
+        if service.get("Kind") == "connect-proxy" and fold(service["Proxy"].get("DestinationServiceID", "")) == fold(service_id)
     )
     if not ids:
         raise CommandError(

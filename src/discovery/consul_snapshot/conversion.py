@@ -12,9 +12,9 @@ from discovery.acl.identities import BUILTIN_POLICIES
 from discovery.acl.rules import InvalidRules, parse
 from discovery.connect.settings import PROVIDER, InvalidSettings, parse_settings, without_private_key
 from discovery.model.connect import CaAuthority, CaConfiguration
+from discovery.model.identifiers import fold
 from discovery.model.records import CONSUL_SERVICE, CRITICAL, SERF_CHECK_ID
 from discovery.state.database import ALL_KEYS
-from discovery.state.lookup import fold
 from discovery.state.snapshot import SECTIONS, IndexRow, Snapshot, TopicRow
 from discovery.state.tables import START
 from discovery.wire import archive

@@ -4,7 +4,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
 
-from discovery.state.lookup import fold
+from discovery.model.identifiers import fold
 from discovery.state.session import is_session_check
 from discovery.state.snapshot import SECTIONS, ScopeRow
 

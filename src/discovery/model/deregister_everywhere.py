@@ -7,6 +7,7 @@ newer than the registration. Consul also stores internal data in the KV store (`
 import math
 from typing import Final
 
+from .identifiers import fold
 from .records import DirEntry
 
 _PREFIX: Final = "_dismissed/"
@@ -16,7 +17,7 @@ MARKER_LIFETIME_SECONDS: Final = 72 * 3600
 
 def build_marker_prefix(node: str) -> str:
     """Return the key prefix of all markers for services of `node`."""
-    return f"{_PREFIX}{node.lower()}/"
+    return f"{_PREFIX}{fold(node)}/"
 
 
 def build_marker(node: str, service_id: str, deregistered_at: float) -> DirEntry:

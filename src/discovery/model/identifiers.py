@@ -1,6 +1,7 @@
-"""Types of identifiers that are easy to confuse. They exist only for the type checker."""
+"""Identifiers: types for those that are easy to confuse, and the comparison of names."""
 
-from typing import NewType
+from collections.abc import ItemsView, Iterable, Iterator, MutableMapping, ValuesView
+from typing import NewType, TypeVar
 
 from .errors import DiscoveryError
 
@@ -12,6 +13,59 @@ RaftIndex = NewType("RaftIndex", int)
 """Position of an entry in the Raft log. One entry contains many commands."""
 StateIndex = NewType("StateIndex", int)
 """Number of a command that changed the state, as clients see it (`X-Consul-Index`, `ModifyIndex`)."""
+
+V = TypeVar("V")
+
+
+def fold(name: str) -> str:
+    """Return the form in which names and IDs of nodes, services and checks are compared: lower case, also beyond ASCII.
+
+    The keys of the replicated state depend on it, so it must never change.
+    """
+    folded = name.lower()
+    return name if folded == name else folded
+
+
+class FoldedDict(MutableMapping[str, V]):
+    """Dictionary that finds a key in any spelling (see `fold`), and lists it in the spelling of the last assignment."""
+
+    __slots__ = ("_spellings", "_values")
+
+    def __init__(self, items: Iterable[tuple[str, V]] = ()) -> None:
+        self._values: dict[str, V] = {}
+        self._spellings: dict[str, str] = {}
+        self.update(items)
+
+    def spelling(self, key: str) -> str:
+        """Return the stored spelling of `key`, or `key` if it is missing."""
+        return self._spellings.get(fold(key), key)
+
+    def __getitem__(self, key: str) -> V:
+        return self._values[key if key in self._values else self.spelling(key)]
+
+    def __contains__(self, key: object) -> bool:
+        return key in self._values or (isinstance(key, str) and fold(key) in self._spellings)
+
+    def __setitem__(self, key: str, value: V) -> None:
+        if key not in self._values:
+            self._values.pop(self.spelling(key), None)
+            self._spellings[fold(key)] = key
+        self._values[key] = value
+
+    def __delitem__(self, key: str) -> None:
+        del self._values[self._spellings.pop(fold(key))]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._values)
+
+    def __len__(self) -> int:
+        return len(self._values)
+
+    def items(self) -> ItemsView[str, V]:
+        return self._values.items()
+
+    def values(self) -> ValuesView[V]:
+        return self._values.values()
 
 
 def join_host_port(host: str, port: int) -> Address:

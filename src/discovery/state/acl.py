@@ -25,11 +25,11 @@ from discovery.model.acl import (
 )
 from discovery.model.commands import AclBootstrap, AclDelete, AclSet
 from discovery.model.errors import RequestFailed
+from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult, Topic
 from discovery.model.timestamp import Timestamp
 
 from .chunks import Chunks, sort_in_chunks
-from .lookup import fold
 from .snapshot import IndexRow
 from .tables import Changes, Indexed, Steps, Table, Topics, with_indexes
 

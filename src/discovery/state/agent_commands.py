@@ -6,9 +6,9 @@ from msgspec.structs import replace
 
 from discovery.model.agent_commands import NO_COMMANDS_INDEX, StoredCommand
 from discovery.model.commands import AgentCommandChange
+from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult, Topic
 
-from .lookup import fold
 from .tables import Changes, Index, Table
 
 

@@ -13,6 +13,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from discovery.model.errors import RequestFailed
+from discovery.model.identifiers import fold
 from discovery.model.query import Topic
 from discovery.model.records import (
     CRITICAL,
@@ -37,7 +38,6 @@ from discovery.model.service_rules import validate_weights
 from .catalog_tables import CheckTable, Key, NodeTable, ServiceTable
 from .coordinate import Coordinates
 from .error_context import error_context
-from .lookup import fold
 from .node_rows import NodeRowsCache
 from .service_summaries import ServiceSummaries
 from .services import connect_name, fill_default_port, validate_meta, validate_service

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final, TypeVar
 
 from discovery.model.config_entries import WILDCARD
+from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult, Topic
 from discovery.model.records import (
     ANY,
@@ -43,7 +44,7 @@ from .catalog import (
 from .catalog_tables import Key, with_status_time
 from .chunks import Chunks, select_in_chunks, sort_in_chunks
 from .config_entries import ConfigEntries, kind_topic
-from .lookup import fold, has_meta, has_tags
+from .lookup import has_meta, has_tags
 from .node_rows import NodeRows, list_instances
 from .tables import Topics
 

@@ -4,9 +4,9 @@ from collections.abc import Collection
 
 from msgspec.structs import replace
 
+from discovery.model.identifiers import fold
 from discovery.model.records import PASSING, HealthCheck, Node, NodeService
 
-from .lookup import fold
 from .ordered_map import OrderedMap
 from .services import connect_name
 from .session import is_session_check

@@ -14,6 +14,7 @@ from typing import Any, Final
 
 import msgspec
 
+from discovery.model.identifiers import fold
 from discovery.model.query import Topic
 from discovery.model.records import PASSING, HealthCheck, Node, NodeService
 from discovery.model.requests import Change, ChangesRequest
@@ -21,7 +22,6 @@ from discovery.model.requests import Change, ChangesRequest
 from .catalog import CHECKS, NODES, SERVICES, Catalog
 from .catalog_tables import Key, with_status_time
 from .kv import KVStore
-from .lookup import fold
 from .tables import Steps
 from .watches import PREFIX
 

@@ -8,6 +8,7 @@ import msgspec
 from discovery.model.config_entries import SERVICE_INTENTIONS, WILDCARD
 from discovery.model.discovery_chain import Chain, ChainOverrides
 from discovery.model.errors import RequestFailed
+from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult, Topic
 from discovery.model.redaction import HIDDEN, remove_private_keys
 from discovery.model.requests import ConfigEntryRequest
@@ -24,7 +25,6 @@ from .discovery_chain import (
     find_protocol,
     validate_chain,
 )
-from .lookup import fold
 from .tables import Changes, Table, Topics
 
 CONFIG_ENTRIES: Final = ("config-entries",)

@@ -3,11 +3,11 @@
 from collections.abc import Container, Iterable
 from typing import Final
 
+from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult, Topic
 from discovery.model.records import Coordinate, NodeCoordinate
 
 from .chunks import Chunks, sort_in_chunks
-from .lookup import fold
 from .tables import Changes, Index, Table, Topics
 
 COORDINATES: Final = ("coordinates",)

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from discovery.model.config_entries import SERVICE_INTENTIONS, WILDCARD
 from discovery.model.errors import RequestFailed
+from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult, Topic
 from discovery.model.records import Intention
 from discovery.model.requests import IntentionRequest
@@ -22,7 +23,7 @@ from discovery.model.service_rules import format_errors
 from .config_entries import ConfigEntries, entry_topic, kind_topic
 from .discovery_chain import ConfigEntry
 from .error_context import error_context
-from .lookup import fold, require_uuid
+from .lookup import require_uuid
 from .tables import Changes, Index, Table, Topics
 
 INTENTIONS: Final = ("intentions",)

@@ -14,12 +14,13 @@ from msgspec.structs import replace
 
 from discovery.model.commands import KV
 from discovery.model.errors import RequestFailed
+from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult
 from discovery.model.records import DirEntry, Session
 
 from .chunks import Chunks
 from .graveyard import LARGE_TREE, Graveyard
-from .lookup import PrefixLengths, fold, require_uuid
+from .lookup import PrefixLengths, require_uuid
 from .ordered_map import OrderedMap, View, prefix_end
 from .tables import MIN_INDEX, Changes, Steps, with_shared_index
 from .watches import KEY, PREFIX

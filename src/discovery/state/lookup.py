@@ -6,16 +6,11 @@ from string import hexdigits
 from typing import Final
 
 from discovery.model.errors import RequestFailed
+from discovery.model.identifiers import fold
 
 _UUID_LENGTH: Final = 36
 _UUID_DASHES: Final = (8, 13, 18, 23)
 _UUID: Final = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}", re.IGNORECASE)
-
-
-def fold(name: str) -> str:
-    """Return `name` in lower case: names of nodes, services and checks are case-insensitive."""
-    folded = name.lower()
-    return name if folded == name else folded
 
 
 def require_uuid(text: str, noun: str) -> None:
@@ -54,8 +49,8 @@ def has_tags(tags: Sequence[str], wanted: Sequence[str]) -> bool:
     """Return whether `tags` contains every tag of `wanted`, ignoring case."""
     if not wanted:
         return True
-    present = {tag.lower() for tag in tags}
-    return all(tag.lower() in present for tag in wanted)
+    present = {fold(tag) for tag in tags}
+    return all(fold(tag) in present for tag in wanted)
 
 
 class PrefixLengths:

@@ -9,10 +9,10 @@ from collections.abc import Iterable
 
 import msgspec
 
+from discovery.model.identifiers import fold
 from discovery.model.records import CheckServiceNode, HealthCheck, Node, NodeService
 
 from .catalog_tables import CheckTable, Key, NodeTable, ServiceTable, with_status_time
-from .lookup import fold
 from .ordered_map import OrderedMap, View
 from .tables import Steps, Table
 

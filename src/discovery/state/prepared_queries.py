@@ -6,12 +6,13 @@ from typing import Final
 from msgspec.structs import replace
 
 from discovery.model.errors import RequestFailed
+from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult, Topic
 from discovery.model.records import PreparedQuery, Session
 from discovery.model.requests import PreparedQueryRequest
 
 from .error_context import error_context
-from .lookup import fold, is_uuid, require_uuid
+from .lookup import is_uuid, require_uuid
 from .tables import Changes, Index, Steps, Table, Topics
 from .templates import is_template, render, validate_template
 

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from discovery.model.config_entries import SERVICE_INTENTIONS
 from discovery.model.errors import RequestFailed
+from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult
 from discovery.model.records import Intention
 from discovery.model.requests import ConfigEntryRequest, IntentionRequest
@@ -19,7 +20,6 @@ from discovery.model.service_rules import format_errors
 from .config_entries import ConfigEntries, entry_topic, has_expected_index, kind_topic
 from .discovery_chain import ConfigEntry
 from .intentions import INTENTIONS, Intentions, fits_in_entry, pair_key, read_sources, validate_intention, with_defaults
-from .lookup import fold
 from .tables import Topics
 
 _DELETIONS: Final = ("delete", "delete-cas")

@@ -6,6 +6,7 @@ read costs as much as it returns, and not as much as the catalog has.
 
 from collections.abc import Iterable
 
+from discovery.model.identifiers import fold
 from discovery.model.records import (
     CRITICAL,
     EXTERNAL_SOURCE,
@@ -19,7 +20,6 @@ from discovery.model.records import (
 )
 
 from .catalog_tables import CheckTable, Key, NodeTable, ServiceTable
-from .lookup import fold
 from .tables import Steps, release_dict
 
 

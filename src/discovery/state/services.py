@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from msgspec.structs import replace
 
 from discovery.model.errors import RequestFailed
+from discovery.model.identifiers import fold
 from discovery.model.records import NodeService
 from discovery.model.service_rules import (
     CONNECT_PROXY,
@@ -14,8 +15,6 @@ from discovery.model.service_rules import (
     validate_metadata,
     validate_ports,
 )
-
-from .lookup import fold
 
 
 def connect_name(service: NodeService) -> str | None:

@@ -11,12 +11,13 @@ from typing import Final, Protocol
 from msgspec.structs import replace
 
 from discovery.model.errors import RequestFailed
+from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult, Topic
 from discovery.model.records import CRITICAL, HealthCheck, Node, Session
 from discovery.model.requests import SessionRequest
 
 from .chunks import Chunks, sort_in_chunks
-from .lookup import fold, require_uuid
+from .lookup import require_uuid
 from .tables import Changes, Index, Steps, Table, Topics
 
 SESSIONS: Final = ("sessions",)

@@ -22,6 +22,7 @@ from discovery.model import features
 from discovery.model.config_entries import SERVICE_INTENTIONS
 from discovery.model.discovery_chain import Chain, ChainOverrides
 from discovery.model.errors import RequestFailed
+from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult, Topic
 from discovery.model.records import (
     AutopilotConfig,
@@ -59,7 +60,6 @@ from .connect_ca import ConnectCa
 from .database import ALL_KEYS, Database, SnapshotLoader, SnapshotVerifier
 from .discovery_chain import ChainFormat, ConfigEntry
 from .intentions import ServiceName
-from .lookup import fold
 from .partial_restore import restore_scope
 from .snapshot import InvalidSnapshot, RestoreRow, Snapshot
 from .tables import Changes, Steps

@@ -2,6 +2,7 @@
 
 from collections import Counter
 
+from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult
 from discovery.model.records import CONSUL_SERVICE, CheckServiceNode, Node
 from discovery.model.service_rules import CONNECT_PROXY, GATEWAYS
@@ -9,7 +10,6 @@ from discovery.model.usage import ServiceUsage
 
 from .catalog_reads import CatalogReads
 from .chunks import Chunks
-from .lookup import fold
 
 
 def read_usage(reads: CatalogReads) -> QueryResult[Chunks[ServiceUsage]]:

@@ -10,9 +10,9 @@ from discovery.acl.identity import PermissionDenied
 from discovery.acl.permissions import NODE, SERVICE, Access
 from discovery.model import requests as r
 from discovery.model.errors import RequestFailed
+from discovery.model.identifiers import fold
 from discovery.model.records import HealthCheck, NodeService
 from discovery.model.service_rules import CONNECT_PROXY
-from discovery.state.lookup import fold
 from discovery.state.tables import Steps
 from discovery.tasks import Pauses, run_in_steps
 

@@ -6,9 +6,9 @@ from typing import Any, Final
 from discovery.acl.permissions import INTENTION, MESH, OPERATOR, SERVICE, Access
 from discovery.model import requests as r
 from discovery.model.config_entries import SERVICE_INTENTIONS
+from discovery.model.identifiers import fold
 from discovery.model.records import Intention
 from discovery.state.discovery_chain import CHAIN_KINDS
-from discovery.state.lookup import fold
 
 from .call import Call, select
 from .catalog_writes import require_service_write

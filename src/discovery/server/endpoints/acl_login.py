@@ -17,13 +17,14 @@ from discovery.model.acl import AuthMethod, BindingRule
 from discovery.model.commands import AclDelete, AclSet
 from discovery.model.duration import Duration
 from discovery.model.errors import RequestFailed
+from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult
 from discovery.server.access.tokens import MAX_LIFETIME, MIN_LIFETIME, create_token
 from discovery.server.auth_methods.bindings import bind, check_rule, check_token_name_format, format_token_name
 from discovery.server.auth_methods.config import check_method
 from discovery.server.auth_methods.verification import LoginVerifier
 from discovery.state.acl import AUTH_METHODS, BINDING_RULES
-from discovery.state.lookup import fold, require_uuid
+from discovery.state.lookup import require_uuid
 from discovery.telemetry import fields
 
 from .acl_base import WRITE, AclService

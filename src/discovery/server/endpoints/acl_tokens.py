@@ -14,6 +14,7 @@ from discovery.model import methods
 from discovery.model.acl import TokenRow
 from discovery.model.commands import AclDelete, AclSet
 from discovery.model.errors import RequestFailed
+from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult
 from discovery.server.access.remote_tokens import RemoteTokens
 from discovery.server.access.resolver import is_expired
@@ -21,7 +22,7 @@ from discovery.server.access.sources import list_sources
 from discovery.server.access.tokens import create_token, update_token
 from discovery.state.acl import ANONYMOUS_SECRET, TOKENS
 from discovery.state.chunks import Chunks
-from discovery.state.lookup import fold, is_uuid, require_uuid
+from discovery.state.lookup import is_uuid, require_uuid
 from discovery.tasks import join_in_steps
 
 from .acl_base import READ, WRITE, AclService

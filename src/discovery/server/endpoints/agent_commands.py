@@ -11,10 +11,10 @@ from discovery.model import agent_commands as a
 from discovery.model import features, methods
 from discovery.model.commands import AgentCommandChange
 from discovery.model.errors import DiscoveryError, InvalidRequest, NotFound
+from discovery.model.identifiers import fold
 from discovery.model.requests import Empty, NodeSpecificRequest, QueryMeta
 from discovery.model.server_members import ALIVE, STATUS_NAMES, Member, parse_features
 from discovery.server.replication.replica import Replica
-from discovery.state.lookup import fold
 from discovery.state.store import StateStore
 
 from .blocking_queries import BlockingQueries

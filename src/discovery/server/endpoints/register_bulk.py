@@ -8,6 +8,7 @@ import msgspec
 from discovery.model import methods
 from discovery.model.commands import RegisterMany, encode_registration
 from discovery.model.errors import DiscoveryError, RequestFailed
+from discovery.model.identifiers import fold
 from discovery.model.requests import RegisterManyRequest, RegisterManyResponse, RegisterRequest, TxnError
 from discovery.server.replication.replica import Replica
 from discovery.server.timestamps import current_time
@@ -83,7 +84,7 @@ class BulkRegistrationEndpoint:
         for position, registration in enumerate(registrations):
             await pauses.pause_if_due()
             await self._replica.finish_entry()
-            node = registration.node.lower()
+            node = fold(registration.node)
             if write_all or node in changed_nodes or not self._store.is_registered(registration):
                 positions.append(position)
                 changed_nodes.add(node)

@@ -15,10 +15,11 @@ from discovery.model import requests as r
 from discovery.model.config_entries import SERVICE_INTENTIONS
 from discovery.model.duration import Duration, InvalidDuration
 from discovery.model.errors import RequestFailed
+from discovery.model.identifiers import fold
 from discovery.model.records import HealthCheck, Intention, PreparedQuery, Session
 from discovery.model.service_rules import format_errors
 from discovery.server.timestamps import current_time
-from discovery.state.lookup import fold, require_uuid, validate_node_id
+from discovery.state.lookup import require_uuid, validate_node_id
 from discovery.state.services import validate_service
 from discovery.state.store import StateStore
 from discovery.state.templates import is_template, validate_template_syntax

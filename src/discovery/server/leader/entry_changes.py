@@ -7,12 +7,12 @@ from msgspec.structs import replace
 
 from discovery.model.commands import Command, ConfigEntryChange, IntentionChange
 from discovery.model.config_entries import SERVICE_INTENTIONS
+from discovery.model.identifiers import fold
 from discovery.model.records import Intention
 from discovery.model.requests import ConfigEntryRequest, IntentionRequest, MeshConfiguration
 from discovery.state.config_entries import without_indexes
 from discovery.state.discovery_chain import ConfigEntry
 from discovery.state.intentions import pair_key
-from discovery.state.lookup import fold
 
 LOCAL_KIND: Final = "exported-services"
 """Kind that each datacenter has for itself, as in Consul."""

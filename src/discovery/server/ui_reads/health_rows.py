@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from discovery.acl.authorizer import Authorizer
 from discovery.acl.permissions import NODE, SERVICE, Access
+from discovery.model.identifiers import fold
 from discovery.model.query import Topic
 from discovery.model.records import CRITICAL, MAINTENANCE, PASSING, SERF_CHECK_ID, WARNING
 from discovery.model.ui_reads import HealthRow, HealthRows, Problem
@@ -16,7 +17,6 @@ from discovery.state import change_feed
 from discovery.state.catalog import Catalog, node_checks_topic, node_topic, service_topic
 from discovery.state.catalog_tables import Key
 from discovery.state.change_feed import ChangeRecord
-from discovery.state.lookup import fold
 from discovery.state.store import StateStore
 from discovery.state.tables import Steps
 

@@ -7,10 +7,10 @@ from operator import attrgetter
 from msgspec.structs import replace
 
 from discovery.acl import permissions
+from discovery.model.identifiers import fold
 from discovery.model.records import HealthCheck, NodeService
 from discovery.model.ui_reads import MAX_RESULTS, RecentChange, RecentChanges, RecentChangesRequest
 from discovery.state.change_feed import CHECK, KEY, KINDS, NODE, SERVICE, Transition
-from discovery.state.lookup import fold
 from discovery.state.store import StateStore
 from discovery.state.tables import Steps
 
