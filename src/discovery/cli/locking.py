@@ -2,7 +2,8 @@
 
 A lock is the key `<prefix>/.lock`, acquired by a session. A semaphore with the limit n is the same key with a list of at most n
 holders, which changes only by check-and-set. Every contender has a key `<prefix>/<session>` that disappears with its session.
-This allows the other contenders to remove failed holders from the list.
+This allows the other contenders to remove failed holders from the list. They wait for the lock-delay of that key first, during
+which the failed holder stops its program (see `lock_guard`).
 
 Source: Consul documentation, "Distributed Semaphore" and `consul lock`; flags and bodies as observed.
 """
@@ -14,16 +15,23 @@ import time
 from typing import Any, Final, Protocol
 
 from .client import Client, RequestError, StatusError
+from .lock_guard import LOCK_DELAY_SECONDS, read_clock
 
 LOCK_FLAGS: Final = 0x2DDCCBC058A50C18
 SEMAPHORE_FLAGS: Final = 0xE0F69A2BAA414DE0
 """Flags of the keys, by which clients recognize locks and semaphores."""
 
 SESSION_TTL_SECONDS: Final = 15.0
+REQUEST_TIMEOUT_SECONDS: Final = 10.0
+"""Time limit for a response, in addition to the wait of a blocking query."""
+_RENEW_SECONDS: Final = SESSION_TTL_SECONDS / 2
+_CHECK_WAIT_SECONDS: Final = 1.0
+_CHECK_TIMEOUT_SECONDS: Final = 4.0
 _MAX_WAIT_SECONDS: Final = 15.0
 _MIN_WAIT_SECONDS: Final = 0.001
 _LOCK_DELAY_RETRY_SECONDS: Final = 5.0
 _NOT_FOUND: Final = 404
+_CONFLICT: Final = 409
 
 
 class LockError(Exception):
@@ -43,13 +51,16 @@ class Deadline:
 class DistributedLock(Protocol):
     """Interface of locks and semaphores. All methods raise `RequestError` and `LockError`."""
 
+    acquired_at: float
+    """Time of `read_clock` before the request that acquired the lock."""
+
     def acquire(self, deadline: Deadline) -> bool:
         """Wait for the lock. Return False if the deadline passes."""
 
     def check_held(self, index: int) -> tuple[bool, int]:
         """Return whether we hold the lock, and the index for the next call.
 
-        With an index from an earlier call, wait for a change.
+        With an index from an earlier call, wait up to a second for a change.
         """
 
     def release(self) -> None: ...
@@ -63,7 +74,9 @@ class Session:
     def __init__(self, client: Client, name: str, behavior: str = "") -> None:
         """Create the session. Raise `RequestError`."""
         body = {"Name": name, "TTL": f"{SESSION_TTL_SECONDS:.0f}s", **({"Behavior": behavior} if behavior else {})}
+        body["LockDelay"] = f"{LOCK_DELAY_SECONDS:.0f}s"
         self._client = client
+        self.renewal_due_at = read_clock() + _RENEW_SECONDS
         self.id: str = client.put("/v1/session/create", body).json()["ID"]
         self._closed = threading.Event()
         threading.Thread(target=self._renew, daemon=True).start()
@@ -74,11 +87,12 @@ class Session:
         self._client.put(f"/v1/session/destroy/{self.id}")
 
     def _renew(self) -> None:
-        pause = SESSION_TTL_SECONDS / 2
+        pause = _RENEW_SECONDS
         while not self._closed.wait(pause):
             try:
-                self._client.put(f"/v1/session/renew/{self.id}")
-                pause = SESSION_TTL_SECONDS / 2
+                sent_at = read_clock()
+                self._client._replace(timeout_seconds=_CHECK_TIMEOUT_SECONDS).put(f"/v1/session/renew/{self.id}")
+                self.renewal_due_at, pause = sent_at + _RENEW_SECONDS, _RENEW_SECONDS
             except StatusError as error:
                 if error.status == _NOT_FOUND:
                     return
@@ -92,14 +106,17 @@ class KeyLock:
         self._client = client
         self._path = f"/v1/kv/{_join_key(prefix, '.lock')}"
         self._session = session
+        self.acquired_at = 0.0
 
     def acquire(self, deadline: Deadline) -> bool:
         index, wait = 0, max(_MIN_WAIT_SECONDS, deadline.remaining_seconds())
         while wait > 0:
-            pair, index = self._read({"index": _format_index(index), "wait": _format_milliseconds(wait)})
+            self.acquired_at = read_clock()
+            pair, index = self._read(_build_wait_params(index, wait), wait + REQUEST_TIMEOUT_SECONDS)
             if _get_holder(pair) == self._session:
                 return True
             if not _get_holder(pair):
+                self.acquired_at = read_clock()
                 if self._write("acquire"):
                     return True
                 pair, index = self._read({})
@@ -111,7 +128,7 @@ class KeyLock:
         return False
 
     def check_held(self, index: int) -> tuple[bool, int]:
-        pair, index = self._read({"index": _format_index(index), "consistent": True})
+        pair, index = self._read(_build_check_params(index), _CHECK_TIMEOUT_SECONDS)
         return _get_holder(pair) == self._session, index
 
     def release(self) -> None:
@@ -125,8 +142,10 @@ class KeyLock:
             return False
         return bool(self._client.delete(self._path, params={"cas": str(pair["ModifyIndex"])}).json())
 
-    def _read(self, params: dict[str, str | bool]) -> tuple[dict[str, Any] | None, int]:
-        response = self._client.get(self._path, params, accept=(200, _NOT_FOUND))
+    def _read(
+        self, params: dict[str, str | bool], timeout_seconds: float = REQUEST_TIMEOUT_SECONDS
+    ) -> tuple[dict[str, Any] | None, int]:
+        response = self._client._replace(timeout_seconds=timeout_seconds).get(self._path, params, accept=(200, _NOT_FOUND))
         pair: dict[str, Any] | None = response.json()[0] if response.status == 200 else None
         if pair is not None and pair["Flags"] != LOCK_FLAGS:
             raise LockError("Existing key does not match lock use")
@@ -139,57 +158,74 @@ class KeyLock:
 class Semaphore:
     def __init__(self, client: Client, prefix: str, session: str, limit: int) -> None:
         self._client = client
-        self._prefix = f"/v1/kv/{prefix}"
+        self._prefix = f"/v1/kv/{prefix.strip('/')}"
         self._key = _join_key(prefix, ".lock")
         self._contender = f"/v1/kv/{_join_key(prefix, session)}"
         self._session = session
         self._limit = limit
+        self.acquired_at = 0.0
 
     def acquire(self, deadline: Deadline) -> bool:
         if not self._client.put(self._contender, b"", {"acquire": self._session, "flags": str(SEMAPHORE_FLAGS)}).json():
             raise LockError("failed to make contender entry")
         index, wait = 0, max(_MIN_WAIT_SECONDS, deadline.remaining_seconds())
         while wait > 0:
-            pairs, index = self._list_pairs({"index": _format_index(index), "wait": _format_milliseconds(wait)})
-            holders, modified = self._find_live_holders(pairs)
-            if self._session in holders:
-                return True
-            if len(holders) < self._limit:
+            pairs, index = self._list_pairs(_build_wait_params(index, wait), wait + REQUEST_TIMEOUT_SECONDS)
+            listed, modified = self._find_holders(pairs)
+            live = _find_live_sessions(pairs)
+            holders = [holder for holder in listed if holder in live or self._is_delayed(holder)]
+            if self._session in holders or len(holders) < self._limit:
+                self.acquired_at = read_clock()
                 if self._write([*holders, self._session], modified):
                     return True
                 index = 0
+            elif not live.issuperset(holders):
+                # A blocking query does not wait for the end of a lock-delay.
+                index = 0
+                time.sleep(max(0.0, min(_CHECK_WAIT_SECONDS, deadline.remaining_seconds())))
             wait = deadline.remaining_seconds()
         return False
 
     def check_held(self, index: int) -> tuple[bool, int]:
-        pairs, index = self._list_pairs({"index": _format_index(index), "consistent": True})
-        return self._session in self._find_live_holders(pairs)[0], index
+        pairs, index = self._list_pairs(_build_check_params(index), _CHECK_TIMEOUT_SECONDS)
+        return self._session in self._find_holders(pairs)[0] and self._session in _find_live_sessions(pairs), index
 
     def release(self) -> None:
         done = False
         while not done:
-            holders, modified = self._find_live_holders(self._list_pairs({})[0])
+            holders, modified = self._find_holders(self._list_pairs({})[0])
             rest = [holder for holder in holders if holder != self._session]
             done = rest == holders or self._write(rest, modified)
         self._client.delete(self._contender)
 
     def clean_up(self) -> bool:
-        holders, modified = self._find_live_holders(self._list_pairs({})[0])
+        holders, modified = self._find_holders(self._list_pairs({})[0])
         if holders:
             return False
         return not modified or bool(self._client.delete(f"/v1/kv/{self._key}", params={"cas": str(modified)}).json())
 
-    def _list_pairs(self, params: dict[str, str | bool]) -> tuple[list[dict[str, Any]], int]:
-        response = self._client.get(self._prefix, {"recurse": True, **params}, accept=(200, _NOT_FOUND))
+    def _is_delayed(self, holder: str) -> bool:
+        """Return whether the lock-delay of a failed holder still runs. The servers show this only by refusing its key."""
+        key = _join_key(self._key.rpartition("/")[0], holder)
+        operations = [{"KV": {"Verb": verb, "Key": key, "Session": self._session}} for verb in ("lock", "delete")]
+        try:
+            self._client.put("/v1/txn", operations)
+        except StatusError as error:
+            if error.status != _CONFLICT:
+                raise
+            return True
+        return False
+
+    def _list_pairs(
+        self, params: dict[str, str | bool], timeout_seconds: float = REQUEST_TIMEOUT_SECONDS
+    ) -> tuple[list[dict[str, Any]], int]:
+        client = self._client._replace(timeout_seconds=timeout_seconds)
+        response = client.get(self._prefix, {"recurse": True, **params}, accept=(200, _NOT_FOUND))
         return (response.json() if response.status == 200 else []), response.index
 
-    def _find_live_holders(self, pairs: list[dict[str, Any]]) -> tuple[list[str], int]:
-        """Return the holders with a live session, and the ModifyIndex of the list (0 if there is no list)."""
-        live_sessions = {pair["Session"] for pair in pairs if pair.get("Session")}
-        for pair in pairs:
-            if pair["Key"] == self._key:
-                return [holder for holder in self._read_holders(pair) if holder in live_sessions], pair["ModifyIndex"]
-        return [], 0
+    def _find_holders(self, pairs: list[dict[str, Any]]) -> tuple[list[str], int]:
+        """Return the listed holders, also failed ones, and the ModifyIndex of the list (0 if there is no list)."""
+        return next(((self._read_holders(pair), pair["ModifyIndex"]) for pair in pairs if pair["Key"] == self._key), ([], 0))
 
     def _read_holders(self, pair: dict[str, Any]) -> list[str]:
         if pair["Flags"] != SEMAPHORE_FLAGS:
@@ -217,9 +253,13 @@ def _get_holder(pair: dict[str, Any] | None) -> str:
     return str(pair.get("Session", "")) if pair is not None else ""
 
 
-def _format_index(index: int) -> str:
-    return str(index) if index else ""
+def _find_live_sessions(pairs: list[dict[str, Any]]) -> set[str]:
+    return {pair["Session"] for pair in pairs if pair.get("Session")}
 
 
-def _format_milliseconds(seconds: float) -> str:
-    return f"{max(1, round(seconds * 1000))}ms"
+def _build_wait_params(index: int, seconds: float) -> dict[str, str | bool]:
+    return {"index": str(index or ""), "wait": f"{max(1, round(seconds * 1000))}ms"}
+
+
+def _build_check_params(index: int) -> dict[str, str | bool]:
+    return {**(_build_wait_params(index, _CHECK_WAIT_SECONDS) if index else {}), "consistent": True, "stale": False}

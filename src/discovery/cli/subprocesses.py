@@ -12,17 +12,23 @@ from .errors import CommandError
 
 
 def start(
-    arguments: Sequence[str], *, shell: bool, stdin: int | IO[bytes] | None, variables: Mapping[str, str], own_group: bool
+    arguments: Sequence[str],
+    *,
+    shell: bool,
+    stdin: int | IO[bytes] | None,
+    variables: Mapping[str, str],
+    group: int = 0,
+    prepare: Callable[[], None] | None = None,
 ) -> "subprocess.Popen[bytes]":
     """Start a program, through the shell in `SHELL` if `shell` is set. Raise `CommandError`.
 
-    If `stdin` is None, the program inherits stdin. With `own_group`, the program can be stopped together with its child
-    processes, but it can't read from a terminal.
+    If `stdin` is None, the program inherits stdin. In a new process group (`group` 0), the program can be stopped together with
+    its child processes, but it can't read from a terminal. `prepare` runs in the new process; the caller must have no threads.
     """
     command = [os.environ.get("SHELL") or "/bin/sh", "-c", " ".join(arguments)] if shell else list(arguments)
     try:
         environment = {**os.environ, **variables}
-        return subprocess.Popen(command, stdin=stdin, env=environment, process_group=0 if own_group else None)
+        return subprocess.Popen(command, stdin=stdin, env=environment, process_group=group, preexec_fn=prepare)
     except OSError as error:
         reason = (error.strerror or str(error)).lower()
         raise CommandError(f"Error starting handler: fork/exec {command[0]}: {reason}") from None
@@ -35,13 +41,10 @@ def describe_exit(code: int) -> str:
     return f"signal: {(signal.strsignal(-code) or str(-code)).lower()}"
 
 
-def send_signal(process: "subprocess.Popen[bytes]", number: signal.Signals, *, own_group: bool) -> None:
-    """Send a signal to a program, and to its group if it has its own. Ignore a program that has just ended."""
+def send_signal(process: "subprocess.Popen[bytes]", number: signal.Signals) -> None:
+    """Send a signal to the group of a program. Ignore a program that has just ended."""
     with contextlib.suppress(ProcessLookupError):
-        if own_group:
-            os.killpg(process.pid, number)
-        else:
-            process.send_signal(number)
+        os.killpg(process.pid, number)
 
 
 @contextlib.contextmanager

@@ -2,9 +2,11 @@
 
 import contextlib
 import json
+import os
 import signal
 import subprocess
 import threading
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -206,7 +208,7 @@ def test_semaphore_admits_as_many_holders_as_its_limit(agent: Agent, address: st
     assert is_clean(agent, "sem")
 
 
-def test_semaphore_replaces_a_failed_holder(agent: Agent, address: str) -> None:
+def test_semaphore_replaces_a_failed_holder_after_the_lock_delay(agent: Agent, address: str) -> None:
     for number in range(2):
         process = start("lock", "-n=2", "dead", f"echo {number}; sleep 1000", address=address)
         assert process.stdout is not None
@@ -217,8 +219,10 @@ def test_semaphore_replaces_a_failed_holder(agent: Agent, address: str) -> None:
     waiting = start("lock", "-n=2", "dead", "echo in", address=address)
     until(lambda: len(agent.http("GET", "/v1/session/list")) == 3, "the third command to wait")
     [dead, *_] = json.loads(agent.get("dead/.lock") or b"")["Holders"]
+    destroyed_at = time.monotonic()
     agent.http("PUT", f"/v1/session/destroy/{dead}")
     assert waiting.communicate(timeout=TIMEOUT_SECONDS) == ("in\n", "")
+    assert time.monotonic() - destroyed_at >= 15
     for session in agent.http("GET", "/v1/session/list"):
         agent.http("PUT", f"/v1/session/destroy/{session['ID']}")
     agent.http("DELETE", "/v1/kv/dead?recurse")
@@ -240,6 +244,42 @@ def test_lock_is_lost_after_the_configured_retries(fake_agent: FakeAgent) -> Non
     result = fake_agent.run("lock", "-monitor-retry=1", "p", "sleep 1000")
     assert result == (1, "", "Error running handler: signal: terminated\n")
     assert fake_agent.request_lines.count("GET /v1/kv/p/.lock?consistent=") == 2
+
+
+STUBBORN = "(trap '' TERM; setsid sleep 1000 & echo $! $PPID; exec sleep 1000) & wait"
+"""Program that ends on SIGTERM, and leaves a child and a grandchild in a new session that both ignore it."""
+
+
+def test_program_ends_within_the_lock_delay_whatever_fails(agent: Agent, address: str) -> None:
+    """The cases run at the same time, because each takes most of the lock-delay."""
+    assert agent.process is not None
+    holders: dict[str, tuple[subprocess.Popen[str], Path]] = {}
+    cases = {"agent": (), "semaphore": ("-n=2",), "suspended": (), "killed": (), "stdin": ("-pass-stdin",), "guard": ()}
+    try:
+        for name, flags in cases.items():
+            process = start("lock", "-monitor-retry=100", *flags, f"fails/{name}", STUBBORN, address=address)
+            assert process.stdout is not None
+            grandchild, guard = process.stdout.readline().split()
+            holders[name] = process, Path(f"/proc/{grandchild}")
+        os.kill(int(guard), signal.SIGKILL)
+        holders["suspended"][0].send_signal(signal.SIGSTOP)
+        holders["killed"][0].kill()
+        holders["stdin"][0].kill()
+        agent.process.send_signal(signal.SIGSTOP)
+        failed_at = time.monotonic()
+        until(lambda: not any(path.exists() for _, path in holders.values()), "all programs to end")
+        assert time.monotonic() - failed_at < 15
+    finally:
+        agent.process.send_signal(signal.SIGCONT)
+        for process, _ in holders.values():
+            process.send_signal(signal.SIGCONT)
+    for name, (process, _) in holders.items():
+        err = process.communicate(timeout=TIMEOUT_SECONDS)[1]
+        if name in ("agent", "semaphore", "suspended"):
+            assert (process.returncode, err.splitlines()[0]) == (1, "Lock lost: the servers have not confirmed it for 10s")
+    for session in agent.http("GET", "/v1/session/list"):
+        agent.http("PUT", f"/v1/session/destroy/{session['ID']}")
+    agent.http("DELETE", "/v1/kv/fails?recurse")
 
 
 @needs("consul")

@@ -1,14 +1,12 @@
 """`lock`: runs a program only while a lock is held."""
 
 import contextlib
-import enum
-import queue
-import signal
+import os
 import subprocess
 import sys
 import threading
 import time
-from typing import Final, TypeAlias
+from typing import Final
 
 from discovery.cli import subprocesses
 from discovery.cli.action import Action
@@ -16,21 +14,27 @@ from discovery.cli.client import Client, RequestError, create_client, error_cont
 from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType
-from discovery.cli.locking import Deadline, DistributedLock, KeyLock, LockError, Semaphore, Session
+from discovery.cli.lock_guard import TERMINATE_AFTER_SECONDS, Guard, Program, Report, read_clock
+from discovery.cli.locking import REQUEST_TIMEOUT_SECONDS, Deadline, DistributedLock, KeyLock, LockError, Semaphore, Session
 
 _PROGRAM_FAILED_EXIT_CODE: Final = 2
-_GRACE_PERIOD_SECONDS: Final = 5.0
 _RETRY_SECONDS: Final = 2.0
+_LOST: Final = "Lock lost"
+_INTERRUPTED: Final = "Shutdown triggered"
 _NOT_ACQUIRED: Final = "Shutdown triggered or timeout during lock acquisition"
 
 
-class _Event(enum.Enum):
-    CHILD_ENDED = enum.auto()
-    LOCK_LOST = enum.auto()
-    INTERRUPTED = enum.auto()
+class _Stop:
+    """Reason for which the program is stopped. The first reason counts."""
 
+    def __init__(self) -> None:
+        self.guard: Guard | None = None
+        self.reason = ""
 
-_Events: TypeAlias = "queue.SimpleQueue[_Event]"
+    def request(self, reason: str) -> None:
+        self.reason = self.reason or reason
+        if self.guard is not None:
+            self.guard.stop()
 
 
 def _run_lock(args: Arguments) -> int:
@@ -42,7 +46,7 @@ def _run_lock(args: Arguments) -> int:
         raise CommandError("Number for 'monitor-retry' must be >= 0")
     prefix, arguments = args.positional[0].removeprefix("/"), args.positional[1:]
     name = args.text("name") or f"Consul lock for '{' '.join(arguments)}' at '{prefix}'"
-    client = create_client(args)
+    client = create_client(args)._replace(timeout_seconds=REQUEST_TIMEOUT_SECONDS)
     with error_context("Error querying Consul agent"):
         client.get("/v1/agent/self")
     try:
@@ -66,9 +70,9 @@ def _run_with_lock(args: Arguments, client: Client, prefix: str, name: str) -> t
             opened.callback(_close_session, session)
         lock = _create_lock(args, client, prefix, session.id)
         _acquire(args, lock)
-        events: _Events = queue.SimpleQueue()
-        with subprocesses.call_on_interrupt(lambda: events.put(_Event.INTERRUPTED)):
-            code = _run_program(args, lock, events)
+        stop = _Stop()
+        with subprocesses.call_on_interrupt(lambda: stop.request(_INTERRUPTED)):
+            code = _run_program(args, lock, session, stop)
             _release(lock)
     return lock, code
 
@@ -123,82 +127,61 @@ def _clean_up(args: Arguments, lock: DistributedLock) -> None:
 # --- The program ----------------------------------------------------------------------------------------------------
 
 
-def _run_program(args: Arguments, lock: DistributedLock, events: _Events) -> int:
+def _run_program(args: Arguments, lock: DistributedLock, session: Session, stop: _Stop) -> int:
     """Run the program until it has ended, and return the exit code."""
     _log(args, "Starting handler")
-    own_group = not args.flag("pass-stdin")
-    stdin = None if args.flag("pass-stdin") else subprocess.DEVNULL
+    has_stdin = args.flag("pass-stdin")
+    program = Program(args.positional[1:], args.flag("shell"), os.getpgrp() if has_stdin else 0, lock.acquired_at)
     try:
-        process = subprocesses.start(
-            args.positional[1:],
-            shell=args.flag("shell"),
-            stdin=stdin,
-            variables={"CONSUL_LOCK_HELD": "true"},
-            own_group=own_group,
-        )
-    except CommandError as error:
-        print(error, file=sys.stderr)
-        return _PROGRAM_FAILED_EXIT_CODE if args.flag("child-exit-code") else 0
-    threading.Thread(target=_wait_for_exit, args=(process, events), daemon=True).start()
-    threading.Thread(target=_monitor_lock, args=(lock, args.number("monitor-retry"), events), daemon=True).start()
-    code = _handle_event(args, process, events, own_group=own_group)
-    if process.returncode:
-        print(f"Error running handler: {subprocesses.describe_exit(process.returncode)}", file=sys.stderr)
-    return code
+        guard = stop.guard = Guard(program, None if has_stdin else subprocess.DEVNULL)
+    except OSError as error:
+        raise CommandError(f"Error starting handler: {error}") from None
+    if stop.reason:
+        guard.stop()
+    threading.Thread(target=_monitor_lock, args=(lock, session, args.number("monitor-retry"), guard, stop), daemon=True).start()
+    reports: dict[Report, int | str] = {}
+    while not reports.keys() & {Report.ENDED, Report.NOT_STARTED}:
+        report, reports[report] = guard.receive()
+        if report is Report.UNCONFIRMED:
+            stop.request(_LOST)
+            print(f"Lock lost: the servers have not confirmed it for {TERMINATE_AFTER_SECONDS:.0f}s", file=sys.stderr)
+    return _report_end(args, reports, stop.reason)
 
 
-def _wait_for_exit(process: "subprocess.Popen[bytes]", events: _Events) -> None:
-    process.wait()
-    events.put(_Event.CHILD_ENDED)
-
-
-def _monitor_lock(lock: DistributedLock, retries: int, events: _Events) -> None:
-    """Report `LOCK_LOST` when we no longer hold the lock, or when checking it still fails after `retries` retries."""
-    index, failures, is_held = 0, 0, True
-    while is_held and failures <= retries:
+def _monitor_lock(lock: DistributedLock, session: Session, retries: int, guard: Guard, stop: _Stop) -> None:
+    """Confirm the lock to the guard, until it is lost or checking it still fails after `retries` retries."""
+    index, failures = 0, 0
+    while failures <= retries:
         try:
+            sent_at = read_clock()
             is_held, index = lock.check_held(index)
-            failures = 0
         except (RequestError, LockError):
             index, failures = 0, failures + 1
             if failures <= retries:
                 time.sleep(_RETRY_SECONDS)
-    events.put(_Event.LOCK_LOST)
+            continue
+        if not is_held:
+            break
+        failures = 0
+        guard.confirm(min(sent_at, session.renewal_due_at))
+    stop.request(_LOST)
 
 
-def _handle_event(args: Arguments, process: "subprocess.Popen[bytes]", events: _Events, *, own_group: bool) -> int:
-    event = events.get()
-    if event is _Event.CHILD_ENDED:
+def _report_end(args: Arguments, reports: dict[Report, int | str], stop_reason: str) -> int:
+    """Print how the program has ended, and return the exit code."""
+    code = reports.get(Report.ENDED)
+    if not isinstance(code, int):
+        print(reports[Report.NOT_STARTED], file=sys.stderr)
+    elif stop_reason:
+        _log(args, f"{stop_reason}, killing child\nTerminating child pid {reports.get(Report.STARTED)}")
+        _log(args, "Child did not exit after the grace period, killed it" if Report.KILLING in reports else "Child terminated")
+    else:
         _log(args, "Child terminated, releasing lock")
-        return _PROGRAM_FAILED_EXIT_CODE if process.returncode and args.flag("child-exit-code") else 0
-    is_lost = event is _Event.LOCK_LOST
-    _log(args, "Lock lost, killing child" if is_lost else "Shutdown triggered, killing child")
-    _stop_program(args, process, events, own_group=own_group)
-    return 1 if is_lost else 0
-
-
-def _stop_program(args: Arguments, process: "subprocess.Popen[bytes]", events: _Events, *, own_group: bool) -> None:
-    _log(args, f"Terminating child pid {process.pid}")
-    subprocesses.send_signal(process, signal.SIGTERM, own_group=own_group)
-    if _wait_for_exit_event(events, _GRACE_PERIOD_SECONDS):
-        _log(args, "Child terminated")
-        return
-    _log(args, f"Child did not exit after grace period of {_GRACE_PERIOD_SECONDS:.0f}s")
-    _log(args, f"Killing child pid {process.pid}")
-    subprocesses.send_signal(process, signal.SIGKILL, own_group=own_group)
-    process.wait()
-
-
-def _wait_for_exit_event(events: _Events, seconds: float) -> bool:
-    """Return whether the program ends in time. Other events no longer matter."""
-    deadline = time.monotonic() + seconds
-    while (remaining_seconds := deadline - time.monotonic()) > 0:
-        try:
-            if events.get(timeout=remaining_seconds) is _Event.CHILD_ENDED:
-                return True
-        except queue.Empty:
-            return False
-    return False
+    if isinstance(code, int) and code:
+        print(f"Error running handler: {subprocesses.describe_exit(code)}", file=sys.stderr)
+    if stop_reason:
+        return 1 if stop_reason == _LOST else 0
+    return _PROGRAM_FAILED_EXIT_CODE if code != 0 and args.flag("child-exit-code") else 0
 
 
 LOCK: Final = Action(
@@ -217,5 +200,6 @@ LOCK: Final = Action(
         Flag("try", FlagType.DURATION, "Time to wait for the lock. Deprecated, use -timeout."),
         Flag("verbose", FlagType.BOOL, "Whether to print each step."),
     ),
-    "The lock is the key <prefix>/.lock. It is compatible with all clients of Consul.",
+    "The lock is the key <prefix>/.lock. It is compatible with all clients of Consul. If the servers do not confirm the lock "
+    "for 10s, the program and its child processes get SIGTERM, and 3s later SIGKILL. So they do if this command is killed.",
 )

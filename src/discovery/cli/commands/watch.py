@@ -84,13 +84,11 @@ def _run_program(args: Arguments, index: int, result: str) -> None:
         nonlocal is_interrupted
         is_interrupted = True
         if process is not None:
-            subprocesses.send_signal(process, signal.SIGTERM, own_group=True)
+            subprocesses.send_signal(process, signal.SIGTERM)
 
     variables = {INDEX_VARIABLE: str(index)}
     with subprocesses.call_on_interrupt(stop):
-        process = subprocesses.start(
-            args.positional, shell=args.flag("shell"), stdin=subprocess.PIPE, variables=variables, own_group=True
-        )
+        process = subprocesses.start(args.positional, shell=args.flag("shell"), stdin=subprocess.PIPE, variables=variables)
         if is_interrupted:
             stop()
         # `communicate` ignores the error if the program does not read its stdin.
