@@ -34,7 +34,7 @@ def test_minimal_service_has_consul_json_format() -> None:
     async def scenario() -> None:
         local, _ = start_local_state()
         local.add_service(ServiceSpec(name="w"))
-        assert msgspec.json.encode(local.services()) == (
+        assert msgspec.json.encode(dict(local.services())) == (
             b'{"w":{"ID":"w","Service":"w","Tags":[],"Meta":{},"Port":0,"Address":"",'
             b'"Weights":{"Passing":1,"Warning":1},"EnableTagOverride":false}}'
         )

@@ -249,12 +249,18 @@ def test_push_uses_registration_token_or_default() -> None:
             agent.local.add_service(ServiceSpec(name="own", token="mine", check=CheckSpec(ttl=TTL)))
             agent.local.add_service(ServiceSpec(name="other", check=CheckSpec(ttl=TTL, token="checks")))
             await run_ready_tasks()
+            agent.local.update_ttl("service:other", "passing", "")
+            await run_ready_tasks()
             sent = {
                 (request.service.id if request.service else "", request.check.check_id if request.check else ""): request.token
                 for request in catalog.writes()
                 if isinstance(request, RegisterRequest)
             }
-            assert sent == {("own", "service:own"): "mine", ("other", ""): "default", ("", "service:other"): "checks"}
+            assert sent == {
+                ("own", "service:own"): "mine",
+                ("other", "service:other"): "default",
+                ("", "service:other"): "checks",
+            }
 
     simulate(scenario())
 
@@ -527,9 +533,12 @@ def test_output_change_without_status_change_is_delayed() -> None:
         async with Agent(catalog) as agent:
             agent.local.add_check(CheckSpec(name="c", ttl=TTL, status="passing"))
             await run_ready_tasks()
+            agent.local.update_ttl("c", "passing", "first")
+            await run_ready_tasks()
+            assert catalog.checks["c"].output == "first", "the first result is pushed at once"
             agent.local.update_ttl("c", "passing", "one")
             await asyncio.sleep(149)
-            assert catalog.checks["c"].output == "", "the output is pushed neither at once nor by a full sync"
+            assert catalog.checks["c"].output == "first", "the output is pushed neither at once nor by a full sync"
             agent.local.update_ttl("c", "passing", "two")
             await asyncio.sleep(302)
             assert catalog.checks["c"].output == "two"

@@ -1,6 +1,7 @@
 """Services of a client agent in the catalog of a server, through reloads and restarts. Both agents are processes."""
 
 import json
+import socket
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -152,3 +153,26 @@ def test_catalog_tags_are_adopted_only_with_tag_override(cluster: Cluster) -> No
     until(lambda: client.http("GET", "/v1/agent/service/shared")["Tags"] == ["b"], "the agent to adopt the tags")
     until(lambda: server.http("GET", "/v1/catalog/service/mine")[0]["ServiceTags"] == ["a"], "the agent to put its tags back")
     assert server.http("GET", "/v1/catalog/service/shared")[0]["ServiceTags"] == ["b"]
+
+
+def test_failed_node_returns_in_other_spelling_without_its_old_results(cluster: Cluster) -> None:
+    server, client = cluster.servers[0], cluster.clients[0]
+    with socket.create_server(("127.0.0.1", 0)) as target:
+        check = {"TCP": f"127.0.0.1:{target.getsockname()[1]}", "Interval": "1h"}
+        client.http("PUT", "/v1/agent/service/register", {"Name": "dead", "Check": check})
+        client.http("PUT", "/v1/agent/service/register", {"Name": "web", "Check": tcp_check(server) | {"Interval": "1h"}})
+        client.http("PUT", "/v1/agent/service/register", {"Name": "ttl", "Check": {"TTL": "1h"}})
+        client.http("PUT", "/v1/agent/check/pass/SERVICE:TTL")
+        wait_until_synced(client, server, "dead", "web")
+        client.kill()
+    until(lambda: not passing(server, "dead"), "the node to fail")
+    with watching(server, "dead") as dead:
+        client.name = client.name.upper()
+        client.start().ready()
+        until(lambda: passing(server, "web") and passing(server, "ttl"), "the working services", timeout=20)
+        assert all("critical" in response for response in dead.stop())
+    server.http("PUT", "/v1/agent/force-leave/c1")
+    until(
+        lambda: {member["Name"]: member["Status"] for member in server.http("GET", "/v1/agent/members")}["c1"] == 3, "the leave"
+    )
+    assert [entry["Node"]["Node"] for entry in server.http("GET", "/v1/health/service/web?passing")] == ["C1"]

@@ -3,11 +3,17 @@
 The rule whose name is nearest decides: an exact rule, otherwise the one with the longest prefix. So a rule for `app/secret`
 overrides one for `app/`, in whichever policy it is. Patterns apply only to names that no other rule matches. If no rule matches,
 the default policy applies.
+
+Names of nodes and services are case-insensitive. Access to them needs both the decision for the given spelling and the one that
+ignores the case, so that another spelling neither avoids a rule nor gains from one.
+
 Source: Consul's documentation of ACL rules.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
+
+from discovery.model.identifiers import fold
 
 from .permissions import (
     ACL,
@@ -31,6 +37,8 @@ RESOURCES: Final = (ACL, AGENT, EVENT, INTENTION, KEY, KEYRING, MESH, NODE, OPER
 """All resources that a request can need access to."""
 FALLBACKS: Final = {MESH: OPERATOR, PEERING: OPERATOR}
 """Resources whose access is that to another resource, unless a rule states it."""
+CASE_INSENSITIVE: Final = (AGENT, INTENTION, NODE, SERVICE, SESSION)
+"""Resources whose names are those of nodes or services."""
 _NO_RULES: Final[dict[str, Access]] = {}
 ALL_SERVICES: Final = "*"
 """Name that stands for all services in an intention."""
@@ -69,10 +77,11 @@ class _Names:
     """Access to the objects of one resource, by name. `default` applies to names without a rule.
 
     A rule for the empty prefix is the default. `lengths` are those of the other prefixes, longest first. `patterns` are sorted by
-    precedence, after all prefixes. `is_uniform`: the default applies to all names that are not in `exact`.
+    precedence, after all prefixes. `is_uniform`: the default applies to all names that are not in `exact`. `folded` has the same
+    rules in lower case, if they can give less access.
     """
 
-    __slots__ = ("default", "exact", "is_uniform", "lengths", "patterns", "prefixes")
+    __slots__ = ("default", "exact", "folded", "is_uniform", "lengths", "patterns", "prefixes")
 
     def __init__(self, default: Access, rules: Mapping[Match, dict[str, Access]]) -> None:
         self.exact = rules.get(Match.EXACT, _NO_RULES)
@@ -82,6 +91,22 @@ class _Names:
         patterns = _NO_RULES if "" in self.prefixes else rules.get(Match.PATTERN, _NO_RULES)
         self.patterns = tuple(sorted(patterns.items(), key=_pattern_order))
         self.is_uniform = not self.lengths and not self.patterns
+        self.folded: _Names | None = None
+
+    def add_folded(self, rules: Mapping[Match, dict[str, Access]]) -> None:
+        """Make the decisions also depend on `rules` without regard to case."""
+        levels = {access for names in rules.values() for name, access in names.items() if name}
+        if len(levels) <= 1 and all(access >= self.default for access in levels):
+            return
+        folded: _Merged = {}
+        for match, names in rules.items():
+            for name, access in names.items():
+                _add(folded.setdefault(match, {}), fold(name), access)
+        self.folded = _Names(self.default, folded)
+
+    def find(self, name: str) -> Access:
+        granted = self.exact.get(name)
+        return self.find_match(name) if granted is None else granted
 
     def find_match(self, name: str, *, is_tree: bool = False) -> Access:
         """Return the access of the longest prefix that matches `name`, or else of a pattern.
@@ -142,6 +167,7 @@ class _Resources(dict[str, _Names]):
         # To read the intentions of all services, one readable service is enough.
         levels = result.all_levels()
         result.exact[ALL_SERVICES] = Access.WRITE if min(levels) is Access.WRITE else min(max(levels), Access.READ)
+        result.add_folded(implied)
         return result
 
 
@@ -170,6 +196,8 @@ class Authorizer:
         if granted is None:
             # Most rules have no prefix, or the empty one. A long list then needs no further call for each name.
             granted = names.default if names.is_uniform else names.find_match(name)
+        if names.folded is not None and granted >= access:
+            granted = names.folded.find(fold(name))
         return granted >= access
 
     def denies(self, rule: Rule) -> bool:
@@ -231,7 +259,10 @@ def _create_names(resource: str, default: Access, rules: _Merged) -> _Names:
     if rules.keys() == {Match.PREFIX} and rules[Match.PREFIX].keys() == {""}:
         return _WHOLE[rules[Match.PREFIX][""]]
     # The default policy never gives access to tokens and policies.
-    return _Names(Access.DENY if resource == ACL else default, rules)
+    names = _Names(Access.DENY if resource == ACL else default, rules)
+    if resource in CASE_INSENSITIVE:
+        names.add_folded(rules)
+    return names
 
 
 _WHOLE: Final = {access: _Names(access, {Match.PREFIX: {"": access}}) for access in Access}

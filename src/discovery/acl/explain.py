@@ -9,9 +9,11 @@ from typing import Final, NamedTuple
 import msgspec
 
 from discovery.model.acl_explanation import Explanation, RuleOrigin
+from discovery.model.identifiers import fold
 
 from .authorizer import (
     ALL_SERVICES,
+    CASE_INSENSITIVE,
     FALLBACKS,
     Authorizer,
     count_fixed_characters,
@@ -66,6 +68,10 @@ def explain(sources: Iterable[Source], permission: Permission, *, allow_by_defau
         candidates = [candidate for candidate in candidates if candidate.matches(permission.name)]
         nearest = max((candidate.nearness for candidate in candidates), default=_EXACT)
         decisive = _find_strongest([candidate for candidate in candidates if candidate.nearness == nearest])
+    if permission.resource in CASE_INSENSITIVE and (decisive.access >= permission.access if decisive else allow_by_default):
+        folded = _find_decisive_without_case(_select(rules, permission.resource), permission.name)
+        if folded is not None and folded.access < permission.access and permission.name != ALL_SERVICES:
+            decisive = folded
     if decisive is None:
         allowed = allow_by_default and permission.resource != ACL
         cause = f"no rule matches, and the default is {'allow' if allowed else 'deny'}"
@@ -98,6 +104,17 @@ def _select(rules: Sequence[tuple[Rule, Source]], resource: str) -> list[_Source
         for rule, source in services
         if rule.intentions is not None or rule.header not in stated
     ]
+
+
+def _find_decisive_without_case(candidates: Iterable[_Sourced], name: str) -> _Sourced | None:
+    """Return the rule that decides about `name` if the letter case is ignored."""
+    matching = [
+        candidate
+        for candidate in candidates
+        if candidate._replace(rule=msgspec.structs.replace(candidate.rule, name=fold(candidate.rule.name))).matches(fold(name))
+    ]
+    nearest = max((candidate.nearness for candidate in matching), default=_EXACT)
+    return _find_strongest(candidate for candidate in matching if candidate.nearness == nearest)
 
 
 def _find_strongest(candidates: Iterable[_Sourced]) -> _Sourced | None:

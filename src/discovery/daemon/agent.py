@@ -31,7 +31,7 @@ from discovery.local.sync import Syncer
 from discovery.model.errors import DiscoveryError, RequestFailed
 from discovery.model.identifiers import ServerId, join_host_port
 from discovery.model.redaction import Redactor
-from discovery.model.server_members import ALIVE, find_servers
+from discovery.model.server_members import ALIVE, SYNCED_TAG, find_servers
 from discovery.server.replication.raft_node import open_storage
 from discovery.tasks import BackgroundTasks, keep_running, stop_agent_on_failure, supervise
 from discovery.telemetry import Logs, Metrics, fields
@@ -284,9 +284,16 @@ class Agent:
             tokens=self._tokens.slots,
             cluster_size=self._gossip.cluster_size,
             check_update_interval=options.check_update_interval,
+            on_synced_while_failed=self._report_sync,
             metrics=self.metrics,
             rng=self._rng,
         )
+
+    def _report_sync(self, failed_at: int) -> None:
+        """Tell the leader that the checks in the catalog are current, so that it may mark this node as alive again."""
+        tags = self._gossip.lan.local_member().tags
+        if tags.get(SYNCED_TAG) != str(failed_at):
+            self._gossip.lan.update_tags(tags | {SYNCED_TAG: str(failed_at)})
 
     async def _start_parts(self) -> None:
         await self._mode.start()

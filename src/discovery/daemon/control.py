@@ -10,7 +10,7 @@ from discovery.membership.pool import UnknownMember
 from discovery.model import methods
 from discovery.model.agent import MemberInfo, UserEvent
 from discovery.model.errors import RequestFailed
-from discovery.model.identifiers import join_host_port
+from discovery.model.identifiers import fold, join_host_port
 from discovery.model.records import Coordinate
 from discovery.model.requests import EventFireRequest
 from discovery.telemetry import Logs
@@ -122,8 +122,11 @@ class Control:
         pool = self._parts.gossip.wan if wan else self._parts.gossip.lan
         if pool is None:
             raise RequestFailed("This agent is not in the WAN pool. Send the request to a server.")
+        # Gossip lists an agent that has changed the letter case of its name twice. Then the given spelling selects one.
+        names = [member.name for member in pool.members() if fold(member.name) == fold(node)]
         try:
-            pool.force_leave(node, prune)
+            for name in names if names and node not in names else [node]:
+                pool.force_leave(name, prune)
         except UnknownMember as error:
             raise RequestFailed(f"agent: {error}") from None
 

@@ -14,6 +14,7 @@ import msgspec
 
 from discovery.model.agent import AgentService, UserEvent
 from discovery.model.errors import RequestFailed
+from discovery.model.identifiers import fold
 from discovery.model.patterns import InvalidPattern, compile_pattern
 
 EVENT_PREFIX: Final = "consul:event:"
@@ -67,10 +68,10 @@ class UserEvents:
 
 def _matches_any(expression: str, texts: Collection[str]) -> bool:
     try:
-        pattern = compile_pattern(expression)
+        pattern = compile_pattern(expression, ignore_case=True)
     except InvalidPattern:
         return False
-    return any(pattern.search(text) for text in texts)
+    return any(pattern.search(text) or pattern.search(fold(text)) for text in texts)
 
 
 def create_event(event: UserEvent) -> UserEvent:

@@ -13,7 +13,7 @@ from discovery.config.gossip_encryption import LAN_KEYRING
 from discovery.config.options import Options
 from discovery.membership.pool import Event, GossipPool, Member, MemberStatus, PoolOptions, RefusedMerge
 from discovery.model.agent import MemberInfo
-from discovery.model.identifiers import join_host_port
+from discovery.model.identifiers import fold, join_host_port
 from discovery.telemetry import Metrics
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
@@ -126,11 +126,11 @@ class MergeRules:
         node_id = member.tags.get("id", "")
         if not node_id:
             return
-        if node_id == self._node_id and member.name != self._node_name:
+        if node_id == self._node_id and fold(member.name) != fold(self._node_name):
             _log_duplicate_id(member, other_name=self._node_name)
             raise RefusedMerge(f"Member '{member.name}' has conflicting node ID '{node_id}' with this agent's ID")
         owner = owners.setdefault(node_id, member)
-        if owner.name != member.name:
+        if fold(owner.name) != fold(member.name):
             _log_duplicate_id(member, other_name=owner.name)
             raise RefusedMerge(f"Member '{member.name}' has conflicting node ID '{node_id}' with member '{owner.name}'")
 

@@ -16,6 +16,7 @@ from typing import Final
 import msgspec
 
 from discovery.model.dns_name import Name, parse_name
+from discovery.model.identifiers import fold
 from discovery.model.records import CRITICAL, PASSING, WARNING, CheckServiceNode, Node
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
@@ -361,7 +362,7 @@ def _srv_weight(instance: CheckServiceNode) -> int:
         return 1
     if service.weights.warning == service.weights.passing:
         return _clamp_uint16(service.weights.passing)
-    has_warning = any(check.status == WARNING for check in instance.checks if check.service_id in ("", service.id))
+    has_warning = any(check.status == WARNING for check in instance.checks if fold(check.service_id) in ("", fold(service.id)))
     return _clamp_uint16(service.weights.warning if has_warning else service.weights.passing)
 
 

@@ -10,11 +10,16 @@ import msgspec
 
 from discovery.model.definitions import CheckSpec, ServiceSpec
 from discovery.model.errors import InvalidRequest, RequestFailed
+from discovery.model.identifiers import fold
 from discovery.model.panic_threshold import META_KEY, is_valid_threshold
 from discovery.model.records import (
+    CONSUL_SERVICE,
     CRITICAL,
     DEFAULT_WEIGHTS,
+    NODE_MAINTENANCE,
     PASSING,
+    SERF_CHECK_ID,
+    SERVICE_MAINTENANCE_PREFIX,
     WARNING,
     Connect,
     NodeService,
@@ -50,6 +55,8 @@ def validate_service(spec: ServiceSpec, source: str) -> None:
     """Validate a service without its checks. Raises `InvalidRequest`."""
     if not spec.name:
         raise InvalidRequest("Service name missing" if source == FILE else "Missing service name")
+    if source == REMOTE and fold(spec.id) == CONSUL_SERVICE and fold(spec.name) != CONSUL_SERVICE:
+        raise InvalidRequest(f'Service ID "{spec.id}" is reserved for the servers. Choose another ID.')
     if spec.address in _ANY_ADDRESS:
         raise InvalidRequest("Invalid service address")
     if spec.weights is not None and (problem := validate_weights(spec.weights)):
@@ -146,6 +153,12 @@ def list_service_checks(spec: ServiceSpec) -> list[CheckSpec]:
 def assign_check_id(spec: CheckSpec) -> CheckSpec:
     """Return the definition of a check that is registered without its service, with its ID."""
     return msgspec.structs.replace(spec, id="", check_id=spec.id or spec.check_id or spec.name)
+
+
+def is_reserved(check_id: str) -> bool:
+    """Return whether a check ID belongs to the leader or to a maintenance mode."""
+    folded = fold(check_id)
+    return folded in (fold(SERF_CHECK_ID), NODE_MAINTENANCE) or folded.startswith(SERVICE_MAINTENANCE_PREFIX)
 
 
 def validate_checks(checks: list[CheckSpec], source: str) -> None:

@@ -5,19 +5,22 @@
 | present | missing, or different | register |
 | missing | present | deregister, except service `consul` and check `serfHealth`, which belong to the leader |
 | present, `enable_tag_override` | different tags | adopt the tags of the catalog |
-| node ID, tagged addresses, meta or locality | different | register the node |
+| node ID, spelling of its name, tagged addresses, meta or locality | different | register the node |
 
 Source: Consul documentation, "anti-entropy".
 """
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, MutableMapping
 
 import msgspec
 
+from discovery.model.identifiers import FoldedDict, fold
 from discovery.model.records import (
     CONSUL_SERVICE,
     DEFAULT_WEIGHTS,
+    PASSING,
     SERF_CHECK_ID,
+    WARNING,
     CheckDefinition,
     HealthCheck,
     Locality,
@@ -47,8 +50,8 @@ class CatalogView(msgspec.Struct):
     """
 
     node: Node | None = None
-    services: dict[str, NodeService | None] = {}
-    checks: dict[str, HealthCheck | None] = {}
+    services: MutableMapping[str, NodeService | None] = msgspec.field(default_factory=FoldedDict)
+    checks: MutableMapping[str, HealthCheck | None] = msgspec.field(default_factory=FoldedDict)
 
 
 class SyncPlan(msgspec.Struct, frozen=True):
@@ -78,25 +81,26 @@ def plan_sync(
     deferred: Collection[str] = (),
 ) -> SyncPlan:
     """Return the updates that the catalog needs. Ignore differences in the output of the checks in `deferred`."""
-    removed = [key for key in catalog.services if key not in services and key != CONSUL_SERVICE]
+    removed = [key for key in catalog.services if key not in services and fold(key) != CONSUL_SERVICE]
     return SyncPlan(
         register_services=[key for key, entry in services.items() if catalog.services.get(key) != entry.service],
         deregister_services=removed,
         register_checks=[
             key
             for key, entry in checks.items()
-            if not _is_same_check(entry.check, catalog.checks.get(key), ignore_output=key in deferred)
+            if not is_same_check(entry.check, catalog.checks.get(key), ignore_output=key in deferred)
         ],
         deregister_checks=[
             key
             for key, check in catalog.checks.items()
-            if key not in checks and key != SERF_CHECK_ID and (check is None or check.service_id not in removed)
+            if key not in checks and fold(key) != fold(SERF_CHECK_ID) and (check is None or check.service_id not in removed)
         ],
         register_node=not _is_same_node(identity, catalog.node),
     )
 
 
-def _is_same_check(local: HealthCheck, remote: HealthCheck | None, *, ignore_output: bool) -> bool:
+def is_same_check(local: HealthCheck, remote: HealthCheck | None, *, ignore_output: bool) -> bool:
+    """Return whether the catalog has the check as the agent does."""
     if ignore_output and remote is not None:
         remote = msgspec.structs.replace(remote, output=local.output)
     return local == remote
@@ -105,11 +109,24 @@ def _is_same_check(local: HealthCheck, remote: HealthCheck | None, *, ignore_out
 def _is_same_node(identity: NodeIdentity, node: Node | None) -> bool:
     return (
         node is not None
-        and node.id == identity.id
+        and (node.id, node.node) == (identity.id, identity.name)
         and (node.tagged_addresses or {}) == identity.tagged_addresses
         and (node.meta or {}) == identity.meta
         and node.locality == identity.locality
     )
+
+
+def hides_failure(local: HealthCheck, remote: HealthCheck | None) -> bool:
+    """Return whether the catalog may show a better status than the agent. `remote` is None if it is missing or unknown."""
+    status = remote.status if remote is not None and fold(remote.service_id) == fold(local.service_id) else PASSING
+    return local.status not in (PASSING, status) and status in (PASSING, WARNING)
+
+
+def is_other_instance(local: NodeService, remote: NodeService | None) -> bool:
+    """Return whether the catalog sends clients to another place than the one that the agent checks."""
+    if remote is None:
+        return False
+    return (fold(local.service), local.address, local.port) != (fold(remote.service), remote.address, remote.port)
 
 
 def find_overridden_tags(services: Mapping[str, ServiceEntry], catalog: CatalogView) -> dict[str, list[str]]:

@@ -8,6 +8,8 @@ import asyncio
 from collections.abc import Callable
 from typing import Protocol
 
+from discovery.model.identifiers import FoldedDict
+
 from .persist import Folder, SavedDrain
 
 
@@ -25,10 +27,11 @@ class DrainTimers:
         self._folder = folder
         self._services = services
         self._wall = wall_clock
-        self._timers: dict[str, asyncio.TimerHandle] = {}
+        self._timers: FoldedDict[asyncio.TimerHandle] = FoldedDict()
 
     def start(self, service_id: str, wait: float) -> None:
         """Remove the service in `wait` seconds. This replaces an earlier timer. Raises `OSError`."""
+        service_id = self._timers.spelling(service_id)
         self._folder.save(service_id, SavedDrain(service_id=service_id, until=self._wall() + wait))
         self._schedule(service_id, wait)
 
@@ -42,6 +45,7 @@ class DrainTimers:
 
     def cancel(self, service_id: str) -> None:
         """Delete the timer of a service that was removed or left maintenance mode."""
+        service_id = self._timers.spelling(service_id)
         timer = self._timers.pop(service_id, None)
         if timer is not None:
             timer.cancel()

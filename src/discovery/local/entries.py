@@ -48,6 +48,10 @@ class CheckEntry(msgspec.Struct):
     source: str
     runner: Runner | None = None
     critical_since: float | None = None
+    has_result: bool = False
+    """Whether the runner has reported. Until then, the status is that of the definition, or one from before."""
+    is_result_restored: bool = False
+    """Whether the first status came from the data directory."""
 
 
 class Change(msgspec.Struct, frozen=True):

@@ -1,25 +1,35 @@
 """Preparation of registrations: validate definitions completely before the local state changes."""
 
+import logging
 from collections.abc import Container, Iterable, Mapping
+from typing import Final
 
 import msgspec
 
 from discovery.model.definitions import CheckSpec, ServiceSpec
-from discovery.model.errors import DiscoveryError, RequestFailed
+from discovery.model.errors import DiscoveryError, InvalidRequest, RequestFailed
+from discovery.model.identifiers import FoldedDict, fold
+from discovery.telemetry import fields
 
 from .definitions import (
     FILE,
     assign_check_id,
     find_port,
+    is_reserved,
     list_service_checks,
     require_scripts_allowed,
     validate_checks,
     validate_service,
     validate_standalone_check,
 )
-from .entries import ServiceEntry
+from .entries import CheckEntry, ServiceEntry
 from .settings import Settings
 from .sidecar import create_sidecar, sidecar_id
+
+_log = logging.getLogger(__name__)
+
+DUPLICATE_PREFIX: Final = "duplicate:"
+"""Prefix for the ID of a check from a file or the data directory, if another check has that ID."""
 
 
 class PreparedService(msgspec.Struct, frozen=True):
@@ -69,36 +79,102 @@ def prepare_check(spec: CheckSpec, source: str, settings: Settings, services: Co
     return assign_check_id(spec)
 
 
+def require_free_ids(
+    services: Iterable[ServiceSpec],
+    checks: Iterable[CheckSpec],
+    present_services: Mapping[str, ServiceEntry],
+    present_checks: Mapping[str, CheckEntry],
+) -> None:
+    """Refuse IDs that are reserved, or are another spelling of an ID with a different owner. Raises `InvalidRequest`.
+
+    The caller does not expect to replace that service or check, and a service that loses a failing check would become healthy.
+    """
+    for spec in services:
+        service_id = spec.id or spec.name
+        present = present_services.get(service_id)
+        if present is not None and present.service.id != service_id and fold(present.service.service) != fold(spec.name):
+            raise _build_conflict("Service", service_id)
+    seen: FoldedDict[CheckSpec] = FoldedDict()
+    for check in checks:
+        if is_reserved(check.check_id):
+            raise InvalidRequest(f'Check ID "{check.check_id}" is reserved for the agent. Choose another ID.')
+        if seen.spelling(check.check_id) != check.check_id or _is_taken(check, present_checks):
+            raise _build_conflict("Check", check.check_id)
+        seen[check.check_id] = check
+
+
+def _build_conflict(noun: str, given: str) -> InvalidRequest:
+    return InvalidRequest(f'{noun} ID "{given}" differs only in letter case from an ID that is in use. Choose another ID.')
+
+
+def _is_taken(spec: CheckSpec, checks: Mapping[str, CheckEntry]) -> bool:
+    """Return whether a check of another service, or of the node, has the ID of `spec` in another spelling."""
+    entry = checks.get(spec.check_id)
+    return entry is not None and entry.check.check_id != spec.check_id and fold(entry.check.service_id) != fold(spec.service_id)
+
+
+def rename_duplicate(spec: CheckSpec, *used: Container[str]) -> CheckSpec:
+    """Return `spec` with an ID that is not in `used`. To refuse it would stop the agent, and to drop it would hide a failure."""
+    check_id = DUPLICATE_PREFIX + spec.check_id
+    while any(check_id in ids for ids in used):
+        check_id = DUPLICATE_PREFIX + check_id
+    _log.warning(
+        "check runs under another ID, because its own is reserved or in use (letter case is ignored); give it a unique ID",
+        extra=fields(check=spec.check_id, service=spec.service_id, new_id=check_id),
+    )
+    return msgspec.structs.replace(spec, check_id=check_id)
+
+
 class FileDefinitions(msgspec.Struct, frozen=True):
-    """Valid definitions from configuration files: services by ID, and the checks that are defined outside of them."""
+    """Valid definitions from configuration files by ID. `checks` includes those that are defined within services."""
 
-    services: dict[str, PreparedService]
-    checks: list[CheckSpec]
-
-    def check_ids(self) -> set[str]:
-        return {check.check_id for service in self.services.values() for check in service.checks} | {
-            check.check_id for check in self.checks
-        }
+    services: Mapping[str, PreparedService]
+    checks: Mapping[str, CheckSpec]
 
 
 def prepare_file_definitions(
-    services: Iterable[ServiceSpec], checks: Iterable[CheckSpec], settings: Settings, registered: Mapping[str, ServiceEntry]
+    services: Iterable[ServiceSpec],
+    checks: Iterable[CheckSpec],
+    settings: Settings,
+    registered: Mapping[str, ServiceEntry],
+    registered_checks: Mapping[str, CheckEntry],
 ) -> FileDefinitions:
     """Validate all definitions. Of two services with the same ID, the last one wins.
 
     Raises `RequestFailed`, which names the invalid definition.
     """
-    prepared: dict[str, PreparedService] = {}
+    prepared: FoldedDict[PreparedService] = FoldedDict()
     ports: set[int] = set()
     for spec in services:
         try:
             new = prepare_service(spec, FILE, settings, registered, ports)
         except DiscoveryError as error:
             raise RequestFailed(f'Failed to register service "{spec.name}": {error.text}') from None
+        if new[0].service_id in prepared:
+            _log.warning(
+                "two services have the same ID (letter case is ignored), the last one is used; give each a unique ID",
+                extra=fields(service=new[0].service_id),
+            )
         ports.update(find_port(service.spec) for service in new)
         prepared.update((service.service_id, service) for service in new)
-    known = prepared.keys() | {key for key, entry in registered.items() if entry.source != FILE}
-    return FileDefinitions(prepared, [_prepare_file_check(check, settings, known) for check in checks])
+    known = FoldedDict((key, None) for key in (*prepared, *(key for key, entry in registered.items() if entry.source != FILE)))
+    specs = [check for service in prepared.values() for check in service.checks]
+    specs += [_prepare_file_check(check, settings, known) for check in checks]
+    others = FoldedDict((key, entry) for key, entry in registered_checks.items() if entry.source != FILE)
+    return FileDefinitions(prepared, _assign_unique_ids(specs, others))
+
+
+def _assign_unique_ids(specs: list[CheckSpec], others: Mapping[str, CheckEntry]) -> FoldedDict[CheckSpec]:
+    """Return the checks by ID. The last one with an ID keeps it, and replaces an earlier one only within its service."""
+    unique: FoldedDict[CheckSpec] = FoldedDict()
+    for spec in reversed(specs):
+        later = unique.get(spec.check_id)
+        if later is not None and (later.check_id, later.service_id) == (spec.check_id, spec.service_id):
+            continue
+        is_free = later is None and not is_reserved(spec.check_id) and not _is_taken(spec, others)
+        check = spec if is_free else rename_duplicate(spec, unique)
+        unique[check.check_id] = check
+    return FoldedDict(reversed(list(unique.items())))
 
 
 def _prepare_file_check(spec: CheckSpec, settings: Settings, services: Container[str]) -> CheckSpec:

@@ -1,29 +1,46 @@
 """Tables of the agent's services and checks, with notification of changes."""
 
 import asyncio
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 
 import msgspec
 
 from discovery.model.agent import AgentService
+from discovery.model.identifiers import FoldedDict
 from discovery.model.records import CRITICAL, HealthCheck, NodeService
 
 from .entries import Change, CheckEntry, ServiceEntry, service_to_api
 
 
+class _HealthChecks(Mapping[str, HealthCheck]):
+    """Read-only view of the checks without their definitions."""
+
+    def __init__(self, entries: Mapping[str, CheckEntry]) -> None:
+        self._entries = entries
+
+    def __getitem__(self, check_id: str) -> HealthCheck:
+        return self._entries[check_id].check
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._entries)
+
+    def __len__(self) -> int:
+        return len(self._entries)
+
+
 class Registry:
-    """Services and checks of this agent. It does not validate them. Not thread-safe."""
+    """Services and checks of this agent. It finds IDs in any spelling, and does not validate. Not thread-safe."""
 
     def __init__(self, datacenter: str = "") -> None:
         """Create empty tables. `datacenter` is added to the services that the API returns."""
         self._datacenter = datacenter
-        self.services: dict[str, ServiceEntry] = {}
-        self.checks: dict[str, CheckEntry] = {}
-        self.api_services: dict[str, AgentService] = {}
+        self.services: FoldedDict[ServiceEntry] = FoldedDict()
+        self.checks: FoldedDict[CheckEntry] = FoldedDict()
+        self.api_services: FoldedDict[AgentService] = FoldedDict()
         self.on_change: Callable[[Change], None] = lambda change: None
-        self._check_ids: dict[str, set[str]] = {}
-        self._watchers: dict[str, list[Callable[[], None]]] = {}
-        self._definition_waiters: dict[str, list[asyncio.Future[None]]] = {}
+        self._check_ids: FoldedDict[set[str]] = FoldedDict()
+        self._watchers: FoldedDict[list[Callable[[], None]]] = FoldedDict()
+        self._definition_waiters: FoldedDict[list[asyncio.Future[None]]] = FoldedDict()
 
     # --- Reading -----------------------------------------------------------------------------------------------------
 
@@ -39,7 +56,7 @@ class Registry:
         return [self.checks[check_id].check for check_id in (*self.check_ids_of(service_id), *self.check_ids_of(""))]
 
     def health_checks(self) -> Mapping[str, HealthCheck]:
-        return {check_id: entry.check for check_id, entry in self.checks.items()}
+        return _HealthChecks(self.checks)
 
     # --- Writing -----------------------------------------------------------------------------------------------------
 
@@ -54,10 +71,12 @@ class Registry:
         self._notify(service.id, Change())
 
     def _rename_checks(self, service: NodeService) -> None:
-        """Copy the name and the tags of `service` to its checks."""
+        """Copy the ID, the name and the tags of `service` to its checks."""
         for check_id in self.check_ids_of(service.id):
             entry = self.checks[check_id]
-            entry.check = msgspec.structs.replace(entry.check, service_name=service.service, service_tags=service.tags)
+            entry.check = msgspec.structs.replace(
+                entry.check, service_id=service.id, service_name=service.service, service_tags=service.tags
+            )
 
     def remove_service(self, service_id: str) -> None:
         del self.services[service_id]
@@ -71,7 +90,9 @@ class Registry:
         previous = self.checks.get(check.check_id)
         if previous is not None:
             entry.critical_since = previous.critical_since
-            self._check_ids[previous.check.service_id].discard(check.check_id)
+            self._check_ids[previous.check.service_id].discard(previous.check.check_id)
+            if previous.check.service_id != check.service_id:
+                self._notify(previous.check.service_id, Change())
         if check.status == CRITICAL and entry.critical_since is None:
             entry.critical_since = now
         self.checks[check.check_id] = entry
@@ -81,7 +102,8 @@ class Registry:
 
     def set_result(self, check_id: str, status: str, output: str, now: float) -> None:
         entry = self.checks[check_id]
-        previous = entry.check
+        previous, had_result = entry.check, entry.has_result
+        entry.has_result = True
         if (previous.status, previous.output) == (status, output):
             return
         entry.check = msgspec.structs.replace(previous, status=status, output=output)
@@ -89,12 +111,13 @@ class Registry:
             entry.critical_since = None
         elif previous.status != CRITICAL:
             entry.critical_since = now
-        self._notify(previous.service_id, Change(check_id, output_only=previous.status == status))
+        self._notify(previous.service_id, Change(previous.check_id, output_only=had_result and previous.status == status))
 
     def remove_check(self, check_id: str) -> None:
-        service_id = self.checks.pop(check_id).check.service_id
+        check = self.checks.pop(check_id).check
+        service_id = check.service_id
         ids = self._check_ids[service_id]
-        ids.discard(check_id)
+        ids.discard(check.check_id)
         if not ids:
             del self._check_ids[service_id]
         self._notify(service_id, Change())

@@ -2,7 +2,7 @@
 
 Registrations come from configuration files or from the API. They are validated and persisted, and their checks run here. `sync`
 copies every change to the catalog. Registering the same definition again changes nothing. Registering a new definition for an
-existing check keeps its status and output.
+existing check keeps its status and output. IDs are case-insensitive, as in the catalog.
 
 Source: Consul documentation (agent API, service and check definitions) and the observed behaviour of 1.8.
 """
@@ -11,8 +11,8 @@ import asyncio
 import logging
 import random
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -22,7 +22,8 @@ from discovery.model.agent import AgentService, CheckRun, Permit, permit_all
 from discovery.model.definitions import CheckSpec, ServiceSpec
 from discovery.model.delegate import Delegate
 from discovery.model.errors import DiscoveryError, InvalidRequest, NotFound, RequestFailed
-from discovery.model.records import CRITICAL, NODE_MAINTENANCE, SERVICE_MAINTENANCE_PREFIX, HealthCheck, NodeService
+from discovery.model.identifiers import FoldedDict, fold
+from discovery.model.records import CRITICAL, NODE_MAINTENANCE, PASSING, SERVICE_MAINTENANCE_PREFIX, HealthCheck, NodeService
 from discovery.tasks import BackgroundTasks, keep_running
 from discovery.telemetry import fields
 
@@ -31,12 +32,20 @@ from .checks.periodic import MIN_INTERVAL_SECONDS, Periodic
 from .checks.result import Probe
 from .checks.ttl import TtlCheck
 from .content_hash import compute_content_hash
-from .definitions import FILE, LOCAL, REMOTE, STATUSES, create_node_service, get_check_type, require_scripts_allowed
+from .definitions import FILE, LOCAL, REMOTE, STATUSES, create_node_service, get_check_type, is_reserved, require_scripts_allowed
 from .diff import normalize_service
 from .draining import DrainTimers
 from .entries import Change, CheckEntry, Runner, ServiceEntry, is_proxy
 from .persist import RegistrationStore, SavedCheck, SavedService
-from .registration import PreparedService, prepare_check, prepare_file_definitions, prepare_service
+from .registration import (
+    DUPLICATE_PREFIX,
+    PreparedService,
+    prepare_check,
+    prepare_file_definitions,
+    prepare_service,
+    rename_duplicate,
+    require_free_ids,
+)
 from .registry import Registry
 from .settings import Settings
 from .sidecar import sidecar_id
@@ -53,6 +62,7 @@ REAP_INTERVAL_SECONDS: Final = 5.0
 _MIN_REAP_SECONDS: Final = 60.0
 """Smallest effective value of `deregister_critical_service_after`."""
 _NO_REASON: Final = "Maintenance mode is enabled for this {}, but no reason was provided. This is a default message."
+_MAX_LOGGED_OUTPUT: Final = 256
 _MAINTENANCE_TYPE: Final = "maintenance"
 
 
@@ -80,7 +90,7 @@ class LocalState:
         self._http = HttpClient()
         self._registry = Registry(settings.datacenter if settings.has_newer_api else "")
         self._drains = DrainTimers(self._store.drains, self, wall_clock)
-        self._registered_at: dict[str, float] = {}
+        self._registered_at: FoldedDict[float] = FoldedDict()
         self._wall = wall_clock
         self._tasks = BackgroundTasks()
         self._data_dir = data_dir
@@ -95,11 +105,10 @@ class LocalState:
         Raises `DiscoveryError` if a file has an invalid definition.
         """
         self.reload_definitions(services, checks)
-        for saved_service in self._store.services.load_all():
-            self._restore_service(saved_service)
-        for saved_check in self._store.checks.load_all():
-            self._restore_check(saved_check)
-        self._states.remove_except(self._registry.checks)
+        dropped = {saved.service.id for saved in self._store.services.load_all() if not self._restore_service(saved)}
+        for saved_check in list(self._store.checks.load_all()):
+            self._restore_check(saved_check, dropped)
+        self._states.remove_except(set(self._registry.checks))
         self._drains.restore()
         self._states.save_heartbeat()
         self._tasks.spawn(keep_running(self._states.save_heartbeats_forever))
@@ -144,6 +153,9 @@ class LocalState:
     def check_entries(self) -> Mapping[str, CheckEntry]:
         return self._registry.checks
 
+    def check_ids_of(self, service_id: str) -> Collection[str]:
+        return self._registry.check_ids_of(service_id)
+
     def registered_at(self, service_id: str) -> float:
         """Return when the service was last registered through the API, in seconds since the epoch. 0: not since the start."""
         return self._registered_at.get(service_id, 0.0)
@@ -167,25 +179,42 @@ class LocalState:
         prepared = prepare_service(spec, REMOTE, self._settings, self._registry.services)
         owners = {service.spec.name for service in prepared}
         owners |= {entry.service.service for service in prepared if (entry := self._registry.services.get(service.service_id))}
-        permit(owners | self._find_owners(check for service in prepared for check in service.checks))
+        checks = [check for service in prepared for check in service.checks]
+        permit(owners | self._find_owners(checks))
+        require_free_ids([service.spec for service in prepared], checks, self._registry.services, self._registry.checks)
         for service in prepared:
-            self._register(service, REMOTE)
+            self._register(service)
             self._registered_at[service.service_id] = self._wall()
         if replace_existing_checks:
             new_ids = {check.check_id for check in prepared[0].checks}
             for check_id in set(self._registry.check_ids_of(prepared[0].service_id)) - new_ids:
                 self.remove_check(check_id)
 
-    def _register(self, prepared: PreparedService, source: str) -> None:
-        self._put_service(ServiceEntry(create_node_service(prepared.spec), prepared.spec.token, source, prepared.sidecar))
-        for check in prepared.checks:
-            self._put_check(check, source)
+    def _register(self, prepared: PreparedService) -> None:
+        """Register a service through the API. A new one is stored after its checks, so that no failure leaves it without them."""
+        entry = _create_entry(prepared, REMOTE)
+        is_new = prepared.service_id not in self._registry.services
+        try:
+            self._put_service(entry, save=not is_new)
+            for check in prepared.checks:
+                self._put_check(check, REMOTE)
+            if is_new:
+                self._save_service(entry)
+        except DiscoveryError:
+            if is_new and prepared.service_id in self._registry.services:
+                self.remove_service(prepared.service_id)
+            raise
 
-    def _put_service(self, entry: ServiceEntry) -> None:
+    def _put_service(self, entry: ServiceEntry, *, save: bool = True) -> None:
         present = self._registry.services.get(entry.service.id)
-        if present is None or present.as_registered != entry:
+        if present is not None and present.as_registered == entry:
+            return
+        if save:
             self._save_service(entry)
-            self._registry.put_service(self._merge_central_config(entry))
+        if present is not None and present.service.id != entry.service.id:
+            self._store.services.remove(present.service.id)
+            self._release_central_config(present.service.id)
+        self._registry.put_service(self._merge_central_config(entry))
 
     def _merge_central_config(self, entry: ServiceEntry) -> ServiceEntry:
         if not (self._has_central_config and is_proxy(entry.service)):
@@ -224,6 +253,7 @@ class LocalState:
         if service_id not in self._registry.services:
             _log.warning("Failed to deregister service", extra=fields(service=service_id, error="Service does not exist"))
             return
+        service_id = self._registry.services.spelling(service_id)
         self._drains.cancel(service_id)
         self._registered_at.pop(service_id, None)
         self._store.services.remove(service_id)
@@ -251,6 +281,7 @@ class LocalState:
         permit({service.service.service if service is not None else ""})
         prepared = prepare_check(spec, REMOTE, self._settings, self._registry.services)
         permit(self._find_owners([prepared]))
+        require_free_ids([], [prepared], self._registry.services, self._registry.checks)
         self._put_check(prepared, REMOTE)
 
     def _find_owners(self, checks: Iterable[CheckSpec]) -> set[str]:
@@ -263,20 +294,26 @@ class LocalState:
             if isinstance(previous.runner, TtlCheck):
                 previous.runner.start()
             return
-        status, output = self._initial_result(spec, previous, restored)
+        stored = self._states.load_valid(spec) if previous is None else None
+        status, output = stored or _find_initial_result(spec, previous, restored)
         if get_check_type(spec) not in ("ttl", "alias") and spec.interval.seconds < MIN_INTERVAL_SECONDS:
             _log.warning("check has interval below minimum", extra=fields(check=spec.check_id, interval=spec.interval))
         check = self._create_health_check(spec, get_check_type(spec), status, output)
-        self._store_check(CheckEntry(check, spec, spec.token, source, self._create_runner(spec, output)))
+        runner = self._create_runner(spec, output)
+        self._store_check(CheckEntry(check, spec, spec.token, source, runner, is_result_restored=stored is not None))
 
-    def _initial_result(self, spec: CheckSpec, previous: CheckEntry | None, restored: bool) -> tuple[str, str]:
-        """Return the first status and output of a check: its last result if one is known, or the status in its definition."""
-        if previous is not None:
-            return previous.check.status, previous.check.output
-        stored = self._states.load_valid(spec)
-        if stored is not None:
-            return stored
-        return (spec.status or CRITICAL) if not restored else CRITICAL, ""
+    def discard_restored_results(self) -> None:
+        """Make the checks with an interval critical that have not run since the start, and run them now."""
+        for check_id, entry in self._registry.checks.items():
+            if entry.is_result_restored and not entry.has_result and isinstance(entry.runner, Periodic):
+                self._registry.set_result(check_id, CRITICAL, "", asyncio.get_running_loop().time())
+                entry.has_result = entry.is_result_restored = False
+                self._tasks.spawn(self._run_once(check_id))
+
+    async def _run_once(self, check_id: str) -> None:
+        # The check may be removed or changed meanwhile.
+        with suppress(NotFound, RequestFailed):
+            await self.run_check(check_id)
 
     def _create_health_check(self, spec: CheckSpec, check_type: str, status: str, output: str) -> HealthCheck:
         entry = self._registry.services.get(spec.service_id)
@@ -287,7 +324,7 @@ class LocalState:
             status=status,
             notes=spec.notes,
             output=output,
-            service_id=spec.service_id,
+            service_id=self._registry.services.spelling(spec.service_id),
             service_name=entry.service.service if entry is not None else "",
             service_tags=entry.service.tags if entry is not None else [],
             type=check_type,
@@ -327,6 +364,10 @@ class LocalState:
         previous = self._registry.checks.get(check_id)
         if previous is not None:
             _stop_runner(previous.runner)
+            if previous.check.check_id != check_id:
+                self._store.checks.remove(previous.check.check_id)
+            if (previous.check.check_id, previous.check.service_id) != (check_id, entry.check.service_id):
+                self._states.remove(previous.check.check_id)
         self._registry.put_check(entry, asyncio.get_running_loop().time())
         if entry.runner is not None:
             entry.runner.start()
@@ -341,12 +382,12 @@ class LocalState:
 
     def _publish(self, check_id: str, status: str, output: str) -> None:
         """Store a new result of a check."""
-        if status == CRITICAL:
-            _log.warning("Check is now critical", extra=fields(check=check_id))
-        else:
-            _log.debug("Check status updated", extra=fields(check=check_id, status=status))
         output = "" if self._settings.discard_check_output else output
         entry = self._registry.checks[check_id]
+        if status != PASSING and (status != entry.check.status or not entry.has_result):
+            _log.warning(f"Check is now {status}", extra=fields(check=check_id, reason=output[:_MAX_LOGGED_OUTPUT].strip()))
+        elif status != entry.check.status:
+            _log.info("Check is now passing", extra=fields(check=check_id))
         if not isinstance(entry.runner, TtlCheck):
             self._states.save(check_id, status, output)
         self._registry.set_result(check_id, status, output, asyncio.get_running_loop().time())
@@ -355,23 +396,33 @@ class LocalState:
         """Remove a check. Ignore an unknown one."""
         if not check_id:
             raise RequestFailed("CheckID missing")
-        entry = self._registry.checks.get(check_id)
+        entry = self._find_check(check_id)
         if entry is None:
             return
+        check_id = entry.check.check_id
         _stop_runner(entry.runner)
         self._store.checks.remove(check_id)
         self._states.remove(check_id)
         self._registry.remove_check(check_id)
 
+    def _find_check(self, check_id: str) -> CheckEntry | None:
+        """Return the check that a caller wants to change. Raises `InvalidRequest` if the caller means a renamed duplicate."""
+        entry = self._registry.checks.get(check_id)
+        duplicate = self._registry.checks.get(DUPLICATE_PREFIX + check_id)
+        is_other_spelling = entry is not None and entry.check.check_id != check_id
+        if is_other_spelling and duplicate is not None and duplicate.check.check_id == DUPLICATE_PREFIX + check_id:
+            raise InvalidRequest(f'Check "{check_id}" now has the ID "{duplicate.check.check_id}": another check has its own')
+        return entry
+
     def update_ttl(self, check_id: str, status: str, output: str) -> None:
         """Store the result that a service reports for its TTL check. Raises `RequestFailed` if it is not a TTL check."""
-        entry = self._registry.checks.get(check_id)
+        entry = self._find_check(check_id)
         if entry is None or not isinstance(entry.runner, TtlCheck):
             raise RequestFailed(f'CheckID "{check_id}" does not have associated TTL')
         if status not in STATUSES:
             raise InvalidRequest(f"Invalid check status: '{status}'")
         stored_output = entry.runner.update(status, output)
-        self._states.save_ttl(check_id, status, stored_output, entry.runner.ttl)
+        self._states.save_ttl(entry.check.check_id, status, stored_output, entry.runner.ttl)
 
     async def run_check(self, check_id: str) -> CheckRun:
         """Run a check now, in addition to its schedule. Raises `NotFound`, or `RequestFailed` if the check has no interval."""
@@ -392,7 +443,7 @@ class LocalState:
         if entry is None:
             raise NotFound(f'No service registered with ID "{service_id}"')
         spec = CheckSpec(
-            check_id=SERVICE_MAINTENANCE_PREFIX + service_id,
+            check_id=SERVICE_MAINTENANCE_PREFIX + entry.service.id,
             name="Service Maintenance Mode",
             notes=reason or _NO_REASON.format("service"),
             service_id=service_id,
@@ -437,41 +488,59 @@ class LocalState:
         Of two services with the same ID, the last one wins. Raises `DiscoveryError` for an invalid definition, before anything
         changes.
         """
-        definitions = prepare_file_definitions(services, checks, self._settings, self._registry.services)
+        definitions = prepare_file_definitions(services, checks, self._settings, self._registry.services, self._registry.checks)
         for service_id in [key for key, entry in self._registry.services.items() if entry.source == FILE]:
             # The removal of a service may already have removed its sidecar.
             if service_id not in definitions.services and service_id in self._registry.services:
                 self.remove_service(service_id)
-        check_ids = definitions.check_ids()
         for check_id in [key for key, entry in self._registry.checks.items() if entry.source == FILE]:
-            if check_id not in check_ids:
+            if check_id not in definitions.checks:
                 self.remove_check(check_id)
         for service in definitions.services.values():
-            self._register(service, FILE)
-        for check in definitions.checks:
+            self._put_service(_create_entry(service, FILE))
+        for check in definitions.checks.values():
             self._put_check(check, FILE)
 
     # --- Persisted registrations -------------------------------------------------------------------------------------
 
-    def _restore_service(self, saved: SavedService) -> None:
+    def _restore_service(self, saved: SavedService) -> bool:
+        """Restore a service, unless its ID is in use. Return whether its checks belong to the service that has the ID now."""
         service_id = saved.service.id
-        if service_id in self._registry.services:
+        present = self._registry.services.get(service_id)
+        if present is None:
+            service, source = normalize_service(saved.service), saved.source or REMOTE
+            entry = ServiceEntry(service, saved.token, source, saved.locally_registered_as_sidecar)
+            self._registry.put_service(self._merge_central_config(entry))
+            return True
+        self._store.services.remove(service_id)
+        if present.source == FILE and fold(present.service.service) == fold(saved.service.service):
             _log.debug("service exists, not restoring from disk", extra=fields(service=service_id))
-            self._store.services.remove(service_id)
-            return
-        entry = ServiceEntry(
-            normalize_service(saved.service), saved.token, saved.source or REMOTE, saved.locally_registered_as_sidecar
+            return True
+        _log.warning(
+            "service not restored, because another one has its ID (letter case is ignored); register it with a unique ID",
+            extra=fields(service=service_id, other=present.service.id),
         )
-        self._registry.put_service(self._merge_central_config(entry))
+        return present.service.id == service_id
 
-    def _restore_check(self, saved: SavedCheck) -> None:
+    def _restore_check(self, saved: SavedCheck, dropped_services: Collection[str]) -> None:
         check = saved.check
-        if check.check_id in self._registry.checks or (check.service_id and check.service_id not in self._registry.services):
+        present = self._registry.checks.get(check.check_id)
+        is_overridden = present is not None and (
+            present.check.check_id == check.check_id
+            or (present.source == FILE and fold(present.check.service_id) == fold(check.service_id))
+        )
+        is_orphan = check.service_id and (check.service_id in dropped_services or check.service_id not in self._registry.services)
+        if is_overridden or is_orphan:
             _log.debug("check not restored from disk", extra=fields(check=check.check_id, service=check.service_id))
             self._store.checks.remove(check.check_id)
             return
         if saved.chk_type is None:
-            restored = msgspec.structs.replace(check, node=self._settings.node_name, service_tags=check.service_tags or [])
+            restored = msgspec.structs.replace(
+                check,
+                node=self._settings.node_name,
+                service_id=self._registry.services.spelling(check.service_id),
+                service_tags=check.service_tags or [],
+            )
             self._store_check(CheckEntry(restored, None, saved.token, saved.source))
             return
         spec = msgspec.structs.replace(
@@ -482,12 +551,20 @@ class LocalState:
             service_id=check.service_id,
             token=saved.token,
         )
+        if present is not None or is_reserved(spec.check_id):
+            spec = rename_duplicate(spec, self._registry.checks)
         try:
             require_scripts_allowed(spec, REMOTE, self._settings)
         except DiscoveryError as error:
             _log.warning("Failed to restore check", extra=fields(check=check.check_id, error=error.text))
+            if spec.service_id:
+                # Without the check, its service would count as healthy.
+                failed = self._create_health_check(spec, get_check_type(spec), CRITICAL, error.text)
+                self._registry.put_check(CheckEntry(failed, None, spec.token, REMOTE), asyncio.get_running_loop().time())
             return
         self._put_check(spec, REMOTE, restored=True)
+        if spec.check_id != check.check_id:
+            self._store.checks.remove(check.check_id)
 
     # --- Services that stay critical ---------------------------------------------------------------------------------
 
@@ -506,6 +583,17 @@ class LocalState:
                 values = fields(service=service_id, check=check_id, timeout=f"{limit:g}s")
                 _log.info("service deregistered, one of its checks was critical for too long", extra=values)
                 self.remove_service(service_id)
+
+
+def _create_entry(prepared: PreparedService, source: str) -> ServiceEntry:
+    return ServiceEntry(create_node_service(prepared.spec), prepared.spec.token, source, prepared.sidecar)
+
+
+def _find_initial_result(spec: CheckSpec, previous: CheckEntry | None, restored: bool) -> tuple[str, str]:
+    """Return the first status and output of a check: its last result for the same service, or the status in its definition."""
+    if previous is not None and fold(previous.check.service_id) == fold(spec.service_id):
+        return previous.check.status, previous.check.output
+    return CRITICAL if restored else spec.status or CRITICAL, ""
 
 
 @contextmanager

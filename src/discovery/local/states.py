@@ -1,7 +1,7 @@
 """Check results on disk, so that a short restart of the agent does not make its services critical.
 
 The result of a TTL check is valid until the TTL expires, as in Consul. The results of other checks are valid after a short
-restart: the agent was stopped for at most `MAX_DOWNTIME_SECONDS`, and the machine has not rebooted.
+restart: the agent was stopped for at most `MAX_DOWNTIME_SECONDS`. No result is valid after a reboot of the machine.
 """
 
 import asyncio
@@ -35,13 +35,10 @@ class CheckStates:
         self._wall = wall_clock
         self._saved_statuses: dict[str, str] = {}
         self._boot_id = _read_boot_id()
-        self._is_short_restart = self._was_alive_recently()
-
-    def _was_alive_recently(self) -> bool:
         heartbeat = self._heartbeats.load(_HEARTBEAT_KEY)
-        if heartbeat is None or heartbeat.boot != self._boot_id:
-            return False
-        return 0 <= self._wall() - heartbeat.at <= MAX_DOWNTIME_SECONDS
+        self._is_short_restart = heartbeat is not None and 0 <= self._wall() - heartbeat.at <= MAX_DOWNTIME_SECONDS
+        if heartbeat is not None and heartbeat.boot != self._boot_id:
+            self.remove_except(())
 
     def load_valid(self, spec: CheckSpec) -> tuple[str, str] | None:
         """Return the status and output from before the start, or None if they are no longer valid."""

@@ -5,6 +5,9 @@ compares the local state with this view and pushes the differences at once. Seve
 together. About once a minute, a full sync reads the catalog again, to find changes that others have made there. If a push
 fails, the view keeps its old content or marks the record as unknown, so that the next push repeats it.
 
+The catalog must never show an instance as healthier than the agent does. So a service is registered in one request with its
+checks, and an instance whose failure the servers do not accept is withdrawn with the agent's own token.
+
 Source: Consul documentation, "anti-entropy". The intervals are Consul's.
 """
 
@@ -13,7 +16,7 @@ import logging
 import math
 import random
 import time
-from collections.abc import Awaitable, Callable, Iterable, Sequence, Set
+from collections.abc import Awaitable, Callable, Container, Iterable, Sequence
 from itertools import islice
 from typing import Final
 
@@ -25,8 +28,18 @@ from discovery.model import methods
 from discovery.model.delegate import Delegate
 from discovery.model.deregister_everywhere import MARKER_LIFETIME_SECONDS, build_marker_prefix, parse_marker
 from discovery.model.errors import DiscoveryError, NoLeader
+from discovery.model.identifiers import FoldedDict, fold
 from discovery.model.rate_limit import TokenBucket
-from discovery.model.records import NODE_MAINTENANCE, DirEntry, HealthCheck, Node
+from discovery.model.records import (
+    CONSUL_SERVICE,
+    CRITICAL,
+    NODE_MAINTENANCE,
+    SERF_CHECK_ID,
+    DirEntry,
+    HealthCheck,
+    Node,
+    NodeService,
+)
 from discovery.model.requests import (
     DeregisterRequest,
     KeyRequest,
@@ -38,7 +51,18 @@ from discovery.tasks import keep_running, report_failure, start_task
 from discovery.telemetry import Counter, Metrics, fields
 
 from .definitions import FILE
-from .diff import CatalogView, NodeIdentity, SyncPlan, find_overridden_tags, normalize_check, normalize_service, plan_sync
+from .diff import (
+    CatalogView,
+    NodeIdentity,
+    SyncPlan,
+    find_overridden_tags,
+    hides_failure,
+    is_other_instance,
+    is_same_check,
+    normalize_check,
+    normalize_service,
+    plan_sync,
+)
 from .entries import Change, CheckEntry, ServiceEntry
 from .services import LocalState
 
@@ -62,6 +86,8 @@ _WAIT_BURST: Final = 100
 _SCALE_FROM_NODES: Final = 128
 _MAX_STALE_NS: Final = 2 * 10**9
 _MAX_CONCURRENT_PUSHES: Final = 32
+_FAILURES_BEFORE_WITHDRAWAL: Final = 2
+"""Failed syncs in a row after which an error other than a denial counts as permanent. An election must not withdraw anything."""
 _NOT_REGISTERED_ERRORS: Final = ("Unknown service", "Unknown check")
 
 
@@ -79,6 +105,7 @@ class Syncer:
 
     `cluster_size` returns the number of agents. `check_update_interval` is the delay, in seconds, for the new output of a check
     whose status has not changed; 0 disables the delay. `wall_clock` returns the time in seconds since the epoch.
+    `on_synced_while_failed` is called after a full sync that found `serfHealth` critical, with the index of that check.
     """
 
     def __init__(
@@ -93,6 +120,7 @@ class Syncer:
         metrics: Metrics,
         rng: random.Random,
         wall_clock: Callable[[], float] = time.time,
+        on_synced_while_failed: Callable[[int], None] = lambda index: None,
     ) -> None:
         self._local = local
         self._delegate = delegate
@@ -104,9 +132,15 @@ class Syncer:
         self._rng = rng
         self._wall = wall_clock
         self._catalog = CatalogView()
-        self._tokens_of_services: dict[str, str] = {}
-        self._tokens_of_checks: dict[str, str] = {}
-        self._deferrals: dict[str, asyncio.TimerHandle] = {}
+        self._on_synced_while_failed = on_synced_while_failed
+        self._tokens_of_services: FoldedDict[str] = FoldedDict()
+        self._tokens_of_checks: FoldedDict[str] = FoldedDict()
+        """Tokens with which this agent has registered the records, or may have done so."""
+        self._refused: dict[tuple[str, ...], RegisterRequest | DeregisterRequest] = {}
+        """Updates that ACLs have denied since the last full sync, by subject and token."""
+        self._errors: list[DiscoveryError] = []
+        """Other errors of the running push."""
+        self._deferrals: FoldedDict[asyncio.TimerHandle] = FoldedDict()
         self._wake = asyncio.Event()
         self._dirty = False
         self._full_sync_at = 0.0
@@ -127,6 +161,8 @@ class Syncer:
         """Start with a full sync."""
         loop = asyncio.get_running_loop()
         self._full_sync_at = loop.time()
+        # An earlier run of the agent may have registered them.
+        self._tokens_of_services.update((key, self._choose_token(entry)) for key, entry in self._local.service_entries.items())
         self._local.on_change(self._on_change)
         self._task = start_task(keep_running(self._run))
         _log.info("started state syncer")
@@ -277,15 +313,38 @@ class Syncer:
     async def _full_sync(self) -> None:
         # Reset the time first: a full sync that is requested during this one has to read the catalog again.
         self._full_sync_at = math.inf
-        self._catalog = await self._read_catalog()
+        self._refused.clear()
+        try:
+            self._catalog, failed_at = await self._read_catalog()
+        except DiscoveryError as error:
+            if is_refusal(error):
+                # The tokens of the services may still be valid.
+                self._add_unreadable()
+                await self._push()
+            raise
+        if failed_at:
+            self._local.discard_restored_results()
         for service_id, tags in find_overridden_tags(self._local.service_entries, self._catalog).items():
             self._local.adopt_tags(service_id, tags)
-        missing = self._local.service_entries.keys() - self._catalog.services.keys()
+        missing = FoldedDict((key, None) for key in self._local.service_entries if key not in self._catalog.services)
+        for key, entry in self._local.service_entries.items():
+            if (remote := self._catalog.services.get(key)) is not None and fold(remote.service) == fold(entry.service.service):
+                self._tokens_of_services.setdefault(key, "")
+        self._add_unreadable()
         if missing:
             await self._remove_deregistered_everywhere(missing)
         await self._push()
+        if failed_at:
+            self._on_synced_while_failed(failed_at)
 
-    async def _remove_deregistered_everywhere(self, missing: Set[str]) -> None:
+    def _add_unreadable(self) -> None:
+        """Mark this agent's records as unknown if the view lacks them: its token may not be allowed to read them."""
+        for service_id in self._tokens_of_services:
+            self._catalog.services.setdefault(service_id, None)
+        for check_id in self._tokens_of_checks:
+            self._catalog.checks.setdefault(check_id, None)
+
+    async def _remove_deregistered_everywhere(self, missing: Container[str]) -> None:
         """Remove services that were deregistered everywhere after their registration here, instead of registering them again.
 
         `missing` are the IDs of the services that the catalog lacks.
@@ -324,7 +383,8 @@ class Syncer:
             raise
         return reply.entries or ()
 
-    async def _read_catalog(self) -> CatalogView:
+    async def _read_catalog(self) -> tuple[CatalogView, int]:
+        """Return the records of this node, and the index at which it was marked as failed, or 0 if it is not."""
         request = NodeSpecificRequest(
             datacenter=self._identity.datacenter,
             token=self._tokens.node_token,
@@ -335,88 +395,191 @@ class Syncer:
         )
         services = await self._delegate.call(methods.CATALOG_NODE_SERVICE_LIST, request)
         checks = await self._delegate.call(methods.HEALTH_NODE_CHECKS, request)
-        return CatalogView(
+        view = CatalogView(
             services.node_services.node,
-            {service.id: normalize_service(service) for service in services.node_services.services or ()},
-            {check.check_id: normalize_check(check) for check in checks.health_checks},
+            FoldedDict((service.id, normalize_service(service)) for service in services.node_services.services or ()),
+            FoldedDict((check.check_id, normalize_check(check)) for check in checks.health_checks),
         )
+        failed = (check for check in checks.health_checks if check.check_id == SERF_CHECK_ID and check.status == CRITICAL)
+        return view, next((check.modify_index for check in failed), 0)
 
     async def _push(self) -> None:
         """Push all differences to the catalog. Raises `PushFailed`."""
         self._dirty = False
-        plan = plan_sync(self._identity, self._local.service_entries, self._local.check_entries, self._catalog, self._deferrals)
+        self._errors.clear()
+        plan = self._plan()
+        if moved := [check_id for check_id in plan.register_checks if self._has_moved(check_id)]:
+            await self._run_all(self._release_moved_check(check_id) for check_id in moved)
+            plan = self._plan()
         if plan:
             await self._execute(plan)
+        self._raise_first_error()
+
+    def _plan(self) -> SyncPlan:
+        return plan_sync(self._identity, self._local.service_entries, self._local.check_entries, self._catalog, self._deferrals)
+
+    def _raise_first_error(self) -> None:
+        if self._errors:
+            raise PushFailed(self._errors[0].text) from self._errors[0]
 
     async def _execute(self, plan: SyncPlan) -> None:
-        """Execute `plan`: services with their checks first, then the other checks.
-
-        The node entry is part of the first service registration that uses the token of the agent, if there is one. Other tokens
-        may lack the permission for the node.
-        """
-        checks = self._group_checks(plan)
-        grouped = {check_id for check_ids in checks.values() for check_id in check_ids}
-        with_node = self._choose_service_with_node(plan)
+        """Execute `plan` in an order in which no instance is healthier than before or after. One error does not stop the rest."""
+        entries = self._local.check_entries
+        owners = {check_id: entries[check_id].check.service_id for check_id in plan.register_checks}
+        node_checks = [check_id for check_id, service_id in owners.items() if not service_id]
+        changed = dict.fromkeys((*plan.register_services, *filter(None, owners.values())))
+        with_node = "" if node_checks else self._choose_service_with_node(plan)
         if with_node:
-            await _run_concurrently([self._register_service(with_node, checks[with_node], with_node=True)])
-        elif plan.register_node:
+            await self._update_instance(with_node, with_node=True)
+        if plan.register_node and self._plan().register_node:
+            # An error ends the push: the name of the node may belong to another agent.
             await self._register_node()
-        rest = (key for key in plan.register_services if key != with_node)
-        await _run_concurrently(self._register_service(key, checks[key], with_node=False) for key in rest)
-        await _run_concurrently(self._deregister_service(key) for key in plan.deregister_services)
-        await _run_concurrently(self._register_check(key) for key in plan.register_checks if key not in grouped)
-        await _run_concurrently(self._deregister_check(key) for key in plan.deregister_checks)
+        await self._run_all(self._update_node_check(check_id) for check_id in node_checks)
+        await self._run_all(self._update_instance(key) for key in changed if key != with_node)
+        await self._run_all(self._deregister_service(key) for key in plan.deregister_services if not self._local.has_service(key))
+        await self._run_all(self._deregister_check(key) for key in plan.deregister_checks if self._may_remove_check(key))
+
+    async def _run_all(self, pushes: Iterable[Awaitable[object]]) -> None:
+        """Run `pushes`, several at a time. Raises `PushFailed` if the servers seem to be unavailable."""
+        remaining = iter(pushes)
+        while batch := list(islice(remaining, _MAX_CONCURRENT_PUSHES)):
+            known_errors = len(self._errors)
+            for result in await asyncio.gather(*batch, return_exceptions=True):
+                if isinstance(result, BaseException):
+                    raise result
+            if len(self._errors) - known_errors >= _MAX_CONCURRENT_PUSHES:
+                self._raise_first_error()
 
     def _choose_service_with_node(self, plan: SyncPlan) -> str:
-        """Return the ID of the service whose registration includes the node entry, or an empty string."""
+        """Return the ID of the service whose registration includes the node entry, or an empty string.
+
+        It uses the token of the agent, because other tokens may lack the permission for the node.
+        """
         entries, token = self._local.service_entries, self._tokens.node_token
-        own = (key for key in plan.register_services if key in entries and self._choose_token(entries[key]) == token)
+        own = (key for key in plan.register_services if self._choose_token(entries[key]) == token)
         return next(own, "") if plan.register_node else ""
 
-    def _group_checks(self, plan: SyncPlan) -> dict[str, list[str]]:
-        """Return, for each service to register, the checks that use the same token and can be part of the same request."""
-        services, checks = self._local.service_entries, self._local.check_entries
-        groups: dict[str, list[str]] = {key: [] for key in plan.register_services}
-        for check_id in plan.register_checks:
-            service_id = checks[check_id].check.service_id
-            if service_id in groups and checks[check_id].token == services[service_id].token:
-                groups[service_id].append(check_id)
-        return groups
+    def _has_moved(self, check_id: str) -> bool:
+        """Return whether the catalog has a check for another service than the agent."""
+        entry, remote = self._local.check_entries.get(check_id), self._catalog.checks.get(check_id)
+        return entry is not None and remote is not None and fold(remote.service_id) != fold(entry.check.service_id)
 
-    async def _register_service(self, service_id: str, check_ids: Sequence[str], *, with_node: bool) -> None:
+    async def _release_moved_check(self, check_id: str) -> None:
+        """Remove a check from its previous service, for which the new token may lack the permission.
+
+        Withdraw that service if it would wrongly become healthy. If it still exists, it is then registered with its checks.
+        """
+        remote = self._catalog.checks.get(check_id)
+        if remote is None:
+            return
+        service_id = remote.service_id
+        if service_id and (not self._local.has_service(service_id) or self._hides_failure(service_id)):
+            await self._deregister_service(service_id)
+        else:
+            await self._deregister_check(check_id)
+
+    def _may_remove_check(self, check_id: str) -> bool:
+        """Return whether a check is still obsolete, and is not needed until its failing replacement is in the catalog."""
+        if check_id in self._local.check_entries or check_id not in self._catalog.checks:
+            return False
+        remote = self._catalog.checks[check_id]
+        return remote is None or not self._hides_failure(remote.service_id)
+
+    def _list_checks(self, service_id: str) -> list[CheckEntry]:
+        return [self._local.check_entries[check_id] for check_id in sorted(self._local.check_ids_of(service_id))]
+
+    def _hides_failure(self, service_id: str) -> bool:
+        """Return whether the catalog may show a check of the service with a better status than the agent."""
+        checks = self._catalog.checks
+        return any(hides_failure(entry.check, checks.get(entry.check.check_id)) for entry in self._list_checks(service_id))
+
+    def _is_outdated(self, check: HealthCheck) -> bool:
+        return not is_same_check(check, self._catalog.checks.get(check.check_id), ignore_output=check.check_id in self._deferrals)
+
+    async def _update_instance(self, service_id: str, *, with_node: bool = False) -> None:
+        """Push a service and its checks. Withdraw the instance if it stays in the catalog as wrongly healthy."""
         entry = self._local.service_entries.get(service_id)
         if entry is None:
             return
-        checks = [self._local.check_entries[key].check for key in check_ids if key in self._local.check_entries]
+        known_errors = len(self._errors)
+        service, token = entry.service, self._choose_token(entry)
+        entries = self._list_checks(service_id)
+        by_token: dict[str, list[HealthCheck]] = {}
+        for each in entries:
+            if self._is_outdated(each.check):
+                by_token.setdefault(self._choose_token(each), []).append(each.check)
+        if self._catalog.services.get(service_id) != service:
+            # Send all checks, because the view may be out of date. A token that may write the service may write them too.
+            if await self._register(token, service, [each.check for each in entries], with_node=with_node):
+                return
+            by_token.pop(token, None)
+        if service_id not in self._catalog.services or (with_node and len(self._errors) > known_errors):
+            return
+        accepted = [await self._register(own_token, None, checks) for own_token, checks in by_token.items()]
+        remote = self._catalog.services.get(service_id)
+        if remote == service and all(accepted):
+            return
+        if len(self._errors) > known_errors and self._failures < _FAILURES_BEFORE_WITHDRAWAL:
+            return
+        is_ours = service_id in self._tokens_of_services and fold(service_id) != CONSUL_SERVICE
+        if is_ours and (self._hides_failure(service_id) or is_other_instance(service, remote)):
+            await self._withdraw(service_id, may_return=remote == service)
+
+    async def _withdraw(self, service_id: str, *, may_return: bool) -> None:
+        """Deregister an instance. `may_return`: only the token of a check was refused, so that of the service may work."""
+        if await self._deregister_service(service_id):
+            _log.warning(
+                "service was withdrawn from the catalog, because the servers do not accept its update; "
+                "see the previous error, and register it again with a valid token",
+                extra=fields(service=service_id),
+            )
+            self._dirty = self._dirty or (may_return and not self._errors)
+
+    async def _update_node_check(self, check_id: str) -> None:
+        entry = self._local.check_entries.get(check_id)
+        if entry is None or entry.check.service_id:
+            return
+        check, token, known_errors = entry.check, self._choose_token(entry), len(self._errors)
+        if await self._register(token, None, [check]) or len(self._errors) > known_errors:
+            return
+        if token != self._tokens.node_token and hides_failure(check, self._catalog.checks.get(check_id)):
+            await self._register(self._tokens.node_token, None, [check])
+
+    async def _register(
+        self, token: str, service: NodeService | None, checks: list[HealthCheck], *, with_node: bool = False
+    ) -> bool:
+        """Register a service with checks, or checks alone, and update the view. Return whether the servers have accepted it."""
         request = msgspec.structs.replace(
-            self._create_registration(self._choose_token(entry), with_node=with_node),
-            service=entry.service,
+            self._create_registration(token, with_node=with_node),
+            service=service,
             check=checks[0] if len(checks) == 1 else None,
             checks=checks if len(checks) > 1 else None,
         )
-        self._catalog.services[service_id] = None
-        self._catalog.checks |= dict.fromkeys((check.check_id for check in checks), None)
-        self._tokens_of_services[service_id] = entry.token
-        await self._send(request, "Service", self._metrics.acl_blocked_service_registration, service=service_id)
-        self._catalog.services[service_id] = entry.service
-        self._record_checks(checks, entry.token)
-        if with_node:
+        if service is not None:
+            is_accepted = await self._try(request, "Service", service.id, self._metrics.acl_blocked_service_registration)
+        else:
+            is_accepted = await self._try(request, "Check", checks[0].check_id, self._metrics.acl_blocked_check_registration)
+        if is_accepted is False:
+            return False
+        if service is not None:
+            self._catalog.services[service.id] = service if is_accepted else None
+            self._tokens_of_services[service.id] = token
+        for check in checks:
+            self._catalog.checks[check.check_id] = check if is_accepted else None
+            self._tokens_of_checks[check.check_id] = token
+            self._cancel_deferral(check.check_id)
+        if with_node and is_accepted:
             self._record_node()
-
-    async def _register_check(self, check_id: str) -> None:
-        entry = self._local.check_entries.get(check_id)
-        if entry is None:
-            return
-        check = entry.check
-        self._catalog.checks[check_id] = None
-        request = msgspec.structs.replace(self._create_registration(self._choose_token(entry), with_node=False), check=check)
-        await self._send(request, "Check", self._metrics.acl_blocked_check_registration, check=check_id)
-        self._record_checks([check], entry.token)
+        return bool(is_accepted)
 
     async def _register_node(self) -> None:
+        """Register the node entry. Raises `PushFailed`."""
         request = self._create_registration(self._tokens.node_token, with_node=True)
-        await self._send(request, "Node", self._metrics.acl_blocked_node_registration, node=self._identity.name)
-        self._record_node()
+        is_accepted = await self._try(request, "Node", self._identity.name, self._metrics.acl_blocked_node_registration)
+        if is_accepted is None:
+            self._raise_first_error()
+        if is_accepted:
+            self._record_node()
 
     def _choose_token(self, entry: ServiceEntry | CheckEntry) -> str:
         """Return the token for the registration of a service or check."""
@@ -439,21 +602,30 @@ class Syncer:
             skip_node_update=not with_node,
         )
 
-    async def _deregister_service(self, service_id: str) -> None:
+    async def _deregister_service(self, service_id: str) -> bool:
         token = self._tokens_of_services.get(service_id, "")
         request = self._create_deregistration(token, service_id=service_id)
-        denied = self._metrics.acl_blocked_service_deregistration
-        await self._send(request, "Service", denied, other_token=token, service=service_id)
-        self._catalog.services.pop(service_id)
+        if not await self._deregister(request, "Service", service_id, self._metrics.acl_blocked_service_deregistration, token):
+            return False
+        self._catalog.services.pop(service_id, None)
         self._tokens_of_services.pop(service_id, None)
-        for check_id in [key for key, check in self._catalog.checks.items() if check and check.service_id == service_id]:
+        folded = fold(service_id)
+        for check_id in [key for key, check in self._catalog.checks.items() if check and fold(check.service_id) == folded]:
             self._remove_check(check_id)
+        return True
 
     async def _deregister_check(self, check_id: str) -> None:
         token = self._tokens_of_checks.get(check_id, "")
         request = self._create_deregistration(token, check_id=check_id)
-        await self._send(request, "Check", self._metrics.acl_blocked_check_deregistration, other_token=token, check=check_id)
-        self._remove_check(check_id)
+        if await self._deregister(request, "Check", check_id, self._metrics.acl_blocked_check_deregistration, token):
+            self._remove_check(check_id)
+
+    async def _deregister(self, request: DeregisterRequest, subject: str, key: str, denied: Counter, other_token: str) -> bool:
+        """Send `request`, and again with `other_token` if ACLs deny it. Return whether the servers have accepted it."""
+        is_accepted = await self._try(request, subject, key, denied)
+        if is_accepted is False and other_token not in ("", request.token):
+            is_accepted = await self._try(msgspec.structs.replace(request, token=other_token), subject, key, denied)
+        return bool(is_accepted)
 
     def _create_deregistration(self, token: str, *, service_id: str = "", check_id: str = "") -> DeregisterRequest:
         """Return a request with the agent's own token: `token`, that of the registration, may be deleted by now."""
@@ -471,57 +643,33 @@ class Syncer:
             node.id, node.name, node.address, node.datacenter, node.tagged_addresses, node.meta, locality=node.locality
         )
 
-    def _record_checks(self, checks: Iterable[HealthCheck], token: str) -> None:
-        for check in checks:
-            self._catalog.checks[check.check_id] = check
-            self._tokens_of_checks[check.check_id] = token
-            self._cancel_deferral(check.check_id)
-
     def _remove_check(self, check_id: str) -> None:
-        self._catalog.checks.pop(check_id)
+        self._catalog.checks.pop(check_id, None)
         self._tokens_of_checks.pop(check_id, None)
         self._cancel_deferral(check_id)
 
-    async def _send(
-        self,
-        request: RegisterRequest | DeregisterRequest,
-        subject: str,
-        denied: Counter,
-        *,
-        other_token: str = "",
-        **values: str,
-    ) -> None:
-        """Send an update to the catalog. Raises `DiscoveryError`.
+    async def _try(self, request: RegisterRequest | DeregisterRequest, subject: str, key: str, denied: Counter) -> bool | None:
+        """Send an update of the record with the ID `key`. Return whether ACLs allow it, or None if the outcome is unknown.
 
-        If the token of the request lacks the permission, try `other_token`. Treat an update that ACLs deny as done, so that only
-        the next full sync repeats it.
+        An update that they deny is not sent again until it changes, or until the next full sync.
         """
-        is_registration = isinstance(request, RegisterRequest)
+        is_registration, values = isinstance(request, RegisterRequest), {subject.lower(): key}
+        action = "registration" if is_registration else "deregistration"
+        if self._refused.get((action, subject, key, request.token)) == request:
+            return False
         try:
             if isinstance(request, RegisterRequest):
                 await self._delegate.call(methods.CATALOG_REGISTER, request)
             else:
                 await self._delegate.call(methods.CATALOG_DEREGISTER, request)
         except DiscoveryError as error:
-            if is_refusal(error) and other_token not in ("", request.token):
-                await self._send(msgspec.structs.replace(request, token=other_token), subject, denied, **values)
-                return
             if is_refusal(error):
                 denied.inc()
-                action = "registration" if is_registration else "deregistration"
+                self._refused[action, subject, key, request.token] = request
                 _log.warning(f"{subject} {action} blocked by ACLs", extra=fields(**values, error=error.text))
-                return
+                return False
             if is_registration or not any(text in error.text for text in _NOT_REGISTERED_ERRORS):
-                raise
+                self._errors.append(error)
+                return None
         _log.info(f"{'Synced' if is_registration else 'Deregistered'} {subject.lower()}", extra=fields(**values))
-
-
-async def _run_concurrently(pushes: Iterable[Awaitable[None]]) -> None:
-    """Run `pushes`, several at a time. After a failure, start no more of them. Raises `PushFailed`."""
-    remaining = iter(pushes)
-    while batch := list(islice(remaining, _MAX_CONCURRENT_PUSHES)):
-        for error in await asyncio.gather(*batch, return_exceptions=True):
-            if isinstance(error, DiscoveryError):
-                raise PushFailed(error.text) from error
-            if error is not None:
-                raise error
+        return True

@@ -23,7 +23,7 @@ class InvalidPattern(ValueError):
     """Text that is not a valid regular expression. The message is Go's."""
 
 
-def compile_pattern(pattern: str) -> Any:
+def compile_pattern(pattern: str, *, ignore_case: bool = False) -> Any:
     """Return a compiled expression with `search(text)` and `groups`. Raises `InvalidPattern`."""
     import re2
 
@@ -31,6 +31,7 @@ def compile_pattern(pattern: str) -> Any:
         raise InvalidPattern(f"error parsing regexp: longer than {MAX_LENGTH} characters")
     options = re2.Options()
     options.log_errors = False
+    options.case_sensitive = not ignore_case
     try:
         return re2.compile(pattern, options)
     except re2.error as error:

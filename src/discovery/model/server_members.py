@@ -23,6 +23,9 @@ FEATURES_TAG: Final = "features"
 EXTERNAL_CHECKS_TAG: Final = "ext_checks"
 """Gossip tag of agents that offer to run the checks of external nodes. Consul has no such tag."""
 
+SYNCED_TAG: Final = "synced"
+"""Gossip tag of an agent that was marked as failed and has synced its checks since: the index of its critical `serfHealth`."""
+
 CONFIRMATION_TIME: Final = 0.5
 """Seconds for which gossip must report a member as failed or left before agents act on it. A live member refutes it by then."""
 

@@ -11,7 +11,7 @@ from discovery.model import requests as r
 from discovery.model.identifiers import ServerId
 from discovery.model.records import HealthCheck
 from discovery.server.leader import reconcile
-from tests.server.rig import ALIVE, FAILED, LEFT, Node, client_member, node_id, start_cluster, unused_host, wait_until
+from tests.server.rig import ALIVE, FAILED, LEFT, Cluster, Node, client_member, node_id, start_cluster, unused_host, wait_until
 
 
 def node_names(node: Node) -> set[str]:
@@ -282,3 +282,53 @@ async def test_server_that_does_not_reply_is_not_added_to_raft(tmp_path: Path) -
         await wait_until(lambda: len(only.server.replica.configuration.servers) == 2, "the new server to be added")
         await wait_until(lambda: only.serf_status("forged19") == "passing", "the forged members to be reconciled")
         assert {each.id for each in only.server.replica.configuration.servers} == {only.id, joined.id}
+
+
+async def fail_with_passing_check(cluster: Cluster) -> int:
+    """Let the member `client` fail while a check of it passes. Return the index of its critical `serfHealth`."""
+    (only,) = cluster.nodes
+    cluster.pool.put(client_member("client", node_id=node_id(77)))
+    await wait_for_status(only, "client", "passing")
+    await only.register("client", id=node_id(77), check=HealthCheck(check_id="c", name="c", status="passing"))
+    cluster.pool.set_status("client", FAILED)
+    await wait_for_status(only, "client", "critical")
+    return max(check.modify_index for check in only.server.store.node_checks("client").value)
+
+
+async def wait_for_earlier_members(cluster: Cluster) -> None:
+    """Wait until the leader has handled the changes of members so far, also those that it confirms first."""
+    for status, expected in ((ALIVE, "passing"), (FAILED, "critical")):
+        cluster.pool.put(client_member("last"))
+        cluster.pool.set_status("last", status)
+        await wait_for_status(cluster.nodes[0], "last", expected)
+
+
+@pytest.mark.parametrize("release", ["report", "new result", "timeout"])
+async def test_returned_member_stays_critical_until_it_has_synced(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, release: str
+) -> None:
+    monkeypatch.setattr(reconcile, "_SILENT_SYNC_WAIT", 3600)
+    async with start_cluster(tmp_path, 1) as cluster:
+        (only,) = cluster.nodes
+        failed_at = await fail_with_passing_check(cluster)
+        cluster.pool.put(client_member("client", node_id=node_id(77), synced="1"))
+        await wait_for_earlier_members(cluster)
+        assert only.serf_status("client") == "critical"
+        if release == "report":
+            cluster.pool.put(client_member("client", node_id=node_id(77), synced=str(failed_at)))
+        elif release == "new result":
+            await only.register("client", id=node_id(77), check=HealthCheck(check_id="c", name="c", status="critical"))
+        else:
+            monkeypatch.setattr(reconcile, "_SILENT_SYNC_WAIT", 0.1)
+        await wait_for_status(only, "client", "passing")
+
+
+@pytest.mark.parametrize("status", [FAILED, LEFT])
+async def test_old_spelling_of_member_does_not_affect_its_node(tmp_path: Path, status: int) -> None:
+    async with start_cluster(tmp_path, 1) as cluster:
+        for name in ("NÖDE", "nöde"):
+            cluster.pool.put(client_member(name, node_id=node_id(77)))
+        await wait_for_status(cluster.nodes[0], "nöde", "passing")
+        cluster.pool.set_status("NÖDE", status)
+        await wait_for_earlier_members(cluster)
+        assert cluster.nodes[0].serf_status("nöde") == "passing"

@@ -8,6 +8,7 @@ from discovery.http.request.context import RequestContext
 from discovery.http.response.reply import JSON, Reply, header, to_json
 from discovery.model.agent import AgentService
 from discovery.model.errors import RequestFailed
+from discovery.model.identifiers import fold
 from discovery.model.naming import always, null
 from discovery.model.records import (
     CRITICAL,
@@ -99,7 +100,7 @@ async def read_by_id(context: RequestContext) -> Reply:
 async def read_by_name(context: RequestContext) -> Reply:
     if not context.subpath:
         raise RequestFailed("Bad request: Missing service Name")
-    services = [service for service in context.api.services.services().values() if service.service == context.subpath]
+    services = [service for service in context.api.services.services().values() if fold(service.service) == fold(context.subpath)]
     if not services:
         reason = f"ServiceName {context.subpath} Not Found"
         if _accepts_text(context):

@@ -14,6 +14,7 @@ import msgspec
 from discovery.model import methods
 from discovery.model.delegate import Delegate
 from discovery.model.errors import DiscoveryError
+from discovery.model.identifiers import fold
 from discovery.model.methods import Method, Reply
 from discovery.model.records import CRITICAL, PASSING, WARNING, HealthCheck
 from discovery.model.requests import NodeSpecificRequest
@@ -40,7 +41,7 @@ class Checks(Protocol):
 
 def aggregate_status(service_id: str, node: str, has_service: bool, checks: Iterable[HealthCheck], own_id: str) -> Result:
     """Return the worst result of the checks of the service and of its node. `own_id` is the ID of the alias, which is ignored."""
-    relevant = [check for check in checks if check.service_id in ("", service_id) and check.check_id != own_id]
+    relevant = [check for check in checks if fold(check.service_id) in ("", fold(service_id)) and check.check_id != own_id]
     failing = [check for check in relevant if check.status != PASSING]
     if failing:
         worst = max(failing, key=lambda check: _SEVERITY.get(check.status, 2))
@@ -141,7 +142,9 @@ class RemoteAlias:
         reply = await self._call(methods.HEALTH_NODE_CHECKS, index)
         services = await self._call(methods.CATALOG_NODE_SERVICES, 0)
         known = (services.node_services and services.node_services.services) or {}
-        self._publish(*aggregate_status(self._service_id, self._node, self._service_id in known, reply.health_checks, ""))
+        self._publish(
+            *aggregate_status(self._service_id, self._node, fold(self._service_id) in map(fold, known), reply.health_checks, "")
+        )
         return int(reply.index) if reply.index >= index else 0
 
     async def _call(self, method: Method[NodeSpecificRequest, Reply], index: int) -> Reply:

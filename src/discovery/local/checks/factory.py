@@ -12,6 +12,7 @@ from discovery.acl.settings import TokenSlots
 from discovery.lazy_imports import is_loaded, load_module
 from discovery.model.definitions import CheckSpec
 from discovery.model.delegate import Delegate
+from discovery.model.identifiers import fold
 
 from ..definitions import get_check_type
 from ..entries import Runner
@@ -98,7 +99,7 @@ def _find_output_limit(spec: CheckSpec, environment: CheckEnvironment) -> int:
 
 
 def _create_alias(spec: CheckSpec, limit: int, publish: Publish, environment: CheckEnvironment) -> Runner:
-    if spec.alias_node in ("", environment.node_name):
+    if fold(spec.alias_node) in ("", fold(environment.node_name)):
         return LocalAlias(spec.alias_service, spec.check_id, environment.checks, limit, publish)
     return RemoteAlias(
         spec.alias_service,

@@ -1,7 +1,7 @@
 """Permissions to change nodes, services and checks.
 
-Names of nodes and services are case-insensitive in the catalog, but not in rules. Writes therefore also need the permission for
-the spelling that is stored.
+Names of nodes and services are case-insensitive in the catalog, but a rule grants only its own spelling. Writes therefore also
+need the permission for the spelling that is stored.
 """
 
 from typing import Final
@@ -85,7 +85,7 @@ def require_service_change(call: Call, node: str, service: NodeService, pending:
     """Require write access to a service, to the one that has its id at present, and to the service that it is a proxy of."""
     require_service_write(call, service.service)
     if service.kind == CONNECT_PROXY:
-        call.require(SERVICE, WRITE, service.proxy.destination_service_name)
+        require_service_write(call, service.proxy.destination_service_name)
     service_id = service.id or service.service
     owner = _find_service_name(call, node, service_id, pending)
     if owner is not None:

@@ -1,6 +1,7 @@
 """Reconciliation of the catalog and the Raft configuration with the members of the gossip pool.
 
 - Alive members are registered with a passing check `serfHealth`. The check of failed members becomes critical.
+- If a failed member returns, the check stays critical until its agent has synced: its services may not have survived.
 - Members that left or were reaped are deregistered.
 - Servers also get the service `consul`, and become members of the Raft configuration without a vote. `autopilot` promotes them.
 - Nodes without the check `serfHealth` are external nodes, and remain unchanged.
@@ -20,7 +21,7 @@ from typing import Final
 from discovery.model import commands as c
 from discovery.model import requests as r
 from discovery.model.errors import DiscoveryError, NoLeader, OutcomeUnknown
-from discovery.model.identifiers import Address, ServerId
+from discovery.model.identifiers import Address, ServerId, fold
 from discovery.model.records import (
     CONSUL_SERVICE,
     CRITICAL,
@@ -32,7 +33,17 @@ from discovery.model.records import (
     Node,
     NodeService,
 )
-from discovery.model.server_members import ALIVE, CONFIRMATION_TIME, FAILED, LEFT, Member, ServerMember, parse_server
+from discovery.model.server_members import (
+    ALIVE,
+    CONFIRMATION_TIME,
+    FAILED,
+    FEATURES_TAG,
+    LEFT,
+    SYNCED_TAG,
+    Member,
+    ServerMember,
+    parse_server,
+)
 from discovery.raft.messages import Server
 from discovery.server.replication.replica import Replica
 from discovery.server.timestamps import current_time
@@ -45,6 +56,10 @@ from .member_queue import DRAIN_TIME, MemberQueue
 from .new_servers import NewServers
 
 _BATCH_SIZE: Final = 50
+_MAX_SYNC_WAIT: Final = 30.0
+"""Seconds for which a member that returns stays critical if its agent does not report a sync."""
+_SILENT_SYNC_WAIT: Final = 8.0
+"""The same for Consul and release 0.2.0, which never report one. They sync within 3 s of finding a server."""
 _ALIVE_OUTPUT: Final = "Agent alive and reachable"
 _DEAD_OUTPUT: Final = "Agent not live or unreachable"
 
@@ -84,6 +99,8 @@ class Reconciler:
         """Latest report of gossip that Raft contradicts, by server id."""
         self._new_ids: dict[str, tuple[str, float]] = {}
         """New node IDs of members, by name, and since when the members have them."""
+        self._returned: dict[str, tuple[int, float]] = {}
+        """Members that have yet to sync, by name: the index of their critical `serfHealth`, and since when they are alive."""
         self._limited_log = RateLimitedLog(log)
 
     async def reconcile_all(self) -> None:
@@ -98,12 +115,12 @@ class Reconciler:
             if number % _BATCH_SIZE == 0:
                 # Most members need no change, so that nothing above has yielded to the event loop.
                 await asyncio.sleep(0)
-        names = {member.name.lower() for member in members}
+        names = {fold(member.name) for member in members}
         pauses = Pauses()
         nodes = await join_in_steps(self._store.catalog_reads.nodes(None).value)
         # After a restart of all servers, a majority can elect a leader before the others have joined.
         server_ids = self._replica.configuration.ids()
-        for name in [node.node for node in nodes if node.node.lower() not in names and node.id not in server_ids]:
+        for name in [node.node for node in nodes if fold(node.node) not in names and node.id not in server_ids]:
             await pauses.pause_if_due()
             if self._serf_status(name) is not None:
                 self._log.info("deregistering node that is not a member", extra=fields(node=name))
@@ -167,10 +184,27 @@ class Reconciler:
             self.queue.postpone(member)
         await self._remove_replaced_node(member)
         request = self._build_registration(member, server)
+        if self._awaits_sync(member):
+            self.queue.postpone(member)
+            return
         if self._is_registered(request):
             return
         self._log.info("member joined, marking health alive", extra=fields(member=member.name))
         await self._propose(c.Register(request, current_time()))
+
+    def _awaits_sync(self, member: Member) -> bool:
+        """Return whether a member that has failed must stay critical, because its checks have results from before that."""
+        checks = self._store.node_checks(member.name).value
+        failed_at = next((each.modify_index for each in checks if each.check_id == SERF_CHECK_ID and each.status == CRITICAL), 0)
+        is_stale = any(check.status != CRITICAL and check.modify_index < failed_at for check in checks)
+        if not is_stale or member.tags.get(SYNCED_TAG) == str(failed_at):
+            self._returned.pop(member.name, None)
+            return False
+        now = time.monotonic()
+        if self._returned.get(member.name, (0, now))[0] != failed_at:
+            self._returned[member.name] = failed_at, now
+        limit = _MAX_SYNC_WAIT if FEATURES_TAG in member.tags else _SILENT_SYNC_WAIT
+        return now - self._returned[member.name][1] < limit
 
     def _find_original(self, member: Member) -> Member | None:
         """Return the live member at another address whose place in the catalog a new member would take, with its node ID."""
@@ -180,8 +214,8 @@ class Reconciler:
         stored = self._store.node_services(member_id).value
         if stored is None or stored.node is None:
             return None
-        name, address = stored.node.node.lower(), (member.address, member.port)
-        owners = (other for other in self._members() if other.name.lower() == name and other.status == ALIVE)
+        name, address = fold(stored.node.node), (member.address, member.port)
+        owners = (other for other in self._members() if fold(other.name) == name and other.status == ALIVE)
         return next((owner for owner in owners if (owner.address, owner.port) != address), None)
 
     def _is_id_confirmed(self, member: Member) -> bool:
@@ -234,6 +268,7 @@ class Reconciler:
         return self._serf_status(request.node) == PASSING
 
     async def _mark_failed(self, member: Member) -> None:
+        self._returned.pop(member.name, None)
         if not self._owns_node(member) or self._serf_status(member.name) == CRITICAL:
             return
         self._log.info("member failed, marking health critical", extra=fields(member=member.name))
@@ -253,6 +288,7 @@ class Reconciler:
 
     async def _remove(self, member: Member, reason: str) -> None:
         """Remove a member from the catalog and from Raft. If this server itself leaves, the next leader removes it."""
+        self._returned.pop(member.name, None)
         if _id_of(member) == self._replica.server_id.lower():
             return
         server = parse_server(member)
@@ -269,12 +305,22 @@ class Reconciler:
     def _find_node(self, name: str) -> Node | None:
         stored = self._store.node_services(name).value
         node = stored.node if stored is not None else None
-        return node if node is not None and node.node.lower() == name.lower() else None
+        return node if node is not None and fold(node.node) == fold(name) else None
 
     def _owns_node(self, member: Member) -> bool:
-        """Return whether the node with the member's name belongs to this member, and not to one that took over the name."""
+        """Return whether the node with the member's name belongs to this member, and not to one that took over the name.
+
+        Gossip lists an agent that has changed the letter case of its name twice. The node then belongs to the new member.
+        """
         node = self._find_node(member.name)
-        return node is not None and (not node.id or _id_of(member) in ("", node.id.lower()))
+        if node is None or (node.id and _id_of(member) not in ("", node.id.lower())):
+            return False
+        name = fold(member.name)
+        twins = (other for other in self._members() if other.name != member.name and fold(other.name) == name)
+        return not any(
+            _id_of(twin) == _id_of(member) and (twin.status == ALIVE or (twin.status == FAILED and twin.name == node.node))
+            for twin in twins
+        )
 
     def _is_alive(self, node_id: str) -> bool:
         return any(member.status == ALIVE and _id_of(member) == node_id.lower() for member in self._members())

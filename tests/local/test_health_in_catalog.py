@@ -1,0 +1,407 @@
+"""The catalog never shows an instance as healthier than its agent does, whatever happens to tokens and names.
+
+The catalog is the real state store, and is examined after every write. Time is virtual.
+"""
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+
+from discovery.acl.settings import TokenSlots
+from discovery.local import states
+from discovery.local.persist import RegistrationStore, SavedCheck, SavedService
+from discovery.local.services import LocalState
+from discovery.model import commands, methods
+from discovery.model import requests as r
+from discovery.model.definitions import CheckSpec, ServiceSpec
+from discovery.model.duration import Duration
+from discovery.model.errors import DiscoveryError, InvalidRequest, RemoteError
+from discovery.model.identifiers import fold
+from discovery.model.records import Connect, HealthCheck, NodeService
+from tests.local.helpers import NODE, Catalog, create_local_state, create_syncer, simulate
+from tests.state.store_helpers import StoreHarness
+
+TTL = Duration.from_seconds(100_000)
+SPELLINGS = [("Alive", "alive"), ("ärger", "ÄRGER"), ("k", "\N{KELVIN SIGN}")]
+
+
+class Servers(Catalog):
+    """Real store with simple tokens: `agent` may write only the node, and all others anything until they are in `deleted`."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.harness = StoreHarness()
+        self.deleted: set[str] = set()
+        self.can_read = True
+        self.history: list[set[str]] = []
+        """Result of `healthy` after each write."""
+
+    def healthy(self) -> set[str]:
+        store = self.harness.store
+        found = store.node_services(NODE).value
+        failing = {fold(check.service_id) for check in store.node_checks(NODE).value if check.status != "passing"}
+        return {key for key in (found and found.services) or () if not failing & {"", fold(key)}}
+
+    async def call(self, method: str, request: Any) -> Any:
+        self.calls.append((0, method, request))
+        await asyncio.sleep(0)
+        if request.token in self.deleted:
+            raise RemoteError("ACL not found")
+        if (error := self.refuse(method, request)) is not None:
+            raise error
+        if isinstance(request, r.RegisterRequest):
+            checks = request.checks or ([request.check] if request.check else [])
+            if request.token == "agent" and (request.service or any(check.service_id for check in checks)):
+                raise RemoteError("Permission denied")
+            return self._apply(commands.Register(msgspec.structs.replace(request, check=None, checks=checks)))
+        if isinstance(request, r.DeregisterRequest):
+            return self._apply(commands.Deregister(request))
+        if method == methods.KVS_LIST:
+            return r.IndexedDirEntries()
+        if method == methods.HEALTH_NODE_CHECKS:
+            return r.IndexedHealthChecks(health_checks=list(self.harness.store.node_checks(NODE).value) if self.can_read else [])
+        found = self.harness.store.node_services(NODE).value
+        services = list((found.services or {}).values()) if found and self.can_read else []
+        return r.IndexedNodeServiceList(node_services=r.NodeServiceList(found.node if found else None, services))
+
+    def _apply(self, command: commands.Command) -> r.Empty:
+        result = self.harness.apply(command)
+        if isinstance(result, DiscoveryError):
+            raise result
+        self.history.append(self.healthy())
+        return r.Empty()
+
+
+async def settle() -> None:
+    """Let pushes end, but no retry begin."""
+    await asyncio.sleep(0.01)
+
+
+@asynccontextmanager
+async def run_agent(servers: Servers, tokens: TokenSlots | None = None, **options: Any) -> AsyncIterator[LocalState]:
+    local = create_local_state(servers, **options)
+    local.start([], [])
+    syncer = create_syncer(local, servers, tokens=tokens or TokenSlots(agent="agent"))
+    syncer.start()
+    await settle()
+    try:
+        yield local
+    finally:
+        await syncer.stop()
+        await local.close()
+
+
+def service(name: str, check_id: str = "", status: str = "passing", **fields: Any) -> ServiceSpec:
+    return ServiceSpec(name=name, check=CheckSpec(check_id=check_id, ttl=TTL, status=status), **fields)
+
+
+FAILURES: dict[str, Callable[[LocalState], None]] = {
+    "critical": lambda local: local.update_ttl("service:web", "critical", "down"),
+    "warning": lambda local: local.update_ttl("service:web", "warning", "slow"),
+    "maintenance": lambda local: local.set_service_maintenance("web", True, ""),
+    "new check": lambda local: local.add_check(CheckSpec(name="c", service_id="web", ttl=TTL, token="t")),
+    "new port": lambda local: local.add_service(service("web", token="t", port=81)),
+    "removal": lambda local: local.remove_service("web"),
+}
+
+
+@pytest.mark.parametrize("can_read", [True, False])
+@pytest.mark.parametrize("failure", FAILURES)
+def test_failure_reaches_catalog_after_token_is_deleted(failure: str, can_read: bool) -> None:
+    async def scenario() -> None:
+        servers = Servers()
+        servers.can_read = can_read
+        async with run_agent(servers) as local:
+            local.add_service(service("web", token="t"))
+            local.add_service(service("db", token="t"))
+            await settle()
+            servers.deleted.add("t")
+            await asyncio.sleep(0 if failure == "new port" else 300)
+            assert servers.healthy() == {"web", "db"}
+            FAILURES[failure](local)
+            await settle()
+            assert servers.healthy() == {"db"}
+            local.add_service(service("web", token="new"))
+            local.remove_check("c")
+            local.set_service_maintenance("web", False, "")
+            local.update_ttl("service:web", "passing", "")
+            await settle()
+            assert servers.healthy() == {"web", "db"}
+
+    simulate(scenario())
+
+
+@pytest.mark.parametrize("deleted", ["of service", "of check", "agent"])
+def test_check_with_own_token_is_never_missing(deleted: str) -> None:
+    async def scenario() -> None:
+        servers = Servers()
+        async with run_agent(servers) as local:
+            local.add_service(ServiceSpec(name="web", token="of service", check=CheckSpec(ttl=TTL, token="of check")))
+            await settle()
+            assert not any(servers.history)
+            local.update_ttl("service:web", "passing", "")
+            await settle()
+            assert servers.healthy() == {"web"}
+            servers.deleted.add(deleted)
+            servers.history.clear()
+            local.update_ttl("service:web", "critical", "")
+            await asyncio.sleep(300)
+            assert servers.history
+            assert not any(servers.history)
+            assert servers.harness.store.service_nodes("web").value
+
+    simulate(scenario())
+
+
+def test_previous_default_token_withdraws_its_instance() -> None:
+    async def scenario() -> None:
+        servers, tokens = Servers(), TokenSlots(default="old")
+        servers.deleted.add("new")
+        async with run_agent(servers, tokens) as local:
+            local.add_service(service("web"))
+            await settle()
+            tokens.default = "new"
+            local.update_ttl("service:web", "critical", "")
+            await settle()
+            assert servers.history[-2:] == [{"web"}, set()]
+
+    simulate(scenario())
+
+
+def test_failing_node_check_is_sent_with_token_of_agent() -> None:
+    async def scenario() -> None:
+        servers = Servers()
+        async with run_agent(servers) as local:
+            local.add_service(service("web"))
+            local.add_check(CheckSpec(name="disk", ttl=TTL, status="passing", token="t"))
+            await settle()
+            servers.deleted.add("t")
+            for status in ("critical", "passing"):
+                local.update_ttl("disk", status, "")
+                await settle()
+                assert servers.history[-2:] == [{"web"}, set()], "the token of the agent never makes anything healthy"
+
+    simulate(scenario())
+
+
+def test_rejected_update_withdraws_instance_and_blocks_no_other() -> None:
+    async def scenario() -> None:
+        servers = Servers()
+        async with run_agent(servers) as local:
+            local.add_service(service("web"))
+            local.add_service(service("db"))
+            await settle()
+            servers.refuse = lambda _, request: RemoteError("too large") if "huge" in repr(request) else None
+            local.update_ttl("service:web", "critical", "huge")
+            local.remove_service("db")
+            await settle()
+            assert servers.healthy() == {"web"}
+            await asyncio.sleep(5)
+            assert servers.healthy() == set()
+
+    simulate(scenario())
+
+
+def test_refused_service_is_never_deregistered() -> None:
+    async def scenario() -> None:
+        servers = Servers()
+        servers.deleted.add("t")
+        async with run_agent(servers) as local:
+            local.add_service(service("web", status="critical", token="t"))
+            await settle()
+            local.remove_service("web")
+            await settle()
+            assert not [request for request in servers.writes() if isinstance(request, r.DeregisterRequest)]
+
+    simulate(scenario())
+
+
+def test_changed_service_brings_its_checks_after_removal_from_catalog() -> None:
+    async def scenario() -> None:
+        servers = Servers()
+        async with run_agent(servers) as local:
+            local.add_service(service("web", status="critical"))
+            await settle()
+            await servers.call(methods.CATALOG_DEREGISTER, r.DeregisterRequest(node=NODE, service_id="web"))
+            local.add_service(service("web", status="critical", port=81))
+            await settle()
+            assert not any(servers.history)
+
+    simulate(scenario())
+
+
+@pytest.mark.parametrize(
+    "files",
+    [
+        [service("b", "x", "critical")],
+        [service("a", "y", "critical"), service("b", "x", "critical")],
+        [service("a", "z", "critical")],
+        [service("a", "x", "critical"), service("b", "x", "critical")],
+        [service("a", "x", "critical"), service("b", "X", "critical")],
+        [service("a", "x", "critical"), service("b", "SERFHEALTH", "critical")],
+    ],
+)
+def test_reload_that_moves_checks_makes_nothing_healthy(files: list[ServiceSpec]) -> None:
+    async def scenario() -> None:
+        servers = Servers()
+        async with run_agent(servers) as local:
+            local.reload_definitions([service("a", "x", "critical"), service("b", "y", "critical")], [])
+            await settle()
+            local.reload_definitions(files, [])
+            await asyncio.sleep(300)
+            assert not any(servers.history)
+            assert {check.service_id for check in servers.harness.store.node_checks(NODE).value} == {each.name for each in files}
+
+    simulate(scenario())
+
+
+def test_moved_check_does_not_keep_result_of_other_service() -> None:
+    async def scenario() -> None:
+        async with run_agent(Servers()) as local:
+            local.add_service(service("a", "x"))
+            local.add_service(service("b", "x", status=""))
+            assert local.checks()["x"].status == "critical"
+
+    simulate(scenario())
+
+
+def test_failing_node_check_precedes_new_services() -> None:
+    async def scenario() -> None:
+        servers = Servers()
+        async with run_agent(servers) as local:
+            local.add_service(service("web"))
+            local.set_node_maintenance(True, "")
+            await settle()
+            assert servers.harness.store.service_nodes("web").value
+            assert not any(servers.history)
+
+    simulate(scenario())
+
+
+@pytest.mark.parametrize(("first", "second"), SPELLINGS)
+def test_other_spelling_of_foreign_id_is_refused(first: str, second: str) -> None:
+    async def scenario() -> None:
+        async with run_agent(Servers()) as local:
+            local.add_service(service("a", first, "critical", id=first))
+            before = dict(local.checks())
+            two_checks = [CheckSpec(check_id=f"{spelling}2", ttl=TTL) for spelling in (first, second)]
+            for spec in (service("b", second), service("b", id=second), ServiceSpec(name="b", checks=two_checks)):
+                with pytest.raises(InvalidRequest, match="letter case"):
+                    local.add_service(spec)
+            with pytest.raises(InvalidRequest, match="letter case"):
+                local.add_check(CheckSpec(name=second, ttl=TTL))
+            assert (list(local.services()), dict(local.checks())) == ([first], before)
+
+    simulate(scenario())
+
+
+@pytest.mark.parametrize("check_id", ["serfHealth", "SERFHEALTH", "_Node_Maintenance", "_service_maintenance:db"])
+def test_reserved_ids_are_refused(check_id: str) -> None:
+    async def scenario() -> None:
+        async with run_agent(Servers()) as local:
+            for spec in (service("web", check_id), service("web", id="CONSUL")):
+                with pytest.raises(InvalidRequest, match="reserved"):
+                    local.add_service(spec)
+            with pytest.raises(InvalidRequest, match="reserved"):
+                local.add_check(CheckSpec(name=check_id, ttl=TTL))
+
+    simulate(scenario())
+
+
+@pytest.mark.parametrize(("first", "second"), SPELLINGS)
+def test_reload_changes_spelling_without_interruption(first: str, second: str) -> None:
+    async def scenario() -> None:
+        servers = Servers()
+        async with run_agent(servers) as local:
+            local.reload_definitions([service("web", status="", id=first)], [])
+            local.update_ttl(f"service:{first}", "passing", "")
+            await settle()
+            servers.history.clear()
+            local.reload_definitions([service("web", status="", id=second)], [])
+            await asyncio.sleep(300)
+            assert servers.history == [{second}]
+
+    simulate(scenario())
+
+
+@pytest.mark.parametrize(("first", "second"), SPELLINGS)
+def test_every_spelling_addresses_the_same_records(tmp_path: Path, first: str, second: str) -> None:
+    async def scenario() -> None:
+        servers = Servers()
+        async with run_agent(servers, data_dir=tmp_path) as local:
+            for spelling in (second, first):
+                local.add_service(service("web", id=spelling, connect=Connect(sidecar_service={})))
+            local.add_check(CheckSpec(name="alias", service_id=f"{second}-SIDECAR-proxy", alias_service=second))
+            local.update_ttl(f"SERVICE:{second}", "warning", "")
+            await settle()
+            assert (len(local.services()), local.checks()["ALIAS"].status) == (2, "warning")
+            local.drain_service(second, 1000, "")
+        async with run_agent(servers, data_dir=tmp_path) as local:
+            assert set(local.services()) == {first, f"{first}-sidecar-proxy"}
+            assert local.checks()[f"service:{first}"].status == "warning"
+            assert local.checks()[f"_service_maintenance:{first}"].service_id == first
+            local.remove_service(second)
+            await settle()
+            assert not servers.harness.store.node_checks(NODE).value
+        assert [path.parent.name for path in tmp_path.rglob("*") if path.is_file()] == ["alive"]
+
+    simulate(scenario())
+
+
+def save_old_registration(store: RegistrationStore, name: str, service_id: str, check_id: str, spec: CheckSpec) -> None:
+    store.services.save(service_id, SavedService(service=NodeService(id=service_id, service=name), source="remote"))
+    check = HealthCheck(check_id=check_id, name=check_id, service_id=service_id)
+    store.checks.save(check_id, SavedCheck(check=check, chk_type=spec, source="remote"))
+
+
+def test_agent_starts_with_colliding_ids_on_disk(tmp_path: Path) -> None:
+    store = RegistrationStore(tmp_path)
+    for row in [("a", "a", "Alive"), ("b", "b", "alive"), ("c", "c", "SERFHEALTH"), ("d", "pay", "1"), ("e", "PAY", "2")]:
+        save_old_registration(store, *row, CheckSpec(ttl=TTL))
+    save_old_registration(store, "f", "f", "script", CheckSpec(args=["true"], interval=TTL))
+
+    async def scenario() -> None:
+        servers = Servers()
+        for _ in range(2):
+            async with run_agent(servers, data_dir=tmp_path) as local:
+                assert len(local.services()) == len(local.checks()) == len(servers.harness.store.node_checks(NODE).value) == 5
+                assert not any(servers.history)
+                with pytest.raises(InvalidRequest, match="duplicate:"):
+                    local.update_ttl("alive" if "Alive" in list(local.checks()) else "Alive", "passing", "")
+
+    simulate(scenario())
+
+
+def test_no_result_is_restored_after_reboot(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario() -> None:
+        async with run_agent(Servers(), data_dir=tmp_path) as local:
+            local.add_service(service("web"))
+            local.update_ttl("service:web", "passing", "")
+        monkeypatch.setattr(states, "_read_boot_id", lambda: "another boot")
+        async with run_agent(Servers(), data_dir=tmp_path) as local:
+            assert local.checks()["service:web"].status == "critical"
+
+    simulate(scenario())
+
+
+def test_first_failure_is_sent_at_once_and_logged_once(caplog: pytest.LogCaptureFixture) -> None:
+    async def scenario() -> None:
+        servers = Servers()
+        async with run_agent(servers) as local:
+            local.add_service(service("web", status=""))
+            for _ in range(3):
+                await settle()
+                local.update_ttl("service:web", "critical", "connection refused")
+            assert [check.output for check in servers.harness.store.node_checks(NODE).value] == ["connection refused"]
+
+    with caplog.at_level(logging.WARNING):
+        simulate(scenario())
+    (record,) = caplog.records
+    assert record.message == "Check is now critical"
+    assert "connection refused" in str(vars(record))
