@@ -2,6 +2,8 @@
 
 from random import Random
 
+import pytest
+
 from discovery.acl.authorizer import Authorizer
 from discovery.acl.explain import Source, explain
 from discovery.acl.permissions import ACL, INTENTION, KEY, MESH, OPERATOR, SERVICE, Access, Permission
@@ -32,6 +34,24 @@ def test_explanation_equals_decision() -> None:
             if explanation.grant:
                 granted = Authorizer([*stored, *parse(explanation.grant).rules], allow_by_default=default, key="")
                 assert granted.allows(resource, permission.access, name)
+
+
+@pytest.mark.parametrize(
+    ("rules", "resource", "name", "allowed"),
+    [
+        ('service_prefix "" { policy = "write" } service "vault" { policy = "deny" }', SERVICE, "VAULT", False),
+        ('service_prefix "" { policy = "write" } service "Vault" { policy = "read" }', SERVICE, "vault", False),
+        ('service_prefix "" { policy = "write" } service "vault" { policy = "deny" }', SERVICE, "WEB", True),
+        ('node_prefix "" { policy = "write" } node_prefix "ü-" { policy = "deny" }', "node", "Ü-1", False),
+        ('session_prefix "a" { policy = "write" } session "ab" { policy = "deny" }', "session", "aB", False),
+        ('service "web" { policy = "write" }', SERVICE, "WEB", False),
+        ('service "Web" { policy = "write" } service "db" { policy = "read" }', SERVICE, "Web", True),
+        ('key_prefix "" { policy = "write" } key "a" { policy = "deny" }', KEY, "A", True),
+    ],
+)
+def test_other_spelling_neither_avoids_a_rule_nor_gains_from_one(rules: str, resource: str, name: str, allowed: bool) -> None:
+    assert Authorizer(parse(rules).rules, allow_by_default=False, key="").allows(resource, WRITE, name) is allowed
+    assert explain([Source("p", rules)], Permission(resource, WRITE, name), allow_by_default=False).allow is allowed
 
 
 def test_explanation_names_policy_role_and_overridden_rules() -> None:

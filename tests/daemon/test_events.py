@@ -20,6 +20,7 @@ def receive_event(event: UserEvent, *services: AgentService) -> list[str]:
     [
         (UserEvent(name="deploy"), True),
         (UserEvent(name="deploy", node_filter="^node-"), True),
+        (UserEvent(name="deploy", node_filter="^NODE-1$", service_filter="^Web$", tag_filter="V1"), True),
         (UserEvent(name="deploy", node_filter="other"), False),
         (UserEvent(name="deploy", service_filter="we"), True),
         (UserEvent(name="deploy", service_filter="^db$"), False),

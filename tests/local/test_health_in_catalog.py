@@ -190,6 +190,23 @@ def test_failing_node_check_is_sent_with_token_of_agent() -> None:
     simulate(scenario())
 
 
+def test_instances_withdraw_themselves_while_node_failure_is_refused() -> None:
+    async def scenario() -> None:
+        servers = Servers()
+        async with run_agent(servers) as local:
+            local.add_service(service("web", token="t"))
+            await settle()
+            servers.deleted.add("agent")
+            local.set_node_maintenance(True, "")
+            await asyncio.sleep(300)
+            assert servers.history[-2:] == [{"web"}, set()]
+            local.set_node_maintenance(False, "")
+            await settle()
+            assert servers.healthy() == {"web"}
+
+    simulate(scenario())
+
+
 def test_rejected_update_withdraws_instance_and_blocks_no_other() -> None:
     async def scenario() -> None:
         servers = Servers()
@@ -349,9 +366,9 @@ def test_every_spelling_addresses_the_same_records(tmp_path: Path, first: str, s
             local.remove_service(second)
             await settle()
             assert not servers.harness.store.node_checks(NODE).value
-        assert [path.parent.name for path in tmp_path.rglob("*") if path.is_file()] == ["alive"]
 
     simulate(scenario())
+    assert [path.parent.name for path in tmp_path.rglob("*") if path.is_file()] == ["alive"]
 
 
 def save_old_registration(store: RegistrationStore, name: str, service_id: str, check_id: str, spec: CheckSpec) -> None:

@@ -86,8 +86,6 @@ _WAIT_BURST: Final = 100
 _SCALE_FROM_NODES: Final = 128
 _MAX_STALE_NS: Final = 2 * 10**9
 _MAX_CONCURRENT_PUSHES: Final = 32
-_FAILURES_BEFORE_WITHDRAWAL: Final = 2
-"""Failed syncs in a row after which an error other than a denial counts as permanent. An election must not withdraw anything."""
 _NOT_REGISTERED_ERRORS: Final = ("Unknown service", "Unknown check")
 
 
@@ -140,6 +138,8 @@ class Syncer:
         """Updates that ACLs have denied since the last full sync, by subject and token."""
         self._errors: list[DiscoveryError] = []
         """Other errors of the running push."""
+        self._are_errors_permanent = False
+        """Whether the last full sync could read but not write. Until then, an error may be due to an election or an outage."""
         self._deferrals: FoldedDict[asyncio.TimerHandle] = FoldedDict()
         self._wake = asyncio.Event()
         self._dirty = False
@@ -317,6 +317,7 @@ class Syncer:
         try:
             self._catalog, failed_at = await self._read_catalog()
         except DiscoveryError as error:
+            self._are_errors_permanent = False
             if is_refusal(error):
                 # The tokens of the services may still be valid.
                 self._add_unreadable()
@@ -333,7 +334,10 @@ class Syncer:
         self._add_unreadable()
         if missing:
             await self._remove_deregistered_everywhere(missing)
-        await self._push()
+        try:
+            await self._push()
+        finally:
+            self._are_errors_permanent = bool(self._errors)
         if failed_at:
             self._on_synced_while_failed(failed_at)
 
@@ -434,21 +438,26 @@ class Syncer:
         if plan.register_node and self._plan().register_node:
             # An error ends the push: the name of the node may belong to another agent.
             await self._register_node()
-        await self._run_all(self._update_node_check(check_id) for check_id in node_checks)
-        await self._run_all(self._update_instance(key) for key in changed if key != with_node)
+        if all(await self._run_all(self._update_node_check(check_id) for check_id in node_checks)):
+            await self._run_all(self._update_instance(key) for key in changed if key != with_node)
+        else:
+            await self._run_all(self._withdraw(key, may_return=False) for key in list(self._local.service_entries))
         await self._run_all(self._deregister_service(key) for key in plan.deregister_services if not self._local.has_service(key))
         await self._run_all(self._deregister_check(key) for key in plan.deregister_checks if self._may_remove_check(key))
 
-    async def _run_all(self, pushes: Iterable[Awaitable[object]]) -> None:
-        """Run `pushes`, several at a time. Raises `PushFailed` if the servers seem to be unavailable."""
+    async def _run_all(self, pushes: Iterable[Awaitable[bool | None]]) -> list[bool | None]:
+        """Run `pushes`, several at a time, and return their results. Raises `PushFailed` if the servers seem to be unavailable."""
         remaining = iter(pushes)
+        results: list[bool | None] = []
         while batch := list(islice(remaining, _MAX_CONCURRENT_PUSHES)):
             known_errors = len(self._errors)
             for result in await asyncio.gather(*batch, return_exceptions=True):
                 if isinstance(result, BaseException):
                     raise result
+                results.append(result)
             if len(self._errors) - known_errors >= _MAX_CONCURRENT_PUSHES:
                 self._raise_first_error()
+        return results
 
     def _choose_service_with_node(self, plan: SyncPlan) -> str:
         """Return the ID of the service whose registration includes the node entry, or an empty string.
@@ -519,15 +528,15 @@ class Syncer:
         remote = self._catalog.services.get(service_id)
         if remote == service and all(accepted):
             return
-        if len(self._errors) > known_errors and self._failures < _FAILURES_BEFORE_WITHDRAWAL:
+        if len(self._errors) > known_errors and not self._are_errors_permanent:
             return
-        is_ours = service_id in self._tokens_of_services and fold(service_id) != CONSUL_SERVICE
-        if is_ours and (self._hides_failure(service_id) or is_other_instance(service, remote)):
+        if self._hides_failure(service_id) or is_other_instance(service, remote):
             await self._withdraw(service_id, may_return=remote == service)
 
     async def _withdraw(self, service_id: str, *, may_return: bool) -> None:
-        """Deregister an instance. `may_return`: only the token of a check was refused, so that of the service may work."""
-        if await self._deregister_service(service_id):
+        """Deregister an instance if this agent has registered it. `may_return`: the token of the service may still work."""
+        is_ours = service_id in self._tokens_of_services and fold(service_id) != CONSUL_SERVICE
+        if is_ours and service_id in self._catalog.services and await self._deregister_service(service_id):
             _log.warning(
                 "service was withdrawn from the catalog, because the servers do not accept its update; "
                 "see the previous error, and register it again with a valid token",
@@ -535,15 +544,18 @@ class Syncer:
             )
             self._dirty = self._dirty or (may_return and not self._errors)
 
-    async def _update_node_check(self, check_id: str) -> None:
+    async def _update_node_check(self, check_id: str) -> bool:
+        """Push a check of the node. Return False if it fails, and the servers accept that with no token."""
         entry = self._local.check_entries.get(check_id)
         if entry is None or entry.check.service_id:
-            return
-        check, token, known_errors = entry.check, self._choose_token(entry), len(self._errors)
-        if await self._register(token, None, [check]) or len(self._errors) > known_errors:
-            return
-        if token != self._tokens.node_token and hides_failure(check, self._catalog.checks.get(check_id)):
-            await self._register(self._tokens.node_token, None, [check])
+            return True
+        check, known_errors = entry.check, len(self._errors)
+        for token in dict.fromkeys((self._choose_token(entry), self._tokens.node_token)):
+            if await self._register(token, None, [check]) or not hides_failure(check, self._catalog.checks.get(check_id)):
+                return True
+            if len(self._errors) > known_errors and not self._are_errors_permanent:
+                self._raise_first_error()
+        return False
 
     async def _register(
         self, token: str, service: NodeService | None, checks: list[HealthCheck], *, with_node: bool = False

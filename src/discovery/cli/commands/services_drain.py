@@ -13,6 +13,7 @@ from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import FORMAT, is_json, print_json
 from discovery.cli.values import require_arguments
 from discovery.model.duration import Duration
+from discovery.model.identifiers import fold
 
 _POLL_SECONDS: Final = 0.25
 
@@ -49,7 +50,9 @@ def _read_services(client: Client, node: str) -> Any:
 def _find_instances(client: Client, node: str, name: str) -> list[str]:
     """Return the IDs of the agent's instances of a service, or the one instance with this ID."""
     services = _read_services(client, node)
-    ids = sorted(service_id for service_id, service in services.items() if name in (service["Service"], service_id))
+    ids = sorted(
+        service_id for service_id, service in services.items() if fold(name) in (fold(service["Service"]), fold(service_id))
+    )
     if not ids:
         raise CommandError(f'The agent has no service "{name}"')
     return ids

@@ -10,6 +10,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from discovery.cli.client import Client
 from discovery.cli.member_fields import get_status, get_type
 from discovery.model.duration import Duration
+from discovery.model.identifiers import fold
 
 Record: TypeAlias = dict[str, Any]
 Value: TypeAlias = str | int | float | bytes | None
@@ -39,9 +40,9 @@ class Source:
             return self.instances
         checks = defaultdict(list)
         for check in self.checks:
-            checks[check["Node"].lower(), check["ServiceID"]].append(check)
+            checks[fold(check["Node"]), fold(check["ServiceID"])].append(check)
         return [
-            {**each, "Checks": checks[each["Node"].lower(), ""] + checks[each["Node"].lower(), each["ID"]]}
+            {**each, "Checks": checks[fold(each["Node"]), ""] + checks[fold(each["Node"]), fold(each["ID"])]}
             for each in self.instances
         ]
 

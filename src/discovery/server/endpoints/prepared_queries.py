@@ -18,6 +18,7 @@ from discovery.model import methods
 from discovery.model import requests as r
 from discovery.model.distance import sort_by_distance
 from discovery.model.errors import DiscoveryError, NotFound
+from discovery.model.identifiers import fold
 from discovery.model.panic_threshold import Selection, apply_panic_threshold
 from discovery.model.records import CheckServiceNode, PreparedQuery, QueryService
 from discovery.server.replication.replica import Replica
@@ -225,13 +226,13 @@ def _remote_request(
 
 
 def _filter_healthy(nodes: Sequence[CheckServiceNode], wanted: QueryService) -> list[CheckServiceNode]:
-    ignored = set(wanted.ignore_check_ids or ())
+    ignored = set(map(fold, wanted.ignore_check_ids or ()))
     return [node for node in nodes if _is_healthy(node, wanted, ignored)]
 
 
 def _is_healthy(node: CheckServiceNode, wanted: QueryService, ignored: set[str]) -> bool:
     for check in node.checks:
-        if check.check_id in ignored:
+        if ignored and fold(check.check_id) in ignored:
             continue
         if check.status == "critical" or (wanted.only_passing and check.status != "passing"):
             return False
