@@ -446,7 +446,7 @@ class Syncer:
         await self._run_all(self._deregister_check(key) for key in plan.deregister_checks if self._may_remove_check(key))
 
     async def _run_all(self, pushes: Iterable[Awaitable[bool | None]]) -> list[bool | None]:
-        """Run `pushes`, several at a time, and return their results. Raises `PushFailed` if the servers seem to be unavailable."""
+        """Run `pushes`, several at a time, and return their results. Raises `PushFailed` if a whole batch fails."""
         remaining = iter(pushes)
         results: list[bool | None] = []
         while batch := list(islice(remaining, _MAX_CONCURRENT_PUSHES)):
