@@ -10,7 +10,7 @@ HIDDEN: Final = "hidden"
 
 _MIN_SECRET_LENGTH: Final = 8
 """Minimum length of secrets that are searched for in texts. Shorter ones may be part of ordinary words."""
-_PASSWORD_IN_URL: Final = re.compile(r"(://[^/\s:@?#]*:)[^/\s@?#]+(?=@)")
+_PASSWORD_IN_URL: Final = re.compile(r"(://[^/\s:@?#]*:)[^/\s?#]+(?=@)")
 _SECRET_IN_PATH: Final = re.compile(r"(/v1/acl/(?:info|clone|destroy)/)[^/\s?\"']+")
 """Paths of the old endpoints for tokens, which contain their secrets."""
 _ASSIGNED: Final = re.compile(

@@ -17,3 +17,15 @@ def encode_varint(number: int) -> bytes:
         encoded += _MORE_BYTES[number & 0x7F]
         number >>= 7
     return encoded + _ONE_BYTE[number]
+
+
+def read_varint(data: bytes | memoryview, position: int) -> tuple[int, int]:
+    """Return the unsigned integer at `position`, and the position after it. Raises `IndexError` if it has no end."""
+    number = 0
+    for shift in range(0, 70, 7):
+        byte = data[position]
+        number |= (byte & 0x7F) << shift
+        position += 1
+        if byte < 0x80:
+            return number, position
+    raise IndexError("integer of more than 10 bytes")

@@ -7,7 +7,7 @@ from typing import Final
 
 from discovery.config.watches import HttpHandler
 from discovery.lazy_imports import load_module
-from discovery.local.checks.http import HttpClient, HttpProbe
+from discovery.local.checks.http import SESSION_MODULE, HttpClient, HttpProbe
 from discovery.local.checks.program import run_program
 from discovery.local.checks.tls import TlsContexts
 from discovery.model.definitions import CheckSpec
@@ -49,7 +49,7 @@ class HttpSender:
 
     async def send(self, handler: HttpHandler, index: int, result: str) -> str:
         """Send `result`, and return a description of the response. Raises `HandlerFailed` unless its status is 2xx."""
-        await load_module("aiohttp")
+        await load_module(SESSION_MODULE)
         headers = {"Content-Type": ["application/json"], "User-Agent": ["discovery"], "X-Consul-Index": [str(index)]}
         request = CheckSpec(
             http=handler.path,

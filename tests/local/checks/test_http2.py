@@ -187,7 +187,7 @@ INVALID_MESSAGE = f"{INTERNAL} the response is not a single uncompressed message
             "rpc error: code = PermissionDenied desc = access denied",
         ),
         (respond_with([*OK, ("grpc-status", "99")]), "critical", "rpc error: code = Code(99) desc = "),
-        (respond_with(OK, b"x" * 10_000), "critical", "rpc error: code = Unavailable desc = response exceeds 4096 bytes"),
+        (respond_with(OK, b"x" * 10_000, SUCCESS), "critical", INVALID_MESSAGE),
     ],
 )  # fmt: skip
 async def test_grpc_check_handles_all_responses(handle: ConnectionHandler, status: str, output: str) -> None:

@@ -11,6 +11,7 @@ from google.protobuf.descriptor import FieldDescriptor
 
 from discovery.etcd import messages
 from discovery.etcd.messages import Message
+from discovery.model.varint import read_varint
 
 MAX_STEP_BYTES: Final = 8 * 1024
 """Size of a message up to which it is converted at once."""
@@ -91,18 +92,8 @@ def _split_records(data: memoryview) -> Iterator[tuple[int, memoryview, memoryvi
     """Yield the field number, all bytes, and the payload of each record. etcd's messages have no fixed-width numbers."""
     start = 0
     while start < len(data):
-        tag, position = _read_varint(data, start)
-        length, position = _read_varint(data, position)
+        tag, position = read_varint(data, start)
+        length, position = read_varint(data, position)
         end = position + length if tag & 7 == _LENGTH_DELIMITED else position
         yield tag >> 3, data[start:end], data[position:end]
         start = end
-
-
-def _read_varint(data: memoryview, position: int) -> tuple[int, int]:
-    """Return the number at `position`, and the position after it."""
-    number = shift = 0
-    while (byte := data[position]) & 0x80:
-        number |= (byte & 0x7F) << shift
-        shift += 7
-        position += 1
-    return number | byte << shift, position + 1

@@ -19,7 +19,7 @@ from ..entries import Runner
 from ..sidecar import LISTENING_CHECK_NAME
 from .alias import Checks, LocalAlias, RemoteAlias
 from .damping import Damping
-from .http import HttpClient
+from .http import SESSION_MODULE, HttpClient
 from .periodic import Periodic, Schedule
 from .result import Probe, Publish, Result, Spawn, critical
 from .tls import TlsContexts
@@ -27,7 +27,12 @@ from .ttl import TtlCheck
 
 _SIDECAR_PAUSES: Final = (0.5, 0.5, 1.0, 1.0, 2.0, 2.0)
 """Seconds between the first runs of a sidecar's default check. The sidecar gets no connections until it passes."""
-_LAZY_MODULES: Final = {"http": "aiohttp", "docker": "aiohttp", "grpc": f"{__package__}.http2", "h2ping": f"{__package__}.http2"}
+_LAZY_MODULES: Final = {
+    "http": SESSION_MODULE,
+    "docker": "aiohttp",
+    "grpc": f"{__package__}.http2",
+    "h2ping": f"{__package__}.http2",
+}
 """Modules that probes import when they run, by check type."""
 
 

@@ -11,7 +11,7 @@ import ssl as tls
 from typing import TYPE_CHECKING, Final
 from urllib.parse import unquote
 
-from discovery.model.varint import encode_varint
+from discovery.model.varint import encode_varint, read_varint
 
 from .open_connection import DialError
 from .result import Result, critical, passing
@@ -30,6 +30,13 @@ _CODES: Final = (
 )
 _PREFIX_BYTES: Final = 5
 """Size of the prefix of each message: a compression flag and the length."""
+_VARINT: Final = 0
+_LENGTH_PREFIXED: Final = 2
+_FIXED_BYTES: Final = {1: 8, 5: 4}
+"""Sizes of the other wire types of protobuf."""
+_STATUS_TAG: Final = 1 << 3 | _VARINT
+_MAX_FIELDS: Final = 10_000
+"""Limit that keeps the decoding short."""
 
 
 class _RpcError(Exception):
@@ -98,12 +105,15 @@ def _extract_message(response: Response) -> bytes:
         text = "server closed the stream without sending trailers" if http == "200" else f"unexpected HTTP status code {http}"
         raise _RpcError("Internal" if http == "200" else "Unknown", text)
     if status != "0":
-        code = _CODES[int(status)] if status.isdecimal() and int(status) < len(_CODES) else f"Code({status})"
+        code = _CODES[int(status)] if status.isdecimal() and len(status) <= 2 and int(status) < len(_CODES) else f"Code({status})"
         raise _RpcError(code, unquote(headers.get("grpc-message", "")))
+    content_type = headers.get("content-type", "")
+    if not content_type.startswith("application/grpc"):
+        raise _RpcError("Unknown", f'transport: received unexpected content-type "{content_type}"')
     body = response.body
     if len(body) < _PREFIX_BYTES or body[0] or int.from_bytes(body[1:_PREFIX_BYTES]) != len(body) - _PREFIX_BYTES:
         raise _RpcError("Internal", "the response is not a single uncompressed message")
-    return body[_PREFIX_BYTES:]
+    return bytes(body[_PREFIX_BYTES:])
 
 
 # --- Message encoding ------------------------------------------------------------------------------------------------
@@ -120,5 +130,19 @@ def _encode_request(service: str) -> bytes:
 
 
 def _decode_status(message: bytes) -> int:
-    """Decode the status of a `HealthCheckResponse`: field 1 is an enumeration, which is 0 if omitted."""
-    return message[1] if len(message) >= 2 and message[0] == 0x08 else 0
+    """Decode the status of a `HealthCheckResponse`: the last field 1, or 0 if there is none. Raises `_RpcError`."""
+    status = position = 0
+    try:
+        for _ in range(_MAX_FIELDS):
+            if position == len(message):
+                return status
+            tag, position = read_varint(message, position)
+            if tag & 7 in (_VARINT, _LENGTH_PREFIXED):
+                value, position = read_varint(message, position)
+                position += value if tag & 7 == _LENGTH_PREFIXED else 0
+                status = value if tag == _STATUS_TAG else status
+            else:
+                position += _FIXED_BYTES[tag & 7]
+    except LookupError:
+        raise _RpcError("Internal", "the response is not a valid protobuf message") from None
+    raise _RpcError("Internal", f"the response has more than {_MAX_FIELDS} fields")

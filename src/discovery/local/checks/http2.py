@@ -14,8 +14,8 @@ import msgspec
 
 from .open_connection import connect
 
-MAX_RESPONSE_BYTES: Final = 4096
-"""Largest accepted body of a response."""
+MAX_RESPONSE_BYTES: Final = 4 << 20
+"""Limit for the body of a response, same as in gRPC, and for its headers."""
 _READ_BYTES: Final = 64 * 1024
 _HTTP1_PREFIX: Final = b"HTTP/1."
 
@@ -30,7 +30,7 @@ class Response(msgspec.Struct):
     """Response of a server. `headers` also contains the trailers."""
 
     headers: dict[str, str]
-    body: bytes
+    body: bytearray
 
 
 class Connection:
@@ -39,7 +39,10 @@ class Connection:
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader = reader
         self._writer = writer
-        self._h2 = h2.connection.H2Connection(h2.config.H2Configuration(client_side=True, header_encoding="utf-8"))
+        # Headers that the check does not use must not make it fail.
+        options = h2.config.H2Configuration(client_side=True, header_encoding="latin-1", validate_inbound_headers=False)
+        self._h2 = h2.connection.H2Connection(options)
+        self._h2.decoder.max_header_list_size = MAX_RESPONSE_BYTES
         self._h2.initiate_connection()
         self._flush()
 
@@ -60,7 +63,7 @@ class Connection:
         stream = self._h2.get_next_available_stream_id()
         self._h2.send_headers(stream, headers)
         self._h2.send_data(stream, body, end_stream=True)
-        response = Response({}, b"")
+        response = Response({}, bytearray())
         while True:
             for event in await self._receive_events():
                 match event:
@@ -68,6 +71,7 @@ class Connection:
                         response.headers.update((str(name), str(value)) for name, value in event.headers or ())
                     case h2.events.DataReceived():
                         response.body += event.data or b""
+                        self._h2.acknowledge_received_data(event.flow_controlled_length, stream)
                         if len(response.body) > MAX_RESPONSE_BYTES:
                             raise ProtocolError(f"response exceeds {MAX_RESPONSE_BYTES} bytes")
                     case h2.events.StreamReset():
@@ -85,7 +89,7 @@ class Connection:
             raise ProtocolError("not HTTP/2: the server uses HTTP/1")
         try:
             events = self._h2.receive_data(data)
-        except (h2.exceptions.ProtocolError, UnicodeDecodeError) as error:
+        except h2.exceptions.ProtocolError as error:
             raise ProtocolError(f"not HTTP/2: {error}") from None
         self._flush()
         for event in events:

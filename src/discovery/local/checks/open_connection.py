@@ -3,6 +3,7 @@
 import asyncio
 import errno
 import os
+import re
 import socket
 import ssl as tls
 from typing import Final
@@ -11,20 +12,39 @@ from discovery.model.identifiers import join_host_port
 from discovery.model.limits import MAX_PORT
 
 _ERROR_TEXTS: Final = {errno.ETIMEDOUT: "connection timed out", errno.EHOSTUNREACH: "no route to host"}
+_ADDRESS: Final = re.compile(r"(?:\[([^\[\]]*)\]|([^\[\]:]*)):([^\[\]:]*)")
+_HOST: Final = re.compile(rb"[\w.:-]+(?:%[\w.-]+)?")
+"""Name or IP address with an optional zone. The system's resolver would ignore the text after a space or a null byte."""
 
 
 class DialError(Exception):
     """Failed connection. The message becomes the output of the check."""
 
 
-def split_address(address: str) -> tuple[str, int]:
-    """Split `host:port`. An IPv6 host has to be in brackets. Raises `DialError`."""
-    host, colon, port = address.rpartition(":")
-    if not colon or (":" in host and not host.startswith("[")):
-        raise DialError(f"dial tcp: address {address}: missing port in address")
-    if not port.isdigit() or int(port) > MAX_PORT:
-        raise DialError(f"dial tcp: address {port}: invalid port")
-    return host.strip("[]"), int(port)
+def split_address(address: str, network: str = "tcp") -> tuple[str, int]:
+    """Split `host:port`. An IPv6 host has to be in brackets. The port may be the name of a service. Raises `DialError`."""
+    parts = _ADDRESS.fullmatch(address)
+    if parts is None:
+        has_many_colons = address.rpartition("]")[2].count(":") > 1
+        raise DialError(
+            f"dial {network}: address {address}: {'too many colons' if has_many_colons else 'missing port'} in address"
+        )
+    host, port = parts[1] or parts[2] or "", parts[3]
+    try:
+        number = int(port) if re.fullmatch(r"[+-]?[0-9]+", port) else socket.getservbyname(port.lower(), network)
+    except (OSError, ValueError):
+        number = -1
+    if not 0 <= number <= MAX_PORT:
+        raise DialError(f"dial {network}: address {port}: invalid port")
+    return host, number
+
+
+def is_valid_host(host: str) -> bool:
+    """Return whether `host` can be looked up: it has no empty or overlong label, and no character that names cannot have."""
+    try:
+        return _HOST.fullmatch(host.encode("idna")) is not None
+    except UnicodeError:
+        return False
 
 
 def error_text(error: OSError) -> str:
@@ -44,12 +64,16 @@ def dial_error(address: str, error: OSError, network: str = "tcp") -> str:
 
 async def resolve(address: str, socket_type: socket.SocketKind, network: str = "tcp") -> list[tuple[str, int]]:
     """Resolve `host:port` to one or more IP addresses with port. Raises `DialError`."""
-    host, port = split_address(address)
+    host, port = split_address(address, network)
+    name = host or "localhost"
+    if not is_valid_host(name):
+        raise DialError(f"dial {network}: lookup {host}: no such host")
     try:
-        found = await asyncio.get_running_loop().getaddrinfo(host or "localhost", port, type=socket_type)
+        found = await asyncio.get_running_loop().getaddrinfo(name.encode("idna"), port, type=socket_type)
     except OSError as error:
         raise DialError(dial_error(address, error, network)) from None
-    return [(str(item[4][0]), port) for item in found]
+    # A link-local IPv6 address is usable only with its zone.
+    return [(f"{ip}%{rest[-1]}" if rest and rest[-1] else str(ip), port) for *_, (ip, _, *rest) in found]
 
 
 async def connect(
@@ -57,7 +81,7 @@ async def connect(
 ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
     """Connect to `host:port`, over TLS if there is a `context`. `timeout` is the total time in seconds. Raises `DialError`."""
     host = split_address(address)[0]
-    name = (server_name or host) if context is not None else None
+    name = (server_name or host or "localhost").removesuffix(".") if context is not None else None
     current = address
     try:
         async with asyncio.timeout(timeout):
@@ -65,7 +89,9 @@ async def connect(
             for number, (ip, port) in enumerate(candidates, start=1):
                 current = join_host_port(ip, port)
                 try:
-                    return await asyncio.open_connection(ip, port, ssl=context, server_hostname=name)
+                    # An address that does not respond must leave time for the next ones.
+                    async with asyncio.timeout(timeout / len(candidates) if number < len(candidates) else None):
+                        return await asyncio.open_connection(ip, port, ssl=context, server_hostname=name)
                 except OSError:
                     if number == len(candidates):
                         raise
@@ -75,4 +101,6 @@ async def connect(
         raise DialError(f"tls: {error.reason or error}") from None
     except OSError as error:
         raise DialError(dial_error(current, error)) from None
+    except ValueError as error:
+        raise DialError(f"tls: invalid server name {name!r}: {error}") from None
     raise AssertionError(f"{address} resolved to no address")

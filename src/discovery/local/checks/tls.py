@@ -9,6 +9,8 @@ from discovery.model.definitions import CheckSpec
 from discovery.model.errors import RequestFailed
 
 _HTTP2: Final = ["h2"]
+_CIPHERS: Final = "HIGH:!aNULL:!PSK:!SRP:@SECLEVEL=2"
+"""Python's own list lacks ciphers that Consul offers: those with SHA-1 as the MAC, and those with RSA key exchange."""
 
 
 class AgentTls(msgspec.Struct, frozen=True):
@@ -48,6 +50,9 @@ class TlsContexts:
         context = ssl.create_default_context(cafile=agent.ca_files[0] if agent.ca_files else None)
         for file in agent.ca_files[1:]:
             context.load_verify_locations(file)
+        # Accept the servers that Consul accepts.
+        context.set_ciphers(_CIPHERS)
+        context.verify_flags = context.verify_flags & ~ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN
         if agent.cert_file:
             context.load_cert_chain(agent.cert_file, agent.key_file or None)
         if skip_verify:
