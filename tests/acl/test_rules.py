@@ -120,7 +120,7 @@ def test_invalid_policy_names_position_and_fix(text: str, message: str) -> None:
         parse(text)
     expected = message if message.startswith("Invalid") else f"Failed to parse ACL rules: {message}"
     assert error.value.text.startswith(expected)
-    assert error.value.status == 500
+    assert error.value.status == 400
 
 
 @pytest.mark.parametrize(

@@ -40,7 +40,7 @@ def test_join_succeeds_and_force_leave_refuses_unknown_nodes(agent: Agent, addre
     assert run("join", agent.address, address=address) == joined
     assert run("join", "-wan", agent.address, address=address) == joined
     refused = run("force-leave", "x", address=address)
-    assert refused == (1, "", "Error force leaving: Unexpected response code: 500 (agent: No node found with name 'x')\n")
+    assert refused == (1, "", "Error force leaving: Unexpected response code: 400 (agent: No node found with name 'x')\n")
 
 
 def test_kv_commands_manage_keys(address: str) -> None:
@@ -82,7 +82,7 @@ def test_kv_put_acquires_and_releases_locks(agent: Agent, address: str) -> None:
     assert put("-release", f"-session={session}") == expect_output("Success! Lock released on: lk\n")
     invalid = put("-acquire", "-session=x")
     reason = "failed session lookup: index error: UUID must be 36 characters"
-    assert invalid == (1, "", f"Error! Failed writing data: Unexpected response code: 500 ({reason})\n")
+    assert invalid == (1, "", f"Error! Failed writing data: Unexpected response code: 400 ({reason})\n")
     for one in (session, other):
         agent.http("PUT", f"/v1/session/destroy/{one}")
     agent.http("DELETE", "/v1/kv/lk")
@@ -107,7 +107,7 @@ def test_registered_service_appears_in_the_catalog(agent: Agent, address: str, t
     assert run("catalog", "nodes", "-service=zz", address=address) == (0, "", no_nodes)
     refused = run("catalog", "nodes", "-filter=[", address=address)
     assert refused.code == 1
-    assert refused.err.startswith("Error listing nodes: Unexpected response code: 500 (Failed to create boolean expression")
+    assert refused.err.startswith("Error listing nodes: Unexpected response code: 400 (Failed to create boolean expression")
     assert run("services", "deregister", "-id=web1", address=address) == expect_output("Deregistered service: web1\n")
     assert "web1" not in agent.http("GET", "/v1/agent/services")
 
@@ -147,7 +147,7 @@ def test_operator_commands_manage_raft_and_autopilot(agent: Agent, address: str)
     assert run("operator", "raft", "list-peers", "-stale", address=address) == peers
     refused = run("operator", "raft", "remove-peer", "-address=1.2.3.4:8300", address=address)
     reason = 'address "1.2.3.4:8300" was not found in the Raft configuration'
-    assert refused == (1, "", f"Error removing peer: Unexpected response code: 500 ({reason})\n")
+    assert refused == (1, "", f"Error removing peer: Unexpected response code: 400 ({reason})\n")
     set_config = ("operator", "autopilot", "set-config")
     assert run(*set_config, "-max-trailing-logs=99", "-last-contact-threshold=300ms", address=address) == expect_output(
         "Configuration updated!\n"
@@ -175,7 +175,7 @@ def test_snapshot_restores_the_saved_state(address: str, tmp_path: Path) -> None
     (tmp_path / "bad.snap").write_bytes(b"no snapshot")
     bad = run("snapshot", "restore", "bad.snap", address=address, folder=tmp_path)
     reason = "failed to decompress snapshot: gzip: invalid header"
-    assert bad == (1, "", f"Error restoring snapshot: Unexpected response code: 500 ({reason})\n")
+    assert bad == (1, "", f"Error restoring snapshot: Unexpected response code: 400 ({reason})\n")
 
 
 def test_config_commands_manage_entries(address: str, tmp_path: Path) -> None:
@@ -202,7 +202,7 @@ def test_intention_commands_manage_intentions(address: str) -> None:
     again = intention("create", "web", "db")
     assert again.code == 1
     assert again.err.startswith(
-        'Error creating intention "web => db (allow)": Unexpected response code: 500 (duplicate intention found: '
+        'Error creating intention "web => db (allow)": Unexpected response code: 400 (duplicate intention found: '
         "ALLOW default/web => default/db (ID: "
     )
     assert intention("check", "web", "db") == expect_output("Allowed\n")

@@ -1,11 +1,9 @@
 """Requests that schemathesis generates from the OpenAPI description, valid and invalid ones, sent to a real agent.
 
-Consul returns status 500 with a plain text for many invalid requests, and clients match these texts. So the agent returns the
-same status. Other responses above 499, tracebacks in the log, and missing responses are failures.
+An invalid request must get a status below 500. Other statuses, tracebacks in the log, and missing responses are failures.
 """
 
 import json
-import re
 from collections.abc import Iterator
 from typing import Any, Final
 
@@ -34,44 +32,8 @@ EXCLUDED: Final = {
 NETWORK_FIELDS: Final = ("HTTP", "TCP", "UDP", "GRPC", "H2PING", "OSService", "Args", "ScriptArgs", "DockerContainerID")
 """Fields of checks that would make the agent connect to generated addresses or run generated commands."""
 
-CONSUL_ERRORS: Final = re.compile(
-    "|".join(
-        (
-            r"\d+ errors? occurred:\n",
-            r"'by' parameter must be one of 'source' or 'destination'",
-            r"(Bad request|agent): ",
-            r"(.*: )?Bad (Template.Type|Regexp|format|NearestN|DNS TTL)\b",
-            r"a query template with an empty name already exists",
-            r"(Cannot|Must) (provide|modify) ",
-            r"(CheckID|ServiceID) \".*\" does not ",
-            r"Check '.*' is in critical state",
-            r"(could not initialize|error configuring) provider: ",
-            r"Couldn't load metadata pair ",
-            r"Failed to (decode request body|register \w+ .*|reload): ",
-            r"Failed to create boolean expression evaluator: \d+:\d+ \(\d+\): ",
-            r"ID must be empty when creating a new (prepared query|intention)",
-            r"Invalid (\w+ )*(setting|filter|TTL|query|address)\b",
-            r"Missing (check|node|session|service)\b",
-            r"Network segments are not supported in this version of Consul",
-            r"No path to datacenter",
-            r"Node metadata cannot contain more than 64 key/value pairs",
-            r"Session TTL '.*' invalid",
-            r"(id|address) \".*\" was not found in the Raft configuration",
-            r"(in)?(valid|compatible) coordinate",
-            r"invalid (config entry kind|session)\b",
-            r"(.*: )?(failed [\w ]+ lookup|Bad node ID|index error): ",
-            r"(failed inserting [\w ]+: )+(object missing primary index|Missing service registration|Error while renaming)\b",
-            r"failed to (decompress|read|verify) snapshot: ",
-            r"leadership transfer failed: ",
-            r"name '.*' aliases an existing query (name|ID)",
-            r"prepared query templates can only be resolved up by name, not by ID",
-            r"required query parameter '\w+' not set",
-            r"(Bad limit: |Error parsing 'connect' value: )?strconv\.(ParseU?int|ParseBool|Atoi): parsing ",
-            r"(name|source|destination) \".*\" is invalid: input can contain at most one '/'",
-        )
-    ),
-    re.DOTALL | re.IGNORECASE,
-)
+CLUSTER_ERRORS: Final = ("No path to datacenter", "Failed to reload: ")
+"""Starts of the errors whose cause may be the state of the cluster or of the agent."""
 
 DOCUMENT: Final[Any] = build_document(documented_routes())
 
@@ -107,12 +69,12 @@ def encode_body(case: Any) -> bytes | None:
 
 
 def is_expected(operation: Any, response: requests.Response) -> bool:
-    """Return whether the response is no internal error: its status is below 500, or the text is one of Consul's."""
+    """Return whether the response is no internal error: its status is below 500, or the cluster is the cause."""
     if response.status_code < 500:
         return True
     if response.status_code == 503:
         return "/agent/health/" in operation.path
-    return response.status_code == 500 and CONSUL_ERRORS.match(response.text) is not None
+    return response.status_code == 500 and response.text.startswith(CLUSTER_ERRORS)
 
 
 @pytest.fixture(scope="module")

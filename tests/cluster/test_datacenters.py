@@ -57,7 +57,7 @@ def test_every_agent_reaches_every_datacenter(datacenters: tuple[Agent, Agent, A
     assert [member["Name"] for member in local.http("GET", "/v1/agent/members?wan=1&filter=Tags.dc==dc2")] == ["s2.dc2"]
     assert client.http("GET", "/v1/operator/usage")["Usage"].keys() == {"dc1"}
     assert client.http("GET", "/v1/operator/usage?global")["Usage"].keys() == {"dc1", "dc2"}
-    assert [local.status_of("PUT", f"/v1/agent/force-leave/s2.dc2{pool}")[0] for pool in ("", "?wan")] == [500, 200]
+    assert [local.status_of("PUT", f"/v1/agent/force-leave/s2.dc2{pool}")[0] for pool in ("", "?wan")] == [400, 200]
 
 
 def resolves(agent: Agent, name: str) -> bool:

@@ -49,12 +49,12 @@ def test_refusal_never_advises_acl_access_for_anonymous_clients(server: Agent) -
 @pytest.mark.parametrize(
     ("request_line", "body", "status", "text"),
     [
-        ("PUT acl/token", service_template(""), 500, "name is required"),
-        ("PUT acl/role", {"Name": "r", **service_template("a b")}, 500, "has an invalid name"),
+        ("PUT acl/token", service_template(""), 400, "name is required"),
+        ("PUT acl/role", {"Name": "r", **service_template("a b")}, 400, "has an invalid name"),
         ("POST acl/templated-policy/preview/builtin/node", {}, 400, "name is required"),
-        ("PUT acl/auth-method", {"Name": "m", "Type": "jwt", "Config": JWT, "TokenNameFormat": "${x}"}, 500, "unknown variable"),
-        ("GET acl/tokens?servicename=a&authmethod=b", None, 500, "can only filter by one of"),
-        ("GET agent/members?filter=Nope==1", None, 500, "Failed to create boolean expression evaluator"),
+        ("PUT acl/auth-method", {"Name": "m", "Type": "jwt", "Config": JWT, "TokenNameFormat": "${x}"}, 400, "unknown variable"),
+        ("GET acl/tokens?servicename=a&authmethod=b", None, 400, "can only filter by one of"),
+        ("GET agent/members?filter=Nope==1", None, 400, "Failed to create boolean expression evaluator"),
         ("PUT kv/a?partition=team", "1", 400, "Partitions are a Consul Enterprise feature"),
         ("GET kv/a?partition=team", None, 400, "Partitions are a Consul Enterprise feature"),
         ("GET kv/a?partition=default", None, 404, ""),

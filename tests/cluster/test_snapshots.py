@@ -51,7 +51,7 @@ def test_archive_is_restored_through_any_agent_but_not_if_cut_off(cluster: Clust
     _, _, archive = agent.exchange("GET", "/v1/snapshot")
     agent.put("after", b"2")
     status, _, text = agent.status_of("PUT", "/v1/snapshot", archive[: len(archive) // 2])
-    assert (status, text) == (500, b"failed to read snapshot file: unexpected EOF")
+    assert (status, text) == (400, b"failed to read snapshot file: unexpected EOF")
     assert agent.get("after") == b"2"
     assert agent.status_of("PUT", "/v1/snapshot", archive)[0] == 200
     assert (agent.get("before"), agent.get("after")) == (b"1", None)
@@ -67,7 +67,7 @@ def test_small_archive_with_much_content_needs_little_memory(cluster: Cluster, r
         gzip.compress(bytes(200 << 20), compresslevel=1),
     ):
         status, _, text = agent.status_of("PUT", "/v1/snapshot", archive)
-        assert (status, text.startswith(b"failed to read snapshot file")) == (500, True)
+        assert (status, text.startswith(b"failed to read snapshot file")) == (400, True)
     assert peak_memory(agent) - before < MAX_GROWTH_BYTES
     assert agent.get("before") == b"1"
 

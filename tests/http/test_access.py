@@ -175,7 +175,7 @@ async def test_agent_token_is_set(api: ApiHarness) -> None:
 @pytest.mark.parametrize(("target", "text"), [("service", 'Unknown service {"x" {}}'), ("check", 'Unknown check "x"')])
 async def test_deregistration_of_unknown_id_is_an_error(api: ApiHarness, target: str, text: str) -> None:
     response = await api.request("PUT", f"/v1/agent/{target}/deregister/x", X_Consul_Token="agent")
-    assert (response.status, response.text) == (500, text)
+    assert (response.status, response.text) == (404, text)
 
 
 async def test_gateway_lists_only_readable_services(api: ApiHarness) -> None:

@@ -103,9 +103,9 @@ async def test_unprintable_path_can_be_allowed(api: ApiHarness) -> None:
     assert api.delegate.last_request.key == "a\0b"
 
 
-async def test_invalid_escape_in_query_returns_500(api: ApiHarness) -> None:
+async def test_invalid_escape_in_query_returns_400(api: ApiHarness) -> None:
     response = await api.get("/v1/kv/a?x=%zz")
-    assert (response.status, response.body) == (500, b"")
+    assert (response.status, response.text[:22]) == (400, "Invalid percent escape")
 
 
 async def test_root_path_returns_agent_name(api: ApiHarness) -> None:

@@ -128,7 +128,7 @@ def test_script_checks_require_permission(
         return
     with pytest.raises(DiscoveryError) as caught:
         d.require_scripts_allowed(check, source, settings)
-    assert (caught.value.text, caught.value.status) == (refused, 500)
+    assert (caught.value.text, caught.value.status) == (refused, 400)
 
 
 def test_check_ids_are_numbered_if_service_has_several() -> None:

@@ -142,7 +142,7 @@ def test_refused_registration_changes_nothing() -> None:
         (CheckSpec(name="c"), "Invalid check: TTL must be > 0 for TTL checks", 400),
         (CheckSpec(name="c", ttl=TTL, status="green"), "Bad check status", 400),
         (CheckSpec(name="c", http="http://a"), "Invalid check: Interval must be > 0 for Script, HTTP, or TCP checks", 400),
-        (CheckSpec(name="c", ttl=TTL, service_id="nope"), 'ServiceID "nope" does not exist', 500),
+        (CheckSpec(name="c", ttl=TTL, service_id="nope"), 'ServiceID "nope" does not exist', 400),
     ],
 )
 def test_invalid_checks_are_refused(spec: CheckSpec, text: str, status: int) -> None:

@@ -23,4 +23,4 @@ def test_conflicting_and_malformed_templates_are_refused_as_by_consul(tmp_path: 
         for template in ACCEPTED:
             assert create(ours, *template)[0] == create(consul, *template)[0] == 200
         for template in REFUSED:
-            assert create(ours, *template) == (500, create(consul, *template)[1])
+            assert create(ours, *template) == (400, create(consul, *template)[1])

@@ -10,7 +10,7 @@ from hashlib import blake2b
 from typing import Final, NamedTuple, Protocol
 
 from discovery.model.acl import AclPolicy, NodeIdentity, ServiceIdentity, TemplatedPolicy
-from discovery.model.errors import RequestFailed
+from discovery.model.errors import InvalidRequest
 
 from .permissions import ACL, AGENT, EVENT, KEY, MESH, NODE, QUERY, SERVICE, SESSION, UNNAMED, Access
 from .rules import Match, Rule, quote
@@ -35,37 +35,37 @@ class IdentityHolder(Protocol):
 
 
 def check_identities(holder: IdentityHolder, kind: str, *, is_local: bool = False) -> None:
-    """Raise `RequestFailed` with Consul's text if an identity is invalid. `kind` is `token` or `role`."""
+    """Raise `InvalidRequest` with Consul's text if an identity is invalid. `kind` is `token` or `role`."""
     for service in holder.service_identities or ():
         if not service.service_name:
-            raise RequestFailed(f"Service identity is missing the service name field on this {kind}")
+            raise InvalidRequest(f"Service identity is missing the service name field on this {kind}")
         if is_local and service.datacenters:
             name = quote(service.service_name)
-            raise RequestFailed(f"Service identity {name} cannot specify a list of datacenters on a local token")
+            raise InvalidRequest(f"Service identity {name} cannot specify a list of datacenters on a local token")
         if not _VALID_NAME.fullmatch(service.service_name):
-            raise RequestFailed(f"Service identity {quote(service.service_name)} {_INVALID_NAME}")
+            raise InvalidRequest(f"Service identity {quote(service.service_name)} {_INVALID_NAME}")
     for node in holder.node_identities or ():
         if not node.node_name:
-            raise RequestFailed(f"Node identity is missing the node name field on this {kind}")
+            raise InvalidRequest(f"Node identity is missing the node name field on this {kind}")
         if not node.datacenter:
-            raise RequestFailed(f"Node identity is missing the datacenter field on this {kind}")
+            raise InvalidRequest(f"Node identity is missing the datacenter field on this {kind}")
         if not _VALID_NAME.fullmatch(node.node_name):
-            raise RequestFailed(f"Node identity {_INVALID_NAME}")
+            raise InvalidRequest(f"Node identity {_INVALID_NAME}")
     for policy in holder.templated_policies or ():
         check_templated_policy(policy)
 
 
 def check_templated_policy(policy: TemplatedPolicy) -> None:
-    """Raise `RequestFailed` if the template is unknown, or lacks a valid name."""
+    """Raise `InvalidRequest` if the template is unknown, or lacks a valid name."""
     template, name = TEMPLATES.get(policy.template_name), _get_variable(policy)
     if template is None:
         known = ", ".join(TEMPLATES)
-        raise RequestFailed(f"no such ACL templated policy with Name {quote(policy.template_name)}; expected one of: {known}")
+        raise InvalidRequest(f"no such ACL templated policy with Name {quote(policy.template_name)}; expected one of: {known}")
     invalid = f"validation error for templated policy {quote(policy.template_name)}"
     if template.needs_name and not name:
-        raise RequestFailed(f"{invalid}: name is required; set it in the variables of the template")
+        raise InvalidRequest(f"{invalid}: name is required; set it in the variables of the template")
     if policy.template_name in (_SERVICE_TEMPLATE, _NODE_TEMPLATE) and not _VALID_NAME.fullmatch(name):
-        raise RequestFailed(f"{invalid}: identity {quote(name)} {_INVALID_NAME}")
+        raise InvalidRequest(f"{invalid}: identity {quote(name)} {_INVALID_NAME}")
 
 
 def has_service_identity(holder: IdentityHolder, service: str) -> bool:

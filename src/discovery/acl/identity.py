@@ -37,7 +37,7 @@ _REFUSALS: Final = ("Permission denied", "ACL not found")
 
 def is_refusal(error: DiscoveryError) -> bool:
     """Return whether `error` refuses a request because of its token. Errors of other agents arrive only as text."""
-    return any(text in error.text for text in _REFUSALS)
+    return error.status != 400 and any(text in error.text for text in _REFUSALS)
 
 
 _ADVICE: Final = re.compile(r"(; |\()(?=grant it with: |a rule for )")

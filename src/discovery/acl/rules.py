@@ -12,7 +12,7 @@ from typing import Final, NoReturn
 
 import msgspec
 
-from discovery.model.errors import DiscoveryError
+from discovery.model.errors import InvalidRequest
 from discovery.model.go_text import clean_text
 
 from .permissions import (
@@ -63,7 +63,7 @@ _POLICY, _INTENTIONS, _SENTINEL = "policy", "intentions", "sentinel"
 _FIELDS: Final = {KEY: (_POLICY, _SENTINEL), SERVICE: (_POLICY, _INTENTIONS, _SENTINEL)}
 
 
-class InvalidRules(DiscoveryError):
+class InvalidRules(InvalidRequest):
     """Text of a policy that is not valid. The message names the line and the column."""
 
 

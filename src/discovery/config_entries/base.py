@@ -1,10 +1,10 @@
-"""Base records of configuration entries, and checks that several kinds use. All checks raise `RequestFailed`."""
+"""Base records of configuration entries, and checks that several kinds use. All checks raise `InvalidRequest`."""
 
 from collections import Counter
 from collections.abc import Iterable
 from typing import Any, Final
 
-from discovery.model.errors import RequestFailed
+from discovery.model.errors import InvalidRequest, RequestFailed
 from discovery.model.limits import MAX_PORT
 from discovery.model.naming import always, go_name
 from discovery.model.patterns import InvalidPattern, compile_pattern
@@ -58,7 +58,7 @@ def validate_parts(value: Any, path: str = "") -> None:
             try:
                 _validate_part(value)
             except RequestFailed as error:
-                raise RequestFailed(f"{path}: {error.text}" if path else error.text) from None
+                raise InvalidRequest(f"{path}: {error.text}" if path else error.text) from None
         for field in value.__struct_fields__:
             if item := getattr(value, field):
                 validate_parts(item, f"{path}.{_to_api_name(field)}".lstrip("."))
@@ -68,7 +68,7 @@ def _validate_part(part: Part) -> None:
     for field in part.__struct_fields__:
         value = getattr(part, field)
         if type(value) is int and value < 0:
-            raise RequestFailed(f"{_to_api_name(field)} is {value}, but must not be negative")
+            raise InvalidRequest(f"{_to_api_name(field)} is {value}, but must not be negative")
     if isinstance(part, Scoped):
         require_choice(part, "namespace", "default")
         require_choice(part, "partition", "default")
@@ -77,7 +77,7 @@ def _validate_part(part: Part) -> None:
 
 def require(condition: object, problem: str) -> None:
     if not condition:
-        raise RequestFailed(problem)
+        raise InvalidRequest(problem)
 
 
 def require_set(record: Record, *fields: str) -> None:
@@ -116,7 +116,7 @@ def require_pattern(pattern: str) -> None:
     try:
         compile_pattern(pattern)
     except InvalidPattern as error:
-        raise RequestFailed(str(error)) from None
+        raise InvalidRequest(str(error)) from None
 
 
 def require_unique(label: str, items: Iterable[object]) -> None:

@@ -5,7 +5,7 @@ from typing import Any, Final
 import msgspec
 
 from discovery.model.duration import Nanoseconds
-from discovery.model.errors import RequestFailed
+from discovery.model.errors import InvalidRequest
 from discovery.model.naming import always, null
 from discovery.model.records import Expose, MeshGateway
 
@@ -169,7 +169,7 @@ class AccessLogs(Part, frozen=True, kw_only=True):
         try:
             msgspec.json.decode(self.json_format or "{}", type=dict)
         except (msgspec.DecodeError, RecursionError) as error:
-            raise RequestFailed(f"JSONFormat is not a JSON object: {error}") from None
+            raise InvalidRequest(f"JSONFormat is not a JSON object: {error}") from None
 
 
 class ProxyDefaults(ConfigEntry, frozen=True, kw_only=True):

@@ -6,7 +6,7 @@ import msgspec
 
 from discovery.model import base64_text
 from discovery.model.duration import Nanoseconds
-from discovery.model.errors import RequestFailed
+from discovery.model.errors import InvalidRequest
 
 from .base import NewerEntry, Part, require, require_choice, require_one, require_set
 
@@ -37,7 +37,7 @@ class LocalKeySet(Part, frozen=True, kw_only=True):
         try:
             base64_text.decode(self.jwks)
         except base64_text.InvalidBase64 as error:
-            raise RequestFailed(f"JWKS must be encoded in base64: {error}") from None
+            raise InvalidRequest(f"JWKS must be encoded in base64: {error}") from None
 
 
 class RetryBackOff(Part, frozen=True, kw_only=True):

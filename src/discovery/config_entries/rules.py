@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from discovery.model.config_entries import WILDCARD, RouteHTTP, RouteMatch, ServiceRoute, round_weight
 from discovery.model.duration import decode_duration
-from discovery.model.errors import RequestFailed
+from discovery.model.errors import InvalidRequest
 
 from . import api_gateway
 from .base import PROTOCOLS, NewerEntry, find_duplicate, require, validate_parts
@@ -30,15 +30,15 @@ _HOST: Final = re.compile(r"(\*|[^.]{1,63})(\.[^.]{1,63})*\.?")
 
 
 def normalize_config_entry(kind: str, name: str, document: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
-    """Return the name and content to store. Raises `RequestFailed` if the entry is invalid."""
+    """Return the name and content to store. Raises `InvalidRequest` if the entry is invalid."""
     if kind not in KINDS:
-        raise RequestFailed(f"invalid config entry kind: {kind}")
+        raise InvalidRequest(f"invalid config entry kind: {kind}")
     try:
         entry = msgspec.convert(
             {**document, "Kind": kind, "Name": _FIXED_NAMES.get(kind, name)}, KINDS[kind], dec_hook=decode_duration
         )
     except msgspec.ValidationError as error:
-        raise RequestFailed(f"malformed configuration entry: {error}") from None
+        raise InvalidRequest(f"malformed configuration entry: {error}") from None
     if isinstance(entry, ServiceRouter | ServiceSplitter | ServiceResolver | NewerEntry):
         require(entry.name, "Name is required")
     normalize = _NORMALIZERS.get(kind)
@@ -109,7 +109,7 @@ def _normalize_splitter(entry: ServiceSplitter) -> ServiceSplitter:
     if duplicate is not None:
         service, subset, namespace = duplicate
         where = f'service="{service}", subset="{subset}", namespace="{namespace}"'
-        raise RequestFailed(f"split destination occurs more than once: {where}")
+        raise InvalidRequest(f"split destination occurs more than once: {where}")
     total = round(sum(split.weight for split in splits), 2)
     require(total == _WEIGHTS, f"the sum of all split weights must be {_WEIGHTS}, not {total:f}")
     return replace(entry, splits=splits)

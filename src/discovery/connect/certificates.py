@@ -20,7 +20,7 @@ from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKey
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from discovery.model.connect import CaAuthority, CaRoot, IssuedCertificate
-from discovery.model.errors import RequestFailed
+from discovery.model.errors import InvalidRequest, RequestFailed
 from discovery.model.timestamp import Timestamp
 
 from .identity import (
@@ -198,7 +198,7 @@ def sign_intermediate(request: str, root: CaRoot, authority: CaAuthority, serial
     public_key, names = _load_signing_request(request)
     domain = trust_domain(authority.cluster_id)
     if names.get_values_for_type(x509.UniformResourceIdentifier) != [authority_uri(domain)]:
-        raise RequestFailed(f"incoming CSR is not for our trust domain: expected the URI {authority_uri(domain)}")
+        raise InvalidRequest(f"incoming CSR is not for our trust domain: expected the URI {authority_uri(domain)}")
     issuer, identifier = x509.load_pem_x509_certificate(root.root_cert.encode()), _key_id(public_key)
     name = _create_name(f"sec-{identifier.hex()[:8]}.consul.ca.{authority.cluster_id[:8]}.consul")
     builder = _begin_certificate(issuer, serial, now, lifetime).subject_name(name).public_key(public_key)
@@ -236,22 +236,24 @@ def create_signing_request(uri: str, dns_names: Sequence[str] = (), ip_addresses
 def _load_signing_request(text: str) -> tuple[CertificatePublicKeyTypes, x509.SubjectAlternativeName]:
     """Return the key and the names in a request with a correct signature. Raises `RequestFailed`."""
     if len(text) > _MAX_REQUEST_LENGTH:
-        raise RequestFailed(f"the certificate signing request has {len(text)} characters, expected at most {_MAX_REQUEST_LENGTH}")
+        raise InvalidRequest(
+            f"the certificate signing request has {len(text)} characters, expected at most {_MAX_REQUEST_LENGTH}"
+        )
     if "-----BEGIN" not in text:
-        raise RequestFailed("no PEM-encoded data found")
+        raise InvalidRequest("no PEM-encoded data found")
     if "CERTIFICATE REQUEST-----" not in text:
-        raise RequestFailed("first PEM-block should be CERTIFICATE REQUEST type")
+        raise InvalidRequest("first PEM-block should be CERTIFICATE REQUEST type")
     try:
         request = x509.load_pem_x509_csr(text.encode())
         is_valid = request.is_signature_valid
         names = request.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
         public_key = request.public_key()
     except x509.ExtensionNotFound:
-        raise RequestFailed("URI must be either service or agent") from None
+        raise InvalidRequest("URI must be either service or agent") from None
     except (ValueError, InvalidSignature, UnsupportedAlgorithm, x509.DuplicateExtension):
-        raise RequestFailed("the certificate signing request is damaged") from None
+        raise InvalidRequest("the certificate signing request is damaged") from None
     if not is_valid:
-        raise RequestFailed("the certificate signing request has a wrong signature")
+        raise InvalidRequest("the certificate signing request has a wrong signature")
     return public_key, names
 
 
@@ -261,7 +263,7 @@ def parse_signing_request(text: str) -> SigningRequest:
     uris = names.get_values_for_type(x509.UniformResourceIdentifier)
     identity = parse_uri(uris[0]) if len(uris) == 1 else None
     if identity is None:
-        raise RequestFailed("SPIFFE ID in CSR must be a service or agent ID")
+        raise InvalidRequest("SPIFFE ID in CSR must be a service or agent ID")
     return SigningRequest(
         identity,
         public_key,

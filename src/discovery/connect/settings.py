@@ -9,7 +9,7 @@ from typing import Any, Final
 import msgspec
 
 from discovery.model.duration import Duration, InvalidDuration
-from discovery.model.errors import RequestFailed
+from discovery.model.errors import InvalidRequest
 from discovery.model.redaction import HIDDEN, has_private_key, remove_private_keys
 
 PROVIDER: Final = "consul"
@@ -59,7 +59,7 @@ class AuthoritySettings(msgspec.Struct, frozen=True, kw_only=True):
         return f"AuthoritySettings(leaf_ttl={self.leaf_ttl}, key_type={self.key_type!r}, key_bits={self.key_bits})"
 
 
-class InvalidSettings(RequestFailed):
+class InvalidSettings(InvalidRequest):
     """Settings that Consul refuses. The text never contains the value of a secret."""
 
     def __init__(self, text: str) -> None:

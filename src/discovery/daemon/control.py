@@ -9,7 +9,7 @@ from discovery.local.services import LocalState
 from discovery.membership.pool import UnknownMember
 from discovery.model import methods
 from discovery.model.agent import MemberInfo, UserEvent
-from discovery.model.errors import RequestFailed
+from discovery.model.errors import InvalidRequest
 from discovery.model.identifiers import fold, join_host_port
 from discovery.model.records import Coordinate
 from discovery.model.requests import EventFireRequest
@@ -112,7 +112,7 @@ class Control:
     async def join(self, address: str, *, wan: bool) -> None:
         pool = self._parts.gossip.wan if wan else self._parts.gossip.lan
         if pool is None:
-            raise RequestFailed("Must be a server to join WAN cluster")
+            raise InvalidRequest("Must be a server to join WAN cluster")
         await pool.join([address])
 
     async def leave(self) -> None:
@@ -121,14 +121,14 @@ class Control:
     async def force_leave(self, node: str, *, prune: bool, wan: bool) -> None:
         pool = self._parts.gossip.wan if wan else self._parts.gossip.lan
         if pool is None:
-            raise RequestFailed("This agent is not in the WAN pool. Send the request to a server.")
+            raise InvalidRequest("This agent is not in the WAN pool. Send the request to a server.")
         # Gossip lists an agent that has changed the letter case of its name twice. Then the given spelling selects one.
         names = [member.name for member in pool.members() if fold(member.name) == fold(node)]
         try:
             for name in names if names and node not in names else [node]:
                 pool.force_leave(name, prune)
         except UnknownMember as error:
-            raise RequestFailed(f"agent: {error}") from None
+            raise InvalidRequest(f"agent: {error}") from None
 
     # --- User events -------------------------------------------------------------------------------------------------
 

@@ -13,7 +13,7 @@ import msgpack
 import msgspec
 
 from discovery.model.agent import AgentService, UserEvent
-from discovery.model.errors import RequestFailed
+from discovery.model.errors import InvalidRequest
 from discovery.model.identifiers import fold
 from discovery.model.patterns import InvalidPattern, compile_pattern
 
@@ -75,14 +75,14 @@ def _matches_any(expression: str, texts: Collection[str]) -> bool:
 
 
 def create_event(event: UserEvent) -> UserEvent:
-    """Validate the filters of `event`, and return it with a new ID. Raises `RequestFailed`."""
+    """Validate the filters of `event`, and return it with a new ID. Raises `InvalidRequest`."""
     if event.tag_filter and not event.service_filter:
-        raise RequestFailed("Cannot provide tag filter without service filter")
+        raise InvalidRequest("Cannot provide tag filter without service filter")
     for kind, expression in (("node", event.node_filter), ("service", event.service_filter), ("tag", event.tag_filter)):
         try:
             compile_pattern(expression)
         except InvalidPattern as error:
-            raise RequestFailed(f"Invalid {kind} filter: {error}") from None
+            raise InvalidRequest(f"Invalid {kind} filter: {error}") from None
     return msgspec.structs.replace(event, id=str(uuid.uuid4()), version=_VERSION)
 
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 import msgspec
 
-from discovery.model.errors import RequestFailed
+from discovery.model.errors import InvalidRequest
 
 if TYPE_CHECKING:
     from lark import Lark, UnexpectedInput
@@ -52,7 +52,7 @@ _TERMINALS: Final = {
 """Names of the terminals in error texts. Keywords are not listed, because their name is the keyword."""
 
 
-class FilterError(RequestFailed):
+class FilterError(InvalidRequest):
     """Invalid filter expression. `reason` is the text without Consul's prefix."""
 
     def __init__(self, reason: str) -> None:

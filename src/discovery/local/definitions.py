@@ -9,7 +9,7 @@ from typing import Final
 import msgspec
 
 from discovery.model.definitions import CheckSpec, ServiceSpec
-from discovery.model.errors import InvalidRequest, RequestFailed
+from discovery.model.errors import InvalidRequest
 from discovery.model.identifiers import fold
 from discovery.model.panic_threshold import META_KEY, is_valid_threshold
 from discovery.model.records import (
@@ -223,15 +223,15 @@ def get_check_type(spec: CheckSpec) -> str:
 
 
 def require_scripts_allowed(spec: CheckSpec, source: str, settings: Settings) -> None:
-    """Refuse a script check that the configuration does not allow. Raises `RequestFailed`."""
+    """Refuse a script check that the configuration does not allow. Raises `InvalidRequest`."""
     if not is_script(spec) or settings.enable_script_checks:
         return
     if source != FILE:
-        raise RequestFailed(
+        raise InvalidRequest(
             "Scripts are disabled on this agent from remote calls; to enable, configure 'enable_script_checks' to true"
         )
     if not settings.enable_local_script_checks:
-        raise RequestFailed(
+        raise InvalidRequest(
             "Scripts are disabled on this agent; to enable, configure 'enable_script_checks' or "
             "'enable_local_script_checks' to true"
         )

@@ -74,7 +74,7 @@ def prepare_check(spec: CheckSpec, source: str, settings: Settings, services: Co
     """Validate a check that is registered without its service. Raises `DiscoveryError`."""
     validate_standalone_check(spec, source)
     if spec.service_id and spec.service_id not in services:
-        raise RequestFailed(f'ServiceID "{spec.service_id}" does not exist')
+        raise InvalidRequest(f'ServiceID "{spec.service_id}" does not exist')
     require_scripts_allowed(spec, source, settings)
     return assign_check_id(spec)
 

@@ -249,7 +249,7 @@ class LocalState:
     def remove_service(self, service_id: str) -> None:
         """Remove a service, its checks and its automatic sidecar. Ignore an unknown service."""
         if not service_id:
-            raise RequestFailed("ServiceID missing")
+            raise InvalidRequest("ServiceID missing")
         if service_id not in self._registry.services:
             _log.warning("Failed to deregister service", extra=fields(service=service_id, error="Service does not exist"))
             return
@@ -395,7 +395,7 @@ class LocalState:
     def remove_check(self, check_id: str) -> None:
         """Remove a check. Ignore an unknown one."""
         if not check_id:
-            raise RequestFailed("CheckID missing")
+            raise InvalidRequest("CheckID missing")
         entry = self._find_check(check_id)
         if entry is None:
             return
@@ -418,7 +418,9 @@ class LocalState:
         """Store the result that a service reports for its TTL check. Raises `RequestFailed` if it is not a TTL check."""
         entry = self._find_check(check_id)
         if entry is None or not isinstance(entry.runner, TtlCheck):
-            raise RequestFailed(f'CheckID "{check_id}" does not have associated TTL')
+            # Clients register their service again after a 404.
+            code = 404 if entry is None else 400
+            raise InvalidRequest(f'CheckID "{check_id}" does not have associated TTL', status=code)
         if status not in STATUSES:
             raise InvalidRequest(f"Invalid check status: '{status}'")
         stored_output = entry.runner.update(status, output)
@@ -430,7 +432,7 @@ class LocalState:
         if entry is None:
             raise NotFound(f'Unknown check "{check_id}"')
         if not isinstance(entry.runner, Periodic):
-            raise RequestFailed(f'CheckID "{check_id}" is not run by the agent: it has no interval')
+            raise InvalidRequest(f'CheckID "{check_id}" is not run by the agent: it has no interval')
         result = await entry.runner.run_now()
         present = self._registry.checks.get(check_id, entry)
         return CheckRun(check_id=check_id, status=result.status, output=result.output, published=present.check.status)

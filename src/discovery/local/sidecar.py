@@ -11,7 +11,7 @@ import msgspec
 
 from discovery.model.definitions import CheckSpec, ServiceSpec
 from discovery.model.duration import Duration
-from discovery.model.errors import InvalidRequest, RequestFailed
+from discovery.model.errors import InvalidRequest
 from discovery.model.records import Proxy, is_default_scope
 from discovery.model.service_rules import CONNECT_PROXY, format_errors
 
@@ -31,7 +31,7 @@ def create_sidecar(
     """Return the sidecar of `parent` that `shorthand` describes.
 
     `used_ports` are the ports of other services. `current_port` is the port of an earlier registration of this sidecar, or 0.
-    Raises `InvalidRequest`, or `RequestFailed` if no port is free.
+    Raises `InvalidRequest`, or `InvalidRequest` if no port is free.
     """
     spec = _convert(shorthand, ServiceSpec, "SidecarService")
     assert isinstance(spec, ServiceSpec)
@@ -87,7 +87,7 @@ def _find_free_port(settings: Settings, used_ports: Collection[int]) -> int:
     for port in range(first, last + 1):
         if port not in used_ports:
             return port
-    raise RequestFailed(f"no port provided for sidecar_service and none left in the configured range [{first}, {last}]")
+    raise InvalidRequest(f"no port provided for sidecar_service and none left in the configured range [{first}, {last}]")
 
 
 # --- Decoding --------------------------------------------------------------------------------------------------------

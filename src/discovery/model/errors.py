@@ -13,8 +13,12 @@ class DiscoveryError(Exception):
             self.status = status
 
 
-class InvalidRequest(DiscoveryError):
-    """Request that is invalid and was not executed."""
+class RequestFailed(DiscoveryError):
+    """Request that could not be executed. If the client is the cause, raise `InvalidRequest`."""
+
+
+class InvalidRequest(RequestFailed):
+    """Request that was not executed because of a mistake of the client. Consul returns 500 for many of these."""
 
     status = 400
 
@@ -29,10 +33,6 @@ class TooLarge(DiscoveryError):
     """Request with a body or a number of operations over the limit."""
 
     status = 413
-
-
-class RequestFailed(DiscoveryError):
-    """Request that a server rejected. Consul returns status 500 and plain text for these errors."""
 
 
 NEWER_FORMAT_ADVICE = "use the release that wrote it, or a later one (docs/upgrading.md)"
@@ -109,6 +109,11 @@ class CertificateRateExceeded(DiscoveryError):
 
     def __init__(self) -> None:
         super().__init__("Rate limit reached, try again later")
+
+
+def get_client_status(error: object) -> int:
+    """Return the status of an error that the client has caused, else 0. RPC replies carry it beside the text."""
+    return error.status if isinstance(error, DiscoveryError) and 400 <= error.status < 500 else 0
 
 
 def is_unknown_method(error: DiscoveryError) -> bool:

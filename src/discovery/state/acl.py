@@ -24,7 +24,7 @@ from discovery.model.acl import (
     TokenRow,
 )
 from discovery.model.commands import AclBootstrap, AclDelete, AclSet
-from discovery.model.errors import RequestFailed
+from discovery.model.errors import InvalidRequest
 from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult, Topic
 from discovery.model.timestamp import Timestamp
@@ -117,7 +117,7 @@ class AccessControl:
             stored.append(self._put(self.auth_methods, fold(method.name), method, AUTH_METHODS))
         for rule in command.binding_rules:
             if fold(rule.auth_method) not in self.auth_methods.rows:
-                raise RequestFailed(f'failed inserting acl binding rule: auth method "{rule.auth_method}" does not exist')
+                raise InvalidRequest(f'failed inserting acl binding rule: auth method "{rule.auth_method}" does not exist')
             stored.append(self._put(self.binding_rules, rule.id, rule, BINDING_RULES))
         for position, token in enumerate(command.tokens):
             stored.append(self._set_token(token))
@@ -136,19 +136,19 @@ class AccessControl:
 
     def _set_policy(self, policy: AclPolicy) -> AclPolicy:
         if self._policy_ids.get(fold(policy.name), policy.id) != policy.id:
-            raise RequestFailed(f'Invalid Policy: A Policy with Name "{policy.name}" already exists')
+            raise InvalidRequest(f'Invalid Policy: A Policy with Name "{policy.name}" already exists')
         return self._put(self.policies, policy.id, policy, POLICIES)
 
     def _set_role(self, role: AclRole) -> AclRole:
         if self._role_ids.get(fold(role.name), role.id) != role.id:
-            raise RequestFailed(f'Invalid Role: A Role with Name "{role.name}" already exists')
+            raise InvalidRequest(f'Invalid Role: A Role with Name "{role.name}" already exists')
         return self._put(self.roles, role.id, role, ROLES)
 
     def _set_token(self, token: TokenRow) -> TokenRow:
         if self._accessors.get(token.secret, token.accessor) != token.accessor:
-            raise RequestFailed("Provided SecretID is already in use")
+            raise InvalidRequest("Provided SecretID is already in use")
         if token.local and token.auth_method and fold(token.auth_method) not in self.auth_methods.rows:
-            raise RequestFailed(f'No such ACL auth method with Name "{token.auth_method}"')
+            raise InvalidRequest(f'No such ACL auth method with Name "{token.auth_method}"')
         self._changes.topics.append(token_topic(token.accessor))
         return self._put(self.tokens, token.accessor, self._share_ids(token), TOKENS)
 
@@ -202,9 +202,9 @@ class AccessControl:
         """Create a management token if there was no bootstrap yet, or if the request names its index."""
         index = self.bootstrap_index
         if command.reset_index != index and command.reset_index:
-            raise RequestFailed(f"Invalid bootstrap reset index (specified {command.reset_index}, reset index: {index})")
+            raise InvalidRequest(f"Invalid bootstrap reset index (specified {command.reset_index}, reset index: {index})")
         if command.reset_index != index:
-            raise RequestFailed(f"ACL bootstrap no longer allowed (reset index: {index})", status=403)
+            raise InvalidRequest(f"ACL bootstrap no longer allowed (reset index: {index})", status=403)
         self.bootstrap.put(BOOTSTRAP, IndexRow(BOOTSTRAP, self._changes.index))
         return (yield from self.set(AclSet(tokens=[command.token])))
 

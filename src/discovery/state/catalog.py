@@ -12,7 +12,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from discovery.model.errors import RequestFailed
+from discovery.model.errors import InvalidRequest
 from discovery.model.identifiers import fold
 from discovery.model.query import Topic
 from discovery.model.records import (
@@ -158,7 +158,7 @@ class Catalog:
 
     def _register_check(self, node: str, check: HealthCheck) -> None:
         if check.node and fold(check.node) != fold(node):
-            raise RequestFailed(f'check node "{check.node}" does not match node "{node}"')
+            raise InvalidRequest(f'check node "{check.node}" does not match node "{node}"')
         with error_context("failed inserting check: ", f' on node "{node}"'):
             self.put_check(check, node)
 
@@ -231,7 +231,7 @@ class Catalog:
         serf = self.find_check(holder.node, SERF_CHECK_ID)
         if serf is not None and serf.status != CRITICAL:
             reserved = f"Node name {node.node} is reserved by node {holder.id} with name {holder.node} ({holder.address})"
-            raise RequestFailed(f"{problem}: {reserved}")
+            raise InvalidRequest(f"{problem}: {reserved}")
 
     def remove_node(self, name: str) -> None:
         """Remove a node with its services, checks, sessions and coordinates. Do nothing if it does not exist."""
@@ -266,9 +266,9 @@ class Catalog:
             with error_context(f"Invalid Service Meta for node {node} and serviceID {service.id}: "):
                 validate_meta(service.meta)
         if key[0] not in self.nodes.rows:
-            raise RequestFailed("Missing node registration")
+            raise InvalidRequest("Missing node registration")
         if not service.id:
-            raise RequestFailed("failed inserting service: object missing primary index")
+            raise InvalidRequest("failed inserting service: object missing primary index")
         existing = self.services.rows.get(key)
         index = self._changes.index
         created, modified = (existing.create_index, existing.modify_index) if existing is not None else (index, index)
@@ -313,9 +313,9 @@ class Catalog:
         node_key = fold(node_name)
         node = self.nodes.rows.get(node_key)
         if node is None:
-            raise RequestFailed("Missing node registration")
+            raise InvalidRequest("Missing node registration")
         if not check.check_id:
-            raise RequestFailed("failed inserting check: object missing primary index")
+            raise InvalidRequest("failed inserting check: object missing primary index")
         key = (node_key, fold(check.check_id))
         existing = self.checks.rows.get(key)
         index = self._changes.index
@@ -360,7 +360,7 @@ class Catalog:
         if check.service_id:
             service = self.find_service(node.node, check.service_id)
             if service is None:
-                raise RequestFailed("Missing service registration")
+                raise InvalidRequest("Missing service registration")
             name, tags = service.service, service.tags
         return replace(
             check,

@@ -7,7 +7,7 @@ import msgspec
 
 from discovery.model.config_entries import SERVICE_INTENTIONS, WILDCARD
 from discovery.model.discovery_chain import Chain, ChainOverrides
-from discovery.model.errors import RequestFailed
+from discovery.model.errors import InvalidRequest
 from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult, Topic
 from discovery.model.redaction import HIDDEN, remove_private_keys
@@ -48,11 +48,11 @@ def without_indexes(entry: ConfigEntry) -> dict[str, Any]:
 
 
 def has_expected_index(request: ConfigEntryRequest, existing: ConfigEntry | None) -> bool:
-    """Return False if the index of a `cas` operation does not match. Raises `RequestFailed` for an unknown operation."""
+    """Return False if the index of a `cas` operation does not match. Raises `InvalidRequest` for an unknown operation."""
     if request.op in ("upsert", "delete"):
         return True
     if request.op not in ("upsert-cas", "delete-cas"):
-        raise RequestFailed(f"Invalid config entry operation '{request.op}'")
+        raise InvalidRequest(f"Invalid config entry operation '{request.op}'")
     if existing is None:
         return request.op == "upsert-cas" and request.cas == 0
     return bool(existing["ModifyIndex"] == request.cas)
@@ -103,7 +103,7 @@ class ConfigEntries:
             self._validate_intentions(key)
         except (AttributeError, KeyError, TypeError, ValueError, msgspec.MsgspecError) as error:
             # The leader validates entries before it writes them to the log. A malformed one must still not stop the servers.
-            raise RequestFailed(f"malformed configuration entry: {error!r}") from None
+            raise InvalidRequest(f"malformed configuration entry: {error!r}") from None
 
     def _validate_chains(self, key: tuple[str, str], datacenter: str) -> None:
         """Refuse a change after which the chain of a service is invalid."""
@@ -123,7 +123,7 @@ class ConfigEntries:
             for service in (service["Name"] for service in listener.get("Services") or ()):
                 protocol = find_protocol(self._find, service)
                 if service != WILDCARD and protocol != listener["Protocol"]:
-                    raise RequestFailed(
+                    raise InvalidRequest(
                         f'service "{service}" has protocol "{protocol}", which does not match defined listener protocol '
                         f'"{listener["Protocol"]}"'
                     )
@@ -138,13 +138,13 @@ class ConfigEntries:
             entry = self._find(SERVICE_INTENTIONS, service) or {}
             permissions = [permission for source in entry.get("Sources") or () for permission in source.get("Permissions") or ()]
             if permissions and (protocol := find_protocol(self._find, service)) not in HTTP_PROTOCOLS:
-                raise RequestFailed(
+                raise InvalidRequest(
                     f'service "{service}" has protocol "{protocol}", which is incompatible with L7 intentions permissions'
                 )
             for part in (entry, *permissions):
                 for provider in (part.get("JWT") or {}).get("Providers") or ():
                     if self._find(_JWT_PROVIDER, provider["Name"]) is None:
-                        raise RequestFailed(
+                        raise InvalidRequest(
                             f'the intentions of "{service}" require the jwt-provider "{provider["Name"]}" to exist'
                         )
 

@@ -25,7 +25,7 @@ from discovery.model.discovery_chain import (
     ChainTarget,
 )
 from discovery.model.duration import Duration, decode_duration
-from discovery.model.errors import RequestFailed
+from discovery.model.errors import InvalidRequest
 from discovery.model.records import MeshGateway
 
 from .chain_hash import customization_hash
@@ -73,7 +73,7 @@ class ChainFormat(msgspec.Struct, frozen=True):
 
 
 def compile_chain(find: FindEntry, service: str, datacenter: str, overrides: ChainOverrides, chain_format: ChainFormat) -> Chain:
-    """Return the chain of a service for clients in `datacenter`. Raises `RequestFailed` if the chain is invalid."""
+    """Return the chain of a service for clients in `datacenter`. Raises `InvalidRequest` if the chain is invalid."""
     return _Compiler(find, service, datacenter, overrides, chain_format).compile()
 
 
@@ -166,7 +166,7 @@ class _Compiler:
 
     def compile(self) -> Chain:
         if not self._service:
-            raise RequestFailed("serviceName is required")
+            raise InvalidRequest("serviceName is required")
         start = self._add_start_node()
         acyclic: set[str] = set()  # Nodes from which no path leads into a cycle.
         for node in [route.next_node for route in self._routes] or [start]:
@@ -240,7 +240,7 @@ class _Compiler:
         if node in self._splits:
             return node
         if len(self._splits) >= _MAX_SPLITTERS:
-            raise RequestFailed(f'discovery chain "{self._service}" has more than {_MAX_SPLITTERS} splitters')
+            raise InvalidRequest(f'discovery chain "{self._service}" has more than {_MAX_SPLITTERS} splitters')
         self._needs_http = True
         splits = self._splits[node] = []
         for split in entry.get("Splits") or ():
@@ -280,14 +280,14 @@ class _Compiler:
             entry = self._find("service-resolver", target.service) or {}
             if target in seen:
                 path = " -> ".join(step.id for step in [*seen, target])
-                raise RequestFailed(f"detected circular resolver redirect: [{path}]")
+                raise InvalidRequest(f"detected circular resolver redirect: [{path}]")
             seen.append(target)
             next_target = _next_target(target, entry)
             if next_target == target:
                 break
             target = next_target
         if target.subset and target.subset not in (entry.get("Subsets") or {}):
-            raise RequestFailed(f'service "{target.service}" does not have a subset named "{target.subset}"')
+            raise InvalidRequest(f'service "{target.service}" does not have a subset named "{target.subset}"')
         self._add_target(target, entry)
         return target, entry
 
@@ -355,7 +355,7 @@ class _Compiler:
         protocol = find_protocol(self._find, service)
         self._protocol = self._protocol or protocol
         if protocol != self._protocol:
-            raise RequestFailed(
+            raise InvalidRequest(
                 f'discovery chain "{self._service}" uses inconsistent protocols; service "{service}" has "{protocol}" '
                 f'which is not "{self._protocol}"'
             )
@@ -367,7 +367,7 @@ class _Compiler:
             self._effective_overrides = replace(self._effective_overrides, override_protocol=override)
             self._protocol = override
         if self._needs_http and self._protocol not in HTTP_PROTOCOLS:
-            raise RequestFailed(
+            raise InvalidRequest(
                 f'discovery chain "{self._service}" uses a protocol "{self._protocol}" that does not permit '
                 "advanced routing or splitting behavior"
             )
@@ -378,7 +378,7 @@ class _Compiler:
         """Refuse a cycle of splitters. `path` has the nodes that lead to `node`; `acyclic` nodes need no second visit."""
         if node in path:
             cycle = " -> ".join([*path[path.index(node) :], node])
-            raise RequestFailed(f"detected circular reference: [{cycle}]")
+            raise InvalidRequest(f"detected circular reference: [{cycle}]")
         if node not in acyclic:
             for split in self._splits.get(node, ()):
                 self._refuse_cycle(split.next_node, [*path, node], acyclic)
@@ -389,7 +389,7 @@ class _Compiler:
         for node in self._splits:
             self._splits[node] = list(islice(self._leaves(node, 100), _MAX_SPLITS + 1))
             if len(self._splits[node]) > _MAX_SPLITS:
-                raise RequestFailed(f'discovery chain "{self._service}" splits into more than {_MAX_SPLITS} parts')
+                raise InvalidRequest(f'discovery chain "{self._service}" splits into more than {_MAX_SPLITS} parts')
 
     def _leaves(self, node: str, share: float) -> Iterator[ChainSplit]:
         for split in self._splits[node]:
@@ -444,7 +444,7 @@ def _merge_header_changes(*splits: ConfigEntry) -> dict[str, Any] | None:
 def _validate_external_service(service: str, entry: ConfigEntry) -> None:
     for setting, what in (("Redirect", "redirects"), ("Subsets", "subsets"), ("Failover", "failover")):
         if entry.get(setting):
-            raise RequestFailed(f'service "{service}" has an external SNI set; cannot define {what} for external services')
+            raise InvalidRequest(f'service "{service}" has an external SNI set; cannot define {what} for external services')
 
 
 def _next_target(target: _Target, resolver: ConfigEntry) -> _Target:

@@ -17,4 +17,4 @@ class error_context:
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         if isinstance(error, RequestFailed):
-            raise RequestFailed(f"{self._before}{error.text}{self._after}") from None
+            raise RequestFailed(f"{self._before}{error.text}{self._after}", status=error.status) from None

@@ -13,7 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from discovery.model.config_entries import SERVICE_INTENTIONS, WILDCARD
-from discovery.model.errors import RequestFailed
+from discovery.model.errors import InvalidRequest
 from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult, Topic
 from discovery.model.records import Intention
@@ -118,7 +118,7 @@ class Intentions:
     def apply(self, request: IntentionRequest) -> str:
         intention = request.intention
         if intention is None:
-            raise RequestFailed("Must provide an intention")
+            raise InvalidRequest("Must provide an intention")
         if request.op == "delete":
             self.remove(self._require_existing(intention.id, "delete"))
         elif request.op == "create":
@@ -126,7 +126,7 @@ class Intentions:
         elif request.op == "update":
             self._put(intention, self._require_existing(intention.id, "modify"))
         else:
-            raise RequestFailed(f"Unknown intention operation: {request.op}")
+            raise InvalidRequest(f"Unknown intention operation: {request.op}")
         return intention.id
 
     def _require_existing(self, intention_id: str, verb: str) -> Intention:
@@ -134,18 +134,18 @@ class Intentions:
             require_uuid(intention_id, "intention")
         existing = self.table.rows.get(intention_id)
         if existing is None:
-            raise RequestFailed(f"Cannot {verb} non-existent intention: '{intention_id}'")
+            raise InvalidRequest(f"Cannot {verb} non-existent intention: '{intention_id}'")
         return existing
 
     def _put(self, given: Intention, existing: Intention | None) -> None:
         intention = _complete(given)
         if intention.permissions or not intention.has_local_source:
             problem = "An intention with an ID cannot have Permissions or a remote source. Write a service-intentions entry."
-            raise RequestFailed(format_errors([problem]))
+            raise InvalidRequest(format_errors([problem]))
         validate_intention(intention)
         for other in (self.find_with_id(intention), *self.without_id(intention.destination_name)):
             if other is not None and other.id != intention.id and pair_key(other) == pair_key(intention):
-                raise RequestFailed(f"duplicate intention found: {_describe(other)}")
+                raise InvalidRequest(f"duplicate intention found: {_describe(other)}")
         index = self._changes.index
         stored = replace(
             intention,
@@ -282,7 +282,7 @@ def validate_intention(intention: Intention) -> None:
     """Refuse an invalid intention with all its problems."""
     problems = list(_validate(intention))
     if problems:
-        raise RequestFailed(format_errors(problems))
+        raise InvalidRequest(format_errors(problems))
 
 
 def _validate(intention: Intention) -> Iterator[str]:

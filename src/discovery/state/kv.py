@@ -13,7 +13,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from discovery.model.commands import KV
-from discovery.model.errors import RequestFailed
+from discovery.model.errors import InvalidRequest
 from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult
 from discovery.model.records import DirEntry, Session
@@ -98,7 +98,7 @@ class KVStore:
             return bool(operation(command))
         if command.op == "delete-tree":
             return self.delete_tree(command.key)
-        raise RequestFailed(f"Invalid KVS operation '{command.op}'")
+        raise InvalidRequest(f"Invalid KVS operation '{command.op}'")
 
     def set(self, key: str, value: bytes | None, flags: int) -> DirEntry:
         """Write an entry. A locked key stays locked, but its lock index becomes 0, as in Consul."""
@@ -122,11 +122,11 @@ class KVStore:
     def lock(self, key: str, value: bytes | None, flags: int, session: str) -> DirEntry | None:
         """Lock a key for `session` and write it. Return None if a different session holds the lock."""
         if not session:
-            raise RequestFailed("missing session")
+            raise InvalidRequest("missing session")
         require_uuid(session, "session")
         session = fold(session)
         if session not in self._sessions:
-            raise RequestFailed(f'invalid session "{session}"')
+            raise InvalidRequest(f'invalid session "{session}"')
         old = self.rows.get(key)
         index = self._changes.index
         if old is None:
@@ -139,7 +139,7 @@ class KVStore:
     def unlock(self, key: str, value: bytes | None, flags: int, session: str) -> DirEntry | None:
         """Write a key and release its lock. Return None if `session` does not hold the lock."""
         if not session:
-            raise RequestFailed("missing session")
+            raise InvalidRequest("missing session")
         old = self.rows.get(key)
         if old is None or old.session != fold(session):
             return None

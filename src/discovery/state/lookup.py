@@ -5,7 +5,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from string import hexdigits
 from typing import Final
 
-from discovery.model.errors import RequestFailed
+from discovery.model.errors import InvalidRequest
 from discovery.model.identifiers import fold
 
 _UUID_LENGTH: Final = 36
@@ -16,15 +16,15 @@ _UUID: Final = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9
 def require_uuid(text: str, noun: str) -> None:
     """Refuse a text that does not have the length of a UUID, with the error of Consul's tables."""
     if len(text) != _UUID_LENGTH:
-        raise RequestFailed(f"failed {noun} lookup: index error: UUID must be 36 characters")
+        raise InvalidRequest(f"failed {noun} lookup: index error: UUID must be 36 characters")
 
 
 def validate_node_id(node_id: str) -> None:
     """Refuse an id that is not a UUID, with Consul's errors. An empty id is valid."""
     if node_id and len(node_id) != _UUID_LENGTH:
-        raise RequestFailed("Bad node ID: uuid string is wrong length")
+        raise InvalidRequest("Bad node ID: uuid string is wrong length")
     if node_id and not is_uuid(node_id):
-        raise RequestFailed(f"Bad node ID: {_uuid_problem(node_id)}")
+        raise InvalidRequest(f"Bad node ID: {_uuid_problem(node_id)}")
 
 
 def is_uuid(text: str) -> bool:

@@ -5,7 +5,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from discovery.model.errors import RequestFailed
+from discovery.model.errors import InvalidRequest
 from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult, Topic
 from discovery.model.records import PreparedQuery, Session
@@ -48,13 +48,13 @@ class PreparedQueries:
     def apply(self, request: PreparedQueryRequest) -> str:
         query = request.query
         if query is None or not query.id:
-            raise RequestFailed("missing query ID")
+            raise InvalidRequest("missing query ID")
         if request.op == "delete":
             self._remove(query.id)
         elif request.op in ("create", "update"):
             self._put(query)
         else:
-            raise RequestFailed(f"Unknown prepared query operation: {request.op}")
+            raise InvalidRequest(f"Unknown prepared query operation: {request.op}")
         return query.id
 
     def _put(self, query: PreparedQuery) -> None:
@@ -62,7 +62,7 @@ class PreparedQueries:
         if query.session:
             require_uuid(query.session, "session")
             if query.session not in self._sessions:
-                raise RequestFailed(f'invalid session "{query.session}"')
+                raise InvalidRequest(f'invalid session "{query.session}"')
         if is_template(query):
             with error_context("failed compiling template: "):
                 validate_template(query)
@@ -76,11 +76,11 @@ class PreparedQueries:
         """Refuse a name that is the name or id of a different query, because clients look up queries by name or id."""
         if query.name:
             if any(other != query.id for other in self._by_name[fold(query.name)]):
-                raise RequestFailed(f"name '{query.name}' aliases an existing query name")
+                raise InvalidRequest(f"name '{query.name}' aliases an existing query name")
         elif is_template(query) and any(other != query.id for other in self._templates_by_prefix[""]):
-            raise RequestFailed("a query template with an empty name already exists")
+            raise InvalidRequest("a query template with an empty name already exists")
         if is_uuid(query.name) and fold(query.name) in self.table.rows:
-            raise RequestFailed(f"name '{query.name}' aliases an existing query ID")
+            raise InvalidRequest(f"name '{query.name}' aliases an existing query ID")
 
     def _remove(self, query_id: str) -> None:
         if query_id in self.table.rows:
@@ -112,7 +112,7 @@ class PreparedQueries:
         by_id = self.table.rows.get(fold(id_or_name))
         if by_id is not None:
             if is_template(by_id):
-                raise RequestFailed("prepared query templates can only be resolved up by name, not by ID")
+                raise InvalidRequest("prepared query templates can only be resolved up by name, not by ID")
             return by_id
         found = self._find_by_name(fold(id_or_name)) if id_or_name else None
         return render(found, id_or_name, segment) if found is not None and is_template(found) else found

@@ -10,7 +10,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from discovery.model.config_entries import SERVICE_INTENTIONS
-from discovery.model.errors import RequestFailed
+from discovery.model.errors import InvalidRequest
 from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult
 from discovery.model.records import Intention
@@ -63,7 +63,7 @@ class ServiceIntentions:
         try:
             intentions = [] if request.op in _DELETIONS else read_sources(entry)
         except ValueError as error:
-            raise RequestFailed(f"malformed configuration entry: {error}") from None
+            raise InvalidRequest(f"malformed configuration entry: {error}") from None
         for intention in intentions:
             validate_intention(intention)
         for row in self._intentions.with_id(request.name):
@@ -107,9 +107,9 @@ class ServiceIntentions:
 def _validate_source(intention: Intention, entry: ConfigEntry) -> None:
     validate_intention(intention)
     if not fits_in_entry(intention):
-        raise RequestFailed(format_errors(['SourceNS and DestinationNS must be "default"']))
+        raise InvalidRequest(format_errors(['SourceNS and DestinationNS must be "default"']))
     if intention.meta and intention.meta != entry.get("Meta"):
-        raise RequestFailed(format_errors(["Meta must be omitted or unchanged. Set it in the service-intentions entry."]))
+        raise InvalidRequest(format_errors(["Meta must be omitted or unchanged. Set it in the service-intentions entry."]))
 
 
 def _to_sources(intentions: Iterable[Intention]) -> list[dict[str, Any]]:

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 
 from msgspec.structs import replace
 
-from discovery.model.errors import RequestFailed
+from discovery.model.errors import InvalidRequest
 from discovery.model.identifiers import fold
 from discovery.model.records import NodeService
 from discovery.model.service_rules import (
@@ -29,7 +29,7 @@ def validate_service(service: NodeService) -> NodeService:
     service = fill_default_port(service)
     problems = list(validate_mesh_service(service.kind, service.port, service.proxy, service.connect, service.socket_path))
     if problems:
-        raise RequestFailed(format_errors(problems))
+        raise InvalidRequest(format_errors(problems))
     require_name(service)
     require_address(service)
     return service if service.id else replace(service, id=service.service)
@@ -40,25 +40,27 @@ def fill_default_port(service: NodeService) -> NodeService:
     if not service.ports:
         return service
     if problems := list(validate_ports(service.ports)):
-        raise RequestFailed(format_errors(problems))
+        raise InvalidRequest(format_errors(problems))
     port = find_default_port(service.ports)
     if service.port not in (0, port):
-        raise RequestFailed(f"Port {service.port} differs from the default port {port} in Ports. Set only one of the two fields.")
+        raise InvalidRequest(
+            f"Port {service.port} differs from the default port {port} in Ports. Set only one of the two fields."
+        )
     return replace(service, port=port)
 
 
 def require_name(service: NodeService) -> None:
     if service.id and not service.service:
-        raise RequestFailed("Must provide service name with ID")
+        raise InvalidRequest("Must provide service name with ID")
 
 
 def require_address(service: NodeService) -> None:
     """Refuse a wildcard address: a service can listen on it, but clients cannot connect to it."""
     if service.address in ("0.0.0.0", "::", "[::]"):
-        raise RequestFailed("Invalid service address")
+        raise InvalidRequest("Invalid service address")
 
 
 def validate_meta(meta: Mapping[str, str] | None) -> None:
-    """Refuse invalid metadata. Raises `RequestFailed` with the text about the first invalid pair."""
+    """Refuse invalid metadata. Raises `InvalidRequest` with the text about the first invalid pair."""
     for problem in validate_metadata(meta):
-        raise RequestFailed(problem)
+        raise InvalidRequest(problem)

@@ -10,7 +10,7 @@ from typing import Final, Protocol
 
 from msgspec.structs import replace
 
-from discovery.model.errors import RequestFailed
+from discovery.model.errors import InvalidRequest
 from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult, Topic
 from discovery.model.records import CRITICAL, HealthCheck, Node, Session
@@ -100,20 +100,20 @@ class Sessions:
             yield from self._destroy(fold(request.session.id))
             yield from self.destroy_ended()
             return request.session.id
-        raise RequestFailed(f"Invalid session operation '{request.op}'")
+        raise InvalidRequest(f"Invalid session operation '{request.op}'")
 
     def create(self, session: Session, catalog: CatalogLookup) -> str:
         if not session.id:
-            raise RequestFailed("Missing session ID")
+            raise InvalidRequest("Missing session ID")
         if catalog.find_node(session.node) is None:
-            raise RequestFailed("Missing node registration")
+            raise InvalidRequest("Missing node registration")
         for check_id in check_ids(session):
             check = catalog.find_check(session.node, check_id)
             if check is None:
-                raise RequestFailed(f"Missing check '{check_id}' registration")
+                raise InvalidRequest(f"Missing check '{check_id}' registration")
             will_pass = is_session_check(check) and check.definition.session_name == session.name
             if check.status == CRITICAL and not will_pass:
-                raise RequestFailed(f"Check '{check_id}' is in critical state")
+                raise InvalidRequest(f"Check '{check_id}' is in critical state")
         index = self._changes.index
         self.table.put(session.id, replace(session, create_index=index, modify_index=index))
         self._topics.touch(SESSIONS, session_topic(session.id), node_sessions_topic(session.node))

@@ -22,7 +22,7 @@ from discovery.model.acl import AclPolicy, AclRole, AuthMethod, BindingRule, Tok
 from discovery.model.agent_commands import StoredCommand
 from discovery.model.commands import FIRST_DISPOSABLE
 from discovery.model.connect import CaAuthority, CaRoot
-from discovery.model.errors import NEWER_FORMAT_ADVICE, NewerFormat, RequestFailed
+from discovery.model.errors import NEWER_FORMAT_ADVICE, InvalidRequest, NewerFormat
 from discovery.model.features import find_unknown
 from discovery.model.records import (
     AutopilotConfig,
@@ -51,7 +51,7 @@ _HEADER: Final = 0
 _FOOTER: Final = 255
 
 
-class InvalidSnapshot(RequestFailed):
+class InvalidSnapshot(InvalidRequest):
     """The data is damaged, incomplete, or not a snapshot."""
 
     def __init__(self, reason: str) -> None:

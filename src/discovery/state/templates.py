@@ -12,7 +12,7 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
-from discovery.model.errors import RequestFailed
+from discovery.model.errors import InvalidRequest
 from discovery.model.patterns import InvalidPattern, compile_pattern
 from discovery.model.records import FailoverTarget, PreparedQuery, QueryFailover, QueryService
 
@@ -33,24 +33,24 @@ def validate_template(query: PreparedQuery) -> None:
     """Refuse a template that cannot be rendered."""
     template = query.template
     if template.type != NAME_PREFIX_MATCH:
-        raise RequestFailed(f"Bad Template.Type '{template.type}'")
+        raise InvalidRequest(f"Bad Template.Type '{template.type}'")
     try:
         compile_pattern(template.regexp)
     except InvalidPattern as error:
-        raise RequestFailed(f"Bad Regexp: {error}") from None
+        raise InvalidRequest(f"Bad Regexp: {error}") from None
     for path, text in _iterate_texts("Service", msgspec.to_builtins(query.service)):
         for found in _VARIABLE.finditer(text):
             variable = (found[1] or "").strip()
             if variable and variable not in _VARIABLE_NAMES and not _MATCH.fullmatch(variable):
                 where = f"1:{found.start(1) + 1}"
-                raise RequestFailed(f"Bad evaluation for '{text}' in {path}: {where}: unknown variable accessed: {variable}")
+                raise InvalidRequest(f"Bad evaluation for '{text}' in {path}: {where}: unknown variable accessed: {variable}")
 
 
 def validate_template_syntax(query: PreparedQuery) -> None:
     """Refuse empty and unclosed variables. Call this before the log: entries with such templates must still be applied."""
     for path, text in _iterate_texts("Service", msgspec.to_builtins(query.service)):
         if any(found[0] != "$${" and not (found[1] or "").strip() for found in _VARIABLE.finditer(text)):
-            raise RequestFailed(f"failed compiling template: Bad format '{text}' in {path}: parse error: syntax error")
+            raise InvalidRequest(f"failed compiling template: Bad format '{text}' in {path}: parse error: syntax error")
 
 
 def _iterate_texts(path: str, value: Any) -> Iterator[tuple[str, str]]:

@@ -11,7 +11,7 @@ from typing import Final, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from discovery.model.errors import RequestFailed
+from discovery.model.errors import InvalidRequest, RequestFailed
 from discovery.model.records import DirEntry, HealthCheck, Node, NodeService
 from discovery.model.requests import (
     TxnCheckOp,
@@ -106,9 +106,9 @@ class Txn(msgspec.Struct, frozen=True):
     def _execute_read(self, op: TxnOp) -> Chunks[TxnResult]:
         for noun, part in (("Node", op.node), ("Service", op.service), ("Check", op.check)):
             if part is not None and part.verb != "get":
-                raise RequestFailed(f'unknown {noun} verb "{part.verb}"')
+                raise InvalidRequest(f'unknown {noun} verb "{part.verb}"')
         if op.kv is not None and op.kv.verb not in _KV_READS:
-            raise RequestFailed(f'unknown KV verb "{op.kv.verb}"')
+            raise InvalidRequest(f'unknown KV verb "{op.kv.verb}"')
         return self._execute(op)
 
     def _execute(self, op: TxnOp) -> Chunks[TxnResult]:
@@ -153,7 +153,7 @@ class Txn(msgspec.Struct, frozen=True):
         elif verb == "delete-cas":
             _require(self.kv.delete_cas(given.key, given.modify_index), f'failed to delete key "{given.key}", index is stale')
         else:
-            raise RequestFailed(f'unknown KV verb "{verb}"')
+            raise InvalidRequest(f'unknown KV verb "{verb}"')
         return []
 
     def _kv_read(self, verb: str, given: DirEntry) -> list[DirEntry]:
@@ -244,7 +244,7 @@ def _execute_catalog_verb(
     if verb == "delete-cas":
         _require(existing is not None and index == given.modify_index, f"failed to delete {problem}")
     elif verb != "delete":
-        raise RequestFailed(f'unknown {noun} verb "{verb}"')
+        raise InvalidRequest(f'unknown {noun} verb "{verb}"')
     remove()
     return []
 
@@ -263,7 +263,7 @@ def _validate(op: TxnOp) -> None:
     """Refuse an operation that Consul refuses before it executes the transaction."""
     if op.kv is not None:
         if not op.kv.dir_ent.key and op.kv.verb != "delete-tree":
-            raise RequestFailed("Must provide key")
+            raise InvalidRequest("Must provide key")
     elif op.node is not None and op.node.verb != "get":
         _require(bool(op.node.node.node), "Must provide node")
         validate_node_id(op.node.node.id)
@@ -274,12 +274,12 @@ def _validate(op: TxnOp) -> None:
 
 def _require(condition: bool, problem: str) -> None:
     if not condition:
-        raise RequestFailed(problem)
+        raise InvalidRequest(problem)
 
 
 def _require_found(row: T | None, problem: str) -> T:
     if row is None:
-        raise RequestFailed(problem)
+        raise InvalidRequest(problem)
     return row
 
 

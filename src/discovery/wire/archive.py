@@ -16,7 +16,7 @@ from typing import BinaryIO, Final, NoReturn
 
 import msgspec
 
-from discovery.model.errors import NEWER_FORMAT_ADVICE, NewerFormat, RequestFailed
+from discovery.model.errors import NEWER_FORMAT_ADVICE, InvalidRequest, NewerFormat, RequestFailed
 
 _META, _STATE, _CHECKSUMS = "meta.json", "state.bin", "SHA256SUMS"
 _MEMBERS: Final = (_META, _STATE, _CHECKSUMS)
@@ -124,15 +124,15 @@ def verify(file: BinaryIO) -> ArchiveMeta:
             small_members[name] += chunk
     missing = [name for name in _MEMBERS if name not in found]
     if missing:
-        raise RequestFailed(f"failed to read snapshot file: failed checking integrity of snapshot: {missing[0]} is missing")
+        raise InvalidRequest(f"failed to read snapshot file: failed checking integrity of snapshot: {missing[0]} is missing")
     expected = _parse_checksums(bytes(small_members[_CHECKSUMS]))
     for name in (_META, _STATE):
         if expected.get(name) != digests[name].hexdigest():
-            raise RequestFailed(f'failed checking integrity of snapshot: hash check failed for "{name}"')
+            raise InvalidRequest(f'failed checking integrity of snapshot: hash check failed for "{name}"')
     try:
         meta = msgspec.json.decode(small_members[_META], type=ArchiveMeta)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-        raise RequestFailed(f"failed to decode snapshot metadata: {error}") from None
+        raise InvalidRequest(f"failed to decode snapshot metadata: {error}") from None
     if meta.version > VERSION:
         raise NewerFormat(f"the snapshot archive has version {meta.version}, expected {VERSION}; {NEWER_FORMAT_ADVICE}")
     return meta
@@ -203,7 +203,7 @@ def _parse_header(block: bytes) -> tarfile.TarInfo:
 def _check_gzip_header(start: bytes) -> None:
     if not start.startswith(_GZIP_HEADER[:3]):
         reason = "EOF" if not start else "unexpected EOF" if len(start) < len(_GZIP_HEADER) else "gzip: invalid header"
-        raise RequestFailed(f"failed to decompress snapshot: {reason}")
+        raise InvalidRequest(f"failed to decompress snapshot: {reason}")
 
 
 class EndFinder:
@@ -277,4 +277,4 @@ class _GzipReader:
 
 
 def _refuse(reason: str) -> NoReturn:
-    raise RequestFailed(f"failed to read snapshot file: {reason}")
+    raise InvalidRequest(f"failed to read snapshot file: {reason}")

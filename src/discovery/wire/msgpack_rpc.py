@@ -44,12 +44,16 @@ class RequestHeader(msgspec.Struct, frozen=True, omit_defaults=True):
     format: int = msgspec.field(name="Format", default=1)
 
 
-class ReplyHeader(msgspec.Struct, frozen=True):
-    """Header of a reply. `seq` and `service_method` are those of the request, and `error` is empty if it succeeded."""
+class ReplyHeader(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Header of a reply. `seq` and `service_method` are those of the request, and `error` is empty if it succeeded.
+
+    `status` is the HTTP status of an error that the client has caused. Consul and release 0.2.0 neither send nor read it.
+    """
 
     error: str = msgspec.field(name="Error")
     seq: int = msgspec.field(name="Seq")
     service_method: str = msgspec.field(name="ServiceMethod")
+    status: int = msgspec.field(name="Status", default=0)
 
 
 class Message(NamedTuple):
@@ -89,9 +93,9 @@ def encode_reply(seq: int, service_method: str, *body: bytes) -> bytes:
     return b"".join((_REPLY_PREFIX, _encode_unsigned(seq), _encode_method(service_method), *body))
 
 
-def encode_error_reply(seq: int, service_method: str, text: str) -> bytes:
+def encode_error_reply(seq: int, service_method: str, text: str, status: int = 0) -> bytes:
     """Encode the reply to a failed call. Go's clients expect an empty body after the header."""
-    return go_msgpack.encode(ReplyHeader(text, seq, service_method)) + EMPTY_BODY
+    return go_msgpack.encode(ReplyHeader(text, seq, service_method, status)) + EMPTY_BODY
 
 
 def read_request_header(data: bytes) -> RequestHeader:

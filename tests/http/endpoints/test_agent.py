@@ -83,7 +83,7 @@ async def test_services_and_checks_can_be_filtered(api: ApiHarness) -> None:
     api.services.check_by_id = {"c": HealthCheck(check_id="c", status="passing")}
     assert list((await api.get("/v1/agent/services?filter=Service==web")).json()) == ["w1"]
     assert list((await api.get("/v1/agent/checks?filter=Status==critical")).json()) == []
-    assert (await api.get("/v1/agent/checks?filter=Foo==x")).status == 500
+    assert (await api.get("/v1/agent/checks?filter=Foo==x")).status == 400
 
 
 async def test_service_returns_content_hash_header(api: ApiHarness) -> None:
@@ -160,8 +160,8 @@ async def test_register_service_parses_replace_existing_checks(api: ApiHarness, 
          'Request decode failed: json: unknown field "alias_service"'),
         ("check/update/c", {"Status": "bogus"}, 400, "Invalid check status: 'bogus'"),
         ("check/update/c", b"", 400, "Request decode failed: EOF"),
-        ("service/deregister/", b"", 500, "ServiceID missing"),
-        ("check/deregister/", b"", 500, "CheckID missing"),
+        ("service/deregister/", b"", 400, "ServiceID missing"),
+        ("check/deregister/", b"", 400, "CheckID missing"),
         ("service/maintenance/?enable=true", b"", 400, "Missing service ID"),
         ("service/maintenance/x", b"", 400, "Missing value for enable"),
         ("service/maintenance/x?enable=perhaps", b"", 400, 'Invalid value for enable: "perhaps"'),
@@ -286,7 +286,7 @@ async def test_health_of_unknown_service_returns_404(api: ApiHarness, target: st
 @pytest.mark.parametrize(("target", "text"), [("id/", "Missing serviceID"), ("name/", "Missing service Name")])
 async def test_health_without_service_name_returns_error(api: ApiHarness, target: str, text: str) -> None:
     response = await api.get(f"/v1/agent/health/service/{target}")
-    assert (response.status, response.text) == (500, f"Bad request: {text}")
+    assert (response.status, response.text) == (400, f"Bad request: {text}")
 
 
 async def test_json_is_indented_in_dev_mode(api: ApiHarness) -> None:

@@ -256,11 +256,10 @@ async def test_check_endpoints_call_their_rpc_methods(api: ApiHarness, target: s
     assert (api.delegate.calls[-1][0], getattr(api.delegate.last_request, field)) == (method, value)
 
 
-async def test_invalid_filter_returns_consul_error(api: ApiHarness) -> None:
+async def test_invalid_filter_returns_400(api: ApiHarness) -> None:
     response = await api.get("/v1/health/checks/w?filter=Foo==x")
-    assert response.status == 500
+    assert response.status == 400
     assert response.text == 'Failed to create boolean expression evaluator: Selector "Foo" is not valid'
-    assert response.headers["X-Consul-Knownleader"] == "false"
 
 
 # --- Cache of the agent --------------------------------------------------------------------------------------------

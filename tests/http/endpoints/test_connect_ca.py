@@ -54,4 +54,4 @@ async def test_invalid_configuration_is_refused(api: ApiHarness, body: Any, text
 
 async def test_leaf_needs_the_name_of_a_service(api: ApiHarness) -> None:
     response = await api.get("/v1/agent/connect/ca/leaf/")
-    assert (response.status, response.text) == (500, "URI must be either service or agent")
+    assert (response.status, response.text) == (400, "URI must be either service or agent")

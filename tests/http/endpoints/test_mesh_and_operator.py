@@ -208,7 +208,7 @@ async def test_exact_intention_is_read_by_service_names(api: ApiHarness) -> None
         missing = await api.get(f"{EXACT}?source={source}&destination=b")
         assert (missing.status, missing.text) == (404, "Intention not found")
     bad = await api.get(f"{EXACT}?source=a")
-    assert (bad.status, bad.text) == (500, "required query parameter 'destination' not set")
+    assert (bad.status, bad.text) == (400, "required query parameter 'destination' not set")
 
 
 @pytest.mark.usefixtures("intentions")

@@ -106,8 +106,8 @@ async def test_event_list_with_index_waits_for_next_event(api: ApiHarness) -> No
     ("target", "status", "text"),
     [
         ("", 400, "Missing name"),
-        ("e?tag=t", 500, "Cannot provide tag filter without service filter"),
-        ("e?service=s&tag=[", 500, "Invalid tag filter: error parsing regexp: missing closing ]: `[`"),
+        ("e?tag=t", 400, "Cannot provide tag filter without service filter"),
+        ("e?service=s&tag=[", 400, "Invalid tag filter: error parsing regexp: missing closing ]: `[`"),
     ],
 )
 async def test_invalid_event_returns_consul_error(api: ApiHarness, target: str, status: int, text: str) -> None:
@@ -140,7 +140,7 @@ async def test_coordinate_update_rejects_incompatible_coordinates(api: ApiHarnes
     assert api.delegate.last_request.coord == Coordinate(vec=[0.5] * 8, error=1.0)
     for bad in ({"Node": "n"}, {"Node": "n", "Coord": {"Vec": [1]}}):
         response = await api.put("/v1/coordinate/update", bad)
-        assert (response.status, response.text) == (500, "incompatible coordinate")
+        assert (response.status, response.text) == (400, "incompatible coordinate")
 
 
 async def test_disabled_coordinates_return_consul_error(api: ApiHarness) -> None:
@@ -258,9 +258,9 @@ async def test_execute_query_parses_its_parameters(api: ApiHarness) -> None:
         await api.get(f"/v1/query/q/execute?connect{value}")
         assert api.delegate.last_request.connect is expected
     bad = await api.get("/v1/query/q/execute?connect=x")
-    assert (bad.status, bad.text) == (500, "Error parsing 'connect' value: strconv.ParseBool: parsing \"x\": invalid syntax")
+    assert (bad.status, bad.text) == (400, "Error parsing 'connect' value: strconv.ParseBool: parsing \"x\": invalid syntax")
     bad = await api.get("/v1/query/q/execute?limit=x")
-    assert (bad.status, bad.text) == (500, 'Bad limit: strconv.Atoi: parsing "x": invalid syntax')
+    assert (bad.status, bad.text) == (400, 'Bad limit: strconv.Atoi: parsing "x": invalid syntax')
 
 
 @pytest.mark.parametrize("action", ["execute", "explain"])
@@ -396,7 +396,7 @@ async def test_config_entries_are_read_and_listed(api: ApiHarness) -> None:
     assert len((await api.get("/v1/config/service-defaults")).json()) == 1
     assert len((await api.get("/v1/config/")).json()) == 1
     bad = await api.get("/v1/config/bogus")
-    assert (bad.status, bad.text) == (500, "invalid config entry kind: bogus")
+    assert (bad.status, bad.text) == (400, "invalid config entry kind: bogus")
 
 
 async def test_config_entry_is_deleted_conditionally(api: ApiHarness) -> None:
@@ -406,7 +406,7 @@ async def test_config_entry_is_deleted_conditionally(api: ApiHarness) -> None:
         api.delegate.replies[methods.CONFIG_ENTRY_APPLY] = succeeded
         assert (await api.request("DELETE", "/v1/config/service-defaults/w?cas=7")).text == str(succeeded).lower()
         assert (api.delegate.last_request.op, api.delegate.last_request.cas) == ("delete-cas", 7)
-    assert (await api.request("DELETE", "/v1/config/service-defaults/w?cas=x")).status == 500
+    assert (await api.request("DELETE", "/v1/config/service-defaults/w?cas=x")).status == 400
     missing = await api.request("DELETE", "/v1/config/service-defaults")
     assert (missing.status, missing.text) == (404, "Must provide both a kind and name to delete")
 
@@ -427,7 +427,7 @@ async def test_intention_is_created_updated_and_deleted(api: ApiHarness) -> None
 
 async def test_intention_with_unknown_field_is_rejected(api: ApiHarness) -> None:
     response = await api.request("POST", "/v1/connect/intentions", {"Bogus": 1})
-    assert (response.status, response.text) == (500, 'Failed to decode request body: json: unknown field "Bogus"')
+    assert (response.status, response.text) == (400, 'Failed to decode request body: json: unknown field "Bogus"')
     response = await api.put(f"/v1/connect/intentions/{ID}", {"Bogus": 1})
     assert (response.status, response.text) == (400, 'Bad request: Request decode failed: json: unknown field "Bogus"')
 
@@ -456,7 +456,7 @@ async def test_invalid_intention_id_returns_400(api: ApiHarness) -> None:
 )
 async def test_invalid_intention_query_returns_consul_error(api: ApiHarness, target: str, text: str) -> None:
     response = await api.get(f"/v1/connect/intentions/{target}")
-    assert (response.status, response.text) == (500, text)
+    assert (response.status, response.text) == (400, text)
 
 
 async def test_intentions_can_be_matched_and_checked(api: ApiHarness) -> None:

@@ -11,7 +11,7 @@ from discovery.acl.identity import Identity
 from discovery.acl.permissions import ACL, AGENT, NODE, OPERATOR, SERVICE, Access
 from discovery.http.request.context import RequestContext
 from discovery.http.response.cache_policy import RESULTS_FILTERED
-from discovery.model.errors import RequestFailed
+from discovery.model.errors import NotFound
 from discovery.model.go_text import go_quote
 from discovery.model.records import HealthCheck
 
@@ -71,14 +71,14 @@ async def on_removed_service(context: RequestContext) -> None:
     """Require the permission to write the service with the ID in the path, which must exist."""
     await WRITE_SERVICE(context)
     if _refuses_unknown(context) and context.subpath not in context.api.services.services():
-        raise RequestFailed(f"Unknown service {{{go_quote(context.subpath)} {{}}}}")
+        raise NotFound(f"Unknown service {{{go_quote(context.subpath)} {{}}}}")
 
 
 async def on_removed_check(context: RequestContext) -> None:
     """Require the permission to write the check with the ID in the path, which must exist."""
     await on_check_id(context)
     if _refuses_unknown(context) and context.subpath not in context.api.services.checks():
-        raise RequestFailed(f"Unknown check {go_quote(context.subpath)}")
+        raise NotFound(f"Unknown check {go_quote(context.subpath)}")
 
 
 def _refuses_unknown(context: RequestContext) -> bool:

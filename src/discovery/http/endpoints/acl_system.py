@@ -17,7 +17,7 @@ from discovery.http.response.reply import NO_TYPE, Reply
 from discovery.model import acl as a
 from discovery.model import methods
 from discovery.model.access_decisions import AccessDecisions, AccessDecisionsRequest
-from discovery.model.errors import DiscoveryError, InvalidRequest, RequestFailed
+from discovery.model.errors import DiscoveryError, InvalidRequest
 from discovery.model.naming import always
 from discovery.model.records import Record
 from discovery.model.token_use import TokenUse, TokenUseRequest
@@ -150,7 +150,7 @@ async def translate_token(context: RequestContext) -> Reply:
     if reply.token is None:
         return unknown_reply(reply)
     if not reply.token.rules:
-        raise RequestFailed("The specified token does not have any rules set")
+        raise InvalidRequest("The specified token does not have any rules set")
     return Reply(200, translate(reply.token.rules).encode(), NO_TYPE)
 
 

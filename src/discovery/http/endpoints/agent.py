@@ -24,7 +24,7 @@ from discovery.http.response.reply import Reply, header, to_json
 from discovery.lazy_imports import load_module
 from discovery.model.agent import AgentService, MemberInfo
 from discovery.model.definitions import CheckSpec, ServiceSpec
-from discovery.model.errors import InvalidRequest, NotFound, RequestFailed
+from discovery.model.errors import InvalidRequest, NotFound
 from discovery.model.go_text import parse_bool
 from discovery.model.naming import always
 from discovery.model.records import CRITICAL, PASSING, WARNING, Coordinate, HealthCheck, Record
@@ -181,7 +181,7 @@ async def list_members(context: RequestContext) -> Reply:
     if segment not in ("", _ALL_SEGMENTS):
         if wan:
             raise InvalidRequest("Cannot provide a segment with wan=true")
-        raise RequestFailed("Network segments are not supported in this version of Consul")
+        raise InvalidRequest("Network segments are not supported in this version of Consul")
     present = context.api.agent.members(wan=wan)
     if present is None:
         return context.json_reply(None)
@@ -312,7 +312,7 @@ async def register_service(context: RequestContext) -> Reply:
 @documented("Deregisters a service from the agent.", subpath="{service}")
 async def deregister_service(context: RequestContext) -> Reply:
     if not context.subpath:
-        raise RequestFailed("ServiceID missing")
+        raise InvalidRequest("ServiceID missing")
     context.api.services.remove_service(context.subpath)
     return await _reply_when_synced(context)
 
@@ -357,7 +357,7 @@ async def register_check(context: RequestContext) -> Reply:
 @documented("Deregisters a check from the agent.", subpath="{check}")
 async def deregister_check(context: RequestContext) -> Reply:
     if not context.subpath:
-        raise RequestFailed("CheckID missing")
+        raise InvalidRequest("CheckID missing")
     context.api.services.remove_check(context.subpath)
     return await _reply_when_synced(context)
 

@@ -7,7 +7,7 @@ from discovery.http.openapi.operation import documented
 from discovery.http.request.context import RequestContext
 from discovery.http.response.reply import JSON, Reply, header, to_json
 from discovery.model.agent import AgentService
-from discovery.model.errors import RequestFailed
+from discovery.model.errors import InvalidRequest
 from discovery.model.identifiers import fold
 from discovery.model.naming import always, null
 from discovery.model.records import (
@@ -79,7 +79,7 @@ class ServiceHealth(Record, frozen=True, kw_only=True):
 )
 async def read_by_id(context: RequestContext) -> Reply:
     if not context.subpath:
-        raise RequestFailed("Bad request: Missing serviceID")
+        raise InvalidRequest("Bad request: Missing serviceID")
     service = context.api.services.services().get(context.subpath)
     if service is None:
         reason = f"ServiceId {context.subpath} not found"
@@ -99,7 +99,7 @@ async def read_by_id(context: RequestContext) -> Reply:
 )
 async def read_by_name(context: RequestContext) -> Reply:
     if not context.subpath:
-        raise RequestFailed("Bad request: Missing service Name")
+        raise InvalidRequest("Bad request: Missing service Name")
     services = [service for service in context.api.services.services().values() if fold(service.service) == fold(context.subpath)]
     if not services:
         reason = f"ServiceName {context.subpath} Not Found"

@@ -15,7 +15,7 @@ from discovery.http.response.reply import ERROR_TEXT, Reply
 from discovery.lazy_imports import load_module
 from discovery.model import methods
 from discovery.model.duration import decode_duration
-from discovery.model.errors import InvalidRequest, NotFound, RequestFailed
+from discovery.model.errors import InvalidRequest, NotFound
 from discovery.model.requests import ConfigEntryQuery, ConfigEntryRequest, IndexedConfigEntries
 
 
@@ -81,7 +81,7 @@ async def read(context: RequestContext) -> Reply:
     kind, slash, name = context.subpath.partition("/")
     kinds = await _load_kinds()
     if kind and kind not in kinds:
-        raise RequestFailed(f"invalid config entry kind: {kind}")
+        raise InvalidRequest(f"invalid config entry kind: {kind}")
     request = ConfigEntryQuery(kind=kind, name=name, **context.query_options())
     reply: IndexedConfigEntries
     reply, cache_policy = await context.read(methods.CONFIG_ENTRY_GET if slash else methods.CONFIG_ENTRY_LIST, request)

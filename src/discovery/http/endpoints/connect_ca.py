@@ -12,7 +12,7 @@ from discovery.http.response.errors import bad_request
 from discovery.http.response.reply import Reply
 from discovery.model import methods
 from discovery.model.connect import CaConfiguration, CaConfigurationRequest, CaRoot, CaRoots, IssuedCertificate
-from discovery.model.errors import RequestFailed
+from discovery.model.errors import InvalidRequest
 from discovery.model.naming import always, null
 from discovery.model.records import Record
 from discovery.model.requests import DCSpecificRequest
@@ -96,7 +96,7 @@ async def read_leaf(context: RequestContext) -> Reply:
     options = DCSpecificRequest(**context.query_options())
     service = context.subpath
     if not service:
-        raise RequestFailed("URI must be either service or agent")
+        raise InvalidRequest("URI must be either service or agent")
     (await context.identify()).require(SERVICE, Access.WRITE, service)
     cached = await context.api.leaf_certificates.get(
         service,

@@ -8,7 +8,7 @@ from discovery.http.request.context import DONE, RequestContext
 from discovery.http.request.json_body import Decoder
 from discovery.http.response.reply import Reply
 from discovery.model import methods
-from discovery.model.errors import DiscoveryError, RequestFailed
+from discovery.model.errors import DiscoveryError, InvalidRequest
 from discovery.model.records import NodeCoordinate
 from discovery.model.requests import (
     CoordinateUpdateRequest,
@@ -69,9 +69,9 @@ async def update_node(context: RequestContext) -> Reply:
     body = await context.decode_body(_update_body)
     coord = body.coord
     if coord is None or len(coord.vec) != DIMENSIONS:
-        raise RequestFailed("incompatible coordinate")
+        raise InvalidRequest("incompatible coordinate")
     if not all(map(math.isfinite, (*coord.vec, coord.error, coord.adjustment, coord.height))):
-        raise RequestFailed("invalid coordinate")
+        raise InvalidRequest("invalid coordinate")
     request = CoordinateUpdateRequest(node=body.node, segment=body.segment, coord=coord, **context.request_fields())
     await context.call(methods.COORDINATE_UPDATE, request)
     return DONE

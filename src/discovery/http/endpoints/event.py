@@ -9,7 +9,7 @@ from discovery.http.request.context import RequestContext
 from discovery.http.request.query_string import blocking_options
 from discovery.http.response.reply import Reply
 from discovery.model.agent import UserEvent
-from discovery.model.errors import RequestFailed
+from discovery.model.errors import InvalidRequest
 from discovery.model.identifiers import compute_event_index
 from discovery.model.patterns import InvalidPattern, compile_pattern
 
@@ -27,7 +27,7 @@ async def fire(context: RequestContext) -> Reply:
     name = context.require_subpath("Missing name")
     filters = {kind: context.params.get(kind) for kind in ("node", "service", "tag")}
     if filters["tag"] and not filters["service"]:
-        raise RequestFailed("Cannot provide tag filter without service filter")
+        raise InvalidRequest("Cannot provide tag filter without service filter")
     for kind, pattern in filters.items():
         _check_pattern(kind, pattern)
     event = UserEvent(
@@ -45,7 +45,7 @@ def _check_pattern(kind: str, pattern: str) -> None:
     try:
         compile_pattern(pattern)
     except InvalidPattern as error:
-        raise RequestFailed(f"Invalid {kind} filter: {error}") from None
+        raise InvalidRequest(f"Invalid {kind} filter: {error}") from None
 
 
 @documented("Lists the latest events that the agent received.", params=("pretty", *BLOCKING, "name"), reply=list[UserEvent])

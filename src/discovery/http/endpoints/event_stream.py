@@ -23,7 +23,7 @@ from discovery.http.request.context import RequestContext
 from discovery.http.request.query_string import consistency_options, parse_uint
 from discovery.http.response.reply import to_json
 from discovery.model import methods
-from discovery.model.errors import DiscoveryError, InvalidRequest, RequestFailed
+from discovery.model.errors import DiscoveryError, InvalidRequest
 from discovery.model.requests import Change, ChangesReply, ChangesRequest
 
 if TYPE_CHECKING:
@@ -88,7 +88,7 @@ def _parse_last_index(context: RequestContext) -> int:
     text = context.request.headers.get("Last-Event-ID", "") or context.params.get("index")
     try:
         return parse_uint(text) if text else 0
-    except RequestFailed:
+    except InvalidRequest:
         raise InvalidRequest("Invalid index") from None
 
 

@@ -15,7 +15,7 @@ from discovery.http.response.errors import bad_request
 from discovery.http.response.reply import Reply
 from discovery.model import methods
 from discovery.model.config_entries import SERVICE_INTENTIONS
-from discovery.model.errors import NotFound, RequestFailed
+from discovery.model.errors import InvalidRequest, NotFound, RequestFailed
 from discovery.model.go_text import go_quote
 from discovery.model.naming import always
 from discovery.model.records import Intention, Record
@@ -81,7 +81,7 @@ async def create(context: RequestContext) -> Reply:
     try:
         intention = await run_decoder(_body.decode, await context.read_body())
     except DecodeError as error:
-        raise RequestFailed(f"Failed to decode request body: {error}") from None
+        raise InvalidRequest(f"Failed to decode request body: {error}") from None
     return context.json_reply({"ID": await _apply(context, "create", intention)})
 
 
@@ -123,7 +123,7 @@ def _parse_service(parameter: str, text: str) -> IntentionMatchEntry:
     """Parse the name of a service in a query parameter: `name` or `namespace/name`."""
     namespace, separator, name = text.partition("/")
     if "/" in name:
-        raise RequestFailed(f"{parameter} {go_quote(text)} is invalid: input can contain at most one '/'")
+        raise InvalidRequest(f"{parameter} {go_quote(text)} is invalid: input can contain at most one '/'")
     return IntentionMatchEntry(namespace, name) if separator else IntentionMatchEntry(_NAMESPACE, text)
 
 
@@ -135,7 +135,7 @@ def _parse_service(parameter: str, text: str) -> IntentionMatchEntry:
 async def list_matches(context: RequestContext) -> Reply:
     by = _read_single_parameter(context, "by")
     if by not in ("source", "destination"):
-        raise RequestFailed("'by' parameter must be one of 'source' or 'destination'")
+        raise InvalidRequest("'by' parameter must be one of 'source' or 'destination'")
     names = context.params.get_all("name")
     if not names:
         raise _missing_parameter_error("name")
@@ -174,8 +174,8 @@ def _read_single_parameter(context: RequestContext, name: str) -> str:
     return values[0]
 
 
-def _missing_parameter_error(name: str) -> RequestFailed:
-    return RequestFailed(f"required query parameter '{name}' not set")
+def _missing_parameter_error(name: str) -> InvalidRequest:
+    return InvalidRequest(f"required query parameter '{name}' not set")
 
 
 @documented("Reads the intention between two services.", params=(*READ, "source", "destination"), reply=Intention)

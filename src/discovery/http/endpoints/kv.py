@@ -9,7 +9,7 @@ from discovery.http.request.query_string import parse_uint
 from discovery.http.response.cache_policy import CachePolicy
 from discovery.http.response.reply import JSON, NO_TYPE, Reply, to_json
 from discovery.model import methods
-from discovery.model.errors import InvalidRequest, RequestFailed
+from discovery.model.errors import InvalidRequest
 from discovery.model.records import DirEntry
 from discovery.model.requests import IndexedDirEntries, IndexedKeyList, KeyListRequest, KeyRequest, KVSRequest
 
@@ -111,7 +111,7 @@ def _parse_operation(context: RequestContext) -> tuple[str, dict[str, Any]]:
     if condition == "cas":
         fields["modify_index"] = parse_uint(value)
     elif not value:
-        raise RequestFailed("missing session")
+        raise InvalidRequest("missing session")
     else:
         fields["session"] = value
     return _CONDITIONAL_OPERATIONS[condition], fields

@@ -11,7 +11,7 @@ from discovery.http.request.query_string import parse_uint
 from discovery.http.response.errors import bad_request
 from discovery.http.response.reply import Reply
 from discovery.model import methods
-from discovery.model.errors import RequestFailed
+from discovery.model.errors import InvalidRequest
 from discovery.model.naming import always
 from discovery.model.records import AutopilotConfig, Record
 from discovery.model.requests import (
@@ -72,7 +72,7 @@ async def update_autopilot_configuration(context: RequestContext) -> Reply:
     if cas:
         try:
             index = parse_uint(context.params.get("cas"))
-        except RequestFailed as error:
+        except InvalidRequest as error:
             raise bad_request(f"Error parsing cas value: {error.text}") from None
         config = msgspec.structs.replace(config, modify_index=index)
     request = AutopilotSetRequest(config=config, cas=cas, **context.request_fields())

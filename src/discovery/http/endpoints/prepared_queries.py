@@ -126,7 +126,7 @@ def _parse_connect(context: RequestContext) -> bool:
     try:
         return bool(text) and parse_bool(text)
     except ValueError as error:
-        raise InvalidRequest(f"Error parsing 'connect' value: {error}", status=500) from None
+        raise InvalidRequest(f"Error parsing 'connect' value: {error}") from None
 
 
 def _parse_limit(context: RequestContext) -> int:
@@ -135,7 +135,7 @@ def _parse_limit(context: RequestContext) -> int:
         return 0
     digits = text[1:] if text[0] in "+-" else text
     if not (digits.isascii() and digits.isdigit() and len(digits) < 19):
-        raise InvalidRequest(f'Bad limit: strconv.Atoi: parsing "{text}": invalid syntax', status=500)
+        raise InvalidRequest(f'Bad limit: strconv.Atoi: parsing "{text}": invalid syntax')
     return int(text)
 
 

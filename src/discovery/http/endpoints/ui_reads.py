@@ -8,7 +8,7 @@ from discovery.http.request.query_string import parse_uint
 from discovery.http.response.reply import Reply
 from discovery.model import methods
 from discovery.model import ui_reads as ui
-from discovery.model.errors import InvalidRequest, RequestFailed
+from discovery.model.errors import InvalidRequest
 from discovery.model.records import Record
 from discovery.model.requests import QueryOptions
 
@@ -130,5 +130,5 @@ def _parse_number(context: RequestContext, name: str, default: int) -> int:
     text = context.params.get(name)
     try:
         return parse_uint(text) if text else default
-    except RequestFailed:
+    except InvalidRequest:
         raise InvalidRequest(f'Invalid {name}: "{text}" is not an unsigned integer') from None

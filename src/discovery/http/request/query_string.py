@@ -5,7 +5,7 @@ from typing import Any, Final
 from urllib.parse import quote_plus, unquote_to_bytes
 
 from discovery.model.duration import Duration, InvalidDuration
-from discovery.model.errors import InvalidRequest, RequestFailed
+from discovery.model.errors import InvalidRequest
 from discovery.model.go_text import go_quote
 
 BAD_ESCAPE: Final = re.compile("%(?![0-9A-Fa-f]{2})")
@@ -13,10 +13,10 @@ _UINT64_MAX: Final = 2**64 - 1
 
 
 class UndecodableQuery(InvalidRequest):
-    """Query string with an invalid percent escape. Consul returns 500 without a body."""
+    """Query string with an invalid percent escape."""
 
     def __init__(self) -> None:
-        super().__init__("", status=500)
+        super().__init__("Invalid percent escape in the query string. Write a percent sign as %25.")
 
 
 class Params(dict[str, list[str]]):
@@ -62,12 +62,12 @@ def _unescape(text: str) -> str:
 
 
 def parse_uint(text: str) -> int:
-    """Parse an unsigned 64-bit number. Raises `RequestFailed` (status 500), like the validation of a server."""
+    """Parse an unsigned 64-bit number. Raises `InvalidRequest`."""
     if not (text.isascii() and text.isdigit()):
-        raise RequestFailed(f"strconv.ParseUint: parsing {go_quote(text)}: invalid syntax")
+        raise InvalidRequest(f"strconv.ParseUint: parsing {go_quote(text)}: invalid syntax")
     value = int(text) if len(text) < 100 else _UINT64_MAX + 1
     if value > _UINT64_MAX:
-        raise RequestFailed(f"strconv.ParseUint: parsing {go_quote(text)}: value out of range")
+        raise InvalidRequest(f"strconv.ParseUint: parsing {go_quote(text)}: value out of range")
     return value
 
 
@@ -137,7 +137,7 @@ def blocking_options(params: Params) -> dict[str, Any]:
     if text := params.get("index"):
         try:
             fields["min_query_index"] = parse_uint(text)
-        except RequestFailed:
+        except InvalidRequest:
             raise InvalidRequest("Invalid index") from None
     return fields
 

@@ -9,7 +9,7 @@ from typing import Final
 from discovery.acl.identity import PermissionDenied
 from discovery.acl.permissions import NODE, SERVICE, Access
 from discovery.model import requests as r
-from discovery.model.errors import RequestFailed
+from discovery.model.errors import InvalidRequest
 from discovery.model.identifiers import fold
 from discovery.model.records import HealthCheck, NodeService
 from discovery.model.service_rules import CONNECT_PROXY
@@ -129,9 +129,9 @@ def check_deregistration(call: Call) -> None:
     if not call.allows(NODE, WRITE, request.node):
         if request.service_id:
             if call.store.catalog.find_service(request.node, request.service_id) is None:
-                raise RequestFailed(f"Unknown service '{request.service_id}'")
+                raise InvalidRequest(f"Unknown service '{request.service_id}'")
         elif request.check_id and call.store.catalog.find_check(request.node, request.check_id) is None:
-            raise RequestFailed(f"Unknown check '{request.check_id}'")
+            raise InvalidRequest(f"Unknown check '{request.check_id}'")
     require_deregistration(call, request.node, request.service_id, request.check_id)
 
 

@@ -11,7 +11,7 @@ from discovery.acl.identities import GLOBAL_MANAGEMENT, check_identities
 from discovery.acl.rules import parse, quote
 from discovery.model.acl import AclLink, AclPolicy, AclRole, AclToken, ServiceIdentity, TokenRow
 from discovery.model.duration import Duration
-from discovery.model.errors import RequestFailed
+from discovery.model.errors import InvalidRequest, RequestFailed
 from discovery.state.acl import AccessControl
 from discovery.state.lookup import is_uuid, require_uuid
 
@@ -23,9 +23,9 @@ _NAME: Final = re.compile(r"[A-Za-z0-9_-]{1,128}")
 
 def _check_name(noun: str, name: str) -> None:
     if not name:
-        raise RequestFailed(f"Invalid {noun}: no Name is set")
+        raise InvalidRequest(f"Invalid {noun}: no Name is set")
     if not _NAME.fullmatch(name):
-        raise RequestFailed(f"Invalid {noun}: invalid Name. Only alphanumeric characters, '-' and '_' are allowed")
+        raise InvalidRequest(f"Invalid {noun}: invalid Name. Only alphanumeric characters, '-' and '_' are allowed")
 
 
 # --- Tokens --------------------------------------------------------------------------------------------------------
@@ -38,7 +38,7 @@ def create_token(acl: AccessControl, token: AclToken, now: int, *, is_login: boo
     if token.secret_id:
         _check_new_id("SecretID", token.secret_id, exists=acl.find_token(token.secret_id) is not None)
     if token.auth_method and not is_login:
-        raise RequestFailed("AuthMethod field is disallowed outside of Login")
+        raise InvalidRequest("AuthMethod field is disallowed outside of Login")
     row = TokenRow(
         token.accessor_id or str(uuid.uuid4()),
         token.secret_id or str(uuid.uuid4()),
@@ -57,18 +57,18 @@ def create_management_token(secret: str, description: str, now: int) -> TokenRow
 
 def _check_new_id(field: str, value: str, *, exists: bool) -> None:
     if not is_uuid(value):
-        raise RequestFailed(f"Invalid Token: {field} is not a valid UUID")
+        raise InvalidRequest(f"Invalid Token: {field} is not a valid UUID")
     if exists:
-        raise RequestFailed(f"Invalid Token: {field} is already in use")
+        raise InvalidRequest(f"Invalid Token: {field} is already in use")
     if value.startswith(_RESERVED):
-        raise RequestFailed(f'Invalid Token: UUIDs with the prefix "{_RESERVED}" are reserved')
+        raise InvalidRequest(f'Invalid Token: UUIDs with the prefix "{_RESERVED}" are reserved')
 
 
 def _find_by_accessor(acl: AccessControl, accessor: str) -> TokenRow | None:
     try:
         require_uuid(accessor, "acl token")
     except RequestFailed as error:
-        raise RequestFailed(f"Failed acl token lookup by accessor: {error.text}") from None
+        raise InvalidRequest(f"Failed acl token lookup by accessor: {error.text}") from None
     return acl.tokens.rows.get(accessor)
 
 
@@ -76,19 +76,19 @@ def _find_expiry(token: AclToken, now: int) -> int:
     """Return the time at which a new token expires, or 0."""
     ttl, time = token.expiration_ttl or Duration(0), int(token.expiration_time or 0)
     if ttl < 0:
-        raise RequestFailed(f"Token Expiration TTL '{ttl}' should be > 0")
+        raise InvalidRequest(f"Token Expiration TTL '{ttl}' should be > 0")
     if ttl and time:
-        raise RequestFailed("Token Expiration TTL and Expiration Time cannot both be set")
+        raise InvalidRequest("Token Expiration TTL and Expiration Time cannot both be set")
     expires = now + ttl if ttl else time
     if not expires:
         return 0
     if expires < now:
-        raise RequestFailed("ExpirationTime cannot be before CreateTime")
+        raise InvalidRequest("ExpirationTime cannot be before CreateTime")
     lifetime = Duration(expires - now)
     if lifetime > MAX_LIFETIME:
-        raise RequestFailed(f"ExpirationTime cannot be more than {MAX_LIFETIME} in the future (was {lifetime})")
+        raise InvalidRequest(f"ExpirationTime cannot be more than {MAX_LIFETIME} in the future (was {lifetime})")
     if lifetime < MIN_LIFETIME:
-        raise RequestFailed(f"ExpirationTime cannot be less than {MIN_LIFETIME} in the future (was {lifetime})")
+        raise InvalidRequest(f"ExpirationTime cannot be less than {MIN_LIFETIME} in the future (was {lifetime})")
     return expires
 
 
@@ -97,22 +97,22 @@ def update_token(acl: AccessControl, token: AclToken, now: int) -> TokenRow:
     accessor = token.accessor_id
     row = _find_by_accessor(acl, accessor)
     if row is None or 0 < row.expires <= now:
-        raise RequestFailed(f"Cannot find token {quote(accessor)}")
+        raise InvalidRequest(f"Cannot find token {quote(accessor)}")
     if token.secret_id not in ("", row.secret):
-        raise RequestFailed("Changing a tokens SecretID is not permitted")
+        raise InvalidRequest("Changing a tokens SecretID is not permitted")
     if token.local != row.local:
-        raise RequestFailed(f"cannot toggle local mode of {accessor}")
+        raise InvalidRequest(f"cannot toggle local mode of {accessor}")
     if token.auth_method not in ("", row.auth_method):
-        raise RequestFailed(f"Cannot change AuthMethod of {accessor}")
+        raise InvalidRequest(f"Cannot change AuthMethod of {accessor}")
     if token.expiration_ttl or int(token.expiration_time or 0) not in (0, row.expires):
-        raise RequestFailed(f"Cannot change expiration time of {accessor}")
+        raise InvalidRequest(f"Cannot change expiration time of {accessor}")
     return _complete(acl, replace(row, legacy_type="", legacy_rules=""), token)
 
 
 def _complete(acl: AccessControl, row: TokenRow, token: AclToken) -> TokenRow:
     """Fill in what a client can change in a token."""
     if token.rules:
-        raise RequestFailed("Rules cannot be specified for this token")
+        raise InvalidRequest("Rules cannot be specified for this token")
     check_identities(token, "token", is_local=token.local)
     return replace(
         row,
@@ -139,7 +139,7 @@ def _resolve_links(
         else:
             row = acl.find_policy(link.name) if is_policy else acl.find_role(link.name)
         if row is None:
-            raise RequestFailed(describe_unknown(link.id) if link.id else f"No such ACL {noun} with name {quote(link.name)}")
+            raise InvalidRequest(describe_unknown(link.id) if link.id else f"No such ACL {noun} with name {quote(link.name)}")
         ids[row.id] = None
     return tuple(ids)
 
@@ -162,16 +162,16 @@ def complete_policy(acl: AccessControl, policy: AclPolicy) -> AclPolicy:
     existing = None
     if policy.id:
         if not is_uuid(policy.id):
-            raise RequestFailed("Policy ID invalid UUID")
+            raise InvalidRequest("Policy ID invalid UUID")
         existing = acl.policies.rows.get(policy.id)
         if existing is None:
-            raise RequestFailed(f"cannot find policy {policy.id}")
+            raise InvalidRequest(f"cannot find policy {policy.id}")
     if existing is None or policy.name != existing.name or not policy.name:
         _check_name("Policy", policy.name)
     same_name = acl.find_policy(policy.name)
     if same_name is not None and same_name.id != policy.id:
         article = "A Policy with Name" if existing is None else "A policy with name"
-        raise RequestFailed(f"Invalid Policy: {article} {quote(policy.name)} already exists")
+        raise InvalidRequest(f"Invalid Policy: {article} {quote(policy.name)} already exists")
     if policy.id.startswith(_RESERVED) and existing is not None:
         _check_builtin(policy, existing)
     elif existing is None or policy.rules != existing.rules:
@@ -181,9 +181,9 @@ def complete_policy(acl: AccessControl, policy: AclPolicy) -> AclPolicy:
 
 def _check_builtin(policy: AclPolicy, existing: AclPolicy) -> None:
     if policy.datacenters:
-        raise RequestFailed(f"Changing the Datacenters of the builtin {_builtin_name(existing)} policy is not permitted")
+        raise InvalidRequest(f"Changing the Datacenters of the builtin {_builtin_name(existing)} policy is not permitted")
     if policy.rules != existing.rules:
-        raise RequestFailed(f"Changing the Rules for the builtin {_builtin_name(existing)} policy is not permitted")
+        raise InvalidRequest(f"Changing the Rules for the builtin {_builtin_name(existing)} policy is not permitted")
 
 
 def _builtin_name(policy: AclPolicy) -> str:
@@ -192,17 +192,17 @@ def _builtin_name(policy: AclPolicy) -> str:
 
 def check_policy_deletion(policy: AclPolicy) -> None:
     if policy.id.startswith(_RESERVED):
-        raise RequestFailed(f"Delete operation not permitted on the builtin {_builtin_name(policy)} policy")
+        raise InvalidRequest(f"Delete operation not permitted on the builtin {_builtin_name(policy)} policy")
 
 
 def complete_role(acl: AccessControl, role: AclRole) -> AclRole:
     """Return a new or changed role as it is to be stored."""
     if role.id and role.id not in acl.roles.rows:
-        raise RequestFailed(f"cannot find role {role.id}")
+        raise InvalidRequest(f"cannot find role {role.id}")
     _check_name("Role", role.name)
     same_name = acl.find_role(role.name)
     if same_name is not None and same_name.id != role.id:
-        raise RequestFailed(f"Invalid Role: A Role with Name {quote(role.name)} already exists")
+        raise InvalidRequest(f"Invalid Role: A Role with Name {quote(role.name)} already exists")
     check_identities(role, "role")
     links = _resolve_links(acl, role.policies, "policy", lambda link: f"No such policy with ID: {link}")
     return replace(

@@ -20,7 +20,7 @@ from discovery.model.acl import (
     TemplatedPolicy,
     TemplateVariables,
 )  # fmt: skip
-from discovery.model.errors import RequestFailed
+from discovery.model.errors import InvalidRequest, RequestFailed
 
 from .attributes import JWT, Attributes, ServiceAccount, from_claims, from_service_account
 from .config import read_jwt_config
@@ -65,35 +65,35 @@ def bind(rules: Iterable[BindingRule], attributes: Attributes, datacenter: str) 
 
 
 async def check_rule(rule: BindingRule, method: AuthMethod) -> None:
-    """Raise `RequestFailed` if a rule could never be evaluated for logins with `method`. The texts are Consul's."""
+    """Raise `InvalidRequest` if a rule could never be evaluated for logins with `method`. The texts are Consul's."""
     await load_parser()
     attributes = _create_sample(method)
     if rule.selector:
         try:
             compile_filter(rule.selector, type(attributes.fields))
         except FilterError as error:
-            raise RequestFailed(f"invalid Binding Rule: Selector is invalid: {error.reason}") from None
+            raise InvalidRequest(f"invalid Binding Rule: Selector is invalid: {error.reason}") from None
     if not rule.bind_name:
-        raise RequestFailed("Invalid Binding Rule: no BindName is set")
+        raise InvalidRequest("Invalid Binding Rule: no BindName is set")
     if rule.bind_type not in _BIND_TYPES:
-        raise RequestFailed(f'Invalid Binding Rule: unknown BindType "{rule.bind_type}"')
+        raise InvalidRequest(f'Invalid Binding Rule: unknown BindType "{rule.bind_type}"')
     try:
         _add(Bindings([], [], [], [], []), rule, attributes.variables, datacenter="dc1")
     except (_UnknownVariable, RequestFailed) as error:
-        raise RequestFailed(f"Invalid Binding Rule: invalid BindName: {error}") from None
+        raise InvalidRequest(f"Invalid Binding Rule: invalid BindName: {error}") from None
 
 
 def format_token_name(method: AuthMethod, attributes: Attributes) -> str:
-    """Return the name of the token for a login. Raises `RequestFailed` if the format has an unknown placeholder."""
+    """Return the name of the token for a login. Raises `InvalidRequest` if the format has an unknown placeholder."""
     variables = {**attributes.variables, "auth_method_type": method.type, "auth_method_name": method.name}
     try:
         return _interpolate(method.token_name_format, variables)
     except _UnknownVariable as error:
-        raise RequestFailed(f"Invalid Auth Method: invalid TokenNameFormat: {error}") from None
+        raise InvalidRequest(f"Invalid Auth Method: invalid TokenNameFormat: {error}") from None
 
 
 def check_token_name_format(method: AuthMethod) -> None:
-    """Raise `RequestFailed` if no login could get a name. The configuration of `method` must be valid."""
+    """Raise `InvalidRequest` if no login could get a name. The configuration of `method` must be valid."""
     format_token_name(method, _create_sample(method))
 
 
@@ -107,7 +107,7 @@ def _create_sample(method: AuthMethod) -> Attributes:
 
 
 def _add(bindings: Bindings, rule: BindingRule, variables: Mapping[str, str], datacenter: str) -> None:
-    """Add the permissions of a matching rule. Raises `RequestFailed` if the type or the resulting name is invalid."""
+    """Add the permissions of a matching rule. Raises `InvalidRequest` if the type or the resulting name is invalid."""
     # Names of identities are in lower case.
     variables = {key: value.lower() for key, value in variables.items()}
     name = _interpolate(rule.bind_name, variables)
@@ -129,12 +129,12 @@ def _add(bindings: Bindings, rule: BindingRule, variables: Mapping[str, str], da
             value = _interpolate(given, variables)
             if given and not value:
                 # A template may grant more without a name than with one.
-                raise RequestFailed(f'BindVars name "{given}" is empty for this login')
+                raise InvalidRequest(f'BindVars name "{given}" is empty for this login')
             policy = TemplatedPolicy(name, TemplateVariables(value) if value else None)
             check_identities(AclToken(templated_policies=[policy]), "token")
             bindings.templated_policies.append(policy)
         case unknown:
-            raise RequestFailed(f'unknown BindType "{unknown}"')
+            raise InvalidRequest(f'unknown BindType "{unknown}"')
 
 
 def _interpolate(text: str, variables: Mapping[str, str]) -> str:

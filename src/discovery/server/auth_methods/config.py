@@ -9,7 +9,7 @@ import msgspec
 from discovery.lazy_imports import load_module
 from discovery.model.acl import AuthMethod
 from discovery.model.duration import Duration, InvalidDuration, decode_duration
-from discovery.model.errors import RequestFailed
+from discovery.model.errors import InvalidRequest
 
 from .attributes import JWT, KUBERNETES
 
@@ -78,7 +78,7 @@ async def load_libraries() -> None:
 
 
 async def check_method(method: AuthMethod) -> None:
-    """Raise `RequestFailed` if the type or the settings of an auth method are invalid. No other system is contacted."""
+    """Raise `InvalidRequest` if the type or the settings of an auth method are invalid. No other system is contacted."""
     await load_libraries()
     if method.type == JWT:
         _check_jwt(read_jwt_config(method))
@@ -107,8 +107,8 @@ def _convert(method: AuthMethod, config_type: type[T]) -> T:
         raise _invalid(f"error decoding config: {error}") from None
 
 
-def _invalid(reason: str) -> RequestFailed:
-    return RequestFailed(f"Invalid Auth Method: {reason}")
+def _invalid(reason: str) -> InvalidRequest:
+    return InvalidRequest(f"Invalid Auth Method: {reason}")
 
 
 def _check_jwt(config: JwtConfig) -> None:

@@ -12,7 +12,7 @@ from discovery.model import acl as a
 from discovery.model import methods
 from discovery.model.acl import LegacyToken, TokenRow
 from discovery.model.commands import AclDelete, AclSet
-from discovery.model.errors import RequestFailed
+from discovery.model.errors import InvalidRequest
 from discovery.model.query import QueryResult
 from discovery.server.access.resolver import is_expired
 from discovery.state.acl import TOKENS
@@ -63,7 +63,7 @@ class LegacyEndpoints:
                 await service.write(AclDelete(tokens=[existing.accessor]))
             return given.id
         if given.type not in (CLIENT, MANAGEMENT):
-            raise RequestFailed("Invalid ACL Type")
+            raise InvalidRequest("Invalid ACL Type")
         check_length(given.rules)
         translate(given.rules)
         row = TokenRow(

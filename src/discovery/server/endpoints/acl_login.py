@@ -16,7 +16,7 @@ from discovery.model import methods
 from discovery.model.acl import AuthMethod, BindingRule
 from discovery.model.commands import AclDelete, AclSet
 from discovery.model.duration import Duration
-from discovery.model.errors import RequestFailed
+from discovery.model.errors import InvalidRequest
 from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult
 from discovery.server.access.tokens import MAX_LIFETIME, MIN_LIFETIME, create_token
@@ -83,23 +83,23 @@ class LoginEndpoints:
     async def _complete_method(self, method: AuthMethod) -> AuthMethod:
         """Return a new or changed auth method as it is to be stored."""
         if not method.name:
-            raise RequestFailed("Invalid Auth Method: no Name is set")
+            raise InvalidRequest("Invalid Auth Method: no Name is set")
         if not _NAME.fullmatch(method.name):
-            raise RequestFailed("Invalid Auth Method: invalid Name. Only alphanumeric characters, '-' and '_' are allowed")
+            raise InvalidRequest("Invalid Auth Method: invalid Name. Only alphanumeric characters, '-' and '_' are allowed")
         existing = self._service.acl.auth_methods.rows.get(fold(method.name))
         if existing is not None:
             method = replace(method, type=method.type or existing.type)
             if method.type != existing.type:
-                raise RequestFailed("the Type field of an Auth Method is immutable")
+                raise InvalidRequest("the Type field of an Auth Method is immutable")
         await check_method(method)
         check_token_name_format(method)
         ttl = method.max_token_ttl or Duration(0)
         if ttl and ttl < MIN_LIFETIME:
-            raise RequestFailed(f"MaxTokenTTL {ttl} cannot be less than {MIN_LIFETIME}")
+            raise InvalidRequest(f"MaxTokenTTL {ttl} cannot be less than {MIN_LIFETIME}")
         if ttl > MAX_LIFETIME:
-            raise RequestFailed(f"MaxTokenTTL {ttl} cannot be more than {MAX_LIFETIME}")
+            raise InvalidRequest(f"MaxTokenTTL {ttl} cannot be more than {MAX_LIFETIME}")
         if method.token_locality not in ("", "local", _GLOBAL):
-            raise RequestFailed("Invalid Auth Method: TokenLocality should be one of 'local' or 'global'")
+            raise InvalidRequest("Invalid Auth Method: TokenLocality should be one of 'local' or 'global'")
         return replace(method, max_token_ttl=ttl or None)
 
     async def _delete_method(self, request: a.AuthMethodDeleteRequest) -> bool:
@@ -141,17 +141,17 @@ class LoginEndpoints:
         if rule.id:
             existing = acl.binding_rules.rows.get(rule.id)
             if existing is None:
-                raise RequestFailed(f"cannot find binding rule {rule.id}")
+                raise InvalidRequest(f"cannot find binding rule {rule.id}")
             rule = replace(rule, auth_method=rule.auth_method or existing.auth_method)
             if rule.auth_method != existing.auth_method:
-                raise RequestFailed("the AuthMethod field of an Binding Rule is immutable")
+                raise InvalidRequest("the AuthMethod field of an Binding Rule is immutable")
         if not rule.auth_method:
-            raise RequestFailed("Invalid Binding Rule: no AuthMethod is set")
+            raise InvalidRequest("Invalid Binding Rule: no AuthMethod is set")
         method = acl.auth_methods.rows.get(fold(rule.auth_method))
         if method is None:
-            raise RequestFailed(f"cannot find auth method with name {quote(rule.auth_method)}")
+            raise InvalidRequest(f"cannot find auth method with name {quote(rule.auth_method)}")
         if not rule.bind_type:
-            raise RequestFailed("Invalid Binding Rule: no BindType is set")
+            raise InvalidRequest("Invalid Binding Rule: no BindType is set")
         await check_rule(rule, method)
         return replace(rule, id=rule.id or str(uuid.uuid4()))
 

@@ -13,7 +13,7 @@ from discovery.model import acl as a
 from discovery.model import methods
 from discovery.model.acl import TokenRow
 from discovery.model.commands import AclDelete, AclSet
-from discovery.model.errors import RequestFailed
+from discovery.model.errors import InvalidRequest
 from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult
 from discovery.server.access.remote_tokens import RemoteTokens
@@ -130,7 +130,7 @@ class TokenEndpoints:
             if sum(map(bool, (request.policy, request.role, method, service_name))) > 1:
                 # Consul 1.8 has no filter for services, and does not name it.
                 names = "policy, role, serviceName," if service_name else "policy, role,"
-                raise RequestFailed(f"can only filter by one of {names} or methodName at a time")
+                raise InvalidRequest(f"can only filter by one of {names} or methodName at a time")
             if not request.include_secrets:
                 return service.acl.list_tokens(matches)
             can_see_secrets = identity is not None and identity.authorizer.allows(ACL, WRITE)
@@ -203,7 +203,7 @@ class TokenEndpoints:
                 raise TokenUnknown
             return await service.forward_to_primary(methods.ACL_TOKEN_CLONE, request)
         if row.auth_method:
-            raise RequestFailed("Cannot clone a token created from an auth method")
+            raise InvalidRequest("Cannot clone a token created from an auth method")
         if not (row.local or service.is_primary):
             return await service.forward_to_primary(methods.ACL_TOKEN_CLONE, request)
         token = service.acl.show_token(row)
@@ -219,12 +219,12 @@ class TokenEndpoints:
             return await service.forward_to_primary(methods.ACL_TOKEN_DELETE, request)
         identity = await service.authorize(request, WRITE)
         if not is_uuid(request.token_id):
-            raise RequestFailed("Accessor ID is missing or an invalid UUID")
+            raise InvalidRequest("Accessor ID is missing or an invalid UUID")
         if request.token_id == ANONYMOUS_ACCESSOR:
-            raise RequestFailed("Delete operation not permitted on the anonymous token")
+            raise InvalidRequest("Delete operation not permitted on the anonymous token")
         row = service.acl.tokens.rows.get(request.token_id)
         if identity.accessor_id == request.token_id:
-            raise RequestFailed("Deletion of the request's authorization token is not permitted")
+            raise InvalidRequest("Deletion of the request's authorization token is not permitted")
         if not service.is_primary and (row is None or not row.local):
             return await service.forward_to_primary(methods.ACL_TOKEN_DELETE, request)
         if row is None:

@@ -20,7 +20,7 @@ from discovery.model.connect import (
     CaSignRequest,
     IssuedCertificate,
 )
-from discovery.model.errors import RequestFailed
+from discovery.model.errors import InvalidRequest, RequestFailed
 from discovery.model.query import QueryResult
 from discovery.model.requests import DCSpecificRequest, Empty
 from discovery.server.access.resolver import ServerIdentityResolver
@@ -112,7 +112,7 @@ class ConnectCaEndpoints:
 
     async def _configure(self, request: CaConfigurationRequest) -> Empty:
         if request.config is None:
-            raise RequestFailed("must provide the configuration of the certificate authority")
+            raise InvalidRequest("must provide the configuration of the certificate authority")
         await self._read_authority()
         assert self._authority is not None
         await self._authority.configure(request.config)
@@ -132,10 +132,10 @@ class ConnectCaEndpoints:
         if isinstance(subject, ServiceIdentity) and parsed.dns_names:
             parsed = replace(parsed, gateway_names=self._select_gateway_names(subject.service, parsed.dns_names))
         if subject.trust_domain.lower() != domain:
-            raise RequestFailed(f"SPIFFE ID in CSR from a different trust domain: {subject.trust_domain}, we are {domain}")
+            raise InvalidRequest(f"SPIFFE ID in CSR from a different trust domain: {subject.trust_domain}, we are {domain}")
         await self._require_write(request.token, subject)
         if subject.datacenter != self._datacenter:
-            raise RequestFailed(f"SPIFFE ID in CSR from a different datacenter: {subject.datacenter}, we are {self._datacenter}")
+            raise InvalidRequest(f"SPIFFE ID in CSR from a different datacenter: {subject.datacenter}, we are {self._datacenter}")
         assert self._authority is not None
         return await self._authority.sign(parsed)
 
@@ -162,7 +162,7 @@ class ConnectCaEndpoints:
             raise RequestFailed("AutoEncrypt.AllowTLS must be enabled in order to use this endpoint")
         parsed = await asyncio.to_thread(_parse_signing_request, request.csr)
         if not isinstance(parsed.identity, AgentIdentity):
-            raise RequestFailed("SPIFFE ID in CSR must be an agent ID")
+            raise InvalidRequest("SPIFFE ID in CSR must be an agent ID")
         issued = await self._call(methods.CONNECT_CA_SIGN, replace(request, datacenter=self._datacenter))
         return AgentCertificate(
             issued_cert=issued,
@@ -187,7 +187,7 @@ def _check_agent_names(names: Iterable[str]) -> None:
     """Refuse the names of servers: with such a certificate, a client could act as one, and write into the Raft log."""
     for name in names:
         if _may_name_server(name):
-            raise RequestFailed(f"auto_encrypt.dns_san: {name!r:.100} is reserved for servers, choose a different name")
+            raise InvalidRequest(f"auto_encrypt.dns_san: {name!r:.100} is reserved for servers, choose a different name")
 
 
 def _parse_signing_request(text: str) -> "SigningRequest":

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 
 from discovery.model import methods
-from discovery.model.errors import RequestFailed
+from discovery.model.errors import InvalidRequest, RequestFailed
 from discovery.model.requests import EventFireRequest, QueryMeta
 from discovery.model.service_rules import format_errors
 from discovery.server.replication.replica import Replica
@@ -26,5 +26,5 @@ class EventEndpoint:
             self._broadcast(request.name, request.payload or b"")
         except RequestFailed as error:
             problem = f'error broadcasting event to segment "": {error.text}'
-            raise RequestFailed(format_errors([problem])) from None
+            raise InvalidRequest(format_errors([problem])) from None
         return QueryMeta(known_leader=self._replica.known_leader)

@@ -2,7 +2,7 @@
 
 from discovery.acl.settings import AccessOptions
 from discovery.model import methods
-from discovery.model.errors import DiscoveryError, RequestFailed
+from discovery.model.errors import DiscoveryError, InvalidRequest
 from discovery.model.requests import (
     IndexedIntentionMatches,
     IndexedIntentions,
@@ -49,7 +49,7 @@ class IntentionEndpoints:
     async def _match(self, request: IntentionQueryRequest) -> IndexedIntentionMatches:
         match = request.match
         if match is None:
-            raise RequestFailed("must provide match criteria")
+            raise InvalidRequest("must provide match criteria")
         # In the middle of a replay, a stale read would miss denials.
         await self._replica.finish_replay()
         services = [entry.service for entry in match.entries]
@@ -60,9 +60,9 @@ class IntentionEndpoints:
         """Return whether a connection is allowed."""
         check = request.check
         if check is None:
-            raise RequestFailed("must provide check criteria")
+            raise InvalidRequest("must provide check criteria")
         if check.source_type not in ("", "consul"):
-            raise RequestFailed(f'unsupported SourceType: "{check.source_type}"')
+            raise InvalidRequest(f'unsupported SourceType: "{check.source_type}"')
         await self._replica.finish_replay()
         allowed = self._store.intention_allows(check.source, check.destination)
         if allowed is None:

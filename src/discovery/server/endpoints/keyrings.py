@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 import msgspec
 
 from discovery.model import methods
-from discovery.model.errors import DiscoveryError, RequestFailed
+from discovery.model.errors import DiscoveryError, InvalidRequest
 from discovery.model.requests import KeyringRequest, KeyringResponse, KeyringResponses
 
 from .datacenters import Datacenters
@@ -37,7 +37,7 @@ class KeyringEndpoint:
 
     async def _operate(self, request: KeyringRequest) -> KeyringResponses:
         if request.operation not in OPERATIONS:
-            raise RequestFailed(f'Invalid keyring operation: "{request.operation}"')
+            raise InvalidRequest(f'Invalid keyring operation: "{request.operation}"')
         responses = list(await self._execute(request))
         if not (request.local_only or request.forwarded):
             for datacenter in self._datacenters.list_reachable():

@@ -8,7 +8,7 @@ from typing import Final
 from discovery.model import commands as c
 from discovery.model import methods
 from discovery.model import requests as r
-from discovery.model.errors import DiscoveryError, RequestFailed
+from discovery.model.errors import DiscoveryError, InvalidRequest, RequestFailed
 from discovery.model.identifiers import ServerId
 from discovery.model.records import AutopilotConfig, Coordinate, RaftServer
 from discovery.model.server_members import Member, find_servers
@@ -85,7 +85,7 @@ class OperatorEndpoints:
             if server.address == request.address:
                 await self._replica.remove_server(server.id)
                 return r.Empty()
-        raise RequestFailed(f'address "{request.address}" was not found in the Raft configuration')
+        raise InvalidRequest(f'address "{request.address}" was not found in the Raft configuration')
 
     async def _remove_peer_by_id(self, request: r.RaftRemovePeerRequest) -> r.Empty:
         await self._replica.remove_server(self._require_peer(request.id))
@@ -100,7 +100,7 @@ class OperatorEndpoints:
         """Return the id of a server from a request. Refuse it if the Raft configuration does not contain the server."""
         server_id = ServerId(text)
         if self._replica.configuration.get(server_id) is None:
-            raise RequestFailed(f'id "{server_id}" was not found in the Raft configuration')
+            raise InvalidRequest(f'id "{server_id}" was not found in the Raft configuration')
         return server_id
 
     # --- Autopilot ---
@@ -160,7 +160,7 @@ class CoordinateEndpoints:
     async def _update(self, request: r.CoordinateUpdateRequest) -> r.Empty:
         coordinate = request.coord
         if coordinate is None or len(coordinate.vec) != COORDINATE_DIMENSIONS or not _is_finite(coordinate):
-            raise RequestFailed("incompatible coordinate")
+            raise InvalidRequest("incompatible coordinate")
         self._updates[(request.node, request.segment)] = coordinate
         return r.Empty()
 

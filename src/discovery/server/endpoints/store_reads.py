@@ -13,7 +13,7 @@ from discovery.model import methods
 from discovery.model import requests as r
 from discovery.model.discovery_chain import Chain, ChainOverrides
 from discovery.model.duration import Duration
-from discovery.model.errors import RequestFailed
+from discovery.model.errors import InvalidRequest
 from discovery.model.query import QueryResult
 from discovery.model.records import CheckServiceNode
 from discovery.model.usage import IndexedUsage
@@ -115,7 +115,7 @@ def _empty_as_none(result: QueryResult[Any]) -> QueryResult[Any]:
 
 def _require(value: object, text: str) -> None:
     if not value:
-        raise RequestFailed(text)
+        raise InvalidRequest(text)
 
 
 def _node_services(store: StateStore, q: r.NodeSpecificRequest) -> QueryResult[Any]:

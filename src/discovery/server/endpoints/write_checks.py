@@ -14,7 +14,7 @@ from discovery.model import commands as c
 from discovery.model import requests as r
 from discovery.model.config_entries import SERVICE_INTENTIONS
 from discovery.model.duration import Duration, InvalidDuration
-from discovery.model.errors import RequestFailed
+from discovery.model.errors import InvalidRequest, RequestFailed
 from discovery.model.identifiers import fold
 from discovery.model.records import HealthCheck, Intention, PreparedQuery, Session
 from discovery.model.service_rules import format_errors
@@ -29,7 +29,7 @@ SESSION_TTL_MAX: Final = Duration.from_seconds(86400)
 
 
 class WriteValidator:
-    """Converts each kind of write request to a command, or raises `RequestFailed`. `session_ttl_min` is seconds."""
+    """Converts each kind of write request to a command, or raises `InvalidRequest`. `session_ttl_min` is seconds."""
 
     def __init__(self, store: StateStore, *, session_ttl_min: float = 10.0) -> None:
         self._store = store
@@ -38,16 +38,16 @@ class WriteValidator:
     def validate_kv(self, request: r.KVSRequest) -> c.KV:
         entry = request.dir_ent
         if request.op not in KV_OPERATIONS:
-            raise RequestFailed(f"Invalid KVS operation '{request.op}'")
+            raise InvalidRequest(f"Invalid KVS operation '{request.op}'")
         if not entry.key and request.op != "delete-tree":
-            raise RequestFailed("Must provide key")
+            raise InvalidRequest("Must provide key")
         return c.KV(request.op, entry.key, entry.value, entry.flags, entry.modify_index, entry.session)
 
     def validate_register(self, request: r.RegisterRequest) -> c.Register:
         if not request.node:
-            raise RequestFailed("Must provide node")
+            raise InvalidRequest("Must provide node")
         if not request.address and not request.skip_node_update:
-            raise RequestFailed("Must provide address if SkipNodeUpdate is not set")
+            raise InvalidRequest("Must provide address if SkipNodeUpdate is not set")
         validate_node_id(request.id)
         service = validate_service(request.service) if request.service is not None else None
         all_checks = [*(request.checks or ()), *([request.check] if request.check is not None else ())]
@@ -56,26 +56,26 @@ class WriteValidator:
 
     def validate_deregister(self, request: r.DeregisterRequest) -> c.Deregister:
         if not request.node:
-            raise RequestFailed("Must provide node")
+            raise InvalidRequest("Must provide node")
         return c.Deregister(replace(request, token=""))
 
     def validate_session(self, request: r.SessionRequest) -> c.SessionChange:
         if request.op == "destroy":
             if not request.session.id:
-                raise RequestFailed("Must provide ID")
+                raise InvalidRequest("Must provide ID")
             require_uuid(request.session.id, "session")
             return c.SessionChange(replace(request, token=""))
         if request.op != "create":
-            raise RequestFailed(f"Invalid session operation '{request.op}'")
+            raise InvalidRequest(f"Invalid session operation '{request.op}'")
         return c.SessionChange(replace(request, token="", session=self._new_session(request)))
 
     def _new_session(self, request: r.SessionRequest) -> Session:
         session = request.session
         if not session.node:
-            raise RequestFailed("Must provide Node")
+            raise InvalidRequest("Must provide Node")
         behavior = session.behavior or "release"
         if behavior not in ("release", "delete"):
-            raise RequestFailed(f"Invalid Behavior setting '{behavior}'")
+            raise InvalidRequest(f"Invalid Behavior setting '{behavior}'")
         self._validate_session_ttl(session.ttl)
         return replace(session, id=str(uuid.uuid4()), behavior=behavior)
 
@@ -85,10 +85,10 @@ class WriteValidator:
         try:
             ttl = Duration.parse(text)
         except InvalidDuration as error:
-            raise RequestFailed(f"Session TTL '{text}' invalid: {error}") from None
+            raise InvalidRequest(f"Session TTL '{text}' invalid: {error}") from None
         if ttl and not self._session_ttl_min <= ttl <= SESSION_TTL_MAX:
             limits = f"[{self._session_ttl_min}={SESSION_TTL_MAX}]"
-            raise RequestFailed(f"Invalid Session TTL '{int(ttl)}', must be between {limits}")
+            raise InvalidRequest(f"Invalid Session TTL '{int(ttl)}', must be between {limits}")
 
     def validate_txn(self, request: r.TxnRequest) -> c.Txn:
         return c.Txn(replace(request, token=""), current_time())
@@ -96,26 +96,26 @@ class WriteValidator:
     def validate_prepared_query(self, request: r.PreparedQueryRequest) -> c.PreparedQueryChange:
         query = request.query
         if query is None:
-            raise RequestFailed("Must provide a query")
+            raise InvalidRequest("Must provide a query")
         if request.op == "create":
             if query.id:
-                raise RequestFailed("ID must be empty when creating a new prepared query")
+                raise InvalidRequest("ID must be empty when creating a new prepared query")
             query = replace(query, id=str(uuid.uuid4()))
         else:
             self._require_existing_query(query.id)
         if request.op in ("create", "update"):
             _validate_query(query)
         elif request.op != "delete":
-            raise RequestFailed(f"Unknown prepared query operation: {request.op}")
+            raise InvalidRequest(f"Unknown prepared query operation: {request.op}")
         return c.PreparedQueryChange(replace(request, token="", query=query))
 
     def _require_existing_query(self, query_id: str) -> None:
         try:
             require_uuid(query_id, "prepared query")
         except RequestFailed as error:
-            raise RequestFailed(f"Prepared Query lookup failed: {error.text}") from None
+            raise InvalidRequest(f"Prepared Query lookup failed: {error.text}") from None
         if self._store.query_get(query_id).value is None:
-            raise RequestFailed(f"Cannot modify non-existent prepared query: '{query_id}'")
+            raise InvalidRequest(f"Cannot modify non-existent prepared query: '{query_id}'")
 
     def validate_config_entry(self, request: r.ConfigEntryRequest) -> c.ConfigEntryChange:
         from discovery.config_entries.rules import normalize_config_entry
@@ -128,12 +128,12 @@ class WriteValidator:
     def validate_intention(self, request: r.IntentionRequest) -> c.IntentionChange:
         intention = request.intention
         if intention is None:
-            raise RequestFailed("Must provide an intention")
+            raise InvalidRequest("Must provide an intention")
         now = datetime.now(UTC).isoformat().replace("+00:00", "Z")
         intention = replace(intention, updated_at=now)
         if request.op == "create":
             if intention.id:
-                raise RequestFailed("ID must be empty when creating a new intention")
+                raise InvalidRequest("ID must be empty when creating a new intention")
             intention = replace(intention, id=str(uuid.uuid4()), created_at=now)
         elif request.op == "upsert":
             intention = _normalize_named_intention(intention)
@@ -151,7 +151,7 @@ def require_same_source(store: StateStore, request: r.IntentionRequest) -> None:
     source = intention.source_name
     for other in store.intentions_to(intention.destination_name):
         if other.source_name != source and fold(other.source_name) == fold(source) and other.has_local_source:
-            raise RequestFailed(
+            raise InvalidRequest(
                 f'duplicate intention found for the source "{other.source_name}": use this spelling, or delete it'
             )
 
@@ -161,39 +161,39 @@ def _normalize_named_intention(intention: Intention) -> Intention:
     from discovery.config_entries.rules import normalize_config_entry
 
     if not intention.has_local_source:
-        raise RequestFailed(format_errors(["SourcePeer and SourceSamenessGroup can only be set in a service-intentions entry"]))
+        raise InvalidRequest(format_errors(["SourcePeer and SourceSamenessGroup can only be set in a service-intentions entry"]))
     if not intention.permissions:
         return replace(intention, id="")
     source = {"Name": intention.source_name, "Action": intention.action, "Permissions": intention.permissions}
     try:
         _, entry = normalize_config_entry(SERVICE_INTENTIONS, intention.destination_name, {"Sources": [source]})
     except RequestFailed as error:
-        raise RequestFailed(format_errors([error.text])) from None
+        raise InvalidRequest(format_errors([error.text])) from None
     return replace(intention, id="", permissions=entry["Sources"][0].get("Permissions"))
 
 
 def _normalize_check(check: HealthCheck, node: str) -> HealthCheck:
     """Fill in the defaults of a health check."""
     if check.node and check.node != node:
-        raise RequestFailed(f'check node "{check.node}" does not match node "{node}"')
+        raise InvalidRequest(f'check node "{check.node}" does not match node "{node}"')
     return replace(check, node=node, check_id=check.check_id or check.name, status=check.status or "critical")
 
 
 def _validate_query(query: PreparedQuery) -> None:
     if not (query.name or query.session or query.template.type):
-        raise RequestFailed("Invalid prepared query: Must be bound to a session")
+        raise InvalidRequest("Invalid prepared query: Must be bound to a session")
     if query.session:
         try:
             require_uuid(query.session, "session")
         except RequestFailed:
-            raise RequestFailed("invalid session: index error: UUID must be 36 characters") from None
+            raise InvalidRequest("invalid session: index error: UUID must be 36 characters") from None
     if not query.service.service:
-        raise RequestFailed("Invalid prepared query: Must provide a Service name to query")
+        raise InvalidRequest("Invalid prepared query: Must provide a Service name to query")
     nearest = query.service.failover.nearest_n
     if nearest < 0:
-        raise RequestFailed(f"Invalid prepared query: Bad NearestN '{nearest}', must be >= 0")
+        raise InvalidRequest(f"Invalid prepared query: Bad NearestN '{nearest}', must be >= 0")
     if query.service.failover.targets and (nearest or query.service.failover.datacenters):
-        raise RequestFailed("Invalid prepared query: Targets cannot be populated with NearestN or Datacenters")
+        raise InvalidRequest("Invalid prepared query: Targets cannot be populated with NearestN or Datacenters")
     if query.dns.ttl:
         _validate_query_ttl(query.dns.ttl)
     if is_template(query):
@@ -204,6 +204,6 @@ def _validate_query_ttl(text: str) -> None:
     try:
         ttl = Duration.parse(text)
     except InvalidDuration as error:
-        raise RequestFailed(f"Invalid prepared query: Bad DNS TTL '{text}': {error}") from None
+        raise InvalidRequest(f"Invalid prepared query: Bad DNS TTL '{text}': {error}") from None
     if ttl < 0:
-        raise RequestFailed(f"Invalid prepared query: DNS TTL '{int(ttl)}', must be >=0")
+        raise InvalidRequest(f"Invalid prepared query: DNS TTL '{int(ttl)}', must be >=0")

@@ -32,7 +32,7 @@ from discovery.connect.settings import (
 from discovery.model import commands as c
 from discovery.model import features, methods
 from discovery.model.connect import CaAuthority, CaConfiguration, CaRoot, CaRoots, CaSignRequest, IssuedCertificate
-from discovery.model.errors import DiscoveryError, NoLeader, OutcomeUnknown, RequestFailed
+from discovery.model.errors import DiscoveryError, InvalidRequest, NoLeader, OutcomeUnknown, RequestFailed
 from discovery.model.redaction import HIDDEN, remove_private_keys
 from discovery.model.server_members import LEFT, Member, find_servers
 from discovery.server.replication.replica import Replica
@@ -262,7 +262,7 @@ class CertificateAuthority:
         """Replace the settings. If they result in a different root, rotate to it. Raises `RequestFailed`."""
         refuse_misplaced_key(configuration.provider, configuration.config or {})
         if configuration.provider != PROVIDER:
-            raise RequestFailed(f'could not initialize provider: unknown CA provider "{configuration.provider}"')
+            raise InvalidRequest(f'could not initialize provider: unknown CA provider "{configuration.provider}"')
         async with self._change_lock:
             await self._replica.finish_entry()
             current, roots = self._read()
@@ -339,7 +339,7 @@ class CertificateAuthority:
         authority, roots = self._read()
         root = _find_active(roots)
         if is_intermediate(root):
-            raise RequestFailed(_NO_OWN_ROOT)
+            raise InvalidRequest(_NO_OWN_ROOT)
         return await asyncio.to_thread(_sign_intermediate, csr, root, authority, serial, time.time_ns())
 
     async def _propose(self, command: c.Command) -> Any:

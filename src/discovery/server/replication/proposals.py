@@ -14,7 +14,7 @@ from typing import Any, Final
 import msgspec
 
 from discovery.model import commands as c
-from discovery.model.errors import DiscoveryError, NoLeader, OutcomeUnknown, RequestFailed
+from discovery.model.errors import DiscoveryError, InvalidRequest, NoLeader, OutcomeUnknown
 from discovery.raft.core import Raft
 from discovery.raft.errors import NotLeader, ProposalRefused
 from discovery.raft.messages import Entry
@@ -85,7 +85,7 @@ class Proposals:
         try:
             encoded = list(map(c.encode_command, commands))
         except (ValueError, OverflowError) as error:
-            raise RequestFailed(f"the request can't be stored: {error}") from None
+            raise InvalidRequest(f"the request can't be stored: {error}") from None
         future = self._loop.create_future()
         size = sum(map(len, encoded))
         self._waiting.append(_Proposal(encoded, size, is_group, future))

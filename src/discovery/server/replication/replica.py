@@ -506,7 +506,7 @@ class Replica:
         except NotLeader:
             raise NoLeader from None
         except RaftError as error:
-            raise RequestFailed(f"leadership transfer failed: {error}") from None
+            raise RequestFailed(f"leadership transfer failed: {error}", status=400) from None
         finally:
             self._schedule()
         term = self._raft.term

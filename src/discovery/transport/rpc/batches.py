@@ -9,10 +9,11 @@ Consul's servers do not know the method for batches. After they have refused it,
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Generator, Hashable, Sequence
+from itertools import chain, repeat
 from typing import Any, Final, cast
 from weakref import WeakValueDictionary
 
-from discovery.model.errors import DiscoveryError, RequestFailed
+from discovery.model.errors import DiscoveryError, RequestFailed, get_client_status
 from discovery.model.methods import METHODS, Method
 from discovery.model.naming import always, new_list
 from discovery.model.records import Record
@@ -47,10 +48,14 @@ class BatchRequest(Record, frozen=True):
 
 
 class BatchReply(Record, frozen=True):
-    """Encoded reply to each request, and the text of its error. One of the two is empty."""
+    """Encoded reply to each request, and the text of its error. One of the two is empty.
+
+    `statuses` has the `ReplyHeader.status` of each request. Older servers do not send it.
+    """
 
     bodies: list[bytes] = always(new_list)
     errors: list[str] = always(new_list)
+    statuses: list[int] | None = None
 
 
 BATCH: Final = Method("Internal.Batch", BatchRequest, BatchReply, write=True)
@@ -144,7 +149,8 @@ def _decode_outcomes(reply: BatchReply, method: Method[Any, Any], count: int) ->
     try:
         if not any(reply.errors):
             return go_msgpack.decode_each(reply.bodies, method.reply_type)
-        return [RpcError(error) if error else decode(body) for body, error in zip(reply.bodies, reply.errors, strict=True)]
+        outcomes = zip(reply.bodies, reply.errors, chain(reply.statuses or (), repeat(0)), strict=False)
+        return [RpcError(error, status) if error else decode(body) for body, error, status in outcomes]
     except go_msgpack.DecodeError as error:
         raise RpcError(f"codec.decoder: {error}") from None
 
@@ -173,9 +179,8 @@ class BatchServer:
         if set(map(type, outcomes)) == {bool}:
             return BatchReply(go_msgpack.encode_each(outcomes), [""] * len(outcomes))
         errors = [_describe_error(outcome, method) if isinstance(outcome, Exception) else "" for outcome in outcomes]
-        return BatchReply(
-            [b"" if error else go_msgpack.encode(each) for each, error in zip(outcomes, errors, strict=True)], errors
-        )
+        bodies = [b"" if error else go_msgpack.encode(each) for each, error in zip(outcomes, errors, strict=True)]
+        return BatchReply(bodies, errors, list(map(get_client_status, outcomes)) if any(errors) else None)
 
     async def _decode(self, method: Method[Any, Any], bodies: list[bytes]) -> list[Any]:
         """Decode the writes within the limits of single calls. Raises `RequestFailed`."""

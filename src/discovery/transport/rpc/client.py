@@ -35,10 +35,11 @@ _MAX_IDLE_SECONDS: Final = 120.0
 
 
 class RpcError(Exception):
-    """Error that the server returned. `text` is its text."""
+    """Error that the server returned. `status` is its HTTP status if the server blames the client, else 0."""
 
-    def __init__(self, text: str) -> None:
+    def __init__(self, text: str, status: int = 0) -> None:
         super().__init__(text)
+        self.status = status if 400 <= status < 500 else 0
         self.text = text
 
 
@@ -214,7 +215,7 @@ class _ServerConnection(MultiplexedConnection):
             raise self._abort(f"expected reply {number}, got {header.seq}")
         if header.error:
             self._end_stream(stream_id)
-            raise RpcError(header.error)
+            raise RpcError(header.error, header.status)
         if stream_id in self._streams:
             self._reuse_stream(stream_id)
         return message.body

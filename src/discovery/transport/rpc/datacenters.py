@@ -101,7 +101,7 @@ class DatacenterForwarder:
             try:
                 return await call(address)
             except RpcError as error:
-                parsed = parse_error(error.text)
+                parsed = parse_error(error.text, error.status)
                 # `NoLeader` would make callers wait for a leader of the local datacenter.
                 raise RemoteError(error.text) if isinstance(parsed, NoLeader) else parsed from None
             except NoReply as error:

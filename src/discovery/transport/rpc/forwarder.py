@@ -16,6 +16,7 @@ import msgspec
 from discovery.model.errors import (
     CertificateRateExceeded,
     DiscoveryError,
+    InvalidRequest,
     NoLeader,
     NoServers,
     NotFound,
@@ -216,7 +217,7 @@ class Forwarder(_Sender):
 def _convert_failure(error: RpcError | NoReply, method: Method[Any, Any]) -> "DiscoveryError | _Retry":
     """Return the error for the caller, or `_Retry` if the request may be sent again."""
     if isinstance(error, RpcError):
-        parsed = parse_error(error.text)
+        parsed = parse_error(error.text, error.status)
         return _Retry(RemoteError(error.text), pause=True) if isinstance(parsed, NoLeader) else parsed
     if method.write and error.sent:
         return OutcomeUnknown(f"rpc error making call: {error}")
@@ -284,8 +285,14 @@ def _reduce_wait(request: Request, elapsed_seconds: float) -> Request:
     return msgspec.structs.replace(request, max_query_time=int(remaining_seconds * 1e9))
 
 
-def parse_error(text: str) -> DiscoveryError:
-    """Return the error that a server returned as text. Each server that forwarded it may have added a prefix."""
+def parse_error(text: str, status: int = 0) -> DiscoveryError:
+    """Return the error that a server returned as text. Each server that forwarded it may have added a prefix.
+
+    `status` is that of `RpcError`.
+    """
+    if status == InvalidRequest.status:
+        # The text may quote the request, so its words must not decide.
+        return RemoteError(text, status=status)
     for not_found_text in _NOT_FOUND_TEXTS:
         if text.endswith(not_found_text):
             return NotFound(not_found_text)
@@ -295,7 +302,7 @@ def parse_error(text: str) -> DiscoveryError:
         return CertificateRateExceeded()
     if "rate limit exceeded" in text:
         return RequestLimitExceeded(needs_leader="by the leader" in text)
-    return RemoteError(text, status=403 if any(refusal in text for refusal in _REFUSALS) else None)
+    return RemoteError(text, status=403 if any(refusal in text for refusal in _REFUSALS) else status or None)
 
 
 async def as_discovery_errors(call: Awaitable[T]) -> T:
@@ -303,6 +310,6 @@ async def as_discovery_errors(call: Awaitable[T]) -> T:
     try:
         return await call
     except RpcError as error:
-        raise parse_error(error.text) from None
+        raise parse_error(error.text, error.status) from None
     except NoReply as error:
         raise RequestFailed(f"rpc error getting client: {error}") from None

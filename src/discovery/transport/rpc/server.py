@@ -13,7 +13,7 @@ from contextlib import aclosing
 from contextvars import Context, ContextVar, copy_context
 from typing import Any, Final, Protocol
 
-from discovery.model.errors import DiscoveryError
+from discovery.model.errors import DiscoveryError, get_client_status
 from discovery.model.methods import Method
 from discovery.tasks import cancel_task, client_address, get_scheduler, run_in_steps, start_task
 from discovery.telemetry import fields
@@ -148,7 +148,7 @@ class RpcServer:
                     output.write(part if part_count else msgpack_rpc.encode_reply(header.seq, name, part))
                     part_count += 1
         except DiscoveryError as error:
-            output.write(msgpack_rpc.encode_error_reply(header.seq, name, str(error)))
+            output.write(msgpack_rpc.encode_error_reply(header.seq, name, str(error), get_client_status(error)))
         except Exception as error:
             log.exception("RPC method failed with an internal error", extra=fields(method=name))
             if part_count:

@@ -13,7 +13,7 @@ from collections.abc import AsyncIterable, AsyncIterator
 from typing import Final, Protocol
 
 from discovery.model.delegate import ArchiveSink
-from discovery.model.errors import DiscoveryError, RequestFailed
+from discovery.model.errors import DiscoveryError, InvalidRequest, RequestFailed, get_client_status
 from discovery.model.naming import always
 from discovery.model.records import Record
 from discovery.model.requests import QueryMeta
@@ -66,6 +66,8 @@ class SnapshotReply(QueryMeta, frozen=True, kw_only=True):
     """Result of the request. `error` is empty if it succeeded."""
 
     error: str = always(str)
+    status: int = 0
+    """As in `msgpack_rpc.ReplyHeader`."""
 
 
 class SnapshotDelegate(Protocol):
@@ -165,9 +167,9 @@ async def _read_reply(connection: "_ClientConnection", address: str, timeout: fl
     except (msgpack_rpc.MalformedStream, go_msgpack.DecodeError) as error:
         raise RpcError(f"failed to decode response: {error}") from error
     if reply.error.startswith(_ARCHIVE_ERRORS):
-        raise RequestFailed(reply.error)
+        raise InvalidRequest(reply.error)
     if reply.error:
-        raise RpcError(reply.error)
+        raise RpcError(reply.error, reply.status)
     connection.unread(received[end:])
     return reply
 
@@ -331,7 +333,7 @@ class _ServerConnection(_StreamConnection):
             else:
                 raise RequestFailed(f"unrecognized snapshot op: {request.op}")
         except (DiscoveryError, ConnectionError) as failure:
-            self._refuse(str(failure))
+            self._refuse(str(failure), get_client_status(failure))
         except Exception as failure:
             log.exception("snapshot request failed with an internal error", extra=fields(peer=self.peer))
             self._refuse(str(failure) or type(failure).__name__)
@@ -341,13 +343,14 @@ class _ServerConnection(_StreamConnection):
     async def start(self, meta: QueryMeta) -> None:
         self._reply(meta)
 
-    def _reply(self, meta: QueryMeta, error: str = "") -> None:
+    def _reply(self, meta: QueryMeta, error: str = "", status: int = 0) -> None:
         reply = SnapshotReply(
             index=meta.index,
             last_contact=meta.last_contact,
             known_leader=meta.known_leader,
             consistency_level=meta.consistency_level,
             error=error,
+            status=status,
         )
         self._has_replied = True
         self._queue.clear()
@@ -355,12 +358,12 @@ class _ServerConnection(_StreamConnection):
             self.transport.write(go_msgpack.encode(reply))
             self.transport.resume_reading()
 
-    def _refuse(self, error: str) -> None:
+    def _refuse(self, error: str, status: int = 0) -> None:
         if self._has_replied:
             log.warning("snapshot was not sent completely", extra=fields(peer=self.peer, error=error))
             self.transport.abort()
             return
-        self._reply(QueryMeta(), error)
+        self._reply(QueryMeta(), error, status)
         if self._peer_has_ended or self.closing:
             self.transport.close()
             return
