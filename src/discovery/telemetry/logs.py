@@ -7,15 +7,18 @@ Source: Consul documentation (logging options, `agent/monitor`).
 """
 
 import asyncio
+import errno
 import json
 import logging
 import os
 import re
+import socket
 import sys
 import time
 import weakref
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Mapping
+from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
 from typing import Final, TextIO
@@ -38,6 +41,14 @@ _MONITOR_QUEUE: Final = 512
 """Lines buffered for a slow subscriber. Above this it loses the oldest."""
 _BARE: Final = re.compile(r"[^\s\"=]*\Z")
 _AGENT_PACKAGES: Final = frozenset({"local", "daemon", "telemetry"})
+_WARNING_PAUSE_SECONDS: Final = 3600.0
+"""Time between two warnings about an output that fails."""
+_SYSLOG_ADDRESS: Final = "/var/run/syslog" if sys.platform == "darwin" else "/dev/log"
+_SYSLOG_SEVERITIES: Final = {logging.CRITICAL: 2, logging.ERROR: 3, logging.WARNING: 4, logging.INFO: 6}
+_SYSLOG_TIMEOUT_SECONDS: Final = 0.05
+"""Time for which a line waits for a busy daemon, unless the previous line has failed."""
+
+_log = logging.getLogger(__name__)
 
 logging.addLevelName(TRACE, "TRACE")
 
@@ -132,33 +143,88 @@ class LogFile(logging.Handler):
 
     def _open_next(self) -> None:
         now = time.time_ns()
+        path = self._folder / f"{self._stem}{now}{self._suffix}"
+        self._file = _open_log(path, self._permissions)
         self._opened_at = now / 1e9
         self._written = 0
-        self._file = _open_log(self._folder / f"{self._stem}{now}{self._suffix}", self._permissions)
+        self._prune(path)
 
     def emit(self, record: logging.LogRecord) -> None:
+        """Write a line. Raises `OSError`. If the next file cannot be created, the present one continues."""
         line = self.format(record) + "\n"
-        if self._is_full() or record.created - self._opened_at >= self._max_age > 0:
-            self._file.close()
-            self._open_next()
-            self._prune()
-        self._file.write(line)
-        self._file.flush()
-        self._written += len(line.encode())
+        try:
+            if self._is_full() or record.created - self._opened_at >= self._max_age > 0:
+                previous = self._file
+                self._open_next()
+                previous.close()
+        finally:
+            self._file.write(line)
+            self._file.flush()
+            self._written += len(line.encode())
 
     def _is_full(self) -> bool:
         return 0 < self._max_bytes <= self._written
 
-    def _prune(self) -> None:
+    def _prune(self, current: Path) -> None:
+        """Delete the oldest files of this log. Other files may have similar names, and the clock may have been set back."""
         if self._max_files == 0:
             return
-        older = sorted(self._folder.glob(f"{self._stem}*{self._suffix}"))[:-1]
-        for path in older[: len(older) - max(0, self._max_files)]:
-            path.unlink(missing_ok=True)
+        own_name = re.compile(rf"{re.escape(self._stem)}[0-9]{{19}}{re.escape(self._suffix)}")
+        older = sorted(path for path in self._folder.glob("*") if own_name.fullmatch(path.name) and path != current)
+        for path in older[: max(0, len(older) - max(0, self._max_files))]:
+            # The file may belong to another user. That must not stop the log.
+            with suppress(OSError):
+                path.unlink()
 
     def close(self) -> None:
-        self._file.close()
+        # Closing repeats a failed write.
+        with suppress(OSError):
+            self._file.close()
         super().close()
+
+
+class _Stream(logging.Handler):
+    """Output to a stream. Unlike `logging.StreamHandler`, it raises its errors."""
+
+    def __init__(self, stream: TextIO) -> None:
+        super().__init__()
+        self._stream = stream
+
+    def emit(self, record: logging.LogRecord) -> None:
+        self._stream.write(self.format(record) + "\n")
+        self._stream.flush()
+
+
+class _Syslog(logging.Handler):
+    """Output to the local syslog daemon. Unlike `SysLogHandler`, it raises its errors and does not wait for a stuck daemon."""
+
+    def __init__(self, facility: str) -> None:
+        from logging.handlers import SysLogHandler
+
+        super().__init__()
+        if facility.lower() not in SysLogHandler.facility_names:
+            raise ValueError(f"invalid syslog_facility {facility}, expected a name such as LOCAL0 or DAEMON")
+        self._facility = SysLogHandler.facility_names[facility.lower()]
+        self._timeout = _SYSLOG_TIMEOUT_SECONDS
+
+    def emit(self, record: logging.LogRecord) -> None:
+        message = f"<{self._facility * 8 + _SYSLOG_SEVERITIES.get(record.levelno, 7)}>{self.format(record)}\0".encode()
+        timeout, self._timeout = self._timeout, 0.0
+        try:
+            _send_to_syslog(socket.SOCK_DGRAM, message, timeout)
+        except OSError as error:
+            if error.errno != errno.EPROTOTYPE:
+                raise
+            _send_to_syslog(socket.SOCK_STREAM, message, timeout)
+        self._timeout = _SYSLOG_TIMEOUT_SECONDS
+
+
+def _send_to_syslog(kind: socket.SocketKind, message: bytes, timeout: float) -> None:
+    """Send one message. A socket of its own also reaches a daemon that has restarted."""
+    with socket.socket(socket.AF_UNIX, kind) as connection:
+        connection.settimeout(timeout)
+        connection.connect(_SYSLOG_ADDRESS)
+        connection.sendall(message)
 
 
 def _open_log(path: Path, permissions: int) -> TextIO:
@@ -203,11 +269,12 @@ class Logs(logging.Handler):
         self._own_level = parse_level(options.level)
         self._sublevels = _parse_sublevels(options.sublevels)
         self._subscribers: weakref.WeakSet[_Subscriber] = weakref.WeakSet()
+        self._warned_at: dict[str, float] = {}
         self._root = logging.getLogger()
         self._previous_level = self._root.level
         formatter = self._create_formatter(as_json=options.json)
         self._outputs = _outputs(options, stream or sys.stdout)
-        for output in self._outputs:
+        for output in self._outputs.values():
             output.setFormatter(formatter)
         self._root.addHandler(self)
         self._apply_levels()
@@ -230,10 +297,20 @@ class Logs(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         if record.levelno >= self._find_level(record.name):
-            for output in self._outputs:
-                output.handle(record)
+            for name, output in self._outputs.items():
+                try:
+                    output.handle(record)
+                except Exception as error:
+                    self._warn_of_failure(name, error)
         for subscriber in list(self._subscribers):
             subscriber.offer(record)
+
+    def _warn_of_failure(self, output: str, error: Exception) -> None:
+        """Tell the other outputs. The code that logs must continue, whatever happens to its line."""
+        now = time.monotonic()
+        if output not in self._warned_at or now - self._warned_at[output] >= _WARNING_PAUSE_SECONDS:
+            self._warned_at[output] = now
+            _log.warning("log output fails and may lose lines, will keep trying", extra=fields(output=output, error=error))
 
     async def lines(self, level: str, *, as_json: bool) -> AsyncGenerator[str, None]:
         """Yield new lines at `level` or above until the generator is closed. A slow reader loses the oldest lines."""
@@ -255,7 +332,7 @@ class Logs(logging.Handler):
     def close(self) -> None:
         self._root.removeHandler(self)
         self._root.setLevel(self._previous_level)
-        for output in self._outputs:
+        for output in self._outputs.values():
             output.close()
         super().close()
 
@@ -265,17 +342,14 @@ def _parse_sublevels(sublevels: Mapping[str, str]) -> dict[str, int]:
     return {f"{name}.": parse_level(sublevels[name]) for name in sorted(sublevels, key=len, reverse=True)}
 
 
-def _outputs(options: LogOptions, stream: TextIO) -> list[logging.Handler]:
-    outputs: list[logging.Handler] = [logging.StreamHandler(stream)]
+def _outputs(options: LogOptions, stream: TextIO) -> dict[str, logging.Handler]:
+    """Return the outputs by their names for an operator."""
+    outputs: dict[str, logging.Handler] = {"standard output": _Stream(stream)}
+    if options.syslog_facility:
+        outputs[f"syslog at {_SYSLOG_ADDRESS}"] = _Syslog(options.syslog_facility)
     if options.file:
         limits = {"max_bytes": options.rotate_bytes, "max_files": options.rotate_max_files}
-        outputs.append(LogFile(options.file, max_age=options.rotate_seconds, **limits))
-    if options.syslog_facility:
-        from logging.handlers import SysLogHandler
-
-        facility = SysLogHandler.facility_names[options.syslog_facility.lower()]
-        address = "/var/run/syslog" if sys.platform == "darwin" else "/dev/log"
-        outputs.append(SysLogHandler(address, facility))
+        outputs[f"log_file {options.file}"] = LogFile(options.file, max_age=options.rotate_seconds, **limits)
     return outputs
 
 

@@ -1,0 +1,111 @@
+"""Retention of log files, and outputs of the log that fail."""
+
+import io
+import logging
+import socket
+import tempfile
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from discovery.telemetry.logs import LogOptions, Logs
+
+log = logging.getLogger("agent")
+
+
+def write_lines(options: LogOptions, count: int = 3) -> str:
+    """Log some lines, and return the standard output."""
+    stream = io.StringIO()
+    with closing(Logs(options, stream)):
+        for number in range(count):
+            log.info("line %d", number)
+    return stream.getvalue()
+
+
+@pytest.fixture
+def syslog(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
+    with tempfile.TemporaryDirectory() as folder:
+        monkeypatch.setattr("discovery.telemetry.logs._SYSLOG_ADDRESS", f"{folder}/log")
+        yield f"{folder}/log"
+
+
+@pytest.mark.parametrize("name", ["a.log", "a[1].log", ""])
+@pytest.mark.parametrize(("keep", "left"), [(1, 2), (-1, 1), (0, 4), (3, 4), (5, 4)])
+def test_starts_count_towards_the_limit_of_files(tmp_path: Path, name: str, keep: int, left: int) -> None:
+    for _ in range(4):
+        write_lines(LogOptions(file=f"{tmp_path}/{name}", rotate_max_files=keep))
+    assert len(list(tmp_path.iterdir())) == left
+
+
+def test_only_older_files_of_the_same_log_are_deleted(tmp_path: Path) -> None:
+    others = {tmp_path / name for name in ("a-audit-1700000000000000000.log", "a-1.log", "a-backup.log")}
+    for file in (*others, tmp_path / "a-9000000000000000000.log"):
+        file.touch()
+    write_lines(LogOptions(file=f"{tmp_path}/a.log", rotate_bytes=1, rotate_max_files=-1))
+    (current,) = set(tmp_path.iterdir()) - others
+    assert "line 2" in current.read_text()
+    assert all(file.exists() for file in others)
+
+
+def test_log_file_continues_while_it_cannot_be_rotated(tmp_path: Path) -> None:
+    folder, moved, stream = tmp_path / "logs", tmp_path / "moved", io.StringIO()
+    folder.mkdir()
+    with closing(Logs(LogOptions(file=f"{folder}/a.log", rotate_bytes=1), stream)):
+        folder.rename(moved)
+        for _ in range(3):
+            log.info("before")
+        folder.mkdir()
+        log.info("after")
+    assert stream.getvalue().count("[WARN]") == 1
+    assert next(moved.iterdir()).read_text().count("before") == 3
+    assert "after" in next(folder.iterdir()).read_text()
+
+
+@pytest.mark.skipif(not Path("/dev/full").exists(), reason="needs a device without space")
+def test_full_disk_gives_one_warning(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    full = io.TextIOWrapper(io.BufferedWriter(io.FileIO("/dev/full", "w")))
+    monkeypatch.setattr("discovery.telemetry.logs._open_log", lambda *_: full)
+    output = write_lines(LogOptions(file=f"{tmp_path}/a.log"))
+    assert (output.count("[INFO]"), output.count("No space left")) == (3, 1)
+
+
+def test_closed_standard_output_gives_one_warning(tmp_path: Path) -> None:
+    stream = io.StringIO()
+    with closing(Logs(LogOptions(file=f"{tmp_path}/a.log"), stream)):
+        stream.close()
+        log.info("first")
+        log.info("second")
+    output = next(tmp_path.iterdir()).read_text()
+    assert (output.count("[INFO]"), output.count('output="standard output"')) == (2, 1)
+
+
+@pytest.mark.parametrize("kind", [socket.SOCK_DGRAM, socket.SOCK_STREAM])
+def test_missing_syslog_gives_one_warning_and_is_used_once_it_exists(
+    syslog: str, kind: socket.SocketKind, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with closing(Logs(LogOptions(syslog_facility="LOCAL0"))), socket.socket(socket.AF_UNIX, kind) as daemon:
+        log.info("first")
+        log.info("second")
+        daemon.bind(syslog)
+        if kind == socket.SOCK_STREAM:
+            daemon.listen()
+        log.error("third")
+        with daemon.accept()[0] if kind == socket.SOCK_STREAM else daemon as connection:
+            message = connection.recv(1000)
+    assert (message[:5], message[-6:]) == (b"<131>", b"third\0")
+    captured = capsys.readouterr()
+    assert (captured.out.count("[WARN]"), captured.err) == (1, "")
+
+
+def test_stuck_syslog_does_not_block_the_agent(syslog: str) -> None:
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as daemon:
+        daemon.bind(syslog)
+        output = write_lines(LogOptions(syslog_facility="LOCAL0"), 2000)
+    assert (output.count("[INFO]"), output.count("[WARN]")) == (2000, 1)
+
+
+def test_unknown_syslog_facility_is_refused() -> None:
+    with pytest.raises(ValueError, match="invalid syslog_facility LOCAL9"):
+        Logs(LogOptions(syslog_facility="LOCAL9"))
