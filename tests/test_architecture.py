@@ -25,13 +25,13 @@ PACKAGES: dict[str, set[str]] = {
     "config": {"connect", "model"},
     "cloud": {"model", "telemetry"},
     "storage": {"raft", "model"},
-    "membership": {"gossip", "model", "telemetry", "tasks"},
+    "membership": {"gossip", "model", "storage", "telemetry", "tasks"},
     "transport": {"wire", "model", "telemetry", "tasks", "tls_handshake"},
     "server": {
         "acl", "connect", "filters", "lazy_imports", "raft", "state", "storage", "transport", "wire", "model", "telemetry",
         "tasks", "config_entries", "consul_snapshot", "etcd_store",
     },
-    "local": {"acl", "lazy_imports", "model", "telemetry", "tasks"},
+    "local": {"acl", "lazy_imports", "model", "storage", "telemetry", "tasks"},
     "http": {
         "acl", "config_entries", "connect", "filters", "lazy_imports", "listeners", "model", "profiling", "telemetry", "tasks",
     },

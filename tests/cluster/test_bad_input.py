@@ -159,3 +159,26 @@ def send_stream(host: str, port: int, data: bytes) -> None:
 def send_packet(host: str, port: int, data: bytes) -> None:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sender:
         sender.sendto(data, (host, port))
+
+
+def test_server_recovers_from_empty_state_files(tmp_path: Path) -> None:
+    pid_file = tmp_path / "agent.pid"
+    server = Agent(tmp_path, "n1", "-server", "-bootstrap", RAFT, "-encrypt=a2tra2tra2tra2tra2traw==", f"-pid-file={pid_file}")
+    try:
+        assert server.start().ready().put("key", b"value")
+        server.kill()
+        names = ("node-id", "format-version", "serf/local.keyring", "serf/remote.keyring")
+        contents = {name: (server.data_dir / name).read_bytes() for name in names}
+        for file in (pid_file, *(server.data_dir / name for name in names)):
+            file.write_bytes(b"")
+        server.start().ready().wait_for_value("key", b"value")
+        assert {name: (server.data_dir / name).read_bytes() for name in names} == contents
+        until(pid_file.read_text, "the process ID")
+    finally:
+        server.kill()
+
+
+def test_check_with_invalid_host_name_becomes_critical(agent: Agent) -> None:
+    check = {"TCP": "db..example.test:80", "Interval": "1s", "Status": "passing"}
+    agent.http("PUT", "/v1/agent/service/register", {"Name": "x", "Check": check})
+    until(lambda: any(each["Output"] for each in agent.http("GET", "/v1/health/state/critical")), "a reason in the catalog")

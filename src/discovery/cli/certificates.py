@@ -5,11 +5,8 @@ Keys use the elliptic curve P-256. Names follow Consul's checks: `server.<datace
 Source: Consul documentation, "consul tls"; certificates as observed.
 """
 
-import contextlib
 import datetime
 import ipaddress
-import os
-import tempfile
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple, cast
@@ -20,6 +17,8 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+
+from discovery.storage.files import atomic_write
 
 from .errors import CommandError
 from .values import read_file
@@ -217,9 +216,7 @@ def save_pair(certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey, st
 def write_new_file(path: Path, data: bytes, mode: int) -> None:
     """Write a new file. Raise `CommandError` if it exists, so that nothing is overwritten."""
     try:
-        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
-        with os.fdopen(descriptor, "wb") as file:
-            file.write(data)
+        atomic_write(path, data, mode, may_replace=False)
     except FileExistsError:
         raise CommandError(f"{path} already exists.") from None
     except OSError as error:
@@ -230,19 +227,6 @@ def replace_file(path: Path, data: bytes) -> None:
     """Replace the content of a file in one step, and keep its owner and mode. A running agent never sees half of it."""
     target = path.resolve()
     try:
-        former = target.stat()
-        descriptor, temporary = tempfile.mkstemp(dir=target.parent, prefix=f".{target.name}.")
-        try:
-            with os.fdopen(descriptor, "wb") as file:
-                file.write(data)
-                os.fchmod(file.fileno(), former.st_mode & 0o777)
-                if (former.st_uid, former.st_gid) != (os.getuid(), os.getgid()):
-                    os.fchown(file.fileno(), former.st_uid, former.st_gid)
-                os.fsync(file.fileno())
-            Path(temporary).replace(target)
-        except BaseException:
-            with contextlib.suppress(FileNotFoundError):
-                Path(temporary).unlink()
-            raise
+        atomic_write(target, data, like=target.stat())
     except OSError as error:
         raise CommandError(f"{path} cannot be replaced: {error.strerror}") from None

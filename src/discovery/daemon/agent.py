@@ -197,7 +197,9 @@ class Agent:
         directory = DataDirectory(Path(options.data_dir))
         directory.acquire()
         self._cleanup.callback(directory.release)
-        self.node_id = directory.load_node_id(options.node_id, derive_from_host=not options.disable_host_node_id)
+        self.node_id = directory.load_node_id(
+            options.node_id, derive_from_host=not options.disable_host_node_id, is_server=options.server
+        )
         return directory.path
 
     def _open_audit_log(self) -> Callable[[str], None] | None:

@@ -6,7 +6,6 @@ they have precedence over the configuration, also after a reload or a restart. O
 
 import hmac
 import logging
-import os
 from functools import cached_property
 from pathlib import Path
 from typing import Final
@@ -18,6 +17,7 @@ from discovery.acl.identity import Identity
 from discovery.acl.resolver import Identities
 from discovery.acl.settings import TokenSlots
 from discovery.model.errors import NotFound, RequestFailed
+from discovery.storage.files import atomic_write
 from discovery.telemetry import fields
 
 _log = logging.getLogger(__name__)
@@ -94,14 +94,7 @@ def _read(file: Path) -> dict[str, str]:
 
 
 def _write(file: Path, tokens: dict[str, str]) -> None:
-    temporary = file.with_suffix(".tmp")
-    descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
-    with open(descriptor, "wb") as target:
-        os.fchmod(descriptor, 0o600)
-        target.write(msgspec.json.encode({_STORED_NAMES.get(name, name): secret for name, secret in tokens.items()}))
-        target.flush()
-        os.fsync(descriptor)
-    temporary.replace(file)
+    atomic_write(file, msgspec.json.encode({_STORED_NAMES.get(name, name): secret for name, secret in tokens.items()}))
 
 
 class AgentIdentities:

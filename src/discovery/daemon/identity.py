@@ -1,13 +1,19 @@
 """Node ID of the agent, and the data directory that stores it. A lock protects the directory from a second agent."""
 
 import fcntl
-import os
+import logging
 import re
 import uuid
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import IO
 
 from discovery.model.errors import NEWER_FORMAT_ADVICE
+from discovery.storage.files import LOG_FILE, atomic_write, make_directory, read_surviving_text
+from discovery.telemetry import fields
+
+_log = logging.getLogger(__name__)
 
 _FORMAT = "1"
 """Version of the layout, and of all files in Consul's formats, which have no field for a version."""
@@ -30,7 +36,8 @@ class DataDirectory:
     def acquire(self) -> None:
         """Create the directory if it does not exist, and lock it. Raises `IdentityError`."""
         try:
-            self.path.mkdir(parents=True, exist_ok=True, mode=0o700)
+            self.path.parent.mkdir(parents=True, exist_ok=True)
+            make_directory(self.path)
             self._lock = (self.path / "agent.lock").open("w")
         except OSError as error:
             raise IdentityError(
@@ -47,14 +54,14 @@ class DataDirectory:
     def _check_format(self) -> None:
         """Refuse the directory of a later release. One without a version, such as Consul's, has the first format."""
         file = self.path / "format-version"
-        try:
-            found = file.read_text(errors="replace").strip() if file.exists() else ""
+        with _using(file):
+            found = read_surviving_text(file) if file.exists() else None
             if not found:
-                file.touch(mode=0o600)
-                file.write_text(f"{_FORMAT}\n")
-        except OSError as error:
-            raise IdentityError(f"{file} can't be used: {error.strerror}; check its permissions and the free space") from None
-        if found not in ("", _FORMAT):
+                atomic_write(file, f"{_FORMAT}\n".encode())
+        if found == "":
+            # The log and the snapshots have versions of their own, which still protect them.
+            _log.warning("incomplete format version file was replaced", extra=fields(file=file))
+        if found and found != _FORMAT:
             raise IdentityError(f"data_dir {self.path} has format {found:.20}, expected {_FORMAT}; {NEWER_FORMAT_ADVICE}")
 
     def release(self) -> None:
@@ -62,28 +69,68 @@ class DataDirectory:
             self._lock.close()
             self._lock = None
 
-    def load_node_id(self, configured: str, *, derive_from_host: bool = False) -> str:
+    def load_node_id(self, configured: str, *, derive_from_host: bool = False, is_server: bool = False) -> str:
         """Return the stored node ID. If there is none, store `configured` or a new ID.
 
-        With `derive_from_host`, a new ID is the same for all agents of this machine, otherwise it is random. Raises
-        `IdentityError` if the directory belongs to another node.
+        With `derive_from_host`, a new ID is the same for all agents of this machine, otherwise it is random. A server whose file
+        is incomplete takes the ID from its Raft log. Raises `IdentityError` if the directory belongs to another node.
         """
         configured = configured.lower()
         if configured:
             _require_uuid(configured, "specified NodeID is invalid")
         file = self.path / "node-id"
-        if file.exists():
-            stored = file.read_text().strip().lower()
-            _require_uuid(stored, f"{file} is damaged (restore it, or delete it to get a new node ID)")
-            if configured and stored != configured:
-                raise IdentityError(
-                    f"data_dir {self.path} belongs to node {stored}, not to the configured node_id {configured}; "
-                    "use the data_dir of this node or remove node_id from the configuration"
-                )
+        with _using(file):
+            stored = read_surviving_text(file).lower() if file.exists() else None
+        if stored is not None and not _is_cut_off(stored):
+            _require_uuid(stored, f"{file} is damaged (restore it, or empty it to let the agent replace it)")
+            self._require_owner(stored, configured)
             return stored
         node_id = configured or (_host_id() if derive_from_host else "") or str(uuid.uuid4())
-        _write_private(file, node_id)
+        if is_server and (owner := self._read_log_owner()):
+            self._require_owner(owner, configured)
+            # An operator deletes the file in a copy of a directory, and two servers must never have the same ID.
+            if stored is None and node_id != owner:
+                raise IdentityError(
+                    f"{file} is missing, and the Raft log belongs to server {owner}; if this is that server, write that ID into "
+                    "the file; if this is a copy of it, start with an empty data_dir"
+                )
+            node_id = owner
+        with _using(file):
+            atomic_write(file, node_id.encode())
+        if stored is not None:
+            _log.warning("incomplete node ID file was replaced", extra=fields(file=file, node_id=node_id))
         return node_id
+
+    def _require_owner(self, stored: str, configured: str) -> None:
+        if configured and stored != configured:
+            raise IdentityError(
+                f"data_dir {self.path} belongs to node {stored}, not to the configured node_id {configured}; "
+                "use the data_dir of this node or remove node_id from the configuration"
+            )
+
+    def _read_log_owner(self) -> str:
+        """Return the ID of the server whose Raft log is in the directory, or "". Raises `StorageError`."""
+        file = self.path / "raft" / LOG_FILE
+        if not file.exists():
+            return ""
+        from discovery.storage.log import OWNER, LogStore
+
+        with closing(LogStore(file)) as log:
+            return (log.get_meta(OWNER) or b"").decode()
+
+
+@contextmanager
+def _using(file: Path) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise IdentityError(f"{file} can't be used: {error.strerror}; check its permissions and the free space") from None
+
+
+def _is_cut_off(text: str) -> bool:
+    """Return whether `text` is only the beginning of a UUID."""
+    rest = str(_HOST_NAMESPACE)[len(text) :]
+    return bool(rest and _UUID.fullmatch(text + rest))
 
 
 def create_volatile_node_id(configured: str) -> str:
@@ -107,11 +154,3 @@ def _require_uuid(text: str, problem: str) -> None:
         raise IdentityError(f"failed to setup node ID: {problem}: uuid string is wrong length")
     if not _UUID.fullmatch(text):
         raise IdentityError(f"failed to setup node ID: {problem}: invalid uuid")
-
-
-def _write_private(file: Path, text: str) -> None:
-    descriptor = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-    with os.fdopen(descriptor, "w") as handle:
-        handle.write(text)
-        handle.flush()
-        os.fsync(handle.fileno())

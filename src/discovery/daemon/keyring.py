@@ -8,16 +8,20 @@ import base64
 import binascii
 import json
 import logging
-import os
+import re
 from collections.abc import Sequence
 from pathlib import Path
 
 from discovery.membership.pool import GossipPool, KeyRefused, KeyResult
 from discovery.model import base64_text
 from discovery.model.requests import KeyringRequest, KeyringResponse
+from discovery.storage.files import atomic_write, make_directory, read_surviving_text
 from discovery.telemetry import fields
 
 _log = logging.getLogger(__name__)
+
+_WHOLE_KEY = re.compile(r'"([A-Za-z0-9+/]{22}==|[A-Za-z0-9+/]{32}|[A-Za-z0-9+/]{43}=)"')
+_ADVICE = "copy it from another agent, or set encrypt to the key of the cluster and then delete the file"
 
 
 async def execute_request(pool: GossipPool, request: KeyringRequest, datacenter: str, *, wan: bool = False) -> KeyringResponse:
@@ -61,12 +65,25 @@ def load(file: Path | None, encrypt: str, *, pool: str = "LAN") -> list[bytes] |
 
     `file` None: the keys are not stored. `pool` is "LAN" or "WAN", for the log. Raises `KeyringError`.
     """
+    try:
+        return _load(file, encrypt, pool)
+    except OSError as error:
+        raise KeyringError(f"keyring file {file} can't be used: {error.strerror}; check permissions and free space") from None
+
+
+def _load(file: Path | None, encrypt: str, pool: str) -> list[bytes] | None:
     if file is not None and file.exists():
+        _repair(file, encrypt)
         keys = read(file)
         if encrypt:
             check_configured_key(file, keys, encrypt, pool=pool)
         return keys
     if not encrypt:
+        if file is not None and (other := next(file.parent.glob("*.keyring"), None)):
+            raise KeyringError(
+                f"keyring file {file} is missing although {other} exists; restore it or set encrypt, "
+                "or delete both to turn encryption off"
+            )
         return None
     keys = [base64.b64decode(encrypt)]
     if file is not None:
@@ -95,14 +112,23 @@ def check_configured_key(file: Path, keys: Sequence[bytes], encrypt: str, *, poo
 
 def save(file: Path, keys: Sequence[bytes]) -> None:
     """Replace the file atomically, and wait until it is on disk. Raises `OSError`."""
-    file.parent.mkdir(parents=True, exist_ok=True)
-    temporary = file.with_name(file.name + ".tmp")
-    descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
-    with os.fdopen(descriptor, "w") as handle:
-        json.dump([base64.b64encode(key).decode() for key in keys], handle)
-        handle.flush()
-        os.fsync(handle.fileno())
-    temporary.replace(file)
+    make_directory(file.parent)
+    atomic_write(file, json.dumps([base64.b64encode(key).decode() for key in keys]).encode())
+
+
+def _repair(file: Path, encrypt: str) -> None:
+    """Replace a file that lacks its end by the keys that remain in it, or else by `encrypt`. Raises `OSError`."""
+    text = read_surviving_text(file)
+    if text and (not text.startswith("[") or "]" in text):
+        return
+    remaining = _WHOLE_KEY.findall(text)
+    if remaining or encrypt:
+        save(file, [base64.b64decode(key) for key in remaining or [encrypt]])
+        _log.warning(
+            "incomplete keyring file was replaced; if keys were rotated, compare them with 'keyring -list', and if this agent "
+            "cannot join, copy the file from another agent",
+            extra=fields(file=file, source="its remaining keys" if remaining else "encrypt"),
+        )
 
 
 def read(file: Path) -> list[bytes]:
@@ -110,9 +136,7 @@ def read(file: Path) -> list[bytes]:
     try:
         keys = [base64.b64decode(text, validate=True) for text in json.loads(file.read_bytes())]
     except (OSError, ValueError, TypeError, binascii.Error) as error:
-        raise KeyringError(
-            f"keyring file {file} can't be read: {error}; restore it, or delete it to start with the key from encrypt"
-        ) from None
+        raise KeyringError(f"keyring file {file} can't be read: {error}; {_ADVICE}") from None
     if not keys or any(len(key) not in (16, 24, 32) for key in keys):
-        raise KeyringError(f"keyring file {file} has no keys or keys of a wrong length; expected keys of 16, 24 or 32 bytes")
+        raise KeyringError(f"keyring file {file} has no keys, or keys of other than 16, 24 or 32 bytes; {_ADVICE}")
     return keys

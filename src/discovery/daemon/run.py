@@ -18,6 +18,7 @@ from discovery.lazy_imports import load_module
 from discovery.model.errors import DiscoveryError
 from discovery.model.redaction import Redactor
 from discovery.storage.errors import StorageError
+from discovery.storage.files import atomic_write
 from discovery.tasks import BackgroundTasks, stop_agent_on_failure
 from discovery.telemetry import Logs, fields
 from discovery.telemetry.metrics import PROMETHEUS_MODULE
@@ -76,7 +77,12 @@ class _Process:
         except (StartFailed, IdentityError, KeyringError, ConfigError, StorageError, ValueError) as error:
             print(f"==> Error starting agent: {self._logs.redact(str(error))}", file=sys.stderr, flush=True)
             return 1
-        pid_file = _write_pid_file(options.pid_file)
+        try:
+            pid_file = _write_pid_file(options.pid_file)
+        except OSError as error:
+            print(f"==> Error starting agent: pid_file {options.pid_file} can't be written: {error.strerror}", file=sys.stderr)
+            await agent.stop()
+            return 1
         self._print_banner(options)
         for warning in self._loaded.warnings:
             _log.warning(warning)
@@ -88,8 +94,9 @@ class _Process:
             return status
         finally:
             await agent.stop()
-            if pid_file is not None:
-                pid_file.unlink(missing_ok=True)
+            if pid_file is not None and pid_file.is_file():
+                with suppress(OSError):
+                    pid_file.unlink()
 
     # --- Signals -----------------------------------------------------------------------------------------------------
 
@@ -158,5 +165,10 @@ def _write_pid_file(path: str) -> Path | None:
     if not path:
         return None
     file = Path(path)
-    file.write_text(f"{os.getpid()}\n")
+    data = f"{os.getpid()}\n".encode()
+    if file.exists() and not (file.is_file() and os.access(file.parent, os.W_OK)):
+        # An init script may have prepared the file in a directory of root.
+        file.write_bytes(data)
+    else:
+        atomic_write(file, data, 0o666)
     return file

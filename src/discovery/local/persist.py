@@ -1,16 +1,16 @@
 """Storage of registrations in the data directory: one JSON file each, named after the MD5 of its ID.
 
 The layout and the field names are Consul's, so that both can use the same data directory. Only the folders `alive`, `draining`
-and `defaults` are additions.
+and `defaults` and the field `check_ids` are additions.
 
-Files are replaced atomically but not fsynced: a crash of the process loses nothing, and a write for each TTL heartbeat stays
-cheap. If a power failure damages a file, the agent renames it, logs it and starts without it.
+Files are replaced atomically but not fsynced: a crash of the process loses nothing, and the event loop never waits for the
+disk. If a power failure damages a file, the agent renames it and logs it. A critical check takes the place of a lost one.
 """
 
 import hashlib
 import logging
-import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import suppress
 from functools import cached_property
 from pathlib import Path
 from typing import Any, Final, Generic, TypeVar
@@ -21,12 +21,12 @@ from discovery.model.definitions import CheckSpec
 from discovery.model.duration import Duration, decode_duration
 from discovery.model.naming import always, new_dict, null
 from discovery.model.records import HealthCheck, NodeService, Record
+from discovery.storage.files import atomic_write
 from discovery.telemetry import fields
 
 _log = logging.getLogger(__name__)
 
 _DAMAGED_SUFFIX: Final = ".corrupt"
-_TEMPORARY_SUFFIX: Final = ".tmp"
 
 
 class SavedService(Record, frozen=True, kw_only=True):
@@ -34,6 +34,8 @@ class SavedService(Record, frozen=True, kw_only=True):
     service: NodeService = always(NodeService)
     source: str = always(str)
     locally_registered_as_sidecar: bool = False
+    check_ids: list[str] | None = None
+    """Checks at the time of writing. They show to which service a damaged file of a check belongs."""
 
 
 class SavedCheck(Record, frozen=True, kw_only=True):
@@ -101,29 +103,27 @@ class Folder(Generic[T]):
         """Write `record`, replacing an earlier one with the same key. Raises `OSError`."""
         if self._path is None:
             return
-        path = self._path / _file_name(key)
-        temporary = path.with_suffix(_TEMPORARY_SUFFIX)
-        descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
-        with open(descriptor, "wb") as file:
-            file.write(self._encoder.encode(record))
-        temporary.replace(path)
+        atomic_write(self._path / file_name(key), self._encoder.encode(record), is_durable=False)
 
     def remove(self, key: str) -> None:
         if self._path is not None:
-            (self._path / _file_name(key)).unlink(missing_ok=True)
+            (self._path / file_name(key)).unlink(missing_ok=True)
 
     def load(self, key: str) -> T | None:
         if self._path is None:
             return None
-        path = self._path / _file_name(key)
+        path = self._path / file_name(key)
         return self._read(path) if path.exists() else None
 
-    def load_all(self) -> Iterator[T]:
-        """Yield all readable records in a fixed order."""
+    def load_all(self, substitute: Callable[[str], tuple[str, T]] | None = None) -> Iterator[T]:
+        """Yield all readable records in a fixed order. Raises `OSError`.
+
+        `substitute` gets the name of a damaged file, and returns the key and the record that take its place.
+        """
         if self._path is None:
             return
         for path in sorted(self._path.iterdir()):
-            if path.is_file() and not path.suffix and (record := self._read(path)) is not None:
+            if path.is_file() and not path.suffix and (record := self._read(path, substitute)) is not None:
                 yield record
 
     @cached_property
@@ -137,19 +137,29 @@ class Folder(Generic[T]):
             # Consul writes null for a service without tags.
             return self._decoder.decode(data.replace(b'"Tags":null', b'"Tags":[]', 1))
 
-    def _read(self, path: Path) -> T | None:
+    def _read(self, path: Path, substitute: Callable[[str], tuple[str, T]] | None = None) -> T | None:
         try:
             return self._decode(path.read_bytes())
         except (OSError, msgspec.DecodeError, ValueError) as error:
             _log.error(
-                "damaged registration file was renamed to .corrupt, register the service or check again",
+                "damaged file was renamed to .corrupt; if it contained a service or check, register that again",
                 extra=fields(file=path, error=error),
             )
+        if substitute is None:
             path.replace(path.with_suffix(_DAMAGED_SUFFIX))
             return None
+        # The file must remain until its substitute is on disk, or the next start would find neither.
+        with suppress(OSError):
+            atomic_write(path.with_suffix(_DAMAGED_SUFFIX), path.read_bytes())
+        key, record = substitute(path.name)
+        atomic_write(path.with_name(file_name(key)), self._encoder.encode(record))
+        if file_name(key) != path.name:
+            path.unlink()
+        return record
 
 
-def _file_name(key: str) -> str:
+def file_name(key: str) -> str:
+    """Return the name of the file for the record with this key."""
     return hashlib.md5(key.encode(), usedforsecurity=False).hexdigest()
 
 

@@ -36,7 +36,7 @@ from .definitions import FILE, LOCAL, REMOTE, STATUSES, create_node_service, get
 from .diff import normalize_service
 from .draining import DrainTimers
 from .entries import Change, CheckEntry, Runner, ServiceEntry, is_proxy
-from .persist import RegistrationStore, SavedCheck, SavedService
+from .persist import RegistrationStore, SavedCheck, SavedService, file_name
 from .registration import (
     DUPLICATE_PREFIX,
     PreparedService,
@@ -64,6 +64,8 @@ _MIN_REAP_SECONDS: Final = 60.0
 _NO_REASON: Final = "Maintenance mode is enabled for this {}, but no reason was provided. This is a default message."
 _MAX_LOGGED_OUTPUT: Final = 256
 _MAINTENANCE_TYPE: Final = "maintenance"
+_LOST_CHECK_PREFIX: Final = "_lost_check:"
+_LOST_CHECK_OUTPUT: Final = "This critical check replaces one whose file was damaged. Register that again or deregister this."
 
 
 class LocalState:
@@ -105,9 +107,11 @@ class LocalState:
         Raises `DiscoveryError` if a file has an invalid definition.
         """
         self.reload_definitions(services, checks)
-        dropped = {saved.service.id for saved in self._store.services.load_all() if not self._restore_service(saved)}
-        for saved_check in list(self._store.checks.load_all()):
-            self._restore_check(saved_check, dropped)
+        with _refusing_unstorable():
+            saved_services = list(self._store.services.load_all())
+            dropped = {saved.service.id for saved in saved_services if not self._restore_service(saved)}
+            for saved_check in list(self._store.checks.load_all(lambda name: self._substitute_check(name, saved_services))):
+                self._restore_check(saved_check, dropped)
         self._states.remove_except(set(self._registry.checks))
         self._drains.restore()
         self._states.save_heartbeat()
@@ -194,11 +198,12 @@ class LocalState:
         """Register a service through the API. A new one is stored after its checks, so that no failure leaves it without them."""
         entry = _create_entry(prepared, REMOTE)
         is_new = prepared.service_id not in self._registry.services
+        has_new_checks = any(check.check_id not in self._registry.checks for check in prepared.checks)
         try:
             self._put_service(entry, save=not is_new)
             for check in prepared.checks:
                 self._put_check(check, REMOTE)
-            if is_new:
+            if is_new or has_new_checks:
                 self._save_service(entry)
         except DiscoveryError:
             if is_new and prepared.service_id in self._registry.services:
@@ -241,7 +246,11 @@ class LocalState:
             self._store.services.remove(entry.service.id)
             return
         saved = SavedService(
-            token=entry.token, service=entry.service, source=entry.source, locally_registered_as_sidecar=entry.sidecar
+            token=entry.token,
+            service=entry.service,
+            source=entry.source,
+            locally_registered_as_sidecar=entry.sidecar,
+            check_ids=sorted(self._registry.check_ids_of(entry.service.id)) or None,
         )
         with _refusing_unstorable():
             self._store.services.save(entry.service.id, saved)
@@ -282,7 +291,10 @@ class LocalState:
         prepared = prepare_check(spec, REMOTE, self._settings, self._registry.services)
         permit(self._find_owners([prepared]))
         require_free_ids([], [prepared], self._registry.services, self._registry.checks)
+        is_new = prepared.check_id not in self._registry.checks
         self._put_check(prepared, REMOTE)
+        if is_new and service is not None:
+            self._save_service(service.as_registered)
 
     def _find_owners(self, checks: Iterable[CheckSpec]) -> set[str]:
         """Return the names of the services whose checks now have the IDs of `checks`. An empty name stands for the node."""
@@ -361,6 +373,7 @@ class LocalState:
     def _store_check(self, entry: CheckEntry) -> None:
         check_id = entry.check.check_id
         self._save_check(entry)
+        self.remove_check(_LOST_CHECK_PREFIX + file_name(check_id))
         previous = self._registry.checks.get(check_id)
         if previous is not None:
             _stop_runner(previous.runner)
@@ -523,6 +536,18 @@ class LocalState:
             extra=fields(service=service_id, other=present.service.id),
         )
         return present.service.id == service_id
+
+    def _substitute_check(self, name: str, saved_services: Sequence[SavedService]) -> tuple[str, SavedCheck]:
+        """Return the ID and a critical check for the damaged file `name`. It belongs to the node if its service is unknown."""
+        owners = dict.fromkeys([NODE_MAINTENANCE, *self._registry.checks], "")
+        owners |= {prefix + key: key for key in self._registry.services for prefix in ("service:", SERVICE_MAINTENANCE_PREFIX)}
+        owners |= {check_id: saved.service.id for saved in saved_services for check_id in saved.check_ids or ()}
+        check_id = next((key for key in owners if file_name(key) == name), _LOST_CHECK_PREFIX + name)
+        spec = CheckSpec(check_id=check_id, name="Lost check", service_id=owners.get(check_id, ""))
+        _log.warning(_LOST_CHECK_OUTPUT, extra=fields(check=check_id, service=spec.service_id))
+        service = self._registry.services.get(spec.service_id)
+        check = self._create_health_check(spec, "", CRITICAL, _LOST_CHECK_OUTPUT)
+        return check_id, SavedCheck(check=check, token=service.token if service else "", source=REMOTE)
 
     def _restore_check(self, saved: SavedCheck, dropped_services: Collection[str]) -> None:
         check = saved.check

@@ -6,6 +6,7 @@ from typing import TextIO
 
 from discovery.gossip.events import Event
 from discovery.gossip.snapshot import LEAVE, Snapshot
+from discovery.storage.files import atomic_write, make_directory
 from discovery.telemetry import fields
 
 log = logging.getLogger(__name__)
@@ -22,11 +23,15 @@ class SnapshotFile:
 
     def open(self) -> None:
         """Read the lines of an earlier run. Raises `OSError`."""
-        self._path.parent.mkdir(parents=True, exist_ok=True)
-        if self._path.exists():
-            with self._path.open(encoding="utf-8", errors="replace") as file:
-                self.content.read(file)
+        make_directory(self._path.parent)
+        text = self._path.read_text(encoding="utf-8", errors="replace") if self._path.exists() else ""
+        *lines, incomplete = text.replace("\0", "").split("\n")
+        self.content.read(lines)
         self._file = self._path.open("a", encoding="utf-8")
+        if incomplete or "\0" in text:
+            log.warning("gossip snapshot is incomplete, using the lines that remain", extra=fields(path=self._path))
+            # Otherwise the next line would continue the incomplete one.
+            self._append([], must_compact=True)
 
     def record(self, event: Event) -> None:
         self._pending += self.content.record(event)
@@ -38,23 +43,20 @@ class SnapshotFile:
         if lines:
             self._append(lines)
 
-    def _append(self, lines: list[str]) -> None:
+    def _append(self, lines: list[str], *, must_compact: bool = False) -> None:
         if self._file is None:
             return
         try:
             self._file.writelines(lines)
             self._file.flush()
-            if self._file.tell() > self.content.compaction_threshold_bytes:
+            if must_compact or self._file.tell() > self.content.compaction_threshold_bytes:
                 self._compact()
         except OSError as error:
             log.error("cannot write gossip snapshot", extra=fields(path=self._path, error=error))
 
     def _compact(self) -> None:
-        new_path = self._path.with_name(self._path.name + ".compact")
-        file = new_path.open("w", encoding="utf-8")
-        file.writelines(self.content.lines())
-        file.flush()
-        new_path.rename(self._path)
+        atomic_write(self._path, "".join(self.content.lines()).encode(errors="replace"))
+        file = self._path.open("a", encoding="utf-8")
         if self._file is not None:
             self._file.close()
         self._file = file

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import fcntl
 import os
 import signal
@@ -114,12 +115,46 @@ def make_directory(directory: Path) -> None:
         fsync_dir(path.parent)
 
 
-def atomic_write(path: Path, data: bytes) -> None:
-    """Replace the content of `path`. After a crash it has either the old or the new content. Raise `OSError`."""
-    temporary = path.with_name(path.name + ".tmp")
-    with temporary.open("wb") as file:
-        file.write(data)
-        file.flush()
-        os.fsync(file.fileno())
-    temporary.rename(path)
-    fsync_dir(path.parent)
+def atomic_write(
+    path: Path,
+    data: bytes,
+    mode: int = 0o600,
+    *,
+    like: os.stat_result | None = None,
+    may_replace: bool = True,
+    is_durable: bool = True,
+) -> None:
+    """Write a state file, so that it has either its old or its new content, also after a crash. Raise `OSError`.
+
+    The file gets `mode`, reduced by the umask, or the mode and owner of `like`. Without `may_replace`, raise `FileExistsError` if
+    it exists. Without `is_durable`, do not wait for the disk: a power loss may then damage the file, and its reader must cope.
+    """
+    temporary = path.with_name(f".{path.name:.50}.{os.urandom(4).hex()}.tmp")
+    try:
+        with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
+            file.write(data)
+            file.flush()
+            if like is not None:
+                if (like.st_uid, like.st_gid) != (os.getuid(), os.getgid()):
+                    os.fchown(file.fileno(), like.st_uid, like.st_gid)
+                os.fchmod(file.fileno(), like.st_mode & 0o777)
+            if is_durable:
+                os.fsync(file.fileno())
+        if not may_replace and os.path.lexists(path):
+            raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST))
+        temporary.replace(path)
+    except BaseException as error:
+        with contextlib.suppress(OSError):
+            temporary.unlink()
+        if isinstance(error, OSError):
+            error.filename = str(path)
+        raise
+    if is_durable:
+        # A user may be allowed to create files in a directory, but not to open it.
+        with contextlib.suppress(PermissionError):
+            fsync_dir(path.parent)
+
+
+def read_surviving_text(path: Path) -> str:
+    """Return the stripped text of a file, up to the zero bytes that a power loss may leave. Raise `OSError`."""
+    return path.read_bytes().partition(b"\0")[0].decode(errors="replace").strip()

@@ -13,6 +13,7 @@ from discovery.cli.errors import CommandError, format_file_error
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import FORMAT, print_result
 from discovery.cli.values import read_value, require_arguments
+from discovery.storage.files import atomic_write
 
 _BOOTSTRAP_PATH: Final = "/v1/acl/bootstrap"
 _BOOTSTRAP_ERROR: Final = "Failed ACL bootstrapping"
@@ -142,7 +143,7 @@ def _bootstrap_again(client: Client, file: Path) -> dict[str, Any]:
         if error.status != 403 or index is None:
             raise
     try:
-        file.write_text(index[1])
+        atomic_write(file, index[1].encode(), 0o666)
     except OSError as error:
         raise CommandError(f"Error writing the reset file: {format_file_error('open', error)}") from None
     try:

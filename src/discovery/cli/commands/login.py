@@ -1,6 +1,5 @@
 """`login` and `logout`: tokens for credentials of other systems."""
 
-import os
 from pathlib import Path
 from typing import Final
 
@@ -11,6 +10,7 @@ from discovery.cli.errors import CommandError, format_file_error
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import FORMAT, print_result
 from discovery.cli.values import read_file
+from discovery.storage.files import atomic_write
 
 
 def _login(args: Arguments) -> None:
@@ -30,14 +30,9 @@ def _login(args: Arguments) -> None:
 
 def _write_secret(path: Path, secret: str) -> None:
     """Write a file that only this user can read. Programs that read it see either the old secret or the new one."""
-    temporary = path.with_name(f".{path.name}.{os.getpid()}")
     try:
-        descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-        with open(descriptor, "w") as file:
-            file.write(secret)
-        temporary.replace(path)
+        atomic_write(path, secret.encode())
     except OSError as error:
-        temporary.unlink(missing_ok=True)
         raise CommandError(f"Error writing token to file sink: {format_file_error('open', error)}") from None
 
 

@@ -18,6 +18,7 @@ from discovery.cli.errors import CommandError, format_file_error
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import FORMAT, format_table, is_json, print_json
 from discovery.model.identifiers import join_host_port
+from discovery.storage.files import atomic_write
 
 SERF_CHECK: Final = "serfHealth"
 _CRITICAL: Final = "critical"
@@ -185,14 +186,13 @@ def _read_first_seen(path: Path) -> dict[CriticalCheck, float]:
     except OSError as error:
         raise CommandError(format_file_error("open", error)) from None
     except (ValueError, TypeError, KeyError) as error:
-        raise CommandError(f"{path} is not a state file of this command: {error}") from None
+        raise CommandError(f"{path} is not a state file of this command: {error}; delete it to start the count again") from None
 
 
 def _write_first_seen(path: Path, first_seen: Mapping[CriticalCheck, float]) -> None:
-    temporary = path.with_name(f"{path.name}.tmp")
+    entries = [{"Check": list(check), "Since": at} for check, at in sorted(first_seen.items())]
     try:
-        temporary.write_text(json.dumps([{"Check": list(check), "Since": at} for check, at in sorted(first_seen.items())]))
-        temporary.replace(path)
+        atomic_write(path, json.dumps(entries).encode(), 0o666)
     except OSError as error:
         raise CommandError(format_file_error("write", error)) from None
 

@@ -4,6 +4,7 @@ import os
 import secrets
 import sys
 from collections.abc import Iterable
+from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO, Final
 
@@ -17,7 +18,7 @@ from discovery.cli.output import FORMAT, format_fields, print_result
 from discovery.cli.terminal import Progress
 from discovery.cli.values import require_arguments
 from discovery.model.errors import RequestFailed
-from discovery.storage.files import LargeFile
+from discovery.storage.files import LargeFile, fsync_dir
 from discovery.wire.archive import ArchiveMeta, is_from_consul, verify
 
 _MISSING_FILE: Final = "Missing FILE argument"
@@ -46,6 +47,8 @@ def _write_verified(path: Path, chunks: Iterable[bytes], progress: Progress) -> 
         with open_archive(str(file.path), progress) as written:
             meta = _verify(written)
         file.path.replace(path)
+        with suppress(PermissionError):
+            fsync_dir(path.parent)
     except OSError as error:
         raise CommandError(f"Error writing unverified snapshot file: write {file.path}: {error.strerror}") from None
     finally:

@@ -6,7 +6,6 @@ restart.
 
 import asyncio
 import logging
-import os
 from collections.abc import Callable, Container
 from pathlib import Path
 from typing import Final
@@ -14,6 +13,7 @@ from typing import Final
 import msgspec
 
 from discovery.model.token_use import TokenUse
+from discovery.storage.files import atomic_write
 from discovery.telemetry import fields
 
 _SAVE_SECONDS: Final = 3600.0
@@ -64,12 +64,8 @@ class TokenUseLog:
     def save(self) -> None:
         if self._file is None:
             return
-        temporary = self._file.with_suffix(".tmp")
         try:
-            descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
-            with os.fdopen(descriptor, "wb") as handle:
-                handle.write(msgspec.json.encode(self.report()))
-            temporary.replace(self._file)
+            atomic_write(self._file, msgspec.json.encode(self.report()))
         except OSError as error:
             self._log.warning(
                 "the last uses of tokens are not saved, and will be unknown after a restart",

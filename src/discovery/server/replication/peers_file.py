@@ -95,7 +95,7 @@ def _is_first_start(directory: Path) -> bool:
     info = directory / INFO_FILE
     if info.exists():
         return False
-    atomic_write(info, _INFO.encode())
+    atomic_write(info, _INFO.encode(), 0o666)
     return True
 
 
