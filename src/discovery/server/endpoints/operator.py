@@ -64,14 +64,14 @@ class OperatorEndpoints:
 
     async def _get_raft_configuration(self, _request: r.DCSpecificRequest) -> r.RaftConfigurationResponse:
         names = {server.id: server.name for server in find_servers(self._members(), self._datacenter)}
-        leader = self._replica.leader_address
+        leader = self._replica.leader_id
         return r.RaftConfigurationResponse(
             servers=[
                 RaftServer(
                     id=server.id,
                     node=names.get(server.id, "(unknown)"),
                     address=server.address,
-                    leader=server.address == leader,
+                    leader=server.id == leader,
                     protocol_version="3",
                     voter=server.voter,
                     progress=self._describe_progress(server.id),

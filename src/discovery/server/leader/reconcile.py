@@ -350,6 +350,9 @@ class Reconciler:
             other for other in configuration.servers if other.address == server.rpc_address and other.id != server.id
         ]
         for other in previous_owners:
+            if self._address_of(other.id) not in ("", other.address):
+                await self._release_address(other)
+                continue
             if self._has_contact(other.id):
                 self._log_contradiction(other, f"its address belongs to server {server.name} ({server.id})")
                 return False
@@ -369,6 +372,19 @@ class Reconciler:
                 "server still replies in Raft, ignoring gossip until it stops",
                 extra=fields(id=server.id, address=server.address, report=report),
             )
+
+    async def _release_address(self, server: Server) -> None:
+        """Give a server that has moved its new address, so that another one can have the old address. It keeps its vote.
+
+        Addresses must be unique after each change. If servers have exchanged theirs, the new address is still taken. It is then
+        written with a leading zero in the port, until this server is reconciled itself.
+        """
+        address = self._address_of(server.id)
+        while any(other.address == address for other in self._replica.configuration.servers):
+            host, _, port = address.rpartition(":")
+            address = Address(f"{host}:0{port}")
+        self._log.info("server address changed", extra=fields(id=server.id, address=address))
+        await self._replica.add_server(server.id, address, voter=server.voter)
 
     async def _remove_previous_owner(self, server: Server) -> None:
         """Remove a server whose address now belongs to a different one. If it is alive at a new address, it is added again."""
