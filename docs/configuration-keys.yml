@@ -48,11 +48,11 @@ Addresses and ports:
   ports.sidecar_max_port: Highest port that the agent assigns to a sidecar service.
 
 Joining and leaving:
-  retry_join: Agents to join, or [cloud queries](cloud-join.md) for them. The agent retries until one responds.
+  retry_join: Agents to join, or [cloud queries](cloud-join.md) for them. The agent retries whenever it [lacks servers](joining.md).
   retry_interval: Longest time between two attempts of `retry_join`.
-  retry_max: Number of failed retries after which the agent stops. 0 means no limit.
+  retry_max: Number of failed retries after which an agent that has never found its servers stops. 0 means no limit.
   start_join: Agents to join at the start, which fails if none responds.
-  retry_join_wan: Servers of other datacenters to join. The server retries until one responds.
+  retry_join_wan: Servers of other datacenters to join. The server retries whenever it knows no other datacenter.
   retry_interval_wan: Longest time between two attempts of `retry_join_wan`.
   retry_max_wan: Number of failed retries of `retry_join_wan` after which the server stops. 0 means no limit.
   start_join_wan: Servers of other datacenters to join at the start, which fails if none responds.

@@ -5,36 +5,80 @@ from collections.abc import Sequence
 
 import pytest
 
-from discovery.daemon.retry_join import RetriesExhausted, retry_join
+from discovery.daemon.retry_join import Goal, RetriesExhausted, stay_joined
 from discovery.model.errors import RequestFailed
 
 
 class Pool:
-    """Pool that refuses the first `failures` attempts to join."""
+    """Pool whose attempts have these outcomes: `refused`, `itself`, `client` or `server`. The last one repeats."""
 
-    def __init__(self, failures: int) -> None:
-        self.failures = failures
+    def __init__(self, *outcomes: str) -> None:
+        self.outcomes = list(outcomes)
+        self.found: set[str] = set()
         self.attempts: list[Sequence[str]] = []
+        self.goal = Goal(lambda: "" if "server" in self.found else "no server", lambda: self.found <= {"itself"}, asyncio.Event())
 
     async def join(self, addresses: Sequence[str]) -> int:
         self.attempts.append(addresses)
-        if len(self.attempts) <= self.failures:
+        outcome = self.outcomes.pop(0) if len(self.outcomes) > 1 else self.outcomes[0]
+        if outcome == "refused":
             raise RequestFailed("connection refused")
+        self.found.add(outcome)
         return 1
 
+    def start(self, max_attempts: int = 0, interval: float = 0.0) -> asyncio.Task[None]:
+        return asyncio.create_task(
+            stay_joined(
+                self.join, ["a", "b"], self.goal, cluster="LAN", interval=interval, max_attempts=max_attempts, jitter=float
+            )
+        )
 
-async def join(pool: Pool, max_attempts: int = 0) -> None:
-    await retry_join(pool.join, ["a", "b"], cluster="LAN", interval=0.0, max_attempts=max_attempts, jitter=lambda: 1.0)
+
+async def settle() -> None:
+    """Let the attempts run. Their pauses are zero."""
+    for _ in range(100):
+        await asyncio.sleep(0)
 
 
-async def test_retry_join_repeats_until_pool_is_joined() -> None:
-    pool = Pool(3)
-    await asyncio.wait_for(join(pool), 10)
+@pytest.mark.parametrize("outcome", ["refused", "itself", "client"])
+async def test_retry_join_repeats_until_server_is_found(outcome: str) -> None:
+    pool = Pool(outcome, outcome, outcome, "server")
+    task = pool.start()
+    await settle()
     assert pool.attempts == [["a", "b"]] * 4
+    assert task.cancel()
 
 
-async def test_retry_join_fails_after_max_attempts_with_last_error() -> None:
-    pool = Pool(100)
-    with pytest.raises(RetriesExhausted, match="max join retry exhausted after 3 attempts, exiting: connection refused"):
-        await asyncio.wait_for(join(pool, max_attempts=3), 10)
+@pytest.mark.parametrize(("outcome", "error"), [("refused", "connection refused"), ("itself", "no other agent responded")])
+async def test_retry_join_fails_after_max_attempts_with_last_error(outcome: str, error: str) -> None:
+    pool = Pool(outcome)
+    with pytest.raises(RetriesExhausted, match=f"max join retry exhausted after 3 attempts, exiting: {error}"):
+        await asyncio.wait_for(pool.start(max_attempts=3), 10)
     assert len(pool.attempts) == 3
+
+
+async def test_short_first_pauses_do_not_use_up_max_attempts() -> None:
+    pool = Pool("refused")
+    with pytest.raises(RetriesExhausted):
+        await asyncio.wait_for(pool.start(max_attempts=2, interval=30.0), 10)
+    assert len(pool.attempts) == 8
+
+
+async def test_retry_join_begins_again_without_limit_when_server_is_lost() -> None:
+    pool = Pool("server", *["refused"] * 5, "server")
+    task = pool.start(max_attempts=2)
+    await settle()
+    pool.found.clear()
+    pool.goal.changed.set()
+    await settle()
+    assert (len(pool.attempts), pool.found) == (7, {"server"})
+    assert task.cancel()
+
+
+async def test_max_attempts_do_not_stop_agent_that_has_a_server() -> None:
+    pool = Pool("refused")
+    pool.found.add("server")
+    task = pool.start(max_attempts=3)
+    await settle()
+    assert len(pool.attempts) > 3
+    assert task.cancel()

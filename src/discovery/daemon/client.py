@@ -69,8 +69,8 @@ class ClientMode:
             access, datacenter=options.datacenter, read=self._read_permissions, wait=self._wait_for_permissions
         )
         self._rebalancing: asyncio.Task[None] | None = None
-        self._server_addresses: dict[str, str] = {}
-        """Addresses of the servers that can be used, by name."""
+        self._known_servers: dict[str, ServerMember] = {}
+        """Servers that can be used, by name."""
         self._unconfirmed: dict[str, asyncio.TimerHandle] = {}
         """Servers that gossip has just reported as failed or left, by name. They are still used until the timer ends."""
 
@@ -127,6 +127,10 @@ class ClientMode:
 
     # --- Gossip events -----------------------------------------------------------------------------------------------
 
+    def find_missing_servers(self) -> str:
+        alive = self._known_servers.keys() - self._unconfirmed.keys()
+        return "" if alive else "no live server is known"
+
     def on_gossip_started(self) -> None:
         """Do nothing: `on_member_changed` reports each server."""
 
@@ -138,24 +142,27 @@ class ClientMode:
         if timer is not None:
             timer.cancel()
         if server.status == ALIVE:
-            self._server_addresses[server.name] = server.rpc_address
+            previous = self._known_servers.get(server.name)
+            self._known_servers[server.name] = server
+            if previous is not None and previous.rpc_address != server.rpc_address:
+                self._forwarder.on_server_failed(previous.rpc_address)
             self._update_servers()
+            # A rebuilt server may have an empty catalog. One that has moved may have missed this node, and deregistered it.
+            if previous is None or (previous.id, previous.rpc_address) != (server.id, server.rpc_address):
+                self._on_new_server()
         else:
             loop = asyncio.get_running_loop()
             self._unconfirmed[server.name] = loop.call_later(CONFIRMATION_TIME, self._on_server_gone, server)
 
     def _on_server_gone(self, server: ServerMember) -> None:
         del self._unconfirmed[server.name]
-        self._server_addresses.pop(server.name, None)
+        self._known_servers.pop(server.name, None)
         if server.status == FAILED:
             self._forwarder.on_server_failed(server.rpc_address)
         self._update_servers()
 
     def _update_servers(self) -> None:
-        known = len(self._servers)
-        self._servers.update(list(self._server_addresses.values()))
-        if len(self._servers) > known:
-            self._on_new_server()
+        self._servers.update([server.rpc_address for server in self._known_servers.values()])
 
     def on_member_reaped(self, member: Member) -> None:
         self.on_member_changed(member)

@@ -5,6 +5,8 @@ datacenters.
 """
 
 import asyncio
+import contextlib
+import hashlib
 import logging
 import random
 from collections.abc import Callable, Mapping, Sequence
@@ -14,6 +16,7 @@ from typing import Final
 
 from discovery.config.options import Options
 from discovery.membership.pool import (
+    CLUSTER_TAG,
     ClaimRefuted,
     Event,
     GossipPool,
@@ -22,6 +25,7 @@ from discovery.membership.pool import (
     MemberFailed,
     MemberJoined,
     MemberLeft,
+    MemberMoved,
     MemberReaped,
     MemberUpdated,
     NameConflict,
@@ -34,7 +38,7 @@ from discovery.model.identifiers import join_host_port
 from discovery.model.records import Coordinate
 from discovery.model.requests import KeyringRequest, KeyringResponse
 from discovery.model.server_members import ALIVE, parse_server
-from discovery.tasks import BackgroundTasks
+from discovery.tasks import BackgroundTasks, keep_running
 from discovery.telemetry import Metrics, fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
@@ -43,7 +47,7 @@ from .errors import opening
 from .events import EVENT_PREFIX, UserEvents
 from .mode import AgentMode
 from .pools import create_lan_pool, create_wan_pool, keyring_file
-from .retry_join import RetriesExhausted, retry_join
+from .retry_join import Goal, RetriesExhausted, stay_joined
 
 _log = logging.getLogger(__name__)
 _limited_log = RateLimitedLog(_log)
@@ -52,6 +56,9 @@ _member_log = RateLimitedLog(_log, burst=100)
 
 _MAX_WAN_JOINS: Final = 8
 """Limit for concurrent attempts to bring other servers into the WAN pool."""
+
+_FIRST_JOIN_SECONDS: Final = 3.0
+"""Longest time for which the members of an earlier run wait for the configured addresses."""
 
 _MEMBER_EVENTS: Final = {
     MemberJoined: (logging.INFO, "member joined"),
@@ -86,6 +93,12 @@ class GossipPools:
         self._tasks = tasks
         self._finish = finish
         self._wan_joins = asyncio.Semaphore(_MAX_WAN_JOINS)
+        self._joins: list[asyncio.Task[None]] = []
+        self._first_join_ended = asyncio.Event()
+        self._is_leaving = False
+        self._lan_goal = Goal(lambda: self._mode.find_missing_servers(), lambda: self.cluster_size() == 1, asyncio.Event())
+        # The first datacenter may have only its own servers in `retry_join_wan`.
+        self._wan_goal = Goal(self._find_missing_datacenter, lambda: False, asyncio.Event())
         self._started: list[GossipPool] = []
         """Pools that have been opened. The others have no members yet."""
         self.lan = create_lan_pool(options, node_id, data_dir, self._on_lan_event, metrics)
@@ -106,6 +119,11 @@ class GossipPools:
         options = self._options
         lan_address = join_host_port(options.serf_lan or options.bind_addr, options.ports.serf_lan)
         await self._start_pool(self.lan, f"gossip on {lan_address}")
+        if CLUSTER_TAG in self.lan.local_member().tags or not (options.start_join or options.retry_join):
+            self.lan.rejoin()
+        elif not options.server:
+            # A server without data would become a part of its former cluster, so that it relies on its configuration alone.
+            self._joins.append(self._tasks.spawn(self._rejoin_unless_joined()))
         if self.lan.stats()["encrypted"] == "false" and not ip_address(options.advertise_addr).is_loopback:
             _log.warning(
                 "gossip is not encrypted, every host that reaches the gossip port can join and send messages about members; "
@@ -115,14 +133,18 @@ class GossipPools:
         if self.wan is not None:
             wan_address = join_host_port(options.serf_wan or options.bind_addr, options.ports.serf_wan)
             await self._start_pool(self.wan, f"WAN gossip on {wan_address}")
+            self.wan.rejoin()
 
     async def _start_pool(self, pool: GossipPool, listener: str) -> None:
         with opening(listener):
-            await pool.start()
+            await pool.start(rejoin=False)
         self._started.append(pool)
 
     async def leave(self) -> None:
         """Leave the pools, and wait until the other members had time to notice it."""
+        self._is_leaving = True
+        for task in self._joins:
+            task.cancel()
         if self.wan is not None:
             await self.wan.leave()
         await self.lan.leave()
@@ -151,19 +173,48 @@ class GossipPools:
             )
             self._finish(1)
             return
+        if self._is_leaving:
+            return
         if options.retry_join:
-            self._tasks.spawn(self._retry_join("LAN", self.lan, options.retry_join, options.retry_interval, options.retry_max))
+            retries = options.retry_join, options.retry_interval, options.retry_max
+            self._joins.append(self._tasks.spawn(keep_running(self._stay_joined, "LAN", self.lan, self._lan_goal, *retries)))
+        else:
+            self._first_join_ended.set()
         if self.wan is not None and options.retry_join_wan:
-            interval, max_attempts = options.retry_interval_wan, options.retry_max_wan
-            self._tasks.spawn(self._retry_join("WAN", self.wan, options.retry_join_wan, interval, max_attempts))
+            retries = options.retry_join_wan, options.retry_interval_wan, options.retry_max_wan
+            self._joins.append(self._tasks.spawn(keep_running(self._stay_joined, "WAN", self.wan, self._wan_goal, *retries)))
 
-    async def _retry_join(
-        self, cluster: str, pool: GossipPool, addresses: Sequence[str], interval: float, max_attempts: int
+    async def _rejoin_unless_joined(self) -> None:
+        """Contact the members of an earlier run if the configured addresses, which may be of another cluster, are not enough."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_FIRST_JOIN_SECONDS):
+                await self._first_join_ended.wait()
+        if self._mode.find_missing_servers():
+            self.lan.rejoin()
+
+    def _find_missing_datacenter(self) -> str:
+        datacenters = {member.tags.get("dc") for member in self.wan_members() if member.status == ALIVE}
+        return "" if datacenters - {self._options.datacenter} else "no live server of another datacenter is known"
+
+    def set_cluster_id(self, cluster_id: str) -> None:
+        """Keep the agents of other clusters out of the LAN pool. Only a hash is published, because the id is a secret."""
+        self.lan.set_cluster(hashlib.sha256(cluster_id.encode()).hexdigest()[:16])
+
+    async def _stay_joined(
+        self, cluster: str, pool: GossipPool, goal: Goal, addresses: Sequence[str], interval: float, max_attempts: int
     ) -> None:
+        async def join(addresses: Sequence[str]) -> int:
+            try:
+                return await pool.join(addresses)
+            finally:
+                if pool is self.lan:
+                    self._first_join_ended.set()
+
         try:
-            await retry_join(
-                pool.join,
+            await stay_joined(
+                join,
                 addresses,
+                goal,
                 cluster=cluster,
                 interval=interval,
                 max_attempts=max_attempts,
@@ -182,6 +233,10 @@ class GossipPools:
                 _log_member_event(event, member, "LAN")
                 self._mode.on_member_changed(member)
                 self._flood_join_wan(member)
+                if parse_server(member) is not None:
+                    self._lan_goal.changed.set()
+            case MemberMoved():
+                _log_move(event, "LAN")
             case MemberReaped(member):
                 self._mode.on_member_reaped(member)
             case UserEvent():
@@ -235,6 +290,9 @@ class GossipPools:
             case MemberJoined(member) | MemberFailed(member) | MemberLeft(member):
                 _log_member_event(event, member, "WAN")
                 self._mode.on_wan_changed()
+                self._wan_goal.changed.set()
+            case MemberMoved():
+                _log_move(event, "WAN")
             case MemberUpdated() | MemberReaped():
                 self._mode.on_wan_changed()
             case NameConflict(member, other_address):
@@ -331,6 +389,18 @@ class GossipPools:
 def _log_member_event(event: MemberJoined | MemberLeft | MemberFailed | MemberUpdated, member: Member, pool: str) -> None:
     level, text = _MEMBER_EVENTS[type(event)]
     _member_log.log(level, text, pool=pool, member=member.name, address=join_host_port(member.address, member.port))
+
+
+def _log_move(event: MemberMoved, pool: str) -> None:
+    member = event.member
+    _member_log.log(
+        logging.INFO,
+        "client has moved to a new address" if parse_server(member) is None else "server has moved to a new address",
+        pool=pool,
+        member=member.name,
+        address=join_host_port(member.address, member.port),
+        old_address=join_host_port(*event.previous),
+    )
 
 
 def _log_name_conflict(member: Member, other_address: tuple[str, int]) -> None:

@@ -68,6 +68,9 @@ class AgentMode(Protocol):
 
     # --- Gossip events -----------------------------------------------------------------------------------------------
 
+    def find_missing_servers(self) -> str:
+        """Return which servers this agent has yet to find in the LAN pool, or an empty text if it has enough."""
+
     def on_gossip_started(self) -> None: ...
     def on_member_changed(self, member: Member) -> None:
         """Handle a member of the LAN pool that joined, left, failed or changed its tags."""

@@ -73,6 +73,7 @@ def create_wan_pool(
         snapshot_path=snapshot,
         rejoin_after_leave=options.rejoin_after_leave,
         merge_check=validate_wan,
+        identity_tag="id",
         allowed_cidrs=options.serf_wan_allowed_cidrs,
         reconnect_timeout=options.reconnect_timeout_wan,
     )

@@ -1,13 +1,14 @@
-"""Repeated attempts to join the cluster at the start of the agent (`retry_join`).
+"""Repeated attempts to join the cluster (`retry_join`), at the start and whenever the agent has lost its servers.
 
-Source: Consul's documentation of `retry_join`. Each attempt tries all addresses. After `retry_max` failures in a row, the agent
-ends; 0 means no limit.
+Source: Consul's documentation of `retry_join`. Each attempt tries all addresses. Unlike in Consul, it is not enough that one
+responds: that may be the agent itself, or another one that has no server either.
 """
 
 import asyncio
 import logging
 import os
 from collections.abc import Awaitable, Callable, Sequence
+from typing import NamedTuple
 
 from discovery.config.cloud_join import describe_entry, is_cloud_join, read_parameters
 from discovery.lazy_imports import load_module
@@ -26,36 +27,87 @@ class RetriesExhausted(Exception):
     """Failure of all allowed attempts."""
 
 
-async def retry_join(
+class Goal(NamedTuple):
+    """Purpose of joining a pool."""
+
+    missing: Callable[[], str]
+    """Returns what the agent still needs, or an empty text."""
+    is_alone: Callable[[], bool]
+    """Returns whether an attempt counts as failed although an address responded."""
+    changed: asyncio.Event
+    """Set when `missing` may have a new result."""
+
+
+async def stay_joined(
     join: Join,
     addresses: Sequence[str],
+    goal: Goal,
     *,
     cluster: str,
     interval: float,
     max_attempts: int,
     jitter: Callable[[], float],
 ) -> None:
-    """Return once the cluster is joined. Raises `RetriesExhausted`.
+    """Join until the goal is reached, and again whenever it is lost. Raises `RetriesExhausted`.
 
     `cluster` is the name of the pool, LAN or WAN. `interval` is the longest pause between attempts, in seconds. `jitter` returns
-    a factor around 1. Cloud entries among `addresses` are looked up again for each attempt.
+    a factor around 1. `max_attempts` limits the failures in a row, 0 means no limit. It applies only until the goal is reached
+    for the first time: an outage of the servers must not stop their clients. Names and cloud entries among `addresses` are
+    looked up again for each attempt.
     """
-    attempts = 0
+    while True:
+        await _join_until_reached(join, addresses, goal, cluster, interval, max_attempts, jitter)
+        max_attempts = 0
+        while not goal.missing():
+            goal.changed.clear()
+            await goal.changed.wait()
+        _log.warning("servers are missing, joining again", extra=fields(cluster=cluster, reason=goal.missing()))
+        # All clients notice the loss at the same time.
+        await asyncio.sleep(min(interval, _FIRST_PAUSE_SECONDS) * jitter())
+
+
+async def _join_until_reached(
+    join: Join,
+    addresses: Sequence[str],
+    goal: Goal,
+    cluster: str,
+    interval: float,
+    max_attempts: int,
+    jitter: Callable[[], float],
+) -> None:
+    """Return when the goal is reached and an address has responded. Before that, the cluster may not be the configured one."""
+    failures, failed_seconds, has_contacted = 0, 0.0, False
+    # The first pauses are short, so that agents that start together do not wait for a whole interval.
+    pause = min(interval, _FIRST_PAUSE_SECONDS)
     while True:
         try:
             contacted = await join(await _resolve_cloud_entries(addresses, cluster))
+            if goal.missing() and goal.is_alone():
+                raise RequestFailed(f"no other agent responded, {goal.missing()}")
         except DiscoveryError as error:
-            attempts += 1
-            if max_attempts and attempts >= max_attempts:
-                raise RetriesExhausted(f"max join retry exhausted after {attempts} attempts, exiting: {error}") from error
+            failures += 1
+            # The short pauses must not reduce the time that the operator has allowed.
+            if 0 < max_attempts <= failures and failed_seconds >= (max_attempts - 1) * interval and goal.missing():
+                raise RetriesExhausted(f"max join retry exhausted after {failures} attempts, exiting: {error}") from error
+            failed_seconds += pause
             values = fields(cluster=cluster, retry_interval=f"{interval:g}s", error=error)
             _log.warning("Join cluster failed, will retry", extra=values)
         else:
-            values = fields(cluster=cluster, num_agents=contacted)
-            _log.info("Join cluster completed. Synced with initial agents", extra=values)
-            return
-        # The first pauses are short, so that agents that start together do not wait for a whole interval.
-        await asyncio.sleep(min(interval, _FIRST_PAUSE_SECONDS * 2 ** min(attempts - 1, 16)) * jitter())
+            failures, failed_seconds = 0, 0.0
+            if not has_contacted:
+                _log.info(
+                    "Join cluster completed. Synced with initial agents", extra=fields(cluster=cluster, num_agents=contacted)
+                )
+                if reason := goal.missing():
+                    _log.info("servers are missing, joining continues", extra=fields(cluster=cluster, reason=reason))
+            has_contacted = True
+        if goal.missing() or not has_contacted:
+            await asyncio.sleep(pause * jitter())
+            pause = min(interval, 2 * pause)
+        if not goal.missing():
+            if has_contacted:
+                return
+            max_attempts = 0
 
 
 async def _resolve_cloud_entries(entries: Sequence[str], cluster: str) -> list[str]:

@@ -15,7 +15,7 @@ from discovery.model.delegate import Delegate, DirectKeys, WatchedReply
 from discovery.model.identifiers import join_host_port
 from discovery.model.methods import Method, Reply, Request
 from discovery.model.records import EXTERNAL_NODE_META
-from discovery.model.server_members import Member
+from discovery.model.server_members import ALIVE, Member, find_servers
 from discovery.server.endpoints.datacenters import WanPool
 from discovery.server.replication.raft_node import Storage
 from discovery.server.request_limits import LimitedDelegate
@@ -72,6 +72,7 @@ class ServerMode:
                 rejected_peers=gossip.rejected_peers,
                 wan=WanPool(members=gossip.wan_members, coordinate_of=gossip.wan_coordinate_of),
                 force_leave=gossip.force_leave,
+                set_cluster_id=gossip.set_cluster_id,
             ),
             metrics=metrics,
             tls=tls,
@@ -192,6 +193,17 @@ class ServerMode:
         await asyncio.sleep(self._options.performance.leave_drain_time)
 
     # --- Gossip events -----------------------------------------------------------------------------------------------
+
+    def find_missing_servers(self) -> str:
+        servers = find_servers(self._gossip.members(), self._options.datacenter)
+        alive = {server.id for server in servers if server.voter and server.status == ALIVE}
+        voters, expect = self._server.replica.configuration.voters(), self._options.bootstrap_expect
+        if voters:
+            found = len(alive & voters)
+            return "" if 2 * found > len(voters) else f"found {found} of {len(voters)} voters, which is not a majority"
+        if not expect:
+            return "no leader has added this server yet"
+        return "" if len(alive) >= expect else f"found {len(alive)} of {expect} expected servers"
 
     def on_gossip_started(self) -> None:
         self._server.maybe_bootstrap()

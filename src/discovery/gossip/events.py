@@ -61,6 +61,13 @@ class MemberUpdated(msgspec.Struct, frozen=True):
     member: Member
 
 
+class MemberMoved(msgspec.Struct, frozen=True):
+    """A member has a new address, and had `previous` before. `MemberJoined` or `MemberUpdated` follows."""
+
+    member: Member
+    previous: Address
+
+
 class MemberReaped(msgspec.Struct, frozen=True):
     """A failed or left member was removed, after its timeout or by an operator."""
 
@@ -107,6 +114,7 @@ Event = (
     | MemberLeft
     | MemberFailed
     | MemberUpdated
+    | MemberMoved
     | MemberReaped
     | UserEvent
     | NameConflict

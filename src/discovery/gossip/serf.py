@@ -9,6 +9,10 @@ does not change. Otherwise two nodes could send each other the same intent forev
     leaving --join intent--> alive                          any status --alive message--> alive
 
 Only an intent makes a member "left". SWIM's state LEFT does not: every host can send a dead message in the name of a node.
+
+Clusters stay apart by two tags, which are our addition. Members that store the data of a cluster name it in `CLUSTER_TAG`. Each
+other member is in the cluster of these, and says so in `MEMBER_OF_TAG`, as long as one of them is alive. After that it may join
+any cluster, such as one that replaces the old one. Members without both tags, such as Consul agents, are accepted everywhere.
 """
 
 import math
@@ -29,6 +33,7 @@ from .events import (
     MemberFailed,
     MemberJoined,
     MemberLeft,
+    MemberMoved,
     MemberReaped,
     MemberStatus,
     MemberUpdated,
@@ -67,8 +72,13 @@ VSN: Final = bytes((1, 5, 2, 2, 5, 4))
 USER_EVENT_LIMIT_BYTES: Final = 512
 """Limit for the name and payload of a user event, and for its encoded message."""
 
+CLUSTER_TAG: Final = "cluster"
+MEMBER_OF_TAG: Final = "member_of"
+
 _RELAY_MIN_VERSION: Final = 5
 """Minimum version of Serf's protocol for relayed responses."""
+_MAX_CLUSTER_BYTES: Final = 32
+"""A longer, forged `CLUSTER_TAG` could make the tags of this node too large."""
 _BROADCAST_TIMEOUT: Final = 5.0
 _REAP_INTERVAL: Final = 15.0
 _RECONNECT_INTERVAL: Final = 30.0
@@ -175,6 +185,8 @@ class Serf:
         self._members: dict[str, _MemberState] = {}
         self._identities: dict[str, str] = {}
         """Names of the members by the value of their `identity_tag`."""
+        self._clusters: dict[str, str] = {}
+        """`CLUSTER_TAG` of the live members that have one, by name."""
         self._next_denial_at = now
         self._denial: Timer | None = None
         self._recent_intents: dict[str, _RecentIntent] = {}
@@ -304,6 +316,10 @@ class Serf:
         """Like `join`, for a cluster that this node was in before. Missed user events are delivered."""
         return self.swim.join(destination)
 
+    def reconnect(self, name: str, address: Address) -> None:
+        """Contact a member that is missing. Its address may have a new owner, which must not be drawn into this cluster."""
+        self.swim.reconnect(address, name if self._find_cluster() else "")
+
     def broadcast_join(self, now: float) -> None:
         """Broadcast a join intent, which overrides an earlier leave intent."""
         intent = JoinIntent(self._clock.tick(), self._options.name)
@@ -387,13 +403,21 @@ class Serf:
             member.status = MemberStatus.ALIVE
         self._update_member(member, node)
         self._emit(MemberJoined(member.export()))
+        self._update_cluster(member, now)
 
     def _update_member(self, member: _MemberState, node: Node) -> None:
+        old_address, old_identity = member.address, member.tags.get(self._options.identity_tag)
         self._forget_identity(member)
         member.update(node)
         identity = member.tags.get(self._options.identity_tag)
         if identity:
             self._identities[identity] = member.name
+            if identity == old_identity and member.address != old_address:
+                self._emit(MemberMoved(member.export(), old_address))
+
+    def has_same_identity(self, meta: bytes, other: bytes) -> bool:
+        identity = _read_tag(meta, self._options.identity_tag)
+        return bool(identity) and identity == _read_tag(other, self._options.identity_tag)
 
     def _forget_identity(self, member: _MemberState) -> None:
         identity = member.tags.get(self._options.identity_tag, "")
@@ -416,6 +440,7 @@ class Serf:
             self._change_status(member, MemberStatus.LEFT, MemberLeft)
         elif member.status is MemberStatus.ALIVE:
             self._change_status(member, MemberStatus.FAILED, MemberFailed)
+        self._update_cluster(member, now)
 
     def _change_status(self, member: _MemberState, status: MemberStatus, event: type[MemberLeft] | type[MemberFailed]) -> None:
         member.status = status
@@ -426,6 +451,7 @@ class Serf:
         if member is not None:
             self._update_member(member, node)
             self._emit(MemberUpdated(member.export()))
+            self._update_cluster(member, now)
 
     def on_name_conflict(self, node: Node, other: Address) -> None:
         member = self._members.get(node.name)
@@ -482,6 +508,43 @@ class Serf:
     def on_ping_completed(self, node: Node, round_trip: float, payload: bytes) -> None:
         self._vivaldi.observe(node.name, decode_payload(payload), round_trip)
         self._ack_payload = None
+
+    # --- Separation of clusters ---
+
+    def _find_cluster(self) -> str:
+        """Return the cluster of this node, or an empty text if it is in none."""
+        return self._clusters.get(self._options.name) or next(iter(self._clusters.values()), "")
+
+    def _update_cluster(self, changed: _MemberState, now: float) -> None:
+        """Update the cluster of this node, and its `MEMBER_OF_TAG`, after a member has changed."""
+        is_valid = 0 < len(changed.tags.get(CLUSTER_TAG, "").encode()) <= _MAX_CLUSTER_BYTES
+        if is_valid and changed.status in (MemberStatus.ALIVE, MemberStatus.LEAVING):
+            self._clusters[changed.name] = changed.tags[CLUSTER_TAG]
+        else:
+            self._clusters.pop(changed.name, None)
+        local = self._members[self._options.name]
+        cluster = "" if CLUSTER_TAG in local.tags else self._find_cluster()
+        if cluster != local.tags.get(MEMBER_OF_TAG, "") and local.status is MemberStatus.ALIVE:
+            tags = {key: value for key, value in local.tags.items() if key != MEMBER_OF_TAG}
+            self.update_tags(tags | {MEMBER_OF_TAG: cluster} if cluster else tags, now)
+
+    def is_foreign(self, meta: bytes) -> bool:
+        own = self._find_cluster()
+        return bool(own) and (_read_tag(meta, CLUSTER_TAG) or _read_tag(meta, MEMBER_OF_TAG)) not in ("", own)
+
+    def check_cluster(self, nodes: Sequence[NodeRecord]) -> str | None:
+        own, key = self._find_cluster(), CLUSTER_TAG.encode()
+        live = (node for node in nodes if node.state in (NodeState.ALIVE, NodeState.SUSPECT) and key in node.meta)
+        servers = {cluster: node.name for node in live if (cluster := _read_tag(node.meta, CLUSTER_TAG))}
+        if not own or not servers or own in servers:
+            return None
+        ours = next(name for name, cluster in self._clusters.items() if cluster == own)
+        theirs = next(iter(servers.values()))
+        return (
+            f"servers {ours!r} and {theirs!r:.256} belong to different clusters, which must not merge. Correct the addresses to "
+            'join. To move an agent to the other cluster, stop it with "leave" and start it again, a server with an empty '
+            "data_dir."
+        )
 
     # --- Delegate of SWIM: user messages ---
 
@@ -708,6 +771,7 @@ class Serf:
         if self._members.get(member.name) is member:
             del self._members[member.name]
             self._forget_identity(member)
+            self._clusters.pop(member.name, None)
             self._vivaldi.forget(member.name)
             self._emit(MemberReaped(member.export()))
 
@@ -716,7 +780,16 @@ class Serf:
         self._timers.call_at(now + _RECONNECT_INTERVAL, self._reconnect)
         failed = [member for member in self._members.values() if member.status is MemberStatus.FAILED]
         if failed and self._rng.random() <= len(failed) / max(self.alive_count(), 1):
-            self.swim.reconnect(self._rng.choice(failed).address)
+            member = self._rng.choice(failed)
+            self.reconnect(member.name, member.address)
+
+
+def _read_tag(meta: bytes, key: str) -> str:
+    """Return the value of a tag in the metadata of a node. Empty if it is missing or the metadata is invalid."""
+    try:
+        return decode_tags(meta).get(key, "")
+    except MalformedMessage:
+        return ""
 
 
 def _to_member(node: NodeRecord) -> Member:

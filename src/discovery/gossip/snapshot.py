@@ -7,7 +7,7 @@ last line about a subject is the valid one. Names may contain spaces, so the add
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from .events import Event, MemberFailed, MemberJoined, MemberLeft, MemberReaped
+from .events import Event, MemberFailed, MemberJoined, MemberLeft, MemberMoved, MemberReaped
 from .members import Address
 
 _CLOCKS: Final = ("clock", "event-clock", "query-clock")
@@ -50,7 +50,7 @@ class Snapshot:
 
     def record(self, event: Event) -> list[str]:
         """Apply an event and return the new lines for the file."""
-        if isinstance(event, MemberJoined):
+        if isinstance(event, MemberJoined | MemberMoved):
             member = event.member
             self.nodes[member.name] = (member.address, member.port)
             return [_format_alive(member.name, self.nodes[member.name])]

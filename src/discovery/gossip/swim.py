@@ -20,6 +20,8 @@ Every host that reaches the port of an unencrypted pool can send wrong messages 
 therefore also sends it to the node itself, which refutes it within a round trip. Only if it does not, a node at another address
 may take over its name.
 
+A node that appears at a new address with its old identity is pinged at both. If only the new one responds, it has moved.
+
 If a tick is late, this process was stalled and received nothing, so missing acks prove nothing. All deadlines are then
 postponed by the delay, and local health gets worse by one.
 """
@@ -98,6 +100,8 @@ _MIN_PUSH_PULL_NODES: Final = 10
 _RECENT_PUSH_PULLS: Final = 2
 """Number of push/pull intervals for which a change counts as recent. All recent changes are part of every push/pull."""
 _MAX_RELAYED_PINGS: Final = 1024
+_ADDRESS_PINGS: Final = 3
+"""Number of pings to each address of a node that may have moved."""
 _MAX_META_BYTES: Final = 512
 """With name and metadata at their limits, an alive message still fits into a packet."""
 _WARNING_INTERVAL_SECONDS: Final = 10.0
@@ -132,6 +136,15 @@ class Delegate(Protocol):
     def check_newcomer(self, node: NodeRecord, now: float) -> str | None:
         """Like `check_merge`, for one node that is not alive here yet. It must not have the identity of another member."""
 
+    def check_cluster(self, nodes: Sequence[NodeRecord]) -> str | None:
+        """Return why the sender of a push/pull with these nodes is in a different cluster, or None if it may be in this one."""
+
+    def is_foreign(self, meta: bytes) -> bool:
+        """Return whether the node with this metadata is in a different cluster."""
+
+    def has_same_identity(self, meta: bytes, other: bytes) -> bool:
+        """Return whether both are known to be the metadata of one node."""
+
     def on_node_joined(self, node: Node, now: float) -> None: ...
     def on_node_left(self, node: Node, now: float) -> None: ...
     def on_node_updated(self, node: Node, now: float) -> None: ...
@@ -141,6 +154,14 @@ class Delegate(Protocol):
 
     def ack_payload(self) -> bytes | None: ...
     def on_ping_completed(self, node: Node, round_trip: float, payload: bytes) -> None: ...
+
+
+class _MoveNotConfirmed(StreamError):
+    """The cluster knows this node at another address, and needs `seconds` to find out that it has moved."""
+
+    def __init__(self, text: str, seconds: float) -> None:
+        super().__init__(text)
+        self.seconds = seconds
 
 
 class OutboundStream:
@@ -165,6 +186,8 @@ class OutboundStream:
         self.is_push_pull = False
         self.is_finished = False
         self.error: str | None = None
+        self.repeat_after: float | None = None
+        """Seconds after which a failed join is likely to succeed."""
         self.parser = StreamParser(protection, limits)
         self._on_response = on_response
 
@@ -178,6 +201,7 @@ class OutboundStream:
                 self._on_response(response, now)
         except StreamError as error:
             self.fail(str(error))
+            self.repeat_after = error.seconds if isinstance(error, _MoveNotConfirmed) else None
 
     def fail(self, reason: str) -> None:
         """Finish the stream with an error: it failed to open, was closed, timed out or had invalid content."""
@@ -292,6 +316,10 @@ class Swim:
         self._next_probe: Timer | None = None
         self._fast_probing_until = now
         self._relayed_pings: dict[int, Callable[[float], None]] = {}
+        self._moving: set[str] = set()
+        """Nodes that are being pinged at two addresses."""
+        self._address_pings: dict[int, bool] = {}
+        """Whether each of these pings has an ack, by sequence number."""
 
     def start(self, now: float) -> None:
         """Start probes, gossip and push/pulls. Random delays spread the load of nodes that start together."""
@@ -382,9 +410,18 @@ class Swim:
         """
         return self._open_push_pull(destination, self._encode_full_state(), partial(self._merge_response, True, skip_events))
 
-    def reconnect(self, destination: Address) -> None:
-        """Open a push/pull stream to a failed node."""
-        self._streams.append(self.join(destination))
+    def reconnect(self, destination: Address, name: str = "") -> None:
+        """Open a push/pull stream to a failed node. With a `name`, do so only if the node at this address has it."""
+        if not name:
+            self._streams.append(self.join(destination))
+            return
+
+        def on_response(response: StreamMessage, now: float) -> None:
+            if isinstance(response, Ack):
+                self.reconnect(destination)
+
+        ping = encode(Ping(self._next_seq_no(), name, *self._source_fields()))
+        self._streams.append(self._open_stream(destination, ping, on_response, timeout=self._timing.tcp_timeout))
 
     def _open_push_pull(
         self, destination: Address, state: bytes, on_response: Callable[[StreamMessage, float], None]
@@ -435,6 +472,10 @@ class Swim:
         data = encode(message)
         available = self._codec.capacity - len(data) - COMPOUND_OVERHEAD
         self._packets.append(Packet(self._codec.encode([data, *self._take_gossip(available, now)], crc=False), destination))
+
+    def _send_alone(self, message: Message, destination: Address) -> None:
+        """Send a message without gossip, because the receiver may not be a member."""
+        self._packets.append(Packet(self._codec.encode([encode(message)], crc=False), destination))
 
     def _take_gossip(self, available: int, now: float) -> list[bytes]:
         messages = self._queue.take(available, COMPOUND_OVERHEAD, now)
@@ -603,6 +644,9 @@ class Swim:
             raise MalformedMessage(f"ping is for a different node: {ping.node:.100}")
         ack = Ack(ping.seq_no, self._delegate.ack_payload())
         self._send(ack, _ack_address(ping, source), now)
+        if ping.source_node and self.members.get(ping.source_node) is None and not self.is_leaving:
+            # The sender may know an earlier node of this name and address, which was in a different cluster.
+            self._send_alone(self.local_node.to_alive_message(), _ack_address(ping, source))
 
     def _handle_indirect_ping(self, request: IndirectPing, source: Address, now: float) -> None:
         if len(self._relayed_pings) >= _MAX_RELAYED_PINGS:
@@ -638,6 +682,9 @@ class Swim:
         del self._relayed_pings[seq_no]
 
     def _handle_ack(self, ack: Ack, now: float) -> None:
+        if ack.seq_no in self._address_pings:
+            self._address_pings[ack.seq_no] = True
+            return
         forward_ack = self._relayed_pings.pop(ack.seq_no, None)
         if forward_ack is not None:
             forward_ack(now)
@@ -667,7 +714,7 @@ class Swim:
         decision = Decision.ACCEPT
         if node is not None:
             decision = evaluate_alive(node, alive, is_local=is_local, can_reclaim_name=self._can_reclaim_name(node, now))
-        if decision is Decision.IGNORE:
+        if decision is Decision.IGNORE and (node is None or node.address == address):
             return
         if decision is Decision.REFUTE:
             self._delegate.on_claim_refuted(now, outdated=self._refute(alive.incarnation, now))
@@ -675,6 +722,11 @@ class Swim:
         record = to_node_record(alive)
         is_newcomer = node is None or node.is_dead_or_left
         reason = find_incompatibility(self.local_node, record)
+        if self._delegate.is_foreign(alive.meta):
+            reason = f"Member '{alive.node}' belongs to a different cluster"
+            if node is not None and node.address == address:
+                # It still responds to pings, so that it would never fail.
+                self._receive_dead(Dead(node.incarnation, node.name, self.local_node.name), now)
         if reason is None:
             reason = self._delegate.check_newcomer(record, now) if is_newcomer else self._delegate.check_merge([record])
         if reason is not None:
@@ -683,10 +735,41 @@ class Swim:
             self.warn("ignoring alive message", node=alive.node, reason=reason)
         elif node is None:
             self._add_node(alive, address, now)
+        elif decision is Decision.ACCEPT:
+            self._apply_alive(node, alive, address, now)
+        elif self._delegate.has_same_identity(node.meta, alive.meta):
+            self._verify_move(node, alive, address, now)
         elif decision is Decision.CONFLICT:
             self._delegate.on_name_conflict(node, address)
-        else:
+
+    def _verify_move(self, node: Node, alive: Alive, address: Address, now: float) -> None:
+        """Accept the new address of a node if it responds only there. The message may be old, forged, or from a copy."""
+        if node.name in self._moving:
+            return
+        self._moving.add(node.name)
+        old_address, wait_seconds = node.address, self._timing.refutation_time
+        pings = {self._next_seq_no(): old_address, self._next_seq_no(): address}
+        self._address_pings |= dict.fromkeys(pings, False)
+
+        def send_pings(now: float) -> None:
+            for seq_no, destination in pings.items():
+                self._send_alone(Ping(seq_no, node.name, *self._source_fields()), destination)
+
+        def decide(now: float) -> None:
+            self._moving.remove(node.name)
+            is_at_old, is_at_new = (self._address_pings.pop(seq_no) for seq_no in pings)
+            if not is_at_new or self.members.get(node.name) is not node or node.address != old_address:
+                return
+            if is_at_old or node is self.local_node:
+                self._delegate.on_name_conflict(node, address)
+                return
+            for probe in [probe for probe in self._probes.values() if probe.node is node]:
+                self._finish_probe(probe, 0, now)
             self._apply_alive(node, alive, address, now)
+
+        for number in range(_ADDRESS_PINGS):
+            self._call_later(number * wait_seconds / (2 * _ADDRESS_PINGS), send_pings, now)
+        self._call_later(wait_seconds, decide, now)
 
     def _can_reclaim_name(self, node: Node, now: float) -> bool:
         """Return whether another address may take over the name of a node."""
@@ -704,7 +787,7 @@ class Swim:
 
     def _apply_alive(self, node: Node, alive: Alive, address: Address, now: float) -> None:
         self._clear_suspicion(node)
-        was_dead_or_left, changed = node.is_dead_or_left, node.meta != alive.meta
+        was_dead_or_left, changed = node.is_dead_or_left, (node.address, node.meta) != (address, alive.meta)
         self._broadcast(node.name, alive, now)
         node.address, node.meta, node.vsn, node.incarnation = address, alive.meta, alive.vsn, alive.incarnation
         node.updated_at = now
@@ -827,6 +910,10 @@ class Swim:
 
     def _respond(self, source: Address, message: StreamMessage, now: float) -> bytes:
         if isinstance(message, PushPull):
+            if (reason := self._delegate.check_cluster(message.nodes)) is not None:
+                # Consul and older releases would merge the usual response.
+                self._reject("push/pull", source, reason, now)
+                return self._protection.encode_stream(encode_error(reason))
             response = self._encode_full_state() if message.join else self._encode_recent_state(now)
             try:
                 self._merge(message, now, join=message.join)
@@ -850,6 +937,8 @@ class Swim:
             raise StreamError(f"remote error: {response.error}")
         if not isinstance(response, PushPull):
             raise StreamError(f"expected a push/pull, got {type(response).__name__}")
+        if (reason := self._delegate.check_cluster(response.nodes)) is not None:
+            raise StreamError(reason)
         if join:
             self._check_own_name(response.nodes, now)
         self._merge(response, now, join=join, skip_events=skip_events)
@@ -860,10 +949,13 @@ class Swim:
             if record.name == self.local_node.name and (format_ip(record.addr), record.port) != self.local_node.address:
                 if record.state in (NodeState.ALIVE, NodeState.SUSPECT):
                     holder = f"{format_ip(record.addr)}:{record.port}"
-                    raise StreamError(
+                    text = (
                         f"node name '{record.name}' is already in use by the live member at {holder}. Set a different node_name "
                         "for this agent, or stop the other member and wait until its name can be reclaimed."
                     )
+                    if self._delegate.has_same_identity(record.meta, self.local_node.meta):
+                        raise _MoveNotConfirmed(text, 1.5 * self._timing.refutation_time)
+                    raise StreamError(text)
                 # The other members accept this node only after the previous holder has been absent for long enough.
                 for wait_seconds in (self._timing.refutation_time, self._timing.dead_node_reclaim_time + 1):
                     self._call_later(wait_seconds, self._broadcast_alive, now)

@@ -25,6 +25,7 @@ from discovery.gossip.events import (
     MemberFailed,
     MemberJoined,
     MemberLeft,
+    MemberMoved,
     MemberReaped,
     MemberStatus,
     MemberUpdated,
@@ -34,7 +35,15 @@ from discovery.gossip.events import (
 from discovery.gossip.keys import INSTALL, LIST, REMOVE, USE, KeyResult
 from discovery.gossip.members import MAX_INCARNATION, Address
 from discovery.gossip.security import KeyRefused, Keyring, Protection
-from discovery.gossip.serf import RefusedMerge, Serf, SerfOptions, UnknownMember, UserEventTooLarge, accept_all_members
+from discovery.gossip.serf import (
+    CLUSTER_TAG,
+    RefusedMerge,
+    Serf,
+    SerfOptions,
+    UnknownMember,
+    UserEventTooLarge,
+    accept_all_members,
+)
 from discovery.gossip.serf_messages import TagsTooLarge
 from discovery.gossip.swim import GossipWarning, OutboundStream
 from discovery.gossip.timing import LAN, LOCAL, WAN, Timing
@@ -51,6 +60,7 @@ from .sockets import InboundConnection, UdpSocket, bind_sockets, run_stream
 from .stream_worker import StreamWorker
 
 __all__ = [
+    "CLUSTER_TAG",
     "LAN",
     "LOCAL",
     "WAN",
@@ -65,6 +75,7 @@ __all__ = [
     "MemberFailed",
     "MemberJoined",
     "MemberLeft",
+    "MemberMoved",
     "MemberReaped",
     "MemberStatus",
     "MemberUpdated",
@@ -84,6 +95,9 @@ _MAX_STREAMS: Final = 128
 _MAX_STREAMS_PER_HOST: Final = 32
 _FLUSH_INTERVAL_SECONDS: Final = 0.5
 _REJOIN_INTERVAL_SECONDS: Final = 30.0
+_JOIN_DELAY_SECONDS: Final = 0.3
+"""Time for which a join waits for one address before it also contacts the next one."""
+_MAX_RECONNECTS: Final = 16
 _METRICS_INTERVAL_SECONDS: Final = 1.0
 _WARNINGS_INTERVAL_SECONDS: Final = 10.0
 _WARNINGS_PER_INTERVAL: Final = 20
@@ -166,19 +180,21 @@ class GossipPool:
         self._metrics_handle: asyncio.TimerHandle | None = None
         self._warning_log = _WarningLog(log)
         self._snapshot: SnapshotFile | None = None
+        self._former_members: dict[str, Address] = {}
+        """Members of an earlier run, by name."""
         self._allowed = AllowedNetworks(options.allowed_cidrs) if options.allowed_cidrs else None
 
     # --- Start and stop ---
 
-    async def start(self) -> None:
-        """Bind the sockets, and rejoin the members that an earlier run knew. Raises `OSError`, `TagsTooLarge`, `KeyRefused`."""
+    async def start(self, *, rejoin: bool = True) -> None:
+        """Bind the sockets, and call `rejoin` if it is set. Raises `OSError`, `TagsTooLarge`, `KeyRefused`."""
         options = self._options
         udp, tcp = bind_sockets(options.bind_address, options.port)
         self._udp_socket = UdpSocket(udp, self._metrics, self._allowed)
         address = (options.advertise_address or options.bind_address, udp.getsockname()[1])
         try:
             core = self._core = self._create_core(address)
-            known_addresses = self._restore(core)
+            self._restore(core)
             loop = asyncio.get_running_loop()
             self._server = await loop.create_server(self._accept, sock=tcp)
         except BaseException:
@@ -189,8 +205,8 @@ class GossipPool:
         core.start(time.monotonic())
         self._update_metrics(PoolMetrics(core, self._metrics))
         self._process_output()
-        if known_addresses:
-            self._tasks.spawn(self._rejoin(known_addresses))
+        if rejoin:
+            self.rejoin()
 
     def _create_core(self, address: Address) -> Serf:
         options = self._options
@@ -221,14 +237,14 @@ class GossipPool:
         if self._allowed is not None:
             self._allowed.check_member(members, self._options.name)
 
-    def _restore(self, core: Serf) -> list[Address]:
-        """Restore the snapshot of an earlier run, and return the addresses of the members that it contains."""
+    def _restore(self, core: Serf) -> None:
+        """Restore the snapshot of an earlier run."""
         if self._options.snapshot_path is None:
-            return []
+            return
         snapshot = self._snapshot = SnapshotFile(self._options.snapshot_path, keep_on_leave=self._options.rejoin_after_leave)
         snapshot.open()
         core.restore(snapshot.content)
-        return [address for name, address in snapshot.content.nodes.items() if name != self._options.name]
+        self._former_members = {name: address for name, address in snapshot.content.nodes.items() if name != self._options.name}
 
     async def stop(self) -> None:
         """Stop immediately. Other members see a failure, unless `leave` was called before."""
@@ -252,6 +268,7 @@ class GossipPool:
 
     async def leave(self) -> None:
         """Leave the pool gracefully, and wait until the other members had time to learn of it. Call `stop` afterwards."""
+        await self._tasks.cancel_all()
         if self._snapshot is not None:
             self._snapshot.leave(self._require_core().clocks())
         self._require_core().leave(time.monotonic())
@@ -261,32 +278,46 @@ class GossipPool:
     # --- Join ---
 
     async def join(self, addresses: Sequence[str]) -> int:
-        """Join the clusters at `host`, `host:port` or `[v6]:port`. Return the number of contacted nodes. Raises `JoinFailed`."""
-        outcomes = await asyncio.gather(*map(self._join_address, addresses))
-        contacted = sum(count for count, _ in outcomes)
-        failures = [failure for _, errors in outcomes for failure in errors]
+        """Join the cluster at `host`, `host:port` or `[v6]:port`. Return the number of contacted nodes. Raises `JoinFailed`.
+
+        The addresses are contacted in their order, so that the first one decides if they belong to different clusters.
+        """
+        joins: list[asyncio.Task[str]] = []
+        async with asyncio.TaskGroup() as group:
+            lookups = [group.create_task(self._try_resolve(address)) for address in addresses]
+            if lookups:
+                await asyncio.wait(lookups, timeout=_JOIN_DELAY_SECONDS)
+            for lookup in sorted(lookups, key=lambda lookup: not lookup.done()):
+                for destination in (await lookup)[0]:
+                    joins.append(group.create_task(self._join_node(self._require_core().join, destination)))
+                    await asyncio.wait(joins[-1:], timeout=_JOIN_DELAY_SECONDS)
+        errors = [join.result() for join in joins]
+        contacted = errors.count("")
+        failures = [failure for failure in (*(lookup.result()[1] for lookup in lookups), *errors) if failure]
         if not contacted and failures:
             raise JoinFailed(failures)
         for failure in failures:
             self._log.warning("cannot join a node", extra=fields(error=failure))
-        if contacted:
-            self._require_core().broadcast_join(time.monotonic())
-            self._process_output()
         return contacted
 
-    async def _join_address(self, address: str) -> tuple[int, list[str]]:
-        """Return the number of nodes that were contacted at one address, and the errors for the others."""
+    async def _join_node(self, open_stream: Callable[[Address], OutboundStream], destination: Address) -> str:
+        """Exchange the state with one node. Return the error, or an empty text."""
+        stream = await self._run_stream(open_stream(destination), open_stream)
+        if stream.error is not None:
+            return f"Failed to join {destination[0]}: {stream.error}"
+        if self.local_member().status is MemberStatus.ALIVE:
+            self._require_core().broadcast_join(time.monotonic())
+            self._process_output()
+        return ""
+
+    async def _try_resolve(self, address: str) -> tuple[list[Address], str]:
+        """Return the nodes at an address, and the error if there are none."""
         try:
-            destinations = await self._resolve(address)
+            return await self._resolve(address), ""
         except OSError as error:
-            return 0, [f"Failed to resolve {address}: {_format_lookup_error(address, error)}"]
+            return [], f"Failed to resolve {address}: {_format_lookup_error(address, error)}"
         except ValueError as error:
-            return 0, [f"Failed to resolve {address}: {error}"]
-        streams = [self._require_core().join(destination) for destination in destinations]
-        await asyncio.gather(*(run_stream(stream, self._stream_worker, self._metrics, self._allowed) for stream in streams))
-        self._process_output()
-        failed = [stream for stream in streams if stream.error is not None]
-        return len(streams) - len(failed), [f"Failed to join {stream.destination[0]}: {stream.error}" for stream in failed]
+            return [], f"Failed to resolve {address}: {error}"
 
     async def _resolve(self, address: str) -> list[Address]:
         host, port = split_address(address, self._require_core().local_member().port)
@@ -296,28 +327,45 @@ class GossipPool:
             results = await asyncio.get_running_loop().getaddrinfo(host, port)
         return list(dict.fromkeys((str(target[0]), port) for *_, target in results))
 
-    async def _rejoin(self, known_addresses: list[Address]) -> None:
+    def rejoin(self) -> None:
+        """Begin to contact the members of an earlier run."""
+        local = self.local_member()
+        # After a change of addresses, this node may have that of another member.
+        former = [member for member in self._former_members.items() if member[1] != (local.address, local.port)]
+        self._rng.shuffle(former)
+        if former:
+            self._tasks.spawn(self._rejoin(former))
+            self._tasks.spawn(self._reconnect_missing(former))
+
+    async def _rejoin(self, former: list[tuple[str, Address]]) -> None:
         """Contact the members of an earlier run until one responds or another member has joined."""
-        self._rng.shuffle(known_addresses)
-        while not await self._rejoin_any(known_addresses):
+        while not await self._rejoin_any([address for _, address in former]):
             self._log.warning(
                 "cannot rejoin any known member, will retry",
-                extra=fields(members=len(known_addresses), retry_seconds=_REJOIN_INTERVAL_SECONDS),
+                extra=fields(members=len(former), retry_seconds=_REJOIN_INTERVAL_SECONDS),
             )
             await asyncio.sleep(_REJOIN_INTERVAL_SECONDS)
             if self._require_core().alive_count() > 1:
                 return
 
-    async def _rejoin_any(self, known_addresses: list[Address]) -> bool:
-        for host, port in known_addresses:
-            stream = self._require_core().rejoin((host, port))
-            await run_stream(stream, self._stream_worker, self._metrics, self._allowed)
-            if stream.error is None:
+    async def _reconnect_missing(self, former: list[tuple[str, Address]]) -> None:
+        """Contact some of the members that `_rejoin` has not found at once.
+
+        It may be waiting for an unused address, or have reached a member that has also restarted and knows no others.
+        """
+        await asyncio.sleep(_JOIN_DELAY_SECONDS)
+        core = self._require_core()
+        for name, address in [member for member in former if core.member(member[0]) is None][:_MAX_RECONNECTS]:
+            core.reconnect(name, address)
+        self._process_output()
+
+    async def _rejoin_any(self, addresses: list[Address]) -> bool:
+        for host, port in addresses:
+            error = await self._join_node(self._require_core().rejoin, (host, port))
+            if not error:
                 self._log.info("rejoined a known member", extra=fields(address=host, port=port))
-                self._require_core().broadcast_join(time.monotonic())
-                self._process_output()
                 return True
-            self._log.info("cannot rejoin a known member", extra=fields(address=host, port=port, error=stream.error))
+            self._log.info("cannot rejoin a known member", extra=fields(address=host, port=port, error=error))
         return False
 
     # --- Interface for the agent ---
@@ -360,6 +408,13 @@ class GossipPool:
         """Replace the tags of this member. Raises `TagsTooLarge`."""
         self._require_core().update_tags(tags, time.monotonic())
         self._process_output()
+
+    def set_cluster(self, cluster: str) -> None:
+        """Name the cluster whose data this member stores. Members of other clusters are then refused. Also before `start`."""
+        if self._core is None:
+            self._options = msgspec.structs.replace(self._options, tags=self._options.tags | {CLUSTER_TAG: cluster})
+        elif (local := self.local_member()).status is MemberStatus.ALIVE and local.tags.get(CLUSTER_TAG) != cluster:
+            self.update_tags(local.tags | {CLUSTER_TAG: cluster})
 
     def send_user_event(self, name: str, payload: bytes, coalesce: bool) -> None:
         """Send a user event to all members, including this one. Raises `UserEventTooLarge`."""
@@ -445,7 +500,7 @@ class GossipPool:
             if not self._udp_socket.send(packet):
                 core.on_send_failed(packet.destination, time.monotonic())
         for stream in core.take_streams():
-            self._tasks.spawn(self._run_stream(stream))
+            self._tasks.spawn(self._run_stream(stream, core.rejoin))
         for event in core.take_events():
             self._deliver(event)
         self._warning_log.write(core.take_warnings(), time.monotonic())
@@ -484,12 +539,17 @@ class GossipPool:
         )
         pool_metrics.update()
 
-    async def _run_stream(self, stream: OutboundStream) -> None:
+    async def _run_stream(self, stream: OutboundStream, reopen: Callable[[Address], OutboundStream] | None) -> OutboundStream:
+        """Run a stream, and once more if the cluster needs time to confirm a new address of this node. Return the last one."""
         await run_stream(stream, self._stream_worker, self._metrics, self._allowed)
         if stream.error is not None:
             host, port = stream.destination
             self._log.debug("outbound gossip stream failed", extra=fields(address=host, port=port, error=stream.error))
         self._process_output()
+        if stream.repeat_after is None or reopen is None:
+            return stream
+        await asyncio.sleep(stream.repeat_after)
+        return await self._run_stream(reopen(stream.destination), None)
 
 
 class _WarningLog:

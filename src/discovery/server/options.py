@@ -89,3 +89,5 @@ class Gossip(msgspec.Struct, frozen=True):
     """Forces a failed member into the left state, by name."""
     rejected_peers: Callable[[], Mapping[str, str]] = dict
     """Returns the IP addresses whose messages gossip rejected recently, and the reasons."""
+    set_cluster_id: Callable[[str], None] = lambda cluster_id: None
+    """Tells the LAN pool the id of the cluster."""

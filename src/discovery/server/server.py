@@ -223,6 +223,8 @@ class Server:
         self.replica.hooks.leadership_lost = self.duties.stop
         self.replica.hooks.applied = self._on_applied
         self.replica.hooks.failed = failed
+        self._announced_cluster_id = ""
+        self._announce_cluster_id()
         self.replica.hooks.require_feature = FeatureGate(
             self.store,
             peers=lambda: self.replica.configuration.ids(),
@@ -541,6 +543,7 @@ class Server:
 
     def _on_applied(self) -> None:
         self._lock_delays.update()
+        self._announce_cluster_id()
         if self._etcd is not None:
             self._etcd.notify()
         elif features.ETCD.name in self.store.used_features:
@@ -777,6 +780,12 @@ class Server:
         self._start_bootstrap()
         if self.replica.leader_ready:
             self.duties.member_changed(member)
+
+    def _announce_cluster_id(self) -> None:
+        cluster_id = self.replica.configuration.cluster_id
+        if cluster_id and cluster_id != self._announced_cluster_id:
+            self._announced_cluster_id = cluster_id
+            self._gossip.set_cluster_id(cluster_id)
 
     def member_reaped(self, member: Member) -> None:
         """Report that a member was deleted from the LAN pool."""
