@@ -68,7 +68,8 @@ class _Connector(aiohttp.TCPConnector):
         # No limit is needed: the runs of a check do not overlap, so there are never more connections than checks.
         super().__init__(limit=0, force_close=True, resolver=_Resolver(), use_dns_cache=False)
         # aiohttp has no public way to make its parser more tolerant.
-        self._factory = functools.partial[ResponseHandler](_Protocol, loop=self._loop)
+        protocol: type[ResponseHandler] = _Protocol
+        self._factory = functools.partial(protocol, loop=self._loop)
 
 
 def create_session() -> aiohttp.ClientSession:
