@@ -35,7 +35,8 @@ def mesh(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Mesh]:
 
 
 def run_command(mesh: Mesh, *flags: str) -> int:
-    return ENVOY([f"-http-addr={mesh.agent.address}:8500", f"-token={MANAGEMENT_TOKEN}", "-bootstrap", *flags])
+    mode = () if "-bootstrap=false" in flags else ("-bootstrap",)
+    return ENVOY([f"-http-addr={mesh.agent.address}:8500", f"-token={MANAGEMENT_TOKEN}", *mode, *flags])
 
 
 def assert_refused(agent: Agent, proxy_id: str, token: str, error: str) -> None:

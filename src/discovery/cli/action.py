@@ -9,7 +9,7 @@ from importlib import import_module
 from typing import NamedTuple, TypeAlias, cast
 
 from .errors import CommandError, UsageError
-from .flags import HELP_FLAGS, Arguments, CommandHelp, Flag, format_help, parse, program_name
+from .flags import HELP_FLAGS, Arguments, CommandHelp, Flag, find_ineffective_flag, format_help, parse, program_name
 from .output import validate_format
 
 Handler: TypeAlias = "Action | Group"
@@ -27,11 +27,23 @@ class Action(NamedTuple):
     flags: tuple[Flag, ...] = ()
     description: str = ""
     """Text of the help page after the synopsis."""
+    own_arguments: int | None = None
+    """Number of arguments before those that are passed on to a program or command. None: nothing is passed on."""
+
+    @property
+    def takes_arguments(self) -> bool:
+        """Whether the usage line names an argument after `[options]`. The command then checks their number."""
+        words = self.usage.replace("[options of the agent]", "").partition("[options]")[2].split()
+        return any(not word.startswith("-") for word in words)
 
     def __call__(self, arguments: Sequence[str]) -> int:
         help_text = CommandHelp(self.usage, f"{self.synopsis}. {self.description}".strip().replace("\n", " "))
-        args = parse(help_text, self.flags, arguments)
+        args = parse(help_text, self.flags, arguments, own_arguments=self.own_arguments)
         try:
+            if args.positional and not self.takes_arguments:
+                raise CommandError(self._describe_surplus(args.positional))
+            if reason := find_ineffective_flag(args, self.flags):
+                raise CommandError(reason)
             validate_format(args, self.flags)
             return self.run(args) or 0
         except UsageError as error:
@@ -40,6 +52,12 @@ class Action(NamedTuple):
         except CommandError as error:
             print(error, file=sys.stderr)
             return error.code
+
+    def _describe_surplus(self, arguments: Sequence[str]) -> str:
+        # Consul words this error differently for the agent.
+        if self.usage.startswith("agent "):
+            return f"==> Unexpected extra arguments: [{' '.join(arguments)}]"
+        return f"Too many arguments (expected 0, got {len(arguments)})"
 
 
 class LazyCommand(NamedTuple):

@@ -32,6 +32,8 @@ class FlagType(StrEnum):
 
 HTTP_OPTIONS: Final = "HTTP API Options"
 COMMAND_OPTIONS: Final = "Command Options"
+ARGUMENTS: Final = "arguments"
+"""Name for the positional arguments in `Flag.needs` and `Flag.excludes`."""
 
 _ZERO_VALUES: Final[Mapping[FlagType, object]] = {
     FlagType.BOOL: False,
@@ -60,6 +62,14 @@ class Flag(NamedTuple):
     metavar: str = ""
     """Name of the value in help pages. Empty: the type's name."""
     group: str = COMMAND_OPTIONS
+    needs: tuple[str, ...] = ()
+    """Flags, or `ARGUMENTS`, of which one must be set. Otherwise this flag would have no effect."""
+    excludes: tuple[str, ...] = ()
+    """Flags, or `ARGUMENTS`, with which this flag would have no effect."""
+    refuses_empty: bool = False
+    """Whether empty text is refused, because the command would act on something else without the flag."""
+    can_override: bool = False
+    """Whether a later value replaces an earlier one. Otherwise different values are refused."""
 
     @property
     def default_value(self) -> object:
@@ -124,15 +134,40 @@ class _FlagError(Exception):
     """Invalid flag. The text is Go's."""
 
 
-def parse(help_text: CommandHelp, flags: Sequence[Flag], arguments: Sequence[str]) -> Arguments:
-    """Parse arguments. Raise `SystemExit` with code 0 after a help page, and with code 1 after an error."""
-    if _has_help_flag(arguments):
-        print(format_help(help_text, flags))
-        raise SystemExit(0)
+def parse(
+    help_text: CommandHelp, flags: Sequence[Flag], arguments: Sequence[str], *, own_arguments: int | None = None
+) -> Arguments:
+    """Parse arguments. Raise `SystemExit` with code 0 after a help page, and with code 1 after an error.
+
+    If `own_arguments` is set, the positional arguments after that many belong to a different program, and may be any flags.
+    """
     try:
-        return _parse({flag.name: flag for flag in flags}, list(arguments))
+        return _parse({flag.name: flag for flag in flags}, list(arguments), own_arguments)
     except _FlagError as error:
-        exit_with_usage(str(error), flags)
+        if not _has_help_flag(arguments):
+            exit_with_usage(str(error), flags)
+        print(format_help(help_text, flags))
+        raise SystemExit(0) from None
+
+
+def find_ineffective_flag(args: Arguments, flags: Sequence[Flag]) -> str:
+    """Return why a flag cannot be applied, or empty text. A flag with its default value counts as not set."""
+    given = {flag.name for flag in flags if args.values[flag.name] != flag.default_value}
+    given |= {ARGUMENTS} if args.positional else set()
+    for flag in flags:
+        if flag.refuses_empty and flag.name in args.explicit and not args.values[flag.name]:
+            return f"-{flag.name} is empty. Give it a value, or omit the flag."
+        if flag.name not in given:
+            continue
+        if flag.needs and given.isdisjoint(flag.needs):
+            return f"Cannot specify -{flag.name} without {' or '.join(map(_format_name, flag.needs))}!"
+        if other := next((name for name in flag.excludes if name in given), ""):
+            return f"Cannot specify both -{flag.name} and {_format_name(other)}!"
+    return ""
+
+
+def _format_name(name: str) -> str:
+    return name if name == ARGUMENTS else f"-{name}"
 
 
 def exit_with_usage(error: str, flags: Sequence[Flag]) -> NoReturn:
@@ -194,7 +229,7 @@ def _has_help_flag(arguments: Sequence[str]) -> bool:
     return False
 
 
-def _parse(flags: Mapping[str, Flag], arguments: list[str]) -> Arguments:
+def _parse(flags: Mapping[str, Flag], arguments: list[str], own_arguments: int | None) -> Arguments:
     values = {name: flag.default_value for name, flag in flags.items()}
     explicit: set[str] = set()
     raw_flags: list[tuple[str, str]] = []
@@ -208,10 +243,24 @@ def _parse(flags: Mapping[str, Flag], arguments: list[str]) -> Arguments:
             raise _FlagError(f"flag provided but not defined: -{name}")
         if text is None:
             text = _take_value(flag, arguments)
-        values[name] = _parse_value(flag, text, values[name] if name in explicit else None)
+        previous = values[name] if name in explicit else None
+        values[name] = _parse_value(flag, text, previous)
+        if _is_overridden(previous, values[name]) and not flag.can_override:
+            raise _FlagError(f"flag provided twice with different values: -{name}")
         explicit.add(name)
         raw_flags.append((name, text))
+    else:
+        for argument in arguments[: None if own_arguments is None else own_arguments + 1]:
+            name = argument.lstrip("-").partition("=")[0]
+            if argument in HELP_FLAGS or (argument.startswith("-") and name in flags):
+                raise _FlagError(f"flag provided after an argument: -{name}; put flags first, or -- before all arguments")
     return Arguments(values, tuple(arguments), frozenset(explicit), tuple(raw_flags))
+
+
+def _is_overridden(previous: object, value: object) -> bool:
+    if isinstance(previous, dict) and isinstance(value, dict):
+        return not previous.items() <= value.items()
+    return previous is not None and not isinstance(previous, tuple) and previous != value
 
 
 def _split_flag(argument: str) -> tuple[str, str | None]:

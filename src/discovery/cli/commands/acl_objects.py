@@ -77,7 +77,7 @@ def _read_content(args: Arguments, flag: str, _: Client) -> object:
 
 def _read_rules(args: Arguments, flag: str, client: Client) -> object:
     """Return the rules of a policy. Print warnings about rules that probably do not have the intended effect."""
-    rules = _read_content(args, flag, client)
+    rules = _read_content(args, flag, client) if args.text(flag) else _read_flag(args, flag, client)
     if rules is not None:
         from discovery.acl.lint import find_warnings
         from discovery.acl.rules import InvalidRules
@@ -221,6 +221,9 @@ class _Resource:
         if _has_flag(args, "no-merge") and args.flag("no-merge"):
             current = {name: current[name] for name in (self.id_field, "Name", "Type", "AuthMethod") if name in current}
         for field, value in changes.items():
+            if isinstance(value, dict) and not args.text("config"):
+                # The flags for Kubernetes change single settings.
+                changes[field] = {**(current.get(field) or {}), **value}
             if isinstance(value, list) and self.is_merged(args, field):
                 present = current.get(field) or []
                 changes[field] = [*present, *(item for item in value if not _contains(present, item))]
@@ -236,9 +239,9 @@ class _Resource:
     def delete(self, args: Arguments) -> None:
         client = create_client(args)
         path = self.find_path(args)[0]
-        if "/name/" in path:
+        if self.accepts_name and args.text("name"):
             path = self.resolve(args, client)[0]
-        name = path.rpartition("/")[2]
+        name = path.removeprefix(f"{self.path}/")
         with error_context(f'Error deleting {self.display_name} "{name}"'):
             client.delete(path)
         print_result(args, f'{self.display_name.capitalize()} "{name}" deleted successfully', {"Deleted": name})
@@ -259,7 +262,7 @@ class _Resource:
         usage, plural = f"acl {self.name}", self.plural.replace("-", " ")
         one = f"an {self.display_name}" if self.display_name.startswith("a") else f"a {self.display_name}"
         key_flag = Flag(self.key, help=f"Name of the {self.display_name}." if self.key == "name" else _ID_HELP)
-        name_flags = (Flag("name", help=f"Name of the {self.display_name}."),) if self.accepts_name else ()
+        name_flags = (Flag("name", help=f"Name of the {self.display_name}.", excludes=("id",)),) if self.accepts_name else ()
         common = (*SERVER_FLAGS, FORMAT, _METADATA)
         body_flags = tuple(flag for flag in self.flags if flag.name != self.key)
         update_flags = (*common, key_flag, *body_flags, *(_MERGING if self.name == "token" else (_NO_MERGE,)))
@@ -443,7 +446,7 @@ TOKEN: Final = _TOKEN.create_group(
             (*SERVER_FLAGS, FORMAT, _METADATA, _DESCRIPTION, Flag("id", help=_ID_HELP)),
         )
     },
-    read_flags=(Flag("self", FlagType.BOOL, "Whether to show the token that authorizes the request."),),
+    read_flags=(Flag("self", FlagType.BOOL, "Whether to show the token that authorizes the request.", excludes=("id",)),),
 )
 POLICY: Final = _POLICY.create_group()
 ROLE: Final = _ROLE.create_group()

@@ -235,7 +235,12 @@ TRANSLATE_RULES: Final = Action(
     (
         *SERVER_FLAGS,
         FORMAT,
-        Flag("token-accessor", FlagType.BOOL, "Whether TRANSLATE is the accessor ID of a token with such rules."),
+        Flag(
+            "token-accessor",
+            FlagType.BOOL,
+            "Whether TRANSLATE is the accessor ID of a token with such rules.",
+            excludes=("token-secret",),
+        ),
         Flag("token-secret", FlagType.BOOL, "Whether TRANSLATE is the secret ID of a token with such rules."),
     ),
     "TRANSLATE contains the rules as text, @FILE, or - for stdin.",

@@ -147,14 +147,13 @@ def _get_flag_type(value_type: ValueType) -> FlagType:
     return {ValueType.BOOL: FlagType.BOOL, ValueType.INT: FlagType.INT}.get(value_type, FlagType.TEXT)
 
 
-FLAGS: Final = (*map(_create_flag, _CONFIG_FLAGS), *_OTHER_FLAGS)
+# Entry points of containers put their defaults before the flags of the user.
+FLAGS: Final = tuple(flag._replace(can_override=True) for flag in (*map(_create_flag, _CONFIG_FLAGS), *_OTHER_FLAGS))
 _KEYS_BY_FLAG: Final = {flag.name: flag.key for flag in _CONFIG_FLAGS}
 
 
 def _run(parsed: Arguments) -> int:
     """Run the agent and return its exit code."""
-    if parsed.positional:
-        return _print_error(f"Unexpected extra arguments: [{' '.join(parsed.positional)}]")
     try:
         sources = create_sources(parsed)
         loaded = load(sources)

@@ -8,7 +8,6 @@ from discovery.cli.client import Client, create_client, error_context
 from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import FORMAT, format_pairs, format_table, is_json, print_json, print_result
-from discovery.cli.values import require_arguments
 
 _NODE_META: Final = Flag("node-meta", FlagType.PAIRS, "Metadata that the nodes must have. May be repeated; all must match.")
 _SHORT_ID: Final = 8
@@ -20,7 +19,6 @@ def _format_node_meta(args: Arguments) -> list[str]:
 
 
 def _list_datacenters(args: Arguments) -> None:
-    require_arguments(0, args.positional)
     with error_context("Error listing datacenters"):
         names: list[str] = create_client(args).get("/v1/catalog/datacenters").json()
     print_result(args, "\n".join(names), names)
@@ -30,7 +28,6 @@ def _list_datacenters(args: Arguments) -> None:
 
 
 def _list_nodes(args: Arguments) -> None:
-    require_arguments(0, args.positional)
     service = args.text("service")
     path = f"/v1/catalog/service/{service}" if service else "/v1/catalog/nodes"
     params = {"near": args.text("near"), "filter": args.text("filter"), "node-meta": _format_node_meta(args)}
@@ -62,7 +59,6 @@ def _build_detailed_rows(nodes: list[dict[str, Any]]) -> list[list[str]]:
 
 
 def _list_services(args: Arguments) -> None:
-    require_arguments(0, args.positional)
     with error_context("Error listing services"):
         found = _read_tags_by_service(args, create_client(args))
     tags_by_name = {name: sorted(tags) for name, tags in sorted(found.items())}
@@ -120,7 +116,7 @@ CATALOG: Final = Group(
                 *SERVER_FLAGS,
                 FORMAT,
                 _NODE_META,
-                Flag("node", help="Node whose services are listed.", metavar="id or name"),
+                Flag("node", help="Node whose services are listed.", metavar="id or name", excludes=("node-meta",)),
                 Flag("tags", FlagType.BOOL, "Whether to show the tags of each service."),
             ),
         ),

@@ -11,7 +11,6 @@ from typing import Final
 from discovery.cli.action import Action, Group
 from discovery.cli.command_tree import Command, iterate_commands
 from discovery.cli.flags import Arguments, program_name
-from discovery.cli.values import require_arguments
 
 _BASH: Final = """\
 _%(program)s() {
@@ -102,7 +101,6 @@ def _format_fish_case(command: Command) -> str:
 
 def _create_action(shell: str, template: str, format_case: Callable[[Command], str]) -> Action:
     def print_script(args: Arguments) -> None:
-        require_arguments(0, args.positional)
         print(template % {"program": program_name(), "cases": "\n".join(map(format_case, iterate_commands()))})
 
     return Action(f"completion {shell}", f"Prints the completion script for {shell}", print_script)

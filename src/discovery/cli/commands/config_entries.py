@@ -14,7 +14,9 @@ from discovery.config.read import HCL, SourceText, parse
 from discovery.config.tree import ConfigError, to_python
 
 _CAS: Final = Flag("cas", FlagType.BOOL, "Whether to change the entry only if its ModifyIndex equals -modify-index.")
-_MODIFY_INDEX: Final = Flag("modify-index", FlagType.UINT, "Expected ModifyIndex for -cas. 0: the entry must not exist.")
+_MODIFY_INDEX: Final = Flag(
+    "modify-index", FlagType.UINT, "Expected ModifyIndex for -cas. 0: the entry must not exist.", needs=("cas",)
+)
 _KIND: Final = Flag("kind", help="Kind of the entry, such as service-defaults.")
 _NAME: Final = Flag("name", help="Name of the entry.")
 

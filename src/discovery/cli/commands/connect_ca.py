@@ -9,20 +9,18 @@ from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import FORMAT, print_result
-from discovery.cli.values import read_file, require_arguments
+from discovery.cli.values import read_file
 
 _PATH: Final = "/v1/connect/ca/configuration"
 
 
 def _get_config(args: Arguments) -> None:
-    require_arguments(0, args.positional)
     with error_context("Error querying CA configuration"):
         configuration = create_client(args).get(_PATH).json()
     print_result(args, json.dumps(configuration, indent="\t"), configuration)
 
 
 def _set_config(args: Arguments) -> None:
-    require_arguments(0, args.positional)
     if not args.text("config-file"):
         raise CommandError("The -config-file flag is required")
     try:

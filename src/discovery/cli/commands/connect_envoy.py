@@ -18,7 +18,7 @@ from discovery.cli.client import Client, StatusError, create_client, error_conte
 from discovery.cli.client_tls import list_certificates
 from discovery.cli.endpoint import AGENT_FLAGS, resolve_tls_files
 from discovery.cli.errors import CommandError, format_file_error
-from discovery.cli.flags import Arguments, Flag, FlagType
+from discovery.cli.flags import ARGUMENTS, Arguments, Flag, FlagType
 from discovery.cli.sidecars import find_sidecar_id
 from discovery.config.interfaces import list_interfaces
 from discovery.config.templates import expand
@@ -63,7 +63,11 @@ def _validate_flags(args: Arguments) -> None:
         raise CommandError("Auto-Registration can only be used for gateways")
     if gateway and args.text("sidecar-for"):
         raise CommandError("Only one of -gateway or -sidecar-for may be provided")
-    for name in sorted(args.explicit & {flag.name for flag in _FLAGS_WITHOUT_EFFECT}):
+    # Orchestrators pass these flags in every mode, so they are not refused.
+    unused = {flag.name for flag in _FLAGS_WITHOUT_EFFECT}
+    unused |= set() if args.flag("register") else {"address", "wan-address", "bind-address", "deregister-after-critical"}
+    unused |= {"envoy-binary"} if args.flag("bootstrap") else set()
+    for name in sorted(args.explicit & unused):
         print(f"Warning: -{name} has no effect", file=sys.stderr)
 
 
@@ -254,9 +258,11 @@ ENVOY: Final = Action(
     (
         *AGENT_FLAGS,
         *_FLAGS_WITHOUT_EFFECT,
-        Flag("sidecar-for", help="ID of the local service whose registered sidecar to run. Default: CONNECT_SIDECAR_FOR."),
+        Flag("sidecar-for", help="ID of the local service whose registered sidecar to run. Default: CONNECT_SIDECAR_FOR.",
+             excludes=("proxy-id",)),
         Flag("proxy-id", help="ID of the registered proxy to run. Default: CONNECT_PROXY_ID."),
-        Flag("bootstrap", FlagType.BOOL, "Whether to print the configuration, with the token, instead of running Envoy."),
+        Flag("bootstrap", FlagType.BOOL, "Whether to print the configuration, with the token, instead of running Envoy.",
+             excludes=(ARGUMENTS,)),
         Flag("envoy-binary", help="Name or path of the Envoy program.", default="envoy"),
         Flag("admin-bind", help="Address and port of Envoy's admin interface, which has no access control.",
              default="localhost:19000"),
@@ -267,12 +273,14 @@ ENVOY: Final = Action(
         Flag("grpc-ca-path", help="Directory with trusted CA certificates for gRPC. Default: CONSUL_GRPC_CAPATH, or -ca-path."),
         Flag("no-central-config", FlagType.BOOL, "Whether to build the configuration without reading config entries."),
         Flag("prometheus-scrape-path", help="Path of the metrics at envoy_prometheus_bind_addr.", default="/metrics"),
-        Flag("envoy-ready-bind-address", help="Address for -envoy-ready-bind-port.", default=LOOPBACK),
+        Flag("envoy-ready-bind-address", help="Address for -envoy-ready-bind-port.", default=LOOPBACK,
+             needs=("envoy-ready-bind-port",)),
         Flag("envoy-ready-bind-port", FlagType.UINT, "Port at which Envoy serves /ready."),
         Flag("gateway", help="Kind of gateway to run. Only `ingress` is supported."),
         Flag("mesh-gateway", FlagType.BOOL, "Older form of -gateway=mesh, which is not supported."),
         Flag("register", FlagType.BOOL, "Whether to register the gateway first."),
-        Flag("service", help="Name of the gateway and of its config entry. Default for -register: ingress-gateway."),
+        Flag("service", help="Name of the gateway and of its config entry. Default for -register: ingress-gateway.",
+             needs=("gateway", "mesh-gateway")),
         Flag("address", help="IP address of the gateway, and the port for its health check.", default=":8443"),
         Flag("wan-address", help="IP address and port of the gateway for other datacenters."),
         Flag("bind-address", FlagType.PAIRS, "Address of the listeners instead of -address, as `name=ip:port`. May be repeated."),

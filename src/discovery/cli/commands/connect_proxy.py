@@ -14,7 +14,6 @@ from discovery.cli.proxy.process import Proxy
 from discovery.cli.proxy.registration import Registration
 from discovery.cli.proxy.settings import ANY_HOST, LOOPBACK, Inbound, Settings, parse_address, parse_registration, parse_upstream
 from discovery.cli.sidecars import find_sidecar_id
-from discovery.cli.values import require_arguments
 from discovery.telemetry import LogOptions, Logs, fields
 
 _log = logging.getLogger(__name__)
@@ -25,7 +24,6 @@ _SETTING_FLAGS: Final = frozenset({"service", "service-addr", "listen", "upstrea
 
 
 def _run(args: Arguments) -> None:
-    require_arguments(0, args.positional)
     client = create_client(args)._replace(timeout_seconds=_TIMEOUT_SECONDS)
     proxy_id = _find_proxy_id(client, args)
     try:
@@ -73,7 +71,8 @@ PROXY: Final = Action(
     _run,
     (
         *AGENT_FLAGS,
-        Flag("sidecar-for", help="ID of the local service whose registered sidecar to run. Default: CONNECT_SIDECAR_FOR."),
+        Flag("sidecar-for", help="ID of the local service whose registered sidecar to run. Default: CONNECT_SIDECAR_FOR.",
+             excludes=("proxy-id",)),
         Flag("proxy-id", help="ID of the registered proxy to run. Default: CONNECT_PROXY_ID."),
         Flag("service", help="Name of the service, for a proxy without a registration."),
         Flag("upstream", FlagType.LIST, "Service and its local port, as `name:port` or `name:host:port`. `name.query` is a "
@@ -81,7 +80,8 @@ PROXY: Final = Action(
         Flag("listen", help="Address and port for connections from other proxies. Requires -service-addr."),
         Flag("service-addr", help="Address and port of the local service. Requires -listen."),
         Flag("register", FlagType.BOOL, "Whether to register the proxy while it runs. Requires -listen."),
-        Flag("register-id", help="Suffix of the ID for -register, if an agent has several proxies of one service."),
+        Flag("register-id", help="Suffix of the ID for -register, if an agent has several proxies of one service.",
+             needs=("register",)),
         Flag("log-level", help="Lowest level of log lines: trace, debug, info, warn or error.", default="INFO"),
         Flag("log-json", FlagType.BOOL, "Whether to write log lines as JSON."),
         Flag("pprof-addr", help="Address for profiles in Consul. It has no effect."),

@@ -55,12 +55,20 @@ def _find_by_names(client: Client, source: str, destination: str) -> str | None:
     return ids[0] if ids else None
 
 
+def _refuse_negated_default(args: Arguments, default: str, other: str) -> None:
+    if default in args.explicit and not args.flag(default) and not args.flag(other):
+        raise CommandError(f"-{default}=false selects nothing. Use -{other}.")
+
+
 # --- Create ---------------------------------------------------------------------------------------------------------
 
 
 def _create(args: Arguments) -> None:
     if args.flag("allow") and args.flag("deny"):
         raise CommandError("Only one of -allow or -deny may be specified.")
+    _refuse_negated_default(args, "allow", "deny")
+    if args.flag("file") and not args.positional:
+        raise CommandError("Error: -file requires at least one file")
     intentions = [_read_intention(name) for name in args.positional] if args.flag("file") else [_parse_arguments(args)]
     client = create_client(args)
     written = []
@@ -120,6 +128,7 @@ def _check(args: Arguments) -> int:
 def _match(args: Arguments) -> None:
     if args.flag("source") and args.flag("destination"):
         raise CommandError("Error: only one of -source or -destination may be specified")
+    _refuse_negated_default(args, "destination", "source")
     if len(args.positional) != 1:
         raise CommandError("Error: command requires exactly one argument: src or dst")
     name = args.positional[0]
@@ -182,7 +191,12 @@ INTENTION: Final = Group(
                 FORMAT,
                 Flag("allow", FlagType.BOOL, "Whether to allow connections from SRC to DST. This is the default."),
                 Flag("deny", FlagType.BOOL, "Whether to deny connections from SRC to DST."),
-                Flag("file", FlagType.BOOL, "Whether the arguments are JSON files with one intention each."),
+                Flag(
+                    "file",
+                    FlagType.BOOL,
+                    "Whether the arguments are JSON files with one intention each.",
+                    excludes=("allow", "deny", "meta"),
+                ),
                 Flag("meta", FlagType.PAIRS, "Metadata of the intention. May be repeated."),
                 Flag("replace", FlagType.BOOL, "Whether to replace an existing intention with the same source and destination."),
             ),

@@ -12,6 +12,7 @@ from discovery.cli.failed_members import find_failed_members
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import FORMAT, is_json, print_json, print_result
 from discovery.cli.terminal import Progress
+from discovery.cli.values import require_arguments
 
 _KEY_BYTES: Final = 32
 _MAX_RELAYS: Final = 5
@@ -39,13 +40,12 @@ def _run(args: Arguments) -> int:
     # Consul's actions are flags, so this command cannot be a group.
     if args.positional[:1] == ("rotate",):
         return _ROTATE([*(f"-{name}={text}" for name, text in args.raw_flags), *args.positional[1:]])
+    require_arguments(0, args.positional)
     _run_action(args)
     return 0
 
 
 def _rotate(args: Arguments) -> None:
-    if args.positional:
-        raise CommandError(f"Too many arguments (expected 0, got {len(args.positional)})")
     client, params, new_key = create_client(args), _build_relay_params(args), _create_key()
     with Progress("Rotating the key") as progress:
         with error_context("Rotation not started"):
@@ -152,4 +152,5 @@ KEYRING: Final = Action(
         Flag("local-only", FlagType.BOOL, "Whether -list shows only the keyring of this agent."),
     ),
     _ROTATE_HELP,
+    own_arguments=0,
 )

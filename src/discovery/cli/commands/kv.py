@@ -44,7 +44,8 @@ def _get(args: Arguments) -> None:
 
 
 def _show_keys(args: Arguments, client: Client, prefix: str) -> None:
-    keys = decode_pairs(client.get(key_path(prefix), {"keys": True, "separator": args.text("separator")}, accept=(200, 404)))
+    separator = "" if args.flag("recurse") else args.text("separator")
+    keys = decode_pairs(client.get(key_path(prefix), {"keys": True, "separator": separator}, accept=(200, 404)))
     print_result(args, "\n".join(map(str, keys)), keys)
 
 
@@ -144,6 +145,8 @@ def _delete(args: Arguments) -> None:
     key = args.positional[0].removeprefix("/")
     if not key and not args.flag("recurse"):
         raise CommandError(_MISSING_KEY)
+    if not args.positional[0]:
+        raise CommandError('Error! The prefix is empty. To delete all keys, use the prefix "/".')
     params = _build_cas_params(args)
     if args.flag("recurse") and args.flag("cas"):
         raise CommandError("Cannot specify both -cas and -recurse!")
@@ -226,7 +229,7 @@ def _parse_entry(number: int, item: object) -> KeyChange:
 
 _CAS_FLAGS: Final = (
     Flag("cas", FlagType.BOOL, "Whether to change the key only if its ModifyIndex equals -modify-index."),
-    Flag("modify-index", FlagType.UINT, "Expected ModifyIndex for -cas."),
+    Flag("modify-index", FlagType.UINT, "Expected ModifyIndex for -cas.", needs=("cas",)),
 )
 
 KV: Final = Group(
@@ -242,9 +245,20 @@ KV: Final = Group(
                 FORMAT,
                 Flag("base64", FlagType.BOOL, "Whether to encode values in base64."),
                 Flag("detailed", FlagType.BOOL, "Whether to show flags, indexes and session."),
-                Flag("keys", FlagType.BOOL, "Whether to list the keys with the prefix, without values."),
+                Flag(
+                    "keys",
+                    FlagType.BOOL,
+                    "Whether to list the keys with the prefix, without values.",
+                    excludes=("base64", "detailed"),
+                ),
                 Flag("recurse", FlagType.BOOL, "Whether to show the values of all keys with the prefix."),
-                Flag("separator", help="Separator at which -keys shortens the keys. Empty: full keys.", default="/"),
+                Flag(
+                    "separator",
+                    help="Separator at which -keys shortens the keys. Empty: full keys.",
+                    default="/",
+                    needs=("keys",),
+                    excludes=("recurse",),
+                ),
             ),
         ),
         "put": Action(
@@ -255,9 +269,9 @@ KV: Final = Group(
                 *SERVER_FLAGS,
                 FORMAT,
                 *_CAS_FLAGS,
-                Flag("acquire", FlagType.BOOL, "Whether to acquire the key as a lock for -session."),
-                Flag("release", FlagType.BOOL, "Whether to release the lock that -session holds on the key."),
-                Flag("session", help="ID of the session for -acquire and -release."),
+                Flag("acquire", FlagType.BOOL, "Whether to acquire the key as a lock for -session.", excludes=("release", "cas")),
+                Flag("release", FlagType.BOOL, "Whether to release the lock that -session holds on the key.", excludes=("cas",)),
+                Flag("session", help="ID of the session for -acquire and -release.", needs=("acquire", "release")),
                 Flag("base64", FlagType.BOOL, "Whether DATA is encoded in base64."),
                 Flag("flags", FlagType.UINT, "Number that is stored with the value."),
             ),

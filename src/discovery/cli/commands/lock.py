@@ -197,9 +197,10 @@ LOCK: Final = Action(
         Flag("pass-stdin", FlagType.BOOL, "Whether the program inherits stdin."),
         Flag("shell", FlagType.BOOL, "Whether to run the program in a shell.", default=True),
         Flag("timeout", FlagType.DURATION, "Time to wait for the lock. 0: no limit."),
-        Flag("try", FlagType.DURATION, "Time to wait for the lock. Deprecated, use -timeout."),
+        Flag("try", FlagType.DURATION, "Time to wait for the lock. Deprecated, use -timeout.", excludes=("timeout",)),
         Flag("verbose", FlagType.BOOL, "Whether to print each step."),
     ),
     "The lock is the key <prefix>/.lock. It is compatible with all clients of Consul. If the servers do not confirm the lock "
     "for 10s, the program and its child processes get SIGTERM, and 3s later SIGKILL. So they do if this command is killed.",
+    own_arguments=1,
 )

@@ -1,5 +1,6 @@
 """`login` and `logout`: tokens for credentials of other systems."""
 
+import sys
 from pathlib import Path
 from typing import Final
 
@@ -17,6 +18,8 @@ def _login(args: Arguments) -> None:
     for flag in ("method", "token-sink-file", "bearer-token-file"):
         if not args.text(flag):
             raise CommandError(f"Missing required '-{flag}' flag")
+    if args.text("type"):
+        print("Warning: -type has no effect", file=sys.stderr)
     path = args.text("bearer-token-file")
     bearer = read_file(path, "Error").decode(errors="replace").strip()
     if not bearer:

@@ -20,6 +20,8 @@ def _run_maint(args: Arguments) -> None:
     if args.text("reason") and not args.flag("enable"):
         raise CommandError("Reason may only be provided with -enable")
     changes = args.flag("enable") or args.flag("disable")
+    if not changes and args.explicit & {"enable", "disable"}:
+        raise CommandError("-enable=false and -disable=false change nothing. Use -enable or -disable.")
     if args.text("service") and not changes:
         raise CommandError("Service requires either -enable or -disable")
     client = create_node_client(args)
@@ -81,7 +83,7 @@ MAINT: Final = Action(
         Flag("enable", FlagType.BOOL, "Whether to enable maintenance mode."),
         Flag("disable", FlagType.BOOL, "Whether to disable maintenance mode."),
         Flag("reason", help="Reason for the maintenance, shown to other users."),
-        Flag("service", help="ID of the service. Default: the node with all services."),
+        Flag("service", help="ID of the service. Default: the node with all services.", refuses_empty=True),
     ),
     "Without options, it shows the node and the services in maintenance mode.",
 )

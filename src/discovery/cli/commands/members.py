@@ -77,8 +77,6 @@ def _join(args: Arguments) -> None:
 
 
 def _leave(args: Arguments) -> None:
-    if args.positional:
-        raise UsageError(f"Unexpected extra arguments: [{' '.join(args.positional)}]")
     with error_context("Error leaving"):
         create_client(args).put("/v1/agent/leave")
     print_result(args, "Graceful leave complete", {"Left": True})
@@ -105,7 +103,7 @@ MEMBERS: Final = Action(
         Flag("detailed", FlagType.BOOL, "Whether to show all tags of each member."),
         Flag("filter", help="Expression in Consul's filter language that the members must match."),
         Flag("status", help="Regular expression for the status of the members.", default=".*"),
-        Flag("segment", help="Network segment of the members.", default="_all"),
+        Flag("segment", help="Network segment of the members.", default="_all", excludes=("wan",)),
     ),
 )
 

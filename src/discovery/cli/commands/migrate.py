@@ -29,8 +29,6 @@ _SERVER_FLAGS: Final = {flag.name: flag._replace(group="Options of the New Serve
 
 
 def _migrate_consul(args: Arguments) -> None:
-    if args.positional:
-        raise UsageError(f"Too many arguments (expected 0, got {len(args.positional)})")
     if not 0 < args.number("temporary-port") < MAX_PORT:
         raise UsageError("-temporary-port must be between 1 and 65534")
     try:

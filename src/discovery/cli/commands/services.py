@@ -5,10 +5,11 @@ from pathlib import Path
 from typing import Any, Final
 
 from discovery.cli.action import Action, Group
+from discovery.cli.agent_commands import create_node_client
 from discovery.cli.client import create_client, error_context
 from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError
-from discovery.cli.flags import Arguments, Flag, FlagType
+from discovery.cli.flags import ARGUMENTS, Arguments, Flag, FlagType
 from discovery.cli.output import FORMAT, is_json, print_json
 from discovery.config.load import read_services
 from discovery.config.read import FORMATS
@@ -42,7 +43,7 @@ def _deregister(args: Arguments) -> None:
     if args.positional and args.text("id"):
         raise CommandError("Service deregistration requires arguments or -id, not both.")
     services = _read_files(args.positional) if args.positional else [{"ID": args.text("id")}]
-    client, done = create_client(args), []
+    client, done = create_node_client(args), []
     for service in services:
         service_id = service.get("ID") or service.get("Name", "")
         with error_context(f'Error deregistering service "{service_id}"'):
@@ -107,21 +108,22 @@ SERVICES: Final = Group(
             "Registers services with the agent",
             _register,
             (
-                *SERVER_FLAGS,
+                *(flag for flag in SERVER_FLAGS if flag.name != "datacenter"),
                 FORMAT,
                 Flag("name", help="Name of the service."),
-                Flag("id", help="ID of the instance. Default: the name."),
-                Flag("address", help="Address of the instance. Default: the address of the node."),
-                Flag("port", FlagType.INT, "Port of the instance."),
-                Flag("socket", help="Path of the Unix socket of the instance, instead of a port."),
-                Flag("tag", FlagType.LIST, "Tag of the service. May be repeated."),
-                Flag("meta", FlagType.PAIRS, "Metadata of the service. May be repeated."),
-                Flag("kind", help="Kind of the service, for proxies and gateways."),
+                Flag("id", help="ID of the instance. Default: the name.", excludes=(ARGUMENTS,)),
+                Flag("address", help="Address of the instance. Default: the address of the node.", excludes=(ARGUMENTS,)),
+                Flag("port", FlagType.INT, "Port of the instance.", excludes=(ARGUMENTS,)),
+                Flag("socket", help="Path of the Unix socket of the instance, instead of a port.", excludes=(ARGUMENTS,)),
+                Flag("tag", FlagType.LIST, "Tag of the service. May be repeated.", excludes=(ARGUMENTS,)),
+                Flag("meta", FlagType.PAIRS, "Metadata of the service. May be repeated.", excludes=(ARGUMENTS,)),
+                Flag("kind", help="Kind of the service, for proxies and gateways.", excludes=(ARGUMENTS,)),
                 Flag(
                     "tagged-address",
                     FlagType.PAIRS,
                     "Tagged address with its port. May be repeated.",
                     metavar="name=address:port",
+                    excludes=(ARGUMENTS,),
                 ),
             ),
             "The services are defined in configuration files (HCL or JSON), or by the options.",
@@ -138,6 +140,7 @@ SERVICES: Final = Group(
                     "node",
                     help="Node of the instance, if it is not the node of this agent. The agent on that node also removes the "
                     "instance, or does so when it is reachable again.",
+                    refuses_empty=True,
                 ),
             ),
         ),

@@ -210,6 +210,7 @@ ZOMBIES: Final = Action(
             help="File that stores the time at which checks became critical, for repeated calls. Only needed with servers that "
             "do not store this time. Without the file, the command then watches the checks for the time in -critical-for.",
             metavar="file",
+            needs=("critical-for",),
         ),
     ),
     "These are instances on failed nodes, instances with the same address and port, and with -critical-for also instances that "

@@ -10,14 +10,12 @@ from discovery.cli.connections import try_connections
 from discovery.cli.errors import CommandError, UsageError
 from discovery.cli.flags import Arguments, Flag
 from discovery.cli.output import FORMAT, print_result
-from discovery.cli.values import require_arguments
 from discovery.model.limits import MAX_PORT
 
 _DEFAULT_PORTS: Final = "8300,8301,8302,8500,8501,8502,8503,8600"
 
 
 def _check_ports(args: Arguments) -> None:
-    require_arguments(0, args.positional)
     ports = [_parse_port(text.strip()) for text in (args.text("ports") or _DEFAULT_PORTS).split(",")]
     host = _read_host(args)
     results = list(zip(ports, try_connections((host, port) for port in ports), strict=True))

@@ -14,7 +14,7 @@ from discovery.cli.action import Action
 from discovery.cli.client import Client, RequestError, create_client, error_context
 from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError, UsageError
-from discovery.cli.flags import Arguments, Flag, FlagType
+from discovery.cli.flags import ARGUMENTS, Arguments, Flag, FlagType
 from discovery.cli.output import JSON_FORMAT, print_json
 from discovery.model.watches import INDEX_VARIABLE, WATCH_TYPES, WatchProgress, WatchQuery, build_query
 
@@ -116,7 +116,8 @@ WATCH: Final = Action(
         Flag("passingonly", help="Restriction to instances whose checks all pass, for -type=service.", metavar="true|false"),
         Flag("state", help="State of the checks, for -type=checks."),
         Flag("name", help="Name of the events, for -type=event."),
-        Flag("shell", FlagType.BOOL, "Whether to run the program in a shell.", default=True),
+        Flag("shell", FlagType.BOOL, "Whether to run the program in a shell.", default=True, needs=(ARGUMENTS,)),
     ),
     "The data is encoded as JSON. The variable CONSUL_INDEX contains its index.",
+    own_arguments=0,
 )

@@ -1,0 +1,92 @@
+"""Tests that each command applies a flag or refuses it before the first request."""
+
+import shlex
+from collections.abc import Iterator
+
+import pytest
+
+from discovery.cli.action import Action, Group, LazyCommand
+from discovery.cli.flags import ARGUMENTS
+from discovery.cli.registry import COMMANDS
+
+from .programs import FakeAgent, run_in_process
+
+
+def iterate_actions(command: Action | Group | LazyCommand) -> Iterator[Action]:
+    if isinstance(command, LazyCommand):
+        yield from iterate_actions(command.load())
+    elif isinstance(command, Group):
+        for child in command.commands.values():
+            yield from iterate_actions(child)
+    else:
+        yield command
+
+
+@pytest.mark.parametrize(
+    ("line", "error"),
+    [
+        ("services register -meta=a=b web.hcl", "Cannot specify both -meta and arguments!"),
+        ("services register -port=1 web.hcl", "Cannot specify both -port and arguments!"),
+        ("services register web.hcl -tag=a", "flag provided after an argument: -tag"),
+        ("services register -name=a -port=1 -port=2", "flag provided twice with different values: -port"),
+        ("services register -name=a -meta=k=1 -meta=k=2", "flag provided twice with different values: -meta"),
+        ("services register -name=a -datacenter=dc2", "flag provided but not defined: -datacenter"),
+        ("services deregister -id=a -datacenter=dc2", "-datacenter may only be provided with -node"),
+        ("services deregister -id=a -node=", "-node is empty"),
+        ("kv delete -recurse ''", "Error! The prefix is empty"),
+        ("kv delete -recurse -recurse=false a", "flag provided twice with different values: -recurse"),
+        ("kv delete -modify-index=5 a", "Cannot specify -modify-index without -cas!"),
+        ("kv delete -recurse -cas -modify-index=5 a", "Cannot specify both -cas and -recurse!"),
+        ("kv put a -cas", "flag provided after an argument: -cas"),
+        ("kv put -session=s a b", "Cannot specify -session without -acquire or -release!"),
+        ("kv put -acquire -release -session=s a", "Cannot specify both -acquire and -release!"),
+        ("kv get -separator=: a", "Cannot specify -separator without -keys!"),
+        ("config delete -kind=k -name=n -modify-index=5", "Cannot specify -modify-index without -cas!"),
+        ("acl policy delete -id=a -name=b", "Cannot specify both -name and -id!"),
+        ("acl token delete -id=a b", "Too many arguments (expected 0, got 1)"),
+        ("intention create -file -deny a.json", "Cannot specify both -file and -deny!"),
+        ("intention create -allow=false a b", "-allow=false selects nothing"),
+        ("maint -enable web", "Too many arguments (expected 0, got 1)"),
+        ("maint -enable -service=", "-service is empty"),
+        ("maint -enable=false", "-enable=false and -disable=false change nothing"),
+        ("operator autopilot set-config -cleanup-dead-servers false", "Too many arguments (expected 0, got 1)"),
+        ("join a -wan", "flag provided after an argument: -wan"),
+        ("keyring -list a", "Too many arguments (expected 0, got 1)"),
+        ("lock job -n=2 true", "flag provided after an argument: -n"),
+    ],
+)
+def test_command_is_refused(line: str, error: str, fake_agent: FakeAgent, capsys: pytest.CaptureFixture[str]) -> None:
+    name, *arguments = shlex.split(line)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("CONSUL_HTTP_ADDR", fake_agent.address)
+        try:
+            code: object = COMMANDS[name].load()(arguments)
+        except SystemExit as stopped:
+            code = stopped.code
+    assert (code, fake_agent.request_lines) == (1, [])
+    assert capsys.readouterr().err.startswith(error)
+
+
+@pytest.mark.parametrize(
+    ("line", "first_request"),
+    [
+        ("kv delete -recurse=false a", "DELETE /v1/kv/a"),
+        ("kv delete -recurse /", "DELETE /v1/kv/?recurse="),
+        ("kv delete 'a?recurse'", "DELETE /v1/kv/a%3Frecurse"),
+        ("kv delete 'a#b%2F'", "DELETE /v1/kv/a%23b%252F"),
+        ("kv put -- a -cas", "PUT /v1/kv/a"),
+        ("kv put a -5", "PUT /v1/kv/a"),
+        ("kv get -keys -recurse a", "GET /v1/kv/a?keys="),
+        ("lock job df -h -n", "GET /v1/agent/self"),
+    ],
+)
+def test_command_sends_what_was_asked(line: str, first_request: str, fake_agent: FakeAgent) -> None:
+    fake_agent.set_response(first_request, b"", 500)
+    run_in_process(*shlex.split(line), address=fake_agent.address, variables={})
+    assert fake_agent.request_lines == [first_request]
+
+
+def test_rules_name_existing_flags() -> None:
+    for action in (action for command in COMMANDS.values() for action in iterate_actions(command)):
+        names = {ARGUMENTS, *(flag.name for flag in action.flags)}
+        assert all(names.issuperset((*flag.needs, *flag.excludes)) for flag in action.flags), action.usage
