@@ -128,7 +128,8 @@ def test_invalid_bind_addresses_are_refused(text: str, message: str) -> None:
             'retry_join = ["{{ foo }}"]',
             'retry_join: error parsing "{{ foo }}": unknown function foo; expected one of GetAllInterfaces, '
             "GetDefaultInterfaces, GetPrivateInterfaces, GetPublicInterfaces, GetPrivateIP, GetPrivateIPs, GetPublicIP, "
-            "GetPublicIPs, GetInterfaceIP, GetInterfaceIPs",
+            "GetPublicIPs, GetInterfaceIP, GetInterfaceIPs, include, exclude, sort, limit, offset, unique, math, attr, join, "
+            "and, or, not, len, index, slice, print, println, printf, eq, ne, lt, le, gt, ge",
         ),
     ],
 )
@@ -188,9 +189,18 @@ def test_templates_work_in_all_address_keys() -> None:
     assert found.addresses.dns == found.addresses.http == found.addresses.https == ("10.0.0.7",)
 
 
-def test_template_without_result_leaves_the_key_unset() -> None:
-    found = load_options(r'advertise_addr = "{{ GetInterfaceIP \"no\" }}" retry_join = ["{{ GetInterfaceIP \"no\" }}", " a "]')
-    assert (found.advertise_addr, found.retry_join) == ("127.0.0.1", ("a",))
+@pytest.mark.parametrize(
+    ("key", "text"),
+    [
+        *((key, f"{key} = NOTHING") for key in ("advertise_addr", "advertise_addr_wan", "serf_lan", "client_addr")),
+        *((key, f'{key} = [NOTHING, "10.0.0.1"]') for key in ("retry_join", "start_join_wan", "recursors")),
+        ("addresses.http", "addresses { http = NOTHING }"),
+        ("retry_join", 'retry_join = ["{{ GetInterfaceIP `no` }}:8301"]'),
+    ],
+)
+def test_template_without_result_is_refused(key: str, text: str) -> None:
+    with pytest.raises(ConfigError, match=f"{key} cannot be empty: the template finds no address"):
+        load_options(text.replace("NOTHING", '"{{ GetInterfaceIP `no` }}"'))
 
 
 def test_template_can_return_several_hosts() -> None:
@@ -227,4 +237,4 @@ def test_gossip_addresses_default_to_bind_addr() -> None:
 def test_list_interfaces_includes_loopback() -> None:
     found = [one for one in list_interfaces() if one.loopback]
     assert "127.0.0.1" in [str(one.address) for one in found]
-    assert all(one.up and one.is_private and not one.is_forwardable for one in found)
+    assert all(one.up and not one.broadcast and not one.point_to_point for one in found)

@@ -34,7 +34,7 @@ class AddressResolver:
         return self._expand(key, value).split()
 
     def resolve_address(self, key: str) -> str:
-        """Return the single IP address of `key`, or an empty string if it is not set or the template finds no address."""
+        """Return the single IP address of `key`, or an empty string if it is not set."""
         found = self.resolve_words(key, "")
         if not found:
             return ""
@@ -80,13 +80,15 @@ class AddressResolver:
     def _expand(self, key: str, text: str) -> str:
         if _TEMPLATE_START not in text:
             return text.strip()
-        from .templates import TemplateError, expand
+        from .templates import NoAddressError, TemplateError, expand_addresses
 
         try:
-            return expand(text, self.interfaces)
+            return expand_addresses(text, self.interfaces)
+        except NoAddressError as error:
+            self._add_error(key, f" cannot be empty: {error}")
         except (TemplateError, OSError) as error:
             self._add_error(key, f': error parsing "{text}": {error}')
-            return ""
+        return ""
 
     def _add_error(self, key: str, text: str) -> None:
         self._errors.add(key + text, key)

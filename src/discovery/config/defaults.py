@@ -177,12 +177,11 @@ def _resolve_bind_address(configured: str, errors: ErrorCollector, resolver: Add
         errors.add("bind_addr cannot be a unix socket", "bind_addr")
     elif words and is_ip(words[0]):
         return strip_brackets(words[0])
-    else:
-        if words:
-            reason = f": invalid ip address: {words[0]}"
-        else:
-            reason = ": the template finds no address" if "{{" in configured else ""
-        errors.add(f"bind_addr cannot be empty{reason}", "bind_addr")
+    elif words:
+        errors.add(f"bind_addr cannot be empty: invalid ip address: {words[0]}", "bind_addr")
+    elif "{{" not in configured:
+        # The resolver has reported a template without a result.
+        errors.add("bind_addr cannot be empty", "bind_addr")
     return _PLACEHOLDER_ADDRESS
 
 

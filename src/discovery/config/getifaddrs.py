@@ -11,7 +11,10 @@ from typing import Final
 from .interfaces import InterfaceAddress, IpAddress
 
 _UP: Final = 0x1
+_BROADCAST: Final = 0x2
 _LOOPBACK: Final = 0x8
+_POINT_TO_POINT: Final = 0x10
+_MULTICAST: Final = 0x1000 if sys.platform == "linux" else 0x8000
 _ROUTE_TABLE: Final = Path("/proc/net/route")
 
 
@@ -47,7 +50,8 @@ def read_interfaces() -> list[InterfaceAddress]:
 def _iterate_addresses(head: "ctypes._Pointer[_InterfaceAddressRecord]", default: str) -> Iterator[InterfaceAddress]:
     while head:
         entry = head.contents
-        name = entry.name.decode()
+        # An address with a label, such as eth0:1, belongs to the interface before the colon.
+        name = entry.name.decode().partition(":")[0]
         address, mask = _read_sockaddr(entry.address), _read_sockaddr(entry.netmask)
         if address is not None and mask is not None:
             yield InterfaceAddress(
@@ -57,6 +61,9 @@ def _iterate_addresses(head: "ctypes._Pointer[_InterfaceAddressRecord]", default
                 up=bool(entry.flags & _UP),
                 loopback=bool(entry.flags & _LOOPBACK),
                 default=name == default,
+                broadcast=bool(entry.flags & _BROADCAST),
+                point_to_point=bool(entry.flags & _POINT_TO_POINT),
+                multicast=bool(entry.flags & _MULTICAST),
             )
         head = entry.next
 

@@ -1,13 +1,11 @@
 """Addresses of the network interfaces of this machine."""
 
 import ipaddress
-from typing import Final, TypeAlias
+from typing import TypeAlias
 
 import msgspec
 
 IpAddress: TypeAlias = ipaddress.IPv4Address | ipaddress.IPv6Address
-
-_DOCUMENTATION_NETWORK: Final = ipaddress.ip_network("192.0.2.0/24")
 
 
 class InterfaceAddress(msgspec.Struct, frozen=True):
@@ -19,18 +17,9 @@ class InterfaceAddress(msgspec.Struct, frozen=True):
     loopback: bool = False
     default: bool = False
     """Whether the default route uses this interface."""
-
-    @property
-    def is_private(self) -> bool:
-        """Whether the address belongs to a special-purpose range of RFC 6890."""
-        return not self.address.is_global
-
-    @property
-    def is_forwardable(self) -> bool:
-        """Whether routers forward packets to the address: it is not loopback, link-local or reserved for documentation."""
-        return not (self.loopback or self.address.is_loopback or self.address.is_link_local or self.address.is_unspecified) and (
-            self.address.version == 6 or self.address not in _DOCUMENTATION_NETWORK
-        )
+    broadcast: bool = False
+    point_to_point: bool = False
+    multicast: bool = False
 
 
 def list_interfaces() -> list[InterfaceAddress]:

@@ -1,276 +1,340 @@
 """Address templates: `{{ GetInterfaceIP "eth0" }}` in place of an IP address.
 
-This is a part of the template language of HashiCorp's go-sockaddr: the functions and filters below, connected with `|`.
-Everything else is refused with a list of the supported names. An empty result means that no address was found.
+This module has the functions of HashiCorp's go-sockaddr, and `go_template` has the language.
 
-Source: go-sockaddr's documentation of its template functions.
+Source: go-sockaddr's documentation of its template functions, Consul's results as observed, and the RFCs in `_RFC_NETWORKS`.
 """
 
 import ipaddress
+import itertools
 import re
 from collections.abc import Callable, Mapping
-from typing import Final, TypeAlias
+from typing import Any, Final, TypeAlias, TypeVar
 
 from msgspec.structs import replace
 
-from .interfaces import InterfaceAddress, IpAddress
+from discovery.model.patterns import InvalidPattern, compile_pattern
+
+from .go_template import Functions, render
+from .go_template import TemplateError as TemplateError
+from .interfaces import InterfaceAddress
 
 Interfaces: TypeAlias = list[InterfaceAddress]
 Network: TypeAlias = ipaddress.IPv4Network | ipaddress.IPv6Network
+_T = TypeVar("_T")
 
-_TEMPLATE: Final = re.compile(r"(?:\s*\{\{-\s|\{\{)(.*?)(?:\s-\}\}\s*|\}\})", re.DOTALL)
-"""A `-` inside the braces also removes the white space outside."""
-_WORD: Final = re.compile(r'\s*(?:"((?:[^"\\]|\\.)*)"|`([^`]*)`|([^\s"`]+))')
+_EMPTY_HOST: Final = re.compile(r"(\[\])?(:\d+)?|unix://")
 
 
-class TemplateError(ValueError):
-    """Error in a template. The text states the reason."""
+class NoAddressError(TemplateError):
+    """Template that finds no address."""
 
 
 def expand(text: str, interfaces: Callable[[], Interfaces]) -> str:
     """Replace the templates in `text`. Call `interfaces` only if there is a template. Raise `TemplateError`."""
-    return _TEMPLATE.sub(lambda match: _evaluate_template(match[1], interfaces()), text).strip()
+    if "{{" not in text:
+        return text.strip()
+    found = interfaces()
+    return render(text, found, _create_functions(found), _read_fields).strip()
 
 
-def _evaluate_template(expression: str, interfaces: Interfaces) -> str:
-    """Return the result of one template, given without its braces."""
-    source, *stages = [_split_words(stage) for stage in _split_filters(expression)]
-    value: Interfaces | str = _evaluate_source(source, interfaces)
-    for name, *arguments in stages:
-        if isinstance(value, str):
-            raise TemplateError(f"{name} expects interfaces, but the part before it returns text in {{{{{expression}}}}}")
-        value = _apply_filter(name, arguments, value)
-    if not isinstance(value, str):
-        raise TemplateError(f'{{{{{expression}}}}} returns interfaces, not addresses; append | attr "address"')
-    return value
+def expand_addresses(text: str, interfaces: Callable[[], Interfaces]) -> str:
+    """Do the same as `expand`, but raise `NoAddressError` if a template results in nothing, or in a port without a host."""
+    result = expand(text, interfaces)
+    if "{{" in text and any(_EMPTY_HOST.fullmatch(word) for word in result.split() or [""]):
+        raise NoAddressError("the template finds no address")
+    return result
 
 
-def _split_filters(expression: str) -> list[str]:
-    """Split a template at each `|` outside quotes."""
-    return re.findall(r'(?:[^|"`]|"(?:[^"\\]|\\.)*"|`[^`]*`)+', expression) or [""]
+def _create_functions(everything: Interfaces) -> Functions:
+    forwardable = _include("flags", "forwardable", everything)
+    preferred = _sort("default,type,size", _include("flags", "up", forwardable))
+    private, public = _include("rfc", "6890", preferred), _exclude("rfc", "6890", preferred)
+    by_size = _sort("type,size", everything)
+
+    def get_interface_ip(pattern: str) -> str:
+        return _get_attribute("address", _sort("type,size", _include("name", pattern, forwardable)))
+
+    def get_interface_ips(pattern: str) -> str:
+        return _join("address", " ", _include("name", pattern, by_size))
+
+    return {
+        "GetAllInterfaces": lambda: everything,
+        "GetDefaultInterfaces": lambda: [interface for interface in everything if interface.default],
+        "GetPrivateInterfaces": lambda: private,
+        "GetPublicInterfaces": lambda: public,
+        "GetPrivateIP": lambda: _get_attribute("address", private),
+        "GetPrivateIPs": lambda: _join("address", " ", _include("rfc", "6890", _sort("type,size", forwardable))),
+        "GetPublicIP": lambda: _get_attribute("address", public),
+        "GetPublicIPs": lambda: _join("address", " ", _exclude("rfc", "6890", by_size)),
+        "GetInterfaceIP": get_interface_ip,
+        "GetInterfaceIPs": get_interface_ips,
+        "include": _include,
+        "exclude": _exclude,
+        "sort": _sort,
+        "limit": _limit,
+        "offset": _offset,
+        "unique": _remove_duplicates,
+        "math": _calculate,
+        "attr": _get_attribute,
+        "join": _join,
+    }
 
 
-def _split_words(stage: str) -> list[str]:
-    words = ["".join(groups) for groups in _WORD.findall(stage)]
-    if not words:
-        raise TemplateError("a template and its parts between | must not be empty")
-    return words
+def _choose(choices: Mapping[str, _T], name: str, kind: str) -> _T:
+    if name.lower() not in choices:
+        raise TemplateError(f'unknown {kind} "{name}"; expected one of {", ".join(choices)}')
+    return choices[name.lower()]
 
 
-# --- Functions ------------------------------------------------------------------------------------------------------
-
-
-def _list_forwardable(interfaces: Interfaces) -> Interfaces:
-    return [interface for interface in interfaces if interface.up and interface.is_forwardable]
-
-
-def _sort_by_preference(interfaces: Interfaces) -> Interfaces:
-    """Sort the default interface first, then IPv4 before IPv6, then large networks before small ones."""
-    return sorted(interfaces, key=lambda interface: (not interface.default, *_size_key(interface)))
-
-
-def _size_key(interface: InterfaceAddress) -> tuple[int, int]:
-    return interface.address.version, interface.prefix
-
-
-def _list_private(interfaces: Interfaces) -> Interfaces:
-    return [interface for interface in _sort_by_preference(_list_forwardable(interfaces)) if interface.is_private]
-
-
-def _list_public(interfaces: Interfaces) -> Interfaces:
-    return [interface for interface in _sort_by_preference(_list_forwardable(interfaces)) if not interface.is_private]
-
-
-def _first_address(interfaces: Interfaces) -> str:
-    return str(interfaces[0].address) if interfaces else ""
-
-
-def _join_addresses(interfaces: Interfaces) -> str:
-    return " ".join(str(interface.address) for interface in interfaces)
-
-
-def _select_by_name(interfaces: Interfaces, name: str) -> Interfaces:
-    return [interface for interface in interfaces if interface.name == name]
-
-
-_FUNCTIONS: Final[Mapping[str, Callable[[Interfaces], Interfaces | str]]] = {
-    "GetAllInterfaces": lambda interfaces: interfaces,
-    "GetDefaultInterfaces": lambda interfaces: [interface for interface in interfaces if interface.default],
-    "GetPrivateInterfaces": _list_private,
-    "GetPublicInterfaces": _list_public,
-    "GetPrivateIP": lambda interfaces: _first_address(_list_private(interfaces)),
-    "GetPrivateIPs": lambda interfaces: _join_addresses(_list_private(interfaces)),
-    "GetPublicIP": lambda interfaces: _first_address(_list_public(interfaces)),
-    "GetPublicIPs": lambda interfaces: _join_addresses(_list_public(interfaces)),
-}
-_FUNCTIONS_WITH_NAME: Final[Mapping[str, Callable[[Interfaces], str]]] = {
-    "GetInterfaceIP": lambda interfaces: _first_address(_sort_by_preference(_list_forwardable(interfaces))),
-    "GetInterfaceIPs": lambda interfaces: _join_addresses(sorted(interfaces, key=_size_key)),
-}
-
-
-def _evaluate_source(words: list[str], interfaces: Interfaces) -> Interfaces | str:
-    name, *arguments = words
-    if name in _FUNCTIONS_WITH_NAME and len(arguments) == 1:
-        return _FUNCTIONS_WITH_NAME[name](_select_by_name(interfaces, arguments[0]))
-    if name in _FUNCTIONS and not arguments:
-        return _FUNCTIONS[name](interfaces)
-    if name in _FUNCTIONS or name in _FUNCTIONS_WITH_NAME:
-        raise TemplateError(f"{name} takes {'the name of one interface' if name in _FUNCTIONS_WITH_NAME else 'no argument'}")
-    raise TemplateError(f"unknown function {name}; expected one of {', '.join([*_FUNCTIONS, *_FUNCTIONS_WITH_NAME])}")
-
-
-# --- Filters --------------------------------------------------------------------------------------------------------
-
-
-def _apply_filter(name: str, arguments: list[str], interfaces: Interfaces) -> Interfaces | str:
-    match name, arguments:
-        case "include", [by, value]:
-            return [interface for interface in interfaces if _matches(interface, by, value)]
-        case "exclude", [by, value]:
-            return [interface for interface in interfaces if not _matches(interface, by, value)]
-        case "sort", [by]:
-            return _sort_interfaces(interfaces, by)
-        case "limit", [count] if count.isdecimal():
-            return interfaces[: int(count)]
-        case "offset", [count] if count.removeprefix("-").isdecimal():
-            return interfaces[int(count) :]
-        case "unique", [by] if by in _PROPERTIES:
-            return _remove_duplicates(interfaces, _PROPERTIES[by])
-        case "math", [by, number] if by in _MATH_OPERATIONS and re.fullmatch(r"[+-]\d+", number):
-            return [_MATH_OPERATIONS[by](interface, int(number)) for interface in interfaces]
-        case "attr", [by] if by in _PROPERTIES:
-            return _PROPERTIES[by](interfaces[0]) if interfaces else ""
-        case "join", [by, between] if by in _PROPERTIES:
-            return between.join(_PROPERTIES[by](interface) for interface in interfaces)
-    raise TemplateError(
-        f"unknown filter {' '.join([name, *arguments])}; expected include or exclude with a property and a value, sort, limit, "
-        "offset, math with address or network and a number, or unique, attr or join with one of "
-        f" {', '.join(_PROPERTIES)}"
-    )
-
-
-def _remove_duplicates(interfaces: Interfaces, attribute: Callable[[InterfaceAddress], str]) -> Interfaces:
-    first: dict[str, InterfaceAddress] = {}
-    for interface in interfaces:
-        first.setdefault(attribute(interface), interface)
-    return list(first.values())
+# --- Attributes -----------------------------------------------------------------------------------------------------
 
 
 def _get_network(interface: InterfaceAddress) -> Network:
     return ipaddress.ip_network(f"{interface.address}/{interface.prefix}", strict=False)
 
 
-def _add_to_address(interface: InterfaceAddress, number: int) -> InterfaceAddress:
-    return replace(interface, address=_create_address(int(interface.address) + number, interface))
+def _format_cidr(interface: InterfaceAddress) -> str:
+    return f"{interface.address}/{interface.prefix}".removesuffix(f"/{interface.address.max_prefixlen}")
 
 
-def _pick_from_network(interface: InterfaceAddress, number: int) -> InterfaceAddress:
-    """Return an address of the network: `number` counts from its start, or from its end if it is negative."""
+def _get_usable(interface: InterfaceAddress, end: int) -> object:
+    """Return the first (`end` 0) or last (-1) address that a host of the network can have."""
     network = _get_network(interface)
-    base = network.network_address if number >= 0 else network.broadcast_address
-    return replace(interface, address=_create_address(int(base) + number, interface))
+    return network[end] + (1 + 2 * end if network.version == 4 and network.num_addresses > 2 else 0)
 
 
-def _create_address(number: int, like: InterfaceAddress) -> IpAddress:
-    try:
-        return type(like.address)(number)
-    except ipaddress.AddressValueError as error:
-        raise TemplateError(f"math on {like.address} does not result in a valid address: {error}") from None
+def _list_flags(interface: InterfaceAddress) -> list[str]:
+    states = (interface.up, interface.broadcast, interface.loopback, interface.point_to_point, interface.multicast)
+    return [name for name, is_set in zip(_INTERFACE_FLAGS, states, strict=True) if is_set]
 
 
-_PROPERTIES: Final[Mapping[str, Callable[[InterfaceAddress], str]]] = {
-    "address": lambda interface: str(interface.address),
+_INTERFACE_FLAGS: Final = ("up", "broadcast", "loopback", "point-to-point", "multicast")
+_ATTRIBUTES: Final[Mapping[str, Callable[[InterfaceAddress], object]]] = {
+    "address": lambda interface: interface.address,
+    "host": lambda interface: interface.address,
+    "string": _format_cidr,
     "name": lambda interface: interface.name,
-    "network": lambda interface: str(_get_network(interface).network_address),
-    "size": lambda interface: str(interface.prefix),
+    "flags": lambda interface: "|".join(_list_flags(interface)).replace("-", "") or "0",
+    "type": lambda interface: f"IPv{interface.address.version}",
+    "port": lambda _: 0,
+    "network": lambda interface: _get_network(interface).network_address,
+    "netmask": lambda interface: _get_network(interface).netmask,
+    "broadcast": lambda interface: _get_network(interface).broadcast_address,
+    "mask_bits": lambda interface: interface.prefix,
+    "size": lambda interface: _get_network(interface).num_addresses,
+    "first_usable": lambda interface: _get_usable(interface, 0),
+    "last_usable": lambda interface: _get_usable(interface, -1),
+    "binary": lambda interface: f"{interface.address:b}",
+    "hex": lambda interface: interface.address.packed.hex(),
+    "octets": lambda interface: " ".join(map(str, interface.address.packed)),
+    "uint32": lambda interface: int(interface.address),
+    "uint128": lambda interface: int(interface.address),
 }
-_MATH_OPERATIONS: Final[Mapping[str, Callable[[InterfaceAddress, int], InterfaceAddress]]] = {
-    "address": _add_to_address,
-    "network": _pick_from_network,
+
+
+def _read_fields(value: object) -> Mapping[str, object]:
+    if not isinstance(value, InterfaceAddress):
+        return {}
+    fields = {"Name": "name", "Flags": "flags", "Type": "type", "SockAddr": "string"}
+    return {"Interface": value, **{field: _get_attribute(name, value) for field, name in fields.items()}}
+
+
+def _get_attribute(name: str, interfaces: object) -> str:
+    """Return an attribute of an interface, or of the first one in a list."""
+    if not isinstance(interfaces, InterfaceAddress | list):
+        raise TemplateError(f"attr expects interfaces, got {interfaces!r}")
+    return _join(name, "", interfaces[:1] if isinstance(interfaces, list) else [interfaces])
+
+
+def _join(name: str, separator: str, interfaces: Interfaces) -> str:
+    read = _choose(_ATTRIBUTES, name, "attribute")
+    return separator.join(str(read(interface)) for interface in interfaces)
+
+
+# --- Selection ------------------------------------------------------------------------------------------------------
+
+_Test: TypeAlias = Callable[[InterfaceAddress], bool]
+
+_DOCUMENTATION: Final = "192.0.2.0/24 198.51.100.0/24 203.0.113.0/24"
+_PRIVATE_USE: Final = "10.0.0.0/8 172.16.0.0/12 192.168.0.0/16"
+_NOT_FORWARDABLE: Final = (
+    f"0.0.0.0/8 127.0.0.0/8 169.254.0.0/16 192.0.0.0/24 {_DOCUMENTATION} 240.0.0.0/4 "
+    "::/127 ::ffff:0:0/96 2001:db8::/32 2001:10::/28 fe80::/10"
+)
+_RFC_NETWORKS: Final = {
+    "919": "255.255.255.255/32",
+    "1112": "224.0.0.0/4",
+    "1122": "0.0.0.0/8 127.0.0.0/8",
+    "1918": _PRIVATE_USE,
+    "2544": "198.18.0.0/15",
+    "2765": "::ffff:0:0/96",
+    "2928": "2001::/23",
+    "3056": "2002::/16",
+    "3068": "192.88.99.0/24 2002:c058:6301::/120",
+    "3171": "224.0.0.0/4",
+    "3330": f"{_PRIVATE_USE} 0.0.0.0/8 127.0.0.0/8 169.254.0.0/16 192.0.2.0/24 192.88.99.0/24 198.18.0.0/15 224.0.0.0/3",
+    "3849": "2001:db8::/32",
+    "3927": "169.254.0.0/16",
+    "4038": "::ffff:0:0/96",
+    "4193": "fc00::/7",
+    "4291": "::/96 ::ffff:0:0/96 fe80::/9 ff00::/8",
+    "4380": "2001::/32",
+    "4773": "2001::/23",
+    "4843": "2001:10::/28",
+    "5180": "2001:2::/48",
+    "5735": f"{_DOCUMENTATION} 198.18.0.0/15",
+    "5737": _DOCUMENTATION,
+    "6052": "64:ff9b::/96",
+    "6333": "192.0.0.0/29",
+    "6598": "100.64.0.0/10",
+    "6666": "100::/64",
+    # The RFC lists 2001::/23. With go-sockaddr's wider range, a configuration selects the same address as in Consul.
+    "6890": f"{_NOT_FORWARDABLE} {_PRIVATE_USE} 100.64.0.0/10 192.88.99.0/24 198.18.0.0/15 "
+    "64:ff9b::/96 100::/64 2001::/16 2002::/16 fc00::/7",
+    "7335": "192.0.0.0/29",
 }
-_RFC_NETWORKS: Final[Mapping[str, tuple[str, ...]]] = {
-    "1918": ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16"),
-    "3927": ("169.254.0.0/16",),
-    "4193": ("fc00::/7",),
-    "5737": ("192.0.2.0/24", "198.51.100.0/24", "203.0.113.0/24"),
-    "6598": ("100.64.0.0/10",),
-}
 
 
-def _matches(interface: InterfaceAddress, by: str, value: str) -> bool:
-    """Return whether a property has one of the values that `value` lists, separated by `|`."""
-    match by:
-        case "name":
-            return _matches_pattern(value, interface.name)
-        case "address":
-            return _matches_pattern(value, str(interface.address))
-        case "network":
-            return any(interface.address in _parse_network(text) for text in value.split("|"))
-        case "size":
-            return str(interface.prefix) in value.split("|")
-        case "type":
-            return bool({"ip", f"ipv{interface.address.version}"} & set(value.lower().split("|")))
-        case "flag" | "flags":
-            return any(_has_flag(interface, flag) for flag in value.split("|"))
-        case "rfc" | "RFC":
-            return any(_is_in_rfc(interface, number) for number in value.split("|"))
-    raise TemplateError(f'can\'t filter by "{by}"; expected one of name, address, network, size, type, flags and rfc')
+def _include(selector: str, value: str, interfaces: Interfaces) -> Interfaces:
+    """Return the matching interfaces. With several networks or RFCs, those of the first one come first."""
+    tests = _choose(_SELECTORS, selector, "selector")(value)
+    return list(dict.fromkeys(interface for test in tests for interface in interfaces if test(interface)))
 
 
-def _is_in_rfc(interface: InterfaceAddress, number: str) -> bool:
-    if number == "6890":
-        return interface.is_private
-    if number not in _RFC_NETWORKS:
-        raise TemplateError(f"unknown RFC {number}; expected one of {', '.join([*_RFC_NETWORKS, '6890'])}")
-    return any(interface.address in _parse_network(text) for text in _RFC_NETWORKS[number])
+def _exclude(selector: str, value: str, interfaces: Interfaces) -> Interfaces:
+    included = _include(selector, value, interfaces)
+    return [interface for interface in interfaces if interface not in included]
 
 
-def _matches_pattern(pattern: str, text: str) -> bool:
+def _test_pattern(attribute: str, pattern: str) -> _Test:
     try:
-        return re.search(pattern, text) is not None
-    except re.error as error:
+        expression = compile_pattern(pattern)
+    except InvalidPattern as error:
         raise TemplateError(f'"{pattern}" is not a regular expression: {error}') from None
+    return lambda interface: expression.search(_get_attribute(attribute, interface)) is not None
 
 
-def _parse_network(text: str) -> Network:
+def _test_networks(texts: str) -> _Test:
+    """Return a test of whether the whole network of an interface is within one of the space-separated networks."""
     try:
-        return ipaddress.ip_network(text, strict=False)
+        networks = [ipaddress.ip_network(text, strict=False) for text in texts.split(" ")]
     except ValueError as error:
         raise TemplateError(str(error)) from None
+    return lambda interface: any(interface.address in one and interface.prefix >= one.prefixlen for one in networks)
 
 
-def _has_flag(interface: InterfaceAddress, flag: str) -> bool:
-    flags = {
-        "up": interface.up,
-        "down": not interface.up,
-        "loopback": interface.loopback,
-        "forwardable": interface.is_forwardable,
-        "global unicast": not (
-            interface.address.is_loopback or interface.address.is_link_local or interface.address.is_multicast
-        ),
-        "link-local unicast": interface.address.is_link_local,
-    }
-    if flag not in flags:
-        raise TemplateError(f'unknown flag "{flag}"; expected one of {", ".join(flags)}')
-    return flags[flag]
+def _test_type(names: str) -> _Test:
+    versions = {"ip": (4, 6), "ipv4": (4,), "ipv6": (6,), "unix": ()}
+    wanted = [version for name in names.split("|") for version in _choose(versions, name, "type")]
+    return lambda interface: interface.address.version in wanted
 
 
-def _sort_interfaces(interfaces: Interfaces, by: str) -> Interfaces:
-    """Sort by a comma-separated list of properties. A `-` before a property reverses its order."""
-    for criterion in reversed(by.split(",")):
-        key = _SORT_KEYS.get(criterion.strip().lstrip("+-"))
-        if key is None:
-            raise TemplateError(f'can\'t sort by "{criterion}"; expected one of {", ".join(_SORT_KEYS)}')
-        interfaces = sorted(interfaces, key=key, reverse=criterion.strip().startswith("-"))
-    return interfaces
+def _test_flags(text: str) -> _Test:
+    """Return a test for all of the named flags of the interface, or any of the named properties of its address."""
+    names = text.lower().split("|")
+    tests = [_choose(_PROPERTIES, name, "flag") for name in names]
+    flags = set(names) & set(_INTERFACE_FLAGS)
+    return lambda interface: any(test(interface) for test in tests) or (bool(flags) and flags <= set(_list_flags(interface)))
 
 
-_SORT_KEYS: Final[Mapping[str, Callable[[InterfaceAddress], tuple[int | str, ...]]]] = {
-    "default": lambda interface: (not interface.default,),
-    "private": lambda interface: (not interface.is_private,),
-    "name": lambda interface: (interface.name,),
-    "type": lambda interface: (interface.address.version,),
-    "size": _size_key,
-    "address": lambda interface: (interface.address.version, int(interface.address)),
+_is_private: Final = _test_networks(_RFC_NETWORKS["6890"])
+_is_not_forwardable: Final = _test_networks(_NOT_FORWARDABLE)
+_is_not_global: Final = _test_networks("0.0.0.0/32 127.0.0.0/8 169.254.0.0/16 224.0.0.0/4 ::/127 fe80::/10 ff00::/8")
+_PROPERTIES: Final[Mapping[str, _Test]] = {
+    **dict.fromkeys(_INTERFACE_FLAGS, lambda _: False),
+    "down": lambda interface: not interface.up,
+    "loopback": lambda interface: interface.address.is_loopback,
+    "multicast": lambda interface: interface.address.is_multicast,
+    "unspecified": lambda interface: interface.address.is_unspecified,
+    "forwardable": lambda interface: not _is_not_forwardable(interface),
+    "global unicast": lambda interface: not _is_not_global(interface),
+    "link-local unicast": lambda interface: interface.address.is_link_local,
+    "link-local multicast": _test_networks("224.0.0.0/24 ff02::/16"),
+    "interface-local multicast": _test_networks("ff01::/16"),
 }
+_SELECTORS: Final[Mapping[str, Callable[[str], list[_Test]]]] = {
+    "name": lambda value: [_test_pattern("name", value)],
+    "address": lambda value: [_test_pattern("string", value)],
+    "port": lambda value: [_test_pattern("port", value)],
+    "network": lambda value: [_test_networks(text) for text in value.split("|")],
+    "size": lambda value: [lambda interface: str(interface.prefix) in value.split("|")],
+    "type": lambda value: [_test_type(value)],
+    **dict.fromkeys(("flag", "flags"), lambda value: [_test_flags(value)]),
+    **dict.fromkeys(
+        ("rfc", "rfcs"), lambda value: [_test_networks(_choose(_RFC_NETWORKS, one, "RFC")) for one in value.split("|")]
+    ),
+}
+
+
+# --- Order and calculation ------------------------------------------------------------------------------------------
+
+_SORT_KEYS: Final[Mapping[str, Callable[[InterfaceAddress], Any]]] = {
+    "default": lambda interface: not interface.default,
+    "private": lambda interface: not _is_private(interface),
+    "name": lambda interface: interface.name,
+    "port": lambda _: 0,
+    "type": lambda interface: interface.address.version,
+    "size": lambda interface: interface.prefix,
+    "address": lambda interface: int(interface.address),
+}
+
+
+def _sort(criteria: str, interfaces: Interfaces) -> Interfaces:
+    """Sort by a comma-separated list of criteria. A `-` before a criterion reverses its order."""
+    clauses = [clause.strip().lower() for clause in criteria.split(",")]
+    keys = [_choose(_SORT_KEYS, clause.lstrip("+-"), "sort order") for clause in clauses]
+
+    def is_before(one: InterfaceAddress, other: InterfaceAddress) -> bool:
+        for clause, key in zip(clauses, keys, strict=True):
+            is_comparable = one.address.version == other.address.version or not clause.endswith(("size", "address"))
+            if is_comparable and key(one) != key(other):
+                return bool(key(one) < key(other)) != clause.startswith("-")
+        return False
+
+    # Sizes and addresses of IPv4 and IPv6 have no order, so the algorithm matters. Go sorts short lists by insertion.
+    result: Interfaces = []
+    for interface in interfaces:
+        position = len(result)
+        while position and is_before(interface, result[position - 1]):
+            position -= 1
+        result.insert(position, interface)
+    return result
+
+
+def _limit(count: int, interfaces: Interfaces) -> Interfaces:
+    if count < 0:
+        raise TemplateError(f"limit {count} is negative")
+    return interfaces[:count]
+
+
+def _offset(count: int, interfaces: Interfaces) -> Interfaces:
+    if abs(count) > len(interfaces):
+        raise TemplateError(f"offset {count} exceeds the number of addresses, {len(interfaces)}")
+    return interfaces[count:]
+
+
+def _remove_duplicates(name: str, interfaces: Interfaces) -> Interfaces:
+    """Return the first of each run of interfaces with the same name or address."""
+    read = _choose({"name": _ATTRIBUTES["name"], "address": _format_cidr}, name, "attribute")
+    return [next(run) for _, run in itertools.groupby(interfaces, read)]
+
+
+def _calculate(operation: str, value: str, interfaces: Interfaces) -> Interfaces:
+    pattern = _choose({"address": r"[+-]\d+", "network": r"[+-]\d+", "mask": r"\d+"}, operation, "operation")
+    if not re.fullmatch(pattern, value):
+        raise TemplateError(f'math "{operation}" cannot use "{value}"; address and network need a sign, mask has none')
+    return [_calculate_one(operation.lower(), int(value), interface) for interface in interfaces]
+
+
+def _calculate_one(operation: str, number: int, interface: InterfaceAddress) -> InterfaceAddress:
+    """Apply an operation of `math`. Results wrap around, in the network or in the space of all addresses."""
+    address, network = interface.address, _get_network(interface)
+    if operation == "address":
+        return replace(interface, address=type(address)((int(address) + number) % 2**address.max_prefixlen))
+    if operation == "network":
+        return replace(interface, address=network[number % network.num_addresses])
+    if number > address.max_prefixlen:
+        raise TemplateError(f"mask {number} is too long for {address}")
+    masked = _get_network(replace(interface, prefix=number)).network_address
+    return replace(interface, address=masked, prefix=min(number, interface.prefix))

@@ -21,7 +21,7 @@ from discovery.cli.errors import CommandError, format_file_error
 from discovery.cli.flags import ARGUMENTS, Arguments, Flag, FlagType
 from discovery.cli.sidecars import find_sidecar_id
 from discovery.config.interfaces import list_interfaces
-from discovery.config.templates import expand
+from discovery.config.templates import expand_addresses
 from discovery.envoy_config.bootstrap import Bootstrap, build_bootstrap, parse_address, split_address
 from discovery.envoy_config.clusters import is_ip_address
 from discovery.envoy_config.inputs import INGRESS
@@ -134,7 +134,7 @@ def _register_gateway(args: Arguments, client: Client, proxy_id: str) -> str:
 
 
 def _resolve_gateway_address(text: str) -> tuple[str, int]:
-    host, port = split_address(expand(text, list_interfaces), "")
+    host, port = split_address(expand_addresses(text, list_interfaces), "")
     if host and not is_ip_address(host):
         raise ValueError(f"the address {text!r} is not an IP address with a port")
     return "" if host == ALL_ADDRESSES else host, port
