@@ -67,7 +67,7 @@ class Guard:
         self._connection, other_end = Pipe()
         self._program_id = 0
         with other_end:
-            command = [sys.executable, "-P", "-c", f"import {__name__} as guard; guard.run({other_end.fileno()})"]
+            command = [sys.executable, "-P", "-m", __name__, str(other_end.fileno())]
             self._process = subprocess.Popen(command, stdin=stdin, pass_fds=[other_end.fileno()], process_group=0)
         _send(self._connection, program)
 
@@ -81,13 +81,14 @@ class Guard:
     def receive(self) -> tuple[Report, int | str]:
         """Wait for the next report. If the guard itself was killed, kill the program."""
         try:
-            report, value = self._connection.recv()
+            name, value = self._connection.recv()
         except (EOFError, OSError):
             self._process.wait()
             while _signal_all(self._program_id, signal.SIGKILL):
                 time.sleep(_POLL_SECONDS)
                 _reap_children()
             return Report.ENDED, -signal.SIGKILL
+        report = Report[name]
         if report is Report.STARTED:
             self._program_id = value
         elif report in (Report.ENDED, Report.NOT_STARTED):
@@ -95,7 +96,7 @@ class Guard:
         return report, value
 
 
-def run(descriptor: int) -> None:
+def _run(descriptor: int) -> None:
     """Run the guard process, with the connection to `lock`."""
     connection = Connection(descriptor)
     _control_process(_PR_SET_CHILD_SUBREAPER, 1)
@@ -104,7 +105,7 @@ def run(descriptor: int) -> None:
         program: Program = connection.recv()
         try:
             if read_clock() >= program.confirmed_at + TERMINATE_AFTER_SECONDS:
-                _send(connection, (Report.UNCONFIRMED, 0))
+                _report(connection, Report.UNCONFIRMED, 0)
                 raise CommandError("Error starting handler: the lock may have been lost already")
             process = subprocesses.start(
                 program.arguments,
@@ -115,17 +116,17 @@ def run(descriptor: int) -> None:
                 prepare=lambda: _control_process(_PR_SET_PDEATHSIG, signal.SIGKILL),
             )
         except CommandError as error:
-            _send(connection, (Report.NOT_STARTED, str(error)))
+            _report(connection, Report.NOT_STARTED, str(error))
             return
-        _send(connection, (Report.STARTED, process.pid))
-        _send(connection, (Report.ENDED, _supervise(connection, process.pid, program.confirmed_at)))
+        _report(connection, Report.STARTED, process.pid)
+        _report(connection, Report.ENDED, _supervise(connection, process.pid, program.confirmed_at))
 
 
 def _supervise(connection: Connection, program_id: int, confirmed_at: float) -> int:
     """Wait until the program ends, or stop it with all its descendants. Return its exit code."""
     while program_id not in (codes := _reap_children()):
         if read_clock() >= confirmed_at + TERMINATE_AFTER_SECONDS:
-            _send(connection, (Report.UNCONFIRMED, 0))
+            _report(connection, Report.UNCONFIRMED, 0)
             break
         try:
             message = connection.recv() if connection.poll(_POLL_SECONDS) else confirmed_at
@@ -145,8 +146,13 @@ def _supervise(connection: Connection, program_id: int, confirmed_at: float) -> 
         codes |= _reap_children()
         if not is_killing and read_clock() >= kill_at:
             is_killing = True
-            _send(connection, (Report.KILLING, 0))
+            _report(connection, Report.KILLING, 0)
     return codes[program_id]
+
+
+def _report(connection: Connection, report: Report, value: int | str) -> None:
+    # The guard's classes belong to `__main__`, so `lock` could not unpickle them.
+    _send(connection, (report.name, value))
 
 
 def _send(connection: Connection, message: object) -> None:
@@ -206,3 +212,7 @@ def _find_descendants() -> dict[int, int]:
         found |= direct
         parents += direct
     return found
+
+
+if __name__ == "__main__":
+    _run(int(sys.argv[1]))
