@@ -69,7 +69,7 @@ async def test_metrics_format_depends_on_parameter_and_accept_header(api: ApiHar
 async def test_monitor_streams_log_lines_in_chunks(api: ApiHarness) -> None:
     client = await api.connect()
     client.send(encode_request("GET", "/v1/agent/monitor?loglevel=Warn&logjson"))
-    head = await client.receive()
+    head = await client.receive(body=False)
     assert head.headers["Transfer-Encoding"] == "chunked"
     assert await client.reader.readuntil(b"0\r\n\r\n") == b"4\r\none\n\r\n4\r\ntwo\n\r\n0\r\n\r\n"
     assert api.agent.calls == [("stream_logs", "WARNING", True)]
