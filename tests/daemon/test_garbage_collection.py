@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from discovery.daemon.garbage_collection import CollectionSchedule, HeapSize, collect_when_grown, configure_collector
-from discovery.telemetry import Metrics
+from discovery.telemetry import Metrics, process_memory
 from discovery.telemetry.process_memory import read_resident_bytes
 
 ALL_OBJECTS = 2
@@ -56,7 +56,9 @@ def test_only_young_objects_are_collected() -> None:
     assert Circle.count < len(objects) / 10
 
 
-async def test_few_old_cycles_with_many_bytes_are_returned_to_the_system() -> None:
+async def test_few_old_cycles_with_many_bytes_are_returned_to_the_system(monkeypatch: pytest.MonkeyPatch) -> None:
+    # Earlier tests may have left this process larger than the limit.
+    monkeypatch.setattr(process_memory, "_MAX_RELEASED_BYTES", 1 << 60)
     configure_collector()
     metrics = Metrics()
     collector = asyncio.create_task(collect_when_grown(metrics, interval_seconds=0.01))
