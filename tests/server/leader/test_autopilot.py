@@ -241,13 +241,15 @@ async def test_health_and_state_report_failed_server(tmp_path: Path) -> None:
 
 
 async def test_lagging_follower_is_unhealthy(tmp_path: Path) -> None:
-    async with start_cluster(tmp_path, 3, autopilot=settings(max_trailing_logs=5), **SHORT_INTERVALS) as cluster:
+    limits = msgspec.structs.replace(settings(max_trailing_logs=5), last_contact_threshold=Duration.from_seconds(3600))
+    async with start_cluster(tmp_path, 3, autopilot=limits, **SHORT_INTERVALS) as cluster:
         leader = await cluster.leader()
         slow = (await cluster.followers())[0]
         with slow.isolated():
             for number in range(8):
                 await leader.put(f"k{number}")
-            assert not _healthy(leader, slow)
+            # Entries count when a heartbeat after them is overdue, long before the threshold for the last contact.
+            await wait_until(lambda: not _healthy(leader, slow), "the follower to be unhealthy")
         await wait_until(lambda: _healthy(leader, slow), "the follower to catch up")
 
 

@@ -20,12 +20,13 @@ _Pending = deque[tuple[int, float, int]]
 class _PendingMessages:
     """Messages without a reply from one follower."""
 
-    __slots__ = ("announced_index", "appends", "heartbeats")
+    __slots__ = ("announced_index", "appends", "heartbeats", "round_trip")
 
     def __init__(self) -> None:
         self.appends: _Pending = deque(maxlen=_MAX_PENDING)
         self.heartbeats: _Pending = deque(maxlen=_MAX_PENDING)
         self.announced_index = 0
+        self.round_trip = 0.0
 
 
 def _record(pending: _Pending, number: int, now: float, last_index: int) -> None:
@@ -44,10 +45,13 @@ class ReplicationMetrics:
         self._etcd = metrics.etcd
         self._followers: dict[str, _PendingMessages] = {}
 
-    def find_announced_index(self, follower: str) -> int:
-        """Return the last index of the leader when it sent the newest heartbeat that has a reply. 0 if there is none."""
+    def find_expected_index(self, follower: str) -> int:
+        """Return the last index of the leader when it sent the newest heartbeat that has or should have a reply. 0: none."""
         pending = self._followers.get(follower)
-        return pending.announced_index if pending else 0
+        if pending is None:
+            return 0
+        due = time.monotonic() - 2 * pending.round_trip
+        return max([pending.announced_index, *(index for _, sent_at, index in pending.heartbeats if sent_at < due)])
 
     def sent(self, messages: Sequence[Message], last_index: int) -> None:
         now = time.monotonic()
@@ -74,7 +78,7 @@ class ReplicationMetrics:
                 heartbeats = pending.heartbeats
                 while heartbeats and heartbeats[0][0] <= message.sequence:
                     sequence, sent_at, pending.announced_index = heartbeats.popleft()
-                    duration = now - sent_at
+                    duration = pending.round_trip = now - sent_at
                     if self._etcd and sequence == message.sequence:
                         self._etcd.peers[message.sender].round_trips.observe(duration)
                     self._heartbeats.observe(duration)

@@ -244,7 +244,7 @@ class Replica:
 
     def count_trailing_entries(self, server_id: ServerId) -> int:
         """Return how many entries a follower lacks, without those of the last round trip. Only for the leader."""
-        expected = self._replication_metrics.find_announced_index(server_id)
+        expected = self._replication_metrics.find_expected_index(server_id)
         return max(0, (expected or self.last_index) - self.follower_state(server_id)[0])
 
     def seconds_since_contact(self, server_id: ServerId) -> float:
