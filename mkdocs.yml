@@ -28,6 +28,7 @@ nav:
       - coming-from-consul.md
   - Operate:
       - running-a-cluster.md
+      - sizing.md
       - joining.md
       - cloud-join.md
       - monitoring.md
