@@ -1,7 +1,7 @@
 """Start of etcd's API. Imported only if it is enabled."""
 
 import logging
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 
 from discovery.config.options import Options
@@ -9,7 +9,8 @@ from discovery.etcd.options import EtcdOptions
 from discovery.etcd.server import EtcdServer
 from discovery.etcd_store.backend import Backend
 from discovery.listeners.options import Listener
-from discovery.model.urls import parse_url
+from discovery.model.identifiers import expand_wildcard
+from discovery.model.urls import Url, parse_url
 from discovery.telemetry import Metrics, fields
 
 from . import open_files, settings
@@ -23,17 +24,25 @@ _log = logging.getLogger(__name__)
 async def serve_etcd(options: Options, backend: Backend, tls: settings.GetTlsContext, metrics: Metrics) -> AsyncIterator[None]:
     """Serve the API on all configured URLs. `tls` returns the context of each new connection. Raises `StartFailed`."""
     server = EtcdServer(backend, _etcd_options(options), metrics)
-    urls = [(parse_url(url), server.listen) for url in options.etcd.listen_client_urls]
-    urls += [(parse_url(url), server.listen_for_monitoring) for url in options.etcd.listen_metrics_urls]
+    etcd, timeout = options.etcd, options.limits.https_handshake_timeout
     try:
-        for url, listen in dict.fromkeys(urls):
-            context, timeout = tls if url.has_tls else None, options.limits.https_handshake_timeout
-            with opening(f"etcd's API on {url}"):
-                await listen(Listener(host=url.host, port=url.port, tls_context=context, handshake_timeout=timeout))
+        for texts, listen in ((etcd.listen_client_urls, server.listen), (etcd.listen_metrics_urls, server.listen_for_monitoring)):
+            for url in _list_bound_urls(texts):
+                context = tls if url.has_tls else None
+                with opening(f"etcd's API on {url}"):
+                    await listen(Listener(host=url.host, port=url.port, tls_context=context, handshake_timeout=timeout))
         _log.info("serving etcd's API", extra=fields(urls=",".join(options.etcd.listen_client_urls)))
         yield
     finally:
         await server.stop()
+
+
+def _list_bound_urls(texts: Sequence[str]) -> list[Url]:
+    """Return one URL for each socket."""
+    hosts: dict[Url, list[str]] = {}
+    for url in dict.fromkeys(map(parse_url, texts)):
+        hosts.setdefault(url._replace(host=""), []).append(url.host)
+    return [url._replace(host=host) for url, listed in hosts.items() for host in expand_wildcard(listed)]
 
 
 def _etcd_options(options: Options) -> EtcdOptions:

@@ -25,7 +25,7 @@ from discovery.local.settings import Settings as LocalSettings
 from discovery.model import features
 from discovery.model.definitions import CheckSpec, ServiceSpec
 from discovery.model.duration import Duration, decode_duration
-from discovery.model.identifiers import ServerId
+from discovery.model.identifiers import ServerId, expand_wildcard
 from discovery.model.records import AutopilotConfig, Locality
 from discovery.model.server_members import CONNECT_CA_TAG, EXTERNAL_CHECKS_TAG, FEATURES_TAG, RELEASE_TAG
 from discovery.raft.core import Options as RaftOptions
@@ -293,12 +293,10 @@ def _listeners(options: Options, addresses: Sequence[str], port: int, context: G
         tls_context=context,
         handshake_timeout=options.limits.https_handshake_timeout,
     )
-    found = []
-    for address in addresses:
-        if address.startswith(_UNIX):
-            found.append(msgspec.structs.replace(common, unix_path=address.removeprefix(_UNIX)))
-        elif port > 0:
-            found.append(msgspec.structs.replace(common, host=address, port=port))
+    paths = [address.removeprefix(_UNIX) for address in addresses if address.startswith(_UNIX)]
+    hosts = [address for address in addresses if port > 0 and not address.startswith(_UNIX)]
+    found = [msgspec.structs.replace(common, host=host, port=port) for host in expand_wildcard(hosts)]
+    found += [msgspec.structs.replace(common, unix_path=path) for path in paths]
     return found
 
 
@@ -338,7 +336,7 @@ def dns_options(options: Options, tokens: TokenSlots) -> DnsOptions:
 
 def dns_addresses(options: Options) -> list[tuple[str, int]]:
     port = options.ports.dns
-    return [(address, port) for address in options.addresses.dns] if port > 0 else []
+    return [(address, port) for address in expand_wildcard(options.addresses.dns)] if port > 0 else []
 
 
 # --- Local services and logs -----------------------------------------------------------------------------------------

@@ -12,7 +12,7 @@ from typing import Final, cast
 from discovery.gossip.members import Address
 from discovery.gossip.packets import Packet
 from discovery.gossip.swim import InboundStream, OutboundStream
-from discovery.model.identifiers import join_host_port
+from discovery.model.identifiers import is_ipv6_wildcard, join_host_port, remove_mapped_prefix
 from discovery.telemetry import Metrics, fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
@@ -30,7 +30,6 @@ _BACKLOG: Final = 128
 _MAX_BUFFERED_BYTES: Final = 64 << 20
 """Limit for the received data of all accepted streams together."""
 _BIND_ATTEMPTS: Final = 20
-_ANY_ADDRESS: Final = "::"
 """Address that binds to all IPv4 and IPv6 addresses."""
 _IPV4_MAPPED_PREFIX: Final = "::ffff:"
 """Prefix of an IPv4 address on an IPv6 socket."""
@@ -59,7 +58,7 @@ def _create_udp_socket(address: str, port: int) -> socket.socket:
     udp = socket.socket(_address_family(address), socket.SOCK_DGRAM)
     try:
         udp.setblocking(False)
-        if address == _ANY_ADDRESS:
+        if is_ipv6_wildcard(address):
             udp.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
         udp.bind((address, port))
         _enlarge_receive_buffer(udp)
@@ -82,14 +81,10 @@ def _enlarge_receive_buffer(udp: socket.socket) -> None:
 
 def _create_tcp_socket(address: str, port: int) -> socket.socket:
     tcp = socket.create_server(
-        (address, port), family=_address_family(address), backlog=_BACKLOG, dualstack_ipv6=address == _ANY_ADDRESS
+        (address, port), family=_address_family(address), backlog=_BACKLOG, dualstack_ipv6=is_ipv6_wildcard(address)
     )
     tcp.setblocking(False)
     return tcp
-
-
-def _remove_mapped_prefix(host: str) -> str:
-    return host.removeprefix(_IPV4_MAPPED_PREFIX) if "." in host else host
 
 
 class UdpSocket:
@@ -120,7 +115,7 @@ class UdpSocket:
                 # This error was caused by an earlier packet that we sent. More packets may be waiting.
                 log.debug("receiving gossip failed", extra=fields(error=error))
                 continue
-            host = _remove_mapped_prefix(source[0])
+            host = remove_mapped_prefix(source[0])
             if self._allowed is not None and not self._allowed.admit(host):
                 continue
             self._received_bytes.inc(len(data))
@@ -187,7 +182,7 @@ class InboundConnection(asyncio.Protocol):
         # Cast instead of checking the type: the transports of uvloop have a different one.
         self._transport = transport = cast(asyncio.Transport, transport)
         host, port = (transport.get_extra_info("peername") or ("unknown", 0))[:2]
-        self.host = _remove_mapped_prefix(host)
+        self.host = remove_mapped_prefix(host)
         if self._allowed is not None and not self._allowed.admit(self.host):
             transport.abort()
             return

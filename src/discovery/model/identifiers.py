@@ -1,6 +1,6 @@
 """Identifiers: types for those that are easy to confuse, and the comparison of names."""
 
-from collections.abc import ItemsView, Iterable, Iterator, MutableMapping, ValuesView
+from collections.abc import ItemsView, Iterable, Iterator, MutableMapping, Sequence, ValuesView
 from typing import NewType, TypeVar
 
 from .errors import DiscoveryError
@@ -71,6 +71,25 @@ class FoldedDict(MutableMapping[str, V]):
 def join_host_port(host: str, port: int) -> Address:
     """Return the address of `port` at `host`, with an IPv6 host in brackets."""
     return Address(f"[{host}]:{port}" if ":" in host else f"{host}:{port}")
+
+
+def is_ipv6_wildcard(host: str) -> bool:
+    """Return whether `host` is `::` in any spelling. It stands for all addresses of IPv6 and IPv4."""
+    return ":" in host and not host.strip(":0")
+
+
+def expand_wildcard(hosts: Sequence[str]) -> Sequence[str]:
+    """Return the hosts to bind for one port, with one socket each.
+
+    `::` gets a socket for each family, so that IPv4 clients keep their address in limits, allow lists and logs. The two sockets
+    include all other hosts, which could not be bound beside them.
+    """
+    return ("0.0.0.0", "::") if any(map(is_ipv6_wildcard, hosts)) else hosts
+
+
+def remove_mapped_prefix(host: str) -> str:
+    """Return `a.b.c.d` for `::ffff:a.b.c.d`, as which a socket for both families reports an IPv4 peer."""
+    return host.removeprefix("::ffff:") if "." in host else host
 
 
 def compute_event_index(event_id: str) -> int:

@@ -6,7 +6,7 @@ import ssl
 from collections.abc import Callable
 from typing import ClassVar, Final, cast
 
-from discovery.model.identifiers import join_host_port
+from discovery.model.identifiers import join_host_port, remove_mapped_prefix
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.tls_handshake import describe_tls_error
 
@@ -84,12 +84,12 @@ class Connection(asyncio.Protocol):
     @property
     def peer(self) -> str:
         """Address of the peer, for the log."""
-        return join_host_port(*self._peer_address[:2]) if self._peer_address else "unknown"
+        return join_host_port(self.peer_host, self._peer_address[1]) if self._peer_address else "unknown"
 
     @property
     def peer_host(self) -> str:
         """IP address of the peer. An IPv4 address is in the usual notation, also on a listener for IPv6. Empty if unknown."""
-        return self._peer_address[0].removeprefix("::ffff:") if self._peer_address else ""
+        return remove_mapped_prefix(self._peer_address[0]) if self._peer_address else ""
 
     @property
     def closing(self) -> bool:

@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Final
 
-from discovery.model.identifiers import join_host_port
+from discovery.model.identifiers import is_ipv6_wildcard, join_host_port, remove_mapped_prefix
 from discovery.tasks import BackgroundTasks, cancel_task, keep_running, start_task
 from discovery.telemetry import fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
@@ -105,7 +105,7 @@ class Listener:
     async def start(self, host: str, port: int) -> tuple[str, int]:
         """Start to listen, and return the bound address. Raises `OSError`."""
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        self._socket = socket.create_server((host, port), family=family, backlog=_BACKLOG)
+        self._socket = socket.create_server((host, port), family=family, backlog=_BACKLOG, dualstack_ipv6=is_ipv6_wildcard(host))
         self._socket.setblocking(False)
         bound: tuple[str, int] = self._socket.getsockname()[:2]
         self._tasks.spawn(keep_running(self._accept_connections, self._socket))
@@ -137,7 +137,8 @@ class Listener:
                 )
                 await asyncio.sleep(_RETRY_SECONDS)
                 continue
-            client, peer = address[0], join_host_port(*address[:2])
+            client = remove_mapped_prefix(address[0])
+            peer = join_host_port(client, address[1])
             slots = self._slots.setdefault(client, {})
             if len(slots) >= self.max_per_client and not self._close_silent_connection(client, slots):
                 reason = f"the client has {self.max_per_client} connections, which is the limit"
