@@ -15,7 +15,9 @@ from discovery.model.records import (
     HealthCheck,
     Node,
     NodeService,
+    PreparedQuery,
     QueryDNS,
+    QueryTemplate,
     ServiceAddress,
     ServiceNode,
     Weights,
@@ -24,6 +26,7 @@ from discovery.model.requests import (
     IndexedCheckServiceNodes,
     IndexedNodes,
     IndexedNodeServices,
+    IndexedPreparedQueries,
     IndexedServiceNodes,
     NodeServices,
     PreparedQueryExecuteRequest,
@@ -52,6 +55,7 @@ class StoredQuery(msgspec.Struct):
     service: str
     tag: str = ""
     ttl: str = ""
+    template: QueryTemplate = QueryTemplate()
 
 
 class FakeCatalog:
@@ -185,6 +189,11 @@ class FakeCatalog:
 
     def _catalog_listnodes(self, request: Any) -> IndexedNodes:
         return IndexedNodes(nodes=self.nodes)
+
+    def _preparedquery_list(self, request: Any) -> IndexedPreparedQueries:
+        return IndexedPreparedQueries(
+            queries=[PreparedQuery(name=name, template=query.template) for name, query in self.queries.items()]
+        )
 
     def _catalog_servicenodes(self, request: ServiceSpecificRequest) -> IndexedServiceNodes:
         found = [

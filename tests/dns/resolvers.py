@@ -107,6 +107,9 @@ class Dnsmasq(Resolver):
 class Unbound(Resolver):
     program = "unbound"
     package = "unbound"
+    zone_kind = "forward"
+    zones: tuple[str, ...] = ("consul", "10.in-addr.arpa")
+    settings = ""
 
     def command(self) -> list[str]:
         config = f"""
@@ -127,16 +130,21 @@ server:
     unblock-lan-zones: yes
     insecure-lan-zones: yes
     infra-host-ttl: 1
+    {self.settings}
 remote-control:
     control-enable: no
-forward-zone:
-    name: "consul"
-    forward-addr: {self.agent_host}@{self.agent_port}
-forward-zone:
-    name: "10.in-addr.arpa"
-    forward-addr: {self.agent_host}@{self.agent_port}
 """
+        for zone in self.zones:
+            config += f'{self.zone_kind}-zone:\n name: "{zone}"\n {self.zone_kind}-addr: {self.agent_host}@{self.agent_port}\n'
         return [self.path() or "", "-d", "-c", self._write("unbound.conf", config)]
+
+
+class StrictUnbound(Unbound):
+    """Unbound that asks for one label after the other, and takes NXDOMAIN for all names below (RFC 9156, RFC 8020)."""
+
+    zone_kind = "stub"
+    zones = ("consul", "alt.example", "10.in-addr.arpa", "8.b.d.0.1.0.0.2.ip6.arpa")
+    settings = "qname-minimisation: yes qname-minimisation-strict: yes harden-below-nxdomain: yes"
 
 
 class Bind(Resolver):

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 
 from discovery.dns.options import DnsOptions
 from discovery.dns.server import DnsServer
+from discovery.model import methods
 from discovery.model.commands import Command, Deregister, Register
 from discovery.model.delegate import ArchiveSink, LeaderContact, WatchedReply
 from discovery.model.records import HealthCheck, NodeService
@@ -51,8 +52,10 @@ class StoreDelegate:
 
     async def call_watched(self, method: str, request: Any) -> WatchedReply:
         read = STORE_READS[method]
-        result = read.query(self._store, request)
-        reply = read.reply_type(index=result.index, **{read.field: result.value})
+        is_list = method == methods.CATALOG_LIST_NODES
+        result = (read.long.query if is_list and read.long else read.query)(self._store, request)
+        value = [node for chunk in result.value for node in chunk] if is_list else result.value
+        reply = read.reply_type(index=result.index, **{read.field: value})
         return WatchedReply(reply, self._store.watches.watch(result.topics))
 
     async def save_snapshot(self, sink: ArchiveSink, *, datacenter: str, token: str, stale: bool) -> None:

@@ -9,7 +9,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from discovery.dns.options import DnsOptions
-from discovery.dns.wire import MalformedMessage, parse_answer_section, parse_query
+from discovery.dns.wire import MalformedMessage, parse_query, parse_response
 from tests.dns.catalog import reference_catalog
 from tests.dns.fuzzing import fuzz
 from tests.dns.helpers import make_server
@@ -77,7 +77,7 @@ def test_parser_accepts_or_rejects_any_bytes(packet: bytes) -> None:
 @given(packet=packets())
 def test_parser_accepts_or_rejects_malformed_recursor_responses(packet: bytes) -> None:
     try:
-        records = parse_answer_section(packet)
+        records = parse_response(packet).answer
     except MalformedMessage:
         return
     assert all(record.ttl >= 0 for record in records)
@@ -90,7 +90,7 @@ def test_endless_compression_pointers_are_malformed() -> None:
     holder = b"\0\0\x63\0\1" + bytes(4) + len(chain).to_bytes(2) + chain
     last = (0xC000 | start + len(chain) - 2).to_bytes(2) + b"\0\1\0\1" + bytes(4) + b"\0\4" + bytes(4)
     with pytest.raises(MalformedMessage, match="RecursionError"):
-        parse_answer_section(head + holder + last)
+        parse_response(head + holder + last)
 
 
 @pytest.mark.parametrize("seed", range(4))

@@ -14,10 +14,11 @@ from discovery.dns.names import (
     PreparedQueryLookup,
     ReverseLookup,
     ServiceLookup,
+    ZoneApex,
     Zones,
     classify,
 )
-from discovery.dns.wire import SRV, A
+from discovery.dns.wire import lowercase
 from discovery.model.dns_name import parse_name
 
 ZONES = Zones(parse_name("consul."), parse_name("sub.consul."))
@@ -29,13 +30,12 @@ ZONES = Zones(parse_name("consul."), parse_name("sub.consul."))
         ("a.node.consul", NodeLookup("a")),
         ("a.b.node.consul", NodeLookup("a.b")),
         ("A.Node.DC2.CONSUL", NodeLookup("a", "dc2")),
-        ("node.consul", NxDomain()),
+        ("node.consul", NoData()),
         ("web.service.consul", ServiceLookup("web")),
         ("a.b.web.service.dc2.consul", ServiceLookup("web", "a.b", "dc2")),
         ("_web._tcp.service.consul", ServiceLookup("web")),
         ("_web._udp.service.dc2.consul", ServiceLookup("web", "udp", "dc2")),
         ("x._web._udp.service.consul", ServiceLookup("_udp", "x._web")),
-        ("_web._tcp.consul", NxDomain()),
         ("web.service.a.b.consul", NxDomain()),
         ("web.service.dc2.DC.consul", ServiceLookup("web", datacenter="dc2")),
         ("web.service.dc.consul", ServiceLookup("web", datacenter="dc")),
@@ -59,23 +59,25 @@ ZONES = Zones(parse_name("consul."), parse_name("sub.consul."))
         ("0a0102031.addr.consul", NxDomain()),
         ("0a01020 .addr.consul", NxDomain()),
         ("a.0a010203.addr.consul", NxDomain()),
-        ("consul", NxDomain()),
-        ("foo.consul", NxDomain()),
-        ("sub.consul", NxDomain()),
+        ("consul", ZoneApex()),
+        ("foo.consul", NoData("foo")),
+        ("sub.consul", ZoneApex()),
         ("web.service.sub.consul", ServiceLookup("web")),
         ("consul.org", OutOfZone()),
         ("xconsul", OutOfZone()),
         ("", OutOfZone()),
-        ("4.3.2.1.in-addr.arpa", ReverseLookup(bytes((1, 2, 3, 4)))),
-        ("3.2.1.in-addr.arpa", ReverseLookup(b"")),
-        ("256.3.2.1.in-addr.arpa", ReverseLookup(b"")),
-        ("x.3.2.1.in-addr.arpa", ReverseLookup(b"")),
-        ("0." * 31 + "1.IP6.arpa", ReverseLookup(b"\x10" + bytes(15))),
-        ("arpa", ReverseLookup(b"")),
+        ("4.3.2.1.in-addr.arpa", ReverseLookup(bytes((1, 2, 3, 4)), parse_name("3.2.1.in-addr.arpa"))),
+        ("3.2.1.in-addr.arpa", ReverseLookup(b"", parse_name("3.2.1.in-addr.arpa"))),
+        ("256.3.2.1.in-addr.arpa", ReverseLookup(b"", parse_name("3.2.1.in-addr.arpa"))),
+        ("5.4.3.2.1.in-addr.arpa", ReverseLookup(b"", parse_name("3.2.1.in-addr.arpa"))),
+        ("4.x.2.1.in-addr.arpa", ReverseLookup(b"", parse_name("2.1.in-addr.arpa"))),
+        ("0." * 31 + "1.IP6.arpa", ReverseLookup(b"\x10" + bytes(15), parse_name("0." * 30 + "1.ip6.arpa"))),
+        ("arpa", OutOfZone()),
+        ("printer.home.arpa", OutOfZone()),
     ],
 )
 def test_classify_returns_lookup(name: str, lookup: Lookup) -> None:
-    assert classify(parse_name(name), A, ZONES) == lookup
+    assert classify(parse_name(name), ZONES) == lookup
 
 
 @pytest.mark.parametrize(
@@ -90,11 +92,11 @@ def test_classify_returns_lookup(name: str, lookup: Lookup) -> None:
     ],
 )
 def test_classify_accepts_srv_names_without_keyword(name: str, lookup: Lookup) -> None:
-    assert classify(parse_name(name), SRV, ZONES) == lookup
+    assert classify(parse_name(name), ZONES) == lookup
 
 
 def test_unset_alternative_domain_is_outside_zones() -> None:
-    assert classify(parse_name("web.service.sub.example"), A, Zones(parse_name("consul"))) == OutOfZone()
+    assert classify(parse_name("web.service.sub.example"), Zones(parse_name("consul"))) == OutOfZone()
 
 
 labels = st.binary(min_size=1, max_size=63).filter(lambda label: _is_text(label)) | st.sampled_from(
@@ -110,11 +112,11 @@ def _is_text(label: bytes) -> bool:
     return True
 
 
-@given(name=st.lists(labels, max_size=6).map(tuple), query_type=st.integers(0, 255))
-def test_classify_accepts_every_name(name: tuple[bytes, ...], query_type: int) -> None:
-    foreign = classify(name, query_type, ZONES) == OutOfZone()
+@given(name=st.lists(labels, max_size=6).map(tuple))
+def test_classify_accepts_every_name(name: tuple[bytes, ...]) -> None:
+    foreign = classify(name, ZONES) == OutOfZone()
     last = name[-1].lower() if name else b""
-    assert foreign == (last not in (b"consul", b"arpa"))
+    assert foreign == (last != b"consul" and lowercase(name[-2:]) not in ((b"in-addr", b"arpa"), (b"ip6", b"arpa")))
 
 
 @pytest.mark.parametrize("text", ["a" * 64, "a..b", ".a", "a." * 127 + "bc"])

@@ -137,10 +137,9 @@ async def test_queries_without_recursion_desired_are_forwarded() -> None:
         assert not server.queries[0].flags & dns.flags.RD
 
 
-@pytest.mark.parametrize("record_type", ["A", "AAAA"])
-async def test_alias_target_gets_service_ttl(record_type: str) -> None:
+async def test_alias_target_gets_service_ttl() -> None:
     async with running_upstream(respond) as server, server_with_recursors(server) as client:
-        response = await client.query("ext.service.consul", record_type)
+        response = await client.query("ext.service.consul")
         assert response.answer == [
             "ext.service.consul. 5 CNAME www.example.com.",
             "real.example.com. 5 A 93.184.216.34",
@@ -178,10 +177,11 @@ def respond_with_nine_records(query: dns.message.Message) -> list[bytes]:
     return [make_response(query, *(f"{name} 60 IN A 192.0.2.{number}" for number in range(9))).to_wire()]
 
 
-async def test_alias_target_has_few_records_without_edns() -> None:
-    async with running_upstream(respond_with_nine_records) as server, server_with_recursors(server, udp_answer_limit=8) as client:
-        assert len((await client.query("ext.service.consul")).answer) == 6
+async def test_alias_target_has_few_records_only_over_plain_udp() -> None:
+    async with running_upstream(respond_with_nine_records) as server, server_with_recursors(server) as client:
+        assert len((await client.query("ext.service.consul")).answer) == 4
         assert len((await client.query("ext.service.consul", edns=1232)).answer) == 10
+        assert len((await client.query("ext.service.consul", tcp=True)).answer) == 10
 
 
 async def test_reverse_lookup_is_forwarded_if_address_is_unknown() -> None:
@@ -195,7 +195,7 @@ async def test_reverse_lookup_is_forwarded_if_address_is_unknown() -> None:
 
 async def test_names_within_zones_are_never_forwarded() -> None:
     async with running_upstream(respond) as server, server_with_recursors(server, alt_domain="alt.example") as client:
-        for name in ("nope.service.consul", "foo.consul", "consul", "nope.node.alt.example", "alt.example", "web.virtual.consul"):
+        for name in ("nope.service.consul", "foo.consul", "nope.node.alt.example", "web.virtual.consul"):
             response = await client.query(name)
             assert (response.rcode, len(response.authority)) == ("NXDOMAIN", 1)
             assert response.flags == {"QR", "AA", "RD", "RA"}
@@ -211,7 +211,7 @@ async def test_next_recursor_is_used_after_failure() -> None:
         async with server_with_recursors(failing, silent, working) as client:
             assert len((await client.query("www.example.org")).answer) == 1
         async with server_with_recursors(failing, working) as client:
-            assert (await client.query("ext.service.consul")).answer == ["ext.service.consul. 5 CNAME www.example.com."]
+            assert len((await client.query("ext.service.consul")).answer) == 3
         async with server_with_recursors(silent, working) as client:
             assert len((await client.query("ext.service.consul")).answer) == 3
 

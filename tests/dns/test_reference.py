@@ -1,4 +1,4 @@
-"""Comparison with the verified responses of Consul 1.8.7, query by query."""
+"""Comparison with the verified responses of Consul 1.8.7, query by query. `test_rfcs.py` has the intended differences."""
 
 from collections.abc import AsyncIterator
 
@@ -41,15 +41,11 @@ def with_owner(name: str, record_type: str, answers: list[str]) -> list[str]:
 EXPECTED_RECORDS: list[tuple[str, str, list[str], list[str]]] = [
     ("node1.node.consul", "A", ["A 127.0.0.61"], metadata_records("node1.node.consul.")),
     ("node1.node.dc1.consul", "A", ["A 127.0.0.61"], metadata_records("node1.node.dc1.consul.")),
-    ("node1.node.consul", "AAAA", [], metadata_records("node1.node.consul.")),
     ("node1.node.consul", "ANY", ["A 127.0.0.61", *(f'TXT "{text}"' for text in METADATA)], []),
     ("node1.node.consul", "TXT", [f'TXT "{text}"' for text in METADATA], []),
-    ("node1.node.consul", "SRV", [], []),
-    ("node1.node.consul", "MX", [], []),
     ("NODE1.Node.ConSul", "A", ["A 127.0.0.61"], metadata_records("NODE1.Node.ConSul.")),
     ("web.service.consul", "A", WEB_A, []),
     ("web.service.consul", "SRV", WEB_SRV, WEB_ADDITIONAL),
-    ("web.service.consul", "TXT", WEB_A, []),
     ("primary.web.service.consul", "SRV", ["1 1 80 node1.node.dc1.consul."], NODE1_ADDITIONAL),
     ("_web._tcp.service.consul", "SRV", WEB_SRV, WEB_ADDITIONAL),
     ("_web._tcp.consul", "SRV", WEB_SRV, WEB_ADDITIONAL),
@@ -99,18 +95,11 @@ EXPECTED_RECORDS: list[tuple[str, str, list[str], list[str]]] = [
     ("dot.query.query.consul", "A", WEB_A, []),
     ("0a010203.addr.consul", "A", ["A 10.1.2.3"], []),
     ("0a010203.addr.dc9.consul", "A", ["A 10.1.2.3"], []),
-    ("0a010203.addr.consul", "AAAA", ["A 10.1.2.3"], []),
-    ("0a010203.addr.consul", "SRV", ["0a010203.addr.consul. 0 A 10.1.2.3"], []),
-    ("0a010203.addr.consul", "TXT", ["A 10.1.2.3"], []),
     ("0A010203.ADDR.Consul", "A", ["0a010203.addr.consul. 0 A 10.1.2.3"], []),
-    ("0a0102.addr.consul", "A", [], []),
     ("consul", "NS", [f"consul. 0 NS {NODE1}"], [NODE1_A]),
-    ("web.service.consul", "NS", [f"consul. 0 NS {NODE1}"], [NODE1_A]),
     ("consul.service.consul", "SRV", ["1 1 8300 node1.node.dc1.consul."], NODE1_ADDITIONAL),
-    ("web.service.alt.example", "SRV", WEB_SRV, WEB_ADDITIONAL),
     ("61.0.0.127.in-addr.arpa", "PTR", [f"PTR {NODE1}"], []),
     ("3.2.1.10.in-addr.arpa", "PTR", ["PTR web.service.dc1.consul."], []),
-    ("3.2.1.10.in-addr.arpa", "A", ["PTR web.service.dc1.consul."], []),
     (
         "7.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.8.b.d.0.1.0.0.2.ip6.arpa",
         "PTR",
@@ -168,7 +157,6 @@ async def test_response_contains_expected_records(
         ("nope.node.consul", "A"),
         ("node1.node.dc9.consul", "A"),
         ("nosuchtag.web.service.consul", "A"),
-        ("_web._tcp.consul", "A"),
         ("_web._udp.service.consul", "SRV"),
         ("critsvc.service.consul", "A"),
         ("web.connect.consul", "A"),
@@ -180,13 +168,7 @@ async def test_response_contains_expected_records(
         ("zz010203.addr.consul", "A"),
         ("0a0102030.addr.consul", "A"),
         ("x.0a010203.addr.consul", "A"),
-        ("consul", "A"),
-        ("consul", "ANY"),
-        ("consul", "TXT"),
         ("foo.consul", "A"),
-        ("ns.consul", "A"),
-        ("service.consul", "A"),
-        ("xx.alt.example", "A"),
         ("web.service.foo.dc1.consul", "A"),
         ("web.service.nowhere.dc.consul", "A"),
         ("nope.service.consul", "MX"),
@@ -208,6 +190,7 @@ async def test_unknown_name_is_nxdomain(client: Client, name: str, record_type: 
         ("v6svc.service.consul", "A"),
         ("v4on6.service.consul", "AAAA"),
         ("svc4.service.consul", "AAAA"),
+        ("0a0102.addr.consul", "A"),
     ],
 )
 async def test_name_without_record_of_type_is_empty(client: Client, name: str, record_type: str) -> None:
@@ -215,9 +198,8 @@ async def test_name_without_record_of_type_is_empty(client: Client, name: str, r
     assert (response.rcode, response.answer, response.authority, response.additional) == ("NOERROR", [], [SOA], [])
 
 
-@pytest.mark.parametrize("name", ["consul", "alt.example", "foo.bar.consul"])
-async def test_soa_query_returns_soa_and_name_servers(client: Client, name: str) -> None:
-    response = await client.query(name, "SOA")
+async def test_soa_query_returns_soa_and_name_servers(client: Client) -> None:
+    response = await client.query("consul", "SOA")
     assert response.rcode == "NOERROR"
     assert (response.answer, response.authority, response.additional) == ([SOA], [f"consul. 0 NS {NODE1}"], [NODE1_A])
 
@@ -228,30 +210,11 @@ async def test_prepared_query_has_own_ttl(client: Client, name: str) -> None:
     assert response.answer == [f"{name}. 7 A 127.0.0.61"]
 
 
-async def test_reverse_lookup_of_unknown_address_is_servfail(client: Client) -> None:
-    response = await client.query("1.255.255.10.in-addr.arpa", "PTR")
-    assert (response.rcode, response.flags) == ("SERVFAIL", {"QR", "RD", "RA"})
-    assert (response.answer, response.authority) == ([], [])
-
-
-async def test_soa_query_for_reverse_name_returns_pointer_and_soa(client: Client) -> None:
-    response = await client.query("3.2.1.10.in-addr.arpa", "SOA")
-    assert response.answer == ["3.2.1.10.in-addr.arpa. 0 PTR web.service.dc1.consul."]
-    assert response.authority == [SOA]
-
-
 @pytest.mark.parametrize("name", ["www.example.org", "web.service.consulate", "org", "."])
 async def test_name_outside_zones_is_refused(client: Client, name: str) -> None:
     response = await client.query(name)
     assert (response.rcode, response.flags) == ("REFUSED", {"QR", "RD"})
     assert (response.answer, response.authority, response.additional) == ([], [], [])
-
-
-async def test_circular_aliases_end(client: Client) -> None:
-    response = await client.query("l1.node.consul")
-    assert response.answer == ["l1.node.consul. 0 CNAME l2.node.consul."] * 2 + ["l2.node.consul. 0 CNAME l1.node.consul."] * 2
-    service = await client.query("loopsvc.service.consul")
-    assert len(service.answer) == 3
 
 
 async def test_service_with_own_name_as_address_uses_node_address(client: Client) -> None:
@@ -289,7 +252,7 @@ async def test_wan_addresses_are_used_for_remote_datacenter() -> None:
         assert near.answer == ["far.service.consul. 0 SRV 1 1 5000 0a070707.addr.dc2.consul."]
 
 
-async def test_servers_with_invalid_host_names_are_not_name_servers() -> None:
+async def test_three_name_servers_with_valid_host_names_are_returned() -> None:
     catalog = FakeCatalog()
     for number, name in enumerate(("good", "bad_name", "a", "b", "c")):
         catalog.add_service(catalog.add_node(name, f"10.0.0.{number + 1}"), "consul", 8300)

@@ -115,6 +115,10 @@ def test_resolver_returns_reverse_name(resolver: Resolver) -> None:
     assert record_texts(resolve(resolver, str(name), "PTR")) == ["n0.node.dc1.consul."]
 
 
+def test_unknown_reverse_name_is_nxdomain(resolver: Resolver) -> None:
+    assert resolve(resolver, "9.9.9.10.in-addr.arpa", "PTR").rcode() == dns.rcode.NXDOMAIN
+
+
 def test_registration_and_deregistration_are_visible(resolver: Resolver, agent: Agent) -> None:
     """Allow for BIND, which caches even records with a TTL of 0 until the end of the current second."""
     name = f"fleeting-{resolver.program}.service.consul"

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from discovery.dns.answers import RecordGroup, RecordSet, SoaPlacement
+from discovery.dns.answers import RecordGroup, RecordSet
 from discovery.dns.options import DnsOptions
 from discovery.dns.response_builder import build_response
 from discovery.dns.shuffled_response import shuffle_response
@@ -32,7 +32,7 @@ def record_group(record_type: int, number: int, target: Name | None = None) -> R
 
 def record_set(record_type: int, count: int, **options: Any) -> RecordSet:
     groups = [record_group(record_type, number) for number in range(count)]
-    return RecordSet(**{"groups": groups, "shuffled": True, "allow_partial": True, "soa": SoaPlacement.IF_EMPTY, **options})
+    return RecordSet(**{"groups": groups, "shuffled": True, "allow_partial": True, **options})
 
 
 @pytest.mark.parametrize("record_type", [A, AAAA, SRV])
@@ -46,7 +46,7 @@ def test_response_equals_that_of_builder(record_type: int, edns: Edns | None, tc
     assert shuffled is not None
     expected = random.Random(3)
     responses = [shuffled.encode() for _ in range(20)]
-    assert responses == [build_response(query, records, OPTIONS, expected, tcp=tcp, serial=1) for _ in range(20)]
+    assert responses == [build_response(query, records, OPTIONS, expected, tcp=tcp) for _ in range(20)]
     assert len(set(responses)) > 1
 
 
@@ -57,12 +57,12 @@ def test_response_equals_that_of_builder(record_type: int, edns: Edns | None, tc
         record_set(A, 1),
         record_set(A, 3, shuffled=False),
         record_set(A, 3, allow_partial=False),
-        record_set(A, 3, soa=SoaPlacement.ANSWER),
+        record_set(A, 3, authority=(Record(NAME, A, 1, (bytes(4),)),)),
         record_set(A, 3, additional=(Record(NAME, A, 1, (bytes(4),)),)),
         record_set(SRV, 2, groups=[record_group(SRV, number, host(1)) for number in range(2)]),
         record_set(A, 2, groups=[record_group(A, 1), RecordGroup((Record(host(1), A, 1, (bytes(4),)),))]),
     ],
-    ids=["too-long", "one-record", "ordered", "complete-only", "soa", "additional", "shared-target", "alias"],
+    ids=["too-long", "one-record", "ordered", "complete-only", "authority", "additional", "shared-target", "alias"],
 )
 def test_other_responses_are_left_to_builder(records: RecordSet) -> None:
     query = Query(7, 0, NAME, records.groups[0].records[0].type, edns=Edns(1232))
@@ -92,6 +92,6 @@ def test_random_responses_near_size_limits_equal_those_of_builder() -> None:
         query = Query(7, 0x0110, NAME, record_type, edns=rng.choice([None, Edns(rng.randint(400, 1232))]))
         shuffled = shuffle_response(query, records, options, random.Random(seed), tcp=False)
         if shuffled is not None:
-            assert shuffled.encode() == build_response(query, records, options, random.Random(seed), tcp=False, serial=1), seed
+            assert shuffled.encode() == build_response(query, records, options, random.Random(seed), tcp=False), seed
             compared_with_metadata.add(with_metadata)
     assert compared_with_metadata == {False, True}

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery.dns.answers import RecordGroup, RecordSet, SoaPlacement, address_record
+from discovery.dns.answers import RecordGroup, RecordSet, address_record
 from discovery.dns.options import DnsOptions
 from discovery.dns.response_builder import build_response
 from discovery.dns.wire import SRV, TXT, A, Edns, Query, Record, Response, encode_response
@@ -51,14 +51,12 @@ async def count_answers(
     """Return the number of answers, and whether the response has the TC flag."""
     async with running_server(options=DnsOptions(**options)) as client:
         response = await client.query(name, record_type, tcp=tcp, edns=edns)
-        if not response.answer:
-            assert len(response.authority) == 1
         return len(response.answer), "TC" in response.flags
 
 
 async def test_udp_answer_limit_applies_without_edns() -> None:
     assert await count_answers(HUGE, udp_answer_limit=100) == (8, False)
-    assert await count_answers(BIG, udp_answer_limit=0) == (0, False)
+    assert await count_answers(BIG, udp_answer_limit=0) == (0, True), "an empty response without TC would deny the addresses"
     assert await count_answers(BIG, udp_answer_limit=1) == (1, False)
     assert await count_answers(BIG, udp_answer_limit=0, edns=1232) == (12, False)
 
@@ -137,7 +135,7 @@ def record_set_of(record_type: int, count: int, *, text: int = 0) -> RecordSet:
         target = parse_name(f"n{number}.node.dc1.consul")
         extra = [address_record(target, address, 0), *[Record(target, 16, 0, (b"\x05hello",))] * text]
         groups.append(RecordGroup((Record(OWNER, SRV, 0, (bytes(6), target)),), tuple(extra)))
-    return RecordSet(groups=groups, shuffled=True, allow_partial=True, soa=SoaPlacement.IF_EMPTY)
+    return RecordSet(groups=groups, shuffled=True, allow_partial=True)
 
 
 @given(
@@ -154,7 +152,7 @@ def test_response_never_exceeds_size_limit(
 ) -> None:
     query = Query(7, 0x0100, OWNER, record_type, edns=None if size is None else Edns(size))
     options = DnsOptions(disable_compression=disable_compression, enable_truncate=True)
-    packet = build_response(query, record_set_of(record_type, count, text=text), options, random.Random(seed), tcp=tcp, serial=1)
+    packet = build_response(query, record_set_of(record_type, count, text=text), options, random.Random(seed), tcp=tcp)
     assert len(packet) <= (65535 if tcp else max(512, size or 0))
     message = dns.message.from_wire(packet, one_rr_per_rrset=True)
     assert bool(message.answer) == bool(count)
@@ -169,7 +167,7 @@ def test_shortened_response_has_all_answers_that_fit(lengths: list[int], size: i
     query = Query(7, 0, OWNER, TXT, edns=Edns(size))
     records = [Record(OWNER, TXT, 0, (bytes((length,)) + b"x" * length,)) for length in lengths]
     record_set = RecordSet(groups=[RecordGroup((record,)) for record in records], allow_partial=True)
-    packet = build_response(query, record_set, DnsOptions(), random.Random(1), tcp=False, serial=1)
+    packet = build_response(query, record_set, DnsOptions(), random.Random(1), tcp=False)
     count = len(dns.message.from_wire(packet, one_rr_per_rrset=True).answer)
     longer = Response(answer=records[: count + 1], authority=[], additional=[])
     assert len(packet) <= size
@@ -178,7 +176,7 @@ def test_shortened_response_has_all_answers_that_fit(lengths: list[int], size: i
 
 def test_compression_pointers_do_not_exceed_maximum_offset() -> None:
     query = Query(7, 0, OWNER, SRV)
-    packet = build_response(query, record_set_of(SRV, 1000), DnsOptions(), random.Random(1), tcp=True, serial=1)
+    packet = build_response(query, record_set_of(SRV, 1000), DnsOptions(), random.Random(1), tcp=True)
     assert len(packet) > 0x4000 * 2
     message = dns.message.from_wire(packet, one_rr_per_rrset=True)
     assert len({str(record[0].target) for record in message.answer}) == 1000
@@ -186,10 +184,8 @@ def test_compression_pointers_do_not_exceed_maximum_offset() -> None:
 
 
 def test_tcp_response_has_limited_record_count() -> None:
-    packet = build_response(Query(7, 0, OWNER, SRV), record_set_of(SRV, 1100), DnsOptions(), random.Random(1), tcp=True, serial=1)
+    packet = build_response(Query(7, 0, OWNER, SRV), record_set_of(SRV, 1100), DnsOptions(), random.Random(1), tcp=True)
     message = dns.message.from_wire(packet, one_rr_per_rrset=True)
     assert len(message.answer) == 1024
-    address_packet = build_response(
-        Query(7, 0, OWNER, A), record_set_of(A, 5000), DnsOptions(), random.Random(1), tcp=True, serial=1
-    )
+    address_packet = build_response(Query(7, 0, OWNER, A), record_set_of(A, 5000), DnsOptions(), random.Random(1), tcp=True)
     assert 4000 < len(dns.message.from_wire(address_packet, one_rr_per_rrset=True).answer) <= 4096

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from discovery.model.records import CheckServiceNode, Node, NodeService
 
-from .wire import AAAA, ANY, SRV, TXT, A
+from .wire import AAAA, ANY, A
 
 _IPV4_MAPPED_PREFIX: Final = bytes(10) + b"\xff\xff"
 
@@ -31,7 +31,7 @@ def selectable_families(query_type: int) -> Families:
 
 def returned_families(query_type: int) -> Families:
     """Return the families that a response to a query of this type may contain."""
-    return selectable_families(query_type) if query_type in (A, AAAA, ANY, SRV, TXT) else ()
+    return selectable_families(query_type) if query_type in (A, AAAA, ANY) else ()
 
 
 def pack_address(text: str) -> bytes:

@@ -10,7 +10,6 @@ import logging
 import re
 import struct
 from collections.abc import Mapping, Sequence
-from enum import Enum
 from typing import Final
 
 import msgspec
@@ -43,38 +42,26 @@ from .wire import (
     REFUSED,
     SERVFAIL,
     SOA,
+    SOA_NUMBERS,
     SRV,
     TXT,
     A,
     Query,
     Record,
+    lowercase,
 )
 
 _limited_log = RateLimitedLog(logging.getLogger(__name__))
 
 MAX_NAME_SERVERS: Final = 3
-MAX_RESOLVED_RECORDS: Final = 5
-"""Records of an alias's target in a response to a client without EDNS."""
 _SRV_PRIORITY: Final = 1
 _SRV_NUMBERS: Final = struct.Struct("!3H")
-_SOA_NUMBERS: Final = struct.Struct("!5I")
-_HOST_LABEL: Final = re.compile(r"[A-Za-z0-9-]+")
+_HOST_NAME: Final = re.compile(r"[A-Za-z0-9.-]+")
 _MAX_STRING_BYTES: Final = 255
 _VERBATIM_KEY_PREFIX: Final = "rfc1035-"
 
 ResolvedHosts = Mapping[Name, Sequence[Record]]
 """Address records and aliases, by the host name that was resolved."""
-
-
-class SoaPlacement(Enum):
-    """Section of the response that contains the SOA record."""
-
-    OMITTED = 0
-    IF_EMPTY = 1
-    """Authority section, if the answer section is empty: resolvers take the TTL of negative responses from it."""
-    AUTHORITY = 2
-    ANSWER = 3
-    """Answer section. The groups move to the authority section."""
 
 
 class RecordGroup(msgspec.Struct, frozen=True, gc=False):
@@ -92,6 +79,7 @@ class RecordSet(msgspec.Struct, frozen=True, kw_only=True):
     authoritative: bool = True
     recursion_available: bool = False
     """Whether the response has the RA flag even if no recursors are configured."""
+    authority: tuple[Record, ...] = ()
     additional: tuple[Record, ...] = ()
     """Additional records that do not belong to a group."""
     shuffled: bool = False
@@ -100,7 +88,6 @@ class RecordSet(msgspec.Struct, frozen=True, kw_only=True):
     """Maximum number of groups in a response. 0: no limit."""
     allow_partial: bool = False
     """Whether clients can use a response that lacks some of the groups. If not, such a response always has the TC flag."""
-    soa: SoaPlacement = SoaPlacement.OMITTED
     subnet_scoped: bool = False
     """Whether the records were selected for the client's subnet (RFC 7871)."""
 
@@ -138,12 +125,12 @@ def _create_name(subject: str, kind: str, datacenter: str, zone: Name) -> Name |
         return None
 
 
-NOT_FOUND: Final = RecordSet(rcode=NXDOMAIN, soa=SoaPlacement.IF_EMPTY)
+NOT_FOUND: Final = RecordSet(rcode=NXDOMAIN)
 NO_DATA: Final = RecordSet()
 LOOKUP_FAILED: Final = RecordSet(rcode=SERVFAIL)
 """The catalog could not be read."""
 UNRESOLVED: Final = RecordSet(rcode=SERVFAIL, authoritative=False, recursion_available=True)
-"""No recursor resolved the name, or none is configured."""
+"""No recursor resolved the name."""
 REJECTED: Final = RecordSet(rcode=REFUSED, authoritative=False)
 """The name is outside the zones, and no recursor is configured."""
 UNSUPPORTED: Final = RecordSet(rcode=NOTIMP)
@@ -156,10 +143,11 @@ def address_record(name: Name, address: bytes, ttl: int) -> Record:
     return Record(name, A if len(address) == 4 else AAAA, ttl, (address,))
 
 
-def soa_record(zone: Name, options: DnsOptions, serial: int) -> Record:
+def soa_record(owner: Name, zone: Name, options: DnsOptions, serial: int) -> Record:
+    """Return the SOA record of `owner`, with a name server and a mailbox in `zone`."""
     soa = options.soa
-    numbers = _SOA_NUMBERS.pack(serial, soa.refresh, soa.retry, soa.expire, soa.min_ttl)
-    return Record(zone, SOA, soa.min_ttl, ((b"ns", *zone), (b"hostmaster", *zone), numbers))
+    numbers = SOA_NUMBERS.pack(serial, soa.refresh, soa.retry, soa.expire, soa.min_ttl)
+    return Record(owner, SOA, soa.min_ttl, ((b"ns", *zone), (b"hostmaster", *zone), numbers))
 
 
 def text_record(name: Name, key: str, value: str, ttl: int) -> Record:
@@ -185,37 +173,22 @@ def metadata_records(name: Name, node: Node, ttl: int) -> tuple[Record, ...]:
 # --- Nodes -----------------------------------------------------------------------------------------------------------
 
 
-def node_host_name(node: Node, query_type: int, view: DatacenterView) -> Name:
-    """Return the host name that is the node's address, if a response to this query type needs it; else an empty name."""
-    if not returned_families(query_type) or query_type == TXT:
-        return ()
-    text, address = select_node_address(node, selectable_families(query_type), use_wan=view.use_wan)
-    return () if address else _parse_host_name(text)
-
-
-def build_node_records(
-    query: Query, node: Node, view: DatacenterView, options: DnsOptions, resolved_hosts: ResolvedHosts
-) -> RecordSet:
+def build_node_records(query: Query, node: Node, view: DatacenterView, options: DnsOptions) -> RecordSet:
+    """Return the records of a node. An alias comes first, and is not resolved."""
     ttl = to_ttl(options.node_ttl)
-    records: tuple[Record, ...] = ()
-    if query.type != TXT:
-        records = _node_address_records(query, node, view, ttl, resolved_hosts)
-    answers_with_metadata = query.type in (ANY, TXT)
-    if not answers_with_metadata and not options.enable_additional_node_meta_txt:
+    records = () if query.type == TXT and node.meta else _node_address_records(query, node, view, ttl)
+    if query.type not in (ANY, TXT) and not (query.type in (A, AAAA) and options.enable_additional_node_meta_txt):
         return RecordSet(groups=_group_each(records))
     metadata = metadata_records(query.name, node, ttl)
-    if answers_with_metadata:
+    if query.type in (ANY, TXT):
         return RecordSet(groups=_group_each(records + metadata))
     return RecordSet(groups=_group_each(records), additional=metadata)
 
 
-def _node_address_records(
-    query: Query, node: Node, view: DatacenterView, ttl: int, resolved_hosts: ResolvedHosts
-) -> tuple[Record, ...]:
-    host = node_host_name(node, query.type, view)
-    if host:
-        return (Record(query.name, CNAME, ttl, (host,)), *resolved_hosts.get(host, ()))
-    _, address = select_node_address(node, selectable_families(query.type), use_wan=view.use_wan)
+def _node_address_records(query: Query, node: Node, view: DatacenterView, ttl: int) -> tuple[Record, ...]:
+    text, address = select_node_address(node, selectable_families(query.type), use_wan=view.use_wan)
+    if not address and (host := _parse_host_name(text)):
+        return (Record(query.name, CNAME, ttl, (host,)),)
     if len(address) in returned_families(query.type):
         return (address_record(query.name, address, ttl),)
     return ()
@@ -274,9 +247,10 @@ def select_endpoints(query: Query, endpoints: Sequence[Endpoint]) -> list[Endpoi
     SRV records can have both.
     """
     if query.type != SRV:
-        families = returned_families(query.type)
-        with_address = [endpoint for endpoint in endpoints if len(endpoint.address) in families]
-        endpoints = with_address or [endpoint for endpoint in endpoints if endpoint.host]
+        with_address = [endpoint for endpoint in endpoints if endpoint.address]
+        if with_address and not returned_families(query.type):
+            return []
+        endpoints = with_address or endpoints
     return list({endpoint.identity: endpoint for endpoint in reversed(endpoints)}.values())[::-1]
 
 
@@ -288,7 +262,7 @@ def _find_endpoint(query: Query, instance: CheckServiceNode, view: DatacenterVie
     host = _parse_host_name(service_text) if service_text and not address else ()
     is_node_address = False
     # An alias for the queried name itself would be circular.
-    if not service_text or (host and host == query.name):
+    if not service_text or (host and lowercase(host) == lowercase(query.name)):
         node_text, address = select_node_address(node, families, use_wan=view.use_wan)
         host = () if address else _parse_host_name(node_text)
         is_node_address = not host and node_text == node.address
@@ -311,7 +285,7 @@ def build_service_groups(
     if query.type == SRV:
         return [_srv_group(query, endpoint, view, options, ttl, resolved_hosts) for endpoint in endpoints]
     if endpoints and endpoints[0].host:
-        return [_alias_group(query, endpoint.host, ttl, resolved_hosts) for endpoint in endpoints]
+        return [RecordGroup((Record(query.name, CNAME, ttl, (endpoint.host,)),)) for endpoint in endpoints]
     return [RecordGroup((address_record(query.name, endpoint.address, ttl),)) for endpoint in endpoints]
 
 
@@ -322,18 +296,11 @@ def build_service_records(
     max_groups = 0
     if query.type != SRV:
         max_groups = 1 if endpoints and endpoints[0].host else options.a_record_limit
-    return RecordSet(groups=groups, shuffled=shuffled, max_groups=max_groups, allow_partial=True, soa=SoaPlacement.IF_EMPTY)
+    return RecordSet(groups=groups, shuffled=shuffled, max_groups=max_groups, allow_partial=True)
 
 
-def _alias_group(query: Query, host: Name, ttl: int, resolved_hosts: ResolvedHosts) -> RecordGroup:
-    return RecordGroup((Record(query.name, CNAME, ttl, (host,)), *_host_records(query, host, ttl, resolved_hosts)))
-
-
-def _host_records(query: Query, host: Name, ttl: int, resolved_hosts: ResolvedHosts) -> list[Record]:
-    records = resolved_hosts.get(host, ())
-    if query.edns is None:
-        records = records[:MAX_RESOLVED_RECORDS]
-    return [msgspec.structs.replace(record, ttl=ttl) for record in records]
+def limit_ttl(records: Sequence[Record], ttl: int) -> list[Record]:
+    return [msgspec.structs.replace(record, ttl=min(ttl, record.ttl)) for record in records]
 
 
 def _srv_group(
@@ -344,7 +311,7 @@ def _srv_group(
     additional: list[Record]
     if endpoint.host:
         target = endpoint.host
-        additional = _host_records(query, target, ttl, resolved_hosts)
+        additional = limit_ttl(resolved_hosts.get(target, ()), ttl)
     else:
         # The node's name may be invalid in DNS. Then the target is a name that spells the address.
         target = node_name if endpoint.is_node_address and node_name is not None else view.address_name(endpoint.address)
@@ -373,27 +340,22 @@ def _clamp_uint16(number: int) -> int:
 # --- Name servers and reverse names ----------------------------------------------------------------------------------
 
 
-def build_name_server_records(
-    query: Query, servers: Sequence[CheckServiceNode], view: DatacenterView, options: DnsOptions
-) -> RecordSet:
-    """Return NS records for SOA and NS queries: at most three servers, each with an address."""
+def build_name_server_groups(servers: Sequence[CheckServiceNode], view: DatacenterView, options: DnsOptions) -> list[RecordGroup]:
+    """Return an NS record and an address for each server."""
     ttl = to_ttl(options.node_ttl)
-    groups = [group for server in servers if (group := _name_server_group(server.node, view, ttl))]
-    soa = SoaPlacement.ANSWER if query.type == SOA else SoaPlacement.OMITTED
-    return RecordSet(groups=groups, shuffled=True, max_groups=MAX_NAME_SERVERS, soa=soa)
-
-
-def _name_server_group(node: Node, view: DatacenterView, ttl: int) -> RecordGroup | None:
-    name = view.node_name(node.node)
-    if name is None or not _HOST_LABEL.fullmatch(node.node):
-        _limited_log.warning("server omitted from NS responses because its name is not a valid host name", node=node.node)
-        return None
-    _, address = select_node_address(node, BOTH, use_wan=view.use_wan)
-    glue = (address_record(name, address, ttl),) if address else ()
-    return RecordGroup((Record(view.zone, NS, ttl, (name,)),), glue)
+    groups = []
+    for server in servers:
+        text, address = select_node_address(server.node, BOTH, use_wan=view.use_wan)
+        if address:
+            node_name = view.node_name(server.node.node) if _HOST_NAME.fullmatch(server.node.node) else None
+            name = node_name or view.address_name(address)
+            groups.append(RecordGroup((Record(view.zone, NS, ttl, (name,)),), (address_record(name, address, ttl),)))
+        elif host := _parse_host_name(text):
+            # The name of the node is an alias, which an NS record must not contain (RFC 2181, section 10.3).
+            groups.append(RecordGroup((Record(view.zone, NS, ttl, (host,)),)))
+    return groups
 
 
 def build_pointer_records(query: Query, targets: Sequence[Name]) -> RecordSet:
     """Return PTR records. Resolvers do not cache them, because their TTL is 0."""
-    soa = SoaPlacement.AUTHORITY if query.type == SOA else SoaPlacement.OMITTED
-    return RecordSet(groups=[RecordGroup((Record(query.name, PTR, 0, (target,)),)) for target in targets], soa=soa)
+    return RecordSet(groups=[RecordGroup((Record(query.name, PTR, 0, (target,)),)) for target in targets])

@@ -2,7 +2,7 @@
 
 Clients repeat their queries byte for byte, except for the id. For each query the cache stores several variants of the response
 and returns them in rotation, so that clients still see the instances in random order. It encodes new variants every second: this
-spreads the load over more instances than one set of variants contains, and updates the SOA serial. For most variants
+spreads the load over more instances than one set of variants contains. For most variants
 the records need not be encoded again (`shuffled_response.py`), so that names that are seldom queried are served fast as well.
 """
 

@@ -2,24 +2,31 @@
 
 Lookups are stale by default (`allow_stale`): any server may respond, unless its last contact with the leader is older than
 `max_stale`. If the catalog cannot be read, the response is SERVFAIL, never NXDOMAIN, because resolvers would cache that.
+
+A name is NXDOMAIN only if no name below it exists (RFC 8020), and negative responses have the SOA record of their zone
+(RFC 2308). The last name in a chain of aliases determines the response code (RFC 6604).
 """
 
 import asyncio
 import logging
 import random
-from collections.abc import Sequence
+import time
+from collections.abc import Iterable, Sequence
 from typing import Any, Final, TypeVar
 
 import msgspec
+from msgspec.structs import replace
 
+from discovery.acl.identity import is_refusal
 from discovery.model import methods
 from discovery.model.delegate import Watch
 from discovery.model.dns_name import Name
 from discovery.model.duration import InvalidDuration
 from discovery.model.errors import DiscoveryError, NoPathToDatacenter, NotFound
+from discovery.model.identifiers import fold
 from discovery.model.methods import Method
 from discovery.model.panic_threshold import apply_panic_threshold
-from discovery.model.records import CONSUL_SERVICE, CheckServiceNode
+from discovery.model.records import CONSUL_SERVICE, CheckServiceNode, PreparedQuery
 from discovery.model.requests import (
     DCSpecificRequest,
     NodeSpecificRequest,
@@ -33,41 +40,73 @@ from discovery.tasks import in_batches
 from discovery.telemetry import Metrics
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
-from .addresses import format_address, select_named_port
+from .addresses import format_address, pack_address, returned_families, select_named_port
 from .answers import (
     LOOKUP_FAILED,
+    MAX_NAME_SERVERS,
     NO_DATA,
     NOT_FOUND,
-    UNRESOLVED,
     DatacenterView,
     Endpoint,
     RecordGroup,
     RecordSet,
-    ResolvedHosts,
     address_record,
-    build_name_server_records,
+    build_name_server_groups,
     build_node_records,
     build_pointer_records,
     build_service_groups,
     build_service_records,
     filter_healthy,
     find_endpoints,
-    node_host_name,
+    limit_ttl,
     select_endpoints,
+    soa_record,
 )
 from .catalog import Catalog, QueryT
-from .names import AddressLookup, Lookup, NoData, NodeLookup, PreparedQueryLookup, ReverseLookup, ServiceLookup, Zones, classify
+from .names import (
+    AddressLookup,
+    AliasLookup,
+    Lookup,
+    NoData,
+    NodeLookup,
+    PreparedQueryLookup,
+    ReverseLookup,
+    ServiceLookup,
+    ZoneApex,
+    Zones,
+    classify,
+)
 from .options import DnsOptions, parse_ttl, to_ttl
-from .recursor import Recursors
-from .response_builder import response_limits
-from .wire import AAAA, ANY, CNAME, NS, SOA, SRV, TXT, A, Query, Record, format_name, lowercase
+from .recursor import NoResponse, Recursors
+from .wire import (
+    AAAA,
+    ANY,
+    CNAME,
+    NOERROR,
+    NS,
+    NXDOMAIN,
+    PTR,
+    RD,
+    SERVFAIL,
+    SOA,
+    SRV,
+    A,
+    Query,
+    Record,
+    Response,
+    format_name,
+    get_target,
+    lowercase,
+)
 
 _limited_log = RateLimitedLog(logging.getLogger(__name__))
 
 STALE_AFTER_NS: Final = 5 * 10**9
 """Nanoseconds since the last contact with the leader, above which a reply counts as stale."""
-MAX_ALIASES: Final = 3
-"""Length of a chain of aliases within the agent's zones."""
+MAX_ALIASES: Final = 16
+"""Length of a chain of aliases."""
+_MAX_TRIED_ALIASES: Final = 3
+"""Instances of a service that are tried for one response while their host names do not exist."""
 _MAX_RESOLVED_HOSTS: Final = 16
 """Host names that are resolved for one response."""
 _PANIC_CACHE_SECONDS: Final = 1.0
@@ -86,6 +125,19 @@ class LookupResult(msgspec.Struct, frozen=True):
     record_set: RecordSet
     watch: Watch | None = None
     valid_seconds: float = 0.0
+    is_forwarded: bool = False
+    """Whether recursors may know more about the name."""
+
+
+class _WatchPair(msgspec.Struct, frozen=True):
+    """Watch of a result that depends on two reads."""
+
+    first: Watch
+    second: Watch
+
+    @property
+    def fired(self) -> bool:
+        return self.first.fired or self.second.fired
 
 
 class Resolver:
@@ -118,32 +170,60 @@ class Resolver:
         Failures are logged, and result in `LOOKUP_FAILED`.
         """
         try:
-            return await self._resolve(query, lookup, client, MAX_ALIASES)
+            if isinstance(lookup, AliasLookup):
+                response = await self._follow_aliases(query, lookup.response, client)
+                return LookupResult(_with_response(RecordSet(authoritative=False), response))
+            result = await self._look_up(query, lookup, client)
+            groups = result.record_set.groups
+            if groups and groups[0].records[0].type == CNAME and query.type != CNAME:
+                return await self._resolve_alias(query, result, client)
+            return result
         except DiscoveryError as error:
-            if _is_unknown_datacenter(error):
-                return LookupResult(NOT_FOUND)
             _limited_log.warning("DNS lookup failed", name=format_name(query.name), error=error)
             return LookupResult(LOOKUP_FAILED)
 
-    async def _resolve(self, query: Query, lookup: Lookup, client: str, aliases_left: int) -> LookupResult:
-        if isinstance(lookup, ReverseLookup):
-            return await self._resolve_reverse_name(query, lookup)
-        if query.type in (SOA, NS):
-            return await self._resolve_name_servers(query)
+    async def _look_up(self, query: Query, lookup: Lookup, client: str) -> LookupResult:
+        """Return the records of the queried name itself, or a negative response with its SOA record."""
+        try:
+            result = await self._find_records(query, lookup, client)
+        except DiscoveryError as error:
+            if not _is_unknown_datacenter(error):
+                raise
+            result = LookupResult(NOT_FOUND)
+        if result.record_set.groups:
+            return result
+        rcode = NOERROR if self._zones.has_zone_below(query.name) else result.record_set.rcode
+        return replace(result, record_set=replace(result.record_set, rcode=rcode, authority=(self._soa_record(query, lookup),)))
+
+    async def _find_records(self, query: Query, lookup: Lookup, client: str) -> LookupResult:
         match lookup:
-            case NodeLookup():
-                return await self._resolve_node(query, lookup, aliases_left)
             case ServiceLookup():
-                return await self._resolve_service(query, lookup, aliases_left)
+                return await self._resolve_service(query, lookup, client)
+            case NodeLookup():
+                return await self._resolve_node(query, lookup)
             case PreparedQueryLookup():
-                return await self._resolve_prepared_query(query, lookup, client, aliases_left)
-            case AddressLookup(address):
+                return await self._resolve_prepared_query(query, lookup, client)
+            case ReverseLookup():
+                return await self._resolve_reverse_name(query, lookup)
+            case AddressLookup(address) if len(address) in returned_families(query.type):
                 record = address_record(lowercase(query.name), address, to_ttl(self._options.node_ttl))
                 return LookupResult(RecordSet(groups=[RecordGroup((record,))]))
-            case NoData():
+            case ZoneApex() if query.type in (SOA, NS, ANY):
+                return await self._resolve_name_servers(query, lookup)
+            case NoData(datacenter) if datacenter not in ("", self._datacenter):
+                return await self._resolve_datacenter(datacenter)
+            case NoData() | ZoneApex() | AddressLookup():
                 return LookupResult(NO_DATA)
             case _:
                 return LookupResult(NOT_FOUND)
+
+    def _soa_record(self, query: Query, lookup: Lookup) -> Record:
+        zone = self._find_zone(query)
+        return soa_record(lookup.network if isinstance(lookup, ReverseLookup) else zone, zone, self._options, int(time.time()))
+
+    def _find_zone(self, query: Query) -> Name:
+        """Return the domain of the names in the response to `query`."""
+        return self._zones.find(query.name) or self._zones.primary
 
     # --- Catalog reads -----------------------------------------------------------------------------------------------
 
@@ -152,7 +232,7 @@ class Resolver:
         result = await self._catalog.call_watched(method, request)
         last_contact = result.reply.last_contact
         if self._options.allows_stale_reads and last_contact > self._options.max_stale:
-            result = await self._catalog.call_watched(method, msgspec.structs.replace(request, allow_stale=False))
+            result = await self._catalog.call_watched(method, replace(request, allow_stale=False))
             last_contact = 0
         elif last_contact > STALE_AFTER_NS:
             self._metrics.dns_stale_queries.inc()
@@ -168,39 +248,44 @@ class Resolver:
             "max_age": options.cache_max_age,
         }
 
-    def _view(self, datacenter: str) -> DatacenterView:
+    def _view(self, query: Query, datacenter: str) -> DatacenterView:
         datacenter = datacenter or self._datacenter
         use_wan = self._options.translate_wan_addrs and datacenter != self._datacenter
-        return DatacenterView(self._zones.primary, datacenter, use_wan)
+        return DatacenterView(self._find_zone(query), datacenter, use_wan)
 
     # --- Nodes, services and prepared queries ------------------------------------------------------------------------
 
-    async def _resolve_node(self, query: Query, lookup: NodeLookup, aliases_left: int) -> LookupResult:
-        if query.type not in (A, AAAA, ANY, TXT):
-            return LookupResult(NO_DATA)
-        request = NodeSpecificRequest(node=lookup.node, **self._query_options(lookup.datacenter))
-        reply, watch, valid_seconds = await self._read(methods.CATALOG_NODE_SERVICES, request)
+    async def _resolve_node(self, query: Query, lookup: NodeLookup) -> LookupResult:
+        options = self._query_options(lookup.datacenter)
+        reply, watch, valid_seconds = await self._read(
+            methods.CATALOG_NODE_SERVICES, NodeSpecificRequest(node=lookup.node, **options)
+        )
         node = reply.node_services.node if reply.node_services is not None else None
         if node is None:
-            return LookupResult(NOT_FOUND, watch, valid_seconds)
-        view = self._view(lookup.datacenter)
-        host = node_host_name(node, query.type, view)
-        resolved_hosts = await self._resolve_hosts([host] if host else [], aliases_left)
-        record_set = build_node_records(query, node, view, self._options, resolved_hosts)
-        return LookupResult(record_set, None if resolved_hosts else watch, valid_seconds)
+            suffix = fold(f".{lookup.node}")
+            below, other_watch, _ = await self._read(methods.CATALOG_LIST_NODES, DCSpecificRequest(node_suffix=suffix, **options))
+            exists = any(fold(each.node).endswith(suffix) for each in below.nodes or ())
+            return LookupResult(NO_DATA if exists else NOT_FOUND, _join_watches(watch, other_watch), valid_seconds)
+        record_set = build_node_records(query, node, self._view(query, lookup.datacenter), self._options)
+        return LookupResult(record_set, watch, valid_seconds)
 
-    async def _resolve_service(self, query: Query, lookup: ServiceLookup, aliases_left: int) -> LookupResult:
-        instances, watch, valid_seconds = await self._read_instances(lookup)
+    async def _resolve_service(self, query: Query, lookup: ServiceLookup, client: str) -> LookupResult:
+        instances, watch, valid_seconds = await self._read_healthy_instances(lookup)
         if lookup.port_name:
             instances = [item async for batch in in_batches(instances) for item in select_named_port(batch, lookup.port_name)]
         if not instances:
-            return LookupResult(NOT_FOUND, watch, valid_seconds)
+            # Any `_<tag>` may have names of the form `_<service>._<tag>` below it.
+            exists = lookup.service.startswith("_") and not lookup.tag
+            if lookup.tag or lookup.port_name:
+                matching, other_watch, _ = await self._read_instances(replace(lookup, tag=""))
+                exists, watch = await _has_name_below(matching, lookup), _join_watches(watch, other_watch)
+            return LookupResult(NO_DATA if exists else NOT_FOUND, watch, valid_seconds)
         ttl = self._options.service_ttl_seconds(lookup.service)
-        view = self._view(lookup.datacenter)
-        record_set, resolved_hosts = await self._resolve_instances(query, instances, view, ttl, aliases_left, shuffled=True)
-        return LookupResult(record_set, None if resolved_hosts else watch, valid_seconds)
+        view = self._view(query, lookup.datacenter)
+        record_set, has_resolved = await self._resolve_instances(query, instances, view, ttl, client, shuffled=True)
+        return LookupResult(record_set, None if has_resolved else watch, valid_seconds)
 
-    async def _read_instances(self, lookup: ServiceLookup) -> tuple[list[CheckServiceNode], Watch | None, float]:
+    async def _read_instances(self, lookup: ServiceLookup) -> tuple[Sequence[CheckServiceNode], Watch | None, float]:
         request = ServiceSpecificRequest(
             service_name=lookup.service,
             service_tag=lookup.tag,
@@ -211,16 +296,17 @@ class Resolver:
             **self._query_options(lookup.datacenter),
         )
         reply, watch, valid_seconds = await self._read(methods.HEALTH_SERVICE_NODES, request)
-        matching = reply.nodes or ()
+        return reply.nodes or (), watch, valid_seconds
+
+    async def _read_healthy_instances(self, lookup: ServiceLookup) -> tuple[list[CheckServiceNode], Watch | None, float]:
+        matching, watch, valid_seconds = await self._read_instances(lookup)
         instances, is_panic = apply_panic_threshold(matching, filter_healthy(matching, only_passing=self._options.only_passing))
         if is_panic:
             self._metrics.health_service_panic.of(instances[0].service.service).inc()
             valid_seconds = min(valid_seconds, _PANIC_CACHE_SECONDS)
         return instances, watch, valid_seconds
 
-    async def _resolve_prepared_query(
-        self, query: Query, lookup: PreparedQueryLookup, client: str, aliases_left: int
-    ) -> LookupResult:
+    async def _resolve_prepared_query(self, query: Query, lookup: PreparedQueryLookup, client: str) -> LookupResult:
         subnet = query.edns.subnet_address() if query.edns is not None else b""
         source = format_address(subnet) if subnet else client
         request = PreparedQueryExecuteRequest(
@@ -232,15 +318,30 @@ class Resolver:
         try:
             reply, _, _ = await self._read(methods.PREPARED_QUERY_EXECUTE, request)
         except NotFound:
-            return LookupResult(NOT_FOUND)
-        if not reply.nodes:
-            return LookupResult(NOT_FOUND)
+            reply = None
+        if reply is None or not reply.nodes:
+            return LookupResult(NO_DATA if await self._has_query_below(lookup) else NOT_FOUND)
         if reply.is_panic:
             self._metrics.health_service_panic.of(reply.service).inc()
-        view = self._view(reply.datacenter or lookup.datacenter)
+        view = self._view(query, reply.datacenter or lookup.datacenter)
         ttl = self._prepared_query_ttl(reply)
-        record_set, _ = await self._resolve_instances(query, reply.nodes, view, ttl, aliases_left, shuffled=False)
-        return LookupResult(msgspec.structs.replace(record_set, subnet_scoped=True))
+        record_set, _ = await self._resolve_instances(query, reply.nodes, view, ttl, client, shuffled=False)
+        return LookupResult(replace(record_set, subnet_scoped=True))
+
+    async def _has_query_below(self, lookup: PreparedQueryLookup) -> bool:
+        """Return whether the name of a prepared query may end with the labels of `lookup`."""
+        name, _, last = lookup.query.rpartition(".")
+        if last.startswith("_") and not name:
+            return True
+        request = DCSpecificRequest(**self._query_options(lookup.datacenter))
+        try:
+            reply, _, _ = await self._read(methods.PREPARED_QUERY_LIST, request)
+        except DiscoveryError as error:
+            if is_refusal(error):
+                return False
+            raise
+        suffixes = (f".{lookup.query}", f".{name}") if last.startswith("_") else (f".{lookup.query}",)
+        return any(fold(each.name).endswith(suffixes) or _matches_several_labels(each) for each in reply.queries)
 
     def _prepared_query_ttl(self, reply: PreparedQueryExecuteResponse) -> int:
         if reply.dns.ttl:
@@ -256,83 +357,194 @@ class Resolver:
         instances: Sequence[CheckServiceNode],
         view: DatacenterView,
         ttl: int,
-        aliases_left: int,
+        client: str,
         *,
         shuffled: bool,
-    ) -> tuple[RecordSet, ResolvedHosts]:
+    ) -> tuple[RecordSet, bool]:
+        """Return the records, and whether they contain resolved host names, which no watch covers."""
         candidates: list[Endpoint] = []
         async for batch in in_batches(instances):
             candidates += find_endpoints(query, batch, view)
         endpoints = select_endpoints(query, candidates)
-        hosts = [endpoint.host for endpoint in endpoints if endpoint.host and self._can_resolve(endpoint.host)]
-        if hosts and query.type != SRV:
-            # A response contains one alias only, so the others need not be resolved.
-            endpoints = [self._rng.choice(endpoints) if shuffled else endpoints[0]]
-            hosts = [endpoints[0].host]
-        resolved_hosts = await self._resolve_hosts(hosts[:_MAX_RESOLVED_HOSTS], aliases_left) if hosts else {}
+        # Some instances have only addresses of the other family. A resolver that caches an alias would hide them.
+        avoids_alias = query.type in (A, AAAA) and len(candidates) < len(instances)
+        hosts = [endpoint.host for endpoint in endpoints if endpoint.host] if query.type == SRV or avoids_alias else []
+        resolved_hosts = await self._resolve_hosts(hosts, client) if hosts else {}
+        if hosts and avoids_alias:
+            found = [record for records in resolved_hosts.values() for record in records if record.type == query.type]
+            records = {record.data: replace(record, name=query.name) for record in limit_ttl(found, ttl)}
+            addresses = [RecordGroup((record,)) for record in records.values()]
+            return build_service_records(query, (), addresses, self._options, shuffled=shuffled), bool(resolved_hosts)
         groups: list[RecordGroup] = []
         async for selected in in_batches(endpoints):
             groups += build_service_groups(query, selected, view, self._options, ttl=ttl, resolved_hosts=resolved_hosts)
         record_set = build_service_records(query, endpoints, groups, self._options, shuffled=shuffled)
-        return record_set, resolved_hosts
+        return record_set, bool(resolved_hosts)
 
-    async def _resolve_name_servers(self, query: Query) -> LookupResult:
-        instances, watch, valid_seconds = await self._read_instances(ServiceLookup(CONSUL_SERVICE))
-        return LookupResult(build_name_server_records(query, instances, self._view(""), self._options), watch, valid_seconds)
+    # --- Zones and datacenters ---------------------------------------------------------------------------------------
+
+    async def _resolve_name_servers(self, query: Query, lookup: ZoneApex) -> LookupResult:
+        servers, watch, valid_seconds = await self._read_healthy_instances(ServiceLookup(CONSUL_SERVICE))
+        groups = build_name_server_groups(servers, self._view(query, ""), self._options)
+        if query.type == NS:
+            return LookupResult(RecordSet(groups=groups, shuffled=True, max_groups=MAX_NAME_SERVERS), watch, valid_seconds)
+        groups = self._rng.sample(groups, min(len(groups), MAX_NAME_SERVERS))
+        record_set = RecordSet(
+            groups=[RecordGroup((self._soa_record(query, lookup),))],
+            authority=tuple(record for group in groups for record in group.records),
+            additional=tuple(record for group in groups for record in group.additional),
+        )
+        return LookupResult(record_set, watch, valid_seconds)
+
+    async def _resolve_datacenter(self, datacenter: str) -> LookupResult:
+        """Return no records. Raises `DiscoveryError` only if the datacenter is unknown."""
+        try:
+            _, watch, valid_seconds = await self._read_instances(ServiceLookup(CONSUL_SERVICE, datacenter=datacenter))
+        except DiscoveryError as error:
+            if _is_unknown_datacenter(error):
+                raise
+            # After SERVFAIL, a resolver would not ask for the names below, which may have stale data.
+            return LookupResult(NO_DATA)
+        return LookupResult(NO_DATA, watch, valid_seconds)
 
     # --- Reverse lookups ---------------------------------------------------------------------------------------------
 
     async def _resolve_reverse_name(self, query: Query, lookup: ReverseLookup) -> LookupResult:
-        targets = await self._names_of_address(format_address(lookup.address)) if lookup.address else []
-        return LookupResult(build_pointer_records(query, targets) if targets else UNRESOLVED)
+        if len(lookup.network) == len(query.name):
+            groups = [RecordGroup((self._soa_record(query, lookup),))] if query.type == SOA else []
+            return LookupResult(RecordSet(groups=groups), is_forwarded=True)
+        targets = await self._names_of_address(lookup.address, self._view(query, "")) if lookup.address else []
+        if not targets:
+            return LookupResult(NOT_FOUND, is_forwarded=True)
+        return LookupResult(build_pointer_records(query, targets) if query.type in (PTR, ANY) else NO_DATA)
 
-    async def _names_of_address(self, address: str) -> list[Name]:
+    async def _names_of_address(self, address: bytes, view: DatacenterView) -> list[Name]:
         """Return the name of the node with this address, or else the names of the services with this service address."""
-        view = self._view("")
         reply, _, _ = await self._read(methods.CATALOG_LIST_NODES, DCSpecificRequest(**self._query_options("")))
         for node in reply.nodes or ():
-            if node.address == address:
+            if pack_address(node.address) == address:
                 name = view.node_name(node.node)
                 return [name] if name is not None else []
-        request = ServiceSpecificRequest(service_address=address, **self._query_options(""))
+        request = ServiceSpecificRequest(service_address=format_address(address), **self._query_options(""))
         services, _, _ = await self._read(methods.CATALOG_SERVICE_NODES, request)
         names = {service.service_name: view.service_name(service.service_name) for service in services.service_nodes or ()}
         return [name for name in names.values() if name is not None]
 
-    # --- Host names --------------------------------------------------------------------------------------------------
+    # --- Aliases -----------------------------------------------------------------------------------------------------
 
     def _can_resolve(self, host: Name) -> bool:
-        return bool(self._recursors) or self._zones.strip(lowercase(host)) is not None
+        return bool(self._recursors or self._zones.find(host))
 
-    async def _resolve_hosts(self, hosts: Sequence[Name], aliases_left: int) -> dict[Name, Sequence[Record]]:
-        """Return the records of each host name that can be resolved.
+    async def _resolve_alias(self, query: Query, result: LookupResult, client: str) -> LookupResult:
+        """Add the records of the target to a result that begins with an alias. No watch covers them, so they are not cached."""
+        record_set = result.record_set
+        # Each instance of a service has its own alias. A node has one, and its other groups are metadata.
+        aliases = [group.records[0] for group in record_set.groups if group.records[0].type == CNAME]
+        metadata = record_set.groups[len(aliases) :]
+        if not any(self._can_resolve(get_target(alias)) for alias in aliases):
+            return result
+        if record_set.shuffled:
+            self._rng.shuffle(aliases)
+        for alias in aliases[:_MAX_TRIED_ALIASES]:
+            if query.type == ANY:
+                response = _create_response([alias, *await self._resolve_host(get_target(alias), client)])
+            else:
+                response = await self._follow_aliases(query, _create_response([alias]), client)
+            if response.rcode != NXDOMAIN:
+                break
+        if record_set.allow_partial:
+            response.answer = limit_ttl(response.answer, alias.ttl)
+        response.answer += [record for group in metadata for record in group.records]
+        return LookupResult(_with_response(record_set, response))
 
-        Responses with these records must not be cached, because the watch does not cover them.
-        """
-        resolvable = [host for host in hosts if self._can_resolve(host)]
-        records = await asyncio.gather(*(self._resolve_host(host, aliases_left) for host in resolvable))
+    async def _resolve_hosts(self, hosts: Sequence[Name], client: str) -> dict[Name, Sequence[Record]]:
+        resolvable = [host for host in dict.fromkeys(hosts) if self._can_resolve(host)][:_MAX_RESOLVED_HOSTS]
+        records = await asyncio.gather(*(self._resolve_host(host, client) for host in resolvable))
         return dict(zip(resolvable, records, strict=True))
 
-    async def _resolve_host(self, host: Name, aliases_left: int) -> Sequence[Record]:
-        if self._zones.strip(lowercase(host)) is None:
-            return await self._recursors.resolve_host(host)
-        if aliases_left < 1:
-            _limited_log.warning("chain of DNS aliases is circular or too long", name=format_name(host))
-            return ()
-        query = Query(0, 0, host, ANY)
-        try:
-            result = await self._resolve(query, classify(host, ANY, self._zones), "", aliases_left - 1)
-        except DiscoveryError as error:
-            _limited_log.warning("target of a DNS alias could not be resolved", name=format_name(host), error=error)
-            return ()
-        return self._limit_records(query, result.record_set)
+    async def _resolve_host(self, host: Name, client: str) -> list[Record]:
+        """Return the addresses of both families and the aliases that lead to them, for a response that is valid without them."""
 
-    def _limit_records(self, query: Query, record_set: RecordSet) -> list[Record]:
-        """Return as many address records and aliases as a UDP response to `query` would have."""
-        limit = response_limits(query, self._options, tcp=False).max_answers
-        groups = self._rng.sample(record_set.groups, len(record_set.groups)) if record_set.shuffled else record_set.groups
-        records = [record for group in groups[: record_set.max_groups or limit] for record in group.records]
-        return [record for record in records if record.type in (A, AAAA, CNAME)][:limit]
+        async def resolve(query: Query) -> list[Record]:
+            try:
+                response = await self._follow_aliases(query, await self._ask(query, client), client)
+            except DiscoveryError as error:
+                _limited_log.warning("target of a DNS alias could not be resolved", name=format_name(host), error=error)
+                return []
+            return response.answer if any(record.type == query.type for record in response.answer) else []
+
+        ipv4, ipv6 = await asyncio.gather(resolve(Query(0, RD, host, A)), resolve(Query(0, RD, host, AAAA)))
+        # Both chains of aliases usually agree. If not, the IPv6 addresses belong to a name that the response does not contain.
+        has_same_end = bool(ipv4 and ipv6) and lowercase(ipv4[-1].name) == lowercase(ipv6[-1].name)
+        return ipv4 + [record for record in ipv6 if record.type == AAAA] if has_same_end else ipv4 or ipv6
+
+    async def _follow_aliases(self, query: Query, response: Response, client: str) -> Response:
+        """Return the chain of aliases that begins in `response` to `query`, and the response for its last name.
+
+        What recursors say about names within the zones is ignored. Source: RFC 1034, section 4.3.2.
+        """
+        name = lowercase(query.name)
+        aliases: dict[Name, Record] = {}
+        while alias := next(iter(_select_records(response, name, CNAME)), None):
+            if name in aliases or len(aliases) == MAX_ALIASES:
+                _limited_log.warning("chain of DNS aliases is circular or too long", name=format_name(query.name))
+                return _create_response(aliases.values(), SERVFAIL)
+            aliases[name] = alias
+            name = lowercase(get_target(alias))
+            is_final = response.rcode != NOERROR or response.authority
+            if self._zones.find(name) or not (is_final or any(lowercase(record.name) == name for record in response.answer)):
+                response = await self._ask(replace(query, name=get_target(alias)), client)
+        if records := _select_records(response, name, query.type):
+            return _create_response([*aliases.values(), *records])
+        return replace(response, answer=list(aliases.values()))
+
+    async def _ask(self, query: Query, client: str) -> Response:
+        """Return the response of the catalog or of a recursor. It is empty if the client must resolve the name itself."""
+        if self._zones.find(query.name):
+            record_set = (await self._look_up(query, classify(query.name, self._zones), client)).record_set
+            groups = self._rng.sample(record_set.groups, len(record_set.groups)) if record_set.shuffled else record_set.groups
+            records = [record for group in groups[: record_set.max_groups or None] for record in group.records]
+            return _create_response(records, record_set.rcode, () if records else record_set.authority)
+        if not self._recursors or query.type not in (A, AAAA):
+            return _create_response(())
+        try:
+            return await self._recursors.look_up(query.name, query.type)
+        except NoResponse:
+            # A client that does not ask for recursion is a resolver, and needs only the alias.
+            return _create_response((), SERVFAIL if query.flags & RD else NOERROR)
+
+
+def _create_response(answer: Iterable[Record], rcode: int = NOERROR, authority: Iterable[Record] = ()) -> Response:
+    return Response(rcode=rcode, answer=list(answer), authority=list(authority), additional=[])
+
+
+def _with_response(record_set: RecordSet, response: Response) -> RecordSet:
+    groups = [RecordGroup(tuple(response.answer))]
+    return replace(record_set, groups=groups, rcode=response.rcode, authority=tuple(response.authority))
+
+
+def _select_records(response: Response, name: Name, record_type: int) -> list[Record]:
+    return [record for record in response.answer if record.type == record_type and lowercase(record.name) == name]
+
+
+def _join_watches(first: Watch | None, second: Watch | None) -> Watch | None:
+    return None if first is None or second is None else _WatchPair(first, second)
+
+
+async def _has_name_below(instances: Sequence[CheckServiceNode], lookup: ServiceLookup) -> bool:
+    """Return whether a tag with dots or a named port forms a name below that of `lookup`."""
+    suffix = fold(f".{lookup.port_name}.port" if lookup.port_name else f".{lookup.tag}")
+    async for batch in in_batches(instances):
+        for instance in batch:
+            names = (*instance.service.tags, *(f"{port.name}.port" for port in instance.service.ports or ()))
+            if any(fold(name).endswith(suffix) for name in names):
+                return True
+    return False
+
+
+def _matches_several_labels(query: PreparedQuery) -> bool:
+    """Return whether a template expects a dot in the names that it matches. Any name may then be the end of one of them."""
+    return bool(query.template.type) and ("." in query.name or "\\." in query.template.regexp or "[.]" in query.template.regexp)
 
 
 def _is_unknown_datacenter(error: DiscoveryError) -> bool:

@@ -3,16 +3,19 @@
 Names within the agent's zones are read from right to left. The first label that is a keyword determines the kind of lookup. The
 labels before it are the subject, and the labels after it name the datacenter. Source: Consul documentation, "DNS interface";
 observed from Consul 1.8.7.
+
+Whether a name exists does not depend on the query type. A name above an existing name exists too (RFC 8020).
 """
 
 from collections.abc import Sequence
+from itertools import takewhile
 from typing import Final
 
 import msgspec
 
 from discovery.model.dns_name import Name
 
-from .wire import SRV, lowercase
+from .wire import Response, lowercase
 
 
 class NodeLookup(msgspec.Struct, frozen=True):
@@ -47,9 +50,24 @@ class AddressLookup(msgspec.Struct, frozen=True):
 
 
 class ReverseLookup(msgspec.Struct, frozen=True):
-    """Names of an IP address of 4 or 16 bytes. `address` is empty if the name does not contain a complete address."""
+    """Name below `in-addr.arpa` or `ip6.arpa`. `address` has 4 or 16 bytes, or none unless the name is a complete address.
+
+    `network` is the longest part of the name that stands for a network. It serves as the zone: the agent does not know which zone
+    a resolver sends to it, and resolvers reject an SOA record above that zone.
+    """
 
     address: bytes
+    network: Name
+
+
+class AliasLookup(msgspec.Struct, frozen=True):
+    """Name outside the zones, for which a recursor returned `response` with an alias into the zones."""
+
+    response: Response
+
+
+class ZoneApex(msgspec.Struct, frozen=True):
+    """Name of a zone itself."""
 
 
 class NxDomain(msgspec.Struct, frozen=True):
@@ -57,17 +75,33 @@ class NxDomain(msgspec.Struct, frozen=True):
 
 
 class NoData(msgspec.Struct, frozen=True):
-    """Name within the zones that exists, but has no records."""
+    """Name without records that exists if its datacenter does, such as `service.dc2.consul`."""
+
+    datacenter: str = ""
 
 
 class OutOfZone(msgspec.Struct, frozen=True):
     """Name outside the zones."""
 
 
-Lookup = NodeLookup | ServiceLookup | PreparedQueryLookup | AddressLookup | ReverseLookup | NxDomain | NoData | OutOfZone
+Lookup = (
+    NodeLookup
+    | ServiceLookup
+    | PreparedQueryLookup
+    | AddressLookup
+    | ReverseLookup
+    | AliasLookup
+    | ZoneApex
+    | NxDomain
+    | NoData
+    | OutOfZone
+)
 
 _KEYWORDS: Final = (b"service", b"connect", b"ingress", b"node", b"query", b"addr")
 _NO_TAG_FILTER: Final = "tcp"
+_LOCALITY_DEFAULTS: Final = {b"dc": b"", b"ns": b"default", b"ap": b"default"}
+_IPV4_REVERSE: Final = (b"in-addr", b"arpa")
+_IPV6_REVERSE: Final = (b"ip6", b"arpa")
 
 
 class Zones(msgspec.Struct, frozen=True):
@@ -76,46 +110,57 @@ class Zones(msgspec.Struct, frozen=True):
     primary: Name
     alternative: Name = ()
 
-    def strip(self, name: Name) -> Name | None:
-        """Return the labels of the lowercase `name` before the zone, or None if it is outside the zones."""
-        for zone in sorted((lowercase(self.primary), lowercase(self.alternative)), key=len, reverse=True):
-            if zone and name[-len(zone) :] == zone:
-                return name[: -len(zone)]
-        return None
+    def find(self, name: Name) -> Name:
+        """Return the innermost zone that contains `name`, or an empty name."""
+        for zone in sorted((self.primary, self.alternative), key=len, reverse=True):
+            if zone and lowercase(name[-len(zone) :]) == lowercase(zone):
+                return zone
+        return ()
+
+    def has_zone_below(self, name: Name) -> bool:
+        return any(lowercase(zone[1:][-len(name) :]) == lowercase(name) for zone in (self.primary, self.alternative))
 
 
-def classify(name: Name, query_type: int, zones: Zones) -> Lookup:
-    """Return the lookup that a query means."""
+def classify(name: Name, zones: Zones) -> Lookup:
+    """Return the lookup that a query for `name` means."""
     name = lowercase(name)
-    labels = zones.strip(name)
-    if labels is not None:
-        return _classify_in_zone(labels, query_type)
-    if name[-1:] == (b"arpa",):
-        return ReverseLookup(_parse_reverse_name(name))
+    if zone := zones.find(name):
+        return _classify_in_zone(name[: -len(zone)])
+    if name[-2:] in (_IPV4_REVERSE, _IPV6_REVERSE):
+        return _parse_reverse_name(name)
     return OutOfZone()
 
 
-def _classify_in_zone(labels: Name, query_type: int) -> Lookup:
+def _classify_in_zone(labels: Name) -> Lookup:
+    if not labels:
+        return ZoneApex()
     for index in range(len(labels) - 1, -1, -1):
         label = labels[index]
         if label in _KEYWORDS:
             return _build_lookup(label, labels[:index], labels[index + 1 :])
-        if query_type == SRV and label.startswith(b"_"):
+        if label.startswith(b"_"):
             return _build_lookup(b"service", labels[: index + 1], labels[index + 1 :])
-    return NxDomain()
+    if len(labels) % 2 and labels[0] in _LOCALITY_DEFAULTS:
+        labels = (_LOCALITY_DEFAULTS[labels[0]], *labels)
+    datacenter = _parse_datacenter(labels)
+    return NxDomain() if datacenter is None else NoData(datacenter)
 
 
 def _build_lookup(keyword: bytes, subject: Name, locality: Name) -> Lookup:
-    if keyword == b"addr":
+    if keyword == b"addr" and subject:
         return _parse_address_name(subject)
     datacenter = _parse_datacenter(locality)
-    if not subject or datacenter is None:
+    if datacenter is None:
         return NxDomain()
+    if not subject:
+        return NoData(datacenter)
     labels = [label.decode() for label in subject]
     match keyword:
         case b"node":
             return NodeLookup(".".join(labels), datacenter)
         case b"query":
+            if len(labels) > 1 and labels[0].startswith("_") and labels[-1].startswith("_"):
+                return PreparedQueryLookup(".".join(labels[:-1])[1:], datacenter)
             return PreparedQueryLookup(".".join(labels), datacenter)
         case b"service":
             return _build_service_lookup(labels, datacenter)
@@ -165,10 +210,13 @@ def _parse_hex(digits: bytes) -> bytes:
         return b""
 
 
-def _parse_reverse_name(name: Name) -> bytes:
-    parts, kind = name[:-2][::-1], name[-2:-1]
-    if kind == (b"in-addr",) and len(parts) == 4 and all(part.isdigit() and int(part) < 256 for part in parts):
-        return bytes(int(part) for part in parts)
-    if kind == (b"ip6",) and len(parts) == 32 and all(len(part) == 1 for part in parts):
-        return _parse_hex(b"".join(parts))
-    return b""
+def _parse_reverse_name(name: Name) -> ReverseLookup:
+    parts = name[:-2][::-1]
+    if name[-2:] == _IPV4_REVERSE:
+        valid = list(takewhile(lambda part: part.isdigit() and int(part) < 256, parts))
+        size, address = 4, bytes(map(int, valid))
+    else:
+        valid = list(takewhile(lambda part: len(part) == 1 and part in b"0123456789abcdef", parts))
+        size, address = 32, _parse_hex(b"".join(valid))
+    network = name[-2 - min(len(valid), size - 1) :]
+    return ReverseLookup(address if len(valid) == len(parts) == size else b"", network)

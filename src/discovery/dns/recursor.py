@@ -12,8 +12,8 @@ import asyncio
 import logging
 import random
 import secrets
-from collections.abc import Callable, Coroutine, Hashable, Sequence
-from typing import Any, Final, TypeVar
+from collections.abc import Hashable, Sequence
+from typing import Final
 
 from discovery.model.dns_name import Name
 from discovery.tasks import start_task
@@ -22,13 +22,25 @@ from discovery.telemetry.rate_limited_log import RateLimitedLog
 
 from .client_quota import ClientQuota
 from .options import DnsOptions, parse_recursor
-from .wire import HEADER, NOERROR, NXDOMAIN, A, MalformedMessage, Record, encode_query, is_response_to, parse_answer_section
+from .wire import (
+    HEADER,
+    NOERROR,
+    NXDOMAIN,
+    RCODE,
+    TC,
+    MalformedMessage,
+    Response,
+    encode_query,
+    format_name,
+    is_response_to,
+    lowercase,
+    parse_response,
+)
 
 _log = logging.getLogger(__name__)
 _limited_log = RateLimitedLog(_log)
 
 Address = tuple[str, int]
-T = TypeVar("T")
 
 MAX_WAITING: Final = 2048
 """Client queries that may wait for recursors. The limit of the server for all lookups is higher, so that others are possible."""
@@ -56,7 +68,7 @@ class Recursors:
         self._exceeded = exceeded
         self._waiting = ClientQuota(MAX_WAITING)
         self._sockets = ClientQuota(options.max_recursor_sockets)
-        self._attempts: dict[Hashable, asyncio.Task[Any]] = {}
+        self._attempts: dict[Hashable, asyncio.Task[bytes | None]] = {}
 
     def __bool__(self) -> bool:
         return bool(self._servers)
@@ -70,37 +82,42 @@ class Recursors:
 
     async def forward(self, packet: bytes, client: str, *, tcp: bool) -> bytes:
         """Forward a query of `client`, and return the response with the client's id. Raises `NoResponse`."""
-        query = packet[2:]
-        response = await self._share((tcp, query), client, lambda: self._forward_to_each(query, tcp=tcp))
+        response = await self._share(packet[2:], client, tcp=tcp)
         if response is None:
             raise NoResponse
         return packet[:2] + response[2:]
 
-    async def resolve_host(self, name: Name) -> list[Record]:
-        """Return the IPv4 addresses and aliases of `name` from the first response of any recursor, or an empty list."""
+    async def look_up(self, name: Name, query_type: int) -> Response:
+        """Forward a query of the agent itself, over TCP if the response is truncated. Raises `NoResponse`."""
+        packet = encode_query(0, lowercase(name), query_type)
+        response = await self.forward(packet, _CATALOG, tcp=False)
+        if int.from_bytes(response[2:4]) & TC:
+            response = await self.forward(packet, _CATALOG, tcp=True)
         try:
-            return await self._share(name, _CATALOG, lambda: self._resolve_host(name))
-        except TooManyQueries:
-            return []
+            return parse_response(response)
+        except MalformedMessage as error:
+            _limited_log.warning("recursor sent a malformed response", name=format_name(name), error=error)
+            raise NoResponse from None
 
     def close(self) -> None:
         """Cancel all queries in progress."""
         for task in self._attempts.values():
             task.cancel()
 
-    async def _share(self, key: Hashable, client: str, attempt: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        """Return the result of `attempt`. Equal queries, which have the same key, share one. Raises `TooManyQueries`.
+    async def _share(self, query: bytes, client: str, *, tcp: bool) -> bytes | None:
+        """Return the response to a query without id. Equal queries share one attempt. Raises `TooManyQueries`.
 
         This also ends loops between agents that are recursors of each other.
         """
         if not self._waiting.acquire(client):
             raise self._refuse(client)
         try:
-            task: asyncio.Task[T] | None = self._attempts.get(key)
+            key = tcp, query
+            task = self._attempts.get(key)
             if task is None:
                 if not self._sockets.acquire(client):
                     raise self._refuse(client)
-                task = self._attempts[key] = start_task(attempt())
+                task = self._attempts[key] = start_task(self._forward_to_each(query, tcp=tcp))
                 task.add_done_callback(lambda _: self._on_attempt_done(key, client))
             return await asyncio.shield(task)
         finally:
@@ -126,19 +143,9 @@ class Recursors:
             except (OSError, TimeoutError, EOFError) as error:
                 _log_failure(server, error)
                 continue
-            if response[3] & 0xF in (NOERROR, NXDOMAIN):
+            if response[3] & RCODE in (NOERROR, NXDOMAIN):
                 return response
         return None
-
-    async def _resolve_host(self, name: Name) -> list[Record]:
-        query = encode_query(0, name, A)
-        for server in self._server_order():
-            try:
-                response = await self._exchange(server, query[2:], tcp=False)
-                return parse_answer_section(response)
-            except (OSError, TimeoutError, EOFError, MalformedMessage) as error:
-                _log_failure(server, error)
-        return []
 
     def _server_order(self) -> list[Address]:
         return self._rng.sample(self._servers, len(self._servers)) if self._shuffled else list(self._servers)

@@ -19,7 +19,7 @@ import msgspec
 from discovery.model import methods
 from discovery.model.errors import DiscoveryError
 from discovery.model.methods import Method, Reply
-from discovery.model.requests import QueryOptions
+from discovery.model.requests import DCSpecificRequest, QueryOptions
 from discovery.tasks import cancel_task, start_task
 
 from .catalog import Catalog, CatalogReply, QueryT
@@ -87,7 +87,8 @@ class RefreshCache:
 
     async def call_watched(self, method: Method[QueryT, Reply], request: QueryT) -> CatalogReply[Reply]:
         """Return a cached reply, or call the delegate. Raises `DiscoveryError`."""
-        if method not in CACHED_METHODS or not request.allow_stale:
+        is_short_list = isinstance(request, DCSpecificRequest) and request.node_suffix
+        if not (method in CACHED_METHODS or is_short_list) or not request.allow_stale:
             return await self._delegate.call_watched(method, request)
         key = lookup_key(method, request)
         now = self._clock()

@@ -16,7 +16,7 @@ import msgspec
 
 from discovery.model.dns_name import Name
 
-from .answers import RecordGroup, RecordSet, SoaPlacement, soa_record
+from .answers import RecordGroup, RecordSet
 from .options import DnsOptions
 from .wire import AA, AAAA, CNAME, RA, SRV, TC, A, Query, Record, Response, encode_response, lowercase
 
@@ -52,21 +52,19 @@ def response_limits(query: Query, options: DnsOptions, *, tcp: bool) -> Limits:
     return Limits(size // _MIN_RECORD_BYTES + 1, size, reduced=size < query.edns.size)
 
 
-def build_response(
-    query: Query, record_set: RecordSet, options: DnsOptions, rng: random.Random, *, tcp: bool, serial: int
-) -> bytes:
-    """Return an encoded response to `query`. `serial` is the serial of the SOA record."""
+def build_response(query: Query, record_set: RecordSet, options: DnsOptions, rng: random.Random, *, tcp: bool) -> bytes:
+    """Return an encoded response to `query`."""
     limits = response_limits(query, options, tcp=tcp)
     groups, complete = _select_groups(record_set, limits, rng)
-    response = _assemble(record_set, groups, options, serial)
+    response = _assemble(record_set, groups, options)
     record_count = len(response.answer)
+    # Aliases do not count as answers, because a client cannot use them without the records at their end.
+    aliases = sum(record.type == CNAME for record in response.answer)
     if record_set.allow_partial:
-        response.answer = response.answer[: limits.max_answers]
+        response.answer = response.answer[: aliases + limits.max_answers]
         complete = complete and len(response.answer) == record_count
     if not complete:
         response.additional = _addresses_of_targets(response.answer, response.additional)
-    if record_set.soa is SoaPlacement.IF_EMPTY and not response.answer:
-        response.authority = [soa_record(options.zone(), options, serial)]
     compress = not options.disable_compression
     # Consul compares the uncompressed size with the limit if it has removed records from a response for plain UDP.
     measure_compressed = compress and (complete or not limits.plain_udp)
@@ -75,7 +73,7 @@ def build_response(
         return encoded
     if len(encoded) > limits.size and not _trim(query, response, limits.size, compress=measure_compressed):
         complete = False
-    if not complete and is_truncation_reported(record_set, options, limits):
+    if not complete and (len(response.answer) <= aliases or is_truncation_reported(record_set, options, limits)):
         response.flags |= TC
     return encode_response(query, response, compress=compress)
 
@@ -106,22 +104,17 @@ def _select_groups(record_set: RecordSet, limits: Limits, rng: random.Random) ->
     return groups, count == available
 
 
-def _assemble(record_set: RecordSet, groups: Sequence[RecordGroup], options: DnsOptions, serial: int) -> Response:
+def _assemble(record_set: RecordSet, groups: Sequence[RecordGroup], options: DnsOptions) -> Response:
     records = [record for group in groups for record in group.records]
     additional = [record for group in groups for record in group.additional]
-    response = Response(
+    return Response(
         rcode=record_set.rcode,
         flags=response_flags(record_set, options),
         answer=records,
-        authority=[],
+        authority=list(record_set.authority),
         additional=additional + list(record_set.additional),
         subnet_scoped=record_set.subnet_scoped,
     )
-    if record_set.soa is SoaPlacement.ANSWER:
-        response.answer, response.authority = [soa_record(options.zone(), options, serial)], records
-    elif record_set.soa is SoaPlacement.AUTHORITY:
-        response.authority = [soa_record(options.zone(), options, serial)]
-    return response
 
 
 def _trim(query: Query, response: Response, size: int, *, compress: bool) -> bool:

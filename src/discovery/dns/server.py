@@ -22,7 +22,7 @@ from .cache import MAX_AGE_SECONDS, CachedResponse, ResponseCache
 from .cache_key import NormalizedQuery, normalize_query, restore_case
 from .catalog import Catalog, DnsDelegate
 from .lookups import LookupResult, Resolver
-from .names import Lookup, NodeLookup, NxDomain, OutOfZone, ReverseLookup, ServiceLookup, Zones, classify
+from .names import AliasLookup, Lookup, NoData, NodeLookup, OutOfZone, ReverseLookup, ServiceLookup, ZoneApex, Zones, classify
 from .options import DnsOptions, to_ttl
 from .query_handler import Send
 from .recursor import NoResponse, Recursors
@@ -35,25 +35,33 @@ from .stale_cache import StaleCache
 from .tcp import Connections, TcpConnection
 from .udp import UdpListener, create_listener
 from .wire import (
+    ANY,
     AXFR,
+    CNAME,
     FORMERR,
     HEADER,
+    NOERROR,
     NOTIMP,
+    NXDOMAIN,
     OPCODE,
     QR,
+    RCODE,
     SERVFAIL,
     MalformedMessage,
     Query,
     encode_error,
+    encode_name,
     encode_truncated,
     format_name,
+    get_target,
     lowercase,
     parse_query,
+    parse_response,
 )
 
 _log = logging.getLogger(__name__)
 
-_CACHEABLE: Final = (NodeLookup, ServiceLookup, NxDomain)
+_CACHEABLE: Final = (NodeLookup, ServiceLookup, ZoneApex, NoData)
 """Lookups whose response does not depend on the client. `AddressLookup` is missing, because it is faster than the cache."""
 _ID_BYTES: Final = 2
 MAX_IN_FLIGHT: Final = 4096
@@ -273,7 +281,7 @@ class DnsServer:
         if self._identities.enabled:
             await self._update_permissions()
         config = self._config
-        lookup = classify(query.name, query.type, config.zones)
+        lookup = classify(query.name, config.zones)
         try:
             response = await self._create_response(config, packet, query, lookup, client, tcp=tcp)
         except Exception:
@@ -290,15 +298,18 @@ class DnsServer:
         if not tcp:
             query = msgspec.structs.replace(query, udp_size_limit=udp_size.get_limit(client, config.options))
         if isinstance(lookup, OutOfZone):
-            return await self._forward(config, packet, query, REJECTED, client, tcp=tcp)
+            return await self._forward(config, packet, query, client, tcp=tcp)
         if query.type == AXFR:
             return self._encode(config.options, query, UNSUPPORTED, tcp=tcp)
         normalized = config.normalize_query(packet) if isinstance(lookup, _CACHEABLE) else None
         if normalized is not None and normalized.has_name(query.name):
             return await self._create_cacheable_response(config, packet, normalized, query, lookup, client, tcp=tcp)
         result = await config.resolver.resolve(query, lookup, client)
-        if result.record_set is UNRESOLVED:
-            return await self._forward(config, packet, query, UNRESOLVED, client, tcp=tcp)
+        if result.is_forwarded and config.recursors:
+            response = await self._forward(config, packet, query, client, tcp=tcp)
+            # Recursors do not know that the catalog may have addresses in a network.
+            if response[3] & RCODE == NOERROR or result.record_set.rcode == NXDOMAIN:
+                return response
         return self._encode(config.options, query, result.record_set, tcp=tcp)
 
     async def _create_cacheable_response(
@@ -347,7 +358,7 @@ class DnsServer:
         return response
 
     def _encode(self, options: DnsOptions, query: Query, record_set: RecordSet, *, tcp: bool) -> bytes:
-        return build_response(query, record_set, options, self._rng, tcp=tcp, serial=int(time.time()))
+        return build_response(query, record_set, options, self._rng, tcp=tcp)
 
     def _cache_response(
         self, config: _Configuration, cache: ResponseCache, key: bytes, query: Query, result: LookupResult, *, tcp: bool
@@ -370,16 +381,30 @@ class DnsServer:
         cache.add(key, cached)
         return encoded[2:]
 
-    async def _forward(
-        self, config: _Configuration, packet: bytes, query: Query, default: RecordSet, client: str, *, tcp: bool
-    ) -> bytes:
-        """Return the response of a recursor, or a response with `default` if no recursor is configured."""
+    async def _forward(self, config: _Configuration, packet: bytes, query: Query, client: str, *, tcp: bool) -> bytes:
+        """Return the response of a recursor, or REFUSED if none is configured."""
         if not config.recursors:
-            return self._encode(config.options, query, default, tcp=tcp)
+            return self._encode(config.options, query, REJECTED, tcp=tcp)
         try:
             response = await config.recursors.forward(packet, client, tcp=tcp)
         except NoResponse:
             return self._encode(config.options, query, UNRESOLVED, tcp=tcp)
+        if query.type not in (CNAME, ANY) and (alias := _find_alias_into_zones(response, config.zones)):
+            result = await config.resolver.resolve(query, alias, client)
+            return self._encode(config.options, query, result.record_set, tcp=tcp)
         if not tcp and len(response) > response_limits(query, config.options, tcp=False).size:
             return encode_truncated(query, response)
         return response
+
+
+def _find_alias_into_zones(packet: bytes, zones: Zones) -> AliasLookup | None:
+    """Return a lookup if the response of a recursor has an alias whose target only this agent can resolve."""
+    # Decoding is slow, and few responses contain the name of a zone.
+    if not any(zone and encode_name(zone[:1])[:-1].lower() in packet.lower() for zone in (zones.primary, zones.alternative)):
+        return None
+    try:
+        response = parse_response(packet)
+    except MalformedMessage:
+        return None
+    has_alias = any(record.type == CNAME and zones.find(get_target(record)) for record in response.answer)
+    return AliasLookup(response) if has_alias else None

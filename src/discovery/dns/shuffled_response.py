@@ -8,7 +8,7 @@ import random
 from collections.abc import Sequence
 from typing import Final
 
-from .answers import RecordGroup, RecordSet, SoaPlacement
+from .answers import RecordGroup, RecordSet
 from .options import DnsOptions
 from .response_builder import is_truncation_reported, response_flags, response_limits, sample
 from .wire import AAAA, HEADER, SRV, TC, TXT, A, Query, encode_fields, encode_head, encode_name, encode_opt, encode_pointer
@@ -86,7 +86,7 @@ def _can_shuffle(record_set: RecordSet) -> bool:
         and len(record_set.groups) <= _MAX_GROUPS
         and record_set.allow_partial
         and not record_set.additional
-        and record_set.soa in (SoaPlacement.OMITTED, SoaPlacement.IF_EMPTY)
+        and not record_set.authority
     )
 
 

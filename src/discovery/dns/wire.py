@@ -43,15 +43,17 @@ TC: Final = 0x0200
 RD: Final = 0x0100
 RA: Final = 0x0080
 CD: Final = 0x0010
+RCODE: Final = 0x000F
 _COPIED_FLAGS: Final = OPCODE | RD | CD
 
 MAX_MESSAGE_BYTES: Final = 4096
-"""Size of the largest message that is decoded."""
+"""Size of the largest query that is decoded."""
 MAX_UDP_BYTES: Final = 65467
 """Size of the largest message in a UDP packet."""
 MAX_CACHED_NAMES: Final = 2048
 """Names whose conversions are cached. The name of a node occurs in the responses for all its services."""
 HEADER: Final = struct.Struct("!6H")
+SOA_NUMBERS: Final = struct.Struct("!5I")
 _MAX_ADDITIONAL: Final = 2
 _RECORD_FIELDS: Final = struct.Struct("!HHIH")
 _UINT16_PAIR: Final = struct.Struct("!HH")
@@ -126,6 +128,13 @@ def lowercase(name: Name) -> Name:
     return tuple(map(bytes.lower, name))
 
 
+def get_target(alias: Record) -> Name:
+    """Return the name in a CNAME record."""
+    target = alias.data[0]
+    assert not isinstance(target, bytes)
+    return target
+
+
 # --- Decoding --------------------------------------------------------------------------------------------------------
 
 
@@ -191,38 +200,39 @@ def _parse_subnet(option: bytes) -> bytes:
     return option[:4] + address
 
 
-def parse_answer_section(packet: bytes) -> list[Record]:
-    """Return the address records and aliases in the response of another server. Raises `MalformedMessage`.
+def parse_response(packet: bytes) -> Response:
+    """Return the code, address records, aliases and SOA record in the response of another server. Raises `MalformedMessage`.
 
     `DNSRecord` is not used, because it decodes the data of a record without regard to the length that the record states.
     """
     import dnslib
 
-    if len(packet) > MAX_MESSAGE_BYTES:
-        raise MalformedMessage(f"message has {len(packet)} bytes, expected at most {MAX_MESSAGE_BYTES}")
-    records = []
     try:
-        _, _, questions, answers, _, _ = HEADER.unpack_from(packet)
+        _, flags, questions, answers, authorities, _ = HEADER.unpack_from(packet)
+        response = Response(rcode=flags & RCODE, answer=[], authority=[], additional=[])
         buffer = dnslib.DNSBuffer(packet)
         buffer.offset = HEADER.size
         for _ in range(questions):
             buffer.decode_name()
             buffer.get(_UINT16_PAIR.size)
-        for _ in range(answers):
+        for is_answer in [True] * answers + [False] * authorities:
             name = tuple(buffer.decode_name().label)
             record_type, record_class, ttl, length = _RECORD_FIELDS.unpack(buffer.get(_RECORD_FIELDS.size))
             end = buffer.offset + length
-            if record_class == _CLASS_IN and record_type in _DATA_BYTES:
-                records.append(Record(name, record_type, ttl, (buffer.get(_DATA_BYTES[record_type]),)))
-            elif record_class == _CLASS_IN and record_type == CNAME:
-                records.append(Record(name, CNAME, ttl, (tuple(buffer.decode_name().label),)))
+            if record_class == _CLASS_IN and is_answer and record_type in _DATA_BYTES:
+                response.answer.append(Record(name, record_type, ttl, (buffer.get(_DATA_BYTES[record_type]),)))
+            elif record_class == _CLASS_IN and is_answer and record_type == CNAME:
+                response.answer.append(Record(name, CNAME, ttl, (tuple(buffer.decode_name().label),)))
+            elif record_class == _CLASS_IN and not is_answer and record_type == SOA:
+                names = tuple(buffer.decode_name().label), tuple(buffer.decode_name().label)
+                response.authority = [Record(name, SOA, ttl, (*names, buffer.get(SOA_NUMBERS.size)))]
             else:
                 buffer.get(length)
             if buffer.offset != end:
                 raise MalformedMessage(f"record of type {record_type} states a length of {length} bytes")
     except (dnslib.buffer.BufferError, dnslib.DNSLabelError, struct.error, RecursionError) as error:
         raise MalformedMessage(f"{type(error).__name__}: {error}") from None
-    return records
+    return response
 
 
 def is_response_to(packet: bytes, query: bytes) -> bool:

@@ -130,6 +130,9 @@ class SourcedQuery(QueryOptions, frozen=True, kw_only=True):
 class DCSpecificRequest(SourcedQuery, frozen=True, kw_only=True):
     """Query about a whole datacenter."""
 
+    node_suffix: str = ""
+    """Lowercase end of the names that `Catalog.ListNodes` returns. Older servers ignore it."""
+
 
 class ServiceSpecificRequest(SourcedQuery, frozen=True, kw_only=True):
     service_name: str = always(str)

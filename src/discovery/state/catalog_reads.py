@@ -69,8 +69,13 @@ class CatalogReads:
 
     # --- Nodes --------------------------------------------------------------------------------------------------------
 
-    def nodes(self, meta_filters: MetaFilters) -> QueryResult[Chunks[Node]]:
-        return self._topics.read(sort_in_chunks(self._nodes.rows, lambda node: has_meta(node.meta, meta_filters)), NODES)
+    def nodes(self, meta_filters: MetaFilters, suffix: str = "") -> QueryResult[Chunks[Node]]:
+        """Return the nodes that have the metadata, and whose names end with the lowercase `suffix`."""
+
+        def matches(node: Node) -> bool:
+            return (not suffix or fold(node.node).endswith(suffix)) and has_meta(node.meta, meta_filters)
+
+        return self._topics.read(sort_in_chunks(self._nodes.rows, matches), NODES)
 
     def _scan(self, list_items: Callable[[NodeRows], list[T]], *topics: Topic) -> QueryResult[Chunks[T]]:
         """Return a list from the rows of all nodes. `list_items` returns the items of one node."""

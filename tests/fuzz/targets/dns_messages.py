@@ -27,8 +27,8 @@ from discovery.dns.wire import (
     encode_query,
     encode_response,
     is_response_to,
-    parse_answer_section,
     parse_query,
+    parse_response,
 )
 from tests.fuzz.target import Target
 
@@ -48,7 +48,7 @@ def _check(packet: bytes) -> None:
 
 def _check_response(packet: bytes, reference: dns.message.Message | None) -> list[Record]:
     try:
-        records = parse_answer_section(packet)
+        records = parse_response(packet).answer
     except MalformedMessage:
         return []
     if reference is not None:
@@ -89,7 +89,7 @@ def _check_encoding(query: Query, response: Response, compress: bool, is_known_t
     The response repeats the client subnet of the query, whose address family 0 the second implementation refuses.
     """
     encoded = encode_response(query, response, compress=compress)
-    assert parse_answer_section(encoded) == response.answer
+    assert parse_response(encoded).answer == response.answer
     assert is_response_to(encoded, encode_query(query.id, query.name, query.type)) == (query.question_class == 1)
     if not is_known_to_reference:
         return

@@ -172,7 +172,7 @@ def _is_large_service(store: StateStore, q: r.ServiceSpecificRequest) -> bool:
 
 STORE_READS: Final[dict[str, StoreRead]] = {
     methods.CATALOG_LIST_NODES: StoreRead(
-        r.IndexedNodes, "nodes", long=LongRead(lambda s, q: s.catalog_reads.nodes(q.node_meta_filters))
+        r.IndexedNodes, "nodes", long=LongRead(lambda s, q: s.catalog_reads.nodes(q.node_meta_filters, q.node_suffix))
     ),
     methods.CATALOG_LIST_SERVICES: StoreRead(
         r.IndexedServices, "services", long=LongRead(_services, _prepare_services, convert=lambda items: items[0])
