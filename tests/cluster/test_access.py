@@ -112,3 +112,20 @@ def test_tokens_survive_restart_and_known_tokens_an_outage(cluster: Cluster) -> 
     assert status(client, "PUT", "agent/service/register", "unknown", {"Name": "api", "Port": 2}) == 403
     assert status(client, "PUT", "agent/token/default", "unknown", {"Token": "x"}) == 403
     assert [status(client, "GET", "agent/self", token) for token in (RECOVERY, "unknown")] == [200, 403]
+
+
+def test_failing_instance_is_withdrawn_after_its_token_is_deleted(cluster: Cluster) -> None:
+    client, server = cluster.clients[0], cluster.servers[0]
+    _, agent_secret = create_token(server, "own-node", f'node "{client.name}" {{ policy = "write" }}')
+    manage(client, "PUT", "/v1/agent/token/agent", {"Token": agent_secret})
+    accessor, secret = create_token(server, "shop", 'service "shop" { policy = "write" }')
+    manage(client, "PUT", "/v1/agent/service/register", {"Name": "pay"})
+    shop = {"Name": "shop", "Check": {"TTL": "1h", "Status": "passing"}}
+    bodies = [shop, shop | {"ID": "PAY"}, shop | {"Check": {"CheckID": "SERFHEALTH", "TTL": "1h"}}]
+    assert [status(client, "PUT", "agent/service/register", secret, body) for body in bodies] == [200, 403, 400]
+    assert status(client, "PUT", "agent/service/deregister/PAY", secret) == 403
+    until(lambda: instances(server, "shop") and instances(server, "pay"), "the registrations")
+    manage(server, "DELETE", f"/v1/acl/token/{accessor}")
+    manage(client, "PUT", "/v1/agent/check/fail/service:shop")
+    until(lambda: instances(server, "shop") == [], "the withdrawal of the instance")
+    assert instances(server, "pay")
