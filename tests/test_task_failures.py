@@ -3,8 +3,10 @@
 import ast
 import asyncio
 import random
+import re
 import threading
 from collections.abc import AsyncIterator, Callable
+from functools import cache
 from pathlib import Path
 from typing import Any, cast
 
@@ -180,15 +182,21 @@ async def test_remote_alias_becomes_critical_and_keeps_running(events: Events) -
     check.stop()
 
 
-def list_agent_calls() -> list[tuple[str, ast.Call]]:
-    """Return all calls in the code of the agent, with their files. Commands end with the traceback of a failure."""
+@cache
+def parse_agent() -> list[tuple[str, ast.Module]]:
+    """Return the files of the agent that may start tasks or timers. Commands end with the traceback of a failure."""
     files = [path for path in SOURCE.rglob("*.py") if path.relative_to(SOURCE).parts[0] not in ("cli", "testing", "tasks.py")]
-    nodes = ((path, node) for path in files for node in ast.walk(ast.parse(path.read_text())))
-    return [(str(path.relative_to(SOURCE)), node) for path, node in nodes if isinstance(node, ast.Call)]
+    texts = {str(path.relative_to(SOURCE)): path.read_text() for path in files}
+    return [(file, ast.parse(text)) for file, text in texts.items() if re.search("asyncio|loop|task|timer", text)]
 
 
 def test_agent_starts_tasks_only_through_the_module_tasks() -> None:
-    calls = [(file, call, ast.unparse(call.func)) for file, call in list_agent_calls()]
+    calls = [
+        (file, node, ast.unparse(node.func))
+        for file, tree in parse_agent()
+        for node in ast.walk(tree)
+        if isinstance(node, ast.Call)
+    ]
     # A `TaskGroup` passes failures on to the task that owns it.
     bare = [
         f"{file}:{call.lineno}"
@@ -205,3 +213,18 @@ def test_agent_starts_tasks_only_through_the_module_tasks() -> None:
         and ast.unparse(work.func).endswith(("_forever", "_periodically", "_regularly"))
     ]
     assert endless == [], "use keep_running or stop_agent_on_failure"
+
+
+def test_repeating_timers_set_their_next_time_first() -> None:
+    """Otherwise an exception would end them. The timers of a connection affect only that connection."""
+    is_first = {
+        f"{file}:{method.name}": position == (1 if ast.get_docstring(method) else 0)
+        for file, tree in parse_agent()
+        if not re.search("connection|transport/|tcp", file)
+        for method in ast.walk(tree)
+        if isinstance(method, ast.FunctionDef)
+        for position, statement in enumerate(method.body)
+        if re.search(rf"call_(later|at)\(.*, self\.{method.name}[,)]", ast.unparse(statement))
+    }
+    assert "gossip/serf.py:_reap" in is_first
+    assert [timer for timer in is_first if not is_first[timer]] == []

@@ -40,6 +40,7 @@ CONSUL_NAMES = {
     "consul_autopilot_healthy": "gauge",
     "consul_acl_blocked_service_registration": "counter",
     "consul_runtime_alloc_bytes": "gauge",
+    "consul_runtime_task_failures": "counter",
     "consul_client_api_success_catalog_register": "counter",
     "process_resident_memory_bytes": "gauge",
 }

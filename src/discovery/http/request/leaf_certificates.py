@@ -20,7 +20,7 @@ from discovery.model.connect import CaRoots, CaSignRequest, IssuedCertificate
 from discovery.model.delegate import Delegate
 from discovery.model.errors import DiscoveryError
 from discovery.model.requests import DCSpecificRequest
-from discovery.tasks import cancel_task, keep_running, start_task
+from discovery.tasks import cancel_task, keep_running, report_failure, start_task
 from discovery.telemetry import fields
 
 from .read_cache import CachedReply, ReadCache
@@ -154,8 +154,9 @@ class LeafCertificates:
                 _log.warning(
                     "certificate not renewed, will retry",
                     extra=fields(service=subject.service, error=error, retry_seconds=round(delay, 1)),
-                    exc_info=not isinstance(error, DiscoveryError),
                 )
+                if not isinstance(error, DiscoveryError):
+                    report_failure("certificate not renewed", error)
                 await asyncio.sleep(delay)
                 continue
             entry.certificate, entry.issued_at = certificate, time.monotonic()
