@@ -54,7 +54,7 @@ class StoreDelegate:
         read = STORE_READS[method]
         is_list = method == methods.CATALOG_LIST_NODES
         result = (read.long.query if is_list and read.long else read.query)(self._store, request)
-        value = [node for chunk in result.value for node in chunk] if is_list else result.value
+        value: Any = [node for chunk in result.value for node in chunk] if is_list else result.value
         reply = read.reply_type(index=result.index, **{read.field: value})
         return WatchedReply(reply, self._store.watches.watch(result.topics))
 
