@@ -90,6 +90,10 @@ def test_clusters_stay_apart(start: Start) -> None:
 
     wait_for_snapshot(client, a)
     client.kill()
+    client = start("c1", fresh_address(), address=client.address)
+    wait_for_cluster(a, client)
+
+    client.kill()
     client = start("c1", b.address, address=client.address)
     wait_for_cluster(b, client)
     wait_for_cluster(a)

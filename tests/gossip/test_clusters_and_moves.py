@@ -78,6 +78,30 @@ def test_clients_find_server_that_replaces_the_only_one(seed: int, name: str) ->
     assert pool.run_until(lambda: are_together(new, *clients), 200)
 
 
+def test_client_with_join_addresses_ignores_new_owner_of_server_address() -> None:
+    pool = SimulatedPool(1)
+    server, client = add(pool, "a0", "a"), add(pool, "a1", has_join_addresses=True)
+    pool.join(client, server)
+    pool.run(5)
+    pool.crash(server)
+    pool.run(70)
+    other = add(pool, "b0", "b", address=server.address)
+    pool.run(100)
+    assert are_together(other)
+    assert are_together(client)
+
+
+def test_rebuilt_server_at_new_address_gets_its_name_at_once() -> None:
+    pool = SimulatedPool(1)
+    old, *clients = start_cluster(pool, "a")
+    pool.crash(old)
+    assert pool.run_until(lambda: are_together(*clients), 60)
+    pool.run(2)
+    new = pool.add(old.name, tags={"id": "new", "cluster": "new"}, identity_tag="id")
+    pool.join(clients[0], new)
+    assert pool.run_until(lambda: are_together(new, *clients), 5)
+
+
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("end", ["crash", "failed", "leave"])
 def test_member_moves_to_new_address(seed: int, end: str) -> None:

@@ -49,6 +49,7 @@ def create_lan_pool(
         rejoin_after_leave=options.rejoin_after_leave,
         merge_check=rules.validate_lan,
         identity_tag="id",
+        has_join_addresses=bool(options.retry_join),
         allowed_cidrs=options.serf_lan_allowed_cidrs,
         reconnect_timeout=options.reconnect_timeout,
     )

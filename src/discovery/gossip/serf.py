@@ -119,6 +119,8 @@ class SerfOptions(msgspec.Struct, frozen=True, kw_only=True):
     merge_check: Callable[[Sequence[Member]], None] = accept_all_members
     identity_tag: str = ""
     """Tag that identifies a member, like its name. `merge_check` sees a new member together with a live one of the same value."""
+    has_join_addresses: bool = False
+    """Whether the caller finds the cluster by itself. This node then never joins the new owner of a member's address."""
     reconnect_timeout: float = 72 * 3600.0
     """Time after which a failed member is removed. Until then, this node tries to reconnect to it."""
     tombstone_timeout: float = 24 * 3600.0
@@ -318,7 +320,7 @@ class Serf:
 
     def reconnect(self, name: str, address: Address) -> None:
         """Contact a member that is missing. Its address may have a new owner, which must not be drawn into this cluster."""
-        self.swim.reconnect(address, name if self._find_cluster() else "")
+        self.swim.reconnect(address, name if self._options.has_join_addresses or self._find_cluster() else "")
 
     def broadcast_join(self, now: float) -> None:
         """Broadcast a join intent, which overrides an earlier leave intent."""
@@ -531,6 +533,9 @@ class Serf:
     def is_foreign(self, meta: bytes) -> bool:
         own = self._find_cluster()
         return bool(own) and (_read_tag(meta, CLUSTER_TAG) or _read_tag(meta, MEMBER_OF_TAG)) not in ("", own)
+
+    def is_rebuilt(self, old_meta: bytes, meta: bytes) -> bool:
+        return len({_read_tag(old_meta, CLUSTER_TAG), _read_tag(meta, CLUSTER_TAG)} - {""}) == 2
 
     def check_cluster(self, nodes: Sequence[NodeRecord]) -> str | None:
         own, key = self._find_cluster(), CLUSTER_TAG.encode()

@@ -142,6 +142,9 @@ class Delegate(Protocol):
     def is_foreign(self, meta: bytes) -> bool:
         """Return whether the node with this metadata is in a different cluster."""
 
+    def is_rebuilt(self, old_meta: bytes, meta: bytes) -> bool:
+        """Return whether both are the metadata of servers, and of different clusters."""
+
     def has_same_identity(self, meta: bytes, other: bytes) -> bool:
         """Return whether both are known to be the metadata of one node."""
 
@@ -713,7 +716,7 @@ class Swim:
         node = self.members.get(alive.node)
         decision = Decision.ACCEPT
         if node is not None:
-            decision = evaluate_alive(node, alive, is_local=is_local, can_reclaim_name=self._can_reclaim_name(node, now))
+            decision = evaluate_alive(node, alive, is_local=is_local, can_reclaim_name=self._can_reclaim_name(node, alive, now))
         if decision is Decision.IGNORE and (node is None or node.address == address):
             return
         if decision is Decision.REFUTE:
@@ -771,10 +774,10 @@ class Swim:
             self._call_later(number * wait_seconds / (2 * _ADDRESS_PINGS), send_pings, now)
         self._call_later(wait_seconds, decide, now)
 
-    def _can_reclaim_name(self, node: Node, now: float) -> bool:
+    def _can_reclaim_name(self, node: Node, alive: Alive, now: float) -> bool:
         """Return whether another address may take over the name of a node."""
         silent_seconds = now - node.state_changed_at
-        if node.state is NodeState.LEFT:
+        if node.state is NodeState.LEFT or (node.state is NodeState.DEAD and self._delegate.is_rebuilt(node.meta, alive.meta)):
             return silent_seconds > self._timing.refutation_time
         return node.state is NodeState.DEAD and silent_seconds > self._timing.dead_node_reclaim_time
 

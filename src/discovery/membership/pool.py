@@ -139,6 +139,8 @@ class PoolOptions(msgspec.Struct, frozen=True, kw_only=True):
     """
     identity_tag: str = ""
     """Tag that identifies a member, like its name. `merge_check` gets a new member after the live one with the same value."""
+    has_join_addresses: bool = False
+    """Whether the caller finds the cluster by itself. The pool then never joins the new owner of a member's address."""
     allowed_cidrs: Sequence[str] = ()
     """Networks in which members are accepted. Empty: all."""
     reconnect_timeout: float = 72 * 3600.0
@@ -226,6 +228,7 @@ class GossipPool:
             timing=options.timing,
             merge_check=self._check_members,
             identity_tag=options.identity_tag,
+            has_join_addresses=options.has_join_addresses,
             reconnect_timeout=options.reconnect_timeout,
             tombstone_timeout=options.tombstone_timeout,
             leave_propagate_delay=options.leave_propagate_delay,
@@ -334,7 +337,8 @@ class GossipPool:
         former = [member for member in self._former_members.items() if member[1] != (local.address, local.port)]
         self._rng.shuffle(former)
         if former:
-            self._tasks.spawn(self._rejoin(former))
+            if CLUSTER_TAG in local.tags or not self._options.has_join_addresses:
+                self._tasks.spawn(self._rejoin(former))
             self._tasks.spawn(self._reconnect_missing(former))
 
     async def _rejoin(self, former: list[tuple[str, Address]]) -> None:
@@ -349,15 +353,20 @@ class GossipPool:
                 return
 
     async def _reconnect_missing(self, former: list[tuple[str, Address]]) -> None:
-        """Contact some of the members that `_rejoin` has not found at once.
+        """Contact some of the missing members by name, and repeat that while this member is alone.
 
-        It may be waiting for an unused address, or have reached a member that has also restarted and knows no others.
+        `_rejoin` may be waiting for an unused address, or have reached a member that has also restarted and knows no others.
         """
         await asyncio.sleep(_JOIN_DELAY_SECONDS)
         core = self._require_core()
-        for name, address in [member for member in former if core.member(member[0]) is None][:_MAX_RECONNECTS]:
-            core.reconnect(name, address)
-        self._process_output()
+        while True:
+            missing = [member for member in former if core.member(member[0]) is None]
+            for name, address in self._rng.sample(missing, min(len(missing), _MAX_RECONNECTS)):
+                core.reconnect(name, address)
+            self._process_output()
+            await asyncio.sleep(_REJOIN_INTERVAL_SECONDS)
+            if core.alive_count() > 1:
+                return
 
     async def _rejoin_any(self, addresses: list[Address]) -> bool:
         for host, port in addresses:
