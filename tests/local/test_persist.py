@@ -53,6 +53,7 @@ def test_persisted_files_have_consul_layout(tmp_path: Path) -> None:
     saved = json.loads(check.read_text())
     assert (saved["Check"]["CheckID"], saved["ChkType"]["TTL"], saved["Source"]) == ("service:web", int(TTL), "remote")
     expected = {"CheckID": "service:web", "Output": "fine", "Status": "passing", "Expires": 1_800_000_600}
+    expected["ServiceID"] = "web"  # Consul ignores this field.
     assert json.loads(state.read_text()) == expected
 
 

@@ -204,3 +204,16 @@ def test_draining_continues_after_restart(tmp_path: Path, downtime: int, remaini
     simulate(before())
     wall_clock.now += downtime
     simulate(after())
+
+
+@pytest.mark.parametrize(("owner", "expected"), [("web", "passing"), ("WEB", "passing"), ("db", "critical")])
+async def test_stored_result_applies_only_to_the_same_service(tmp_path: Path, owner: str, expected: str) -> None:
+    check = CheckSpec(check_id="alive", ttl=Duration.from_seconds(3600))
+    before = create_local_state(data_dir=tmp_path)
+    before.start([ServiceSpec(name="web", check=check)], [])
+    before.update_ttl("alive", "passing", "")
+    await before.close()
+    after = create_local_state(data_dir=tmp_path)
+    after.start([ServiceSpec(name=owner, check=check)], [])
+    await after.close()
+    assert after.checks()["alive"].status == expected

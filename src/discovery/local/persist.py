@@ -52,6 +52,8 @@ class SavedState(Record, frozen=True, kw_only=True):
     output: str = always(str)
     status: str = always(str)
     expires: int = always(int)
+    service_id: str | None = None
+    """Service of the check, or empty for the node. Consul and release 0.2.0 do not store it."""
 
 
 class SavedHeartbeat(Record, frozen=True, kw_only=True):

@@ -402,7 +402,7 @@ class LocalState:
         elif status != entry.check.status:
             _log.info("Check is now passing", extra=fields(check=check_id))
         if not isinstance(entry.runner, TtlCheck):
-            self._states.save(check_id, status, output)
+            self._states.save(entry.check, status, output)
         self._registry.set_result(check_id, status, output, asyncio.get_running_loop().time())
 
     def remove_check(self, check_id: str) -> None:
@@ -437,7 +437,7 @@ class LocalState:
         if status not in STATUSES:
             raise InvalidRequest(f"Invalid check status: '{status}'")
         stored_output = entry.runner.update(status, output)
-        self._states.save_ttl(entry.check.check_id, status, stored_output, entry.runner.ttl)
+        self._states.save_ttl(entry.check, status, stored_output, entry.runner.ttl)
 
     async def run_check(self, check_id: str) -> CheckRun:
         """Run a check now, in addition to its schedule. Raises `NotFound`, or `RequestFailed` if the check has no interval."""

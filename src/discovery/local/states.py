@@ -12,6 +12,8 @@ from pathlib import Path
 from typing import Final
 
 from discovery.model.definitions import CheckSpec
+from discovery.model.identifiers import fold
+from discovery.model.records import HealthCheck
 from discovery.telemetry import fields
 
 from .persist import RegistrationStore, SavedHeartbeat, SavedState
@@ -43,36 +45,43 @@ class CheckStates:
     def load_valid(self, spec: CheckSpec) -> tuple[str, str] | None:
         """Return the status and output from before the start, or None if they are no longer valid."""
         result = self._results.load(spec.check_id)
-        if result is None:
+        # A file may have given the ID to a check of another service.
+        if result is None or (result.service_id is not None and fold(result.service_id) != fold(spec.service_id)):
             return None
         is_valid = result.expires > self._wall() if spec.ttl > 0 else self._is_short_restart
         return (result.status, result.output) if is_valid else None
 
-    def save_ttl(self, check_id: str, status: str, output: str, ttl: float) -> None:
+    def save_ttl(self, check: HealthCheck, status: str, output: str, ttl: float) -> None:
         """Store the result of a TTL check. Raises `OSError`, so that the service that reports the result learns of it.
 
         A full disk is only logged: otherwise all services with such checks would become critical.
         """
+        check_id = check.check_id
         self._saved_statuses.pop(check_id, None)
         expires = int(self._wall() + ttl)
         try:
-            self._results.save(check_id, SavedState(check_id=check_id, output=output, status=status, expires=expires))
+            self._store(check, status, output, expires)
         except OSError as error:
             if error.errno != errno.ENOSPC:
                 raise
             _log.error("check result not stored, free disk space", extra=fields(check=check_id, error=error))
 
-    def save(self, check_id: str, status: str, output: str) -> None:
+    def save(self, check: HealthCheck, status: str, output: str) -> None:
         """Store the result of a check without TTL if it is the first one or has a new status. Log a failure."""
+        check_id = check.check_id
         if self._saved_statuses.get(check_id) == status:
             return
         self._saved_statuses[check_id] = status
         try:
-            self._results.save(check_id, SavedState(check_id=check_id, output=output, status=status))
+            self._store(check, status, output, 0)
         except OSError as error:
             _log.error(
                 "check result not stored, check that the data directory is writable", extra=fields(check=check_id, error=error)
             )
+
+    def _store(self, check: HealthCheck, status: str, output: str, expires: int) -> None:
+        state = SavedState(check_id=check.check_id, output=output, status=status, expires=expires, service_id=check.service_id)
+        self._results.save(check.check_id, state)
 
     def remove(self, check_id: str) -> None:
         self._saved_statuses.pop(check_id, None)
