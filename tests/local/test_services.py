@@ -508,3 +508,11 @@ def test_new_registration_does_not_extend_critical_timeout() -> None:
         await local.close()
 
     simulate(scenario())
+
+
+@pytest.mark.parametrize("service_id", ["consul", "Consul"])
+async def test_file_with_the_service_id_of_the_servers_is_refused(service_id: str) -> None:
+    """The agent never deregisters that ID, so the instance would stay healthy in the catalog after its removal."""
+    local = create_local_state()
+    with pytest.raises(RequestFailed, match="reserved for the servers"):
+        local.reload_definitions([ServiceSpec(id=service_id, name="web")], [])

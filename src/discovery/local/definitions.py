@@ -55,7 +55,7 @@ def validate_service(spec: ServiceSpec, source: str) -> None:
     """Validate a service without its checks. Raises `InvalidRequest`."""
     if not spec.name:
         raise InvalidRequest("Service name missing" if source == FILE else "Missing service name")
-    if source == REMOTE and fold(spec.id) == CONSUL_SERVICE and fold(spec.name) != CONSUL_SERVICE:
+    if fold(spec.id) == CONSUL_SERVICE and fold(spec.name) != CONSUL_SERVICE:
         raise InvalidRequest(f'Service ID "{spec.id}" is reserved for the servers. Choose another ID.')
     if spec.address in _ANY_ADDRESS:
         raise InvalidRequest("Invalid service address")
