@@ -27,7 +27,7 @@ def iterate_actions(command: Action | Group | LazyCommand) -> Iterator[Action]:
     [
         ("services register -meta=a=b web.hcl", "Cannot specify both -meta and arguments!"),
         ("services register -port=1 web.hcl", "Cannot specify both -port and arguments!"),
-        ("services register web.hcl -tag=a", "flag provided after an argument: -tag"),
+        ("services register web.hcl -tag=a", "Too many arguments: -tag follows an argument"),
         ("services register -name=a -port=1 -port=2", "flag provided twice with different values: -port"),
         ("services register -name=a -meta=k=1 -meta=k=2", "flag provided twice with different values: -meta"),
         ("services register -name=a -datacenter=dc2", "flag provided but not defined: -datacenter"),
@@ -37,7 +37,7 @@ def iterate_actions(command: Action | Group | LazyCommand) -> Iterator[Action]:
         ("kv delete -recurse -recurse=false a", "flag provided twice with different values: -recurse"),
         ("kv delete -modify-index=5 a", "Cannot specify -modify-index without -cas!"),
         ("kv delete -recurse -cas -modify-index=5 a", "Cannot specify both -cas and -recurse!"),
-        ("kv put a -cas", "flag provided after an argument: -cas"),
+        ("kv put a -cas", "Too many arguments: -cas follows an argument"),
         ("kv put -session=s a b", "Cannot specify -session without -acquire or -release!"),
         ("kv put -acquire -release -session=s a", "Cannot specify both -acquire and -release!"),
         ("kv get -separator=: a", "Cannot specify -separator without -keys!"),
@@ -50,9 +50,9 @@ def iterate_actions(command: Action | Group | LazyCommand) -> Iterator[Action]:
         ("maint -enable -service=", "-service is empty"),
         ("maint -enable=false", "-enable=false and -disable=false change nothing"),
         ("operator autopilot set-config -cleanup-dead-servers false", "Too many arguments (expected 0, got 1)"),
-        ("join a -wan", "flag provided after an argument: -wan"),
+        ("join a -wan", "Too many arguments: -wan follows an argument"),
         ("keyring -list a", "Too many arguments (expected 0, got 1)"),
-        ("lock job -n=2 true", "flag provided after an argument: -n"),
+        ("lock job -n=2 true", "Too many arguments: -n follows an argument"),
     ],
 )
 def test_command_is_refused(line: str, error: str, fake_agent: FakeAgent, capsys: pytest.CaptureFixture[str]) -> None:

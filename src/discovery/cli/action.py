@@ -38,8 +38,8 @@ class Action(NamedTuple):
 
     def __call__(self, arguments: Sequence[str]) -> int:
         help_text = CommandHelp(self.usage, f"{self.synopsis}. {self.description}".strip().replace("\n", " "))
-        args = parse(help_text, self.flags, arguments, own_arguments=self.own_arguments)
         try:
+            args = parse(help_text, self.flags, arguments, own_arguments=self.own_arguments)
             if args.positional and not self.takes_arguments:
                 raise CommandError(self._describe_surplus(args.positional))
             if reason := find_ineffective_flag(args, self.flags):

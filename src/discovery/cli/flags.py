@@ -14,6 +14,8 @@ from typing import Final, NamedTuple, NoReturn
 
 from discovery.model.duration import Duration, InvalidDuration
 
+from .errors import CommandError
+
 
 class FlagType(StrEnum):
     """Type of a flag. Its text is the default name of the value in help pages."""
@@ -140,6 +142,7 @@ def parse(
     """Parse arguments. Raise `SystemExit` with code 0 after a help page, and with code 1 after an error.
 
     If `own_arguments` is set, the positional arguments after that many belong to a different program, and may be any flags.
+    Raise `CommandError` if one of the others is a flag of the command.
     """
     try:
         return _parse({flag.name: flag for flag in flags}, list(arguments), own_arguments)
@@ -252,8 +255,10 @@ def _parse(flags: Mapping[str, Flag], arguments: list[str], own_arguments: int |
     else:
         for argument in arguments[: None if own_arguments is None else own_arguments + 1]:
             name = argument.lstrip("-").partition("=")[0]
-            if argument in HELP_FLAGS or (argument.startswith("-") and name in flags):
-                raise _FlagError(f"flag provided after an argument: -{name}; put flags first, or -- before all arguments")
+            if argument in HELP_FLAGS:
+                raise _FlagError("help requested")
+            if argument.startswith("-") and name in flags:
+                raise CommandError(f"Too many arguments: -{name} follows an argument. Put flags first, or -- after them.")
     return Arguments(values, tuple(arguments), frozenset(explicit), tuple(raw_flags))
 
 
