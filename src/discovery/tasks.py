@@ -12,7 +12,7 @@ import time
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterable, Iterator, Sequence, Sized
 from concurrent.futures import ThreadPoolExecutor, wait
-from contextlib import suppress
+from contextlib import asynccontextmanager, suppress
 from contextvars import Context, ContextVar
 from functools import partial
 from typing import Any, Final, Generic, ParamSpec, Self, TypeVar
@@ -446,3 +446,22 @@ def find_long_lists(reply: object) -> list[list[Any]]:
     """Return the long lists in the fields of a Struct."""
     values = [getattr(reply, name) for name in getattr(reply, "__struct_fields__", ())]
     return [value for value in values if type(value) is list and len(value) > _LONG_LIST]
+
+
+@asynccontextmanager
+async def interrupted_by(subscribe: Callable[[Callable[[], None]], Callable[[], None]]) -> AsyncIterator[None]:
+    """Cancel the work in this context when an event occurs, and continue after the context.
+
+    `subscribe` takes a function to call once at the event, and returns one that ends the subscription.
+    """
+    timeout = asyncio.timeout(None)
+    try:
+        async with timeout:
+            unsubscribe = subscribe(partial(timeout.reschedule, 0))
+            try:
+                yield
+            finally:
+                unsubscribe()
+    except TimeoutError:
+        if not timeout.expired():
+            raise

@@ -1,5 +1,7 @@
 """Tokens for tests: the secret of each one is a name, and its rules are those of a policy."""
 
+from collections.abc import Callable
+
 from discovery.acl.authorizer_cache import AuthorizerCache
 from discovery.acl.decision_log import DecisionLog
 from discovery.acl.identity import ANONYMOUS_ACCESSOR, Identity, TokenUnknown
@@ -22,3 +24,7 @@ class FakeIdentities:
         if secret not in self.rules:
             raise TokenUnknown
         return Identity(self._authorizers.get([self.rules[secret]]), secret or ANONYMOUS_ACCESSOR)
+
+    def on_change(self, _secret: str, _callback: Callable[[], None]) -> Callable[[], None]:
+        """Never report a change, like a client agent that has not yet learned of it."""
+        return lambda: None

@@ -1,5 +1,6 @@
 """Interface through which the HTTP API finds the permissions of a request."""
 
+from collections.abc import Callable
 from typing import Final, Protocol
 
 from discovery.acl.decision_log import DecisionLog
@@ -16,6 +17,9 @@ class Identities(IdentityResolver, Protocol):
     def find(self, secret: str) -> Identity:
         """Return the identity of a secret without a call to another agent. Raises `TokenUnknown`, also if one is needed."""
 
+    def on_change(self, secret: str, callback: Callable[[], None]) -> Callable[[], None]:
+        """Call `callback` once when the permissions of a token change or end. Return a function that cancels this."""
+
 
 class _Unrestricted:
     enabled = False
@@ -26,6 +30,9 @@ class _Unrestricted:
 
     def find(self, _secret: str) -> Identity:
         return EVERYONE
+
+    def on_change(self, _secret: str, _callback: Callable[[], None]) -> Callable[[], None]:
+        return lambda: None
 
 
 UNRESTRICTED: Final[Identities] = _Unrestricted()

@@ -107,6 +107,7 @@ class AgentIdentities:
         self.enabled = identities.enabled
         # Called for each cached response, which never depends on the recovery token.
         self.find = identities.find
+        self.on_change = identities.on_change
         self.own_decisions = identities.own_decisions
         self._identities = identities
         self._tokens = tokens

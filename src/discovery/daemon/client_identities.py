@@ -82,6 +82,7 @@ class ClientIdentityResolver:
         self._wall_clock = wall_clock
         self._authorizers = AuthorizerCache(allow_by_default=options.allow_by_default)
         self._known: OrderedDict[str, _Known] = OrderedDict()
+        self._listeners: dict[str, set[Callable[[], None]]] = {}
         self._lookups: dict[str, asyncio.Task[Identity]] = {}
         self._tasks = BackgroundTasks()
         self._last_error = ""
@@ -111,6 +112,21 @@ class ClientIdentityResolver:
             raise TokenUnknown
         known.used_at = self._clock()
         return self._decide(known)
+
+    def on_change(self, secret: str, callback: Callable[[], None]) -> Callable[[], None]:
+        listeners = self._listeners.setdefault(secret, set())
+        listeners.add(callback)
+
+        def cancel() -> None:
+            listeners.discard(callback)
+            if not listeners and self._listeners.get(secret) is listeners:
+                del self._listeners[secret]
+
+        return cancel
+
+    def _notify(self, secret: str) -> None:
+        for callback in list(self._listeners.pop(secret, ())):
+            callback()
 
     # --- Decisions ---------------------------------------------------------------------------------------------------
 
@@ -195,7 +211,7 @@ class ClientIdentityResolver:
 
     async def _receive_changes(self, secret: str, known: _Known) -> None:
         """Keep the permissions of a token up to date while it is in use."""
-        while self._known.get(secret) is known and self._clock() - known.used_at < _UNUSED_SECONDS:
+        while self._known.get(secret) is known and (secret in self._listeners or self._clock() - known.used_at < _UNUSED_SECONDS):
             started = self._clock()
             try:
                 reply = await self._wait_for_change(secret, known)
@@ -215,6 +231,8 @@ class ClientIdentityResolver:
                 await asyncio.sleep(_RETRY_SECONDS)
                 continue
             has_changed = reply.index != known.index
+            if identity.authorizer.key != known.identity.authorizer.key:
+                self._notify(secret)
             known.update(identity, reply, self._clock())
             known.is_connected = True
             if not has_changed:
@@ -226,6 +244,7 @@ class ClientIdentityResolver:
         known.task = None
         if self._known.get(secret) is known:
             del self._known[secret]
+        self._notify(secret)
 
     async def _wait_for_change(self, secret: str, known: _Known) -> Permissions:
         """Return the permissions after a change, or after the time for which they may be cached."""

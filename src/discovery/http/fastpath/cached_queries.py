@@ -171,7 +171,7 @@ def _split_blocking_parameters(query: str) -> tuple[str, str, int, int] | None:
         elif part:
             others.append(part)
     index, wait = found.get("index") or "0", found.get("wait")
-    if not index.isdigit() or len(index) > _MAX_INDEX_DIGITS:
+    if not (index.isascii() and index.isdigit()) or len(index) > _MAX_INDEX_DIGITS:
         return None
     try:
         token = f"{_TOKEN}{found['token']}" if "token" in found else ""
@@ -194,9 +194,9 @@ class QueryClient(Protocol):
 
 
 class BlockingQuery:
-    """Blocking query that waits until a cached response changes or the time is over. It is a `Subscriber` of the response."""
+    """Blocking query that waits until a response or the permissions change, or the time is over. It is a `Subscriber`."""
 
-    __slots__ = ("_client", "_fast_path", "_query", "_request", "_subscribers", "_timer")
+    __slots__ = ("_client", "_fast_path", "_query", "_request", "_subscribers", "_timer", "_unwatch")
 
     def __init__(
         self, fast_path: FastPath, client: QueryClient, request: HttpRequest, query: CachedQuery, cached: CachedResponse
@@ -207,13 +207,23 @@ class BlockingQuery:
         self._query = query
         self._subscribers = cached.subscribe(self)
         self._timer = asyncio.get_running_loop().call_later(fast_path.wait_seconds(query.wait_ns), self._on_timeout)
+        permissions = fast_path.permissions
+        self._unwatch = None if permissions is None else permissions.on_change(query.token, self._expire)
         fast_path.blocking_queries += 1
+
+    def _expire(self) -> None:
+        """Let the time be over, because the permissions have changed. The query is repeated when the change is complete."""
+        self._timer.cancel()
+        self._timer = asyncio.get_running_loop().call_later(0, self._on_timeout)
 
     def end(self) -> None:
         """Stop waiting."""
         self._fast_path.blocking_queries -= 1
         self._timer.cancel()
         self._subscribers.remove(self)
+        if self._unwatch is not None:
+            self._unwatch()
+            self._unwatch = None
 
     def _without_wait(self) -> HttpRequest:
         return replace(self._request, target=self._query.target)

@@ -1,5 +1,7 @@
 """Permissions as a part of cache keys: requests share a cached response only if their tokens have the same permissions."""
 
+from collections.abc import Callable
+
 from discovery.acl.resolver import Identities
 from discovery.acl.settings import TokenSlots
 from discovery.model.errors import DiscoveryError
@@ -24,3 +26,7 @@ class RequestPermissions:
         except DiscoveryError:
             return None
         return key if secret else f"anonymous {key}"
+
+    def on_change(self, token: str, callback: Callable[[], None]) -> Callable[[], None]:
+        """Call `callback` when the permissions of a request change. Return a function that cancels this."""
+        return self._identities.on_change(token or self._tokens.default, callback)

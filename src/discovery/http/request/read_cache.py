@@ -193,7 +193,8 @@ class ReadCache:
             has_changed = reply.index != query.min_query_index
             if not self._is_current(key, entry):
                 break
-            entry.update(reply)
+            # A server also replies when the permissions change, and this agent may learn of that only afterwards.
+            entry.update(reply if has_changed or not self._identities.enabled else entry.reply)
             if not has_changed:
                 await asyncio.sleep(started + _MIN_REFRESH_SECONDS - self._clock())
         if self._entries.get(key) is entry:

@@ -1,7 +1,10 @@
 """Application of the rules to each request that this server executes."""
 
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any
+
+from msgspec.structs import replace
 
 from discovery.acl.identity import UNKNOWN_ACCESSOR, PermissionDenied
 from discovery.acl.permissions import Access
@@ -11,12 +14,11 @@ from discovery.model.errors import DiscoveryError
 from discovery.model.methods import Method
 from discovery.model.records import CheckServiceNode, DirEntry
 from discovery.state.store import StateStore
-from discovery.tasks import release_in_steps
+from discovery.tasks import interrupted_by, release_in_steps
 
 from .call import Call, Rule, select
 from .catalog_reads import sees_instance
 from .keys import sees_key
-from .revocation import end_when_revoked
 from .rules import MANAGEMENT, RULES
 
 
@@ -62,8 +64,12 @@ class Guard:
             return WatchedReply(refusals)
         prepared = rule.prepare(call) if rule.prepare is not None else request
         if getattr(request, "min_query_index", 0):
-            async with end_when_revoked(self._store, request.token):
+            watched = None
+            async with interrupted_by(partial(self._resolver.on_change, request.token)):
                 watched = await run(method, prepared, *details)
+            if watched is None:
+                # With other permissions the same data gives another result. A wait of 0 would be the default time.
+                return await self.execute(run, method, replace(request, max_query_time=1), *details)
             # The token may have lost permissions while the query waited.
             call = await self._check(rule, request)
         else:

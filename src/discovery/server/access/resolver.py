@@ -16,6 +16,7 @@ from discovery.acl.decision_log import DecisionLog, ReportingAuthorizer
 from discovery.acl.identity import ANONYMOUS_ACCESSOR, EVERYONE, UNKNOWN_ACCESSOR, Identity, TokenUnknown
 from discovery.acl.settings import AccessOptions
 from discovery.model.acl import TokenRow
+from discovery.model.errors import DiscoveryError
 from discovery.state.acl import ANONYMOUS_SECRET
 from discovery.state.store import StateStore
 
@@ -112,6 +113,9 @@ class ServerIdentityResolver:
         self._resolved[secret] = _Resolved(token, acl.version, token.expires / 1e9 or _NEVER, identity)
         return identity
 
+    def on_change(self, secret: str, callback: Callable[[], None]) -> Callable[[], None]:
+        return _PermissionsWatch(self, self._store, secret or ANONYMOUS_SECRET, callback).cancel
+
     def _needs_bootstrap(self) -> bool:
         """Return whether the first management token is missing. Only the primary datacenter knows that."""
         return self._options.primary_datacenter in ("", self._datacenter) and not self._store.acl.bootstrap_index
@@ -128,3 +132,35 @@ class ServerIdentityResolver:
         """Return the authorizer for the text of all rules that a token has."""
         authorizer = self._authorizers.get(rules)
         return ReportingAuthorizer(authorizer, accessor, self.log) if self._options.report_only else authorizer
+
+
+class _PermissionsWatch:
+    """Watch that calls `callback` when a token gets other permissions or is deleted. As a closure it would refer to itself."""
+
+    def __init__(self, resolver: ServerIdentityResolver, store: StateStore, secret: str, callback: Callable[[], None]) -> None:
+        self._resolver = resolver
+        self._store = store
+        self._secret = secret
+        self._callback = callback
+        self._permissions = self._find_permissions()
+        self._start()
+
+    def cancel(self) -> None:
+        self._watch.cancel()
+
+    def _start(self) -> None:
+        acl = self._store.acl
+        self._watch = self._store.watches.watch(acl.permissions_topics(acl.find_token(self._secret)))
+        self._watch.on_fire(self._compare)
+
+    def _find_permissions(self) -> str | None:
+        try:
+            return self._resolver.find(self._secret).authorizer.key
+        except DiscoveryError:
+            return None
+
+    def _compare(self) -> None:
+        if self._find_permissions() == self._permissions:
+            self._start()
+        else:
+            self._callback()
