@@ -197,7 +197,7 @@ HTTP:
   ui_content_path: Path of the web interface.
   ui_dir: Folder whose files are served instead of the web interface.
   ui_config.dashboard_url_templates: The entry `service` is the address of a dashboard, to which the page of each service links.
-  disable_http_unprintable_char_filter: Whether paths may contain unprintable characters.
+  disable_http_unprintable_char_filter: Whether `PUT /v1/kv/` accepts keys with control characters, and new names may contain NUL.
   default_query_time: Time for which a blocking query without `?wait` waits.
   max_query_time: Longest time for which a blocking query waits.
   discovery_max_stale: Age up to which followers serve catalog and health reads without `?stale`. 0 sends them to the leader.

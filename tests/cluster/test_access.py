@@ -2,6 +2,8 @@
 
 import json
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor, wait
+from functools import partial
 
 import pytest
 from dnslib import RCODE
@@ -129,3 +131,46 @@ def test_failing_instance_is_withdrawn_after_its_token_is_deleted(cluster: Clust
     manage(client, "PUT", "/v1/agent/check/fail/service:shop")
     until(lambda: instances(server, "shop") == [], "the withdrawal of the instance")
     assert instances(server, "pay")
+
+
+def test_mistakes_get_400_through_every_agent(cluster: Cluster) -> None:
+    mistakes: list[tuple[str, str, object]] = [
+        ("GET", "catalog/nodes?filter=foo", None),
+        ("GET", "session/info/x", None),
+        ("GET", "kv/a?stale=maybe", None),
+        ("PUT", "kv/a?acquire=Permission+denied", b""),
+        ("PUT", "kv/a?acquire=00000000-0000-0000-0000-000000000000", b""),
+        ("PUT", "catalog/register", {"Node": "n"}),
+        ("PUT", "session/create", {"Behavior": "No cluster leader"}),
+        ("PUT", "acl/policy", {"Name": "p", "Rules": "{"}),
+        ("PUT", "snapshot", b"x"),
+    ]
+    for agent in (*cluster.servers, *cluster.clients):
+        assert [status(agent, method, path, MANAGEMENT, body) for method, path, body in mistakes] == [400] * len(mistakes)
+
+
+def test_blocking_queries_return_when_permissions_change(cluster: Cluster) -> None:
+    server = cluster.servers[0]
+    manage(server, "PUT", "/v1/catalog/register", {"Node": "far", "Address": "10.0.0.1", "Service": {"Service": "shown"}})
+    _, secret = create_token(server, "changing", "")
+    policy = manage(server, "GET", "/v1/acl/policy/name/changing")
+    assert isinstance(policy, dict)
+    path = f"/v1/health/service/shown?token={secret}"
+    queries = [(agent, path + mode) for agent in (*cluster.servers, *cluster.clients) for mode in ("", "&stale", "&cached")]
+
+    def read_all(count: int) -> str:
+        """Return the index if all agents return `count` instances, which they then have in their caches."""
+        responses = [agent.status_of("GET", query) for agent, query in queries]
+        is_current = all(code == 200 and len(json.loads(body)) == count for code, _, body in responses)
+        return responses[0][1]["X-Consul-Index"] if is_current else ""
+
+    wide = 'node "far" { policy = "read" } service "shown" { policy = "read" }'
+    with ThreadPoolExecutor(len(queries)) as pool:
+        for rules, count in ((wide, 1), ("", 0)):
+            index = until(partial(read_all, 1 - count), "the same result at all agents")
+            waiting = [pool.submit(agent.http, "GET", f"{query}&index={index}&wait=5m", timeout=60) for agent, query in queries]
+            # Nothing shows from outside that a query waits. A change that concerns other tokens must not end any of them.
+            create_token(server, f"other-{count}", "")
+            assert not wait(waiting, timeout=2).done
+            manage(server, "PUT", f"/v1/acl/policy/{policy['ID']}", {"Name": "changing", "Rules": rules})
+            assert [len(each.result()) for each in waiting] == [count] * len(queries)

@@ -123,6 +123,6 @@ def test_key_rotation_reaches_all_pools_and_members(datacenters: tuple[Agent, Ag
 def test_invalid_gossip_key_is_refused_and_not_stored(datacenters: tuple[Agent, Agent, Agent]) -> None:
     local = datacenters[0]
     status, _, body = local.status_of("POST", "/v1/operator/keyring", {"Key": base64.b64encode(b"short").decode()})
-    assert status == 500
+    assert status == 400
     assert b"key size must be 16, 24 or 32 bytes" in body
     assert all(list(ring["Keys"]) == [FIRST_KEY] for ring in local.http("GET", "/v1/operator/keyring", timeout=60))

@@ -181,7 +181,11 @@ def test_any_key_is_decoded_correctly(key: str, quote_slashes: bool) -> None:
     assert uvloop.run(put_and_return_key()) == key
 
 
-@given(st.lists(st.tuples(st.text(CHARACTERS, min_size=1), st.text(CHARACTERS))))
+PARAMETER = st.tuples(st.just("tag") | st.text(CHARACTERS).map("x{}".format), st.text(CHARACTERS))
+"""Name and value of a parameter that is not a flag. Only `tag` may be repeated with another value."""
+
+
+@given(st.lists(PARAMETER, unique_by=lambda pair: pair if pair[0] == "tag" else pair[0]))
 def test_query_string_is_decoded_correctly(pairs: list[tuple[str, str]]) -> None:
     params = Params(urlencode(pairs))
     for name, value in pairs:

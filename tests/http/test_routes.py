@@ -52,9 +52,6 @@ async def test_unknown_path_returns_404(api: ApiHarness, target: str) -> None:
         ("//v1/status/leader", "/v1/status/leader"),
         ("/v1/status/../status/leader", "/v1/status/leader"),
         ("/v1//kv//a", "/v1/kv/a"),
-        ("/v1/kv/a%2F..%2Fb", "/v1/kv/b"),
-        ("/v1/kv/a/..", "/v1/kv/"),
-        ("/v1/kv/a%2F%2Fb%20c", "/v1/kv/a/b%20c"),
     ],
 )
 async def test_unclean_path_is_redirected(api: ApiHarness, target: str, location: str) -> None:
@@ -71,6 +68,10 @@ async def test_unclean_path_is_redirected(api: ApiHarness, target: str, location
         ("/v1/kv/a%2Fb", "a/b"),
         ("/v1/kv/%C3%A9%20x", "é x"),
         ("/v1/kv/a+b", "a+b"),
+        ("/v1/kv/a%2F..%2Fb", "a/../b"),
+        ("/v1/kv/a/..", "a/.."),
+        ("/v1/kv//a//b%20c", "/a//b c"),
+        ("/v1/kv/a%00%0A%C2%A0", "a\0\n\xa0"),
         ("/v1/kv/100%25", "100%"),
         ("/v1/kv/.hidden", ".hidden"),
         ("/v1/kv/a?dc=dc1", "a"),
@@ -87,9 +88,8 @@ async def test_service_id_may_contain_encoded_slash(api: ApiHarness) -> None:
 
 
 @pytest.mark.parametrize("target", ["/v1/kv/a%00b", "/v1/kv/a%0Ab", "/v1/kv/%FF"])
-async def test_unprintable_path_returns_400(api: ApiHarness, target: str) -> None:
-    response = await api.get(target)
-    assert (response.status, response.body) == (400, b"")
+async def test_write_of_unprintable_key_returns_400(api: ApiHarness, target: str) -> None:
+    assert ((await api.put(target)).status, api.delegate.calls) == (400, [])
 
 
 async def test_invalid_escape_in_path_returns_400(api: ApiHarness) -> None:
@@ -99,8 +99,8 @@ async def test_invalid_escape_in_path_returns_400(api: ApiHarness) -> None:
 
 async def test_unprintable_path_can_be_allowed(api: ApiHarness) -> None:
     api.server.reconfigure(HttpOptions(filter_unprintable_paths=False))
-    await api.get("/v1/kv/a%00b")
-    assert api.delegate.last_request.key == "a\0b"
+    await api.put("/v1/kv/a%00b")
+    assert api.delegate.last_request.dir_ent.key == "a\0b"
 
 
 async def test_invalid_escape_in_query_returns_400(api: ApiHarness) -> None:

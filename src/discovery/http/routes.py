@@ -2,8 +2,8 @@
 
 The server derives its other replies from this table: 404, 405 with `Allow`, OPTIONS, and redirects to a path with a final slash.
 
-The path of a route that ends in `/` matches all paths below it. Paths are decoded and cleaned before they are matched, as in Go's
-HTTP server. So `kv/a%2Fb` is the key `a/b`.
+The path of a route that ends in `/` matches all paths below it. Paths are decoded before they are matched, so `kv/a%2Fb` is the
+key `a/b`. What follows the path of the route is a name, and is never cleaned: `kv/a//b` is the key `a//b`.
 """
 
 import asyncio
@@ -341,11 +341,6 @@ class Router:
 def _resource_prefix(path: str) -> str:
     """Return the first two segments of `path`: `/v1/kv/` for `/v1/kv/a/b`."""
     return path[: path.find("/", 4) + 1]
-
-
-def needs_cleaning(raw_path: str) -> bool:
-    """Return whether `raw_path` may differ from its decoded and cleaned form."""
-    return "%" in raw_path or "//" in raw_path or "/." in raw_path
 
 
 def decode_path(raw_path: str) -> str | None:

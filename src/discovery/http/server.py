@@ -7,6 +7,7 @@ import ipaddress
 import re
 import time
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Final
 from urllib.parse import quote
 
@@ -20,7 +21,7 @@ from discovery.http.endpoints.access import anyone
 from discovery.http.fastpath.cached_queries import FastPath
 from discovery.http.fastpath.permissions import RequestPermissions
 from discovery.http.fastpath.response_cache import CachedResponse, ResponseCache
-from discovery.http.openapi.operation import Handler
+from discovery.http.openapi.operation import Handler, find_operation
 from discovery.http.request.context import ApiServices, RequestContext
 from discovery.http.request.http_request import HttpRequest
 from discovery.http.request.leaf_certificates import LeafCertificates
@@ -32,9 +33,9 @@ from discovery.listeners.listener_set import ListenerSet
 from discovery.listeners.options import Listener
 from discovery.model.agent import AgentControl, LocalServices
 from discovery.model.delegate import Delegate, DirectKeys
-from discovery.model.errors import DiscoveryError
+from discovery.model.errors import DiscoveryError, InvalidRequest
 from discovery.model.rate_limit import ClientRateLimit
-from discovery.tasks import release_in_steps
+from discovery.tasks import interrupted_by, release_in_steps
 from discovery.telemetry.delays import SLOW_SECONDS, ReportSlowRequest, RequestKind
 
 from .audit import AuditLog
@@ -42,7 +43,7 @@ from .browser_requests import BrowserRequests
 from .options import HttpOptions
 from .request_log import FAILURES, RequestLog
 from .request_metrics import Metrics, RequestMetrics
-from .routes import Route, Router, clean_path, decode_path, load_handler, needs_cleaning, split_target
+from .routes import Route, Router, clean_path, decode_path, load_handler, split_target
 
 if TYPE_CHECKING:
     from aiohttp.web import StreamResponse
@@ -52,6 +53,8 @@ _SAFE_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS"})
 _STOP_TIMEOUT_SECONDS: Final = 1.0
 """Time that requests in progress have to finish when the server stops."""
 _INDEX_HEADER: Final = re.compile(rb"X-Consul-Index: (\d+)")
+_AGENT_SERVICE: Final = "/v1/agent/service/"
+_CONDITIONS: Final = frozenset({"cas", "acquire", "release"})
 _UNQUOTED: Final = "/$&+,:;=@!*'()~"
 
 FoundRoute = tuple[Route, str, str, str]
@@ -212,7 +215,7 @@ class HttpServer:
 
         The request needs no listener, but its token needs the usual permissions. Its route must not stream.
         """
-        request = create_get_request(f"{quote(clean_path(path))}?{query}")
+        request = create_get_request(f"{quote(path)}?{query}")
         pending = self._process(request, self._find_route(request))
         reply = pending if isinstance(pending, Reply) else await pending
         assert isinstance(reply, Reply)
@@ -301,6 +304,8 @@ class HttpServer:
                 context = RequestContext(self._api, request, path, subpath, query)
                 if route.refuses_namespace and (query or request.head.namespace):
                     context.refuse_namespace()
+                if query and request.method not in _SAFE_METHODS:
+                    _refuse_unknown_conditions(context, handler)
                 reply = _check_and_handle(route, handler, context) if self._api.identities.enabled else handler(context)
         except Exception as error:
             reply = _failure_reply(error, request, route, context)
@@ -371,16 +376,24 @@ class HttpServer:
                 return text_reply(403, text)
         raw_path, query = split_target(request.target)
         path = raw_path
-        if needs_cleaning(raw_path):
+        if "%" in raw_path:
             if BAD_ESCAPE.search(raw_path):
                 return text_reply(400, "400 Bad Request", close=True)
             decoded = decode_path(raw_path)
-            if decoded is None or not (decoded.isprintable() or self._accepts_unprintable(decoded)):
-                return Reply(400)
+            if decoded is None:
+                return text_reply(400, "Invalid path: expected UTF-8 after decoding the percent escapes")
             path = decoded if decoded.startswith("/") else "/" + decoded
-            if (cleaned := clean_path(path)) != path:
+        found = self._find_api_route(path, request.method)
+        if found is None:
+            # Names in the API are taken literally. Other paths are those of files, which must stay in their folder.
+            if "\0" in path:
+                return Reply(400)
+            if path.startswith("/") and (cleaned := clean_path(path)) != path:
                 return _redirect(cleaned + "/" if self._router.lacks_slash(cleaned) else cleaned, query, request.method)
-        found = self._router.find(path) or self._find_ui_route(path)
+            found = self._find_ui_route(path)
+        elif request.method not in _SAFE_METHODS and not raw_path.startswith(found[0].path):
+            # The slash of `/v1/kv%2F?recurse` belongs to a name, so this is not the root of all keys.
+            return _redirect(path, query, request.method)
         if found is None:
             return self._reply_without_route(path, query, request.method)
         route, subpath = found
@@ -390,9 +403,14 @@ class HttpServer:
                 return refusal
         return route, path, subpath, query
 
-    def _accepts_unprintable(self, path: str) -> bool:
-        """Return whether a path may have control characters. Addresses of pages contain names, but no file name has a NUL."""
-        return not self._api.options.filter_unprintable_paths or ("\0" not in path and self._find_ui_route(path) is not None)
+    def _find_api_route(self, path: str, method: str) -> tuple[Route, str] | None:
+        """Return the route and the rest of `path`. A service can be read even if its ID is that of an action, like `register`."""
+        found = self._router.find(path)
+        if found is not None and method == "GET" and method not in found[0].methods and path.startswith(_AGENT_SERVICE):
+            service_id = path.removeprefix(_AGENT_SERVICE)
+            if self._api.services.service(service_id) is not None and (reading := self._router.find(_AGENT_SERVICE)):
+                return reading[0], service_id
+        return found
 
     def _find_ui_route(self, path: str) -> tuple[Route, str] | None:
         """Return the route of the web interface and the rest of `path`. Its files contain no data, so they need no token."""
@@ -449,9 +467,27 @@ def _classify(context: RequestContext) -> RequestKind:
     return "other" if "stale" in context.params else "read"
 
 
+def _refuse_unknown_conditions(context: RequestContext, handler: Handler) -> None:
+    """Refuse a write with a condition that `handler` would ignore."""
+    for name in context.params.keys() & _CONDITIONS:
+        if name not in find_operation(handler).params:
+            raise InvalidRequest(f"This request does not support the condition ?{name}, and was not executed")
+
+
 async def _check_and_handle(route: Route, handler: Handler, context: RequestContext) -> Reply | StreamResponse:
-    """Call `handler` if the request has the permissions that its route requires."""
+    """Call `handler` if the request has the permissions that its route requires. End a blocking query when they change."""
     await route.rule(context)
+    params = context.params
+    if not route.streams and context.method == "GET" and (params.get("index") or params.get("hash")):
+        # Some blocking queries wait in this agent, where the server does not end them.
+        async with interrupted_by(partial(context.api.identities.on_change, context.token)):
+            return await _handle(handler, context)
+        params["wait"] = ["1ns"]
+        await route.rule(context)
+    return await _handle(handler, context)
+
+
+async def _handle(handler: Handler, context: RequestContext) -> Reply | StreamResponse:
     reply = handler(context)
     return reply if isinstance(reply, Reply) else await reply
 
@@ -471,7 +507,11 @@ def _reply_without_handler(route: Route, method: str) -> Reply:
 
 
 def _redirect(path: str, query: str, method: str) -> Reply:
-    location = quote(path, safe=_UNQUOTED) + (f"?{query}" if query else "")
+    """Redirect a read. Refuse a write, because the new path may name other objects than the client has meant."""
+    location = quote(path, safe=_UNQUOTED)
+    if method not in _SAFE_METHODS:
+        return text_reply(400, f"Invalid path: a write is not redirected. If you mean {location}, send the request there.")
+    location += f"?{query}" if query else ""
     headers = header("Location", location)
     if method not in ("GET", "HEAD"):
         return Reply(301, headers=headers)

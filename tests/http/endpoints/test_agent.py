@@ -24,7 +24,7 @@ async def test_agent_self_has_consul_fields_in_order(api: ApiHarness) -> None:
     assert reply["Config"]["Datacenter"] == "dc1"
 
 
-@pytest.mark.parametrize(("query", "count"), [("", 1), ("?wan", 1), ("?wan=1", None)])
+@pytest.mark.parametrize(("query", "count"), [("", 1), ("?wan=false", 1), ("?wan", None), ("?wan=1", None)])
 async def test_members_returns_lan_or_wan_pool(api: ApiHarness, query: str, count: int | None) -> None:
     reply = (await api.get(f"/v1/agent/members{query}")).json()
     assert reply is None if count is None else len(reply) == count
@@ -78,7 +78,7 @@ async def test_monitor_streams_log_lines_in_chunks(api: ApiHarness) -> None:
 
 async def test_services_and_checks_can_be_filtered(api: ApiHarness) -> None:
     assert (await api.get("/v1/agent/services")).text == "{}"
-    assert (await api.get("/v1/agent/checks?filter=Foo==x")).text == "{}"
+    assert (await api.get("/v1/agent/checks?filter=Foo==x")).status == 400
     api.services.by_id = {"w1": WEB, "a1": AgentService(id="a1", service="api", tags=["t"])}
     api.services.check_by_id = {"c": HealthCheck(check_id="c", status="passing")}
     assert list((await api.get("/v1/agent/services?filter=Service==web")).json()) == ["w1"]
@@ -138,9 +138,9 @@ async def test_register_service_accepts_snake_case_fields(api: ApiHarness) -> No
     assert api.services.calls == [("add_service", spec, False)]
 
 
-@pytest.mark.parametrize(("query", "replace"), [("", False), ("=true", True), ("=false", False)])
+@pytest.mark.parametrize(("query", "replace"), [("", True), ("=true", True), ("=1", True), ("=false", False)])
 async def test_register_service_parses_replace_existing_checks(api: ApiHarness, query: str, replace: bool) -> None:
-    await api.put(f"/v1/agent/service/register?replace-existing-checks{query or '=no'}", {"Name": "w"})
+    await api.put(f"/v1/agent/service/register?replace-existing-checks{query}", {"Name": "w"})
     assert api.services.calls[-1][2] is replace
 
 

@@ -67,9 +67,9 @@ async def test_get_raw_returns_value_with_security_headers(api: ApiHarness) -> N
     assert response.headers["Content-Security-Policy"] == "sandbox"
 
 
-async def test_recurse_ignores_its_value_and_raw(api: ApiHarness) -> None:
+async def test_recurse_ignores_raw(api: ApiHarness) -> None:
     api.delegate.replies[methods.KVS_LIST] = IndexedDirEntries(entries=[ENTRY, ENTRY], **META)
-    assert len((await api.get("/v1/kv/?recurse=false&raw")).json()) == 2
+    assert len((await api.get("/v1/kv/?recurse&raw")).json()) == 2
     assert api.delegate.calls[-1][0] == methods.KVS_LIST
 
 

@@ -75,7 +75,6 @@ async def test_keyring_errors_of_all_pools_are_returned(api: ApiHarness) -> None
     [
         ("GET", "?relay-factor=9", b"", "Invalid relay-factor: Relay factor must be in range: [0, 5]"),
         ("GET", "?relay-factor=x", b"", 'Error parsing relay factor: strconv.Atoi: parsing "x": invalid syntax'),
-        ("GET", "?local-only=x", b"", 'Error parsing local-only: strconv.ParseBool: parsing "x": invalid syntax'),
         ("PUT", "?local-only=true", {}, "Invalid use of local-only: local-only can only be set for list requests"),
         ("POST", "", b"", "Request decode failed: EOF"),
         ("POST", "", {"Bogus": 1}, 'Request decode failed: json: unknown field "Bogus"'),

@@ -254,11 +254,11 @@ async def test_execute_query_parses_its_parameters(api: ApiHarness) -> None:
     request = api.delegate.last_request
     assert (request.query_id_or_name, request.limit, request.connect, request.source.ip) == ("a/b", 2, True, "10.1.1.1")
     assert request.agent.node == "node1"
-    for value, expected in (("", False), ("=", False), ("=0", False), ("=T", True)):
+    for value, expected in (("", True), ("=", True), ("=0", False), ("=T", True)):
         await api.get(f"/v1/query/q/execute?connect{value}")
         assert api.delegate.last_request.connect is expected
     bad = await api.get("/v1/query/q/execute?connect=x")
-    assert (bad.status, bad.text) == (400, "Error parsing 'connect' value: strconv.ParseBool: parsing \"x\": invalid syntax")
+    assert (bad.status, bad.text) == (400, 'Invalid value for ?connect: "x", expected true, false or no value')
     bad = await api.get("/v1/query/q/execute?limit=x")
     assert (bad.status, bad.text) == (400, 'Bad limit: strconv.Atoi: parsing "x": invalid syntax')
 
@@ -447,7 +447,7 @@ async def test_invalid_intention_id_returns_400(api: ApiHarness) -> None:
         ("match?by=source&by=source&name=a", "required query parameter 'by' not set"),
         ("match?by=source&name=a/b/c", "name \"a/b/c\" is invalid: input can contain at most one '/'"),
         ("check?source=a/b/c&destination=a", "source \"a/b/c\" is invalid: input can contain at most one '/'"),
-        ("check?source=a&source=b&destination=a", "required query parameter 'source' not set"),
+        ("check?source=a&source=b&destination=a", 'Conflicting values for the parameter "source". Pass it only once.'),
         ("match?by=colour&name=a", "'by' parameter must be one of 'source' or 'destination'"),
         ("match?by=source", "required query parameter 'name' not set"),
         ("check?source=a", "required query parameter 'destination' not set"),

@@ -9,6 +9,7 @@ from discovery.http.connection.parser import RequestParser
 from discovery.http.fastpath.cached_queries import CachedQuery, parse_query
 from discovery.http.request.http_request import HttpRequest
 from discovery.http.request.query_string import Params, blocking_options
+from discovery.model.errors import InvalidRequest
 from tests.http.conftest import encode_request
 
 
@@ -104,7 +105,13 @@ def test_blocking_parameters_equal_those_of_normal_path(parts: list[str]) -> Non
     parsed = parse_query(request)
     if parsed is None:
         return
-    options = blocking_options(Params(parameters))
+    try:
+        options = blocking_options(Params(parameters))
+    except InvalidRequest:
+        # The key keeps the invalid parameter, so no cached response has it.
+        with pytest.raises(InvalidRequest):
+            Params(parsed.target.partition("?")[2])
+        return
     assert (parsed.index, parsed.wait_ns) == (options.get("min_query_index", 0), options.get("max_query_time", 0))
     assert parse_query(replace(request, target=parsed.target)) == CachedQuery(parsed.target, parsed.cache_key)
     remaining = Params(parsed.target.partition("?")[2])

@@ -263,9 +263,9 @@ class KeyRequests:
     def _create_template(self, head: bytes) -> _Template | None:
         try:
             request = RequestParser().parse(head, "")
-        except MalformedRequest:
+            context = self._create_context(request)
+        except (MalformedRequest, DiscoveryError):
             return None
-        context = self._create_context(request)
         stale, consistent, raw = (name in context.params for name in ("stale", "consistent", "raw"))
         if not self._is_suitable(request) or context.datacenter != self._datacenter or (stale and consistent):
             return None

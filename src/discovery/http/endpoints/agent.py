@@ -14,7 +14,7 @@ import msgspec
 from discovery import __version__
 from discovery.acl.permissions import NODE, SERVICE
 from discovery.filters.evaluation import compile_filter
-from discovery.filters.syntax import load_parser, parse_filter
+from discovery.filters.syntax import load_parser
 from discovery.http.openapi.operation import documented
 from discovery.http.request.context import DONE, RequestContext
 from discovery.http.request.json_body import PROXY_RULES, Decoder, FieldRules
@@ -177,7 +177,7 @@ async def stream_logs(context: RequestContext) -> StreamResponse:
 
 @documented("Lists the members of the gossip pool.", params=("pretty", "wan", "segment", "filter"), reply=list[MemberInfo] | None)
 async def list_members(context: RequestContext) -> Reply:
-    segment, wan = context.params.get("segment"), bool(context.params.get("wan"))
+    segment, wan = context.params.get("segment"), "wan" in context.params
     if segment not in ("", _ALL_SEGMENTS):
         if wan:
             raise InvalidRequest("Cannot provide a segment with wan=true")
@@ -193,7 +193,7 @@ async def list_members(context: RequestContext) -> Reply:
 
 @documented("Joins the gossip pool of another agent.", subpath="{address}", params=("wan",))
 async def join(context: RequestContext) -> Reply:
-    await context.api.agent.join(context.subpath, wan=bool(context.params.get("wan")))
+    await context.api.agent.join(context.subpath, wan="wan" in context.params)
     return DONE
 
 
@@ -302,7 +302,8 @@ async def register_service(context: RequestContext) -> Reply:
     spec = await context.decode_body(_service_body)
     if not spec.name:
         raise InvalidRequest("Missing service name")
-    replace = context.params.get("replace-existing-checks") in ("", "true") and "replace-existing-checks" in context.params
+    context.require_addressable(spec.id, spec.name, *(check.check_id for check in (spec.check, *(spec.checks or ())) if check))
+    replace = "replace-existing-checks" in context.params
     if context.own_token and not spec.token:
         spec = msgspec.structs.replace(spec, token=context.own_token)
     context.api.services.add_service(spec, replace_existing_checks=replace, permit=await permit_owners(context))
@@ -332,12 +333,7 @@ async def set_service_maintenance(context: RequestContext) -> Reply:
 async def list_checks(context: RequestContext) -> Reply:
     present = context.api.services.checks()
     checks = dict(await readable_checks(context, present))
-    expression = context.params.get("filter")
-    if expression and not checks:
-        # Without checks, Consul reports syntax errors in the filter, but not unknown selectors.
-        await load_parser()
-        parse_filter(expression)
-    matching = await _apply_filter_parameter(context, HealthCheck, checks) if checks else checks
+    matching = await _apply_filter_parameter(context, HealthCheck, checks)
     return context.json_reply(matching, headers=filtered_header(context, present, checks))
 
 
@@ -346,6 +342,7 @@ async def register_check(context: RequestContext) -> Reply:
     spec = await context.decode_body(_check_body)
     if not spec.name:
         raise InvalidRequest("Missing check name")
+    context.require_addressable(spec.id or spec.check_id or spec.name)
     if spec.status and spec.status not in _STATUSES:
         raise InvalidRequest("Bad check status")
     if context.own_token and not spec.token:

@@ -50,6 +50,7 @@ _deregister_body: Final = Decoder(DeregisterBody)
 @documented("Registers a node, and optionally a service and checks.", params=COMMON, body=RegisterRequest, reply=bool)
 async def register(context: RequestContext) -> Reply:
     body = await context.decode_body(_register_body)
+    context.require_addressable(body.node, body.service.service if body.service else "")
     request = msgspec.structs.replace(
         body, datacenter=body.datacenter or context.api.agent.datacenter, token=context.token or body.token, node=body.node
     )

@@ -49,12 +49,13 @@ async def decode_entry(body: bytes) -> dict[str, Any]:
 )
 async def write(context: RequestContext) -> Reply:
     entry = await decode_entry(await context.read_body())
-    cas = context.params.get("cas")
+    context.require_addressable(entry["Name"])
+    has_cas = "cas" in context.params
     request = ConfigEntryRequest(
-        op="upsert-cas" if cas else "upsert",
+        op="upsert-cas" if has_cas else "upsert",
         kind=entry["Kind"],
         name=entry["Name"],
-        cas=parse_uint(cas) if cas else 0,
+        cas=parse_uint(context.params.get("cas")) if has_cas else 0,
         entry=entry,
         datacenter=context.api.agent.datacenter,
         token=context.token,

@@ -45,7 +45,7 @@ _configuration_body: Final = Decoder(Configuration)
 @documented("Lists the root certificates of the authority. `?pem` returns them as text.", params=(*READ, "pem"), reply=Roots)
 async def list_roots(context: RequestContext) -> Reply:
     reply = await context.call(methods.CONNECT_CA_ROOTS, DCSpecificRequest(**context.query_options()))
-    if context.params.get("pem") in ("1", "t", "true"):
+    if "pem" in context.params:
         chain = "".join(root.root_cert + "".join(root.intermediate_certs or ()) for root in reply.roots or ())
         return Reply(200, chain.encode(), _PEM_CHAIN)
     return await _reply_with_roots(context, reply)

@@ -4,6 +4,7 @@ from typing import Final
 
 from discovery.http.openapi.operation import documented
 from discovery.http.request.context import RequestContext
+from discovery.http.request.query_string import parse_uint
 from discovery.http.response.errors import text_reply
 from discovery.http.response.reply import Reply, header
 from discovery.lazy_imports import load_module
@@ -25,7 +26,7 @@ async def read_profile(context: RequestContext) -> Reply:
 
     if not context.subpath:
         return text_reply(200, describe_profiles())
-    as_text = context.params.get("debug") not in ("", "0")
+    as_text = parse_uint(context.params.get("debug") or "0") > 0
     body = await record_profile(context.subpath, _parse_seconds(context), as_text=as_text)
     return Reply(200, body, header("Content-Type", "text/plain; charset=utf-8" if as_text else _BINARY), compressible=as_text)
 

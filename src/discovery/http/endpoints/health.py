@@ -13,8 +13,6 @@ from discovery.http.request.query_string import parse_key_value_pairs
 from discovery.http.response.errors import bad_request
 from discovery.http.response.reply import Reply
 from discovery.model import methods
-from discovery.model.errors import InvalidRequest
-from discovery.model.go_text import parse_bool
 from discovery.model.panic_threshold import Selection, apply_panic_threshold
 from discovery.model.records import PASSING, CheckServiceNode, HealthCheck
 from discovery.model.requests import (
@@ -97,7 +95,7 @@ async def _query_instances(context: RequestContext, *, connect: bool = False, in
     request = build_service_request(context, connect=connect, ingress=ingress)
     if "status-times" in context.params:
         request = replace(request, with_times=True)
-    only_passing = _parse_passing(context)
+    only_passing = "passing" in context.params
     result = await read_cached(context, methods.HEALTH_SERVICE_NODES, request)
     reply: IndexedCheckServiceNodes = result.reply
     items = await apply_filter(context.params.get("filter"), CheckServiceNode, reply.nodes)
@@ -122,7 +120,7 @@ async def list_services(context: RequestContext) -> Reply:
     """Return the instances of all services by service name. Consul does not have this endpoint."""
     filters = parse_key_value_pairs(context.params.get_all("node-meta"))
     tags = context.params.get_all("tag")
-    only_passing = _parse_passing(context)
+    only_passing = "passing" in context.params
     request = ServiceDumpRequest(with_times=True, **context.query_options())
     result = await read_cached(context, methods.INTERNAL_SERVICE_DUMP, request)
     reply: IndexedCheckServiceNodes = result.reply
@@ -157,14 +155,3 @@ def _matches(item: CheckServiceNode, tags: list[str], node_meta: dict[str, str])
     present = {tag.lower() for tag in item.service.tags} if tags else set()
     meta = item.node.meta or {}
     return all(tag.lower() in present for tag in tags) and all(meta.get(key) == value for key, value in node_meta.items())
-
-
-def _parse_passing(context: RequestContext) -> bool:
-    """Return the value of `?passing`. The parameter without a value means true."""
-    if "passing" not in context.params:
-        return False
-    text = context.params.get("passing")
-    try:
-        return parse_bool(text) if text else True
-    except ValueError:
-        raise InvalidRequest("Invalid value for ?passing") from None

@@ -1,5 +1,6 @@
 """`/v1/operator/keyring`: gossip encryption keys of all pools."""
 
+import base64
 from typing import Final
 
 from discovery.http.openapi.operation import COMMON, documented
@@ -9,12 +10,12 @@ from discovery.http.response.errors import bad_request
 from discovery.http.response.reply import Reply
 from discovery.model import methods
 from discovery.model.errors import RequestFailed
-from discovery.model.go_text import parse_bool
 from discovery.model.naming import always
 from discovery.model.records import Record
 from discovery.model.requests import KeyringRequest, KeyringResponse
 from discovery.model.service_rules import format_errors
 
+_KEY_SIZES: Final = (16, 24, 32)
 _MAX_RELAY_FACTOR: Final = 5
 """Maximum number of nodes that forward each reply as well, for networks with packet loss."""
 
@@ -30,13 +31,7 @@ _body: Final = Decoder(KeyBody)
 
 @documented("Lists the gossip encryption keys.", params=(*COMMON, "relay-factor", "local-only"), reply=list[KeyringResponse])
 async def list_all(context: RequestContext) -> Reply:
-    local_only = False
-    if text := context.params.get("local-only"):
-        try:
-            local_only = parse_bool(text)
-        except ValueError as error:
-            raise bad_request(f"Error parsing local-only: {error}") from None
-    return context.json_reply(await _operate(context, "list", local_only=local_only))
+    return context.json_reply(await _operate(context, "list", local_only="local-only" in context.params))
 
 
 @documented("Installs a gossip encryption key on all members.", params=(*COMMON, "relay-factor"), body=KeyBody)
@@ -56,8 +51,14 @@ async def remove(context: RequestContext) -> Reply:
 
 async def _change(context: RequestContext, operation: str) -> Reply:
     body = await context.decode_body(_body, "Bad request: Request decode failed: ")
-    if context.params.get("local-only"):
+    if "local-only" in context.params:
         raise bad_request("Invalid use of local-only: local-only can only be set for list requests")
+    try:
+        size = len(base64.b64decode(body.key.strip(), validate=True))
+    except ValueError:
+        size = 0
+    if size not in _KEY_SIZES:
+        raise bad_request("key size must be 16, 24 or 32 bytes, encoded in base64. Create a key with: discovery keygen")
     await _operate(context, operation, key=body.key)
     return DONE
 

@@ -1,5 +1,6 @@
 """`/v1/kv/`: key-value store."""
 
+import re
 from collections.abc import Awaitable
 from typing import Any, Final
 
@@ -10,6 +11,7 @@ from discovery.http.response.cache_policy import CachePolicy
 from discovery.http.response.reply import JSON, NO_TYPE, Reply, to_json
 from discovery.model import methods
 from discovery.model.errors import InvalidRequest
+from discovery.model.go_text import go_quote
 from discovery.model.records import DirEntry
 from discovery.model.requests import IndexedDirEntries, IndexedKeyList, KeyListRequest, KeyRequest, KVSRequest
 
@@ -20,6 +22,7 @@ _TOO_LARGE: Final = (
     "See https://www.consul.io/docs/agent/options.html#kv_max_value_size."
 )
 _MISSING_KEY: Final = "Missing key name"
+_CONTROL_CHARACTER: Final = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 _UNCONDITIONAL: Final = frozenset({"set", "delete", "delete-tree"})
 _CONDITIONAL_OPERATIONS: Final = {"cas": "cas", "acquire": "lock", "release": "unlock"}
 """Conditional operations, by the query parameter that selects them."""
@@ -83,10 +86,20 @@ async def _list_keys(context: RequestContext) -> Reply:
 )
 async def write(context: RequestContext) -> Reply:
     key = context.require_subpath(_MISSING_KEY)
+    require_addressable_key(context, key)
+    if context.api.options.filter_unprintable_paths and _CONTROL_CHARACTER.search(key):
+        raise InvalidRequest(f"Invalid key {go_quote(key)}: it contains a control character")
     operation, fields = _parse_operation(context) if context.params else ("set", {})
     body = await context.read_body(context.api.options.kv_max_value_size, _TOO_LARGE)
     entry = DirEntry(key=key, value=body or None, **fields)
     return await _apply(context, KVSRequest(datacenter=context.datacenter, token=context.token, op=operation, dir_ent=entry))
+
+
+def require_addressable_key(context: RequestContext, key: str) -> None:
+    """Refuse to write a key that clients could not address. Commands and Go's client remove a slash at the start."""
+    if key.startswith("/"):
+        raise InvalidRequest(f"Invalid key {go_quote(key)}: it must not begin with a slash")
+    context.require_addressable(key)
 
 
 async def _apply(context: RequestContext, request: KVSRequest) -> Reply:

@@ -68,7 +68,7 @@ async def read_autopilot_configuration(context: RequestContext) -> Reply:
 @documented("Updates the autopilot settings.", params=(*COMMON, "cas"), body=AutopilotConfig, reply=bool)
 async def update_autopilot_configuration(context: RequestContext) -> Reply:
     config = await context.decode_body(_autopilot_body, "Bad request: Error parsing autopilot config: ")
-    cas = "cas" in context.params and context.params.get("cas") != ""
+    cas = "cas" in context.params
     if cas:
         try:
             index = parse_uint(context.params.get("cas"))

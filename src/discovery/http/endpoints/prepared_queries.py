@@ -11,7 +11,6 @@ from discovery.http.response.cache_policy import PANIC, meta_headers
 from discovery.http.response.reply import JSON, Reply
 from discovery.model import methods
 from discovery.model.errors import InvalidRequest
-from discovery.model.go_text import parse_bool
 from discovery.model.naming import always
 from discovery.model.records import PreparedQuery, QueryDNS, Record
 from discovery.model.requests import (
@@ -104,6 +103,7 @@ async def _decode_optional_body(context: RequestContext) -> PreparedQuery:
 
 
 async def _apply(context: RequestContext, operation: str, query: PreparedQuery) -> str:
+    context.require_addressable(query.name)
     return await context.call(
         methods.PREPARED_QUERY_APPLY, PreparedQueryRequest(op=operation, query=query, **context.request_fields())
     )
@@ -114,26 +114,18 @@ def _build_execute_request(context: RequestContext, name: str) -> PreparedQueryE
     return PreparedQueryExecuteRequest(
         query_id_or_name=name,
         limit=_parse_limit(context),
-        connect=_parse_connect(context),
+        connect="connect" in context.params,
         source=context.query_source(),
         agent=QuerySource(datacenter=agent.datacenter, node=agent.node_name),
         **context.query_options(),
     )
 
 
-def _parse_connect(context: RequestContext) -> bool:
-    text = context.params.get("connect")
-    try:
-        return bool(text) and parse_bool(text)
-    except ValueError as error:
-        raise InvalidRequest(f"Error parsing 'connect' value: {error}") from None
-
-
 def _parse_limit(context: RequestContext) -> int:
     text = context.params.get("limit")
     if not text:
         return 0
-    digits = text[1:] if text[0] in "+-" else text
+    digits = text.removeprefix("+")
     if not (digits.isascii() and digits.isdigit() and len(digits) < 19):
         raise InvalidRequest(f'Bad limit: strconv.Atoi: parsing "{text}": invalid syntax')
     return int(text)

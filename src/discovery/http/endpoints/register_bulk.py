@@ -14,7 +14,7 @@ from discovery.model.errors import InvalidRequest
 from discovery.model.naming import always
 from discovery.model.records import Record
 from discovery.model.requests import RegisterManyRequest, RegisterRequest, TxnError
-from discovery.tasks import Pauses
+from discovery.tasks import Pauses, in_batches
 
 MAX_BODY: Final = 64 * 1024 * 1024
 """Maximum size of the body in bytes."""
@@ -45,6 +45,9 @@ async def register(context: RequestContext) -> Reply:
         replace(registration, datacenter=registration.datacenter or context.datacenter, token="")
         for registration in await _decode(await context.read_body(MAX_BODY))
     ]
+    async for batch in in_batches(registrations):
+        for each in batch:
+            context.require_addressable(each.node, each.service.service if each.service else "")
     request = RegisterManyRequest(registrations=registrations, **context.request_fields())
     reply = await context.call(methods.CATALOG_REGISTER_MANY, request)
     if reply.errors:

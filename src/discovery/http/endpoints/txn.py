@@ -25,11 +25,13 @@ from discovery.model.requests import (
 )
 from discovery.tasks import find_long_lists, in_batches
 
+from .kv import require_addressable_key
 from .null_lists import nullify_check_lists, nullify_service_lists
 
 MAX_OPERATIONS: Final = 64
 MAX_OPERATIONS_NEWER_API: Final = 128
 _KV_WRITES: Final = frozenset({"set", "delete", "delete-cas", "delete-tree", "cas", "lock", "unlock"})
+_CREATING: Final = ("set", "cas")
 _ERROR_PREFIX: Final = "Failed to parse body: "
 _TOO_LARGE: Final = (
     "Request body({size} bytes) too large, max size: {limit} bytes. "
@@ -100,12 +102,24 @@ async def apply(context: RequestContext) -> Reply:
         raise TooLarge(f"Transaction contains too many operations ({len(decoded)} > {max_operations})")
     operations = [converted for item in decoded if (converted := _convert(item, options.kv_max_value_size)) is not None]
     if any(_is_write(operation) for operation in operations):
+        for operation in operations:
+            _require_addressable(context, operation)
         reply = await context.call(methods.TXN_APPLY, TxnRequest(ops=operations, **context.request_fields()))
         if find_long_lists(reply):
             context.long_replies.append(reply)
         body = TxnResponse(results=await _convert_results(reply), errors=reply.errors or None)
         return await context.long_json_reply(body, status=409 if reply.errors else 200)
     return await _read(context, operations)
+
+
+def _require_addressable(context: RequestContext, operation: TxnOp) -> None:
+    """Refuse an operation that may create an object which clients could not address. Existing ones can be read and deleted."""
+    if operation.kv is not None and operation.kv.verb in (*_CREATING, "lock"):
+        require_addressable_key(context, operation.kv.dir_ent.key)
+    elif operation.node is not None and operation.node.verb in _CREATING:
+        context.require_addressable(operation.node.node.node)
+    elif operation.service is not None and operation.service.verb in _CREATING:
+        context.require_addressable(operation.service.service.service)
 
 
 async def _read(context: RequestContext, operations: list[TxnOp]) -> Reply:

@@ -6,6 +6,7 @@ _TEXT: Final = {"type": "string"}
 _UINT64: Final = {"type": "integer", "minimum": 0, "maximum": 2**64 - 1}
 _INTEGER: Final = {"type": "integer"}
 _BOOLEAN: Final = {"type": "boolean"}
+_FLAG: Final = {"anyOf": [_BOOLEAN, {"const": ""}]}
 _DURATION: Final = {"type": "string", "examples": ["10s", "1m30s", "300ms"]}
 _TEXT_LIST: Final = {"type": "array", "items": _TEXT}
 
@@ -15,7 +16,7 @@ def _parameter(schema: dict[str, Any], description: str) -> dict[str, Any]:
 
 
 def _flag(description: str) -> dict[str, Any]:
-    return {"schema": _TEXT, "description": f"{description} Set by any value.", "allowEmptyValue": True}
+    return {"schema": _FLAG, "description": f"{description} On without a value.", "allowEmptyValue": True}
 
 
 PARAMETERS: Final[dict[str, dict[str, Any]]] = {
@@ -46,7 +47,7 @@ PARAMETERS: Final[dict[str, dict[str, Any]]] = {
     "kind": _parameter(_TEXT_LIST, "Kinds of changes to return: key, node, service, check."),
     "leader": _flag("Let the leader reply. This is the default, unless `discovery_max_stale` is configured."),
     "limit": _parameter(_INTEGER, "Maximum number of results."),
-    "local-only": _parameter(_BOOLEAN, "Use only the LAN pool of this datacenter."),
+    "local-only": _flag("Use only the LAN pool of this datacenter."),
     "logjson": _flag("Return the lines as JSON."),
     "loglevel": _parameter(
         {"type": "string", "enum": ["trace", "debug", "info", "warn", "err", "error"]}, "Lowest level of the lines to return."
@@ -57,7 +58,7 @@ PARAMETERS: Final[dict[str, dict[str, Any]]] = {
     "node": _parameter(_TEXT, "Name of a node."),
     "node-meta": _parameter(_TEXT_LIST, "Metadata that the node must have, as `key:value`."),
     "note": _parameter(_TEXT, "Output of the check."),
-    "passing": _parameter({"anyOf": [_BOOLEAN, {"const": ""}]}, "Return only instances whose checks are all passing."),
+    "passing": _flag("Return only instances whose checks are all passing."),
     "pem": _flag("Return the certificates as text in PEM."),
     "policy": _parameter(_TEXT, "ID of a policy."),
     "prefix": _parameter(_TEXT, "Prefix of the keys."),
@@ -71,7 +72,7 @@ PARAMETERS: Final[dict[str, dict[str, Any]]] = {
         {"type": "integer", "minimum": 0, "maximum": 5}, "Number of nodes that forward each reply as well."
     ),
     "release": _parameter(_TEXT, "Session that releases the lock on the key."),
-    "replace-existing-checks": _parameter(_TEXT, "`true`: remove the checks of the service that the request does not contain."),
+    "replace-existing-checks": _flag("Remove the checks of the service that the request does not contain."),
     "seconds": _parameter(_UINT64, "Duration of the recording in seconds."),
     "segment": _parameter(_TEXT, "Network segment."),
     "role": _parameter(_TEXT, "ID of a role."),
@@ -85,5 +86,5 @@ PARAMETERS: Final[dict[str, dict[str, Any]]] = {
     "tag": _parameter(_TEXT_LIST, "Tag that the instance must have. Case does not matter."),
     "token": _parameter(_TEXT, "ACL token. The header `X-Consul-Token` is safer."),
     "wait": _parameter(_DURATION, "Maximum time to wait for a change. Default: 5m, maximum: 10m."),
-    "wan": _parameter(_TEXT, "Use the WAN pool if the value is not empty."),
+    "wan": _flag("Use the WAN pool."),
 }

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+import re
 from collections.abc import AsyncIterator, Awaitable, Mapping
 from time import perf_counter
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -22,7 +23,7 @@ from discovery.http.response.reply import JSON, NO_TYPE, Reply, to_json
 from discovery.model.agent import AgentControl, LocalServices
 from discovery.model.delegate import Delegate, WatchedReply
 from discovery.model.errors import InvalidRequest, TooLarge
-from discovery.model.go_text import clean_text
+from discovery.model.go_text import clean_text, go_quote
 from discovery.model.methods import Method, Request
 from discovery.model.methods import Reply as ReplyT
 from discovery.model.requests import QueryMeta, QueryOptions, QuerySource
@@ -48,6 +49,7 @@ MAX_BODY: Final = 16 * 1024 * 1024
 _ENTERPRISE: Final = "Namespaces are a Consul Enterprise feature"
 _CATALOG_PATHS: Final = ("/v1/catalog/", "/v1/health/")
 _TOO_LARGE: Final = "Request body too large, max size: {limit} bytes."
+_DOT_SEGMENT: Final = re.compile(r"(?:^|/)\.\.?(?:/|\Z)")
 _BODY_TIMEOUT_SECONDS: Final = 30.0
 _CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
 
@@ -84,7 +86,7 @@ class ApiServices:
 class RequestContext:
     """Request that a handler processes.
 
-    `path` is decoded and clean, `subpath` is the part of it that follows the path of the route. `streaming` is true once
+    `path` is decoded, `subpath` is the part of it that follows the path of the route. `streaming` is true once
     `start_stream` has sent the head of the response.
     """
 
@@ -181,6 +183,18 @@ class RequestContext:
         if not self.subpath:
             raise InvalidRequest(error_text)
         return self.subpath
+
+    def require_addressable(self, *names: str) -> None:
+        """Refuse to create an object under a name with which clients would later reach another object, or none.
+
+        HTTP libraries and browsers remove dot segments from paths, and the arguments of a command cannot contain a NUL.
+        """
+        for name in names:
+            if _DOT_SEGMENT.search(name) or ("\0" in name and self.api.options.filter_unprintable_paths):
+                raise InvalidRequest(
+                    f'Invalid name {go_quote(name)}: clients could not address it. Choose one without NUL, and without "." or'
+                    ' ".." as a part between slashes.'
+                )
 
     async def read_body(self, limit: int = MAX_BODY, too_large: str = _TOO_LARGE) -> bytes:
         """Read the body. Raises `TooLarge` as soon as it exceeds `limit` bytes.

@@ -6,26 +6,29 @@ from urllib.parse import quote_plus, unquote_to_bytes
 
 from discovery.model.duration import Duration, InvalidDuration
 from discovery.model.errors import InvalidRequest
-from discovery.model.go_text import go_quote
+from discovery.model.go_text import go_quote, parse_bool
 
 BAD_ESCAPE: Final = re.compile("%(?![0-9A-Fa-f]{2})")
 _UINT64_MAX: Final = 2**64 - 1
-
-
-class UndecodableQuery(InvalidRequest):
-    """Query string with an invalid percent escape."""
-
-    def __init__(self) -> None:
-        super().__init__("Invalid percent escape in the query string. Write a percent sign as %25.")
+FLAGS: Final = frozenset({
+    "cached", "connect", "consistent", "expanded", "explain", "global", "keys", "leader", "local-only", "logjson", "passing",
+    "pem", "pretty", "prune", "raw", "recurse", "replace-existing-checks", "stale", "status-times", "wan",
+})  # fmt: skip
+"""Parameters that are on or off."""
+_LISTS: Final = frozenset({"kind", "name", "node-meta", "tag"})
+"""Parameters that may have several values."""
 
 
 class Params(dict[str, list[str]]):
-    """Values of the parameters of a request by name, in their original order. A name may occur several times."""
+    """Values of the parameters of a request by name, in their original order.
+
+    A flag that is off is left out, so `name in params` tells whether it is on.
+    """
 
     __slots__ = ()
 
     def __init__(self, query: str = "") -> None:
-        """Parse a query string. Raises `UndecodableQuery`."""
+        """Parse a query string. Raises `InvalidRequest` for an invalid escape or flag, and for contradictory values."""
         super().__init__()
         if not query:
             return
@@ -33,6 +36,15 @@ class Params(dict[str, list[str]]):
             if part:
                 name, _, value = part.partition("=")
                 self.setdefault(_unescape(name), []).append(_unescape(value))
+        for name, values in list(self.items()):
+            if name in FLAGS:
+                meanings: set[bool] | set[str] = {_parse_flag(name, value) for value in values}
+                if False in meanings:
+                    del self[name]
+            else:
+                meanings = set(values)
+            if len(meanings) > 1 and name not in _LISTS:
+                raise InvalidRequest(f"Conflicting values for the parameter {go_quote(name)}. Pass it only once.")
 
     # This returns one value like Go's `url.Values.Get`, where `dict.get` returns the list. A wrapper around a dict would satisfy
     # mypy, but would turn each of the many `name in params` of a request into a Python call.
@@ -51,13 +63,23 @@ class Params(dict[str, list[str]]):
 NO_PARAMS: Final = Params()
 
 
+def _parse_flag(name: str, text: str) -> bool:
+    """Return whether a flag is on. Without a value it is."""
+    try:
+        return not text or parse_bool(text)
+    except ValueError:
+        # Consul has this error for `passing` only, and clients may compare its text.
+        advice = "" if name == "passing" else f": {go_quote(text)}, expected true, false or no value"
+        raise InvalidRequest(f"Invalid value for ?{name}{advice}") from None
+
+
 def _unescape(text: str) -> str:
     if "+" in text:
         text = text.replace("+", " ")
     if "%" not in text:
         return text
     if BAD_ESCAPE.search(text):
-        raise UndecodableQuery
+        raise InvalidRequest("Invalid percent escape in the query string. Write a percent sign as %25.")
     return unquote_to_bytes(text).decode("utf-8", "replace")
 
 
@@ -84,7 +106,7 @@ def consistency_options(params: Params, cache_control: str, *, use_cache: bool, 
     if "cached" in params and use_cache:
         fields["use_cache"] = True
     if text := params.get("max_stale"):
-        max_stale = _parse_max_stale(text)
+        max_stale = _parse_duration(text, f"Invalid max_stale value {go_quote(text)}")
     elif fields or "leader" in params:
         max_stale = 0
     if max_stale > 0:
@@ -100,11 +122,15 @@ def consistency_options(params: Params, cache_control: str, *, use_cache: bool, 
     return fields
 
 
-def _parse_max_stale(text: str) -> int:
+def _parse_duration(text: str, error_text: str) -> int:
+    """Parse a duration that must not be negative, and return it in nanoseconds."""
     try:
-        return int(Duration.parse(text))
+        duration_ns = int(Duration.parse(text))
     except InvalidDuration:
-        raise InvalidRequest(f"Invalid max_stale value {go_quote(text)}") from None
+        raise InvalidRequest(error_text) from None
+    if duration_ns < 0:
+        raise InvalidRequest(error_text)
+    return duration_ns
 
 
 def _parse_cache_control(text: str) -> dict[str, Any]:
@@ -144,10 +170,7 @@ def blocking_options(params: Params) -> dict[str, Any]:
 
 def parse_wait(text: str) -> int:
     """Parse the parameter `wait`, and return it in nanoseconds."""
-    try:
-        return int(Duration.parse(text))
-    except InvalidDuration:
-        raise InvalidRequest("Invalid wait time") from None
+    return _parse_duration(text, "Invalid wait time")
 
 
 def parse_key_value_pairs(texts: list[str]) -> dict[str, str] | None:
