@@ -109,4 +109,4 @@ def test_control_characters_do_not_reach_headers(agent: Agent) -> None:
     assert get(agent, "/tools/ui/a%00")[0] == 400
     status, headers, _ = get(agent, "/tools/ui/../../v1/kv/a%0D%0Ab")
     assert (status, headers["Location"]) == (301, "/v1/kv/a%0D%0Ab")
-    assert get(agent, headers["Location"])[0] == 404
+    assert get(agent, headers["Location"])[0] == 403, "the name is that of a key, and the request has no token"
