@@ -422,3 +422,20 @@ def test_first_failure_is_sent_at_once_and_logged_once(caplog: pytest.LogCapture
     (record,) = caplog.records
     assert record.message == "Check is now critical"
     assert "connection refused" in str(vars(record))
+
+
+def test_service_does_not_recreate_its_node_without_failing_checks() -> None:
+    async def scenario() -> None:
+        servers = Servers()
+        async with run_agent(servers) as local:
+            local.add_check(CheckSpec(name="disk", ttl=TTL, status="critical"))
+            await settle()
+            await servers.call(methods.CATALOG_DEREGISTER, r.DeregisterRequest(node=NODE))
+            local.add_service(service("web", token="t"))
+            await settle()
+            assert not any(servers.history)
+            local.update_ttl("disk", "passing", "")
+            await settle()
+            assert servers.healthy() == {"web"}
+
+    simulate(scenario())

@@ -34,6 +34,7 @@ from discovery.model.records import (
     CONSUL_SERVICE,
     CRITICAL,
     NODE_MAINTENANCE,
+    PASSING,
     SERF_CHECK_ID,
     DirEntry,
     HealthCheck,
@@ -431,6 +432,10 @@ class Syncer:
         entries = self._local.check_entries
         owners = {check_id: entries[check_id].check.service_id for check_id in plan.register_checks}
         node_checks = [check_id for check_id, service_id in owners.items() if not service_id]
+        if plan.register_services:
+            # A service creates its node again if that was deleted from the catalog, which the view shows only later.
+            failing = (key for key in self._local.check_ids_of("") if entries[key].check.status != PASSING)
+            node_checks = list(dict.fromkeys((*node_checks, *failing)))
         changed = dict.fromkeys((*plan.register_services, *filter(None, owners.values())))
         with_node = "" if node_checks else self._choose_service_with_node(plan)
         if with_node:
