@@ -99,7 +99,21 @@ def test_token_sources_have_the_documented_precedence(fake_agent: FakeAgent, tmp
     assert read_sent_token(fake_agent, **by_variable) == "from-variable"
     assert read_sent_token(fake_agent, **by_variable, **by_file) == "from-file"
     assert read_sent_token(fake_agent, "-token=from-flag", **by_variable, **by_file) == "from-flag"
-    assert read_sent_token(fake_agent, "-token=from-flag", f"-token-file={other}") == "from-other-file"
+    assert read_sent_token(fake_agent, f"-token-file={other}", **by_variable, **by_file) == "from-other-file"
+
+
+@pytest.mark.parametrize(
+    ("flags", "error"),
+    [
+        (("-token=a", "-token-file=b"), "Cannot specify both -token-file and -token!"),
+        (("-ca-file=ca.pem",), "Cannot specify -ca-file for an address without TLS!"),
+        (("-client-cert=c.pem", "-client-key=k.pem"), "Cannot specify -client-cert for an address without TLS!"),
+    ],
+)
+def test_connection_flag_without_effect_is_refused(fake_agent: FakeAgent, flags: tuple[str, ...], error: str) -> None:
+    result = run("kv", "get", *flags, "-keys", address=fake_agent.address)
+    assert (result.code, fake_agent.request_lines) == (1, [])
+    assert result.err.startswith(error)
 
 
 def test_missing_token_file_is_refused(fake_agent: FakeAgent) -> None:

@@ -17,7 +17,7 @@ AGENT_FLAGS: Final = (
          "Default: CONSUL_HTTP_ADDR, or http://127.0.0.1:8500.", metavar="address", group=HTTP_OPTIONS),
     Flag("token", help="ACL token for the request. Default: CONSUL_HTTP_TOKEN.", metavar="value", group=HTTP_OPTIONS),
     Flag("token-file", help="File that contains the ACL token. Default: CONSUL_HTTP_TOKEN_FILE.", metavar="value",
-         group=HTTP_OPTIONS),
+         group=HTTP_OPTIONS, excludes=("token",)),
     Flag("ca-file", help="File with the trusted CA certificates for TLS. Default: CONSUL_CACERT.", metavar="value",
          group=HTTP_OPTIONS),
     Flag("ca-path", help="Directory with the trusted CA certificates for TLS. Default: CONSUL_CAPATH.", metavar="value",
@@ -42,6 +42,7 @@ SERVER_FLAGS: Final = (
 )  # fmt: skip
 """Flags of commands whose response comes from the servers."""
 
+_TLS_FLAGS: Final = ("ca-file", "ca-path", "client-cert", "client-key", "tls-server-name")
 _DEFAULT_ADDRESS: Final = "127.0.0.1:8500"
 _ERROR_PREFIX: Final = "Error connecting to Consul agent: "
 
@@ -76,7 +77,7 @@ class Endpoint(NamedTuple):
 
 
 def resolve_endpoint(args: Arguments) -> Endpoint:
-    """Return the endpoint from flags and environment. Raise `CommandError`."""
+    """Return the endpoint from flags and environment. Raise `CommandError`, also for TLS flags that would have no effect."""
     settings = _Settings(args, os.environ)
     address = settings.text("http-addr", "CONSUL_HTTP_ADDR") or _DEFAULT_ADDRESS
     scheme, separator, rest = address.partition("://")
@@ -84,6 +85,9 @@ def resolve_endpoint(args: Arguments) -> Endpoint:
         scheme, rest = "https" if settings.boolean("CONSUL_HTTP_SSL", default=False) else "http", address
     if scheme not in ("http", "https", "unix"):
         raise CommandError(f"{_ERROR_PREFIX}Unknown protocol scheme: {scheme}")
+    # A command with `-grpc-addr` also uses these flags for gRPC.
+    if scheme != "https" and "grpc-addr" not in args.values and (flag := next(filter(args.text, _TLS_FLAGS), "")):
+        raise CommandError(f"Cannot specify -{flag} for an address without TLS! Pass -http-addr=https://HOST:PORT.")
     token, user = settings.token(), os.environ.get("CONSUL_HTTP_AUTH")
     if scheme == "unix":
         return Endpoint(socket_path=rest, authority=rest.replace("/", "%2F"), token=token, user=user)
