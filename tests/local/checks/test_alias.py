@@ -126,3 +126,21 @@ def test_remote_alias_watches_catalog_despite_failures() -> None:
         await local.close()
 
     simulate(scenario())
+
+
+def test_alias_of_unknown_node_is_critical() -> None:
+    async def scenario() -> None:
+        class IdleCatalog(Catalog):
+            async def call(self, method: str, request: Record) -> Any:
+                assert isinstance(request, NodeSpecificRequest)
+                if request.min_query_index:
+                    await asyncio.Event().wait()
+                return await super().call(method, request)
+
+        local = start_local_state(IdleCatalog())
+        local.add_check(CheckSpec(name="alias", alias_node="typo"))
+        await asyncio.sleep(1)
+        assert (local.checks()["alias"].status, local.checks()["alias"].output) == ("critical", "Node typo could not be found")
+        await local.close()
+
+    simulate(scenario())

@@ -142,9 +142,11 @@ class RemoteAlias:
         reply = await self._call(methods.HEALTH_NODE_CHECKS, index)
         services = await self._call(methods.CATALOG_NODE_SERVICES, 0)
         known = (services.node_services and services.node_services.services) or {}
-        self._publish(
-            *aggregate_status(self._service_id, self._node, fold(self._service_id) in map(fold, known), reply.health_checks, "")
-        )
+        if self._service_id or (services.node_services and services.node_services.node) or reply.health_checks:
+            has_service = fold(self._service_id) in map(fold, known)
+            self._publish(*aggregate_status(self._service_id, self._node, has_service, reply.health_checks, ""))
+        else:
+            self._publish(CRITICAL, f"Node {self._node} could not be found")
         return int(reply.index) if reply.index >= index else 0
 
     async def _call(self, method: Method[NodeSpecificRequest, Reply], index: int) -> Reply:
