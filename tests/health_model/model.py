@@ -3,7 +3,8 @@
 It is written from these rules, and shares no code with the agent:
 
 - An instance is healthy if all its checks and all checks of its node pass.
-- IDs that differ only in letter case are one ID. A registration replaces the service or check with its ID.
+- IDs that differ only in letter case are one ID. A registration replaces the service or check with its ID. If that check
+  belongs to another service, it continues under an ID with the prefix `duplicate:`.
 - A new check is critical, unless its definition has a status. A check that is registered again for the same service may keep
   its status. A check whose address is broken fails.
 - A reload or a start applies the files, and removes what earlier files defined. A file cannot be refused at a start. So if
@@ -13,7 +14,7 @@ It is written from these rules, and shares no code with the agent:
 
 from collections import Counter
 from collections.abc import Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 PASSING: Final = "passing"
@@ -102,7 +103,16 @@ class NodeModel:
 
     def put_check(self, check_id: str, definition: CheckDefinition, service: str, token: str) -> None:
         check = Check(check_id, definition, service, token)
-        check.inherit(self.checks.get(fold(check_id)))
+        old = self.checks.get(fold(check_id))
+        check.inherit(old)
+        for key, other in list(self.checks.items()):
+            if other is not old and _locate(other.id, other.service) == (check_id, service):
+                del self.checks[key]
+        if old is not None and service and old.service not in ("", service):
+            new_id = f"duplicate:{old.id}"
+            while fold(new_id) in self.checks:
+                new_id = f"duplicate:{new_id}"
+            self.checks[fold(new_id)] = replace(old, id=new_id, statuses=old.statuses | {CRITICAL}, is_reported=False)
         self.checks[fold(check_id)] = check
 
     def remove_service(self, key: str) -> None:

@@ -439,3 +439,64 @@ def test_service_does_not_recreate_its_node_without_failing_checks() -> None:
             assert servers.healthy() == {"web"}
 
     simulate(scenario())
+
+
+@pytest.mark.parametrize(("is_first_file", "is_second_file"), [(False, False), (False, True), (True, False)])
+def test_service_keeps_check_whose_id_another_service_takes(is_first_file: bool, is_second_file: bool) -> None:
+    async def scenario() -> None:
+        servers = Servers()
+        async with run_agent(servers) as local:
+            for spec, is_file in ((service("a", "x", "critical"), is_first_file), (service("b", "x"), is_second_file)):
+                local.reload_definitions([spec], []) if is_file else local.add_service(spec)
+                await settle()
+            assert {key: check.service_id for key, check in local.checks().items()} == {"duplicate:x": "a", "x": "b"}
+            assert servers.healthy() == {"b"}
+            assert not any("a" in healthy for healthy in servers.history)
+
+    simulate(scenario())
+
+
+def test_alternating_owners_of_check_id_keep_one_check_each() -> None:
+    async def scenario() -> None:
+        async with run_agent(Servers()) as local:
+            for name in "ababab":
+                local.add_service(service(name, "x"))
+            assert sorted(check.service_id for check in local.checks().values()) == ["a", "b"]
+            local.remove_service("b")
+            local.add_service(service("a", "x"))
+            assert list(local.checks()) == ["x"]
+
+    simulate(scenario())
+
+
+def test_stored_check_survives_file_that_takes_its_id(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        local = create_local_state(data_dir=tmp_path)
+        local.start([], [])
+        local.add_service(service("a", "x", "critical"))
+        await local.close()
+        local = create_local_state(data_dir=tmp_path)
+        local.start([service("b", "x")], [])
+        assert {key: check.service_id for key, check in local.checks().items()} == {"duplicate:x": "a", "x": "b"}
+        await local.close()
+
+    simulate(scenario())
+
+
+async def test_check_with_new_target_is_critical_until_it_has_run() -> None:
+    hour = Duration.from_seconds(3600)
+    local = create_local_state()
+    local.start([], [])
+    local.add_check(CheckSpec(name="c", tcp="127.0.0.1:1", interval=hour, status="passing"))
+    local.add_check(CheckSpec(name="c", tcp="127.0.0.1:1", interval=hour, notes="same target"))
+    assert local.checks()["c"].status == "passing"
+    passed = asyncio.Event()
+    async with await asyncio.start_server(lambda reader, writer: writer.close(), "127.0.0.1", 0) as target:
+        local.add_check(CheckSpec(name="c", tcp=f"127.0.0.1:{target.sockets[0].getsockname()[1]}", interval=hour))
+        assert local.checks()["c"].status == "critical"
+        local.on_change(lambda change: passed.set())
+        await asyncio.wait_for(passed.wait(), 30)
+        assert local.checks()["c"].status == "passing"
+    local.add_check(CheckSpec(name="c", ttl=TTL))
+    assert local.checks()["c"].status == "critical"
+    await local.close()

@@ -2,7 +2,7 @@
 
 Registrations come from configuration files or from the API. They are validated and persisted, and their checks run here. `sync`
 copies every change to the catalog. Registering the same definition again changes nothing. Registering a new definition for an
-existing check keeps its status and output. IDs are case-insensitive, as in the catalog.
+existing check keeps its status and output, unless it passed for another target. IDs are case-insensitive, as in the catalog.
 
 Source: Consul documentation (agent API, service and check definitions) and the observed behaviour of 1.8.
 """
@@ -13,6 +13,7 @@ import random
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from operator import attrgetter
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -64,6 +65,10 @@ _MIN_REAP_SECONDS: Final = 60.0
 _NO_REASON: Final = "Maintenance mode is enabled for this {}, but no reason was provided. This is a default message."
 _MAX_LOGGED_OUTPUT: Final = 256
 _MAINTENANCE_TYPE: Final = "maintenance"
+_get_target: Final = attrgetter(
+    "http", "tcp", "udp", "grpc", "h2ping", "args", "script_args", "docker_container_id", "os_service", "alias_node",
+    "alias_service",
+)  # fmt: skip
 _LOST_CHECK_PREFIX: Final = "_lost_check:"
 _LOST_CHECK_OUTPUT: Final = "This critical check replaces one whose file was damaged. Register that again or deregister this."
 
@@ -306,6 +311,11 @@ class LocalState:
             if isinstance(previous.runner, TtlCheck):
                 previous.runner.start()
             return
+        if source == REMOTE and not restored:
+            self._remove_duplicates_of(spec)
+        # A reload has resolved the conflicts among files already.
+        if previous is not None and {source, previous.source} != {FILE} and _is_of_other_service(previous, spec.service_id):
+            self._keep_as_duplicate(previous)
         stored = self._states.load_valid(spec) if previous is None else None
         status, output = stored or _find_initial_result(spec, previous, restored)
         if get_check_type(spec) not in ("ttl", "alias") and spec.interval.seconds < MIN_INTERVAL_SECONDS:
@@ -313,6 +323,22 @@ class LocalState:
         check = self._create_health_check(spec, get_check_type(spec), status, output)
         runner = self._create_runner(spec, output)
         self._store_check(CheckEntry(check, spec, spec.token, source, runner, is_result_restored=stored is not None))
+        if previous is not None and _has_new_target(spec, previous):
+            self._states.remove(spec.check_id)
+            if isinstance(runner, Periodic) and not spec.initial_delay:
+                self._tasks.spawn(self._run_once(spec.check_id))
+
+    def _keep_as_duplicate(self, entry: CheckEntry) -> None:
+        """Register a check under a new ID. Without it, its service would be healthy whatever happens."""
+        if entry.spec is not None:
+            spec = msgspec.structs.replace(entry.spec, status=entry.check.status)
+            self._put_check(rename_duplicate(spec, self._registry.checks), entry.source)
+
+    def _remove_duplicates_of(self, spec: CheckSpec) -> None:
+        """Remove the renamed checks of the same service that `spec` replaces."""
+        for check_id in list(self._registry.check_ids_of(spec.service_id)):
+            if check_id != spec.check_id and check_id.replace(DUPLICATE_PREFIX, "") == spec.check_id:
+                self.remove_check(check_id)
 
     def discard_restored_results(self) -> None:
         """Make the checks with an interval critical that have not run since the start, and run them now."""
@@ -387,7 +413,9 @@ class LocalState:
 
     def _save_check(self, entry: CheckEntry) -> None:
         if entry.source == FILE:
-            self._store.checks.remove(entry.check.check_id)
+            # At the start, `_restore_check` decides about a stored check with this ID.
+            if entry.check.check_id in self._registry.checks:
+                self._store.checks.remove(entry.check.check_id)
             return
         saved = SavedCheck(check=entry.check, chk_type=entry.spec, token=entry.token, source=entry.source)
         with _refusing_unstorable():
@@ -553,7 +581,7 @@ class LocalState:
         check = saved.check
         present = self._registry.checks.get(check.check_id)
         is_overridden = present is not None and (
-            present.check.check_id == check.check_id
+            (present.check.check_id == check.check_id and not _is_of_other_service(present, check.service_id))
             or (present.source == FILE and fold(present.check.service_id) == fold(check.service_id))
         )
         is_orphan = check.service_id and (check.service_id in dropped_services or check.service_id not in self._registry.services)
@@ -618,9 +646,19 @@ def _create_entry(prepared: PreparedService, source: str) -> ServiceEntry:
 
 def _find_initial_result(spec: CheckSpec, previous: CheckEntry | None, restored: bool) -> tuple[str, str]:
     """Return the first status and output of a check: its last result for the same service, or the status in its definition."""
-    if previous is not None and fold(previous.check.service_id) == fold(spec.service_id):
+    if previous is not None and fold(previous.check.service_id) == fold(spec.service_id) and not _has_new_target(spec, previous):
         return previous.check.status, previous.check.output
     return CRITICAL if restored else spec.status or CRITICAL, ""
+
+
+def _has_new_target(spec: CheckSpec, previous: CheckEntry) -> bool:
+    """Return whether `previous` is passing for another address, program or service than `spec` examines."""
+    return previous.check.status == PASSING and previous.spec is not None and _get_target(previous.spec) != _get_target(spec)
+
+
+def _is_of_other_service(entry: CheckEntry, service_id: str) -> bool:
+    """Return whether both name a service, and not the same one."""
+    return bool(service_id) and fold(entry.check.service_id) not in ("", fold(service_id))
 
 
 @contextmanager
