@@ -500,3 +500,21 @@ async def test_check_with_new_target_is_critical_until_it_has_run() -> None:
     local.add_check(CheckSpec(name="c", ttl=TTL))
     assert local.checks()["c"].status == "critical"
     await local.close()
+
+
+@pytest.mark.parametrize(("next_target", "status"), [("old:1", "passing"), ("new:1", "critical")])
+def test_stored_result_applies_only_to_the_same_target(tmp_path: Path, next_target: str, status: str) -> None:
+    def define(target: str) -> CheckSpec:
+        return CheckSpec(check_id="c", name="c", tcp=target, interval=TTL)
+
+    async def scenario() -> None:
+        local = create_local_state(data_dir=tmp_path)
+        local.start([], [define("old:1")])
+        local._states.save(local.check_entries["c"], "passing", "")
+        await local.close()
+        local = create_local_state(data_dir=tmp_path)
+        local.start([], [define(next_target)])
+        assert local.checks()["c"].status == status
+        await local.close()
+
+    simulate(scenario())

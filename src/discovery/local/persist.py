@@ -54,6 +54,8 @@ class SavedState(Record, frozen=True, kw_only=True):
     expires: int = always(int)
     service_id: str | None = None
     """Service of the check, or empty for the node. Consul and release 0.2.0 do not store it."""
+    target: int | None = None
+    """Result of `states.hash_target` for a check without TTL. They do not store this either."""
 
 
 class SavedHeartbeat(Record, frozen=True, kw_only=True):

@@ -13,7 +13,6 @@ import random
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from operator import attrgetter
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -50,7 +49,7 @@ from .registration import (
 from .registry import Registry
 from .settings import Settings
 from .sidecar import sidecar_id
-from .states import CheckStates
+from .states import CheckStates, hash_target
 
 if TYPE_CHECKING:
     from .central_config import CentralConfig
@@ -65,10 +64,6 @@ _MIN_REAP_SECONDS: Final = 60.0
 _NO_REASON: Final = "Maintenance mode is enabled for this {}, but no reason was provided. This is a default message."
 _MAX_LOGGED_OUTPUT: Final = 256
 _MAINTENANCE_TYPE: Final = "maintenance"
-_get_target: Final = attrgetter(
-    "http", "tcp", "udp", "grpc", "h2ping", "args", "script_args", "docker_container_id", "os_service", "alias_node",
-    "alias_service",
-)  # fmt: skip
 _LOST_CHECK_PREFIX: Final = "_lost_check:"
 _LOST_CHECK_OUTPUT: Final = "This critical check replaces one whose file was damaged. Register that again or deregister this."
 
@@ -430,7 +425,7 @@ class LocalState:
         elif status != entry.check.status:
             _log.info("Check is now passing", extra=fields(check=check_id))
         if not isinstance(entry.runner, TtlCheck):
-            self._states.save(entry.check, status, output)
+            self._states.save(entry, status, output)
         self._registry.set_result(check_id, status, output, asyncio.get_running_loop().time())
 
     def remove_check(self, check_id: str) -> None:
@@ -653,7 +648,7 @@ def _find_initial_result(spec: CheckSpec, previous: CheckEntry | None, restored:
 
 def _has_new_target(spec: CheckSpec, previous: CheckEntry) -> bool:
     """Return whether `previous` is passing for another address, program or service than `spec` examines."""
-    return previous.check.status == PASSING and previous.spec is not None and _get_target(previous.spec) != _get_target(spec)
+    return previous.check.status == PASSING and previous.spec is not None and hash_target(previous.spec) != hash_target(spec)
 
 
 def _is_of_other_service(entry: CheckEntry, service_id: str) -> bool:

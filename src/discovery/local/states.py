@@ -7,15 +7,17 @@ restart: the agent was stopped for at most `MAX_DOWNTIME_SECONDS`. No result is 
 import asyncio
 import errno
 import logging
+import zlib
 from collections.abc import Callable, Container
 from pathlib import Path
 from typing import Final
 
 from discovery.model.definitions import CheckSpec
 from discovery.model.identifiers import fold
-from discovery.model.records import HealthCheck
+from discovery.model.records import PASSING, HealthCheck
 from discovery.telemetry import fields
 
+from .entries import CheckEntry
 from .persist import RegistrationStore, SavedHeartbeat, SavedState
 
 _log = logging.getLogger(__name__)
@@ -48,6 +50,8 @@ class CheckStates:
         # A file may have given the ID to a check of another service.
         if result is None or (result.service_id is not None and fold(result.service_id) != fold(spec.service_id)):
             return None
+        if result.status == PASSING and result.target not in (None, hash_target(spec)):
+            return None
         is_valid = result.expires > self._wall() if spec.ttl > 0 else self._is_short_restart
         return (result.status, result.output) if is_valid else None
 
@@ -66,21 +70,23 @@ class CheckStates:
                 raise
             _log.error("check result not stored, free disk space", extra=fields(check=check_id, error=error))
 
-    def save(self, check: HealthCheck, status: str, output: str) -> None:
+    def save(self, entry: CheckEntry, status: str, output: str) -> None:
         """Store the result of a check without TTL if it is the first one or has a new status. Log a failure."""
-        check_id = check.check_id
+        check_id = entry.check.check_id
         if self._saved_statuses.get(check_id) == status:
             return
         self._saved_statuses[check_id] = status
         try:
-            self._store(check, status, output, 0)
+            self._store(entry.check, status, output, 0, hash_target(entry.spec) if entry.spec else None)
         except OSError as error:
             _log.error(
                 "check result not stored, check that the data directory is writable", extra=fields(check=check_id, error=error)
             )
 
-    def _store(self, check: HealthCheck, status: str, output: str, expires: int) -> None:
-        state = SavedState(check_id=check.check_id, output=output, status=status, expires=expires, service_id=check.service_id)
+    def _store(self, check: HealthCheck, status: str, output: str, expires: int, target: int | None = None) -> None:
+        state = SavedState(
+            check_id=check.check_id, output=output, status=status, expires=expires, service_id=check.service_id, target=target
+        )
         self._results.save(check.check_id, state)
 
     def remove(self, check_id: str) -> None:
@@ -104,6 +110,13 @@ class CheckStates:
         while True:
             await asyncio.sleep(HEARTBEAT_SECONDS)
             self.save_heartbeat()
+
+
+def hash_target(spec: CheckSpec) -> int:
+    """Return a checksum of the address, program or service that a check examines. A URL itself may contain a password."""
+    addresses = (spec.http, spec.tcp, spec.udp, spec.grpc, spec.h2ping, spec.alias_node, spec.alias_service)
+    programs = (spec.args, spec.script_args, spec.docker_container_id, spec.os_service)
+    return zlib.crc32(ascii([each or None for each in (*addresses, *programs)]).encode())
 
 
 def _read_boot_id() -> str:
