@@ -108,6 +108,11 @@ async def test_invalid_escape_in_query_returns_400(api: ApiHarness) -> None:
     assert (response.status, response.text[:22]) == (400, "Invalid percent escape")
 
 
+async def test_condition_after_a_semicolon_is_not_ignored(api: ApiHarness) -> None:
+    response = await api.request("DELETE", "/v1/kv/a?dc=dc1;cas=1")
+    assert (response.status, response.text[:17]) == (400, "Invalid semicolon")
+
+
 async def test_root_path_returns_agent_name(api: ApiHarness) -> None:
     assert (await api.get("/")).text == "Consul Agent"
 

@@ -9,6 +9,8 @@ from discovery.model.errors import InvalidRequest
 from discovery.model.go_text import go_quote, parse_bool
 
 BAD_ESCAPE: Final = re.compile("%(?![0-9A-Fa-f]{2})")
+_SEMICOLON_SEPARATOR: Final = re.compile(";[a-z_-]+=")
+"""Older releases of Consul take this for another parameter, such as `cas`, which must not be ignored."""
 _UINT64_MAX: Final = 2**64 - 1
 FLAGS: Final = frozenset({
     "cached", "connect", "consistent", "expanded", "explain", "global", "keys", "leader", "local-only", "logjson", "passing",
@@ -32,6 +34,8 @@ class Params(dict[str, list[str]]):
         super().__init__()
         if not query:
             return
+        if ";" in query and _SEMICOLON_SEPARATOR.search(query):
+            raise InvalidRequest("Invalid semicolon in the query string. Separate parameters by &, and write a semicolon as %3B.")
         for part in query.split("&"):
             if part:
                 name, _, value = part.partition("=")
