@@ -48,6 +48,8 @@ def start(
         text=True,
         cwd=folder,
         env=environment(address, variables),
+        # If a process group with a suspended member is orphaned, the kernel sends SIGHUP and SIGCONT to all its members.
+        start_new_session=True,
     )
 
 
