@@ -97,25 +97,6 @@ def test_dns_uses_default_token_and_reports_its_deletion(cluster: Cluster) -> No
     assert rcode() == RCODE.NXDOMAIN
 
 
-def test_tokens_survive_restart_and_known_tokens_an_outage(cluster: Cluster) -> None:
-    client, server = cluster.clients[0], cluster.servers[0]
-    _, secret = create_token(server, "outage", 'service "api" { policy = "write" }')
-    manage(client, "PUT", "/v1/agent/token/default", {"Token": secret})
-    file = client.data_dir / "acl-tokens.json"
-    assert (json.loads(file.read_text())["default"], file.stat().st_mode & 0o777) == (secret, 0o600)
-    assert secret not in client.log()
-    client.kill()
-    client.start().ready()
-    until(lambda: status(client, "PUT", "agent/service/register", "", {"Name": "api"}) == 200, "the use of the stored token")
-
-    for each in cluster.servers:
-        each.kill()
-    assert status(client, "PUT", "agent/service/register", secret, {"Name": "api", "Port": 1}) == 200
-    assert status(client, "PUT", "agent/service/register", "unknown", {"Name": "api", "Port": 2}) == 403
-    assert status(client, "PUT", "agent/token/default", "unknown", {"Token": "x"}) == 403
-    assert [status(client, "GET", "agent/self", token) for token in (RECOVERY, "unknown")] == [200, 403]
-
-
 def test_failing_instance_is_withdrawn_after_its_token_is_deleted(cluster: Cluster) -> None:
     client, server = cluster.clients[0], cluster.servers[0]
     _, agent_secret = create_token(server, "own-node", f'node "{client.name}" {{ policy = "write" }}')
@@ -174,3 +155,23 @@ def test_blocking_queries_return_when_permissions_change(cluster: Cluster) -> No
             assert not wait(waiting, timeout=2).done
             manage(server, "PUT", f"/v1/acl/policy/{policy['ID']}", {"Name": "changing", "Rules": rules})
             assert [len(each.result()) for each in waiting] == [count] * len(queries)
+
+
+def test_tokens_survive_restart_and_known_tokens_an_outage(cluster: Cluster) -> None:
+    """This stops the servers of the module, so it is the last test."""
+    client, server = cluster.clients[0], cluster.servers[0]
+    _, secret = create_token(server, "outage", 'service "api" { policy = "write" }')
+    manage(client, "PUT", "/v1/agent/token/default", {"Token": secret})
+    file = client.data_dir / "acl-tokens.json"
+    assert (json.loads(file.read_text())["default"], file.stat().st_mode & 0o777) == (secret, 0o600)
+    assert secret not in client.log()
+    client.kill()
+    client.start().ready()
+    until(lambda: status(client, "PUT", "agent/service/register", "", {"Name": "api"}) == 200, "the use of the stored token")
+
+    for each in cluster.servers:
+        each.kill()
+    assert status(client, "PUT", "agent/service/register", secret, {"Name": "api", "Port": 1}) == 200
+    assert status(client, "PUT", "agent/service/register", "unknown", {"Name": "api", "Port": 2}) == 403
+    assert status(client, "PUT", "agent/token/default", "unknown", {"Token": "x"}) == 403
+    assert [status(client, "GET", "agent/self", token) for token in (RECOVERY, "unknown")] == [200, 403]
