@@ -74,7 +74,8 @@ def is_expected(operation: Any, response: requests.Response) -> bool:
         return True
     if response.status_code == 503:
         return "/agent/health/" in operation.path
-    return response.status_code == 500 and response.text.startswith(CLUSTER_ERRORS)
+    is_unencrypted = operation.path == "/v1/operator/keyring" and "(encryption not enabled)" in response.text
+    return response.status_code == 500 and (is_unencrypted or response.text.startswith(CLUSTER_ERRORS))
 
 
 @pytest.fixture(scope="module")
