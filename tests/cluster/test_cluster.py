@@ -182,7 +182,8 @@ def test_failed_client_is_critical_and_leaving_client_is_deregistered(cluster: C
     until(lambda: server.http("GET", "/v1/health/service/web?passing"), "the service to come back")
     client.signal(signal.SIGTERM)
     assert client.wait() == 0
-    until(lambda: server.http("GET", "/v1/catalog/node/c1") is None, "the node to be deregistered")
+    # A read of the node `c1` would also find a server whose random ID begins with these digits.
+    until(lambda: "c1" not in [node["Node"] for node in server.http("GET", "/v1/catalog/nodes")], "the node to be deregistered")
 
 
 def test_blocking_query_on_follower_wakes_only_for_its_key(cluster: Cluster) -> None:
