@@ -472,7 +472,7 @@ async def test_snapshot_that_does_not_fit_is_refused_before_the_transfer(
             await behind.stop()
 
 
-async def test_older_snapshot_is_deleted_to_make_room_for_a_received_one(tmp_path: Path) -> None:
+async def test_older_snapshot_is_deleted_to_free_space_for_a_received_one(tmp_path: Path) -> None:
     async with start_cluster(tmp_path, 3) as cluster:
         behind = (await cluster.followers())[0]
         for _ in range(2):
