@@ -167,7 +167,7 @@ def test_invalid_expression_raises_consul_error(expression: str, text: str) -> N
         compile_filter(expression, ServiceNode)
     assert caught.value.text.startswith("Failed to create boolean expression evaluator: ")
     assert text in caught.value.text
-    assert caught.value.status == 500
+    assert caught.value.status == 400
 
 
 @pytest.mark.parametrize("pattern", ["(a+)+b", "(a|aa)*b", r"(\w*)*b", "(?:a*){20}b", "(.*)+b"])

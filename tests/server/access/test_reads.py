@@ -71,6 +71,8 @@ async def test_waiting_query_ends_when_its_token_is_revoked(client: Client, meth
     await client.tokens.grant("t", "key:read", "service:read", "node:read")
     waiting = await client.start_waiting(method, request_, "t")
     await client.tokens.grant("t", "key:read", "service:read", "node:read", "session:read")
+    await waiting
+    waiting = await client.start_waiting(method, request_, "t")
     await client.tokens.revoke("t")
     with pytest.raises(TokenUnknown):
         await waiting
@@ -87,6 +89,8 @@ async def test_waiting_query_returns_nothing_that_the_token_may_no_longer_read(c
     await client.call(methods.KVS_APPLY, r.KVSRequest(op="set", dir_ent=DirEntry(key="k", value=b"secret")))
     with pytest.raises(PermissionDenied):
         await key
+    assert (await health).nodes == []
+    health = await client.start_waiting(methods.HEALTH_SERVICE_NODES, r.ServiceSpecificRequest(service_name="web"), "t")
     await client.register("n2", "w2", "web")
     assert [row.node.node for row in (await health).nodes] == ["n2"]
 
