@@ -510,7 +510,8 @@ def test_stored_result_applies_only_to_the_same_target(tmp_path: Path, next_targ
     async def scenario() -> None:
         local = create_local_state(data_dir=tmp_path)
         local.start([], [define("old:1")])
-        local._states.save(local.check_entries["c"], "passing", "")
+        entry = local.check_entries["c"]
+        local._states.save(entry.check, "passing", "", entry.spec)
         await local.close()
         local = create_local_state(data_dir=tmp_path)
         local.start([], [define(next_target)])

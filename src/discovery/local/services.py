@@ -425,7 +425,7 @@ class LocalState:
         elif status != entry.check.status:
             _log.info("Check is now passing", extra=fields(check=check_id))
         if not isinstance(entry.runner, TtlCheck):
-            self._states.save(entry, status, output)
+            self._states.save(entry.check, status, output, entry.spec)
         self._registry.set_result(check_id, status, output, asyncio.get_running_loop().time())
 
     def remove_check(self, check_id: str) -> None:

@@ -17,7 +17,6 @@ from discovery.model.identifiers import fold
 from discovery.model.records import PASSING, HealthCheck
 from discovery.telemetry import fields
 
-from .entries import CheckEntry
 from .persist import RegistrationStore, SavedHeartbeat, SavedState
 
 _log = logging.getLogger(__name__)
@@ -70,14 +69,14 @@ class CheckStates:
                 raise
             _log.error("check result not stored, free disk space", extra=fields(check=check_id, error=error))
 
-    def save(self, entry: CheckEntry, status: str, output: str) -> None:
+    def save(self, check: HealthCheck, status: str, output: str, spec: CheckSpec | None = None) -> None:
         """Store the result of a check without TTL if it is the first one or has a new status. Log a failure."""
-        check_id = entry.check.check_id
+        check_id = check.check_id
         if self._saved_statuses.get(check_id) == status:
             return
         self._saved_statuses[check_id] = status
         try:
-            self._store(entry.check, status, output, 0, hash_target(entry.spec) if entry.spec else None)
+            self._store(check, status, output, 0, hash_target(spec) if spec else None)
         except OSError as error:
             _log.error(
                 "check result not stored, check that the data directory is writable", extra=fields(check=check_id, error=error)

@@ -18,6 +18,7 @@ from discovery.daemon.agent_tokens import FILE_NAME as TOKENS_FILE
 from discovery.local.persist import RegistrationStore
 from discovery.local.states import CheckStates
 from discovery.model.identifiers import join_host_port
+from discovery.model.records import HealthCheck
 
 from . import server_process
 from .consul import find_host, format_gossip_address
@@ -101,7 +102,9 @@ class NewServer:
         states = CheckStates(RegistrationStore(self._data_dir), time.time)
         for check in self.client.get(f"/v1/health/node/{self._plan.options.node_name}", {"stale": True}).json():
             if check["Type"] not in ("", "ttl"):
-                states.save(check["CheckID"], check["Status"], check["Output"])
+                states.save(
+                    HealthCheck(check_id=check["CheckID"], service_id=check["ServiceID"]), check["Status"], check["Output"]
+                )
         states.save_heartbeat()
 
     def move_to_configured_ports(self) -> None:
