@@ -109,6 +109,9 @@ class Snapshots:
 
     def _is_due(self, now: float, *, checks_threshold: bool) -> bool:
         commands, log_bytes = self._replica.measure_log()
+        if self.policy.threshold == 1 and commands and checks_threshold:
+            # A migration waits for a snapshot of the last entry, however large the state is.
+            return True
         return commands > 0 and self._last.is_outdated(
             self._measure_state(),
             commands=commands,
