@@ -29,7 +29,8 @@ class SlowMode:
 def read(seconds: float, *, min_query_index: int = 0, connect_seconds: float = 0.0) -> tuple[object, float]:
     async def scenario() -> tuple[object, float]:
         started = now()
-        delegate: Any = LookupDelegate(SlowMode(seconds, connect_seconds), lambda request: None)  # type: ignore[arg-type]
+        mode: Any = SlowMode(seconds, connect_seconds)
+        delegate: Any = LookupDelegate(mode, lambda request: None)
         request = ServiceSpecificRequest(min_query_index=min_query_index)
         try:
             result = await delegate.call_watched(methods.HEALTH_SERVICE_NODES, request)

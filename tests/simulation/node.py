@@ -91,6 +91,7 @@ class Node:
         self._snapshot_running = False
         self._installing = False
         self._was_leader = False
+        # The simulated disk has the methods of both stores that `recover` calls, but inherits from neither.
         recovered = recover(self.disk, self.disk, recent_bytes=self.cluster.plan.options.recent_bytes)  # type: ignore[arg-type]
         self.machine = Machine()
         if recovered.snapshot is not None:
