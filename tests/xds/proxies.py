@@ -36,6 +36,8 @@ def request(connection: http.client.HTTPConnection, path: str = "/", method: str
         response = connection.getresponse()
         body = response.read().decode()
     except ConnectionError:
+        # Otherwise a connection that failed while it connected or sent would refuse all further requests.
+        connection.close()
         return REFUSED
     return body if response.status == 200 else str(response.status)
 
