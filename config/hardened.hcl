@@ -33,6 +33,3 @@ unix_sockets {
 ports {
   https = 8501
 }
-
-# Whoever registers an external check could otherwise make the servers send requests, also to their loopback addresses.
-enable_external_checks = false

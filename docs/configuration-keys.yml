@@ -151,7 +151,9 @@ Services and checks:
   enable_central_service_config:
     Whether `proxy-defaults` and `service-defaults` are [merged into proxies](mesh.md#settings). Defaults to `true` with `api_version` 2.1.
   enable_external_checks:
-    Whether this agent may run the checks of [nodes without an agent](external-services.md). Defaults to `true` only on servers.
+    Whether this agent may run the checks of [nodes without an agent](external-services.md).
+  external_checks_allow_local:
+    Networks in CIDR notation that external checks may reach although they are [local to the agent](external-services.md#local-addresses).
   check_update_interval: Approximate delay before the catalog gets the new output of a check with an unchanged status.
   check_output_max_size: Size in bytes to which the output of a check is shortened.
   discard_check_output: Whether the output of checks is dropped, which saves writes.

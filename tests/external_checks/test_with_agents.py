@@ -13,6 +13,7 @@ from tests.cluster.agents import Agent, until
 
 FLAGS = (
     "-enable-script-checks",
+    '-hcl=enable_external_checks = true external_checks_allow_local = ["127.0.0.0/8"]',
     '-hcl=telemetry { prometheus_retention_time = "1m" disable_hostname = true }',
     '-hcl=acl { enabled = true default_policy = "deny" tokens { master = "root-secret" default = "root-secret" } }',
 )
@@ -102,7 +103,7 @@ def test_clients_share_checks_with_their_token_until_they_end(server: Agent, tmp
     rules = 'node_prefix "" { policy = "write" } service "db" { policy = "%s" }'
     policy = server.http("PUT", "/v1/acl/policy", {"Name": "checks", "Rules": rules % "read"})["ID"]
     token = server.http("PUT", "/v1/acl/token", {"Policies": [{"ID": policy}]})["SecretID"]
-    config = f'-hcl=enable_external_checks = true acl {{ tokens {{ agent = "{token}" }} }}'
+    config = f'-hcl=acl {{ tokens {{ agent = "{token}" }} }}'
     first, second = (Agent(tmp_path, name, *FLAGS, config, f"-retry-join={server.address}").start() for name in ("c1", "c2"))
     names = [f"tcp{number}" for number in range(12)]
 

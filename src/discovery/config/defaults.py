@@ -65,7 +65,6 @@ def apply_defaults(settings: Settings, errors: ErrorCollector, resolver: Address
         bootstrap=raw.bootstrap or raw.bootstrap_expect == 1,
         bootstrap_expect=1 if raw.bootstrap_expect == 0 and (raw.bootstrap or (dev and server)) else raw.bootstrap_expect,
         leave_on_terminate=raw.leave_on_terminate if "leave_on_terminate" in settings else not server,
-        enable_external_checks=raw.enable_external_checks if "enable_external_checks" in settings else server,
         skip_leave_on_interrupt=raw.skip_leave_on_interrupt if "skip_leave_on_interrupt" in settings else server,
         verify_outgoing=raw.verify_outgoing or raw.verify_server_hostname,
         domain=_normalize_domain(raw.domain),

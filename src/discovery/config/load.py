@@ -147,7 +147,6 @@ _DERIVED_FROM: Final[Mapping[str, tuple[str, ...]]] = {
     "advertise_addr_wan": ("advertise_addr", "bind_addr"),
     "autopilot.min_quorum": ("autopilot.redundancy_zone_tag", "bootstrap_expect"),
     "bootstrap_expect": ("bootstrap",),
-    "enable_external_checks": ("server",),
     "leave_on_terminate": ("server",),
     "primary_datacenter": ("datacenter",),
     "serf_lan": ("bind_addr",),

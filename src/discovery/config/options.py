@@ -509,7 +509,8 @@ class Options(Section, frozen=True, kw_only=True):
     enable_local_script_checks: bool = False
     enable_central_service_config: bool = False
     enable_external_checks: bool = False
-    """Whether this agent may run the checks of nodes without an agent. Default: true on servers."""
+    """Whether this agent may run the checks of nodes without an agent."""
+    external_checks_allow_local: tuple[str, ...] = ()
     check_update_interval: Seconds = 300.0
     check_output_max_size: int = 4096
     discard_check_output: bool = False

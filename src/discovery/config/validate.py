@@ -238,7 +238,7 @@ def _validate_enumerations(options: Options, errors: ErrorCollector) -> None:
     for cidr in options.http_config.allow_write_http_from:
         if not _is_network(cidr):
             errors.add(f"allow_write_http_from: invalid cidr: {cidr}", "http_config.allow_write_http_from")
-    for key in ("serf_lan_allowed_cidrs", "serf_wan_allowed_cidrs"):
+    for key in ("serf_lan_allowed_cidrs", "serf_wan_allowed_cidrs", "external_checks_allow_local"):
         for cidr in getattr(options, key):
             if not _is_network(cidr):
                 errors.add(f"{key}: invalid cidr: {cidr}", key)

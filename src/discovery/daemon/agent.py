@@ -337,8 +337,6 @@ class Agent:
         ).run()
 
     async def _run_external_checks(self) -> None:
-        if isinstance(self._mode, ServerMode):
-            await self._mode.wait_for_external_node()
         await load_module("discovery.external_checks.monitor")
         from discovery.external_checks.monitor import ExternalMonitor
 

@@ -5,7 +5,7 @@ import logging
 import random
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from discovery.acl.resolver import Identities
 from discovery.acl.settings import AccessOptions
@@ -14,13 +14,12 @@ from discovery.lazy_imports import load_module
 from discovery.model.delegate import Delegate, DirectKeys, WatchedReply
 from discovery.model.identifiers import join_host_port
 from discovery.model.methods import Method, Reply, Request
-from discovery.model.records import EXTERNAL_NODE_META
 from discovery.model.server_members import ALIVE, Member, find_servers
 from discovery.server.endpoints.datacenters import WanPool
 from discovery.server.replication.raft_node import Storage
 from discovery.server.request_limits import LimitedDelegate
 from discovery.server.server import Gossip, Server
-from discovery.tasks import BackgroundTasks, join_in_steps, keep_running
+from discovery.tasks import BackgroundTasks, keep_running
 from discovery.telemetry import Metrics
 from discovery.transport.tls import Tls
 
@@ -32,8 +31,6 @@ from .gossip import GossipPools
 
 if TYPE_CHECKING:
     from discovery.etcd_store.backend import Backend
-
-_EXTERNAL_NODE_POLL_SECONDS: Final = 2.0
 
 
 class ServerMode:
@@ -143,16 +140,6 @@ class ServerMode:
         backend = await self._server.load_etcd()
         backend.membership.start_leaving = start_leaving
         return backend
-
-    async def wait_for_external_node(self) -> None:
-        """Wait until the own store has an external node. A query would appear in metrics and in the decisions of ACLs."""
-        index = 0
-        while True:
-            await asyncio.sleep(_EXTERNAL_NODE_POLL_SECONDS)
-            nodes = self._server.store.catalog_reads.nodes(EXTERNAL_NODE_META)
-            if nodes.index != index and await join_in_steps(nodes.value):
-                return
-            index = nodes.index
 
     def reconfigure(self, options: Options) -> None:
         self._server.set_snapshot_policy(settings.snapshot_policy(options))

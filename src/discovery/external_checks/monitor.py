@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from discovery.acl.settings import TokenSlots
 from discovery.config.options import Options
+from discovery.local.checks.open_connection import address_rule
 from discovery.local.checks.result import Probe
 from discovery.model import methods
 from discovery.model import requests as r
@@ -23,6 +24,7 @@ from discovery.tasks import BackgroundTasks, Pauses, keep_running
 from discovery.telemetry import Metrics, fields
 
 from .assignment import CheckKey, choose_agent, find_agents
+from .local_addresses import find_refusal
 from .ping import PingProbe
 from .running_check import RunningCheck
 from .targets import Target, find_targets
@@ -74,6 +76,8 @@ class ExternalMonitor:
 
     async def run(self) -> None:
         """Run until the task is cancelled."""
+        # The tasks of all checks descend from this one, and inherit the rule.
+        address_rule.set(lambda ip: find_refusal(self._options(), ip))
         try:
             async with asyncio.TaskGroup() as group:
                 group.create_task(keep_running(self._assign_forever))

@@ -6,7 +6,9 @@ import socket
 import struct
 from typing import Final
 
+from discovery.local.checks.open_connection import DialError, resolve
 from discovery.local.checks.result import Result, critical, passing
+from discovery.model.identifiers import join_host_port
 
 _ATTEMPTS: Final = 3
 _TIMEOUT_SECONDS: Final = 1.5
@@ -27,12 +29,12 @@ class PingProbe:
 
     async def run(self) -> Result:
         try:
-            found = await asyncio.get_running_loop().getaddrinfo(self._host, 0, type=socket.SOCK_DGRAM)
-        except OSError as error:
+            found = await resolve(join_host_port(self._host, 0), socket.SOCK_DGRAM, "icmp")
+        except DialError as error:
             return critical(f"{_UNREACHABLE}: {error}")
         for attempt in range(_ATTEMPTS):
-            family, _, _, _, address = found[attempt % len(found)]
-            if await _is_reachable(family, address):
+            address = found[attempt % len(found)]
+            if await _is_reachable(socket.AF_INET6 if ":" in address[0] else socket.AF_INET, address):
                 return passing("Node alive or reachable")
         return critical(_UNREACHABLE)
 

@@ -7,25 +7,11 @@ import time
 from msgspec.structs import replace
 
 from discovery.local.checks.periodic import Periodic, Schedule
-from discovery.local.checks.result import Probe, Result, Spawn, critical
+from discovery.local.checks.result import Probe, Result, Spawn
 from discovery.model.records import CRITICAL, NodeService
 from discovery.model.requests import TxnCheckOp, TxnOp, TxnServiceOp
 
 from .targets import Target
-
-
-class _UnvalidatedProbe:
-    """Probe for a definition from the catalog, which accepts any text as an address."""
-
-    def __init__(self, probe: Probe) -> None:
-        self._probe = probe
-
-    async def run(self) -> Result:
-        try:
-            return await self._probe.run()
-        except ValueError:
-            # The text of the error may contain the password of a URL.
-            return critical("The address of the check is invalid. Correct it and register the check again.")
 
 
 class RunningCheck:
@@ -39,7 +25,7 @@ class RunningCheck:
         self._critical_seconds = 0.0
         """Time from the first to the latest of the consecutive critical results."""
         schedule = Schedule(target.spec.interval.seconds)
-        self._runner = Periodic(_UnvalidatedProbe(probe), schedule, lambda result: result, self._record, rng, spawn)
+        self._runner = Periodic(probe, schedule, lambda result: result, self._record, rng, spawn)
         self._runner.start()
 
     def stop(self) -> None:

@@ -18,7 +18,7 @@ from discovery.model.limits import MAX_PORT
 from .http_proxy import find_proxy
 from .http_request import REDIRECTS, HttpError, Request, Url, create_request
 from .http_response import MAX_HEAD_BYTES, HeadReader
-from .open_connection import DialError, dial_error, resolve
+from .open_connection import DialError, address_rule, dial_error, resolve
 from .result import Tail
 
 _MAX_REQUESTS: Final = 10
@@ -124,7 +124,9 @@ async def _follow_redirects(
 async def _send(
     session: aiohttp.ClientSession, request: Request, context: tls.SSLContext | None, server_name: str
 ) -> aiohttp.ClientResponse:
-    url, headers, proxy = request.url, request.all_headers(), find_proxy(request.url)
+    url, headers, is_restricted = request.url, request.all_headers(), address_rule.get() is not None
+    # A proxy would resolve the name itself, so the rule could not be applied.
+    proxy = None if is_restricted else find_proxy(url)
     proxy_headers = {"Proxy-Authorization": proxy.authorization} if proxy and proxy.authorization else {}
     address = _convert_url(url)
     if proxy and url.scheme == "http":
@@ -135,6 +137,9 @@ async def _send(
     async def send_unchanged(prepared: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:
         prepared.method, prepared.headers = request.method, headers
         try:
+            if is_restricted:
+                # aiohttp does not pass a host that looks like an IP address to the resolver.
+                await resolve(join_host_port(url.host, url.port), socket.SOCK_STREAM)
             return await send(prepared)
         except (aiohttp.ClientError, DialError, OSError) as error:
             # With its own exceptions, aiohttp would send the request again, and so hide a failure.

@@ -6,6 +6,8 @@ import os
 import re
 import socket
 import ssl as tls
+from collections.abc import Callable
+from contextvars import ContextVar
 from typing import Final
 
 from discovery.model.identifiers import join_host_port
@@ -15,6 +17,9 @@ _ERROR_TEXTS: Final = {errno.ETIMEDOUT: "connection timed out", errno.EHOSTUNREA
 _ADDRESS: Final = re.compile(r"(?:\[([^\[\]]*)\]|([^\[\]:]*)):([^\[\]:]*)")
 _HOST: Final = re.compile(rb"[\w.:-]+(?:%[\w.-]+)?")
 """Name or IP address with an optional zone. The system's resolver would ignore the text after a space or a null byte."""
+
+address_rule: Final[ContextVar[Callable[[str], str | None] | None]] = ContextVar("address_rule", default=None)
+"""Restriction for the checks of the current task. It returns why they may not connect to an IP address, or None."""
 
 
 class DialError(Exception):
@@ -63,7 +68,7 @@ def dial_error(address: str, error: OSError, network: str = "tcp") -> str:
 
 
 async def resolve(address: str, socket_type: socket.SocketKind, network: str = "tcp") -> list[tuple[str, int]]:
-    """Resolve `host:port` to one or more IP addresses with port. Raises `DialError`."""
+    """Resolve `host:port` to one or more IP addresses with port. Raises `DialError`, also if `address_rule` refuses one."""
     host, port = split_address(address, network)
     name = host or "localhost"
     if not is_valid_host(name):
@@ -72,6 +77,10 @@ async def resolve(address: str, socket_type: socket.SocketKind, network: str = "
         found = await asyncio.get_running_loop().getaddrinfo(name.encode("idna"), port, type=socket_type)
     except OSError as error:
         raise DialError(dial_error(address, error, network)) from None
+    if find_refusal := address_rule.get():
+        for *_, (ip, *_) in found:
+            if refusal := find_refusal(str(ip)):
+                raise DialError(f"dial {network} {address}: {refusal}")
     # A link-local IPv6 address is usable only with its zone.
     return [(f"{ip}%{rest[-1]}" if rest and rest[-1] else str(ip), port) for *_, (ip, _, *rest) in found]
 
