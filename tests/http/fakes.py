@@ -11,7 +11,7 @@ from discovery.model.agent import AgentService, CheckRun, MemberInfo, Permit, Us
 from discovery.model.definitions import CheckSpec, ServiceSpec
 from discovery.model.delegate import ArchiveSink, LeaderContact, WatchedReply
 from discovery.model.errors import DiscoveryError, NotFound, RemoteError
-from discovery.model.records import Coordinate, HealthCheck
+from discovery.model.records import Coordinate, HealthCheck, NodeService
 from discovery.model.requests import IndexedDirEntries, QueryMeta
 from discovery.telemetry import Metrics
 
@@ -137,16 +137,14 @@ class FakeServices:
         return self.check_by_id
 
     def add_service(self, spec: ServiceSpec, *, replace_existing_checks: bool = False, permit: Permit = permit_all) -> None:
-        previous = self.by_id.get(spec.id or spec.name)
-        permit([spec.name] if previous is None else [spec.name, previous.service])
+        permit([NodeService(id=spec.id, service=spec.name)], [])
         self._record_call("add_service", spec, replace_existing_checks)
 
     def remove_service(self, service_id: str) -> None:
         self._record_call("remove_service", service_id)
 
     def add_check(self, spec: CheckSpec, *, permit: Permit = permit_all) -> None:
-        service = self.by_id.get(spec.service_id)
-        permit([service.service if service is not None else ""])
+        permit([], [spec])
         self._record_call("add_check", spec)
 
     def remove_check(self, check_id: str) -> None:

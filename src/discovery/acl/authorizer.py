@@ -4,8 +4,8 @@ The rule whose name is nearest decides: an exact rule, otherwise the one with th
 overrides one for `app/`, in whichever policy it is. Patterns apply only to names that no other rule matches. If no rule matches,
 the default policy applies.
 
-Names of nodes and services are case-insensitive. Access to them needs both the decision for the given spelling and the one that
-ignores the case, so that another spelling neither avoids a rule nor gains from one.
+Names of nodes, services and queries are case-insensitive. Access to them needs both the decision for the given spelling and the
+one that ignores the case, so that another spelling neither avoids a rule nor gains from one.
 
 Source: Consul's documentation of ACL rules.
 """
@@ -37,8 +37,8 @@ RESOURCES: Final = (ACL, AGENT, EVENT, INTENTION, KEY, KEYRING, MESH, NODE, OPER
 """All resources that a request can need access to."""
 FALLBACKS: Final = {MESH: OPERATOR, PEERING: OPERATOR}
 """Resources whose access is that to another resource, unless a rule states it."""
-CASE_INSENSITIVE: Final = (AGENT, INTENTION, NODE, SERVICE, SESSION)
-"""Resources whose names are those of nodes or services."""
+CASE_INSENSITIVE: Final = (AGENT, INTENTION, NODE, QUERY, SERVICE, SESSION)
+"""Resources whose objects are found in every spelling."""
 _NO_RULES: Final[dict[str, Access]] = {}
 ALL_SERVICES: Final = "*"
 """Name that stands for all services in an intention."""
@@ -47,6 +47,11 @@ ALL_SERVICES: Final = "*"
 def stronger(first: Access, second: Access) -> Access:
     """Return the access that applies if two rules for the same name differ: deny, then write, list and read."""
     return Access.DENY if Access.DENY in (first, second) else max(first, second)
+
+
+def fold_letters(name: str) -> str:
+    """Return `name` in lower case, so that its parts stay parts of the result. `fold` writes a sigma at the end differently."""
+    return fold(name).replace("\N{GREEK SMALL LETTER FINAL SIGMA}", "\N{GREEK SMALL LETTER SIGMA}")
 
 
 def implied_intentions(access: Access) -> Access:
@@ -101,7 +106,7 @@ class _Names:
         folded: _Merged = {}
         for match, names in rules.items():
             for name, access in names.items():
-                _add(folded.setdefault(match, {}), fold(name), access)
+                _add(folded.setdefault(match, {}), fold_letters(name), access)
         self.folded = _Names(self.default, folded)
 
     def find(self, name: str) -> Access:
@@ -197,7 +202,7 @@ class Authorizer:
             # Most rules have no prefix, or the empty one. A long list then needs no further call for each name.
             granted = names.default if names.is_uniform else names.find_match(name)
         if names.folded is not None and granted >= access:
-            granted = names.folded.find(fold(name))
+            granted = names.folded.find(fold_letters(name))
         return granted >= access
 
     def denies(self, rule: Rule) -> bool:

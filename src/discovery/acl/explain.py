@@ -9,7 +9,6 @@ from typing import Final, NamedTuple
 import msgspec
 
 from discovery.model.acl_explanation import Explanation, RuleOrigin
-from discovery.model.identifiers import fold
 
 from .authorizer import (
     ALL_SERVICES,
@@ -17,6 +16,7 @@ from .authorizer import (
     FALLBACKS,
     Authorizer,
     count_fixed_characters,
+    fold_letters,
     implied_intentions,
     matches_pattern,
     stronger,
@@ -109,9 +109,9 @@ def _select(rules: Sequence[tuple[Rule, Source]], resource: str) -> list[_Source
 def _find_decisive_without_case(candidates: Iterable[_Sourced], name: str) -> _Sourced | None:
     """Return the rule that decides about `name` if the letter case is ignored."""
     matching = [
-        candidate
-        for candidate in candidates
-        if candidate._replace(rule=msgspec.structs.replace(candidate.rule, name=fold(candidate.rule.name))).matches(fold(name))
+        each
+        for each in candidates
+        if each._replace(rule=msgspec.structs.replace(each.rule, name=fold_letters(each.rule.name))).matches(fold_letters(name))
     ]
     nearest = max((candidate.nearness for candidate in matching), default=_EXACT)
     return _find_strongest(candidate for candidate in matching if candidate.nearness == nearest)

@@ -15,6 +15,15 @@ def find_sidecar_id(client: Client, service_id: str) -> str:
         for service in services.values()
         if service.get("Kind") == "connect-proxy" and fold(service["Proxy"].get("DestinationServiceID", "")) == fold(service_id)
     )
+    # Until the service was registered, the owner of any other service could register a proxy with its ID.
+    name = next((fold(service["Service"]) for service in services.values() if fold(service["ID"]) == fold(service_id)), None)
+    own = [key for key in ids if name in (None, fold(services[key]["Proxy"].get("DestinationServiceName", "")))]
+    if ids and not own:
+        raise CommandError(
+            f"No sidecar proxy registered for {service_id}\n"
+            f"    The DestinationServiceName of {', '.join(ids)} is another service. Correct it, or use -proxy-id."
+        )
+    ids = own
     if not ids:
         raise CommandError(
             f"No sidecar proxy registered for {service_id}\n"

@@ -11,7 +11,7 @@ import asyncio
 import logging
 import random
 import time
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -32,7 +32,17 @@ from .checks.periodic import MIN_INTERVAL_SECONDS, Periodic
 from .checks.result import Probe
 from .checks.ttl import TtlCheck
 from .content_hash import compute_content_hash
-from .definitions import FILE, LOCAL, REMOTE, STATUSES, create_node_service, get_check_type, is_reserved, require_scripts_allowed
+from .definitions import (
+    FILE,
+    LOCAL,
+    REMOTE,
+    STATUSES,
+    assign_check_id,
+    create_node_service,
+    get_check_type,
+    is_reserved,
+    require_scripts_allowed,
+)
 from .diff import normalize_service
 from .draining import DrainTimers
 from .entries import Change, CheckEntry, Runner, ServiceEntry, is_proxy
@@ -178,13 +188,11 @@ class LocalState:
     def add_service(self, spec: ServiceSpec, *, replace_existing_checks: bool = False, permit: Permit = permit_all) -> None:
         """Register a service through the API. Raises `DiscoveryError`. An invalid definition changes nothing.
 
-        `permit` gets the names of the service and its sidecar, and those of the present owners of their IDs and checks.
+        `permit` gets the service, its sidecar and their checks.
         """
         prepared = prepare_service(spec, REMOTE, self._settings, self._registry.services)
-        owners = {service.spec.name for service in prepared}
-        owners |= {entry.service.service for service in prepared if (entry := self._registry.services.get(service.service_id))}
         checks = [check for service in prepared for check in service.checks]
-        permit(owners | self._find_owners(checks))
+        permit([create_node_service(service.spec) for service in prepared], checks)
         require_free_ids([service.spec for service in prepared], checks, self._registry.services, self._registry.checks)
         for service in prepared:
             self._register(service)
@@ -282,23 +290,15 @@ class LocalState:
     # --- Checks ------------------------------------------------------------------------------------------------------
 
     def add_check(self, spec: CheckSpec, *, permit: Permit = permit_all) -> None:
-        """Register a check through the API. Raises `DiscoveryError`. An invalid definition changes nothing.
-
-        `permit` gets the name of its service, and that of the present owner of its ID.
-        """
+        """Register a check through the API. Raises `DiscoveryError`. An invalid definition changes nothing."""
+        permit([], [assign_check_id(spec)])
         service = self._registry.services.get(spec.service_id)
-        permit({service.service.service if service is not None else ""})
         prepared = prepare_check(spec, REMOTE, self._settings, self._registry.services)
-        permit(self._find_owners([prepared]))
         require_free_ids([], [prepared], self._registry.services, self._registry.checks)
         is_new = prepared.check_id not in self._registry.checks
         self._put_check(prepared, REMOTE)
         if is_new and service is not None:
             self._save_service(service.as_registered)
-
-    def _find_owners(self, checks: Iterable[CheckSpec]) -> set[str]:
-        """Return the names of the services whose checks now have the IDs of `checks`. An empty name stands for the node."""
-        return {entry.check.service_name for check in checks if (entry := self._registry.checks.get(check.check_id))}
 
     def _put_check(self, spec: CheckSpec, source: str, *, restored: bool = False) -> None:
         previous = self._registry.checks.get(spec.check_id)

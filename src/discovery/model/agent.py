@@ -13,6 +13,7 @@ from .records import (
     Coordinate,
     HealthCheck,
     Locality,
+    NodeService,
     Proxy,
     Record,
     ServiceAddress,
@@ -100,11 +101,11 @@ class CheckRun(Record, frozen=True, kw_only=True):
     published: str = always(str)
 
 
-Permit = Callable[[Iterable[str]], None]
-"""Function that raises an error unless the client may write all given services. An empty name stands for the node."""
+Permit = Callable[[Iterable[NodeService], Iterable[CheckSpec]], None]
+"""Function that raises an error unless the client may register these services and checks. The checks have their IDs."""
 
 
-def permit_all(_services: Iterable[str]) -> None:
+def permit_all(_services: Iterable[NodeService], _checks: Iterable[CheckSpec]) -> None:
     """Allow every change."""
 
 

@@ -11,9 +11,12 @@ from discovery.acl.identity import Identity
 from discovery.acl.permissions import ACL, AGENT, NODE, OPERATOR, SERVICE, Access
 from discovery.http.request.context import RequestContext
 from discovery.http.response.cache_policy import RESULTS_FILTERED
+from discovery.model.agent import LocalServices, Permit, permit_all
+from discovery.model.definitions import CheckSpec
 from discovery.model.errors import NotFound
 from discovery.model.go_text import go_quote
-from discovery.model.records import HealthCheck
+from discovery.model.identifiers import fold
+from discovery.model.records import HealthCheck, NodeService
 
 T = TypeVar("T")
 Rule = Callable[[RequestContext], Awaitable[None]]
@@ -107,13 +110,45 @@ def require_owner(identity: Identity, node: str, service: str) -> None:
         identity.require(NODE, Access.WRITE, node)
 
 
-async def permit_owners(context: RequestContext) -> Callable[[Iterable[str]], None]:
-    """Return a function that requires the permission to write all given services. An empty name stands for the node."""
-    identity, node = await context.identify(), context.api.agent.node_name
+class _LocalCatalog:
+    """Services and checks of this agent, as `RegistrationRules` reads them."""
 
-    def permit(services: Iterable[str]) -> None:
+    def __init__(self, local: LocalServices) -> None:
+        self._local = local
+
+    def spell_node(self, name: str) -> str:
+        return name
+
+    def spell_service(self, name: str) -> str:
+        folded = fold(name)
+        return next((each.service for each in self._local.services().values() if fold(each.service) == folded), name)
+
+    def find_service_name(self, _node: str, service_id: str, /) -> str | None:
+        service = self._local.services().get(service_id)
+        return service.service if service is not None else None
+
+    def find_check(self, _node: str, check_id: str, /) -> HealthCheck | None:
+        return self._local.checks().get(check_id)
+
+    def list_defaults(self, _service: str, /) -> list[Mapping[str, object]]:
+        """Return no entries: the agent merges them after it has accepted a registration."""
+        return []
+
+
+async def create_permit(context: RequestContext) -> Permit:
+    """Return a function that applies the rules of the servers to a registration with this agent."""
+    if not context.api.identities.enabled:
+        return permit_all
+    from discovery.acl.registrations import RegistrationRules
+
+    rules = RegistrationRules(await context.identify(), _LocalCatalog(context.api.services))
+    node = context.api.agent.node_name
+
+    def permit(services: Iterable[NodeService], checks: Iterable[CheckSpec]) -> None:
         for service in services:
-            require_owner(identity, node, service)
+            rules.require_service(node, service)
+        for check in checks:
+            rules.require_check(node, check.check_id, check.service_id)
 
     return permit
 

@@ -31,7 +31,7 @@ from discovery.model.records import CRITICAL, PASSING, WARNING, Coordinate, Heal
 from discovery.telemetry import parse_level
 from discovery.telemetry.metrics import PROMETHEUS_MODULE
 
-from .access import AGENT_READ, READ_SERVICE, filtered_header, permit_owners, readable, readable_checks
+from .access import AGENT_READ, READ_SERVICE, create_permit, filtered_header, readable, readable_checks
 
 if TYPE_CHECKING:
     from aiohttp.web import StreamResponse
@@ -306,7 +306,7 @@ async def register_service(context: RequestContext) -> Reply:
     replace = "replace-existing-checks" in context.params
     if context.own_token and not spec.token:
         spec = msgspec.structs.replace(spec, token=context.own_token)
-    context.api.services.add_service(spec, replace_existing_checks=replace, permit=await permit_owners(context))
+    context.api.services.add_service(spec, replace_existing_checks=replace, permit=await create_permit(context))
     return await _reply_when_synced(context)
 
 
@@ -347,7 +347,7 @@ async def register_check(context: RequestContext) -> Reply:
         raise InvalidRequest("Bad check status")
     if context.own_token and not spec.token:
         spec = msgspec.structs.replace(spec, token=context.own_token)
-    context.api.services.add_check(spec, permit=await permit_owners(context))
+    context.api.services.add_check(spec, permit=await create_permit(context))
     return await _reply_when_synced(context)
 
 

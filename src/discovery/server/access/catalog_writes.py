@@ -1,18 +1,16 @@
-"""Permissions to change nodes, services and checks.
+"""Permissions to change the catalog. `acl/registrations.py` has the rules that agents share."""
 
-Names of nodes and services are case-insensitive in the catalog, but a rule grants only its own spelling. Writes therefore also
-need the permission for the spelling that is stored.
-"""
-
-from typing import Final
+from collections.abc import Mapping
+from typing import Any, Final
 
 from discovery.acl.identity import PermissionDenied
 from discovery.acl.permissions import NODE, SERVICE, Access
+from discovery.acl.registrations import RegistrationRules
 from discovery.model import requests as r
 from discovery.model.errors import InvalidRequest
 from discovery.model.identifiers import fold
-from discovery.model.records import HealthCheck, NodeService
-from discovery.model.service_rules import CONNECT_PROXY
+from discovery.model.records import HealthCheck
+from discovery.state.store import StateStore
 from discovery.state.tables import Steps
 from discovery.tasks import Pauses, run_in_steps
 
@@ -20,8 +18,35 @@ from .call import Call
 
 WRITE: Final = Access.WRITE
 
-Pending = dict[tuple[str, str], str]
-"""Names of the services that earlier operations of the same request register, by folded node and service id."""
+
+class _Catalog:
+    """Catalog as `RegistrationRules` reads it."""
+
+    def __init__(self, store: StateStore) -> None:
+        self._store = store
+
+    def spell_node(self, name: str) -> str:
+        stored = self._store.catalog.find_node(name)
+        return stored.node if stored is not None else name
+
+    def spell_service(self, name: str) -> str:
+        stored = self._store.catalog.services.any_instance(fold(name))
+        return stored.service if stored is not None else name
+
+    def find_service_name(self, node: str, service_id: str) -> str | None:
+        stored = self._store.catalog.find_service(node, service_id)
+        return stored.service if stored is not None else None
+
+    def find_check(self, node: str, check_id: str) -> HealthCheck | None:
+        return self._store.catalog.find_check(node, check_id)
+
+    def list_defaults(self, service: str) -> list[Mapping[str, Any]]:
+        names = (("proxy-defaults", "global"), ("service-defaults", service))
+        return [entry for kind, name in names if (entry := self._store.config_entry_get(kind, name).value) is not None]
+
+
+def create_rules(call: Call) -> RegistrationRules:
+    return RegistrationRules(call.identity, _Catalog(call.store))
 
 
 def require_on_node(call: Call, resource: str, access: Access, name: str) -> None:
@@ -32,44 +57,37 @@ def require_on_node(call: Call, resource: str, access: Access, name: str) -> Non
         call.require(resource, access, stored.node)
 
 
-def require_service_write(call: Call, name: str) -> None:
-    call.require(SERVICE, WRITE, name)
-    stored = call.store.catalog.services.any_instance(fold(name))
-    if stored is not None and stored.service != name:
-        call.require(SERVICE, WRITE, stored.service)
-
-
 # --- Registration -----------------------------------------------------------------------------------------------------
 
 
 async def check_registration(call: Call) -> None:
     """Require the permissions for a registration, which may have thousands of checks."""
-    await run_in_steps(require_registration(call, call.request, {}))
+    await run_in_steps(_require_registration(call, create_rules(call), call.request))
 
 
 async def find_refused_registrations(call: Call) -> r.RegisterManyResponse | None:
     """Return an error for each registration of a bulk request that the token may not make, or None."""
-    pending: Pending = {}
+    rules = create_rules(call)
     errors: list[r.TxnError] = []
     pauses = Pauses()
     for number, registration in enumerate(call.request.registrations):
         try:
-            for _ in require_registration(call, registration, pending):
+            for _ in _require_registration(call, rules, registration):
                 await pauses.pause_if_due()
         except PermissionDenied as error:
             errors.append(r.TxnError(op_index=number, what=error.text))
     return r.RegisterManyResponse(errors=errors) if errors else None
 
 
-def require_registration(call: Call, request: r.RegisterRequest, pending: Pending) -> Steps[None]:
+def _require_registration(call: Call, rules: RegistrationRules, request: r.RegisterRequest) -> Steps[None]:
     """Require the permissions for a registration. A node that does not change needs none. Yields so that the caller can pause."""
     if call.store.catalog.changes_node(request):
         require_node_change(call, request.node, request.id)
     if request.service is not None:
-        require_service_change(call, request.node, request.service, pending)
+        rules.require_service(request.node, request.service)
     yield
     for check in (*(request.checks or ()), *((request.check,) if request.check is not None else ())):
-        require_check_change(call, request.node, check, pending)
+        rules.require_check(request.node, check.check_id or check.name, check.service_id)
         yield
 
 
@@ -79,42 +97,6 @@ def require_node_change(call: Call, name: str, node_id: str) -> None:
     present = call.store.catalog.nodes.find_by_id(node_id) if node_id else None
     if present is not None:
         call.require(NODE, WRITE, present.node)
-
-
-def require_service_change(call: Call, node: str, service: NodeService, pending: Pending) -> None:
-    """Require write access to a service, to the one that has its id at present, and to the service that it is a proxy of."""
-    require_service_write(call, service.service)
-    if service.kind == CONNECT_PROXY:
-        require_service_write(call, service.proxy.destination_service_name)
-    service_id = service.id or service.service
-    owner = _find_service_name(call, node, service_id, pending)
-    if owner is not None:
-        call.require(SERVICE, WRITE, owner)
-    pending[fold(node), fold(service_id)] = service.service
-
-
-def require_check_change(call: Call, node: str, check: HealthCheck, pending: Pending) -> None:
-    """Require write access to the service or node of a check, and to that of the check which has its id at present."""
-    _require_service_or_node(call, node, _find_service_name(call, node, check.service_id, pending))
-    present = call.store.catalog.find_check(node, check.check_id or check.name)
-    if present is not None:
-        _require_service_or_node(call, node, _find_service_name(call, node, present.service_id, {}))
-
-
-def _find_service_name(call: Call, node: str, service_id: str, pending: Pending) -> str | None:
-    """Return the name of the service with an id, or None."""
-    name = pending.get((fold(node), fold(service_id)))
-    if name is not None:
-        return name
-    service = call.store.catalog.find_service(node, service_id) if service_id else None
-    return service.service if service is not None else None
-
-
-def _require_service_or_node(call: Call, node: str, service: str | None) -> None:
-    if service is None:
-        require_on_node(call, NODE, WRITE, node)
-    else:
-        call.require(SERVICE, WRITE, service)
 
 
 # --- Deregistration ---------------------------------------------------------------------------------------------------
@@ -138,6 +120,6 @@ def check_deregistration(call: Call) -> None:
 def require_deregistration(call: Call, node: str, service_id: str, check_id: str = "") -> None:
     """Require write access to the node, or to the service that is removed or whose check is removed."""
     check = call.store.catalog.find_check(node, check_id) if check_id and not service_id else None
-    service = _find_service_name(call, node, check.service_id if check is not None else service_id, {})
-    if service is None or not call.allows(SERVICE, WRITE, service):
+    service = call.store.catalog.find_service(node, check.service_id if check is not None else service_id)
+    if service is None or not call.allows(SERVICE, WRITE, service.service):
         require_on_node(call, NODE, WRITE, node)

@@ -4,6 +4,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 from discovery.acl.permissions import INTENTION, MESH, OPERATOR, SERVICE, Access
+from discovery.acl.registrations import find_raw_settings
 from discovery.model import requests as r
 from discovery.model.config_entries import SERVICE_INTENTIONS
 from discovery.model.identifiers import fold
@@ -11,7 +12,7 @@ from discovery.model.records import Intention
 from discovery.state.discovery_chain import CHAIN_KINDS
 
 from .call import Call, select
-from .catalog_writes import require_service_write
+from .catalog_writes import create_rules
 
 READ: Final = Access.READ
 WRITE: Final = Access.WRITE
@@ -32,7 +33,9 @@ def check_entry_change(call: Call) -> None:
     elif request.kind not in _SERVICE_KINDS:
         call.require(OPERATOR if request.kind in _OPERATOR_KINDS else MESH, WRITE)
     else:
-        require_service_write(call, request.name)
+        create_rules(call).require_service_name(request.name)
+        if any(find_raw_settings(request.entry)):
+            call.require(MESH, WRITE)
         stored = call.store.config_entry_get(request.kind, request.name).value
         if stored is not None and stored["Name"] != request.name:
             call.require(SERVICE, WRITE, stored["Name"])

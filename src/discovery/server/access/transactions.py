@@ -6,15 +6,17 @@ from msgspec.structs import replace
 
 from discovery.acl.identity import PermissionDenied
 from discovery.acl.permissions import NODE, Access
+from discovery.acl.registrations import RegistrationRules
 from discovery.model import requests as r
 from discovery.tasks import Pauses
 
 from .call import Call, select
 from .catalog_reads import sees_node, sees_service
-from .catalog_writes import Pending, require_check_change, require_node_change, require_service_change
+from .catalog_writes import create_rules, require_node_change
 from .keys import require_key_read, require_key_write, require_list, require_tree_write, sees_key
 
 _GETS: Final = ("get", "get-or-empty")
+_DELETES: Final = ("delete", "delete-cas")
 _KEY_CHECKS: Final = ("check-index", "check-session")
 
 
@@ -30,27 +32,28 @@ async def find_read_refusals(call: Call) -> r.TxnReadResponse | None:
 
 async def _find_errors(call: Call) -> list[r.TxnError]:
     errors: list[r.TxnError] = []
-    pending: Pending = {}
+    rules = create_rules(call)
     pauses = Pauses()
     for number, op in enumerate(call.request.ops):
         await pauses.pause_if_due()
         try:
-            _check(call, op, pending)
+            _check(call, op, rules)
         except PermissionDenied as error:
             errors.append(r.TxnError(op_index=number, what=error.text))
     return errors
 
 
-def _check(call: Call, op: r.TxnOp, pending: Pending) -> None:
+def _check(call: Call, op: r.TxnOp, rules: RegistrationRules) -> None:
     """Check an operation. What the verb `get` returns is filtered afterwards."""
     if op.kv is not None:
         _check_key(call, op.kv)
     elif op.node is not None and op.node.verb != "get":
         require_node_change(call, op.node.node.node, op.node.node.id)
     elif op.service is not None and op.service.verb != "get":
-        require_service_change(call, op.service.node, op.service.service, pending)
+        rules.require_service(op.service.node, op.service.service, is_removal=op.service.verb in _DELETES)
     elif op.check is not None and op.check.verb != "get":
-        _check_check(call, op.check, pending)
+        check = op.check.check
+        rules.require_check(check.node, check.check_id or check.name, check.service_id)
 
 
 def _check_key(call: Call, op: r.TxnKVOp) -> None:
@@ -63,10 +66,6 @@ def _check_key(call: Call, op: r.TxnKVOp) -> None:
         require_key_read(call, key)
     elif op.verb not in _GETS:
         require_key_write(call, key)
-
-
-def _check_check(call: Call, op: r.TxnCheckOp, pending: Pending) -> None:
-    require_check_change(call, op.check.node, op.check, pending)
 
 
 async def filter_results(call: Call, reply: r.TxnResponse) -> r.TxnResponse:

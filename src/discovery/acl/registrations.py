@@ -1,0 +1,125 @@
+"""Permissions to register nodes, services and checks. Agents and servers both decide with `RegistrationRules`.
+
+Names of nodes and services are case-insensitive, but a rule grants only its own spelling. A change therefore also needs the
+permission for the spelling that is stored.
+"""
+
+from collections.abc import Iterator, Mapping
+from typing import Any, Final, Protocol
+
+import msgspec
+
+from discovery.model.identifiers import fold
+from discovery.model.records import HealthCheck, NodeService
+from discovery.model.service_rules import CONNECT_PROXY
+
+from .identity import Identity
+from .permissions import MESH, NODE, SERVICE, Access
+
+_CODE_EXTENSIONS: Final = ("builtin/lua", "builtin/wasm")
+
+
+class Registered(Protocol):
+    """Present content of the catalog, or of one agent. Names and IDs are found in any spelling."""
+
+    def spell_node(self, name: str) -> str:
+        """Return the stored spelling of a node's name, or `name` if there is none."""
+
+    def spell_service(self, name: str) -> str:
+        """Return the stored spelling of a service's name, or `name` if there is none."""
+
+    def find_service_name(self, node: str, service_id: str, /) -> str | None: ...
+    def find_check(self, node: str, check_id: str, /) -> HealthCheck | None: ...
+    def list_defaults(self, service: str, /) -> list[Mapping[str, Any]]:
+        """Return the config entries that have been merged into the proxies of a service."""
+
+
+class RegistrationRules:
+    """Checks the changes of one request, in their order. Methods raise `PermissionDenied`."""
+
+    def __init__(self, identity: Identity, registered: Registered) -> None:
+        self._identity = identity
+        self._registered = registered
+        self._added: dict[tuple[str, str], str] = {}
+        """Names of the services that the request has registered so far, by folded node and service ID."""
+
+    def require_node(self, name: str) -> None:
+        for spelling in dict.fromkeys((name, self._registered.spell_node(name))):
+            self._identity.require(NODE, Access.WRITE, spelling)
+
+    def require_service_name(self, name: str) -> None:
+        self._identity.require(SERVICE, Access.WRITE, name)
+        # An agent searches all its services for the spelling.
+        if not self._identity.authorizer.allows_all(SERVICE, Access.WRITE):
+            stored = self._registered.spell_service(name)
+            if stored != name:
+                self._identity.require(SERVICE, Access.WRITE, stored)
+
+    def require_service(self, node: str, service: NodeService, *, is_removal: bool = False) -> None:
+        """Require write access to a service, to the one that has its ID at present, and to the one that it is a proxy of."""
+        proxy, service_id = service.proxy, service.id or service.service
+        self.require_service_name(service.service)
+        if service.kind == CONNECT_PROXY or proxy.destination_service_name:
+            self.require_service_name(proxy.destination_service_name)
+        # A proxy is started by the ID of its destination, with the token of that service.
+        for used_id in (service_id, proxy.destination_service_id):
+            if (owner := self._find_service_name(node, used_id)) is not None:
+                self._require_stored_service(owner)
+        if not is_removal:
+            self._require_raw_settings(service)
+            self._added[fold(node), fold(service_id)] = service.service
+
+    def require_check(self, node: str, check_id: str, service_id: str) -> None:
+        """Require write access to the service or node of a check, and to that of the check which has its ID at present."""
+        self._require_owner(node, self._find_service_name(node, service_id))
+        present = self._registered.find_check(node, check_id)
+        if present is not None:
+            self._require_owner(node, self._find_service_name(node, present.service_id))
+
+    def _find_service_name(self, node: str, service_id: str) -> str | None:
+        """Return the name of the service with an ID, or None. The empty ID is never that of a service."""
+        if not service_id:
+            return None
+        name = self._added.get((fold(node), fold(service_id)))
+        return name if name is not None else self._registered.find_service_name(node, service_id)
+
+    def _require_owner(self, node: str, service: str | None) -> None:
+        if service is None:
+            self.require_node(node)
+        else:
+            self._require_stored_service(service)
+
+    def _require_stored_service(self, name: str) -> None:
+        self._identity.require(SERVICE, Access.WRITE, name)
+
+    def _require_raw_settings(self, service: NodeService) -> None:
+        """Require `mesh:write` for raw Envoy settings, except those that an agent has copied from config entries."""
+        proxy = service.proxy
+        configs = [proxy.config, *(upstream.config for upstream in proxy.upstreams or ())]
+        settings = list(find_raw_settings([configs, msgspec.to_builtins(proxy.envoy_extensions)]))
+        if settings:
+            central = list(find_raw_settings(self._registered.list_defaults(proxy.destination_service_name or service.service)))
+            if any(setting not in central for setting in settings):
+                self._identity.require(MESH, Access.WRITE)
+
+
+def find_raw_settings(document: object) -> Iterator[tuple[str, object]]:
+    """Yield name and value of all settings in a JSON document that pass raw configuration or code to Envoy.
+
+    These are the extensions for Lua and WebAssembly, and all keys such as `envoy_*_json` and `envoy_*_tpl`, in every spelling
+    that a proxy reads. Source: Consul's documentation of escape-hatch overrides.
+    """
+    remaining = [document]
+    while remaining:
+        item = remaining.pop()
+        if isinstance(item, list | tuple):
+            remaining += item
+        elif isinstance(item, Mapping):
+            if item.get("Name") in _CODE_EXTENSIONS:
+                yield item["Name"], item.get("Arguments") or None
+            for key, value in item.items():
+                name = "".join(filter(str.isalnum, str(key).casefold()))
+                if value and name.startswith("envoy") and name.endswith(("json", "tpl")):
+                    yield name, value
+                elif key != "Meta":
+                    remaining.append(value)
