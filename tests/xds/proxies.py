@@ -3,6 +3,7 @@
 import http.client
 import itertools
 import json
+import os
 import queue
 import subprocess
 import threading
@@ -106,12 +107,14 @@ class Mesh(ExitStack):
     def command(self, *flags: str, proxy: str = "envoy") -> list[str]:
         return [*self.agent.program, "connect", proxy, f"-http-addr={self.agent.address}:{HTTP_PORT}", *flags]
 
-    def start_envoy(self, name: str, *flags: str) -> None:
+    def start_envoy(self, name: str, *flags: str, **environment: str) -> subprocess.Popen[bytes]:
         self.admin_ports[name] = new_port()
         flags += (f"-envoy-binary={find('envoy')}", f"-admin-bind={self.agent.address}:{self.admin_ports[name]}")
         with self.agent.log_file.with_name(f"envoy-{name}.log").open("wb") as log:
-            process = subprocess.Popen(self.command(*flags, "--", "--concurrency", "1"), stdout=log, stderr=log)
+            command = self.command(*flags, "--", "--concurrency", "1")
+            process = subprocess.Popen(command, stdout=log, stderr=log, env=os.environ | environment)
         self.callback(self.enter_context(process).kill)
+        return process
 
     def read_stat(self, proxy: str, name: str) -> int:
         return int(self.get(self.admin_ports[proxy], f"/stats?filter=^{name}$").split()[-1])

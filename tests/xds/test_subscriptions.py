@@ -1,6 +1,17 @@
 """Order and content of the responses on a delta stream."""
 
-from discovery.xds.messages import CLUSTERS, ENDPOINTS, LISTENERS, TYPES, Request, Resource, Response
+from discovery.xds.messages import (
+    CLUSTERS,
+    ENDPOINTS,
+    LISTENERS,
+    ROUTES,
+    SECRETS,
+    TYPES,
+    Request,
+    Resource,
+    Response,
+    encode_closed_routes,
+)
 from discovery.xds.subscriptions import Subscriptions
 
 
@@ -41,11 +52,31 @@ def test_changed_cluster_receives_its_endpoints_again() -> None:
         assert proxy.receive() == ["cluster", "endpoints"]
 
 
-def test_rejected_resource_is_sent_again_only_after_a_change() -> None:
+def test_rejected_resource_is_removed_and_sent_again_only_after_a_change() -> None:
     proxy = Proxy()
     for version in "12":
         proxy.snapshot[CLUSTERS] = {"db": Resource(version, b"")}
-        assert (proxy.receive(), proxy.receive("invalid")) == (["db"], [])
+        assert (proxy.receive(), proxy.receive("invalid"), proxy.receive()) == (["db"], ["-db"], [])
+
+
+def test_rejected_response_closes_only_its_invalid_listener_and_repeats_its_removals() -> None:
+    proxy = Proxy()
+    proxy.snapshot[LISTENERS] = {"old": Resource("1", b"")}
+    assert proxy.receive() + proxy.receive() == ["old"]
+    proxy.snapshot[LISTENERS] = dict.fromkeys(("good", "bad"), Resource("1", b""))
+    responses = [proxy.receive(error) for error in (None, "invalid", None, "invalid", None)]
+    assert responses == [["good", "bad", "-old"], ["good", "-old"], ["bad"], ["-bad"], []]
+
+
+def test_rejected_roots_close_listeners_and_routes_although_an_upstream_is_unknown() -> None:
+    proxy = Proxy()
+    proxy.snapshot |= {LISTENERS: {"public_listener:1": Resource("1", b"", ("table",))}, ROUTES: {"table": Resource("1", b"")}}
+    assert proxy.receive() + proxy.receive() == ["public_listener:1", "table"]
+    proxy.snapshot[SECRETS] = {"roots": Resource("1", b"")}
+    assert (proxy.receive(), proxy.receive("invalid", is_complete=False)) == (["roots"], ["-public_listener:1", "table"])
+    assert proxy.responses[-1].resources["table"] == encode_closed_routes("table")
+    proxy.snapshot[SECRETS] = {"roots": Resource("2", b"")}
+    assert proxy.receive() + proxy.receive() == ["roots", "public_listener:1", "table"]
 
 
 def test_incomplete_snapshot_preserves_the_resources_of_a_previous_stream() -> None:

@@ -243,12 +243,6 @@ def test_router_selects_subset_and_rewrites_the_request(mesh: Mesh) -> None:
         assert mesh.get(API, "/new?a=3", Beta="yes") == "api-v1/new?a=3"
 
 
-def test_invalid_route_of_one_upstream_does_not_close_the_others(mesh: Mesh) -> None:
-    with mesh.entry("service-router", "api", Routes=[{"Destination": {"RetryOnStatusCodes": [2**40]}}]):
-        until(lambda: "is not sent, correct its settings" in mesh.agent.log(), "the warning")
-        assert (mesh.get(DB), mesh.get(API)) == ("db", "api-v1")
-
-
 def test_pitfall_critical_sidecar_is_not_used_and_failover_takes_over(mesh: Mesh) -> None:
     mesh.api("PUT", "agent/check/fail/api-v1")
     mesh.expect("503", API)

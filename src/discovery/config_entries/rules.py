@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from discovery.model.config_entries import WILDCARD, RouteHTTP, RouteMatch, ServiceRoute, round_weight
 from discovery.model.duration import decode_duration
 from discovery.model.errors import InvalidRequest
+from discovery.model.proxy_values import check_entry
 
 from . import api_gateway
 from .base import PROTOCOLS, NewerEntry, find_duplicate, require, validate_parts
@@ -46,6 +47,10 @@ def normalize_config_entry(kind: str, name: str, document: Mapping[str, Any]) ->
         entry = normalize(entry)
     validate_parts(entry)
     normalized: dict[str, Any] = msgspec.to_builtins(entry, enc_hook=str)
+    try:
+        check_entry(kind, normalized)
+    except ValueError as error:
+        raise InvalidRequest(str(error)) from None
     return entry.name, normalized
 
 

@@ -1,10 +1,13 @@
 """Clusters and their endpoints: one for each resolver of a discovery chain, and static ones."""
 
+from hashlib import sha256
 from ipaddress import ip_address
 from typing import Final
+from urllib.parse import quote
 
 from discovery.model.discovery_chain import Chain, ChainNode
 from discovery.model.duration import Duration
+from discovery.model.proxy_values import HOST_NAME, check_load_balancer
 from discovery.model.records import CRITICAL, DEFAULT_WEIGHTS, WARNING, CheckServiceNode
 
 from .inputs import Destination, Endpoint, Inputs, Resources
@@ -42,7 +45,12 @@ def get_cluster_name(chain: Chain, node: ChainNode) -> str:
     """Return the name of a resolver's cluster. Chains with overrides have clusters of their own."""
     assert node.resolver is not None
     target = chain.targets[node.resolver.target]
-    return (f"{chain.customization_hash}~" if chain.customization_hash else "") + (target.name or target.id)
+    name = target.name or target.id
+    parts = (target.service, target.service_subset, target.datacenter, target.peer)
+    if "." in "".join(parts) or not HOST_NAME.fullmatch(name):
+        # Otherwise the subset `a` of the service `b` would replace the cluster of the service `a.b`.
+        name = f"{quote(name)[:255]}~{sha256(repr(parts).encode()).hexdigest()[:32]}"
+    return (f"{chain.customization_hash}~" if chain.customization_hash else "") + name
 
 
 def build_clusters(inputs: Inputs, destination: Destination, config: Json | None) -> Resources:
@@ -98,6 +106,7 @@ def _build_outlier_detection(check: object) -> Json:
 
 
 def _build_load_balancer(balancer: Json) -> Json:
+    check_load_balancer(balancer)
     fields: Json = {"lb_policy": (balancer.get("Policy") or "round_robin").upper()}
     if ring := balancer.get("RingHashConfig"):
         fields["ring_hash_lb_config"] = omit_unset(

@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 
 from discovery.model.config_entries import WILDCARD
+from discovery.model.proxy_values import HOST_NAME
 
 from .clusters import build_clusters, get_cluster_name
 from .inputs import IngressInputs, Inputs, Resources
@@ -41,12 +42,19 @@ def _build_port(inputs: IngressInputs, listener: Json) -> Resources:
     resources, port, protocol = Resources(), listener["Port"], listener["Protocol"]
     tls = _build_tls(inputs.entry, listener)
     services = list(_select_services(inputs, listener))
+    routes: dict[str, list[Json]] = {}
     for service in services:
+        name, destination = service["Name"], inputs.destinations[service["Name"]]
         limits = (inputs.entry.get("Defaults") or {}) | {name: value for name, value in service.items() if value}
         config = {"limits": limits, "passive_health_check": limits.get("PassiveHealthCheck")}
-        resources.add(build_clusters(inputs.common, inputs.destinations[service["Name"]], config))
+        try:
+            resources.add(build_clusters(inputs.common, destination, config))
+            routes[name] = build_routes(destination.chain)
+        except ValueError as error:
+            # The entries of one service must not close the port for the others.
+            resources.problems.append(f"the service {name} is closed: {error}")
     if protocol in HTTP_PROTOCOLS:
-        resources.routes[str(port)] = {"name": str(port), "virtual_hosts": list(_build_virtual_hosts(inputs, services, port))}
+        resources.routes[str(port)] = {"name": str(port), "virtual_hosts": list(_build_virtual_hosts(services, routes, port))}
         # Clients are outside the mesh, so Envoy must not trust their headers for addresses, retries and timeouts.
         proxy = build_http_manager(f"ingress_upstream_{port}", str(port), use_remote_address=True)
     elif services:
@@ -86,17 +94,20 @@ def _build_tls(entry: Json, listener: Json) -> Json | None:
 
 
 def _select_services(inputs: IngressInputs, listener: Json) -> Iterator[Json]:
-    """Yield the known services of a listener. A wildcard stands for all others that have the protocol of the listener."""
+    """Yield the known services of a listener. A wildcard stands for all others that have the protocol of the listener.
+
+    Their names become domains, so the wildcard omits those that are not host names.
+    """
     services = listener.get("Services") or ()
     named = {service["Name"] for service in services}
     yield from (service for service in services if service["Name"] in inputs.destinations)
     for wildcard in (service for service in services if service["Name"] == WILDCARD):
         for name, destination in inputs.destinations.items():
-            if name not in named and destination.chain.protocol == listener["Protocol"]:
+            if name not in named and HOST_NAME.fullmatch(name) and destination.chain.protocol == listener["Protocol"]:
                 yield {**wildcard, "Name": name}
 
 
-def _build_virtual_hosts(inputs: IngressInputs, services: list[Json], port: int) -> Iterator[Json]:
+def _build_virtual_hosts(services: list[Json], routes: dict[str, list[Json]], port: int) -> Iterator[Json]:
     # Envoy rejects all routes if a domain occurs twice, in any letter case.
     used: set[str] = set()
     for service in services:
@@ -107,6 +118,6 @@ def _build_virtual_hosts(inputs: IngressInputs, services: list[Json], port: int)
             yield {
                 "name": service["Name"],
                 "domains": sorted(domains),
-                "routes": build_routes(inputs.destinations[service["Name"]].chain),
+                "routes": routes.get(service["Name"], []),
                 **build_header_changes(service),
             }

@@ -6,6 +6,7 @@ import msgspec
 
 from discovery.model.config_entries import RouteDestination, RouteHTTP
 from discovery.model.discovery_chain import Chain, ChainNode, ChainRoute
+from discovery.model.proxy_values import check_header_changes, check_route, check_split, escape_variables
 
 from .clusters import get_cluster_name
 from .matchers import match_header, match_methods, match_parameter
@@ -19,7 +20,12 @@ def build_route_table(name: str, routes: list[Json]) -> Json:
     return {"name": name, "virtual_hosts": [{"name": name, "domains": ["*"], "routes": routes}]}
 
 
+def build_closed_route_table(name: str) -> Json:
+    return build_route_table(name, [{"match": ALL_PATHS, "direct_response": {"status": 403}}])
+
+
 def build_routes(chain: Chain) -> list[Json]:
+    """Return the routes of a chain. Raises `ValueError` for a value that is not allowed."""
     start = chain.nodes[chain.start_node]
     if start.routes is None:
         return [{"match": ALL_PATHS, "route": _build_action(chain, start)}]
@@ -28,12 +34,13 @@ def build_routes(chain: Chain) -> list[Json]:
 
 def build_header_changes(owner: Json) -> Json:
     """Return the fields for `RequestHeaders` and `ResponseHeaders`, which routes, splits and virtual hosts share."""
+    check_header_changes(owner)
     fields: Json = {}
     for direction, changes in (("request", owner.get("RequestHeaders")), ("response", owner.get("ResponseHeaders"))):
         if changes:
             fields[f"{direction}_headers_to_remove"] = changes.get("Remove") or []
             fields[f"{direction}_headers_to_add"] = [
-                {"header": {"key": name, "value": value}, "append_action": action}
+                {"header": {"key": name, "value": escape_variables(value)}, "append_action": action}
                 for kind, action in (("Add", "APPEND_IF_EXISTS_OR_ADD"), ("Set", "OVERWRITE_IF_EXISTS_OR_ADD"))
                 for name, value in sorted((changes.get(kind) or {}).items())
             ]
@@ -41,6 +48,7 @@ def build_header_changes(owner: Json) -> Json:
 
 
 def _build_route(chain: Chain, route: ChainRoute) -> Json:
+    check_route(msgspec.to_builtins(route.definition, enc_hook=str))
     match, destination = route.definition.match, route.definition.destination or RouteDestination()
     options = omit_unset(
         prefix_rewrite=destination.prefix_rewrite or None,
@@ -92,6 +100,7 @@ def _build_action(chain: Chain, node: ChainNode) -> Json:
     clusters: list[Json] = []
     options: Json = {}
     for split in node.splits:
+        check_split({**(split.definition or {}), "Weight": split.weight})
         resolver = chain.nodes[split.next_node]
         options = _build_resolver_options(resolver) | options
         if weight := round(split.weight * 100):

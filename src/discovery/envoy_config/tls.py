@@ -5,6 +5,7 @@ from typing import Any, Final
 
 from discovery.connect.identity import service_uri, service_uri_prefix
 from discovery.model.discovery_chain import ChainTarget
+from discovery.model.proxy_values import HOST_NAME, check_cipher_suites
 
 from .inputs import Inputs
 from .values import FROM_AGENT, HTTP2_PROTOCOLS, HTTP_PROTOCOLS, Json, build_extension, get_setting, omit_unset
@@ -38,7 +39,7 @@ def build_outbound_tls(inputs: Inputs, sni: str, targets: Iterable[ChainTarget])
     # Envoy's default for clients is at most TLS 1.2, which would fail with listeners that require 1.3.
     context = _build_context({"TLSMaxVersion": "TLSv1_3", **(get_setting(inputs.mesh.get("TLS"), "outgoing") or {})})
     context |= _require_uri({"exact": uri} for uri in sorted(uris))
-    return build_tls_socket("Upstream", common_tls_context=context, sni=sni[:255])
+    return build_tls_socket("Upstream", common_tls_context=context, sni=sni if HOST_NAME.fullmatch(sni) else None)
 
 
 def build_gateway_tls(parameters: Json, protocol: str) -> Json:
@@ -56,12 +57,18 @@ def _build_context(parameters: Json, protocol: str = "") -> Json:
         "tls_params": omit_unset(
             tls_minimum_protocol_version=parameters.get("TLSMinVersion"),
             tls_maximum_protocol_version=parameters.get("TLSMaxVersion"),
-            cipher_suites=[_to_openssl_name(suite) for suite in parameters.get("CipherSuites") or ()],
+            cipher_suites=list_cipher_suites(parameters),
         ),
     }
     if protocol in HTTP_PROTOCOLS:
         context["alpn_protocols"] = ["h2", "http/1.1"] if protocol in HTTP2_PROTOCOLS else ["http/1.1"]
     return context
+
+
+def list_cipher_suites(parameters: Json) -> list[str]:
+    """Return the `CipherSuites` with the names that OpenSSL uses. Raises `ValueError`."""
+    check_cipher_suites(parameters)
+    return [_to_openssl_name(suite) for suite in parameters.get("CipherSuites") or ()]
 
 
 def _to_openssl_name(suite: str) -> str:

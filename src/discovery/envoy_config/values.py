@@ -12,6 +12,8 @@ HTTP_PROTOCOLS: Final = ("http", *HTTP2_PROTOCOLS)
 FROM_AGENT: Final[Json] = {"ads": {}, "resource_api_version": "V3"}
 """Source of resources that arrive on the xDS stream."""
 MAX_NUMBER: Final = 2**32 - 1
+_MAX_NANOSECONDS: Final = 10**18
+"""About 30 years. Envoy rejects the longest durations that an entry can contain."""
 
 
 def pack(message: str, **fields: Any) -> Json:
@@ -34,7 +36,7 @@ def build_address(host: str, port: int) -> Json:
 
 def format_duration(nanoseconds: int | None) -> str | None:
     """Return a protobuf duration. A negative one becomes zero, which disables a timeout."""
-    return None if nanoseconds is None else f"{max(0, int(nanoseconds)) / 1e9:.9f}s"
+    return None if nanoseconds is None else f"{min(max(0, int(nanoseconds)), _MAX_NANOSECONDS) / 1e9:.9f}s"
 
 
 def get_setting(config: object, name: str) -> Any:

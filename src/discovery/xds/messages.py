@@ -24,6 +24,7 @@ from google.protobuf.message import DecodeError
 from msgspec import json
 
 from discovery.envoy_config.inputs import Resources
+from discovery.envoy_config.routes import build_closed_route_table
 from discovery.envoy_config.values import Json
 from discovery.grpc.streams import GrpcError, Status
 
@@ -98,7 +99,7 @@ def encode_response(response: Response) -> bytes:
 
 
 def encode_resources(resources: Resources, previous: Snapshot) -> Snapshot:
-    """Encode the resources that differ from those in `previous`. Omit invalid ones, and add them to the problems."""
+    """Encode the resources that differ from those in `previous`. Omit or close invalid ones, and add them to the problems."""
     groups = (resources.clusters, resources.endpoints, resources.secrets, resources.listeners, resources.routes)
     snapshot: dict[str, dict[str, Resource]] = {kind: {} for kind in TYPES}
     for kind, group in zip(TYPES, groups, strict=True):
@@ -107,7 +108,14 @@ def encode_resources(resources: Resources, previous: Snapshot) -> Snapshot:
                 snapshot[kind][name] = _encode(kind, content, previous.get(kind, {}).get(name))
             except ParseError as error:
                 resources.problems.append(f"{name} is not sent, correct its settings: {error}")
+                if kind == ROUTES:
+                    snapshot[kind][name] = encode_closed_routes(name)
     return snapshot
+
+
+def encode_closed_routes(name: str) -> Resource:
+    """Return a route table that refuses all requests. Unlike other resources, a route table cannot be removed."""
+    return _encode(ROUTES, build_closed_route_table(name), None)
 
 
 def _encode(kind: str, content: Json, previous: Resource | None) -> Resource:

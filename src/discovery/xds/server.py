@@ -143,7 +143,12 @@ class _Session:
     def _log_rejection(self, request: Request) -> None:
         # Envoy's error may quote the resource.
         error = "see the log of the proxy" if request.type == SECRETS else str(request.error)[:2000]
-        _limited_log.error("proxy rejected its configuration", proxy=self._service.id, type=request.type[:100], error=error)
+        _limited_log.error(
+            "proxy rejected its configuration, the affected traffic is refused",
+            proxy=self._service.id,
+            type=request.type[:100],
+            error=error,
+        )
 
     def _send_responses(self) -> None:
         if self._snapshot:

@@ -6,7 +6,7 @@ import shutil
 import ssl
 import sys
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Final, NoReturn
@@ -43,9 +43,10 @@ def _run(args: Arguments) -> None:
     program = "" if args.flag("bootstrap") else _find_envoy(args.text("envoy-binary"))
     try:
         with error_context("Error querying the agent"):
-            bootstrap = json.dumps(build_bootstrap(_read_inputs(args, create_client(args))), indent=2)
+            inputs = _read_inputs(args, create_client(args))
+            bootstrap = json.dumps(build_bootstrap(inputs), indent=2)
         if program:
-            _execute(program, bootstrap, args.positional)
+            _execute(program, bootstrap, args.positional, inputs.environment)
     except ValueError as error:
         raise CommandError(f"Error preparing configuration: {error}") from None
     except OSError as error:
@@ -89,8 +90,15 @@ def _read_inputs(args: Arguments, client: Client) -> Bootstrap:
         admin_log=args.text("admin-access-log-path"),
         prometheus_path=args.text("prometheus-scrape-path"),
         config=_read_config(args, client, service),
-        environment=os.environ,
+        environment=_select_environment(client.endpoint.token),
     )
+
+
+def _select_environment(token: str) -> dict[str, str]:
+    """Return the environment without credentials for the agent. Settings of Envoy can copy variables into requests."""
+    return {
+        name: value for name, value in os.environ.items() if not name.startswith("CONSUL_") and not (token and value == token)
+    }
 
 
 # --- Registration -----------------------------------------------------------------------------------------------------
@@ -232,7 +240,7 @@ def _find_envoy(program: str) -> str:
     raise CommandError(f"Couldn't find envoy binary: {program} is not an executable file. Install Envoy, or pass -envoy-binary.")
 
 
-def _execute(program: str, bootstrap: str, arguments: Sequence[str]) -> NoReturn:
+def _execute(program: str, bootstrap: str, arguments: Sequence[str], environment: Mapping[str, str]) -> NoReturn:
     """Replace this process by Envoy. The configuration contains the token, so it is passed in a file without a name."""
     # With hot restarts, two proxies on a machine need different base IDs.
     if not any(argument.startswith(_HOT_RESTART_OPTIONS) for argument in arguments):
@@ -241,7 +249,7 @@ def _execute(program: str, bootstrap: str, arguments: Sequence[str]) -> NoReturn
         file.write(bootstrap)
         file.seek(0)
         os.set_inheritable(file.fileno(), True)
-        os.execv(program, [program, "--config-path", f"/dev/fd/{file.fileno()}", *arguments])
+        os.execve(program, [program, "--config-path", f"/dev/fd/{file.fileno()}", *arguments], environment)
 
 
 _FLAGS_WITHOUT_EFFECT: Final = (
