@@ -40,7 +40,8 @@ def is_refusal(error: DiscoveryError) -> bool:
     return error.status != 400 and any(text in error.text for text in _REFUSALS)
 
 
-_ADVICE: Final = re.compile(r"(; |\()(?=grant it with: |a rule for )")
+_HIDDEN_NAME_ADVICE: Final = "an operator finds its name with: discovery acl denials"
+_ADVICE: Final = re.compile(rf"(; |\()(?=grant it with: |a rule for |{_HIDDEN_NAME_ADVICE})")
 
 
 def add_token_source(text: str, source: str) -> str:
@@ -70,11 +71,20 @@ class Identity(msgspec.Struct, frozen=True):
         if not self.authorizer.allows(resource, access, name):
             raise self.denial(Permission(resource, access, name))
 
-    def denial(self, missing: Permission) -> PermissionDenied:
-        """Return the error that names the missing permission and the rule that grants it. The first sentence is Consul's."""
+    def require_stored(self, resource: str, access: Access, name: str, requested: str = "") -> None:
+        """Like `require`, for a name that was looked up. The error contains it only if it equals the `requested` name."""
+        if not self.authorizer.allows(resource, access, name):
+            raise self.denial(Permission(resource, access, name), hides_name=name != requested)
+
+    def denial(self, missing: Permission, *, hides_name: bool = False) -> PermissionDenied:
+        """Return the error that names the missing permission and the rule that grants it. The first sentence is Consul's.
+
+        `hides_name`: the request does not contain the name, so only the log of decisions gets it.
+        """
         if self.log is not None:
             self.log.add_refusal(self.accessor_id, missing)
-        lacks = f"lacks permission '{missing}'" + (f' on "{missing.name}"' if missing.name else "")
+        target = " on an existing object that the request refers to" if hides_name else missing.name and f' on "{missing.name}"'
+        lacks = f"lacks permission '{missing}'{target}"
         token = f"token {quote(self.description)}; " if self.description else ""
         if self.accessor_id == ANONYMOUS_ACCESSOR:
             sentence = f"anonymous token {lacks}. The anonymous token is used implicitly when a request does not specify a token."
@@ -84,6 +94,8 @@ class Identity(msgspec.Struct, frozen=True):
                 return PermissionDenied(f"Permission denied: {sentence}")
         else:
             sentence = f"token with AccessorID '{self.accessor_id}' {lacks}"
+        if hides_name:
+            return PermissionDenied(f"Permission denied: {sentence} ({token}{_HIDDEN_NAME_ADVICE})")
         grant = granting_rule(missing)
         advice = f"a rule for {grant.header} denies it" if self.authorizer.denies(grant) else f"grant it with: {grant}"
         return PermissionDenied(f"Permission denied: {sentence} ({token}{advice})")

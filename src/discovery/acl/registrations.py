@@ -45,7 +45,7 @@ class RegistrationRules:
 
     def require_node(self, name: str) -> None:
         for spelling in dict.fromkeys((name, self._registered.spell_node(name))):
-            self._identity.require(NODE, Access.WRITE, spelling)
+            self._identity.require_stored(NODE, Access.WRITE, spelling, name)
 
     def require_service_name(self, name: str) -> None:
         self._identity.require(SERVICE, Access.WRITE, name)
@@ -53,7 +53,7 @@ class RegistrationRules:
         if not self._identity.authorizer.allows_all(SERVICE, Access.WRITE):
             stored = self._registered.spell_service(name)
             if stored != name:
-                self._identity.require(SERVICE, Access.WRITE, stored)
+                self._identity.require_stored(SERVICE, Access.WRITE, stored)
 
     def require_service(self, node: str, service: NodeService, *, is_removal: bool = False) -> None:
         """Require write access to a service, to the one that has its ID at present, and to the one that it is a proxy of."""
@@ -90,7 +90,7 @@ class RegistrationRules:
             self._require_stored_service(service)
 
     def _require_stored_service(self, name: str) -> None:
-        self._identity.require(SERVICE, Access.WRITE, name)
+        self._identity.require_stored(SERVICE, Access.WRITE, name)
 
     def _require_raw_settings(self, service: NodeService) -> None:
         """Require `mesh:write` for raw Envoy settings, except those that an agent has copied from config entries."""

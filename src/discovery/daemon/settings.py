@@ -353,6 +353,7 @@ def local_settings(options: Options, check_tls: CheckContexts, tokens: TokenSlot
         check_output_max_size=options.check_output_max_size,
         discard_check_output=options.discard_check_output,
         check_tls=check_tls,
+        is_acl_enabled=options.acl.enabled,
         tokens=tokens,
         sidecar_min_port=options.ports.sidecar_min_port,
         sidecar_max_port=options.ports.sidecar_max_port,

@@ -120,7 +120,7 @@ class ExternalMonitor:
         is_anonymous = self._options().acl.enabled and not self._tokens.node_token
         if checks.results_filtered_by_acls or nodes.results_filtered_by_acls or (is_anonymous and not nodes.nodes):
             self._warn(
-                "external checks are hidden from this agent, give acl.tokens.agent write access to their nodes and services"
+                "external checks may be hidden from this agent, give acl.tokens.agent write access to their nodes and services"
             )
         return checks.index, await find_targets(nodes.nodes or (), checks.health_checks or ())
 
@@ -129,7 +129,7 @@ class ExternalMonitor:
         request = r.ServiceSpecificRequest(service_name=_ESM_SERVICE, **self._request_options())
         reply = await self._delegate.call(methods.HEALTH_SERVICE_NODES, request)
         if reply.results_filtered_by_acls:
-            self._warn("consul-esm is hidden from this agent, give acl.tokens.agent read access to it and its nodes")
+            self._warn("consul-esm may be hidden from this agent, give acl.tokens.agent read access to it and its nodes")
         has_esm = any(all(check.status == PASSING for check in instance.checks) for instance in reply.nodes or ())
         if has_esm != self._has_esm:
             _log.info("external checks paused while consul-esm runs" if has_esm else "external checks resumed")

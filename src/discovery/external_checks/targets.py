@@ -5,12 +5,11 @@ from typing import Final, NamedTuple
 
 from discovery.model.definitions import CheckSpec
 from discovery.model.duration import Duration
-from discovery.model.records import SERF_CHECK_ID, CheckDefinition, HealthCheck, Node
+from discovery.model.records import PING_CHECK_ID, SERF_CHECK_ID, CheckDefinition, HealthCheck, Node
 from discovery.tasks import in_batches
 
 from .assignment import CheckKey
 
-_PING_CHECK_ID: Final = "externalNodeHealth"
 _PING_CHECK_NAME: Final = "External Node Status"
 _PING_SPEC: Final = CheckSpec(interval=Duration.from_seconds(10))
 _DEFAULT_INTERVAL: Final = Duration.from_seconds(30)
@@ -40,8 +39,8 @@ async def find_targets(nodes: Sequence[Node], checks: Sequence[HealthCheck]) -> 
     async for node_batch in in_batches(nodes):
         for node in node_batch:
             if (node.node, SERF_CHECK_ID) not in stored and node.address and (node.meta or {}).get("external-probe") == "true":
-                key = node.node, _PING_CHECK_ID
-                check = stored.get(key) or HealthCheck(node=node.node, check_id=_PING_CHECK_ID, name=_PING_CHECK_NAME)
+                key = node.node, PING_CHECK_ID
+                check = stored.get(key) or HealthCheck(node=node.node, check_id=PING_CHECK_ID, name=_PING_CHECK_NAME)
                 targets[key] = Target(check, _PING_SPEC, node.address)
     return targets
 

@@ -16,10 +16,7 @@ from discovery.model.records import (
     CONSUL_SERVICE,
     CRITICAL,
     DEFAULT_WEIGHTS,
-    NODE_MAINTENANCE,
     PASSING,
-    SERF_CHECK_ID,
-    SERVICE_MAINTENANCE_PREFIX,
     WARNING,
     Connect,
     NodeService,
@@ -153,12 +150,6 @@ def list_service_checks(spec: ServiceSpec) -> list[CheckSpec]:
 def assign_check_id(spec: CheckSpec) -> CheckSpec:
     """Return the definition of a check that is registered without its service, with its ID."""
     return msgspec.structs.replace(spec, id="", check_id=spec.id or spec.check_id or spec.name)
-
-
-def is_reserved(check_id: str) -> bool:
-    """Return whether a check ID belongs to the leader or to a maintenance mode."""
-    folded = fold(check_id)
-    return folded in (fold(SERF_CHECK_ID), NODE_MAINTENANCE) or folded.startswith(SERVICE_MAINTENANCE_PREFIX)
 
 
 def validate_checks(checks: list[CheckSpec], source: str) -> None:

@@ -9,13 +9,13 @@ import msgspec
 from discovery.model.definitions import CheckSpec, ServiceSpec
 from discovery.model.errors import DiscoveryError, InvalidRequest, RequestFailed
 from discovery.model.identifiers import FoldedDict, fold
+from discovery.model.records import CONSUL_SERVICE, is_reserved
 from discovery.telemetry import fields
 
 from .definitions import (
     FILE,
     assign_check_id,
     find_port,
-    is_reserved,
     list_service_checks,
     require_scripts_allowed,
     validate_checks,
@@ -91,6 +91,9 @@ def require_free_ids(
     """
     for spec in services:
         service_id = spec.id or spec.name
+        if fold(service_id) == CONSUL_SERVICE != fold(spec.name):
+            # The sync never removes this ID from the catalog.
+            raise InvalidRequest(f'Service ID "{service_id}" is reserved for the servers. Choose another ID.')
         present = present_services.get(service_id)
         if present is not None and present.service.id != service_id and fold(present.service.service) != fold(spec.name):
             raise _build_conflict("Service", service_id)

@@ -23,7 +23,17 @@ from discovery.model.definitions import CheckSpec, ServiceSpec
 from discovery.model.delegate import Delegate
 from discovery.model.errors import DiscoveryError, InvalidRequest, NotFound, RequestFailed
 from discovery.model.identifiers import FoldedDict, fold
-from discovery.model.records import CRITICAL, NODE_MAINTENANCE, PASSING, SERVICE_MAINTENANCE_PREFIX, HealthCheck, NodeService
+from discovery.model.records import (
+    CRITICAL,
+    LOST_CHECK_PREFIX,
+    NODE_MAINTENANCE,
+    PASSING,
+    SERVICE_MAINTENANCE_PREFIX,
+    HealthCheck,
+    NodeService,
+    is_reserved,
+)
+from discovery.model.service_rules import CONNECT_PROXY
 from discovery.tasks import BackgroundTasks, keep_running
 from discovery.telemetry import fields
 
@@ -40,7 +50,6 @@ from .definitions import (
     assign_check_id,
     create_node_service,
     get_check_type,
-    is_reserved,
     require_scripts_allowed,
 )
 from .diff import normalize_service
@@ -74,7 +83,6 @@ _MIN_REAP_SECONDS: Final = 60.0
 _NO_REASON: Final = "Maintenance mode is enabled for this {}, but no reason was provided. This is a default message."
 _MAX_LOGGED_OUTPUT: Final = 256
 _MAINTENANCE_TYPE: Final = "maintenance"
-_LOST_CHECK_PREFIX: Final = "_lost_check:"
 _LOST_CHECK_OUTPUT: Final = "This critical check replaces one whose file was damaged. Register that again or deregister this."
 
 
@@ -316,7 +324,7 @@ class LocalState:
         if get_check_type(spec) not in ("ttl", "alias") and spec.interval.seconds < MIN_INTERVAL_SECONDS:
             _log.warning("check has interval below minimum", extra=fields(check=spec.check_id, interval=spec.interval))
         check = self._create_health_check(spec, get_check_type(spec), status, output)
-        runner = self._create_runner(spec, output)
+        runner = self._create_runner(spec, output, source)
         self._store_check(CheckEntry(check, spec, spec.token, source, runner, is_result_restored=stored is not None))
         if previous is not None and _has_new_target(spec, previous):
             self._states.remove(spec.check_id)
@@ -363,11 +371,23 @@ class LocalState:
             type=check_type,
         )
 
-    def _create_runner(self, spec: CheckSpec, output: str) -> Runner:
+    def _create_runner(self, spec: CheckSpec, output: str, source: str) -> Runner:
         from .checks.factory import create_runner
 
         environment = self._create_environment()
+        if self._settings.is_acl_enabled and source != FILE and spec.alias_service:
+            environment.may_read_locally = lambda: self._is_alias_of_own_service(spec)
         return create_runner(spec, output, lambda status, output: self._publish(spec.check_id, status, output), environment)
+
+    def _is_alias_of_own_service(self, spec: CheckSpec) -> bool:
+        """Return whether the permission to register an alias includes the service that it refers to."""
+        owner, target = self.registration(spec.service_id), self.registration(spec.alias_service)
+        if owner is None:
+            return False
+        if target is None:
+            return fold(spec.alias_service) == fold(owner.proxy.destination_service_id)
+        destination = owner.proxy.destination_service_name if owner.kind == CONNECT_PROXY else owner.service
+        return fold(target.service) in (fold(owner.service), fold(destination))
 
     def create_probe(self, spec: CheckSpec) -> Probe:
         """Return a probe with the settings of this agent, without registering a check. Raises `RequestFailed`."""
@@ -394,7 +414,7 @@ class LocalState:
     def _store_check(self, entry: CheckEntry) -> None:
         check_id = entry.check.check_id
         self._save_check(entry)
-        self.remove_check(_LOST_CHECK_PREFIX + file_name(check_id))
+        self.remove_check(LOST_CHECK_PREFIX + file_name(check_id))
         previous = self._registry.checks.get(check_id)
         if previous is not None:
             _stop_runner(previous.runner)
@@ -565,7 +585,7 @@ class LocalState:
         owners = dict.fromkeys([NODE_MAINTENANCE, *self._registry.checks], "")
         owners |= {prefix + key: key for key in self._registry.services for prefix in ("service:", SERVICE_MAINTENANCE_PREFIX)}
         owners |= {check_id: saved.service.id for saved in saved_services for check_id in saved.check_ids or ()}
-        check_id = next((key for key in owners if file_name(key) == name), _LOST_CHECK_PREFIX + name)
+        check_id = next((key for key in owners if file_name(key) == name), LOST_CHECK_PREFIX + name)
         spec = CheckSpec(check_id=check_id, name="Lost check", service_id=owners.get(check_id, ""))
         _log.warning(_LOST_CHECK_OUTPUT, extra=fields(check=check_id, service=spec.service_id))
         service = self._registry.services.get(spec.service_id)

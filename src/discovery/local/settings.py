@@ -24,6 +24,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     discard_check_output: bool = False
     check_tls: TlsContexts = msgspec.field(default_factory=TlsContexts)
     """TLS contexts for checks."""
+    is_acl_enabled: bool = False
     tokens: TokenSlots = msgspec.field(default_factory=TokenSlots)
     sidecar_min_port: int = 21000
     sidecar_max_port: int = 21255

@@ -26,7 +26,7 @@ from discovery.acl.identity import is_refusal
 from discovery.acl.settings import TokenSlots
 from discovery.model import methods
 from discovery.model.delegate import Delegate
-from discovery.model.deregister_everywhere import MARKER_LIFETIME_SECONDS, build_marker_prefix, parse_marker
+from discovery.model.deregister_everywhere import MARKER_LIFETIME_SECONDS, applies_to, build_marker_prefix, parse_marker
 from discovery.model.errors import DiscoveryError, NoLeader
 from discovery.model.identifiers import FoldedDict, fold
 from discovery.model.rate_limit import TokenBucket
@@ -359,8 +359,11 @@ class Syncer:
             service_id, deregistered_at = parse_marker(entry, node)
             if service_id not in missing:
                 continue
+            local = self._local.registration(service_id)
             if (
-                self._local.registered_at(service_id) <= deregistered_at
+                local is not None
+                and applies_to(entry, local.service)
+                and self._local.registered_at(service_id) <= deregistered_at
                 and self._wall() - deregistered_at < MARKER_LIFETIME_SECONDS
             ):
                 _log.warning("service was deregistered everywhere, removing it from this agent", extra=fields(service=service_id))

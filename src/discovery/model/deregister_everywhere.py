@@ -4,13 +4,17 @@ If a service is missing in the catalog, its agent registers it again. It removes
 newer than the registration. Consul also stores internal data in the KV store (`_rexec/`).
 """
 
+import hashlib
 import math
+import re
 from typing import Final
 
 from .identifiers import fold
 from .records import DirEntry
 
 _PREFIX: Final = "_dismissed/"
+_VALUE: Final = b"deregistered everywhere"
+_VALUE_PATTERN: Final = re.compile(_VALUE + rb"( [0-9a-f]{64})?")
 MARKER_LIFETIME_SECONDS: Final = 72 * 3600
 """Time for which a marker is valid: as long as gossip remembers a failed node."""
 
@@ -25,9 +29,21 @@ def build_marker(node: str, service_id: str, deregistered_at: float) -> DirEntry
 
     `deregistered_at` is in seconds since the epoch.
     """
-    return DirEntry(
-        key=build_marker_prefix(node) + service_id, flags=math.ceil(deregistered_at * 1000), value=b"deregistered everywhere"
-    )
+    return DirEntry(key=build_marker_prefix(node) + service_id, flags=math.ceil(deregistered_at * 1000), value=_VALUE)
+
+
+def build_limited_value(service: str) -> bytes:
+    """Return the value of a marker that applies only to a service with this name. Its readers may not know the name."""
+    return _VALUE + b" " + hashlib.sha256(fold(service).encode()).hexdigest().encode()
+
+
+def has_marker_value(entry: DirEntry) -> bool:
+    return _VALUE_PATTERN.fullmatch(entry.value or b"") is not None
+
+
+def applies_to(marker: DirEntry, service: str) -> bool:
+    """Return whether a marker may remove the service with this name."""
+    return marker.value in (_VALUE, build_limited_value(service))
 
 
 def parse_marker_key(key: str) -> tuple[str, str] | None:

@@ -11,6 +11,7 @@ from typing import Any, ClassVar
 import msgspec
 
 from .duration import Duration
+from .identifiers import fold
 from .naming import always, go_name, new_dict, new_list, null
 
 PASSING = "passing"
@@ -24,6 +25,27 @@ SERF_CHECK_ID = "serfHealth"
 SERF_CHECK_NAME = "Serf Health Status"
 NODE_MAINTENANCE = "_node_maintenance"
 SERVICE_MAINTENANCE_PREFIX = "_service_maintenance:"
+LOST_CHECK_PREFIX = "_lost_check:"
+"""Prefix for the ID of a check that replaces one whose file was damaged."""
+PING_CHECK_ID = "externalNodeHealth"
+"""ID of the check that reports whether an external node responds, as in consul-esm."""
+_NODE_CHECK_IDS = {fold(check_id): check_id for check_id in (SERF_CHECK_ID, NODE_MAINTENANCE, PING_CHECK_ID)}
+
+
+def is_reserved(check_id: str) -> bool:
+    """Return whether agents create the checks with this ID themselves."""
+    folded = fold(check_id)
+    return folded in _NODE_CHECK_IDS or folded.startswith((SERVICE_MAINTENANCE_PREFIX, LOST_CHECK_PREFIX))
+
+
+def misuses_reserved_id(check_id: str, service_id: str) -> bool:
+    """Return whether a check has a reserved ID in another spelling, or for another owner, than agents use it."""
+    folded = fold(check_id)
+    if folded.startswith(SERVICE_MAINTENANCE_PREFIX):
+        return not check_id.startswith(SERVICE_MAINTENANCE_PREFIX) or folded != SERVICE_MAINTENANCE_PREFIX + fold(service_id)
+    return folded in _NODE_CHECK_IDS and (bool(service_id) or check_id != _NODE_CHECK_IDS[folded])
+
+
 CONSUL_SERVICE = "consul"
 EXTERNAL_SOURCE = "external-source"
 """Key in the metadata of a service that names the system which registered it."""

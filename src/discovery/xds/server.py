@@ -115,7 +115,7 @@ class _Session:
         try:
             identity = await self._server.identities.resolve(self._token)
             if writable_service:
-                identity.require(SERVICE, Access.WRITE, writable_service)
+                identity.require_stored(SERVICE, Access.WRITE, writable_service)
         except TokenUnknown as error:
             raise GrpcError(Status.UNAUTHENTICATED, error.text) from None
         except DiscoveryError as error:

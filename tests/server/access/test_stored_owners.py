@@ -73,7 +73,7 @@ async def test_node_of_another_id_cannot_be_renamed(attacker: Attacker, node: st
 async def test_node_in_other_spelling_belongs_to_its_owner(attacker: Attacker) -> None:
     await attacker.register(ROOT, node="OWN", address="10.0.0.9")
     try:
-        with pytest.raises(PermissionDenied, match="OWN"):
+        with pytest.raises(PermissionDenied, match="on an existing object"):
             await attacker.register(node="own", address="10.0.0.1")
     finally:
         await attacker.call(methods.CATALOG_DEREGISTER, r.DeregisterRequest(node="OWN"), ROOT)
@@ -144,5 +144,5 @@ async def test_prepared_query_cannot_be_taken_over_by_its_id(attacker: Attacker)
     query_id = await attacker.call(methods.PREPARED_QUERY_APPLY, request, ROOT)
     for op in ("update", "delete"):
         unnamed = PreparedQuery(id=query_id, service=QueryService(service="w"), session=OTHER_ID)
-        with pytest.raises(PermissionDenied, match="theirs"):
+        with pytest.raises(PermissionDenied, match="on an existing object"):
             await attacker.call(methods.PREPARED_QUERY_APPLY, r.PreparedQueryRequest(op=op, query=unnamed))

@@ -7,7 +7,6 @@ currently owns an ID: the name in a request proves nothing. A rule is called bef
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sized
 from typing import Final, TypeVar
 
-from discovery.acl.identity import Identity
 from discovery.acl.permissions import ACL, AGENT, NODE, OPERATOR, SERVICE, Access
 from discovery.http.request.context import RequestContext
 from discovery.http.response.cache_policy import RESULTS_FILTERED
@@ -65,7 +64,7 @@ def on_service_id(access: Access) -> Rule:
         identity = await context.identify()
         service = context.api.services.services().get(context.subpath)
         if service is not None:
-            identity.require(SERVICE, access, service.service)
+            identity.require_stored(SERVICE, access, service.service, context.subpath)
 
     return check
 
@@ -98,16 +97,10 @@ async def on_check_id(context: RequestContext) -> None:
     """Require the permission to write the check with the ID in the path. If there is none, the handler reports that."""
     identity = await context.identify()
     check = context.api.services.checks().get(context.subpath)
-    if check is not None:
-        require_owner(identity, context.api.agent.node_name, check.service_name)
-
-
-def require_owner(identity: Identity, node: str, service: str) -> None:
-    """Require the permission to write the checks of a service, or without a name those of the node."""
-    if service:
-        identity.require(SERVICE, Access.WRITE, service)
-    else:
-        identity.require(NODE, Access.WRITE, node)
+    if check is not None and check.service_name:
+        identity.require_stored(SERVICE, Access.WRITE, check.service_name)
+    elif check is not None:
+        identity.require(NODE, Access.WRITE, context.api.agent.node_name)
 
 
 class _LocalCatalog:

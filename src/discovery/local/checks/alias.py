@@ -1,7 +1,7 @@
 """Alias checks: they have the worst status of the checks of another service and of its node.
 
 If the service belongs to this agent, every change of its checks updates the alias. If it belongs to another node, the alias
-watches the catalog with blocking queries.
+watches the catalog with blocking queries. So does an alias of a local service that access control lists may hide from it.
 """
 
 import asyncio
@@ -54,8 +54,20 @@ def aggregate_status(service_id: str, node: str, has_service: bool, checks: Iter
 class LocalAlias:
     """Alias of a service of this agent."""
 
-    def __init__(self, service_id: str, check_id: str, checks: Checks, limit: int, publish: Publish) -> None:
-        """Limit the output to `limit` characters, because it would grow forever if two aliases refer to each other."""
+    def __init__(
+        self,
+        service_id: str,
+        check_id: str,
+        checks: Checks,
+        limit: int,
+        publish: Publish,
+        may_read: Callable[[], bool] = lambda: True,
+    ) -> None:
+        """Limit the output to `limit` characters, because it would grow forever if two aliases refer to each other.
+
+        While `may_read` returns False, the service counts as missing: another service has taken its ID.
+        """
+        self._may_read = may_read
         self._service_id = service_id
         self._check_id = check_id
         self._checks = checks
@@ -84,12 +96,14 @@ class LocalAlias:
         self._scheduled = None
         with critical_on_failure(self._publish):
             has_service, checks = self._checks.has_service(self._service_id), self._checks.relevant_checks(self._service_id)
+            if not self._may_read():
+                has_service, checks = False, ()
             result = aggregate_status(self._service_id, "", has_service, checks, self._check_id)
             self._publish(result.status, result.output[: self._limit])
 
 
 class RemoteAlias:
-    """Alias of a service of another node."""
+    """Alias of a service in the catalog. `own_id` is the ID of the alias if it belongs to the same node."""
 
     def __init__(
         self,
@@ -102,7 +116,9 @@ class RemoteAlias:
         publish: Publish,
         rng: random.Random,
         spawn: Spawn,
+        own_id: str = "",
     ) -> None:
+        self._own_id = own_id
         self._service_id = service_id
         self._node = node
         self._request = NodeSpecificRequest(
@@ -144,7 +160,7 @@ class RemoteAlias:
         known = (services.node_services and services.node_services.services) or {}
         if self._service_id or (services.node_services and services.node_services.node) or reply.health_checks:
             has_service = fold(self._service_id) in map(fold, known)
-            self._publish(*aggregate_status(self._service_id, self._node, has_service, reply.health_checks, ""))
+            self._publish(*aggregate_status(self._service_id, self._node, has_service, reply.health_checks, self._own_id))
         else:
             self._publish(CRITICAL, f"Node {self._node} could not be found")
         return int(reply.index) if reply.index >= index else 0

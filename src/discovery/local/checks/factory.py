@@ -50,6 +50,8 @@ class CheckEnvironment(msgspec.Struct):
     tls: Callable[[], TlsContexts]
     """Returns the current TLS contexts, which a reload replaces."""
     spawn: Spawn
+    may_read_locally: Callable[[], bool] = lambda: True
+    """Returns whether an alias may read its service on this agent. Otherwise it reads the catalog with its own token."""
 
 
 class _LoadingProbe:
@@ -104,15 +106,17 @@ def _find_output_limit(spec: CheckSpec, environment: CheckEnvironment) -> int:
 
 
 def _create_alias(spec: CheckSpec, limit: int, publish: Publish, environment: CheckEnvironment) -> Runner:
-    if fold(spec.alias_node) in ("", fold(environment.node_name)):
-        return LocalAlias(spec.alias_service, spec.check_id, environment.checks, limit, publish)
+    is_local = fold(spec.alias_node) in ("", fold(environment.node_name))
+    if is_local and environment.may_read_locally():
+        return LocalAlias(spec.alias_service, spec.check_id, environment.checks, limit, publish, environment.may_read_locally)
     return RemoteAlias(
         spec.alias_service,
-        spec.alias_node,
+        spec.alias_node or environment.node_name,
+        own_id=spec.check_id if is_local else "",
         datacenter=environment.datacenter,
         token=lambda: spec.token or environment.tokens.default,
         delegate=environment.delegate,
-        publish=publish,
+        publish=lambda status, output: publish(status, output[:limit]),
         rng=environment.rng,
         spawn=environment.spawn,
     )

@@ -15,7 +15,7 @@ def check_node(call: Call) -> None:
 
 def check_send(call: Call) -> None:
     if owner := _find_owner(call):
-        call.require(SERVICE, Access.WRITE, owner)
+        call.require_stored(SERVICE, Access.WRITE, owner, call.request.command.service_id)
     else:
         check_node(call)
 

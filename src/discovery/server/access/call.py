@@ -36,6 +36,10 @@ class Call(msgspec.Struct, frozen=True):
         """Raise `PermissionDenied` if the token lacks this permission."""
         self.identity.require(resource, access, name)
 
+    def require_stored(self, resource: str, access: Access, name: str, requested: str = "") -> None:
+        """Like `require`, for a name from the store. The error contains it only if it equals the `requested` name."""
+        self.identity.require_stored(resource, access, name, requested)
+
     def refuse(self, resource: str, access: Access, name: str = "", *, is_prefix: bool = False) -> NoReturn:
         """Raise `PermissionDenied` for a missing permission."""
         raise self.identity.denial(Permission(resource, access, name, is_prefix))
@@ -45,9 +49,13 @@ class Call(msgspec.Struct, frozen=True):
         return all(self.identity.authorizer.allows_all(resource, Access.READ) for resource in resources)
 
     def mark_filtered(self, reply: ReplyT, **fields: Any) -> ReplyT:
-        """Return `reply` with filtered fields. Requests without a token do not learn that something is missing."""
-        is_anonymous = self.identity.accessor_id == ANONYMOUS_ACCESSOR
-        return replace(reply, results_filtered_by_acls=not is_anonymous, **fields)
+        """Return `reply` with filtered fields."""
+        return self.report_filtering(replace(reply, **fields), True)
+
+    def report_filtering(self, reply: ReplyT, is_filtered: bool) -> ReplyT:
+        """Return `reply` with the statement whether something is missing. Requests without a token do not learn that."""
+        is_reported = is_filtered and self.identity.accessor_id != ANONYMOUS_ACCESSOR
+        return reply if reply.results_filtered_by_acls == is_reported else replace(reply, results_filtered_by_acls=is_reported)
 
 
 def _allow(_call: Call) -> None:
@@ -63,12 +71,16 @@ class Rule(msgspec.Struct, frozen=True, kw_only=True):
     token is checked. `servers_only`: only servers of this datacenter may call the method. `checks_itself`: the endpoint checks
     the token, because the permission depends on the object that it finds. This applies to the methods of the access control
     lists.
+
+    `may_hide` is for queries that select by a name or value, and tells whether the token's rules could hide a result. It
+    replaces what `filter` reports, which would confirm a guess. It returns None if the query is no guess about hidden objects.
     """
 
     check: Callable[[Call], None] = _allow
     find_refusals: Callable[[Call], Awaitable[Any]] | None = None
     filter: Callable[[Call, Any], Awaitable[Any]] | None = None
     prepare: Callable[[Call], Any] | None = None
+    may_hide: Callable[[Call], bool | None] | None = None
     is_open: bool = False
     servers_only: bool = False
     checks_itself: bool = False
@@ -84,6 +96,11 @@ def requires(resource: str, access: Access, name_of: Callable[[Any], str] = lamb
         call.require(resource, access, name_of(call.request))
 
     return check
+
+
+def when_selecting(has_selector: Callable[[Any], object], *resources: str) -> Callable[[Call], bool | None]:
+    """Return `Rule.may_hide` for a list of `resources`. `has_selector` tells whether the request selects a part of it."""
+    return lambda call: not call.sees_all(resources) if has_selector(call.request) else None
 
 
 def keep(field: str, is_visible: Callable[[Call, Any], bool], *resources: str) -> Callable[[Call, Any], Awaitable[Any]]:

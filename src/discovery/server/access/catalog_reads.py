@@ -58,7 +58,25 @@ async def _filter_service_query(call: Call, reply: ReplyT, field: str, is_visibl
     return reply if len(visible) == len(rows) else call.mark_filtered(reply, **{field: visible})
 
 
+def may_hide_instances(call: Call) -> bool | None:
+    """Implement `Rule.may_hide` for the instances or checks of a service."""
+    request: r.ServiceSpecificRequest = call.request
+    if request.connect or request.ingress or request.service_address:
+        return not call.sees_all((NODE, SERVICE))
+    if not sees_service(call, request.service_name):
+        return True
+    return not call.sees_all((NODE,)) if request.tag_filter or request.node_meta_filters else None
+
+
 # --- Nodes with their services ----------------------------------------------------------------------------------------
+
+
+def may_hide_on_node(call: Call) -> bool | None:
+    """Implement `Rule.may_hide` for the services or checks of a node, which a request may name by a prefix of its ID."""
+    name: str = call.request.node
+    if not call.allows(NODE, READ, name):
+        return True
+    return None if call.sees_all((NODE,)) or call.store.catalog.find_node(name) is not None else False
 
 
 def _sees_service(call: Call, service: NodeService) -> bool:

@@ -54,7 +54,7 @@ def require_on_node(call: Call, resource: str, access: Access, name: str) -> Non
     call.require(resource, access, name)
     stored = call.store.catalog.find_node(name)
     if stored is not None and stored.node != name:
-        call.require(resource, access, stored.node)
+        call.require_stored(resource, access, stored.node)
 
 
 # --- Registration -----------------------------------------------------------------------------------------------------
@@ -96,7 +96,7 @@ def require_node_change(call: Call, name: str, node_id: str) -> None:
     require_on_node(call, NODE, WRITE, name)
     present = call.store.catalog.nodes.find_by_id(node_id) if node_id else None
     if present is not None:
-        call.require(NODE, WRITE, present.node)
+        call.require_stored(NODE, WRITE, present.node)
 
 
 # --- Deregistration ---------------------------------------------------------------------------------------------------

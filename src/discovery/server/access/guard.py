@@ -79,17 +79,21 @@ class Guard:
         filtered = await rule.filter(call, watched.reply)
         if filtered is not watched.reply:
             await release_in_steps(watched.reply, keep=filtered)
+        if rule.may_hide is not None and (may_hide := rule.may_hide(call)) is not None:
+            filtered = call.report_filtering(filtered, may_hide)
         return WatchedReply(filtered, watched.watch)
 
     def check_now(self, method: Method[Any, Any], request: Any) -> bool:
-        """Check a request whose rule consists of `check` alone. No entry may be half applied. Raises `PermissionDenied`.
+        """Check a request whose rule has no filter. No entry may be half applied. Raises `PermissionDenied`.
 
-        Return False if `execute` has to decide, because another datacenter may know the token.
+        Return False if `execute` has to decide, because another datacenter may know the token, or the rule changes the request.
         """
         call = self._identify_now(request.token, request)
-        if call is not None:
-            RULES[method].check(call)
-        return call is not None
+        if call is None:
+            return False
+        rule = RULES[method]
+        rule.check(call)
+        return rule.prepare is None or rule.prepare(call) is request
 
     def hide_entries(self, entries: list[DirEntry | None], token: str) -> list[DirEntry | None]:
         """Replace the entries that a token may not read by None. No log entry may be half applied."""

@@ -1,15 +1,18 @@
 """Rules for keys, and for the markers in the KV store that remove services from their agents.
 
 A marker has the effect of a deregistration (`model.deregister_everywhere`), so it needs the same permission, and none for keys.
+Nothing else can be stored under their names.
 """
 
+import time
 from typing import Any, Final
 
 from msgspec.structs import replace
 
+from discovery.acl.identity import PermissionDenied
 from discovery.acl.permissions import KEY, NODE, Access
 from discovery.model import requests as r
-from discovery.model.deregister_everywhere import parse_marker_key
+from discovery.model.deregister_everywhere import build_limited_value, build_marker_prefix, has_marker_value, parse_marker_key
 from discovery.model.records import DirEntry
 from discovery.tasks import in_batches
 
@@ -18,15 +21,20 @@ from .catalog_writes import require_deregistration, require_on_node
 
 READ: Final = Access.READ
 WRITE: Final = Access.WRITE
+_DELETIONS: Final = ("delete", "delete-cas")
+_MAX_UNKNOWN_ID_LENGTH: Final = 256
+"""Longest service ID in a marker for an instance that the catalog lacks."""
+_MAX_CLOCK_ERROR_SECONDS: Final = 3600
 
 
 def sees_key(call: Call, key: str) -> bool:
-    return call.allows(KEY, READ, key) or _sees_marker(call, key)
+    return call.allows(KEY, READ, key) or _owns_marker(call, key)
 
 
-def _sees_marker(call: Call, key: str) -> bool:
+def _owns_marker(call: Call, key: str) -> bool:
+    """Return whether `key` is a marker of a node that the token may write. Others must not learn the IDs of its services."""
     marker = _parse_marker(call, key)
-    return marker is not None and call.allows(NODE, READ, marker[0])
+    return marker is not None and call.allows(NODE, WRITE, marker[0])
 
 
 def _parse_marker(call: Call, key: str) -> tuple[str, str] | None:
@@ -45,26 +53,51 @@ def require_key_read(call: Call, key: str) -> None:
         call.refuse(KEY, READ, key)
 
 
-def require_key_write(call: Call, key: str) -> None:
-    marker = _parse_marker(call, key)
+def require_key_write(call: Call, verb: str, entry: DirEntry, *, is_in_transaction: bool = False) -> None:
+    marker = parse_marker_key(entry.key)
     if marker is None:
-        call.require(KEY, WRITE, key)
-    else:
+        call.require(KEY, WRITE, entry.key)
+        return
+    if not _owns_marker(call, entry.key):
         require_deregistration(call, *marker)
+    # `limit_marker` does not apply to transactions.
+    is_allowed = verb in ("set", "cas") and _is_valid_marker(call, entry, *marker)
+    if verb not in _DELETIONS and not (is_allowed and not (is_in_transaction and _find_limit(call, entry))):
+        raise PermissionDenied(
+            "Permission denied: this key is reserved for a marker of /v1/catalog/deregister-everywhere. Choose another key. "
+            "If you have used that endpoint, check the service ID and the clock of the agent."
+        )
+
+
+def _is_valid_marker(call: Call, entry: DirEntry, node: str, service_id: str) -> bool:
+    return (
+        has_marker_value(entry)
+        and entry.key.startswith(build_marker_prefix(node))
+        and entry.flags / 1000 <= time.time() + _MAX_CLOCK_ERROR_SECONDS
+        and (0 < len(service_id) <= _MAX_UNKNOWN_ID_LENGTH or call.store.catalog.find_service(node, service_id) is not None)
+    )
+
+
+def _find_limit(call: Call, entry: DirEntry) -> str:
+    """Return the name of the only service that the marker `entry` may remove. Empty: it is no marker, or may remove any."""
+    marker = _parse_marker(call, entry.key)
+    service = call.store.catalog.find_service(*marker) if marker and not call.allows(NODE, WRITE, marker[0]) else None
+    return service.service if service is not None else ""
 
 
 def require_tree_write(call: Call, prefix: str) -> None:
     """Require write access to all keys that can exist under `prefix`."""
-    marker = _parse_marker(call, prefix)
+    marker = parse_marker_key(prefix)
     if marker is not None:
-        require_on_node(call, NODE, WRITE, marker[0])
+        if not _owns_marker(call, prefix):
+            require_on_node(call, NODE, WRITE, marker[0])
     elif not call.identity.authorizer.allows_tree(WRITE, prefix):
         call.refuse(KEY, WRITE, prefix, is_prefix=True)
 
 
 def require_list(call: Call, prefix: str) -> None:
     """Require the access `list`, if the configuration demands it."""
-    if call.requires_key_list and not call.allows(KEY, Access.LIST, prefix) and not _sees_marker(call, prefix):
+    if call.requires_key_list and not call.allows(KEY, Access.LIST, prefix) and not _owns_marker(call, prefix):
         call.refuse(KEY, Access.LIST, prefix)
 
 
@@ -80,7 +113,14 @@ def check_apply(call: Call) -> None:
     if request.op == "delete-tree":
         require_tree_write(call, request.dir_ent.key)
     else:
-        require_key_write(call, request.dir_ent.key)
+        require_key_write(call, request.op, request.dir_ent)
+
+
+def limit_marker(call: Call) -> r.KVSRequest:
+    """Limit a marker to the service that `check_apply` has permitted: on the agent, another one may have its ID."""
+    request: r.KVSRequest = call.request
+    service = _find_limit(call, request.dir_ent)
+    return replace(request, dir_ent=replace(request.dir_ent, value=build_limited_value(service))) if service else request
 
 
 def check_list(call: Call) -> None:
@@ -89,6 +129,11 @@ def check_list(call: Call) -> None:
 
 def check_list_keys(call: Call) -> None:
     require_list(call, call.request.prefix)
+
+
+def may_hide_below(call: Call, prefix: str) -> bool | None:
+    """Implement `Rule.may_hide` for the keys with a prefix."""
+    return not call.identity.authorizer.allows_tree(READ, prefix) if prefix else None
 
 
 async def filter_entries(call: Call, reply: r.IndexedDirEntries) -> r.IndexedDirEntries:

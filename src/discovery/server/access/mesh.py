@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
-from discovery.acl.permissions import INTENTION, MESH, OPERATOR, SERVICE, Access
+from discovery.acl.permissions import INTENTION, MESH, OPERATOR, SERVICE, Access, Permission
 from discovery.acl.registrations import find_raw_settings
 from discovery.model import requests as r
 from discovery.model.config_entries import SERVICE_INTENTIONS
@@ -38,7 +38,7 @@ def check_entry_change(call: Call) -> None:
             call.require(MESH, WRITE)
         stored = call.store.config_entry_get(request.kind, request.name).value
         if stored is not None and stored["Name"] != request.name:
-            call.require(SERVICE, WRITE, stored["Name"])
+            call.require_stored(SERVICE, WRITE, stored["Name"])
         if request.kind in CHAIN_KINDS:
             for service in _find_services({**(request.entry or {}), "Meta": None}):
                 if service != request.name:
@@ -67,7 +67,7 @@ async def filter_entry(call: Call, reply: r.IndexedConfigEntries) -> r.IndexedCo
     """Require read access to the stored name too, which may differ in letter case from the requested one."""
     for entry in reply.entries:
         if entry["Name"] != call.request.name and entry["Kind"] not in _PUBLIC_KINDS:
-            call.require(*_find_read_permission(entry["Kind"], entry["Name"]))
+            call.require_stored(*_find_read_permission(entry["Kind"], entry["Name"]))
     return reply
 
 
@@ -76,7 +76,7 @@ async def filter_chain(call: Call, reply: r.DiscoveryChainResponse) -> r.Discove
     for kind in sorted(_SERVICE_KINDS):
         stored = call.store.config_entry_get(kind, call.request.name).value
         if stored is not None and stored["Name"] != call.request.name:
-            call.require(SERVICE, READ, stored["Name"])
+            call.require_stored(SERVICE, READ, stored["Name"])
     return reply
 
 
@@ -100,17 +100,17 @@ async def filter_entries(call: Call, reply: r.IndexedConfigEntries) -> r.Indexed
 # --- Intentions -------------------------------------------------------------------------------------------------------
 
 
-def _require_intention(call: Call, access: Access, destination: str) -> None:
+def _require_intention(call: Call, access: Access, destination: str, requested: str) -> None:
     stored = call.store.catalog.services.any_instance(fold(destination))
     for name in (destination, stored.service if stored is not None else destination):
-        call.require(INTENTION, access, name)
+        call.require_stored(INTENTION, access, name, requested)
 
 
 def _require_destination_write(call: Call, destination: str) -> None:
     """Require write access to all stored spellings of `destination`: rules distinguish letter case, but the store does not."""
-    _require_intention(call, WRITE, destination)
+    _require_intention(call, WRITE, destination, destination)
     for name in sorted({intention.destination_name for intention in call.store.intentions_to(destination)} - {destination}):
-        call.require(INTENTION, WRITE, name)
+        call.require_stored(INTENTION, WRITE, name)
 
 
 def check_intention_change(call: Call) -> None:
@@ -120,7 +120,7 @@ def check_intention_change(call: Call) -> None:
         return
     present = call.store.intention_get(intention.id).value if intention.id else None
     if present is not None:
-        _require_intention(call, WRITE, present.destination_name)
+        _require_intention(call, WRITE, present.destination_name, intention.destination_name)
     if call.request.op != "delete" or call.request.is_by_name:
         _require_destination_write(call, intention.destination_name)
 
@@ -135,14 +135,14 @@ def sees_intention(call: Call, intention: Intention) -> bool:
 async def filter_intention(call: Call, reply: r.IndexedIntentions) -> r.IndexedIntentions:
     for intention in reply.intentions:
         if not sees_intention(call, intention):
-            call.refuse(INTENTION, READ, intention.destination_name)
+            call.require_stored(INTENTION, READ, intention.destination_name)
     return reply
 
 
 def check_match(call: Call) -> None:
     match: r.IntentionQueryMatch | None = call.request.match
     for entry in match.entries if match is not None else ():
-        _require_intention(call, READ, entry.name)
+        _require_intention(call, READ, entry.name, entry.name)
 
 
 async def filter_matches(call: Call, reply: r.IndexedIntentionMatches) -> r.IndexedIntentionMatches:
@@ -152,7 +152,7 @@ async def filter_matches(call: Call, reply: r.IndexedIntentionMatches) -> r.Inde
         for intention in intentions:
             name = intention.source_name if match.type == "source" else intention.destination_name
             if name != entry.name and fold(name) == fold(entry.name) and not sees_intention(call, intention):
-                call.refuse(INTENTION, READ, name)
+                raise call.identity.denial(Permission(INTENTION, READ, name), hides_name=True)
     return reply
 
 

@@ -26,7 +26,7 @@ def check_apply(call: Call) -> None:
     present = call.store.query_get(request.query.id).value if request.query.id else None
     for query in (request.query, present):
         if query is not None and _is_named(query):
-            call.require(QUERY, Access.WRITE, query.name)
+            call.require_stored(QUERY, Access.WRITE, query.name, request.query.name)
 
 
 async def filter_query(call: Call, reply: r.IndexedPreparedQueries) -> r.IndexedPreparedQueries:
@@ -39,7 +39,7 @@ async def filter_explanation(call: Call, reply: r.PreparedQueryExplainResponse) 
 
 def _read(call: Call, query: PreparedQuery) -> PreparedQuery:
     if _is_named(query) and not call.allows(ACL, Access.WRITE):
-        call.require(QUERY, Access.READ, query.name)
+        call.require_stored(QUERY, Access.READ, query.name)
     return _hide_token(call, query)
 
 

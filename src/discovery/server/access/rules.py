@@ -8,10 +8,10 @@ from typing import Final
 from discovery.acl.permissions import ACL, EVENT, INTENTION, KEY, KEYRING, NODE, OPERATOR, SERVICE, SESSION, Access
 from discovery.model import methods
 from discovery.model import requests as r
-from discovery.model.records import Session
+from discovery.model.records import ANY, Session
 
 from . import agent_commands, catalog_reads, catalog_writes, keys, mesh, queries, transactions
-from .call import OPEN, Call, Rule, keep, requires
+from .call import OPEN, Call, Rule, keep, requires, when_selecting
 from .catalog_writes import require_on_node
 
 READ: Final = Access.READ
@@ -37,7 +37,7 @@ def _require_session(call: Call, session_id: str) -> None:
     """Require write access to the sessions of the node. A session that does not exist needs no permission."""
     session = call.store.session_get(session_id).value
     if session is not None:
-        call.require(SESSION, WRITE, session.node)
+        call.require_stored(SESSION, WRITE, session.node)
 
 
 def _sees_session(call: Call, session: Session) -> bool:
@@ -88,18 +88,35 @@ RULES: Final[dict[str, Rule]] = {
     methods.CATALOG_REGISTER_MANY: Rule(find_refusals=catalog_writes.find_refused_registrations),
     methods.CATALOG_DEREGISTER: Rule(check=catalog_writes.check_deregistration),
     methods.CATALOG_LIST_DATACENTERS: OPEN,
-    methods.CATALOG_LIST_NODES: Rule(filter=keep("nodes", catalog_reads.sees_node, NODE)),
-    methods.CATALOG_LIST_SERVICES: Rule(filter=catalog_reads.filter_service_names),
-    methods.CATALOG_SERVICE_NODES: Rule(filter=catalog_reads.filter_service_nodes),
-    methods.CATALOG_NODE_SERVICES: Rule(filter=catalog_reads.filter_node_services),
-    methods.CATALOG_NODE_SERVICE_LIST: Rule(filter=catalog_reads.filter_node_service_list),
-    methods.HEALTH_CHECKS_IN_STATE: Rule(filter=keep("health_checks", catalog_reads.sees_check, NODE, SERVICE)),
-    methods.HEALTH_NODE_CHECKS: Rule(filter=keep("health_checks", catalog_reads.sees_check, NODE, SERVICE)),
-    methods.HEALTH_SERVICE_CHECKS: Rule(filter=keep("health_checks", catalog_reads.sees_check, NODE, SERVICE)),
-    methods.HEALTH_SERVICE_NODES: Rule(filter=catalog_reads.filter_instances),
-    methods.INTERNAL_NODE_INFO: Rule(filter=catalog_reads.filter_node_dump),
+    methods.CATALOG_LIST_NODES: Rule(
+        filter=keep("nodes", catalog_reads.sees_node, NODE),
+        may_hide=when_selecting(lambda request: request.node_meta_filters or request.node_suffix, NODE),
+    ),
+    methods.CATALOG_LIST_SERVICES: Rule(
+        filter=catalog_reads.filter_service_names, may_hide=when_selecting(lambda request: request.node_meta_filters, SERVICE)
+    ),
+    methods.CATALOG_SERVICE_NODES: Rule(filter=catalog_reads.filter_service_nodes, may_hide=catalog_reads.may_hide_instances),
+    methods.CATALOG_NODE_SERVICES: Rule(filter=catalog_reads.filter_node_services, may_hide=catalog_reads.may_hide_on_node),
+    methods.CATALOG_NODE_SERVICE_LIST: Rule(
+        filter=catalog_reads.filter_node_service_list, may_hide=catalog_reads.may_hide_on_node
+    ),
+    methods.HEALTH_CHECKS_IN_STATE: Rule(
+        filter=keep("health_checks", catalog_reads.sees_check, NODE, SERVICE),
+        may_hide=when_selecting(lambda request: request.node_meta_filters or request.state != ANY, NODE, SERVICE),
+    ),
+    methods.HEALTH_NODE_CHECKS: Rule(
+        filter=keep("health_checks", catalog_reads.sees_check, NODE, SERVICE), may_hide=catalog_reads.may_hide_on_node
+    ),
+    methods.HEALTH_SERVICE_CHECKS: Rule(
+        filter=keep("health_checks", catalog_reads.sees_check, NODE, SERVICE), may_hide=catalog_reads.may_hide_instances
+    ),
+    methods.HEALTH_SERVICE_NODES: Rule(filter=catalog_reads.filter_instances, may_hide=catalog_reads.may_hide_instances),
+    methods.INTERNAL_NODE_INFO: Rule(filter=catalog_reads.filter_node_dump, may_hide=catalog_reads.may_hide_on_node),
     methods.INTERNAL_NODE_DUMP: Rule(filter=catalog_reads.filter_node_dump),
-    methods.INTERNAL_SERVICE_DUMP: Rule(filter=keep("nodes", catalog_reads.sees_instance, NODE, SERVICE)),
+    methods.INTERNAL_SERVICE_DUMP: Rule(
+        filter=keep("nodes", catalog_reads.sees_instance, NODE, SERVICE),
+        may_hide=when_selecting(lambda request: request.use_service_kind, NODE, SERVICE),
+    ),
     methods.INTERNAL_SERVICE_SUMMARIES: Rule(filter=catalog_reads.filter_summaries),
     # These endpoints filter their results themselves, before they count them. So do `KVS.Search` and `KVS.Locks`.
     methods.INTERNAL_SERVICE_HEALTH: Rule(),
@@ -107,7 +124,10 @@ RULES: Final[dict[str, Rule]] = {
     methods.INTERNAL_RECENT_CHANGES: Rule(),
     methods.INTERNAL_WRITE_ACCESS: SELF_CHECKED,
     methods.INTERNAL_USAGE: _OPERATOR_READ,
-    methods.INTERNAL_CHANGES: Rule(filter=keep("changes", _sees_change, KEY, NODE, SERVICE)),
+    methods.INTERNAL_CHANGES: Rule(
+        filter=keep("changes", _sees_change, KEY, NODE, SERVICE),
+        may_hide=when_selecting(lambda request: True, KEY, NODE, SERVICE),
+    ),
     methods.INTERNAL_ACCESS_DECISIONS: Rule(check=requires(ACL, READ)),
     methods.INTERNAL_TOKEN_USE: Rule(check=requires(ACL, READ)),
     methods.INTERNAL_EVENT_FIRE: Rule(check=requires(EVENT, WRITE, lambda request: request.name)),
@@ -117,19 +137,32 @@ RULES: Final[dict[str, Rule]] = {
     methods.AGENT_COMMAND_WAIT: OPEN,
     methods.AGENT_COMMAND_TAKE: Rule(check=agent_commands.check_node),
     methods.AGENT_COMMAND_REPORT: Rule(check=agent_commands.check_node),
-    methods.KVS_APPLY: Rule(check=keys.check_apply),
+    methods.KVS_APPLY: Rule(check=keys.check_apply, prepare=keys.limit_marker),
     methods.KVS_SEARCH: Rule(check=keys.check_list_keys),
     methods.KVS_LOCKS: Rule(),
     methods.KVS_GET: Rule(check=keys.check_get),
-    methods.KVS_LIST: Rule(check=keys.check_list, filter=keys.filter_entries),
-    methods.KVS_LIST_KEYS: Rule(check=keys.check_list_keys, prepare=keys.prepare_list_keys, filter=keys.filter_keys),
+    methods.KVS_LIST: Rule(
+        check=keys.check_list, filter=keys.filter_entries, may_hide=lambda call: keys.may_hide_below(call, call.request.key)
+    ),
+    methods.KVS_LIST_KEYS: Rule(
+        check=keys.check_list_keys,
+        prepare=keys.prepare_list_keys,
+        filter=keys.filter_keys,
+        may_hide=lambda call: keys.may_hide_below(call, call.request.prefix),
+    ),
     methods.SESSION_APPLY: Rule(check=_check_session_change),
-    methods.SESSION_GET: Rule(filter=keep("sessions", _sees_session, SESSION)),
+    methods.SESSION_GET: Rule(
+        filter=keep("sessions", _sees_session, SESSION), may_hide=when_selecting(lambda request: True, SESSION)
+    ),
     methods.SESSION_LIST: Rule(filter=keep("sessions", _sees_session, SESSION)),
-    methods.SESSION_NODE_SESSIONS: Rule(filter=keep("sessions", _sees_session, SESSION)),
+    methods.SESSION_NODE_SESSIONS: Rule(
+        filter=keep("sessions", _sees_session, SESSION), may_hide=lambda call: not call.allows(SESSION, READ, call.request.node)
+    ),
     methods.SESSION_RENEW: Rule(check=_check_session_renewal),
     methods.TXN_APPLY: Rule(find_refusals=transactions.find_refusals, filter=transactions.filter_results),
-    methods.TXN_READ: Rule(find_refusals=transactions.find_read_refusals, filter=transactions.filter_read_results),
+    methods.TXN_READ: Rule(
+        find_refusals=transactions.find_read_refusals, filter=transactions.filter_read_results, may_hide=transactions.may_hide
+    ),
     methods.COORDINATE_UPDATE: Rule(check=_check_coordinate_update),
     methods.COORDINATE_LIST_NODES: Rule(filter=keep("coordinates", catalog_reads.sees_node, NODE)),
     methods.COORDINATE_NODE: Rule(check=requires(NODE, READ, lambda request: request.node)),

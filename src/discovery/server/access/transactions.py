@@ -5,7 +5,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from discovery.acl.identity import PermissionDenied
-from discovery.acl.permissions import NODE, Access
+from discovery.acl.permissions import NODE, SERVICE, Access
 from discovery.acl.registrations import RegistrationRules
 from discovery.model import requests as r
 from discovery.tasks import Pauses
@@ -65,7 +65,7 @@ def _check_key(call: Call, op: r.TxnKVOp) -> None:
     elif op.verb in _KEY_CHECKS:
         require_key_read(call, key)
     elif op.verb not in _GETS:
-        require_key_write(call, key)
+        require_key_write(call, op.verb, op.dir_ent, is_in_transaction=True)
 
 
 async def filter_results(call: Call, reply: r.TxnResponse) -> r.TxnResponse:
@@ -76,6 +76,18 @@ async def filter_results(call: Call, reply: r.TxnResponse) -> r.TxnResponse:
 async def filter_read_results(call: Call, reply: r.TxnReadResponse) -> r.TxnReadResponse:
     visible = await select(call, reply.results or (), _sees_result)
     return reply if len(visible) == len(reply.results or ()) else call.mark_filtered(reply, results=visible)
+
+
+def may_hide(call: Call) -> bool:
+    """Implement `Rule.may_hide` for a transaction that only reads."""
+    return any(_may_hide_result(call, op) for op in call.request.ops)
+
+
+def _may_hide_result(call: Call, op: r.TxnOp) -> bool:
+    if op.kv is None:
+        return not call.sees_all((NODE, SERVICE))
+    key = op.kv.dir_ent.key
+    return not (call.identity.authorizer.allows_tree(Access.READ, key) if op.kv.verb == "get-tree" else sees_key(call, key))
 
 
 def _sees_result(call: Call, result: r.TxnResult) -> bool:

@@ -16,7 +16,7 @@ from discovery.model.config_entries import SERVICE_INTENTIONS
 from discovery.model.duration import Duration, InvalidDuration
 from discovery.model.errors import InvalidRequest, RequestFailed
 from discovery.model.identifiers import fold
-from discovery.model.records import HealthCheck, Intention, PreparedQuery, Session
+from discovery.model.records import HealthCheck, Intention, PreparedQuery, Session, misuses_reserved_id
 from discovery.model.service_rules import format_errors
 from discovery.server.timestamps import current_time
 from discovery.state.lookup import require_uuid, validate_node_id
@@ -91,6 +91,9 @@ class WriteValidator:
             raise InvalidRequest(f"Invalid Session TTL '{int(ttl)}', must be between {limits}")
 
     def validate_txn(self, request: r.TxnRequest) -> c.Txn:
+        for op in request.ops:
+            if op.check is not None and op.check.verb in ("set", "cas"):
+                _validate_check_id(op.check.check)
         return c.Txn(replace(request, token=""), current_time())
 
     def validate_prepared_query(self, request: r.PreparedQueryRequest) -> c.PreparedQueryChange:
@@ -176,7 +179,15 @@ def _normalize_check(check: HealthCheck, node: str) -> HealthCheck:
     """Fill in the defaults of a health check."""
     if check.node and check.node != node:
         raise InvalidRequest(f'check node "{check.node}" does not match node "{node}"')
+    _validate_check_id(check)
     return replace(check, node=node, check_id=check.check_id or check.name, status=check.status or "critical")
+
+
+def _validate_check_id(check: HealthCheck) -> None:
+    """Refuse a reserved ID for another purpose. The leader, for example, removes a node with `serfHealth` that has no agent."""
+    check_id = check.check_id or check.name
+    if misuses_reserved_id(check_id, check.service_id):
+        raise InvalidRequest(f'Check ID "{check_id}" is reserved for the agent. Choose another ID.')
 
 
 def _validate_query(query: PreparedQuery) -> None:
