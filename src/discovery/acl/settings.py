@@ -47,9 +47,9 @@ class AccessOptions(msgspec.Struct, frozen=True, kw_only=True):
     report_only: bool = False
     """Whether requests without permission are allowed and recorded."""
     down_policy: str = "extend-cache"
-    """What a client agent does with requests to its own endpoints while no server can be reached."""
+    """What an agent does with a token that it cannot check, because no server or no primary datacenter responds."""
     cache_ttl: float = 30.0
-    """Time after which a client agent asks again for the permissions of a token."""
+    """Time after which a client agent or a secondary datacenter asks again for the permissions of a token."""
     requires_key_list: bool = False
     """Whether recursive reads of keys need the access `list`."""
     initial_management: str = ""
@@ -64,6 +64,11 @@ class AccessOptions(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def default_policy(self) -> str:
         return "allow" if self.allow_by_default else "deny"
+
+    @property
+    def denies_in_outage(self) -> bool:
+        """Whether permissions end when they cannot be confirmed within `cache_ttl`."""
+        return self.down_policy == "deny" and not self.report_only
 
     def connects_by_default(self, authorizer: Authorizer) -> bool:
         """Return whether a connection between services is allowed if no intention matches. `authorizer` is the caller's."""

@@ -35,7 +35,8 @@ async def read_permissions(call: Call, request: PermissionsRequest) -> Permissio
     options: dict[str, Any] = {"datacenter": datacenter, "token": secret, "allow_stale": request.allow_stale}
     reply = await call(methods.ACL_TOKEN_READ, TokenReadRequest(token_id=secret, token_id_type="secret", **options))
     token = reply.token
-    if token is None:
+    # Servers without token replication also return the local tokens of the primary datacenter.
+    if token is None or (token.local and reply.source_datacenter not in ("", datacenter)):
         return Permissions(index=reply.index)
     roles: list[AclRole] = []
     if token.roles:

@@ -148,6 +148,7 @@ class Server:
         self._quorum = QuorumMonitor(
             self.replica, ping=self._ping, address_of=self.raft_node.addresses.find, name_of=self._find_name, log=log
         )
+        is_primary = options.access.primary_datacenter in ("", options.datacenter)
         self.identities = ServerIdentityResolver(
             self.store,
             options.access,
@@ -155,13 +156,10 @@ class Server:
             log=DecisionLog(time.time),
             uses=TokenUseLog(time.time(), options.token_use_file if options.access.enabled else None, log),
             wait_for_state=self.replica.finish_replay,
+            is_state_outdated=self._are_tokens_outdated,
+            primary=None if is_primary else RemoteTokens(options.access, self._datacenters.call),
         )
-
-        self._remote_tokens = RemoteTokens(self.identities, options.access, self._datacenters.call)
-        is_primary = options.access.primary_datacenter in ("", options.datacenter)
         self._primary = None if is_primary else PrimaryDatacenter(options.access, self._datacenters.call, log)
-        if not is_primary and not options.access.replicate_tokens:
-            self.identities.resolve_elsewhere = self._remote_tokens.resolve
 
         self.autopilot = self._create_autopilot()
         self._connect_ca = (
@@ -230,6 +228,13 @@ class Server:
             peers=lambda: self.replica.configuration.ids(),
             servers=lambda: find_servers(gossip.members(), options.datacenter),
         ).require
+
+    def _are_tokens_outdated(self) -> bool:
+        """Return whether the store may have revoked tokens. If it cannot follow the log, `acl.down_policy` decides."""
+        replica = self.replica
+        if replica.apply_failure:
+            return self._options.access.denies_in_outage
+        return replica.is_unreplayed or (replica.is_frozen and self._options.access.denies_in_outage)
 
     # --- Components ---
 
@@ -485,7 +490,7 @@ class Server:
             wait_until_ready=self._access.wait_until_ready,
         )
         for endpoints in (
-            acl.TokenEndpoints(service, self._remote_tokens),
+            acl.TokenEndpoints(service),
             acl.PolicyEndpoints(service),
             acl.RoleEndpoints(service),
             acl.LegacyEndpoints(service),

@@ -13,22 +13,20 @@ import msgspec
 from discovery.acl.authorizer import Authorizer
 from discovery.acl.authorizer_cache import AuthorizerCache
 from discovery.acl.decision_log import DecisionLog, ReportingAuthorizer
-from discovery.acl.identity import ANONYMOUS_ACCESSOR, EVERYONE, UNKNOWN_ACCESSOR, Identity, TokenUnknown
+from discovery.acl.identity import ANONYMOUS_ACCESSOR, EVERYONE, UNKNOWN_ACCESSOR, Identity, PermissionDenied, TokenUnknown
 from discovery.acl.settings import AccessOptions
 from discovery.model.acl import TokenRow
 from discovery.model.errors import DiscoveryError
 from discovery.state.acl import ANONYMOUS_SECRET
 from discovery.state.store import StateStore
 
+from .remote_tokens import RemoteTokens
 from .token_use import TokenUseLog
 
 _CAPACITY: Final = 65_536
 """Number of tokens whose permissions are cached."""
 _MIN_CAPACITY: Final = 64
 _NEVER: Final = float("inf")
-
-ResolveElsewhere = Callable[[str], Awaitable[Identity]]
-"""Function that finds the token of a secret in another datacenter. Raises `TokenUnknown`."""
 
 
 class _Resolved(msgspec.Struct, frozen=True, gc=False):
@@ -50,6 +48,7 @@ class ServerIdentityResolver:
 
     `log` records refusals, and `uses` the tokens of requests. `clock` returns seconds since 1970.
     `wait_for_state` returns when the store may be read: in the middle of a replay, it lacks valid tokens and has revoked ones.
+    `is_state_outdated` returns whether that is still so afterwards. `primary` is None in the primary datacenter.
     """
 
     def __init__(
@@ -61,14 +60,17 @@ class ServerIdentityResolver:
         log: DecisionLog,
         uses: TokenUseLog | None = None,
         wait_for_state: Callable[[], Awaitable[None]] | None = None,
+        is_state_outdated: Callable[[], bool] = lambda: False,
+        primary: RemoteTokens | None = None,
         clock: Callable[[], float] = time.time,
     ) -> None:
         self.enabled = options.enabled
         self.own_decisions = None
         self.log = log
         self.uses = uses or TokenUseLog(clock())
-        self.resolve_elsewhere: ResolveElsewhere | None = None
-        """Finds tokens that this datacenter does not store. None: it stores all of them."""
+        self._primary = primary if not options.replicate_tokens or options.denies_in_outage else None
+        """Source that must confirm each token. None: the own state is sufficient."""
+        self._is_state_outdated = is_state_outdated
         self._store = store
         self._options = options
         self._datacenter = datacenter
@@ -80,18 +82,53 @@ class ServerIdentityResolver:
     async def resolve(self, secret: str) -> Identity:
         if not self.enabled:
             return EVERYONE
+        secret = secret or ANONYMOUS_SECRET
+        return self._identify_valid(secret, await self.resolve_token(secret))
+
+    async def resolve_token(self, secret: str) -> TokenRow | None:
+        """Return the token of a secret in this datacenter, or None. It may have expired. The store may be read afterwards.
+
+        Raises `DiscoveryError` if the token cannot be checked now.
+        """
+        if self._primary is not None:
+            await self._require_state()
+            confirmed = await self._primary.find(self._select_confirmation(secret))
+            if confirmed is None or not self._options.replicate_tokens:
+                await self._require_state()
+                return confirmed
+        await self._require_state()
+        return self._store.acl.find_token(secret)
+
+    async def _require_state(self) -> None:
         if self._wait_for_state is not None:
             await self._wait_for_state()
-        if self.resolve_elsewhere is not None and self._store.acl.find_token(secret or ANONYMOUS_SECRET) is None:
-            return await self.resolve_elsewhere(secret)
-        return self.find(secret)
+        if self._is_state_outdated() and not self._options.report_only:
+            raise PermissionDenied(
+                "Permission denied: the token cannot be checked, because this server has not applied its log, which needs a"
+                " leader. Until it has, it accepts only its recovery token (acl.tokens.agent_recovery)"
+            )
+
+    def _select_confirmation(self, secret: str) -> str:
+        """Return the secret to ask the primary datacenter for. It does not know local tokens, but owns their policies."""
+        token = self._store.acl.find_token(secret)
+        return ANONYMOUS_SECRET if self._options.replicate_tokens and (token is None or token.local) else secret
 
     def find(self, secret: str) -> Identity:
-        """Return the identity of a secret from the own state, which must not be half applied. Raises `TokenUnknown`."""
+        """Return the identity of a secret from the own state, which must not be half applied.
+
+        Raises `TokenUnknown`, also if the primary datacenter has to be asked.
+        """
         if not self.enabled:
             return EVERYONE
-        acl, secret = self._store.acl, secret or ANONYMOUS_SECRET
-        token = acl.find_token(secret)
+        secret, primary = secret or ANONYMOUS_SECRET, self._primary
+        # Without replication, stored tokens are left over from a time with it.
+        if primary and not (self._options.replicate_tokens and primary.is_confirmed(self._select_confirmation(secret))):
+            raise TokenUnknown
+        return self._identify_valid(secret, self._store.acl.find_token(secret))
+
+    def _identify_valid(self, secret: str, token: TokenRow | None) -> Identity:
+        """Return the identity of a stored or fetched token. Raises `TokenUnknown` if it is None or has expired."""
+        acl = self._store.acl
         now, known = self._clock(), self._resolved.get(secret)
         if known is not None and known.token is token and known.version is acl.version and now < known.expires:
             self.uses.last_uses[known.token.accessor] = now

@@ -100,7 +100,7 @@ class PolicyEndpoints:
 def require_own(service: AclService, token: TokenRow, wanted: Iterable[str], own: Iterable[str]) -> None:
     """Refuse ids that do not belong to the caller's token, unless it may read everything."""
     if not set(wanted) <= set(own):
-        service.resolver.identify(token).require(ACL, READ)
+        service.resolver.find(token.secret).require(ACL, READ)
 
 
 class RoleEndpoints:

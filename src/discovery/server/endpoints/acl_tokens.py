@@ -16,7 +16,6 @@ from discovery.model.commands import AclDelete, AclSet
 from discovery.model.errors import InvalidRequest
 from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult
-from discovery.server.access.remote_tokens import RemoteTokens
 from discovery.server.access.resolver import is_expired
 from discovery.server.access.sources import list_sources
 from discovery.server.access.tokens import create_token, update_token
@@ -34,11 +33,8 @@ HIDDEN: Final = "<hidden>"
 
 
 class TokenEndpoints:
-    """`remote` finds tokens that only the primary datacenter stores."""
-
-    def __init__(self, service: AclService, remote: RemoteTokens, clock: Callable[[], float] = time.time) -> None:
+    def __init__(self, service: AclService, clock: Callable[[], float] = time.time) -> None:
         self._service = service
-        self._remote = remote
         self._clock = clock
 
     def add_to(self, dispatcher: Dispatcher) -> None:
@@ -55,10 +51,13 @@ class TokenEndpoints:
     async def _read(self, request: a.TokenReadRequest) -> a.TokenResponse:
         service = self._service
         service.require_enabled()
-        if not service.has_local_tokens:
-            return await service.forward_to_primary(methods.ACL_TOKEN_READ, request)
         # The owner of a secret may read its token.
         is_own = request.token_id_type != a.ACCESSOR
+        if not service.has_local_tokens:
+            reply = await service.forward_to_primary(methods.ACL_TOKEN_READ, request)
+            return replace(reply, token=None) if is_own and reply.token is not None and reply.token.local else reply
+        if is_own and not service.is_primary and await service.resolver.resolve_token(request.token_id) is None:
+            return build_reply(service.replica, a.TokenResponse, request, 1, source_datacenter=service.datacenter)
 
         def read(identity: Identity | None) -> QueryResult[tuple[a.AclToken | None, bool]]:
             if not is_own:
@@ -145,19 +144,16 @@ class TokenEndpoints:
         service = self._service
         service.require_enabled()
 
-        def read(_: Identity | None) -> QueryResult[TokenRow | None]:
-            acl, secret = service.acl, request.token or ANONYMOUS_SECRET
-            row = acl.find_token(secret)
-            topics = acl.permissions_topics(row)
-            if row is None and secret == ANONYMOUS_SECRET:
-                row = TokenRow(ANONYMOUS_ACCESSOR, ANONYMOUS_SECRET)
-            return QueryResult(acl.permissions_index(row), row, topics)
+        secret = request.token or ANONYMOUS_SECRET
+
+        def read(_: Identity | None) -> QueryResult[None]:
+            row = service.acl.find_token(secret)
+            return QueryResult(service.acl.permissions_index(row), None, service.acl.permissions_topics(row))
 
         result = await service.query(request, read, None)
-        row = result.value
-        if not service.has_local_tokens:
-            row = await self._remote.find(request.token)
-            await service.replica.finish_entry()
+        row = await service.resolver.resolve_token(secret)
+        if row is None and secret == ANONYMOUS_SECRET:
+            row = TokenRow(ANONYMOUS_ACCESSOR, ANONYMOUS_SECRET)
         if row is None or is_expired(row, self._clock()):
             return build_reply(service.replica, a.Permissions, request, result.index)
         service.resolver.uses.last_uses[row.accessor] = self._clock()

@@ -278,7 +278,7 @@ class Dispatcher:
             try:
                 return await self._execute_on_next_leader(method, request)
             except NoLeader:
-                if self._replica.is_recovering or self._replica.stopped:
+                if self._replica.is_recovering or self._replica.stopped or self._never_had_leader():
                     raise
         if self._replica.is_frozen and self._replica.leader_address:
             try:
@@ -293,11 +293,12 @@ class Dispatcher:
         return self._replica.is_frozen or self._replica.is_recovering or self._never_had_leader()
 
     def _never_had_leader(self) -> bool:
-        """Return whether this server has had no leader since its start. Its state may then be arbitrarily old.
+        """Return whether this server has had no leader for long enough to apply its log. Its state may be arbitrarily old.
 
         If it cannot apply its log, its state remains old, and clients may read it.
         """
-        return not self._replica.known_leader and self._replica.never_had_leader and not self._replica.apply_failure
+        replica = self._replica
+        return not replica.known_leader and (replica.never_had_leader or replica.is_unreplayed) and not replica.apply_failure
 
     async def _execute_as_leader(self, method: Method[Any, Reply], request: Any) -> WatchedReply[Reply]:
         if method in self._writes.validators:

@@ -280,6 +280,14 @@ class Replica:
         return self.space.is_full and not self.is_leader
 
     @property
+    def is_unreplayed(self) -> bool:
+        """Whether a restarted server has had no leader yet, or has not applied the log of its last run."""
+        raft, recovered = self._raft, self._last_recovered_index
+        if self._had_leader:
+            return raft.applied_index < recovered and raft.applied_index < raft.last_index
+        return recovered > 0 and not self.known_leader
+
+    @property
     def is_recovering(self) -> bool:
         """Whether the state is older than it once was: this server applies the log of its last run, or loads a snapshot."""
         raft = self._raft
