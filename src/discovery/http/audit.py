@@ -1,5 +1,6 @@
 """Audit events: who sent which request, with which token, and with which result. The format is that of Consul Enterprise."""
 
+import re
 import uuid
 from collections.abc import Callable
 from datetime import UTC, datetime
@@ -8,11 +9,12 @@ from urllib.parse import parse_qsl, quote, unquote, urlencode
 
 import msgspec
 
-from discovery.acl.identity import Identity, TokenUnknown
-from discovery.acl.resolver import Identities
-from discovery.model.errors import DiscoveryError
+from discovery.acl.identity import TokenUnknown
+from discovery.model.errors import DiscoveryError, InvalidRequest
 
+from .request.context import ApiServices, RequestContext
 from .request.http_request import HttpRequest
+from .routes import split_target
 
 _PATHS_WITH_SECRET: Final = ("/v1/acl/info/", "/v1/acl/destroy/", "/v1/acl/clone/")
 """Paths that end with the secret of a token."""
@@ -20,20 +22,24 @@ _HIDDEN: Final = "<hidden>"
 
 
 class AuditLog:
-    """Writes one event for each request. `write` gets a line, `default_token` returns the token for requests without one."""
+    """Writes one event for each request. `write` gets a line."""
 
-    def __init__(self, identities: Identities, default_token: Callable[[], str], write: Callable[[str], None]) -> None:
-        self._identities = identities
-        self._default_token = default_token
+    def __init__(self, api: ApiServices, write: Callable[[str], None]) -> None:
+        self._api = api
         self._write = write
 
     async def identify(self, request: HttpRequest) -> dict[str, str]:
         """Return the token of a request, without its secret. Call it before the request, which may delete the token."""
-        if not self._identities.enabled:
+        if not self._api.identities.enabled:
             return {}
-        query = dict(parse_qsl(request.target.partition("?")[2]))
+        path, query = split_target(request.target)
         try:
-            identity: Identity = await self._identities.resolve(query.get("token") or request.head.token or self._default_token())
+            context = RequestContext(self._api, request, path, "", query)
+        except InvalidRequest:
+            # No handler runs for such a query string.
+            context = RequestContext(self._api, request, path, "", "")
+        try:
+            identity = await self._api.identities.resolve(context.token)
         except TokenUnknown:
             return {"accessor_id": "", "description": "unknown token"}
         except DiscoveryError as error:
@@ -64,10 +70,12 @@ class AuditLog:
 
 def _hide_secrets(target: str) -> str:
     """Return the path and the query string without tokens."""
-    path, mark, query = target.partition("?")
+    path, query = split_target(target)
     path = quote(unquote(path))
     for prefix in _PATHS_WITH_SECRET:
-        if path.startswith(prefix):
-            path = prefix + _HIDDEN
-    pairs = parse_qsl(query, keep_blank_values=True)
-    return path + mark + urlencode([(name, _HIDDEN if name == "token" else value) for name, value in pairs], safe="<>")
+        if prefix in path:
+            path = path.partition(prefix)[0] + prefix + _HIDDEN
+    # Requests with another separator or spelling are refused, but their secrets are real.
+    pairs = parse_qsl(re.sub("(?i);(?=token=)", "&", query), keep_blank_values=True)
+    hidden = urlencode([(name, _HIDDEN if name.lower() == "token" else value) for name, value in pairs], safe="<>")
+    return f"{path}?{hidden}" if hidden else path

@@ -82,8 +82,7 @@ class HttpServer:
         """Create the server. With `write_audit_event`, each request causes a call of it, and no response is cached."""
         self._api = ApiServices(delegate, services, agent, metrics, options, identities=identities, access=access)
         self._router = Router()
-        tokens = self._api.access.tokens
-        self._audit = AuditLog(self._api.identities, lambda: tokens.default, write_audit_event) if write_audit_event else None
+        self._audit = AuditLog(self._api, write_audit_event) if write_audit_event else None
         self._direct_keys = direct_keys if self._audit is None else None
         self._request_metrics = RequestMetrics(metrics)
         self._request_log = RequestLog(report_slow)
@@ -282,6 +281,9 @@ class HttpServer:
             pending = self._process(request, found)
             reply = pending if isinstance(pending, Reply) else await pending
             status = reply.status
+            if status < 400 and not auth.get("accessor_id"):
+                # The leader may have accepted a new token that this agent did not know yet.
+                auth = await audit.identify(request)
         finally:
             audit.record(request, auth, status)
         return await self._finish(request, reply)
