@@ -10,11 +10,12 @@ from pathlib import Path
 from typing import IO
 
 from discovery.model.errors import NEWER_FORMAT_ADVICE
-from discovery.storage.files import LOG_FILE, atomic_write, make_directory, read_surviving_text
+from discovery.storage.files import LOG_FILE, atomic_write, make_directory, read_surviving_text, restrict_to_owner
 from discovery.telemetry import fields
 
 _log = logging.getLogger(__name__)
 
+_PATHS_WITH_SECRETS = ("raft", "serf", "services", "checks", "acl-tokens.json")
 _FORMAT = "1"
 """Version of the layout, and of all files in Consul's formats, which have no field for a version."""
 _MACHINE_ID = Path("/etc/machine-id")
@@ -50,6 +51,10 @@ class DataDirectory:
                 f"data_dir {self.path} is in use by another running agent; stop that agent or use another data_dir"
             ) from None
         self._check_format()
+        # Earlier releases, and copies of the directory, may have left files that all users can read.
+        for name in _PATHS_WITH_SECRETS:
+            with _using(self.path / name):
+                restrict_to_owner(self.path / name)
 
     def _check_format(self) -> None:
         """Refuse the directory of a later release. One without a version, such as Consul's, has the first format."""

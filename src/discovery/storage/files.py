@@ -7,6 +7,7 @@ import errno
 import fcntl
 import os
 import signal
+import stat
 import sys
 import threading
 import time
@@ -31,7 +32,7 @@ class LargeFile:
     Call either `finish` or `discard` at the end.
     """
 
-    def __init__(self, path: Path, mode: int = 0o666) -> None:
+    def __init__(self, path: Path, mode: int = 0o600) -> None:
         self.path = path
         self._file = os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb")
         self._unsynced = 0
@@ -113,6 +114,25 @@ def make_directory(directory: Path) -> None:
     for path in reversed(missing):
         path.mkdir(mode=0o700, exist_ok=True)
         fsync_dir(path.parent)
+
+
+def create_private_file(path: Path) -> None:
+    """Create an empty file that only its owner may use, unless it exists. Raise `OSError`."""
+    with contextlib.suppress(FileExistsError):
+        os.close(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
+
+
+def restrict_to_owner(path: Path) -> None:
+    """Remove all permissions of group and others from a file, or from all files below a directory. Raise `OSError`.
+
+    Links are not followed, except `path` itself if it leads to a directory. Files of other users remain as they are.
+    """
+    files = [os.path.join(folder, name) for folder, _, names in os.walk(path) for name in names] or [str(path)]
+    for file in files:
+        with contextlib.suppress(FileNotFoundError, PermissionError):
+            mode = os.lstat(file).st_mode
+            if stat.S_ISREG(mode) and mode & 0o077:
+                os.chmod(file, mode & 0o700)
 
 
 def atomic_write(

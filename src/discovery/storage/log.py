@@ -34,7 +34,7 @@ from discovery.raft.restart import outline
 from .acknowledged_writes import AcknowledgedWrites
 from .checkpoints import Checkpointer, checkpoint
 from .errors import CorruptLog, DataDirectoryLocked, DataDirectoryOwnerMismatch, DiskFull, StorageFailed, UnsupportedFormat
-from .files import fsync_dir, make_directory
+from .files import create_private_file, fsync_dir, make_directory
 from .wal import check_wal
 
 FORMAT_VERSION = b"2"
@@ -229,6 +229,7 @@ class LogStore:
     def copy_to(self, directory: Path) -> None:
         """Create a durable copy of the database in a new directory. Raise `StorageFailed` or `OSError`."""
         make_directory(directory)
+        create_private_file(directory / self.path.name)
         target = sqlite3.connect(directory / self.path.name)
         try:
             self._database.backup(target)
@@ -256,6 +257,8 @@ class LogStore:
         try:
             self._acknowledged_writes = AcknowledgedWrites(self.path)
             self._check_acknowledged_writes()
+            # SQLite gives the files beside the database the mode of the database.
+            create_private_file(self.path)
             self._database = sqlite3.connect(self.path, isolation_level=None, check_same_thread=False)
         except OSError as error:
             raise StorageFailed(f"{self.path}: {error}") from error

@@ -19,6 +19,7 @@ from discovery.local.persist import RegistrationStore
 from discovery.local.states import CheckStates
 from discovery.model.identifiers import join_host_port
 from discovery.model.records import HealthCheck
+from discovery.storage.files import restrict_to_owner
 
 from . import server_process
 from .consul import find_host, format_gossip_address
@@ -153,6 +154,7 @@ class NewServer:
                 shutil.copytree(source, target, ignore=shutil.ignore_patterns("*.tmp"))
             elif source.exists():
                 shutil.copy(source, target)
+            restrict_to_owner(target)
 
     def _read_log(self) -> str:
         return self.log_file.read_text(errors="replace")
