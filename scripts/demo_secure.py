@@ -60,6 +60,7 @@ def demo(folder: Path, stack: ExitStack) -> None:
     token = tokens["Management"]["SecretID"]
     for address in (*SERVERS, CLIENT):
         put(address, "/v1/agent/token/agent", {"Token": tokens["Agent"]["SecretID"]}, token)
+        put(address, "/v1/agent/token/dns", {"Token": tokens["DNS"]["SecretID"]}, token)
     say("the servers elected a leader, and `discovery acl init` created the tokens")
     until("the client agent", lambda: put(CLIENT, "/v1/kv/greeting", "hello", token) == 200)
     say(f"the client agent writes a key with a token. Without a token, the status is {put(CLIENT, '/v1/kv/greeting', '', '')}")

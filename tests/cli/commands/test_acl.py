@@ -195,10 +195,9 @@ def test_init_creates_tokens_for_agents(fake_agent: FakeAgent) -> None:
     fake_agent.set_response("PUT /v1/acl/token", {**TOKEN, "SecretID": "new"})
     for slot in ("agent", "dns"):
         fake_agent.set_response(f"PUT /v1/agent/token/{slot}", b"")
-    for method in ("GET", "PUT"):
-        fake_agent.set_response(f"{method} /v1/acl/token/{ANONYMOUS}", {"AccessorID": ANONYMOUS})
     result = fake_agent.run("acl", "init")
-    assert (result.code, result.err) == (0, "")
+    assert result.code == 0
+    assert result.err == 'The new token has the existing policy "dns". Check its rules with `acl policy read`.\n'
     assert result.out.startswith(f"Management token:  {SECRET}\nAgent token:       new\nDNS token:         new\n")
     assert {request.headers.get("X-Consul-Token") for request in fake_agent.requests[1:]} == {SECRET}
     assert fake_agent.request_lines.count("PUT /v1/acl/policy") == 1, "the policy dns exists already"

@@ -70,8 +70,7 @@ def _init(args: Arguments) -> None:
             tokens["Agent"] = _create_token(client, "agents", "Own requests of all agents", _AGENT_RULES)
             tokens["DNS"] = _create_token(client, "dns", "DNS lookups of all agents", _DISCOVERY_RULES)
             if args.flag("anonymous-read"):
-                anonymous = client.get(f"/v1/acl/token/{_ANONYMOUS_ACCESSOR}").json()
-                client.put(f"/v1/acl/token/{_ANONYMOUS_ACCESSOR}", {**anonymous, "Policies": [{"Name": "dns"}]})
+                _allow_anonymous_reads(client)
     finally:
         # Printed even after a failure, because nothing can show the management token again.
         if tokens:
@@ -81,6 +80,15 @@ def _init(args: Arguments) -> None:
             client.put(f"/v1/agent/token/{slot}", {"Token": token["SecretID"]})
     except RequestError as error:
         print(f"Warning: this agent does not use the tokens yet, add them to its configuration: {error}", file=sys.stderr)
+
+
+def _allow_anonymous_reads(client: Client) -> None:
+    """Add the policy for DNS to those of the anonymous token, and say so."""
+    path = f"/v1/acl/token/{_ANONYMOUS_ACCESSOR}"
+    anonymous = client.get(path).json()
+    others = [policy for policy in anonymous.get("Policies") or () if policy.get("Name") != "dns"]
+    client.put(path, {**anonymous, "Policies": [*others, {"Name": "dns"}]})
+    print('Added the policy "dns" to the anonymous token: requests without a token may read what DNS may read.', file=sys.stderr)
 
 
 def _format_tokens(tokens: dict[str, Any]) -> str:
@@ -99,7 +107,9 @@ def _authorize(client: Client, token: dict[str, Any]) -> Client:
 def _create_token(client: Client, policy: str, description: str, rules: str) -> dict[str, Any]:
     """Create a token with a policy. An existing policy with this name is used as it is."""
     names = {item["Name"] for item in client.get("/v1/acl/policies").json()}
-    if policy not in names:
+    if policy in names:
+        print(f'The new token has the existing policy "{policy}". Check its rules with `acl policy read`.', file=sys.stderr)
+    else:
         client.put("/v1/acl/policy", {"Name": policy, "Description": description, "Rules": rules})
     token: dict[str, Any] = client.put("/v1/acl/token", {"Description": description, "Policies": [{"Name": policy}]}).json()
     return token
@@ -205,7 +215,7 @@ INIT: Final = Action(
     (
         *SERVER_FLAGS,
         FORMAT,
-        Flag("anonymous-read", FlagType.BOOL, "Whether requests without a token may read nodes and services.", default=True),
+        Flag("anonymous-read", FlagType.BOOL, "Whether requests without a token may read nodes and services."),
     ),
     "With a management token (-token), the command creates only the other tokens.",
 )
