@@ -222,7 +222,7 @@ Access control:
   acl.enabled: Whether [access control lists](access-control.md) apply.
   acl.mode: Whether requests without permission are refused (`enforce`) or only recorded (`report`).
   acl.default_policy: Decision if no rule matches, `allow` or `deny`.
-  acl.down_policy: Decision if no server can resolve a token, `allow`, `deny`, `extend-cache` or `async-cache`.
+  acl.down_policy: Decision if no server or no primary datacenter can confirm a token, `allow`, `deny`, `extend-cache` or `async-cache`.
   acl.token_ttl: Time for which the agent caches the permissions of a token. The shortest of the three TTLs applies.
   acl.policy_ttl: Upper limit for `acl.token_ttl`, because policies are cached with their tokens.
   acl.role_ttl: Upper limit for `acl.token_ttl`, because roles are cached with their tokens.
