@@ -26,7 +26,8 @@ from tests.transport.peers import find
 from benchmarks.startup import read_cpu_seconds
 from discovery.cli.commands.connect_proxy import PROXY
 
-SETTINGS = "connect { enabled = true } limits { http_max_conns_per_client = 5000 } performance { raft_multiplier = 1 }"
+SETTINGS = """connect { enabled = true } performance { raft_multiplier = 1 }
+    limits { http_max_conns_per_client = 5000 grpc_max_conns_per_client = 5000 }"""
 ROUNDS = 3
 LOAD_SECONDS = 2
 DENIALS = 10

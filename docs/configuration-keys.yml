@@ -120,7 +120,7 @@ etcd's API:
   etcd.advertise_client_urls: URLs in the member list. Defaults to the listeners, with `advertise_addr` for `0.0.0.0`.
   etcd.listen_metrics_urls: URLs of further listeners, which serve only health and metrics.
   etcd.metrics: With `extensive` instead of `basic`, the metrics include the duration of calls.
-  etcd.max_conns_per_client: Connections from one address. 0 means no limit.
+  etcd.max_conns_per_client: Connections from one address. 0 means half of those that the port allows.
   etcd.quota_backend_bytes: Size of keys, values and history above which writes are refused. -1 means no limit.
   etcd.auto_compaction_mode: Unit of the retention, `periodic` for time or `revision`.
   etcd.auto_compaction_retention: History that remains, as a duration, or a number of hours or revisions. "0" keeps everything.
@@ -205,6 +205,7 @@ HTTP:
   discovery_max_stale: Age up to which followers serve catalog and health reads without `?stale`. 0 sends them to the leader.
 
 Limits:
+  limits.grpc_max_conns_per_client: Largest number of gRPC connections from one address, at most half of those that the port allows.
   limits.http_max_conns_per_client: Largest number of HTTP connections from one address.
   limits.https_handshake_timeout: Time in which an HTTPS client must complete the handshake.
   limits.rpc_handshake_timeout: Time in which a new connection to the server port must complete its handshake.

@@ -41,8 +41,8 @@ PACKAGES: dict[str, set[str]] = {
     "profiling": {"model", "tasks"},
     "watches": {"config", "lazy_imports", "local", "model", "telemetry", "tasks"},
     "external_checks": {"acl", "config", "local", "model", "telemetry", "tasks"},
-    "grpc": {"lazy_imports", "listeners", "telemetry", "tasks"},
-    "listeners": {"tasks", "telemetry", "tls_handshake"},
+    "grpc": {"lazy_imports", "listeners", "model", "telemetry", "tasks"},
+    "listeners": {"model", "tasks", "telemetry", "tls_handshake"},
     "dns": {"acl", "model", "telemetry", "tasks"},
     "daemon": {
         "acl", "cloud", "config", "connect", "dns", "gossip", "grpc", "http", "listeners", "local", "membership", "model", "raft",

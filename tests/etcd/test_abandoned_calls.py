@@ -82,7 +82,7 @@ async def test_gateway_client_that_uses_most_memory_is_disconnected(api: Api, na
     await write(api.backend, o.Put(b"a", bytes(2**20)))
     await api.send(requests[name])
     await wait_until(lambda: budget.used_bytes >= 2**20, "the buffers to be counted")
-    budget._max_bytes = 2**19
+    budget.max_bytes = 2**19
     assert "header" in await api.call(post("kv/put", b" " * 400_000 + b'{"key":"Yg=="}'))
     await wait_until(lambda: not api.connections._open, "the first client to be disconnected")
     assert budget.used_bytes == 0

@@ -13,8 +13,8 @@ import pytest
 from discovery.etcd.calls import Router
 from discovery.etcd.gateway import connection
 from discovery.etcd.gateway.routing import Gateway
-from discovery.etcd.memory_budget import MemoryBudget
 from discovery.etcd.options import EtcdOptions
+from discovery.model.limits import MemoryBudget
 from tests.cluster.agents import TIMEOUT_SECONDS
 
 from .helpers import ETCD_PORT, run_etcd_agent

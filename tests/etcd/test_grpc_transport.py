@@ -17,9 +17,9 @@ from discovery.etcd.grpc.connection import GrpcConnection
 from discovery.etcd.http2 import frames
 from discovery.etcd.http2.frames import encode_frame
 from discovery.etcd.http2.headers import encode_header
-from discovery.etcd.memory_budget import MemoryBudget
 from discovery.etcd.options import EtcdOptions
 from discovery.grpc.streams import MESSAGE_PREFIX
+from discovery.model.limits import MemoryBudget
 from tests.etcd.echo_service import EchoService
 
 HANDSHAKE = frames.PREFACE + encode_frame(frames.SETTINGS, 0, 0)
@@ -164,6 +164,28 @@ async def test_client_that_uses_most_memory_is_disconnected(server: Server, miss
     await (await server.connect(HANDSHAKE + b"".join(calls))).wait_for_close()
     waiting.respond(b"done")
     assert await honest == b"done"
+
+
+async def test_compressed_requests_count_with_their_full_size_until_the_call_ends(server: Server) -> None:
+    budget = server.connections.budget = MemoryBudget(2**22)
+    server.router.add_direct("/test/Hold", lambda _message, _call: None)
+    message = gzip.compress(bytes(2**20))
+
+    def encode_calls(path: bytes) -> bytes:
+        headers = {b":method": b"POST", b":path": path, b"content-type": b"application/grpc", b"grpc-encoding": b"gzip"}
+        block = b"".join(encode_header(*header) for header in headers.items())
+        return b"".join(
+            encode_frame(frames.HEADERS, frames.END_HEADERS, number, block)
+            + encode_frame(frames.DATA, frames.END_STREAM, number, MESSAGE_PREFIX.pack(True, len(message)) + message)
+            for number in range(1, 20, 2)
+        )
+
+    server.router.add_direct("/test/Finish", lambda _message, call: call.respond(b""))
+    finished = await server.connect(HANDSHAKE + encode_calls(b"/test/Finish"))
+    for _ in range(10):
+        await finished.read_frame(frames.DATA)
+    await (await server.connect(HANDSHAKE + encode_calls(b"/test/Hold"))).wait_for_close()
+    assert budget.used_bytes < 2**20
 
 
 @pytest.mark.parametrize("message", [gzip.compress(bytes(2**22)), gzip.compress(bytes(2**21))[:-1]], ids=["large", "truncated"])

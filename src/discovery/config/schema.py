@@ -55,7 +55,7 @@ _NO_EFFECT_YET: Final[Mapping[ValueType, str]] = {
         raft_logstore.disable_log_cache raft_logstore.verification.enabled raft_logstore.boltdb.no_freelist_sync
     """,
     ValueType.INT: """
-        protocol limits.grpc_max_conns_per_client
+        protocol
         telemetry.certificate.critical_threshold_days telemetry.certificate.warning_threshold_days
         telemetry.certificate.info_threshold_days
         ports.proxy_min_port ports.proxy_max_port ports.expose_min_port ports.expose_max_port

@@ -50,6 +50,7 @@ _NOT_NEGATIVE: Final = (
     "dns_config.soa.expire", "dns_config.soa.min_ttl", "dns_config.soa.refresh", "dns_config.soa.retry",
     "dns_config.udp_answer_limit", "limits.kv_max_value_size", "limits.txn_max_req_len", "raft_snapshot_threshold",
     "raft_trailing_logs", "retry_max", "retry_max_wan", "backup.retain", "etcd.max_conns_per_client",
+    "limits.grpc_max_conns_per_client",
 )  # fmt: skip
 _POSITIVE: Final = (
     "backup.timeout",

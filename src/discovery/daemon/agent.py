@@ -30,6 +30,7 @@ from discovery.local.services import LocalState
 from discovery.local.sync import Syncer
 from discovery.model.errors import DiscoveryError, RequestFailed
 from discovery.model.identifiers import ServerId, join_host_port
+from discovery.model.limits import ClientQuota
 from discovery.model.redaction import Redactor
 from discovery.model.server_members import ALIVE, SYNCED_TAG, find_servers
 from discovery.server.replication.raft_node import open_storage
@@ -410,7 +411,8 @@ class Agent:
             self._dns.start(dns_addresses)
         self._cleanup.push_async_callback(self._dns.stop)
         xds = XdsHandler(self._options, self._mode, self._local, self._http.leaf_certificates, self._access)
-        grpc = GrpcServer(max_connections=open_files.get_limit() // 8, handlers={XDS_PATH: xds})
+        quota = ClientQuota(open_files.get_limit() // 8, self._options.limits.grpc_max_conns_per_client)
+        grpc = GrpcServer(quota, handlers={XDS_PATH: xds})
         grpc_listeners = settings.grpc_listeners(self._options, self._certificates.grpc)
         with opening(f"gRPC on {_format_listeners(grpc_listeners)}"):
             await grpc.start(grpc_listeners)

@@ -16,11 +16,11 @@ from collections.abc import Hashable, Sequence
 from typing import Final
 
 from discovery.model.dns_name import Name
+from discovery.model.limits import ClientQuota
 from discovery.tasks import start_task
 from discovery.telemetry import Counter, fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
-from .client_quota import ClientQuota
 from .options import DnsOptions, parse_recursor
 from .wire import (
     HEADER,
@@ -66,8 +66,8 @@ class Recursors:
         self._shuffled = options.recursor_strategy == RANDOM
         self._rng = rng
         self._exceeded = exceeded
-        self._waiting = ClientQuota(MAX_WAITING)
-        self._sockets = ClientQuota(options.max_recursor_sockets)
+        self._waiting = _create_quota(MAX_WAITING)
+        self._sockets = _create_quota(options.max_recursor_sockets)
         self._attempts: dict[Hashable, asyncio.Task[bytes | None]] = {}
 
     def __bool__(self) -> bool:
@@ -202,3 +202,8 @@ async def _exchange_tcp(server: Address, query: bytes) -> bytes:
                 return response
     finally:
         writer.close()
+
+
+def _create_quota(total: int) -> ClientQuota:
+    """Return a limit of which one client may use a quarter."""
+    return ClientQuota(total, max(1, total // 4))

@@ -3,6 +3,8 @@
 import asyncio
 from typing import Final, cast
 
+from discovery.model.limits import ClientQuota
+
 from .query_handler import QueryHandler
 from .wire import HEADER, MAX_MESSAGE_BYTES
 
@@ -18,22 +20,24 @@ class Connections:
     def __init__(self, handler: QueryHandler, *, limit: int, idle_timeout: float = IDLE_TIMEOUT_SECONDS) -> None:
         self.handler = handler
         self.idle_timeout = idle_timeout
-        self._limit = limit
-        self._open: set[TcpConnection] = set()
+        self._quota = ClientQuota(limit)
+        self._open: dict[TcpConnection, str] = {}
+        """Address of the client of each connection."""
 
     def __len__(self) -> int:
         return len(self._open)
 
-    def register(self, connection: "TcpConnection") -> bool:
+    def register(self, connection: "TcpConnection", client: str) -> bool:
         """Add a connection. Return False if there are too many."""
-        if len(self._open) >= self._limit:
-            self.handler.record_dropped(f"limit of {self._limit} TCP connections reached")
+        if not self._quota.acquire(client):
+            self.handler.record_dropped(f"TCP connection of {client}: {self._quota.describe_refusal()}")
             return False
-        self._open.add(connection)
+        self._open[connection] = client
         return True
 
     def unregister(self, connection: "TcpConnection") -> None:
-        self._open.discard(connection)
+        if connection in self._open:
+            self._quota.release(self._open.pop(connection))
 
     def close(self) -> None:
         for connection in list(self._open):
@@ -60,12 +64,12 @@ class TcpConnection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         # The transports of uvloop implement `asyncio.Transport`, but are not derived from it.
         transport = cast(asyncio.Transport, transport)
-        if not self._connections.register(self):
+        peer = transport.get_extra_info("peername")
+        self._client = str(peer[0]) if peer else ""
+        if not self._connections.register(self, self._client):
             transport.abort()
             return
         self._transport = transport
-        peer = transport.get_extra_info("peername")
-        self._client = str(peer[0]) if peer else ""
         self._active_at = self._loop.time()
         self._schedule_idle_check(self._connections.idle_timeout)
 

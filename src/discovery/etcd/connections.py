@@ -4,18 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, cast
 
+from discovery.model.limits import ClientQuota, MemoryBudget
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
 from .calls import Router
 from .gateway.connection import HttpConnection
 from .grpc.connection import HANDSHAKE_SECONDS, GrpcConnection
 from .http2.frames import PREFACE
-from .memory_budget import MemoryBudget
 from .options import EtcdOptions
 
 _log = RateLimitedLog(logging.getLogger(__name__))
@@ -38,12 +37,12 @@ class Connections:
         find_refusal: Callable[[asyncio.Transport], str | None] = lambda _: None,
     ) -> None:
         self.budget = MemoryBudget()
+        self.quota = ClientQuota(options.max_connections, options.max_connections_per_client)
         self._router = router
         self._options = options
         self._create_http = create_http
         self._find_refusal = find_refusal
         self._open: set[_Connection] = set()
-        self._by_host: Counter[str] = Counter()
         self._one_closed = asyncio.Event()
 
     def accept(self) -> asyncio.Protocol:
@@ -68,25 +67,17 @@ class Connections:
             connection.transport.abort()
 
     def _add(self, connection: _Connection) -> None:
-        if reason := self._find_refusal(connection.transport) or self._find_reached_limit(connection.host):
+        if reason := self._find_refusal(connection.transport):
             connection.refuse(reason)
-        else:
+        elif self.quota.acquire(connection.host):
             self._open.add(connection)
-            self._by_host[connection.host] += 1
-
-    def _find_reached_limit(self, host: str) -> str | None:
-        if len(self._open) >= self._options.max_connections:
-            return f"{len(self._open)} connections are open; raise the limit for open files to allow more"
-        if host and 0 < self._options.max_connections_per_client <= self._by_host[host]:
-            return f"this client has reached its limit of {self._by_host[host]} connections"
-        return None
+        else:
+            connection.refuse(self.quota.describe_refusal("etcd.max_conns_per_client"))
 
     def _remove(self, connection: _Connection) -> None:
         if connection in self._open:
             self._open.remove(connection)
-            self._by_host[connection.host] -= 1
-            if not self._by_host[connection.host]:
-                del self._by_host[connection.host]
+            self.quota.release(connection.host)
             self._one_closed.set()
 
     def _create_protocol(self, first_bytes: bytes) -> asyncio.Protocol:

@@ -30,7 +30,7 @@ class EtcdOptions(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the common name of a client certificate is the name of a user."""
     max_connections: int = 512
     max_connections_per_client: int = 0
-    """0: no limit."""
+    """0: half of `max_connections`."""
     requires_remote_identity: bool = False
     """Whether other hosts need a client certificate or etcd's authentication, because ACLs deny by default."""
     allowed_origins: tuple[str, ...] = ()

@@ -14,6 +14,7 @@ from h2.connection import H2Connection
 from h2.events import DataReceived, Event, RequestReceived, StreamEnded, StreamReset
 from h2.exceptions import ProtocolError, StreamClosedError
 
+from discovery.model.limits import ClientQuota, MemoryBudget
 from discovery.tasks import start_task
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
@@ -41,12 +42,15 @@ _MAX_UNSENT_BYTES: Final = 32 * 2**20
 class GrpcConnection(asyncio.Protocol):
     """Connection of one client. `transports` contains those of all open connections."""
 
-    def __init__(self, transports: set[asyncio.Transport], max_connections: int, handlers: Mapping[str, StreamHandler]) -> None:
+    def __init__(
+        self, transports: set[asyncio.Transport], quota: ClientQuota, budget: MemoryBudget, handlers: Mapping[str, StreamHandler]
+    ) -> None:
         self._handlers = handlers
         self._streams: dict[int, Stream] = {}
         self._tasks: dict[int, asyncio.Task[None]] = {}
         self._transports = transports
-        self._max_connections = max_connections
+        self._quota = quota
+        self._budget = budget
         self._loop = asyncio.get_running_loop()
         self._http2 = H2Connection(H2Configuration(client_side=False))
         self._unread = bytearray()
@@ -56,8 +60,10 @@ class GrpcConnection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
         self._idle_timer = self._loop.call_later(IDLE_TIMEOUT_SECONDS, self._close_if_idle)
-        if len(self._transports) >= self._max_connections:
-            self._abort(f"{self._max_connections} connections are open; raise the limit for open files to allow more")
+        peer = transport.get_extra_info("peername")
+        self._client: str = peer[0] if isinstance(peer, tuple) else ""
+        if not self._quota.acquire(self._client):
+            self.abort(self._quota.describe_refusal("limits.grpc_max_conns_per_client"))
             return
         self._transports.add(self._transport)
         self._http2.initiate_connection()
@@ -65,14 +71,17 @@ class GrpcConnection(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._idle_timer.cancel()
-        self._transports.discard(self._transport)
+        if self._transport in self._transports:
+            self._transports.remove(self._transport)
+            self._quota.release(self._client)
+        self._budget.update(self, 0)
         for stream_id in list(self._streams):
             self._cancel_stream(stream_id)
         # The object refers to its own methods, which is a reference cycle.
         vars(self._http2).clear()
 
     def pause_writing(self) -> None:
-        self._abort("the client does not read its responses")
+        self.abort("the client does not read its responses")
 
     def data_received(self, data: bytes) -> None:
         if not self._unread:
@@ -89,7 +98,7 @@ class GrpcConnection(asyncio.Protocol):
                 with suppress(StreamClosedError):
                     self._handle(event)
         except ProtocolError as error:
-            self._abort(f"invalid HTTP/2 ({type(error).__name__})")
+            self.abort(f"invalid HTTP/2 ({type(error).__name__})")
             return
         del self._unread[:_PORTION_BYTES]
         if self._unread:
@@ -108,7 +117,7 @@ class GrpcConnection(asyncio.Protocol):
             elif event.stream_id in self._streams:
                 self._streams[event.stream_id].feed(event.data)
                 if sum(len(stream.unread) for stream in self._streams.values()) > _MAX_UNREAD_BYTES:
-                    self._abort(f"its requests are larger than {_MAX_UNREAD_BYTES} bytes")
+                    self.abort(f"its requests are larger than {_MAX_UNREAD_BYTES} bytes")
         elif isinstance(event, StreamEnded) and event.stream_id in self._request_bytes:
             self._respond(event.stream_id, self._request_bytes.pop(event.stream_id))
         elif isinstance(event, StreamEnded) and event.stream_id in self._streams:
@@ -176,6 +185,7 @@ class GrpcConnection(asyncio.Protocol):
         self._transport.write(self._http2.data_to_send())
         if sum(len(stream.unsent) for stream in self._streams.values()) > _MAX_UNSENT_BYTES:
             self.pause_writing()
+        self._budget.update(self, len(self._unread) + sum(stream.request_bytes for stream in self._streams.values()))
 
     def _send_data(self, stream_id: int, data: bytearray) -> None:
         while data and (size := min(self._http2.local_flow_control_window(stream_id), self._http2.max_outbound_frame_size)) > 0:
@@ -196,7 +206,7 @@ class GrpcConnection(asyncio.Protocol):
         else:
             self._transport.abort()
 
-    def _abort(self, reason: str) -> None:
+    def abort(self, reason: str) -> None:
         _log.warning("closing gRPC connection", client=self._transport.get_extra_info("peername"), reason=reason)
         self._transport.abort()
 

@@ -8,11 +8,14 @@ from discovery.lazy_imports import is_loaded, load_module
 from discovery.listeners.listener_set import ListenerSet
 from discovery.listeners.options import Listener
 from discovery.listeners.waiting_protocol import WaitingProtocol
+from discovery.model.limits import ClientQuota, MemoryBudget
 from discovery.tasks import BackgroundTasks
 
 from .streams import StreamHandler
 
 _CONNECTION_MODULE: Final = f"{__package__}.connection"
+_MAX_REQUEST_BYTES: Final = 64 * 2**20
+"""Limit for the headers and incomplete messages of all connections."""
 
 
 class _EarlyConnection(WaitingProtocol):
@@ -49,11 +52,12 @@ class _EarlyConnection(WaitingProtocol):
 
 
 class GrpcServer:
-    """Serves gRPC on any number of listeners, with at most `max_connections` open connections. `handlers` are by path."""
+    """Serves gRPC on any number of listeners, with as many connections as `quota` allows. `handlers` are by path."""
 
-    def __init__(self, max_connections: int, handlers: Mapping[str, StreamHandler]) -> None:
+    def __init__(self, quota: ClientQuota, handlers: Mapping[str, StreamHandler]) -> None:
         self._handlers = handlers
-        self._max_connections = max_connections
+        self._quota = quota
+        self._budget = MemoryBudget(_MAX_REQUEST_BYTES)
         self._listeners = ListenerSet("gRPC TLS")
         self._transports: set[asyncio.Transport] = set()
         self._early_transports: set[asyncio.Transport] = set()
@@ -61,7 +65,7 @@ class GrpcServer:
 
     async def start(self, listeners: Sequence[Listener]) -> None:
         """Open the listeners. Raises `OSError`."""
-        await self._listeners.open(listeners, self._accept)
+        await self._listeners.open(listeners, self._accept, self._quota)
 
     def stop(self) -> None:
         """Close the listeners and all connections."""
@@ -75,4 +79,4 @@ class GrpcServer:
             return _EarlyConnection(self._accept, self._early_transports, self._tasks)
         from .connection import GrpcConnection
 
-        return GrpcConnection(self._transports, self._max_connections, self._handlers)
+        return GrpcConnection(self._transports, self._quota, self._budget, self._handlers)

@@ -11,6 +11,8 @@ MESSAGE_PREFIX: Final = struct.Struct(">?I")
 """Whether a message is compressed, and its length."""
 _UNESCAPED: Final = " !\"'()*,/:;=[]{}"
 """Punctuation that needs no escaping in the text of a status."""
+_HEADER_OVERHEAD_BYTES: Final = 128
+"""Approximate size of the objects that hold one header."""
 
 
 class Status(IntEnum):
@@ -51,11 +53,17 @@ class Stream:
 
     def __init__(self, metadata: Mapping[str, str], flush: Callable[[], None]) -> None:
         self.metadata = metadata
+        self._metadata_bytes = sum(len(name) + len(value) + _HEADER_OVERHEAD_BYTES for name, value in metadata.items())
         self.unread = bytearray()
         self.unsent = bytearray()
         self._flush = flush
         self._has_ended = False
         self._arrived = asyncio.Event()
+
+    @property
+    def request_bytes(self) -> int:
+        """Memory for the headers and the unread messages."""
+        return self._metadata_bytes + len(self.unread)
 
     async def receive(self) -> bytes | None:
         """Return the next message, or None if the client has sent its last one. Raises `GrpcError`."""

@@ -5,6 +5,7 @@ import random
 import msgspec
 
 KIB = 1024
+DEFAULT_BODY_SIZE = 512 * KIB
 
 
 class HttpOptions(msgspec.Struct, frozen=True, kw_only=True):
@@ -49,6 +50,16 @@ class HttpOptions(msgspec.Struct, frozen=True, kw_only=True):
     response_cache_entries: int = 16384
     """Maximum number of encoded responses in the cache of the fast path. 0 disables the cache."""
     response_cache_bytes: int = 32 * KIB * KIB
+
+    @property
+    def max_body_size(self) -> int:
+        """Limit for a body whose endpoint has no limit of its own."""
+        return max(DEFAULT_BODY_SIZE, self.txn_max_request_size)
+
+    @property
+    def body_budget(self) -> int:
+        """Limit for the bodies of all requests in progress."""
+        return max(128 * KIB * KIB, 4 * self.max_body_size, 4 * self.kv_max_value_size)
 
     def wait_seconds(self, requested_ns: int) -> float:
         """Return the time in seconds after which a blocking query returns without a change.

@@ -13,8 +13,7 @@ from urllib.parse import quote
 
 from discovery.acl.resolver import UNRESTRICTED, Identities
 from discovery.acl.settings import AccessOptions
-from discovery.http.connection.connection import ConnectionFactory, EncodedResponse, Response
-from discovery.http.connection.connection_limit import ConnectionLimit
+from discovery.http.connection.connection import ConnectionFactory, ConnectionLimits, EncodedResponse, Response
 from discovery.http.connection.key_requests import KeyRequests
 from discovery.http.connection.parser import create_get_request
 from discovery.http.endpoints.access import anyone
@@ -86,7 +85,7 @@ class HttpServer:
         self._direct_keys = direct_keys if self._audit is None else None
         self._request_metrics = RequestMetrics(metrics)
         self._request_log = RequestLog(report_slow)
-        self._connection_limit = ConnectionLimit(options.max_connections_per_client, metrics.client_http_exceeded)
+        self._limits = ConnectionLimits(metrics.client_http_exceeded)
         self._fast_path = FastPath(
             cache=self._new_cache(options),
             holds_lease=delegate.holds_lease,
@@ -107,11 +106,11 @@ class HttpServer:
         """Open the listeners. If one fails, close all and raise its `OSError`."""
         if self._connections is None:
             self._connections = ConnectionFactory(
-                self._respond, self._fast_path, self._connection_limit, self._create_rate_limit(), self._request_log
+                self._respond, self._fast_path, self._limits, self._create_rate_limit(), self._request_log
             )
             self._renew_key_requests()
         try:
-            await self._listeners.open(listeners, self._connections)
+            await self._listeners.open(listeners, self._connections, self._limits.quota)
         except OSError:
             await self.stop()
             raise
@@ -164,7 +163,8 @@ class HttpServer:
 
     def _configure(self, options: HttpOptions) -> None:
         self._api.options = options
-        self._connection_limit.limit = options.max_connections_per_client
+        self._limits.quota.per_client = options.max_connections_per_client
+        self._limits.budget.max_bytes = options.body_budget
         # Cached responses contain the configured headers, so a new configuration needs a new cache.
         self._fast_path.cache = self._new_cache(options)
         self._write_networks: list[Network] = [ipaddress.ip_network(net, strict=False) for net in options.allow_write_http_from]

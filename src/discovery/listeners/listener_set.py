@@ -9,6 +9,8 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
+from discovery.model.limits import ClientQuota
+
 from .options import Listener
 from .socket_file import bind_socket_file
 
@@ -34,11 +36,14 @@ class ListenerSet:
         names = [sock.getsockname() for listener in self._open for sock in listener.sockets]
         return [(name[0], name[1]) for name in names if isinstance(name, tuple)]
 
-    async def open(self, listeners: Sequence[Listener], factory: ProtocolFactory) -> None:
-        """Open further listeners. If one fails, close all and raise its `OSError`."""
+    async def open(self, listeners: Sequence[Listener], factory: ProtocolFactory, quota: ClientQuota) -> None:
+        """Open further listeners. If one fails, close all and raise its `OSError`.
+
+        The protocols count their connections in `quota`. An address may have as many unfinished TLS handshakes in addition.
+        """
         try:
             for listener in listeners:
-                self._open.append(await self._listen(listener, factory))
+                self._open.append(await self._listen(listener, factory, quota))
         except OSError:
             self.close()
             raise
@@ -51,7 +56,7 @@ class ListenerSet:
             with suppress(FileNotFoundError):
                 os.unlink(self._socket_files.pop())
 
-    async def _listen(self, listener: Listener, factory: ProtocolFactory) -> asyncio.Server | TlsListener:
+    async def _listen(self, listener: Listener, factory: ProtocolFactory, quota: ClientQuota) -> asyncio.Server | TlsListener:
         loop = asyncio.get_running_loop()
         if listener.unix_path:
             bound = bind_socket_file(listener)
@@ -66,4 +71,4 @@ class ListenerSet:
         from .tls_listener import TlsListener
 
         bound.listen(_BACKLOG)
-        return TlsListener(bound, factory, listener.tls_context, listener.handshake_timeout, self._tls_name)
+        return TlsListener(bound, factory, listener.tls_context, listener.handshake_timeout, self._tls_name, quota)

@@ -7,6 +7,7 @@ import ssl
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, Final
 
+from discovery.model.limits import ClientQuota
 from discovery.tasks import keep_running, start_task
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.tls_handshake import HandshakeRefused, accept_tls
@@ -28,7 +29,8 @@ class TlsListener:
     """Accepts connections on `listening` and passes them to protocols created by `factory`.
 
     `context` returns the current TLS context, or None if there is no certificate. Then every connection fails. `timeout` is the
-    time in seconds that a client has for the handshake. `name` names the port in the log.
+    time in seconds that a client has for the handshake. `name` names the port in the log. An address may have as many
+    unfinished handshakes as `quota` allows it connections.
     """
 
     def __init__(
@@ -38,6 +40,7 @@ class TlsListener:
         context: Callable[[], ssl.SSLContext | None],
         timeout: float,
         name: str,
+        quota: ClientQuota,
     ) -> None:
         listening.setblocking(False)
         self.sockets: Sequence[socket.socket] = (listening,)
@@ -45,6 +48,8 @@ class TlsListener:
         self._context = context
         self._timeout = timeout
         self._name = name
+        self._quota = quota
+        self._handshakes = ClientQuota()
         self._tasks: set[asyncio.Task[None]] = set()
         self._spawn(keep_running(self._accept, listening))
 
@@ -70,10 +75,17 @@ class TlsListener:
                 _log.warning("connections cannot be accepted, trying again", port=self._name, error=error)
                 await asyncio.sleep(_PAUSE_AFTER_ERROR)
                 continue
-            self._spawn(self._handle(connection, address[0] if isinstance(address, tuple) else "socket file"))
+            host = address[0] if isinstance(address, tuple) else ""
+            # A reload may have changed the limit.
+            self._handshakes.per_client = limit = self._quota.client_limit
+            if self._handshakes.acquire(host):
+                self._spawn(self._handle(connection, host))
+            else:
+                _log.warning("refused connection, too many unfinished TLS handshakes", port=self._name, client=host, limit=limit)
+                connection.close()
 
-    async def _handle(self, connection: socket.socket, client: str) -> None:
-        established = False
+    async def _handle(self, connection: socket.socket, host: str) -> None:
+        client, established = host or "socket file", False
         try:
             async with asyncio.timeout(self._timeout):
                 first = await _peek_first_byte(connection)
@@ -89,6 +101,7 @@ class TlsListener:
         except OSError as error:
             _log.warning("TLS handshake failed", port=self._name, client=client, error=error or type(error).__name__)
         finally:
+            self._handshakes.release(host)
             if not established:
                 connection.close()
 

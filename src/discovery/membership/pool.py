@@ -49,6 +49,7 @@ from discovery.gossip.swim import GossipWarning, OutboundStream
 from discovery.gossip.timing import LAN, LOCAL, WAN, Timing
 from discovery.gossip.vivaldi import Coordinate as GossipCoordinate
 from discovery.model.errors import RequestFailed
+from discovery.model.limits import ClientQuota
 from discovery.model.records import Coordinate
 from discovery.tasks import BackgroundTasks, Guard
 from discovery.telemetry import Metrics, fields
@@ -174,6 +175,7 @@ class GossipPool:
         self._server: asyncio.Server | None = None
         self._connections: set[InboundConnection] = set()
         self._tasks = BackgroundTasks()
+        self._stream_quota = ClientQuota(_MAX_STREAMS, _MAX_STREAMS_PER_HOST)
         self._stream_worker = StreamWorker()
         self._deadline_handle: asyncio.TimerHandle | None = None
         self._next_deadline = 0.0
@@ -472,8 +474,7 @@ class GossipPool:
             self._process_output,
             self._connections,
             self._stream_worker,
-            limit=_MAX_STREAMS,
-            host_limit=_MAX_STREAMS_PER_HOST,
+            quota=self._stream_quota,
             timeout=timeout,
             metrics=self._metrics,
             allowed=self._allowed,

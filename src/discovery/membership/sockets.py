@@ -13,6 +13,7 @@ from discovery.gossip.members import Address
 from discovery.gossip.packets import Packet
 from discovery.gossip.swim import InboundStream, OutboundStream
 from discovery.model.identifiers import is_ipv6_wildcard, join_host_port, remove_mapped_prefix
+from discovery.model.limits import ClientQuota
 from discovery.telemetry import Metrics, fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
@@ -145,8 +146,7 @@ class UdpSocket:
 class InboundConnection(asyncio.Protocol):
     """Accepted TCP connection. `on_received` is called after the protocol core has processed a message or the end of a stream.
 
-    `limit` is the highest number of open connections, and `host_limit` that of one address.
-    With `allowed`, streams from other networks are closed without reading them.
+    `quota` limits the open connections. With `allowed`, streams from other networks are closed without reading them.
     """
 
     def __init__(
@@ -156,8 +156,7 @@ class InboundConnection(asyncio.Protocol):
         connections: "set[InboundConnection]",
         worker: StreamWorker,
         *,
-        limit: int,
-        host_limit: int,
+        quota: ClientQuota,
         timeout: float,
         metrics: Metrics,
         allowed: AllowedNetworks | None = None,
@@ -167,8 +166,7 @@ class InboundConnection(asyncio.Protocol):
         self._on_received = on_received
         self._connections = connections
         self._worker = worker
-        self._limit = limit
-        self._host_limit = host_limit
+        self._quota = quota
         self._timeout = timeout
         self._metrics = metrics
         self._transport: asyncio.Transport | None = None
@@ -186,9 +184,8 @@ class InboundConnection(asyncio.Protocol):
         if self._allowed is not None and not self._allowed.admit(self.host):
             transport.abort()
             return
-        of_host = sum(connection.host == self.host for connection in self._connections)
-        if len(self._connections) >= self._limit or of_host >= self._host_limit:
-            self._refuse("too many streams are open", open=len(self._connections), from_this_address=of_host)
+        if not self._quota.acquire(self.host):
+            self._refuse("too many streams are open", open=len(self._connections), limit_for_one_address=self._quota.client_limit)
             return
         self._metrics.memberlist_tcp_accept.inc()
         self._connections.add(self)
@@ -230,6 +227,8 @@ class InboundConnection(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._connections.discard(self)
+        if self._stream is not None:
+            self._quota.release(self.host)
         if self._timeout_handle is not None:
             self._timeout_handle.cancel()
         if self._stream is not None and not self._stream.is_finished:

@@ -1,7 +1,75 @@
 """Limits that several interfaces share."""
 
-from typing import Final
+from collections import Counter
+from typing import Final, Protocol
 
 MAX_NESTING: Final = 64
 """Levels of lists and maps in a request. The deepest structures of Consul's API have about ten."""
 MAX_PORT: Final = 65535
+
+
+class ClientQuota:
+    """Limit for a number of connections or tasks: `total` for all clients, and `per_client` for one address. 0: no limit.
+
+    One address gets at most half of `total`, so that it cannot keep out the others. Clients of a socket file have the empty
+    address, to which only `total` applies.
+    """
+
+    def __init__(self, total: int = 0, per_client: int = 0) -> None:
+        self.per_client = per_client
+        self._total = total
+        self._used = 0
+        self._used_by_client: Counter[str] = Counter()
+
+    @property
+    def client_limit(self) -> int:
+        """Number that one address may use. 0: no limit."""
+        half = (self._total + 1) // 2
+        return min(half, self.per_client) if half and self.per_client > 0 else half or self.per_client
+
+    def acquire(self, client: str) -> bool:
+        """Count one more for `client`. Return False if that would exceed a limit."""
+        if 0 < self._total <= self._used or (client and 0 < self.client_limit <= self._used_by_client[client]):
+            return False
+        self._used += 1
+        self._used_by_client[client] += 1
+        return True
+
+    def release(self, client: str) -> None:
+        self._used -= 1
+        self._used_by_client[client] -= 1
+        if not self._used_by_client[client]:
+            del self._used_by_client[client]
+
+    def describe_refusal(self, setting: str = "") -> str:
+        """Return why `acquire` has just refused a connection. `setting` is the configuration key for `per_client`."""
+        if 0 < self._total <= self._used:
+            return f"{self._used} connections are open; raise the limit for open files to allow more"
+        remedy = setting if self.client_limit == self.per_client else "the limit for open files"
+        return f"this client has reached its limit of {self.client_limit} connections; raise {remedy} to allow more"
+
+
+class Abortable(Protocol):
+    def abort(self, reason: str) -> None:
+        """End the connection at once, and log the reason."""
+
+
+class MemoryBudget:
+    """Limit for the buffers and calls of all connections of a port.
+
+    When it is exceeded, the connection that uses most is closed. So slow senders of long requests cannot keep out short ones.
+    """
+
+    def __init__(self, max_bytes: int = 2**30) -> None:
+        self.used_bytes = 0
+        self.max_bytes = max_bytes
+        self._sizes: dict[Abortable, int] = {}
+
+    def update(self, connection: Abortable, size: int) -> None:
+        self.used_bytes += size - self._sizes.pop(connection, 0)
+        if size:
+            self._sizes[connection] = size
+        if self.used_bytes > self.max_bytes:
+            largest = max(self._sizes, key=self._sizes.__getitem__)
+            self.used_bytes -= self._sizes.pop(largest)
+            largest.abort(f"unfinished calls need more than {self.max_bytes} bytes, and this client has the largest share")

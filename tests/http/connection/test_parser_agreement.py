@@ -11,8 +11,7 @@ from aiohttp.web import BaseRequest, Response, Server
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from discovery.http.connection.connection import ConnectionFactory, EncodedResponse
-from discovery.http.connection.connection_limit import ConnectionLimit
+from discovery.http.connection.connection import ConnectionFactory, ConnectionLimits, EncodedResponse
 from discovery.http.fastpath.cached_queries import FastPath
 from discovery.http.fastpath.response_cache import ResponseCache
 from discovery.http.request.http_request import HttpRequest
@@ -105,7 +104,7 @@ async def understood_by_connection(pieces: list[bytes]) -> tuple[list[Understood
         leader_contact=delegate.leader_contact,
         wait_seconds=lambda _requested: 1.0,
     )
-    connections = ConnectionFactory(respond, fast_path, ConnectionLimit(0, Counter()))
+    connections = ConnectionFactory(respond, fast_path, ConnectionLimits(Counter()))
     # `feed` would not wait for the thread that loads aiohttp.
     await connections.aiohttp.load()
     transport = await feed(connections(), pieces)

@@ -9,7 +9,6 @@ from collections.abc import Awaitable, Callable
 from http import HTTPStatus
 from typing import Final, cast
 
-from discovery.etcd.memory_budget import MemoryBudget
 from discovery.etcd_store.errors import STOPPED, EtcdError
 from discovery.grpc.streams import GrpcError
 from discovery.http.connection.connection import (
@@ -21,6 +20,7 @@ from discovery.http.connection.connection import (
 )
 from discovery.http.connection.parser import MAX_HEAD_BYTES, ChunkedBody, MalformedRequest, RequestParser, SizedBody
 from discovery.http.response.reply import date_header
+from discovery.model.limits import MemoryBudget
 from discovery.tasks import Pauses, cancel_task, start_task
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 

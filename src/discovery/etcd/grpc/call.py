@@ -37,6 +37,8 @@ class Channel:
     schedule_flush: Callable[[], None]
     max_message_bytes: int
     unread_bytes: int = 0
+    running_bytes: int = 0
+    """Size of the long or compressed requests of the calls in progress, after decompression."""
     uploads: OrderedDict[GrpcCall, None] = field(default_factory=OrderedDict)
     """Calls whose current request is larger than a window. Only the first ones may continue, which bounds their memory."""
     new_timeouts: dict[GrpcCall, tuple[float, bytes]] = field(default_factory=dict)
@@ -51,6 +53,8 @@ class GrpcCall(Call):
     """Size of the complete requests that the handler has not taken."""
     _counted_bytes = 0
     """Share of this call in `Channel.unread_bytes`."""
+    _running_bytes = 0
+    """Share of this call in `Channel.running_bytes`."""
 
     def __init__(self, channel: Channel, stream: Stream, head: RequestHead) -> None:
         self._channel = channel
@@ -106,6 +110,9 @@ class GrpcCall(Call):
             self._end_upload()
             if self.route.kind == "bidi_stream":
                 self._queued_bytes += _PREFIX_BYTES + len(message)
+            elif not self.has_ended:
+                self._running_bytes = len(message)
+                self._channel.running_bytes += len(message)
             self.feed(message)
         self._count_unread()
         if self._has_all_requests:
@@ -170,7 +177,8 @@ class GrpcCall(Call):
         self._counted_bytes = size
 
     def _discard_requests(self) -> None:
-        self._partial, self._queued_bytes = None, 0
+        self._channel.running_bytes -= self._running_bytes
+        self._partial, self._queued_bytes, self._running_bytes = None, 0, 0
         self._count_unread()
         self._end_upload()
 

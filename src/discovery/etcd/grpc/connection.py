@@ -15,9 +15,9 @@ from discovery.etcd.http2.frames import ACK, PING, ErrorCode, Http2Error
 from discovery.etcd.http2.headers import HeaderDecoder
 from discovery.etcd.http2.receiver import Receiver
 from discovery.etcd.http2.sender import Sender, Stream
-from discovery.etcd.memory_budget import MemoryBudget
 from discovery.etcd.options import EtcdOptions
 from discovery.grpc.streams import GrpcError, Status
+from discovery.model.limits import MemoryBudget
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
 from .call import Channel, GrpcCall
@@ -193,7 +193,7 @@ class GrpcConnection(asyncio.Protocol):
         elif self._is_stopping and not sender.streams:
             self._close()
         else:
-            buffered += sender.unsent_bytes + self._channel.unread_bytes
+            buffered += sender.unsent_bytes + self._channel.unread_bytes + self._channel.running_bytes
             self._counted_bytes = buffered + len(sender.streams) * _STREAM_BYTES
             self._budget.update(self, self._counted_bytes)
 

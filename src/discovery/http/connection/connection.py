@@ -30,13 +30,14 @@ from discovery.http.request.http_request import HttpRequest
 from discovery.http.request_log import RequestLog, read_status
 from discovery.http.response.errors import text_reply
 from discovery.http.response.reply import date_header, encode_response
+from discovery.model.limits import ClientQuota, MemoryBudget
 from discovery.model.rate_limit import ClientRateLimit
 from discovery.tasks import BackgroundTasks, Pauses, client_address, start_task
-from discovery.telemetry import fields
+from discovery.telemetry import Counter, fields
 from discovery.telemetry.delays import SLOW_SECONDS
+from discovery.telemetry.rate_limited_log import RateLimitedLog
 
 from .aiohttp_bridge import AiohttpBridge, LazyServer, encode_part, encode_start
-from .connection_limit import ConnectionLimit
 from .key_requests import KeyRequests
 from .parser import ChunkedBody, MalformedRequest, RequestParser, SizedBody
 
@@ -45,6 +46,7 @@ if TYPE_CHECKING:
 
 
 _log = logging.getLogger(__name__)
+_limited_log = RateLimitedLog(_log)
 
 HEAD_TIMEOUT_SECONDS: Final = 10.0
 """Time in which the head of a request must arrive, from its first byte."""
@@ -58,6 +60,8 @@ WRITE_TIMEOUT_SECONDS: Final = 60.0
 """Time after which a connection is closed if its client reads nothing of a response."""
 REFUSAL_TIMEOUT_SECONDS: Final = 5.0
 """Time that a refused client has to send its request, and then to read the response and to disconnect."""
+_MAX_REFUSED: Final = 100
+"""Connections of one address above its limit that wait for their 429. Further ones are closed at once."""
 _MAX_BUFFERED_BYTES: Final = 64 * 1024
 """Maximum size of the data that is buffered during a request, and of a body that is completed before its request is processed."""
 _MAX_BATCH_BYTES: Final = 16 * 1024
@@ -85,6 +89,16 @@ class EncodedResponse(msgspec.Struct, gc=False):
 Response: TypeAlias = "EncodedResponse | StreamResponse"
 
 
+class ConnectionLimits:
+    """Limits that the connections of all listeners share. `exceeded` counts the connections that `quota` refuses."""
+
+    def __init__(self, exceeded: Counter) -> None:
+        self.exceeded = exceeded
+        self.quota = ClientQuota()
+        self.refused = ClientQuota(per_client=_MAX_REFUSED)
+        self.budget = MemoryBudget()
+
+
 class ConnectionFactory:
     """Creates the connections of all listeners, and holds what they share.
 
@@ -96,13 +110,13 @@ class ConnectionFactory:
         self,
         respond: Callable[[HttpRequest], EncodedResponse | Awaitable[Response] | None],
         fast_path: FastPath,
-        limit: ConnectionLimit,
+        limits: ConnectionLimits,
         rate_limit: ClientRateLimit | None = None,
         log: RequestLog | None = None,
     ) -> None:
         self.respond = respond
         self.fast_path = fast_path
-        self.limit = limit
+        self.limits = limits
         self.rate_limit = rate_limit
         self.log = log or RequestLog()
         self.key_requests: KeyRequests | None = None
@@ -137,7 +151,9 @@ class Connection(asyncio.Protocol):
         "_arrival_timer",
         "_blocking_query",
         "_body",
+        "_body_bytes",
         "_body_paused",
+        "_counted_bytes",
         "_drain_waiter",
         "_fast_path",
         "_idle_timer",
@@ -145,6 +161,7 @@ class Connection(asyncio.Protocol):
         "_is_admitted",
         "_is_answered",
         "_loop",
+        "_quota",
         "_reading_paused",
         "_refreshing_for",
         "_remote",
@@ -167,6 +184,8 @@ class Connection(asyncio.Protocol):
         self._remote = ""
         self._is_admitted = True
         """Whether the connection is within the limit for its client."""
+        self._quota: ClientQuota | None = None
+        """Quota in which the connection is counted."""
         self._accepts_requests = True
         """False after a refusal. What the client still sends is discarded."""
         self._idle_until = self._loop.time() + FIRST_REQUEST_TIMEOUT_SECONDS
@@ -176,6 +195,9 @@ class Connection(asyncio.Protocol):
 
         self._unread = b""
         """Received data that was not processed yet."""
+        self._body_bytes = 0
+        """Received size of the body of the request in progress, unless it was short and arrived at once."""
+        self._counted_bytes = 0
         self._reading_paused = False
         self._body_paused = False
         """Whether aiohttp cannot take more of the body."""
@@ -213,21 +235,29 @@ class Connection(asyncio.Protocol):
         if isinstance(peer, tuple):
             self._remote = str(peer[0])
             transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-            self._is_admitted = self._accepts_requests = self._shared.limit.admit(self._remote)
-        if self._is_admitted:
+        limits = self._shared.limits
+        if limits.quota.acquire(self._remote):
+            self._quota = limits.quota
             self._idle_timer = self._loop.call_at(self._idle_until, self._on_idle_timeout)
-        else:
+            return
+        limits.exceeded.inc()
+        self._is_admitted = self._accepts_requests = False
+        if limits.refused.acquire(self._remote):
+            self._quota = limits.refused
             self._arrival_timer = self._loop.call_later(REFUSAL_TIMEOUT_SECONDS, self.close)
+        else:
+            self._transport.abort()
 
     def connection_lost(self, exc: BaseException | None) -> None:
         self._shared.connections.discard(self)
-        if self._remote and self._is_admitted:
-            self._shared.limit.release(self._remote)
+        if self._quota is not None:
+            self._quota.release(self._remote)
         for timer in (self._idle_timer, self._arrival_timer, self._write_timer):
             if timer is not None:
                 timer.cancel()
         self._accepts_requests = False
         self._unread = b""
+        self._release_body()
         if self._blocking_query is not None:
             self._blocking_query.end()
             self._blocking_query = None
@@ -271,6 +301,7 @@ class Connection(asyncio.Protocol):
         self._accepts_requests = False
         self._request = None
         self._unread = b""
+        self._release_body()
         self._stop_arrival_timer()
         self._release_aiohttp()
         if self._response_started:
@@ -282,6 +313,26 @@ class Connection(asyncio.Protocol):
             self._transport.write_eof()
         self._arrival_timer = self._loop.call_later(REFUSAL_TIMEOUT_SECONDS, self.close)
 
+    def abort(self, reason: str) -> None:
+        """End the connection because all requests together need too much memory."""
+        _limited_log.warning("closing HTTP connection", client=self._remote, reason=reason)
+        if self._body is not None and self._request is not None and not self._request.streams_body:
+            self._refuse(429, f"Too many large requests, try again later: {reason}")
+            self._control_reading()
+        else:
+            # A complete request may have been executed, so the client must not be told that it was refused.
+            self._accepts_requests = False
+            self._transport.abort()
+
+    def _count_memory(self) -> None:
+        """Report the size of the body and the buffered data to the budget, which may abort this connection."""
+        self._counted_bytes = self._body_bytes + len(self._unread) if self._accepts_requests else 0
+        self._shared.limits.budget.update(self, self._counted_bytes)
+
+    def _release_body(self) -> None:
+        self._body_bytes = 0
+        self._count_memory()
+
     def _refuse_malformed(self, error: MalformedRequest) -> None:
         _log.info("invalid HTTP request", extra=fields(client=self._remote, error=error))
         self._refuse(error.status, f"{error.status} {HTTPStatus(error.status).phrase}: {error}")
@@ -291,7 +342,11 @@ class Connection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         if not self._accepts_requests:
             if not self._is_admitted and not self._response_started:
-                self._refuse(429, self._shared.limit.refusal_text(self._remote))
+                self._refuse(
+                    429,
+                    f"Too many connections from {self._remote}: {self._shared.limits.quota.client_limit} are open, which is the "
+                    "limit. Use fewer connections, or raise limits.http_max_conns_per_client on this agent.",
+                )
             return
         if self._unread:
             data = self._unread + data
@@ -336,6 +391,8 @@ class Connection(asyncio.Protocol):
             self._unread = data[position:]
         if self._unread or self._reading_paused:
             self._control_reading()
+        if self._unread or self._body_bytes or self._counted_bytes:
+            self._count_memory()
 
     def _process_unread(self) -> None:
         """Continue with the buffered data, after a pause for other connections."""
@@ -378,6 +435,8 @@ class Connection(asyncio.Protocol):
             return start - position
         self._stop_arrival_timer()
         request.body = data[start:end]
+        if end - start > _MAX_BUFFERED_BYTES:
+            self._body_bytes = end - start
         if request.method != "GET" or not self._maybe_serve_cached(request, data if end - position == len(data) else None):
             self.read(request)
         return end - position
@@ -395,6 +454,8 @@ class Connection(asyncio.Protocol):
         except MalformedRequest as error:
             self._refuse_malformed(error)
             return 0
+        if not (self._is_answered or request.streams_body):
+            self._body_bytes += len(part)
         if body.is_complete:
             self._body = None
             self._stop_arrival_timer()
@@ -484,6 +545,7 @@ class Connection(asyncio.Protocol):
             self._end_request()
         else:
             self._is_answered = True
+            self._release_body()
         return True
 
     def restart_request(self, data: bytes) -> None:
@@ -501,6 +563,8 @@ class Connection(asyncio.Protocol):
         self._request = None
         self._response_started = self._is_answered = self._aiohttp_busy = False
         self._idle_until = self._loop.time() + IDLE_TIMEOUT_SECONDS
+        if self._body_bytes:
+            self._release_body()
         if self._shared.is_stopping:
             self.close()
         elif self._unread:

@@ -10,15 +10,16 @@ from discovery.http.request.context import RequestContext
 from discovery.http.request.json_body import CATALOG_RULES, DecodeError, Decoder, parse_json
 from discovery.http.response.reply import Reply
 from discovery.model import methods
-from discovery.model.errors import InvalidRequest
+from discovery.model.errors import InvalidRequest, TooLarge
 from discovery.model.naming import always
 from discovery.model.records import Record
 from discovery.model.requests import RegisterManyRequest, RegisterRequest, TxnError
 from discovery.tasks import Pauses, in_batches
 
-MAX_BODY: Final = 64 * 1024 * 1024
+MAX_BODY: Final = 16 * 1024 * 1024
 """Maximum size of the body in bytes."""
-_MAX_VALUES: Final = 2_000_000
+_MAX_VALUES: Final = 262_144
+_MAX_REGISTRATIONS: Final = 20_000
 _registration: Final = Decoder(RegisterRequest, CATALOG_RULES)
 
 
@@ -63,6 +64,8 @@ async def _decode(body: bytes) -> list[RegisterRequest]:
         raise InvalidRequest(f"Request decode failed: {error}") from None
     if type(value) is not list:
         raise InvalidRequest("Request decode failed: expected an array of registrations")
+    if len(value) > _MAX_REGISTRATIONS:
+        raise TooLarge(f"Request contains too many registrations ({len(value)} > {_MAX_REGISTRATIONS}), send several requests")
     registrations = []
     pauses = Pauses()
     for position, item in enumerate(value):

@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import socket
 import struct
-import sys
 from typing import TYPE_CHECKING
 
 from discovery.http.openapi.operation import documented
@@ -69,6 +68,6 @@ class _Download:
 @documented("Replaces the whole state with the state in a snapshot archive.", params=("dc", "token"), body=bytes)
 async def restore(context: RequestContext) -> Reply:
     # The leader limits the size by its free disk space.
-    archive = context.iterate_body(sys.maxsize)
+    archive = context.iterate_body()
     await context.api.delegate.restore_snapshot(archive, datacenter=context.datacenter, token=context.token)
     return DONE

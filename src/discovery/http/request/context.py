@@ -5,16 +5,18 @@ from __future__ import annotations
 import asyncio
 import random
 import re
+import sys
 from collections.abc import AsyncIterator, Awaitable, Mapping
 from time import perf_counter
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from msgspec.structs import replace
 
-from discovery.acl.identity import Identity
+from discovery.acl.identity import Identity, PermissionDenied
+from discovery.acl.permissions import Access
 from discovery.acl.resolver import UNRESTRICTED, Identities
 from discovery.acl.settings import AccessOptions
-from discovery.http.options import HttpOptions
+from discovery.http.options import DEFAULT_BODY_SIZE, HttpOptions
 from discovery.http.request_metrics import Metrics
 from discovery.http.response.cache_policy import CachePolicy, index_headers, is_too_old, leader_headers
 from discovery.http.response.errors import bad_request
@@ -35,7 +37,6 @@ from .query_string import NO_PARAMS, Params, blocking_options, consistency_optio
 from .read_cache import ReadCache
 
 if TYPE_CHECKING:
-    from aiohttp import StreamReader
     from aiohttp.web import StreamResponse
 
     from .json_body import Decoder
@@ -44,8 +45,8 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 QueryT = TypeVar("QueryT", bound=QueryOptions)
 
-MAX_BODY: Final = 16 * 1024 * 1024
-"""Maximum size in bytes of a body for which Consul has no specific limit."""
+_SHORT_BODY_BYTES: Final = 64 * 1024
+"""Size up to which a body is read for any token."""
 _ENTERPRISE: Final = "Namespaces are a Consul Enterprise feature"
 _CATALOG_PATHS: Final = ("/v1/catalog/", "/v1/health/")
 _TOO_LARGE: Final = "Request body too large, max size: {limit} bytes."
@@ -196,22 +197,36 @@ class RequestContext:
                     ' ".." as a part between slashes.'
                 )
 
-    async def read_body(self, limit: int = MAX_BODY, too_large: str = _TOO_LARGE) -> bytes:
-        """Read the body. Raises `TooLarge` as soon as it exceeds `limit` bytes.
+    async def read_body(self, limit: int | None = None, too_large: str = _TOO_LARGE) -> bytes:
+        """Read the body. Raises `TooLarge` as soon as it exceeds `limit` bytes, and the errors of `_require_writer`.
 
         `too_large` is the text of this error, in which `{size}` and `{limit}` are replaced.
         """
-        self._accept_body(limit, too_large)
-        if self.request.aiohttp is None:
-            return self.request.body
-        body = await _read_content(self.request.content, limit)
-        if body is None:
-            raise TooLarge(too_large.format(size=f"more than {limit}", limit=limit))
-        return body
+        limit = self.api.options.max_body_size if limit is None else limit
+        request = self.request
+        if request.aiohttp is None and len(request.body) <= min(limit, _SHORT_BODY_BYTES):
+            return request.body
+        unchecked_bytes = await self._accept_body(limit, too_large)
+        if request.aiohttp is None:
+            return request.body
+        content, body = request.content, bytearray()
+        try:
+            while not content.at_eof():
+                body += await content.readany()
+                if len(body) > limit:
+                    raise TooLarge(too_large.format(size=f"more than {limit}", limit=limit))
+                if len(body) > unchecked_bytes:
+                    await self._require_writer(unchecked_bytes)
+                    unchecked_bytes = limit
+            return bytes(body)
+        finally:
+            # The traceback of an error refers to this frame, and may remain until the connection is closed.
+            body.clear()
 
-    async def iterate_body(self, limit: int) -> AsyncIterator[bytes]:
-        """Yield the body in chunks. Raises `TooLarge`, and `InvalidRequest` if the client sends nothing for 30 s."""
-        self._accept_body(limit, _TOO_LARGE)
+    async def iterate_body(self) -> AsyncIterator[bytes]:
+        """Yield a body of any size in chunks. Raises `InvalidRequest` if the client sends nothing for 30 s."""
+        unchecked_bytes = await self._accept_body(sys.maxsize, _TOO_LARGE)
+        self.request.streams_body = True
         content, size = self.request.content, 0
         while not content.at_eof():
             try:
@@ -220,19 +235,37 @@ class RequestContext:
             except TimeoutError:
                 raise InvalidRequest(f"the request body is incomplete: no data for {_BODY_TIMEOUT_SECONDS:g} s") from None
             size += len(chunk)
-            if size > limit:
-                raise TooLarge(_TOO_LARGE.format(limit=limit))
+            if size > unchecked_bytes:
+                await self._require_writer(unchecked_bytes)
+                unchecked_bytes = sys.maxsize
             if chunk:
                 yield chunk
 
-    def _accept_body(self, limit: int, too_large: str) -> None:
-        """Refuse a body whose announced size exceeds `limit`. Otherwise let the client send it."""
+    async def _accept_body(self, limit: int, too_large: str) -> int:
+        """Refuse a body because of its announced size, or let the client send it.
+
+        Return the number of bytes that may be read without a call of `_require_writer`.
+        """
         request = self.request
         size = request.head.content_length or len(request.body)
         if size > limit:
             raise TooLarge(too_large.format(size=size, limit=limit))
+        # A token may be valid, or may write, only in the datacenter of the request.
+        unchecked_bytes = _SHORT_BODY_BYTES if self.datacenter == self.api.agent.datacenter else DEFAULT_BODY_SIZE
+        if size > unchecked_bytes:
+            await self._require_writer(unchecked_bytes)
+            unchecked_bytes = limit
         if request.head.expects_continue and request.aiohttp is not None and request.aiohttp.transport is not None:
             request.aiohttp.transport.write(_CONTINUE)
+        return unchecked_bytes
+
+    async def _require_writer(self, exceeded_bytes: int) -> None:
+        """Raise `TokenUnknown` or `PermissionDenied` unless the token may write something, or ACLs only report."""
+        authorizer = (await self.identify()).authorizer
+        if authorizer.actual is authorizer and not authorizer.allows_any(Access.WRITE):
+            raise PermissionDenied(
+                f"Permission denied: a request body of more than {exceeded_bytes} bytes needs a token with a write permission"
+            )
 
     async def decode_body(self, decoder: Decoder[T], prefix: str = "Request decode failed: ") -> T:
         """Read and decode the JSON body. Raises `InvalidRequest` with `prefix` and Go's error text if it is not valid."""
@@ -381,17 +414,3 @@ def raw_query_reply(
 
 DONE: Final = Reply()
 """Successful reply without a body."""
-
-
-async def _read_content(content: StreamReader, limit: int) -> bytes | None:
-    """Return all of `content`, or None if it exceeds `limit` bytes."""
-    body = await content.readany()
-    if not content.at_eof():
-        parts, size = [body], len(body)
-        while not content.at_eof():
-            parts.append(await content.readany())
-            size += len(parts[-1])
-            if size > limit:
-                return None
-        body = b"".join(parts)
-    return body if len(body) <= limit else None

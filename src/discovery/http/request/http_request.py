@@ -46,6 +46,8 @@ class HttpRequest(msgspec.Struct):
     body: bytes = b""
     aiohttp: "BaseRequest | None" = None
     cache_key: str | None = None
+    streams_body: bool = False
+    """Whether the handler passes the body on in parts, so that it does not accumulate in memory."""
 
     @property
     def content(self) -> "StreamReader":
