@@ -237,6 +237,29 @@ def test_refusal_names_only_what_the_request_named(cluster: Cluster) -> None:
     assert "hidden-query" in json.dumps(manage(client, "GET", "internal/acl/decisions"))
 
 
+def test_error_of_config_entry_names_no_hidden_service(cluster: Cluster) -> None:
+    client, token = cluster.clients[0], grant(cluster, "service:up:write", "service:middle:read")
+    for name in ("up", "middle", "hidden-step", "hidden-caller"):
+        manage(client, "PUT", "config", {"Kind": "service-defaults", "Name": name, "Protocol": "http"})
+    manage(
+        client,
+        "PUT",
+        "config",
+        {"Kind": "service-router", "Name": "hidden-caller", "Routes": [{"Destination": {"Service": "up"}}]},
+    )
+    for name, target in (("middle", "hidden-step"), ("hidden-step", "up")):
+        manage(client, "PUT", "config", {"Kind": "service-resolver", "Name": name, "Redirect": {"Service": target}})
+    requests: list[tuple[str, str, object]] = [
+        ("PUT", "config", {"Kind": "service-defaults", "Name": "up", "Protocol": "tcp"}),
+        ("DELETE", "config/service-defaults/up", None),
+        ("PUT", "config", {"Kind": "service-resolver", "Name": "up", "Redirect": {"Service": "middle"}}),
+    ]
+    for method, path, body in requests:
+        assert b"hidden-" in send(client, method, path, MANAGEMENT, body)[2]
+        text = send(client, method, path, token, body)[2]
+        assert (b"<hidden>" in text, b"hidden-" in text) == (True, False), text
+
+
 def test_header_for_filtered_results_confirms_no_guess(cluster: Cluster) -> None:
     client, node_id = cluster.clients[0], "abcdef00-0000-4000-8000-000000000000"
     service, check = {"Service": "right", "Tags": ["right"]}, {"Name": "c", "ServiceID": "right", "Status": "passing"}

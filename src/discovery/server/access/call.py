@@ -74,6 +74,7 @@ class Rule(msgspec.Struct, frozen=True, kw_only=True):
 
     `may_hide` is for queries that select by a name or value, and tells whether the token's rules could hide a result. It
     replaces what `filter` reports, which would confirm a guess. It returns None if the query is no guess about hidden objects.
+    `redact` removes hidden names from the text of an `InvalidRequest` that the endpoint raises.
     """
 
     check: Callable[[Call], None] = _allow
@@ -81,6 +82,7 @@ class Rule(msgspec.Struct, frozen=True, kw_only=True):
     filter: Callable[[Call, Any], Awaitable[Any]] | None = None
     prepare: Callable[[Call], Any] | None = None
     may_hide: Callable[[Call], bool | None] | None = None
+    redact: Callable[[Call, str], str] | None = None
     is_open: bool = False
     servers_only: bool = False
     checks_itself: bool = False

@@ -10,7 +10,7 @@ from discovery.acl.identity import UNKNOWN_ACCESSOR, PermissionDenied
 from discovery.acl.permissions import Access
 from discovery.acl.resolver import Identities
 from discovery.model.delegate import WatchedReply
-from discovery.model.errors import DiscoveryError
+from discovery.model.errors import DiscoveryError, InvalidRequest
 from discovery.model.methods import Method
 from discovery.model.records import CheckServiceNode, DirEntry
 from discovery.state.store import StateStore
@@ -73,7 +73,12 @@ class Guard:
             # The token may have lost permissions while the query waited.
             call = await self._check(rule, request)
         else:
-            watched = await run(method, prepared, *details)
+            try:
+                watched = await run(method, prepared, *details)
+            except InvalidRequest as error:
+                if rule.redact is None:
+                    raise
+                raise InvalidRequest(rule.redact(call, error.text), status=error.status) from None
         if rule.filter is None:
             return watched
         filtered = await rule.filter(call, watched.reply)

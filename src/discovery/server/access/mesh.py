@@ -1,5 +1,6 @@
 """Rules for config entries, discovery chains and intentions."""
 
+import re
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
@@ -20,6 +21,8 @@ _SERVICE_KINDS: Final = frozenset({"service-defaults", "service-router", "servic
 _GATEWAY_KINDS: Final = frozenset({"ingress-gateway", "terminating-gateway", "api-gateway"})
 _OPERATOR_KINDS: Final = frozenset({"control-plane-request-limit", "rate-limit"})
 _PUBLIC_KINDS: Final = frozenset({"proxy-defaults", "mesh"})
+_NAMED_SERVICE: Final = re.compile(r'(discovery chain|service|intentions of) "([^"]*)"')
+_CYCLE: Final = re.compile(r"^(detected circular [a-z ]+: )\[.*", re.DOTALL)
 
 
 # --- Config entries ---------------------------------------------------------------------------------------------------
@@ -43,6 +46,18 @@ def check_entry_change(call: Call) -> None:
             for service in _find_services({**(request.entry or {}), "Meta": None}):
                 if service != request.name:
                     call.require(SERVICE, READ, service)
+
+
+def redact_entry_error(call: Call, text: str) -> str:
+    """Remove hidden services from an error. A change is also refused if it makes the entries of other services invalid."""
+    request: r.ConfigEntryRequest = call.request
+    if request.kind in _GATEWAY_KINDS or call.sees_all((SERVICE,)):
+        return text
+
+    def hide(found: re.Match[str]) -> str:
+        return found[0] if found[2] == request.name or call.allows(SERVICE, READ, found[2]) else f'{found[1]} "<hidden>"'
+
+    return _CYCLE.sub(r"\1[<hidden>]", _NAMED_SERVICE.sub(hide, text))
 
 
 def _find_services(value: Any) -> Iterator[str]:

@@ -174,7 +174,7 @@ RULES: Final[dict[str, Rule]] = {
     methods.PREPARED_QUERY_EXECUTE: Rule(),
     methods.PREPARED_QUERY_EXECUTE_REMOTE: Rule(),
     methods.PREPARED_QUERY_EXPLAIN: Rule(filter=queries.filter_explanation),
-    methods.CONFIG_ENTRY_APPLY: Rule(check=mesh.check_entry_change),
+    methods.CONFIG_ENTRY_APPLY: Rule(check=mesh.check_entry_change, redact=mesh.redact_entry_error),
     methods.CONFIG_ENTRY_GET: Rule(check=mesh.check_entry_read, filter=mesh.filter_entry),
     methods.CONFIG_ENTRY_LIST: Rule(filter=mesh.filter_entries),
     methods.DISCOVERY_CHAIN_GET: Rule(check=requires(SERVICE, READ, lambda request: request.name), filter=mesh.filter_chain),
