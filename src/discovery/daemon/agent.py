@@ -38,7 +38,7 @@ from discovery.tasks import BackgroundTasks, keep_running, stop_agent_on_failure
 from discovery.telemetry import Logs, Metrics, fields
 
 from . import open_files, settings
-from .agent_commands import CommandReceiver
+from .agent_commands import CommandReceiver, find_remote_refusal
 from .agent_tokens import AgentIdentities, AgentTokens
 from .bootstrap_entries import read_bootstrap_entries
 from .certificate_monitor import CertificateMonitor
@@ -288,6 +288,7 @@ class Agent:
             cluster_size=self._gossip.cluster_size,
             check_update_interval=options.check_update_interval,
             on_synced_while_failed=self._report_sync,
+            find_removal_refusal=lambda service: find_remote_refusal(self._options, "/v1/agent/service/deregister/", service),
             metrics=self.metrics,
             rng=self._rng,
         )
@@ -329,8 +330,7 @@ class Agent:
         await CommandReceiver(
             self._local,
             self._mode.call_unmetered,
-            node=self._options.node_name,
-            datacenter=self._options.datacenter,
+            options=lambda: self._options,
             tokens=self._tokens.slots,
             members=self._gossip.members,
             wait_for_sync=self._syncer.wait_for_sync,

@@ -8,6 +8,9 @@ from typing import Any, Final
 
 from discovery.acl.identity import is_refusal
 from discovery.acl.settings import TokenSlots
+from discovery.config.addresses import UNIX_PREFIX
+from discovery.config.options import Options
+from discovery.http.routes import is_blocked
 from discovery.model import agent_commands as a
 from discovery.model import features, methods
 from discovery.model.agent import CheckRun, LocalServices
@@ -24,6 +27,31 @@ _MIN_PAUSE_SECONDS: Final = 0.05
 _MAX_PAUSE_SECONDS: Final = 3.0
 
 
+def find_remote_refusal(options: Options, route_path: str, subpath: str = "") -> str | None:
+    """Return the setting that forbids other agents what a request to this path does, or None.
+
+    An agent does not know where their requests came from, so they get only what every client of its own HTTP API gets.
+    """
+    if is_blocked(route_path, subpath, options.http_config.block_endpoints):
+        return "http_config.block_endpoints"
+    if options.http_config.allow_write_http_from:
+        return "http_config.allow_write_http_from"
+    if options.acl.is_denying_by_default():
+        return None
+    has_http = options.ports.http > 0 and not all(each.startswith(UNIX_PREFIX) for each in options.addresses.http)
+    has_open_https = options.ports.https > 0 and not options.tls.https.verify_incoming
+    return None if has_http or has_open_https else "ports.http or addresses.http"
+
+
+def _find_path(command: a.AgentCommand) -> tuple[str, str]:
+    """Return the route of the agent's own API that has the same effect, and the rest of the path."""
+    if command.action == a.RUN_CHECK:
+        return "/v1/agent/check/run/", command.check_id
+    if command.action == a.DRAIN:
+        return "/v1/agent/service/drain/", command.service_id
+    return ("/v1/agent/service/maintenance/", command.service_id) if command.service_id else ("/v1/agent/maintenance", "")
+
+
 class CommandReceiver:
     """Waits for commands and executes them. `call` executes an RPC method, `members` returns the members of the LAN pool."""
 
@@ -32,8 +60,7 @@ class CommandReceiver:
         services: LocalServices,
         call: Callable[[methods.Method[Any, Any], Any], Awaitable[Any]],
         *,
-        node: str,
-        datacenter: str,
+        options: Callable[[], Options],
         tokens: TokenSlots,
         members: Callable[[], Iterable[Member]],
         wait_for_sync: Callable[[], Awaitable[None]],
@@ -41,8 +68,10 @@ class CommandReceiver:
     ) -> None:
         self._services = services
         self._call = call
-        self._node = node
-        self._datacenter = datacenter
+        self._options = options
+        """Returns the current options, which a reload replaces."""
+        self._node = options().node_name
+        self._datacenter = options().datacenter
         self._tokens = tokens
         self._members = members
         self._wait_for_sync = wait_for_sync
@@ -96,6 +125,8 @@ class CommandReceiver:
             if time.monotonic() >= deadline:
                 raise DiscoveryError("The command reached its agent too late and was not executed. Try again.", status=504)
             a.validate_command(stored.command)
+            if setting := find_remote_refusal(self._options(), *_find_path(stored.command)):
+                raise DiscoveryError(f"The agent takes no such command from others, because of its {setting}.", status=403)
             self._require_owner(stored)
             result = a.CommandResult(check=await self._execute(stored.command))
             await self._wait_for_sync()

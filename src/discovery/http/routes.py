@@ -9,7 +9,7 @@ key `a/b`. What follows the path of the route is a name, and is never cleaned: `
 import asyncio
 import functools
 import posixpath
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from importlib import import_module
 from typing import Any, Final, cast
 from urllib.parse import unquote_to_bytes
@@ -284,6 +284,52 @@ ROUTES: Final[tuple[Route, ...]] = tuple(
     )
     for route in _ROUTES
 )
+
+_NODE_READS: Final = ("/v1/catalog/nodes", "/v1/catalog/node/", "/v1/internal/ui/nodes", "/v1/internal/ui/node/")
+_SERVICE_READS: Final = ("/v1/catalog/services", "/v1/catalog/service/", "/v1/catalog/node-services/", "/v1/internal/ui/services")
+_HEALTH_READS: Final = ("/v1/health/node/", "/v1/health/checks/", "/v1/health/state/", "/v1/health/service/")
+_CATALOG_READS: Final = (*_NODE_READS, *_SERVICE_READS, *_HEALTH_READS)
+_CHECK_RUN: Final = ("/v1/agent/checks", "/v1/agent/check/register", "/v1/agent/check/update/")
+_DRAIN: Final = ("/v1/agent/service/maintenance/", "/v1/agent/service/deregister/")
+ORIGINALS: Final[Mapping[str, tuple[str, ...]]] = {
+    "/v1/catalog/register/bulk": ("/v1/catalog/register",),
+    "/v1/catalog/deregister-everywhere": ("/v1/catalog/deregister", "/v1/agent/service/deregister/"),
+    "/v1/health/services": ("/v1/catalog/services", "/v1/health/service/"),
+    "/v1/agent/version": ("/v1/agent/self",),
+    "/v1/agent/metrics/stream": ("/v1/agent/metrics",),
+    "/v1/agent/service/drain/": _DRAIN,
+    "/v1/agent/check/run/": _CHECK_RUN,
+    "/v1/agent-command/": ("/v1/agent/maintenance", *_DRAIN, *_CHECK_RUN),
+    "/v1/events/stream": ("/v1/kv/", *_CATALOG_READS),
+    "/v1/operator/raft/transfer-leader": ("/v1/operator/raft/peer",),
+    "/v1/operator/autopilot/state": ("/v1/operator/autopilot/health", "/v1/operator/raft/configuration"),
+    "/v1/operator/usage": ("/v1/catalog/nodes", "/v1/catalog/services"),
+    "/v1/connect/intentions/exact": ("/v1/connect/intentions",),
+    "/v1/internal/ui/service-health": _CATALOG_READS,
+    "/v1/internal/ui/node-health": _CATALOG_READS,
+    "/v1/internal/ui/changes": ("/v1/kv/", *_CATALOG_READS),
+    "/v1/internal/ui/kv-search": ("/v1/kv/",),
+    "/v1/internal/ui/locks": ("/v1/kv/", "/v1/session/info/", "/v1/session/node/", "/v1/session/list"),
+    "/v1/internal/ui/permissions": ("/v1/acl/token/self", "/v1/internal/acl/authorize"),
+    "/v1/acl/templated-policies": ("/v1/acl/policies",),
+    "/v1/acl/templated-policy/name/": ("/v1/acl/policy/name/",),
+    "/v1/acl/templated-policy/preview/": ("/v1/acl/policy/name/",),
+    "/v1/internal/acl/decisions": ("/v1/acl/tokens", "/v1/agent/monitor"),
+    "/v1/internal/acl/token-use": ("/v1/acl/tokens",),
+    "/v1/openapi.json": (),
+}
+"""Routes that Consul 1.8.7 lacks, with its routes that show the same data or have the same effect."""
+
+
+def is_blocked(route_path: str, subpath: str, prefixes: tuple[str, ...]) -> bool:
+    """Return whether `prefixes`, the value of `block_endpoints`, closes a path.
+
+    A list that was written for Consul cannot name an added route. So such a route is closed if any part of an original is.
+    """
+    return (route_path + subpath).startswith(prefixes) or any(
+        original.startswith(prefixes) or (original.endswith("/") and any(each.startswith(original) for each in prefixes))
+        for original in ORIGINALS.get(route_path, ())
+    )
 
 
 @functools.cache

@@ -42,7 +42,7 @@ from .browser_requests import BrowserRequests
 from .options import HttpOptions
 from .request_log import FAILURES, RequestLog
 from .request_metrics import Metrics, RequestMetrics
-from .routes import Route, Router, clean_path, decode_path, load_handler, split_target
+from .routes import Route, Router, clean_path, decode_path, is_blocked, load_handler, split_target
 
 if TYPE_CHECKING:
     from aiohttp.web import StreamResponse
@@ -400,7 +400,7 @@ class HttpServer:
             return self._reply_without_route(path, query, request.method)
         route, subpath = found
         if self._restricts_access:
-            refusal = self._check_access(request.method, request.remote, path, has_handler=request.method in route.methods)
+            refusal = self._check_access(request.method, request.remote, route, path)
             if refusal is not None:
                 return refusal
         return route, path, subpath, query
@@ -427,14 +427,19 @@ class HttpServer:
 
         return await ui.serve(context, can_write=not self._write_networks or self._can_write(context.request.remote))
 
-    def _check_access(self, method: str, client_address: str | None, path: str, *, has_handler: bool) -> Reply | None:
+    def _check_access(self, method: str, client_address: str | None, route: Route, path: str) -> Reply | None:
         """Return the 403 reply if the configuration forbids the request, else None.
 
         Without a handler for `method` the reply is 405, from any client address.
         """
-        if self._blocked_prefixes and path.startswith(self._blocked_prefixes):
+        if self._blocked_prefixes and is_blocked(route.path, path.removeprefix(route.path), self._blocked_prefixes):
             return text_reply(403, "Endpoint is blocked by agent configuration")
-        if self._write_networks and has_handler and method not in _SAFE_METHODS and not self._can_write(client_address):
+        if (
+            self._write_networks
+            and method in route.methods
+            and method not in _SAFE_METHODS
+            and not self._can_write(client_address)
+        ):
             return text_reply(403, "Access is restricted")
         return None
 

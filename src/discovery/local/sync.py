@@ -105,6 +105,7 @@ class Syncer:
     `cluster_size` returns the number of agents. `check_update_interval` is the delay, in seconds, for the new output of a check
     whose status has not changed; 0 disables the delay. `wall_clock` returns the time in seconds since the epoch.
     `on_synced_while_failed` is called after a full sync that found `serfHealth` critical, with the index of that check.
+    `find_removal_refusal` returns the setting that forbids other agents to deregister a service of this one, or None.
     """
 
     def __init__(
@@ -120,8 +121,10 @@ class Syncer:
         rng: random.Random,
         wall_clock: Callable[[], float] = time.time,
         on_synced_while_failed: Callable[[int], None] = lambda index: None,
+        find_removal_refusal: Callable[[str], str | None] = lambda service_id: None,
     ) -> None:
         self._local = local
+        self._find_removal_refusal = find_removal_refusal
         self._delegate = delegate
         self._identity = identity
         self._tokens = tokens
@@ -360,7 +363,12 @@ class Syncer:
             if service_id not in missing:
                 continue
             local = self._local.registration(service_id)
-            if (
+            if setting := self._find_removal_refusal(service_id):
+                _log.warning(
+                    "service was deregistered everywhere, but stays: deregister it at this agent",
+                    extra=fields(service=service_id, setting=setting),
+                )
+            elif (
                 local is not None
                 and applies_to(entry, local.service)
                 and self._local.registered_at(service_id) <= deregistered_at

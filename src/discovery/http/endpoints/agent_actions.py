@@ -11,7 +11,7 @@ from discovery.model.agent import CheckRun
 from discovery.model.agent_commands import AgentCommand, SendRequest, parse_drain_seconds, validate_command
 from discovery.model.errors import DiscoveryError, RemoteError, RequestFailed
 
-_ERROR_STATUSES: Final = (400, 404, 409, 429, 503, 504)
+_ERROR_STATUSES: Final = (400, 403, 404, 409, 429, 503, 504)
 _command_body: Final = Decoder(AgentCommand)
 
 
