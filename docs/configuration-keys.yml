@@ -140,6 +140,9 @@ etcd's API:
   etcd.cluster_name: Name of the cluster. Servers with different names refuse to join each other.
   etcd.election_timeout: Time without a leader before an election. Defaults to `performance.raft_multiplier` seconds.
   etcd.heartbeat_interval: Time between the heartbeats of the leader. Defaults to a tenth of the election timeout.
+  etcd.enable_grpc_gateway: Whether the client port serves the JSON gateway.
+  etcd.require_member_add:
+    Whether a new server needs `etcdctl member add` while etcd's authentication is on, or its clients need certificates.
   etcd.verify_peer_address: Whether connections to servers require a certificate with their IP address, unless `verify_server_hostname` is set.
 
 Services and checks:

@@ -2,7 +2,8 @@
 
 import signal
 import subprocess
-from collections.abc import Iterator
+import urllib.request
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
@@ -36,7 +37,7 @@ class Member(Agent):
 
 
 @contextmanager
-def run_members(members: list[Member]) -> Iterator[None]:
+def run_members(members: Sequence[Agent]) -> Iterator[None]:
     with ExitStack() as cleanup:
         for member in members:
             cleanup.callback(member.start().kill)
@@ -66,6 +67,7 @@ def test_production_file_forms_a_cluster_once_all_certificates_match(tmp_path: P
             certified = address if host == 0 else "10.0.1.99"
             members.append(create_production_member(tmp_path, authority, f"etcd-{host + 1}", address, certified))
             members[host].prefix = hosts.prefix(host)
+            members[host].flags += ("-http-port=8500",)
         with run_members(members):
             members[0].wait_for_log("TLS handshake with 10.0.1.1")
             for member in members[1:]:
@@ -103,7 +105,7 @@ def test_members_share_an_address_and_need_the_same_token(tmp_path: Path) -> Non
         second.wait_for_log("different initial-cluster-token")
         second.kill()
         with run_members([create_neighbour(tmp_path, address, 2, "ours")]):
-            first.ready()
+            until(lambda: urllib.request.urlopen(f"http://{address}:12379/health").read(), "a leader", 60)
             etcdctl(f"http://{address}:12379", "put", "a", "1")
             assert etcdctl(f"http://{address}:22379", "get", "a") == "a\n1\n"
 

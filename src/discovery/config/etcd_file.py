@@ -27,7 +27,8 @@ _SECTIONS: Final = {"client-transport-security": "", "peer-transport-security": 
 _DEFAULT_PEER_URL: Final = "http://localhost:2380"
 _PORT_STEP: Final = 10
 """Distance between the ports of members that share an address."""
-_SHIFTED_PORTS: Final = ("serf_lan", "serf_wan", "http", "dns")
+_CLOSED_PORTS: Final = {"ports.http": -1, "ports.dns": -1, "ports.serf_wan": -1}
+"""Ports that etcd lacks and that members do not need. A snapshot from the HTTP port would avoid etcd's authentication."""
 
 
 def _parse_list(text: str) -> list[str]:
@@ -78,6 +79,7 @@ _BLOCK_KEYS: Final[Mapping[str, Callable[[str], object]]] = {
     "key-file": str,
     "trusted-ca-file": str,
     "client-cert-auth": _parse_bool,
+    "enable-grpc-gateway": _parse_bool,
 }
 """Keys that the `etcd` block has under the same name, with underscores."""
 _LOG_LEVELS: Final = {"debug": "debug", "info": "info", "warn": "warn", "error": "error", "panic": "error", "fatal": "error"}
@@ -168,7 +170,7 @@ class _Translation:
         self._refuse_unsupported()
         name = self._read("name", "default")
         defaults = {"server": True, "etcd.enabled": True, "node_name": name, "data_dir": f"{name}.etcd"}
-        for key, value in (defaults | {"etcd.election_timeout": 1.0}).items():
+        for key, value in (defaults | _CLOSED_PORTS | {"etcd.election_timeout": 1.0}).items():
             self._set(key, value, "")
         self._translate_simple_keys()
         self._translate_token_type()
@@ -246,7 +248,7 @@ class _Translation:
         self._set("ports.server", listen.port, listen_key)
         self._set("advertise_addr", address, advertise_key)
         if ipaddress.ip_address(address).is_loopback:
-            # Members on different loopback addresses would otherwise compete for the ports of HTTP and DNS.
+            # Members on different loopback addresses would otherwise compete for the ports of HTTP and DNS, if these are opened.
             self._set("client_addr", address, advertise_key)
         return own
 
@@ -260,17 +262,16 @@ class _Translation:
         self._set("retry_join", others, "initial-cluster")
         self._set("retry_interval", 5.0, "initial-cluster")
         if offset := _find_port_offset(own, members):
-            ports = {f"ports.{name}": getattr(Ports(), name) + offset for name in _SHIFTED_PORTS}
-            for key, port in ports.items():
-                self._set(key, port, "initial-cluster")
-            listed = ", ".join(f"{key} = {port}" for key, port in ports.items())
-            self._result.warnings.append(f"several members have the address {own.host}, so the defaults of this one are {listed}")
+            port = Ports().serf_lan + offset
+            self._set("ports.serf_lan", port, "initial-cluster")
+            self._result.warnings.append(f"several members have the address {own.host}, so ports.serf_lan defaults to {port}")
 
     def _translate_peer_tls(self, own: Url, members: list[Url]) -> None:
         with self._reporting("peer-client-cert-auth"):
             if _parse_bool(self._read("peer-client-cert-auth", "false")) and not own.has_tls:
                 raise ValueError("certificates need TLS, use https:// in the peer URLs")
         if not own.has_tls:
+            self._set("etcd.require_member_add", True, "listen-peer-urls")
             return
         for name, key in (("peer-cert-file", "cert_file"), ("peer-key-file", "key_file"), ("peer-trusted-ca-file", "ca_file")):
             if not self._read(name):

@@ -341,6 +341,8 @@ class Etcd(Section, frozen=True, kw_only=True):
     heartbeat_interval: Seconds = 0.0
     """0: a tenth of the election timeout."""
     verify_peer_address: bool = False
+    require_member_add: bool = False
+    enable_grpc_gateway: bool = True
 
 
 class ConfigEntries(Section, frozen=True, kw_only=True):

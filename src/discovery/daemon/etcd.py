@@ -66,6 +66,7 @@ def _etcd_options(options: Options) -> EtcdOptions:
         auth_token_ttl=etcd.auth_token_ttl,
         bcrypt_cost=etcd.bcrypt_cost,
         client_cert_auth=etcd.client_cert_auth,
+        has_gateway=etcd.enable_grpc_gateway,
         requires_remote_identity=options.acl.is_denying_by_default(),
         allowed_origins=options.http_config.allowed_origins,
         dns_domain=options.domain,

@@ -179,6 +179,8 @@ def server_options(options: Options, node_id: str, directory: Path, access: Acce
         client_request_rate=options.limits.client_request_rate,
         autopilot=autopilot_config(options),
         etcd=_etcd_settings(options.etcd) if options.etcd.enabled else None,
+        etcd_requires_certificates=bool(options.etcd.trusted_ca_file),
+        etcd_requires_member_add=options.etcd.require_member_add,
         access=access,
         connect_ca=AuthorityOptions(to_api_names(options.connect.ca_config)) if options.connect.enabled else None,
         bootstrap_entries=read_bootstrap_entries(options),

@@ -28,6 +28,7 @@ class EtcdOptions(msgspec.Struct, frozen=True, kw_only=True):
     bcrypt_cost: int = 10
     client_cert_auth: bool = False
     """Whether the common name of a client certificate is the name of a user."""
+    has_gateway: bool = True
     max_connections: int = 512
     max_connections_per_client: int = 0
     """0: half of `max_connections`."""

@@ -44,7 +44,7 @@ class EtcdServer:
         router = Router()
         guard = Guard(context, on_disabled=lambda: self._clients.close_refused())
         self._listeners = ListenerSet("etcd")
-        gateway = Gateway(router, options)
+        gateway = Gateway(router if options.has_gateway else Router(), options)
         self._clients: Connections = Connections(router, options, partial(HttpConnection, gateway), guard.find_refusal)
         watches, health = WatchService(context), Health(backend)
         self._add_services(context, router, watches)

@@ -65,6 +65,8 @@ class ServerOptions(msgspec.Struct, frozen=True, kw_only=True):
     """Requests per second from one agent, beyond which they wait. A negative value means no limit."""
     etcd: EtcdSettings | None = None
     """None: the etcd API is off on this server."""
+    etcd_requires_certificates: bool = False
+    etcd_requires_member_add: bool = False
     access: AccessOptions = AccessOptions()
     connect_ca: AuthorityOptions | None = None
     """Initial settings of the certificate authority. None: there is none."""

@@ -83,6 +83,7 @@ from .ui_endpoints import UiEndpoints
 if TYPE_CHECKING:
     from .access.guard import Guard
     from .etcd.backend import ServerBackend
+    from .etcd_protection import EtcdProtection
     from .leader.access import AccessDuty
     from .leader.acl_replication import AclReplicator
     from .snapshot_archive import SnapshotArchive
@@ -294,6 +295,7 @@ class Server:
             has_contact=self.raft_node.has_contact,
             address_of=self.raft_node.addresses.find,
             new_servers=NewServers(self._ping, self._tasks),
+            may_join=lambda address: not self._options.etcd_requires_member_add or self._etcd_protection.is_expected(address),
             metrics=self._metrics,
             log=self._log,
         )
@@ -536,7 +538,9 @@ class Server:
     def _accept_snapshot_connection(self) -> Connection:
         from discovery.transport.rpc.snapshots import SnapshotServer
 
-        return SnapshotServer(self).accept()
+        from .etcd_protection import RemoteSnapshots
+
+        return SnapshotServer(RemoteSnapshots(self._archive, self._etcd_protection)).accept()
 
     def _accept_uncertified(self, tls: Tls) -> Callable[[], Connection]:
         """Return the function that creates the connections of clients without a certificate. They can only request one."""
@@ -555,6 +559,12 @@ class Server:
             self._needs_etcd.set()
 
     # --- etcd ---
+
+    @cached_property
+    def _etcd_protection(self) -> EtcdProtection:
+        from .etcd_protection import EtcdProtection
+
+        return EtcdProtection(self._options, self.replica, self.store, lambda: bool(self._etcd and self._etcd.has_caught_up))
 
     async def load_etcd(self) -> ServerBackend:
         """Return the backend of the etcd API. The first call imports and starts it."""
@@ -591,6 +601,7 @@ class Server:
         # Also without access control lists, because the caller would bypass the client certificates of the etcd port.
         if not self._is_called_by_server():
             raise PermissionDenied("Permission denied: only servers may forward etcd requests, from their advertised address")
+        self._etcd_protection.require_server(request.token)
         backend = await self.load_etcd()
         return await backend.execute(request)
 
@@ -733,6 +744,7 @@ class Server:
         return await self.dispatcher.confirm_consistency()
 
     async def save_snapshot(self, sink: ArchiveSink, *, datacenter: str, token: str, stale: bool) -> None:
+        token = self._etcd_protection.choose_snapshot_token(token, datacenter)
         await self._archive.save(sink, datacenter=datacenter, token=token, stale=stale)
 
     async def save_backup(self, sink: ArchiveSink) -> None:
@@ -740,6 +752,7 @@ class Server:
         await self._archive.save_own_state(sink)
 
     async def restore_snapshot(self, archive: AsyncIterable[bytes], *, datacenter: str, token: str) -> None:
+        token = self._etcd_protection.choose_snapshot_token(token, datacenter)
         await self._archive.restore(archive, datacenter=datacenter, token=token)
 
     async def _execute_remote_request(self, method: Method[Request, Reply], request: Request) -> Reply:

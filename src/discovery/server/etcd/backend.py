@@ -175,7 +175,12 @@ class ServerBackend:
         size = sum(map(len, requests))
         self._forwarded_bytes += size
         try:
-            request = EtcdWriteRequest(datacenter=self._options.datacenter, requests=list(requests), tracker_id=tracker_id)
+            request = EtcdWriteRequest(
+                datacenter=self._options.datacenter,
+                token=self._replica.configuration.cluster_id,
+                requests=list(requests),
+                tracker_id=tracker_id,
+            )
             return await self._leader_link.call(self._find_leader(), methods.ETCD_WRITE, request)
         finally:
             self._forwarded_bytes -= size
@@ -187,7 +192,9 @@ class ServerBackend:
         self.has_caught_up = True
 
     async def _try_leases(self, lease_ids: Sequence[int], *, renew: bool) -> EtcdReply:
-        request = EtcdLeasesRequest(datacenter=self._options.datacenter, leases=list(lease_ids), renew=renew)
+        request = EtcdLeasesRequest(
+            datacenter=self._options.datacenter, token=self._replica.configuration.cluster_id, leases=list(lease_ids), renew=renew
+        )
         if self._replica.is_leader:
             return await self.execute(request)
         # If a keep-alive waited for a silent leader, the next leader would let the lease expire.
@@ -201,6 +208,7 @@ class ServerBackend:
         if self._replica.is_leader:
             await self.membership.execute(request)
             return
+        request = replace(request, token=self._replica.configuration.cluster_id)
         reply = await self._leader_link.call(self._find_leader(), methods.ETCD_MEMBER, request)
         raise_refusal(reply)
         # A removed server gets no further entries.

@@ -82,7 +82,12 @@ class Membership:
             raise NoLeader
         if server.id in running:
             # The leader would add a server again that stays in the gossip pool.
-            request = EtcdMemberRequest(datacenter=datacenter, action="leave", member_id=derive_id(server.id))
+            request = EtcdMemberRequest(
+                datacenter=datacenter,
+                token=self._replica.configuration.cluster_id,
+                action="leave",
+                member_id=derive_id(server.id),
+            )
             raise_refusal(await self._link.call(server.address, methods.ETCD_MEMBER, request))
             await self._replica.remove_server(server.id)
         else:

@@ -81,6 +81,7 @@ class Reconciler:
         has_contact: Callable[[ServerId], bool],
         address_of: Callable[[ServerId], Address],
         new_servers: NewServers,
+        may_join: Callable[[Address], bool],
         metrics: Metrics,
         log: logging.Logger,
     ) -> None:
@@ -89,6 +90,8 @@ class Reconciler:
         self._has_contact = has_contact
         self._address_of = address_of
         self._new_servers = new_servers
+        self._may_join = may_join
+        self._limited_log = RateLimitedLog(log)
         self._replica = replica
         self._store = store
         self._datacenter = datacenter
@@ -345,6 +348,14 @@ class Reconciler:
             return True
         if known is not None and self._has_contact(server.id) and self._address_of(server.id) != server.rpc_address:
             self._log_contradiction(known, f"its address is {server.rpc_address}")
+            return False
+        if known is None and not self._may_join(server.rpc_address):
+            self._limited_log.warning(
+                'server not added, announce it with "etcdctl member add" if it belongs to this cluster',
+                server=server.name,
+                address=server.rpc_address,
+                setting="etcd.require_member_add",
+            )
             return False
         previous_owners = [
             other for other in configuration.servers if other.address == server.rpc_address and other.id != server.id

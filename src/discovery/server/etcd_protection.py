@@ -1,0 +1,82 @@
+"""Rules that keep the server port from avoiding the authentication and the client certificates of etcd's API.
+
+Every process on the machine of a server has its address. So servers also present the cluster id, which only they know.
+"""
+
+import hmac
+from collections.abc import AsyncIterable, Callable
+
+from discovery.acl.identity import PermissionDenied
+from discovery.model.delegate import ArchiveSink
+from discovery.model.errors import NoLeader
+from discovery.model.identifiers import Address
+from discovery.state.store import StateStore
+
+from .options import ServerOptions
+from .replication.replica import Replica
+from .snapshot_archive import SnapshotArchive
+
+
+class EtcdProtection:
+    """Rules of one server. `has_caught_up` returns whether a leader has confirmed its etcd data since its start."""
+
+    def __init__(self, options: ServerOptions, replica: Replica, store: StateStore, has_caught_up: Callable[[], bool]) -> None:
+        self._has_caught_up = has_caught_up
+        self._options = options
+        self._replica = replica
+        self._store = store
+
+    def require_server(self, token: str) -> None:
+        """Refuse a forwarded call whose token is not the cluster id. Raises `NoLeader`, so that a new server tries again."""
+        if self._is_protected() and self._replica.configuration.cluster_id and not self._is_cluster_id(token):
+            raise NoLeader("the caller does not know the cluster id")
+
+    def check_snapshot(self, token: str) -> None:
+        """Refuse a snapshot request of another agent, unless ACLs decide about it. Raises `PermissionDenied`."""
+        if self._options.access.enabled or self._is_cluster_id(token):
+            return
+        if self._is_protected():
+            raise PermissionDenied(
+                "Permission denied: etcd's API is protected, and a snapshot has its data. "
+                "Use the HTTP API of a server of this datacenter, or enable ACLs"
+            )
+        if self._options.etcd is not None and self._replica.configuration.cluster_id and not self._has_caught_up():
+            raise NoLeader("the server does not know yet whether etcd's authentication is on")
+
+    def choose_snapshot_token(self, token: str, datacenter: str) -> str:
+        """Return the token for a snapshot request from the HTTP API of this server."""
+        if self._options.access.enabled or datacenter not in ("", self._options.datacenter):
+            return token
+        return self._replica.configuration.cluster_id
+
+    def is_expected(self, address: Address) -> bool:
+        """Return whether the leader may add the server at `address`, which then gets all data."""
+        if not self._is_protected():
+            return True
+        announcements = self._store.etcd.announcements.values() if self._store.etcd else ()
+        return any(address in each.addresses for each in announcements)
+
+    def _is_protected(self) -> bool:
+        etcd = self._store.etcd
+        return self._options.etcd_requires_certificates or (etcd is not None and etcd.auth.is_enabled)
+
+    def _is_cluster_id(self, token: str) -> bool:
+        return bool(token) and hmac.compare_digest(
+            token.encode(errors="replace"), self._replica.configuration.cluster_id.encode()
+        )
+
+
+class RemoteSnapshots:
+    """Snapshot requests that arrive at the server port."""
+
+    def __init__(self, archive: SnapshotArchive, protection: EtcdProtection) -> None:
+        self._archive = archive
+        self._protection = protection
+
+    async def save_snapshot(self, sink: ArchiveSink, *, datacenter: str, token: str, stale: bool) -> None:
+        self._protection.check_snapshot(token)
+        await self._archive.save(sink, datacenter=datacenter, token=token, stale=stale)
+
+    async def restore_snapshot(self, archive: AsyncIterable[bytes], *, datacenter: str, token: str) -> None:
+        self._protection.check_snapshot(token)
+        await self._archive.restore(archive, datacenter=datacenter, token=token)
