@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from discovery.config.load import Sources, load
-from discovery.external_checks.local_addresses import find_refusal
+from discovery.external_checks.local_addresses import LocalAddresses
 from tests.cluster.agents import Agent, fresh_address, until
 from tests.cluster.network import can_create_namespaces, network
 from tests.external_checks.test_with_agents import read_checks, register
@@ -99,6 +99,6 @@ def test_checks_reach_other_hosts_but_no_address_of_their_own(tmp_path: Path) ->
 
 
 def test_advertised_addresses_and_metadata_services_are_local() -> None:
-    options = load(Sources(dev=True, fragments=('advertise_addr_wan = "198.51.100.7"',))).options
-    assert all(find_refusal(options, ip) for ip in ("198.51.100.7", "::ffff:198.51.100.7", "fd00:ec2::254", "fe80::1%2"))
-    assert find_refusal(options, "198.51.100.8") is None
+    find_refusal = LocalAddresses(["198.51.100.7"], ()).find_refusal
+    assert all(find_refusal(ip) for ip in ("198.51.100.7", "::ffff:198.51.100.7", "fd00:ec2::254", "fe80::1%2"))
+    assert find_refusal("198.51.100.8") is None

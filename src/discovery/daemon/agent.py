@@ -346,6 +346,7 @@ class Agent:
             self._mode.delegate,
             tokens=self._tokens.slots,
             members=self._gossip.members,
+            allowed_networks=self._options.external_checks_allow_local,
             create_probe=self._local.create_probe,
             metrics=self.metrics,
             rng=self._rng,

@@ -1,10 +1,10 @@
 """Addresses that external checks must not reach, because programs there trust requests from this machine."""
 
 import ipaddress
+from collections.abc import Iterable
 from typing import Final
 
 from discovery.config.interfaces import list_interfaces
-from discovery.config.options import Options
 
 _LOCAL_NETWORKS: Final = tuple(
     ipaddress.ip_network(text)
@@ -17,18 +17,25 @@ _LOCAL_NETWORKS: Final = tuple(
 )  # fmt: skip
 
 
-def find_refusal(options: Options, ip: str) -> str | None:
-    """Return why an external check may not connect to the IP address `ip`, or None if it may."""
-    address = _parse_address(ip)
-    if any(address in ipaddress.ip_network(text, strict=False) for text in options.external_checks_allow_local):
+class LocalAddresses:
+    """Addresses of this machine, including the `advertised` ones. `allowed_networks` are exceptions in CIDR notation."""
+
+    def __init__(self, advertised: Iterable[str], allowed_networks: Iterable[str]) -> None:
+        self._advertised = set(map(_parse_address, advertised))
+        self._allowed = [ipaddress.ip_network(text, strict=False) for text in allowed_networks]
+
+    def find_refusal(self, ip: str) -> str | None:
+        """Return why an external check may not connect to the IP address `ip`, or None if it may."""
+        address = _parse_address(ip)
+        if any(address in network for network in self._allowed):
+            return None
+        if (
+            any(address in network for network in _LOCAL_NETWORKS)
+            or address in self._advertised
+            or any(address == interface.address for interface in list_interfaces())
+        ):
+            return f"{address} is local to the agent that runs this check, and is not in its external_checks_allow_local"
         return None
-    if (
-        any(address in network for network in _LOCAL_NETWORKS)
-        or address in map(_parse_address, (options.advertise_addr, options.advertise_addr_wan))
-        or any(address == interface.address for interface in list_interfaces())
-    ):
-        return f"{address} is local to the agent that runs this check, and is not in its external_checks_allow_local"
-    return None
 
 
 def _parse_address(ip: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:

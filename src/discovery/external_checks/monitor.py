@@ -24,7 +24,7 @@ from discovery.tasks import BackgroundTasks, Pauses, keep_running
 from discovery.telemetry import Metrics, fields
 
 from .assignment import CheckKey, choose_agent, find_agents
-from .local_addresses import find_refusal
+from .local_addresses import LocalAddresses
 from .ping import PingProbe
 from .running_check import RunningCheck
 from .targets import Target, find_targets
@@ -50,6 +50,7 @@ class ExternalMonitor:
         delegate: Delegate,
         *,
         tokens: TokenSlots,
+        allowed_networks: Iterable[str],
         members: Callable[[], Iterable[Member]],
         create_probe: Callable[[CheckSpec], Probe],
         metrics: Metrics,
@@ -61,6 +62,7 @@ class ExternalMonitor:
         self._datacenter = options().datacenter
         self._delegate = delegate
         self._tokens = tokens
+        self._local_addresses = LocalAddresses((options().advertise_addr, options().advertise_addr_wan), allowed_networks)
         self._members = members
         self._create_probe = create_probe
         self._rng = rng
@@ -77,7 +79,7 @@ class ExternalMonitor:
     async def run(self) -> None:
         """Run until the task is cancelled."""
         # The tasks of all checks descend from this one, and inherit the rule.
-        address_rule.set(lambda ip: find_refusal(self._options(), ip))
+        address_rule.set(self._local_addresses.find_refusal)
         try:
             async with asyncio.TaskGroup() as group:
                 group.create_task(keep_running(self._assign_forever))
