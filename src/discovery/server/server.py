@@ -83,7 +83,7 @@ from .ui_endpoints import UiEndpoints
 if TYPE_CHECKING:
     from .access.guard import Guard
     from .etcd.backend import ServerBackend
-    from .etcd_protection import EtcdProtection
+    from .etcd.protection import EtcdProtection
     from .leader.access import AccessDuty
     from .leader.acl_replication import AclReplicator
     from .snapshot_archive import SnapshotArchive
@@ -538,9 +538,13 @@ class Server:
     def _accept_snapshot_connection(self) -> Connection:
         from discovery.transport.rpc.snapshots import SnapshotServer
 
-        from .etcd_protection import RemoteSnapshots
+        from .snapshot_archive import RemoteSnapshots
 
-        return SnapshotServer(RemoteSnapshots(self._archive, self._etcd_protection)).accept()
+        def check(token: str) -> None:
+            if self._uses_etcd:
+                self._etcd_protection.check_snapshot(token)
+
+        return SnapshotServer(RemoteSnapshots(self._archive, check)).accept()
 
     def _accept_uncertified(self, tls: Tls) -> Callable[[], Connection]:
         """Return the function that creates the connections of clients without a certificate. They can only request one."""
@@ -560,9 +564,13 @@ class Server:
 
     # --- etcd ---
 
+    @property
+    def _uses_etcd(self) -> bool:
+        return self._options.etcd is not None or self.store.etcd is not None
+
     @cached_property
     def _etcd_protection(self) -> EtcdProtection:
-        from .etcd_protection import EtcdProtection
+        from .etcd.protection import EtcdProtection
 
         return EtcdProtection(self._options, self.replica, self.store, lambda: bool(self._etcd and self._etcd.has_caught_up))
 
@@ -744,7 +752,7 @@ class Server:
         return await self.dispatcher.confirm_consistency()
 
     async def save_snapshot(self, sink: ArchiveSink, *, datacenter: str, token: str, stale: bool) -> None:
-        token = self._etcd_protection.choose_snapshot_token(token, datacenter)
+        token = self._etcd_protection.choose_snapshot_token(token, datacenter) if self._uses_etcd else token
         await self._archive.save(sink, datacenter=datacenter, token=token, stale=stale)
 
     async def save_backup(self, sink: ArchiveSink) -> None:
@@ -752,7 +760,7 @@ class Server:
         await self._archive.save_own_state(sink)
 
     async def restore_snapshot(self, archive: AsyncIterable[bytes], *, datacenter: str, token: str) -> None:
-        token = self._etcd_protection.choose_snapshot_token(token, datacenter)
+        token = self._etcd_protection.choose_snapshot_token(token, datacenter) if self._uses_etcd else token
         await self._archive.restore(archive, datacenter=datacenter, token=token)
 
     async def _execute_remote_request(self, method: Method[Request, Reply], request: Request) -> Reply:

@@ -136,6 +136,22 @@ class SnapshotArchive:
         return self._replica.leader_address
 
 
+class RemoteSnapshots:
+    """Snapshot requests that arrive at the server port. `check` gets their token, and raises an error to refuse them."""
+
+    def __init__(self, archive: SnapshotArchive, check: Callable[[str], None]) -> None:
+        self._archive = archive
+        self._check = check
+
+    async def save_snapshot(self, sink: ArchiveSink, *, datacenter: str, token: str, stale: bool) -> None:
+        self._check(token)
+        await self._archive.save(sink, datacenter=datacenter, token=token, stale=stale)
+
+    async def restore_snapshot(self, archive: AsyncIterable[bytes], *, datacenter: str, token: str) -> None:
+        self._check(token)
+        await self._archive.restore(archive, datacenter=datacenter, token=token)
+
+
 async def _measure(view: Snapshot) -> int:
     """Return the size of the encoded state in bytes."""
     size, pauses = 0, Pauses()

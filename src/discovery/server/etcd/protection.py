@@ -4,17 +4,14 @@ Every process on the machine of a server has its address. So servers also presen
 """
 
 import hmac
-from collections.abc import AsyncIterable, Callable
+from collections.abc import Callable
 
 from discovery.acl.identity import PermissionDenied
-from discovery.model.delegate import ArchiveSink
 from discovery.model.errors import NoLeader
 from discovery.model.identifiers import Address
+from discovery.server.options import ServerOptions
+from discovery.server.replication.replica import Replica
 from discovery.state.store import StateStore
-
-from .options import ServerOptions
-from .replication.replica import Replica
-from .snapshot_archive import SnapshotArchive
 
 
 class EtcdProtection:
@@ -64,19 +61,3 @@ class EtcdProtection:
         return bool(token) and hmac.compare_digest(
             token.encode(errors="replace"), self._replica.configuration.cluster_id.encode()
         )
-
-
-class RemoteSnapshots:
-    """Snapshot requests that arrive at the server port."""
-
-    def __init__(self, archive: SnapshotArchive, protection: EtcdProtection) -> None:
-        self._archive = archive
-        self._protection = protection
-
-    async def save_snapshot(self, sink: ArchiveSink, *, datacenter: str, token: str, stale: bool) -> None:
-        self._protection.check_snapshot(token)
-        await self._archive.save(sink, datacenter=datacenter, token=token, stale=stale)
-
-    async def restore_snapshot(self, archive: AsyncIterable[bytes], *, datacenter: str, token: str) -> None:
-        self._protection.check_snapshot(token)
-        await self._archive.restore(archive, datacenter=datacenter, token=token)
