@@ -22,7 +22,7 @@ NODES = [NODE] * 6 + ["C1", "other"]
 NAMES = ["shop", "shop", "shop", "SHOP", "shop-db", "orders", "Orders", "vault", "VAULT", "ΟΣΟ", "οσο", "*"]
 IDS = ["", "", "shop", "new", "NEW", "o1", "O1", "vault", "shop-sidecar-proxy"]
 CHECK_IDS = ["", "new", "NEW", "service:shop", "service:o1", "SERVICE:O1", "disk", "DISK"]
-CONFIGS = [{}] * 5 + [{"protocol": "http"}, {"envoy_tracing_json": "{}"}, {"EnvoyClusterJSON": "{}"}]
+CONFIGS: list[Json] = [{}] * 5 + [{"protocol": "http"}, {"envoy_tracing_json": "{}"}, {"EnvoyClusterJSON": "{}"}]
 VERBS = ["set"] * 5 + ["delete"] * 3 + ["cas", "delete-cas"]
 SERVICES = {"shop": "shop", "o1": "orders", "vault": "vault"}
 """Names of the services that exist at first, by ID. Each has a check, and the node has the check `disk`."""
@@ -189,7 +189,8 @@ def generate_catalog_request(rng: random.Random) -> tuple[str, object]:
         return host() | {"SkipNodeUpdate": rng.random() < 0.7} | dict(parts)
 
     def operation(kind: str) -> Json:
-        parts = {"Node": {"Node": host()}, "Service": {"Node": node, "Service": service()}, "Check": {"Check": check()}}
+        node_op, service_op = {"Node": host()}, {"Node": node, "Service": service()}
+        parts: Json = {"Node": node_op, "Service": service_op, "Check": {"Check": check()}}
         return {kind: parts[kind] | {"Verb": rng.choice(VERBS)}}
 
     kinds = rng.choice(["Service", "Check", "Node", "Service Check", "Service Check", "Node Service", "Service Service Check"])
