@@ -48,7 +48,7 @@ async def test_lagging_server_does_not_undo_a_denial() -> None:
             applied.set()
         if "index=9" in head or "index=3" in head:
             return 3, {"api": []}
-        return 9, {"api": [{"SourceNS": "default", "SourceName": "web", "Action": "deny"}]}
+        return 9, {"api": [{"SourceNS": "default", "SourceName": "web", "DestinationName": "api", "Action": "deny"}]}
 
     async with serve(respond) as client, asyncio.TaskGroup() as tasks:
         intentions = Intentions(client, "api")

@@ -7,7 +7,10 @@ from typing import Any, Final
 
 from discovery.cli.client import Client, RequestError, StatusError
 from discovery.connect.identity import ServiceIdentity, parse_uri
+from discovery.model.config_entries import SERVICE_INTENTIONS
+from discovery.telemetry import fields
 
+from .protections import is_unknown_kind
 from .watches import Watch, run_in_thread
 
 _log = logging.getLogger(__name__)
@@ -27,12 +30,15 @@ class Intentions:
         self._index = 0
         self._matches: list[dict[str, Any]] = []
         self._allows_by_default = False
+        self._requires_jwt = False
+        self._checked: tuple[int, list[dict[str, Any]]] | None = None
+        """Index and intentions to which `_requires_jwt` applies."""
         self.loaded = asyncio.Event()
 
     def allows(self, uri: str) -> bool:
         """Return whether the owner of a verified certificate may connect. An intention with HTTP permissions denies."""
         source = parse_uri(uri)
-        if not isinstance(source, ServiceIdentity):
+        if self._requires_jwt or not isinstance(source, ServiceIdentity):
             return False
         for intention in self._matches:
             if intention["SourceName"] in (source.service, "*") and intention["SourceNS"] in (source.namespace, "*"):
@@ -44,6 +50,7 @@ class Intentions:
         while True:
             try:
                 matches = await self._read_matches(watch)
+                await self._check_jwt(matches)
                 self._matches = [each for each in matches if not (each.get("SourcePeer") or each.get("SourceSamenessGroup"))]
                 self._allows_by_default = await run_in_thread(self._read_default)
                 self.loaded.set()
@@ -62,6 +69,30 @@ class Intentions:
             body, index = response.json(), response.index
         self._index = index
         return body[self._service] or []
+
+    async def _check_jwt(self, matches: list[dict[str, Any]]) -> None:
+        """Read the entries of changed intentions, so that none takes effect before its JWT requirement."""
+        if self._checked == (self._index, matches):
+            return
+        try:
+            paths = {f"/v1/config/{SERVICE_INTENTIONS}/{each['DestinationName']}" for each in matches}
+            self._requires_jwt = await run_in_thread(lambda: any(map(self._has_jwt, paths)))
+        except RequestError:
+            # The previous intentions may allow more than the new ones.
+            self._requires_jwt, self._checked = True, None
+            raise
+        self._checked = (self._index, matches)
+        if self._requires_jwt:
+            _log.error("connections are refused", extra=fields(reason="JWT requirements of intentions are not supported"))
+
+    def _has_jwt(self, path: str) -> bool:
+        try:
+            response = self._client.get(path, {"stale": False}, accept=(HTTPStatus.OK, HTTPStatus.NOT_FOUND))
+        except RequestError as error:
+            if is_unknown_kind(error):
+                return False
+            raise
+        return response.status == HTTPStatus.OK and bool(response.json().get("JWT"))
 
     def _read_default(self) -> bool:
         body = {"Target": self._service, "ClientCertURI": _UNKNOWN_SOURCE}

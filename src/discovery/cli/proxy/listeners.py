@@ -17,6 +17,7 @@ from discovery.telemetry.rate_limited_log import RateLimitedLog
 from .certificates import Certificates
 from .instances import Instance, Instances
 from .intentions import Intentions
+from .protections import Protections
 from .settings import Address, Inbound, Upstream
 from .streams import Stream, TlsStream
 
@@ -30,10 +31,12 @@ _BIND_RETRY_SECONDS: Final = 2.0
 class InboundListener:
     """Listener that forwards authorized connections of other proxies to the local service."""
 
-    def __init__(self, settings: Inbound, certificates: Certificates, intentions: Intentions) -> None:
+    def __init__(self, settings: Inbound, certificates: Certificates, intentions: Intentions, protections: Protections) -> None:
         self._settings = settings
         self._certificates = certificates
         self._intentions = intentions
+        self._protections = protections
+        self._open: set[Stream] = set()
         self._tasks = BackgroundTasks()
 
     async def run(self, on_listening: Callable[[], object]) -> None:
@@ -48,7 +51,7 @@ class InboundListener:
 
     async def _serve(self, client: TlsStream) -> None:
         try:
-            if await self._authorize(client):
+            if await self._authorize(client) and _admit(client, self._open, self._protections.inbound_limit, self._certificates):
                 service = Stream()
                 async with asyncio.timeout(self._settings.connect_seconds):
                     await service.connect(self._settings.service)
@@ -68,7 +71,7 @@ class InboundListener:
         except OSError as error:
             _limited_log.warning("TLS handshake of a client failed", error=_describe(error))
             return False
-        is_allowed = self._intentions.allows(uri)
+        is_allowed = self._certificates.is_service(uri) and self._intentions.allows(uri)
         if not is_allowed:
             _limited_log.warning("connection denied by intentions", source=uri)
         return is_allowed
@@ -77,9 +80,11 @@ class InboundListener:
 class UpstreamListener:
     """Listener that forwards connections of the local service to random instances of an upstream."""
 
-    def __init__(self, settings: Upstream, certificates: Certificates, client: Client) -> None:
+    def __init__(self, settings: Upstream, certificates: Certificates, client: Client, protections: Protections) -> None:
         self._settings = settings
         self._certificates = certificates
+        self._protections = protections
+        self._open: set[Stream] = set()
         self._instances = Instances(client, settings)
         self._tasks = BackgroundTasks()
 
@@ -91,6 +96,8 @@ class UpstreamListener:
 
     async def _serve(self, client: Stream) -> None:
         try:
+            if not _admit(client, self._open, self._protections.get_upstream_limit(self._settings.name), self._certificates):
+                return
             for instance in await self._choose_instances():
                 try:
                     await self._connect(client, instance)
@@ -126,6 +133,16 @@ class UpstreamListener:
                 client.link(server)
             finally:
                 server.close_unless_linked()
+
+
+def _admit(client: Stream, open_streams: set[Stream], limit: int | None, certificates: Certificates) -> bool:
+    is_admitted = certificates.is_current and client.join(open_streams, limit)
+    if not is_admitted:
+        reason = (
+            f"the limit of {limit} open connections is reached" if limit and certificates.is_current else "see the last error"
+        )
+        _limited_log.warning("connection not admitted", reason=reason)
+    return is_admitted
 
 
 @asynccontextmanager

@@ -16,6 +16,7 @@ from discovery.telemetry import fields
 from .certificates import Certificates
 from .intentions import Intentions
 from .listeners import InboundListener, UpstreamListener
+from .protections import Protections
 from .registration import Registration, run_tcp_checks
 from .settings import Inbound, Settings, Upstream, parse_registration
 from .watches import Watch, run_in_thread
@@ -36,6 +37,8 @@ class Proxy:
         self._registration = registration
         self._certificates = Certificates(client, settings.service)
         self._intentions = Intentions(client, settings.service)
+        self._protections = Protections(client, settings.service, self._certificates)
+        self._protections.set_registration(settings.proxy or {})
         self._listeners: dict[Inbound | Upstream, asyncio.Task[None]] = {}
         # If a watch fails unexpectedly, the group ends the process, which must not continue with outdated intentions.
         self._tasks = asyncio.TaskGroup()
@@ -63,6 +66,9 @@ class Proxy:
             self._tasks.create_task(self._certificates.watch_leaf())
             if self._settings.inbound is not None:
                 self._tasks.create_task(self._intentions.watch())
+            for kind, name in self._protections.entry_names:
+                self._tasks.create_task(self._protections.watch_entry(kind, name))
+            await self._protections.loaded.wait()
             await self._certificates.loaded.wait()
             await self._apply(self._settings)
             if self._proxy_id:
@@ -71,8 +77,11 @@ class Proxy:
     async def _watch_registration(self) -> None:
         watch = Watch(self._client, f"/v1/agent/service/{self._proxy_id}", by_hash=True)
         while True:
+            registration = await watch.read_with_retries()
+            # New protections apply even if the rest is invalid.
+            self._protections.set_registration(registration.get("Proxy") or {})
             try:
-                settings = parse_registration(await watch.read_with_retries())
+                settings = parse_registration(registration)
             except ValueError as error:
                 _log.error("registration is invalid, the previous settings still apply", extra=fields(error=error))
                 continue
@@ -90,9 +99,9 @@ class Proxy:
             await asyncio.wait([task])
         for added in wanted - self._listeners.keys():
             if isinstance(added, Inbound):
-                work = InboundListener(added, self._certificates, self._intentions).run(self._announce)
+                work = InboundListener(added, self._certificates, self._intentions, self._protections).run(self._announce)
             else:
-                work = UpstreamListener(added, self._certificates, self._client).run()
+                work = UpstreamListener(added, self._certificates, self._client, self._protections).run()
             self._listeners[added] = self._tasks.create_task(work)
 
     def _announce(self) -> None:

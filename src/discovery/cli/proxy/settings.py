@@ -47,6 +47,8 @@ class Settings(NamedTuple):
     service: str
     inbound: Inbound | None
     upstreams: tuple[Upstream, ...]
+    proxy: dict[str, Any] | None = None
+    """The field `Proxy` of the registration."""
 
 
 def parse_address(text: str, default_host: str) -> Address:
@@ -77,7 +79,7 @@ def parse_registration(service: Mapping[str, Any]) -> Settings:
         raise ValueError(f'service "{service["ID"]}" is not a connect-proxy. To run its sidecar, use -sidecar-for')
     proxy = service["Proxy"]
     upstreams = [each for each in proxy.get("Upstreams") or () if each.get("LocalBindPort") or each.get("LocalBindSocketPath")]
-    return Settings(proxy["DestinationServiceName"], _read_inbound(service), tuple(map(_read_upstream, upstreams)))
+    return Settings(proxy["DestinationServiceName"], _read_inbound(service), tuple(map(_read_upstream, upstreams)), proxy)
 
 
 def _read_inbound(service: Mapping[str, Any]) -> Inbound:

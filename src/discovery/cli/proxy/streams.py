@@ -31,6 +31,16 @@ class Stream(asyncio.Protocol):
         self._early_data = b""
         self._has_ended = False
         """Whether the remote side has finished sending."""
+        self._group: set[Stream] = set()
+
+    def join(self, group: set["Stream"], limit: int | None) -> bool:
+        """Stay in a set of open connections until this one is closed. Return False if it has `limit` members already."""
+        if limit is not None and len(group) >= limit:
+            return False
+        if not self._transport.is_closing():
+            self._group = group
+            group.add(self)
+        return True
 
     async def connect(self, address: Address) -> None:
         """Open the connection. Raises `OSError`."""
@@ -85,6 +95,7 @@ class Stream(asyncio.Protocol):
         return True
 
     def connection_lost(self, exc: Exception | None) -> None:
+        self._group.discard(self)
         if self._peer is not None:
             self._peer.close()
             self._peer = None

@@ -36,9 +36,15 @@ async def run_in_thread(function: Callable[..., T], *arguments: object) -> T:
 
 
 class Watch:
-    """Repeated query for one path. `by_hash`: whether it blocks on `ContentHash` instead of the index."""
+    """Repeated query for one path. `by_hash`: whether it blocks on `ContentHash` instead of the index.
 
-    def __init__(self, client: Client, path: str, params: Params | None = None, *, by_hash: bool = False) -> None:
+    `is_optional`: whether the status 404 counts as an empty object.
+    """
+
+    def __init__(
+        self, client: Client, path: str, params: Params | None = None, *, by_hash: bool = False, is_optional: bool = False
+    ) -> None:
+        self._statuses = (200, 404) if is_optional else (200,)
         self._client = client._replace(timeout_seconds=_TIMEOUT_SECONDS)
         self._path = path
         self._params = params or {}
@@ -55,8 +61,8 @@ class Watch:
         await asyncio.sleep(self._not_before - loop.time())
         started = loop.time()
         params = {**self._params, "hash" if self._by_hash else "index": self._version, "wait": f"{_WAIT_SECONDS}s"}
-        response = await run_in_thread(self._client.get, self._path, params)
-        body = response.json()
+        response = await run_in_thread(lambda: self._client.get(self._path, params, accept=self._statuses))
+        body = response.json() if response.status == 200 else {}
         version = (body.get("ContentHash") if self._by_hash else response.index) or None
         if version == self._version:
             self._not_before = started + RETRY_SECONDS

@@ -4,6 +4,7 @@ Everything that depends on a clock, random numbers or options is decided here, b
 limits. Checks against the replicated state happen when the command is applied (`discovery.state`). The error texts are Consul's.
 """
 
+import logging
 import uuid
 from datetime import UTC, datetime
 from typing import Final
@@ -23,6 +24,9 @@ from discovery.state.lookup import require_uuid, validate_node_id
 from discovery.state.services import validate_service
 from discovery.state.store import StateStore
 from discovery.state.templates import is_template, validate_template_syntax
+from discovery.telemetry import fields
+
+_log = logging.getLogger(__name__)
 
 KV_OPERATIONS: Final = frozenset({"set", "delete", "delete-cas", "delete-tree", "cas", "lock", "unlock"})
 SESSION_TTL_MAX: Final = Duration.from_seconds(86400)
@@ -126,6 +130,9 @@ class WriteValidator:
         if request.op in ("delete", "delete-cas"):
             return c.ConfigEntryChange(replace(request, token=""))
         name, entry = normalize_config_entry(request.kind, request.name, request.entry or {})
+        if request.kind in ("control-plane-request-limit", "rate-limit") and entry.get("Mode") != "disabled":
+            values = fields(kind=request.kind, name=name[:200])
+            _log.warning("config entry has no effect and limits no request, use limits.request_limits instead", extra=values)
         return c.ConfigEntryChange(replace(request, token="", name=name, entry=entry))
 
     def validate_intention(self, request: r.IntentionRequest) -> c.IntentionChange:
