@@ -58,8 +58,14 @@ class Instances:
         return [
             entry
             for entry in self._client.get(path, self._params).json() or ()
-            if all(check["Status"] == "passing" or check["CheckID"] == "serfHealth" for check in entry["Checks"] or ())
+            if all(self._permits(check, entry) for check in entry["Checks"] or ())
         ]
+
+    def _permits(self, check: Mapping[str, Any], entry: Mapping[str, Any]) -> bool:
+        if check["Status"] == "passing" or check["CheckID"] == "serfHealth":
+            return True
+        # An agent that returns after a failure reports its checks as critical until they have run.
+        return check.get("Type") == "tcp" and not check.get("Output") and self._parse_instance(entry) in self._known
 
     async def _execute_query(self) -> None:
         path = f"/v1/query/{self._upstream.name}/execute"
