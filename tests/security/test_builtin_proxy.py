@@ -116,10 +116,9 @@ def test_tls_settings_of_the_mesh_apply_to_upstreams(setup: Setup) -> None:
     [("api", {"MaxInboundConnections": 1}), ("web", {"UpstreamConfig": {"Defaults": {"Limits": {"MaxConnections": 1}}}})],
 )
 def test_connections_are_limited(setup: Setup, name: str, fields: dict) -> None:
-    with contextlib.ExitStack() as stack:
-        with setup.host.connect(TO_API) as first:
-            assert echoes(first)
-            stack.enter_context(setup.mesh.entry("service-defaults", name, **fields))
+    with setup.mesh.entry("service-defaults", name, **fields):
+        with contextlib.ExitStack() as connections:
+            until(lambda: echoes(connections.enter_context(setup.host.connect(TO_API))), "the first connection")
             setup.host.wait_until_denied(TO_API)
         setup.host.wait_until_allowed(TO_API)
 
