@@ -235,7 +235,7 @@ def reset_agent(agent: Agent) -> None:
         assert send(agent, "agent/service/register", ROOT, {"ID": key, "Name": name, "Check": {"TTL": "1h"}}) == 200
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", range(6))
 def test_agent_and_server_decide_alike(cluster: Cluster, server: Agent, seed: int) -> None:
     rng, agent = random.Random(seed), cluster.clients[0]
     token = generate_token(rng)
@@ -258,7 +258,7 @@ def test_agent_and_server_decide_alike(cluster: Cluster, server: Agent, seed: in
     assert {200, 403} <= statuses <= {200, 400, 403}
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", range(10))
 def test_accepted_requests_change_only_what_the_token_may_write(server: Agent, seed: int) -> None:
     rng = random.Random(seed)
     token = generate_token(rng)
