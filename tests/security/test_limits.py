@@ -130,7 +130,13 @@ def test_finished_bodies_leave_the_budget(agent: Agent, stack: contextlib.ExitSt
 
 
 @pytest.mark.parametrize(
-    ("body", "status"), [([{}] * 1_000_000, 400), ([{"Checks": [None] * 1_000_000}], 400), ([{}] * 100_000, 413)]
+    ("body", "status"),
+    [
+        ([{}] * 1_000_000, 400),
+        ([{}] * 100_000, 413),
+        ([{"Checks": [None] * 250_000}], 400),
+        ([{"Checks": [{}] * 10_000}] * 25, 413),
+    ],
 )
 def test_body_with_countless_values_is_refused(agent: Agent, body: object, status: int) -> None:
     assert agent.status_of("PUT", f"{BULK}?token={WRITER}", json.dumps(body).encode())[0] == status

@@ -5,6 +5,8 @@ from typing import Final, Protocol
 
 MAX_NESTING: Final = 64
 """Levels of lists and maps in a request. The deepest structures of Consul's API have about ten."""
+MAX_ELEMENTS: Final = 16_384
+"""Elements of a list in a request. Two bytes of a request can become a record that needs a kilobyte until it is stored."""
 MAX_PORT: Final = 65535
 
 

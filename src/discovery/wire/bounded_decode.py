@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple, NoReturn, TypeVar, cast
 
 import msgspec
 
-from discovery.model.limits import MAX_NESTING
+from discovery.model.limits import MAX_ELEMENTS, MAX_NESTING
 
 from . import go_msgpack
 
@@ -35,8 +35,6 @@ _MAX_DEPTH: Final = MAX_NESTING + 8
 """Limit for nested lists and maps. A nested value from an HTTP request is itself nested in the fields of the RPC request."""
 _SMALL_BYTES: Final = 16_384
 """Size up to which a request with few containers is decoded without counting."""
-_MAX_ELEMENTS: Final = 16_384
-"""Limit for the elements of a list. A request with as many registrations is larger than any request may be."""
 _LONG_LIST: Final = 64
 """Number of elements from which a list may be decoded in chunks."""
 _CONTAINERS_PER_STEP: Final = 4096
@@ -150,8 +148,8 @@ class _Scanner:
     def _scan_elements(self, position: int) -> Generator[None, None, tuple[list[_Chunk], int]]:
         """Divide the elements of a list into chunks that take about the same time to decode."""
         count, position = self._read_item_count(position)
-        if count > _MAX_ELEMENTS:
-            _refuse(f"one of its lists has {count} elements, the limit is {_MAX_ELEMENTS}")
+        if count > MAX_ELEMENTS:
+            _refuse(f"one of its lists has {count} elements, the limit is {MAX_ELEMENTS}")
         chunks: list[_Chunk] = []
         start, first = position, 0
         before = self._values, self._containers

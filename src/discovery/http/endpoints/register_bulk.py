@@ -11,6 +11,7 @@ from discovery.http.request.json_body import CATALOG_RULES, DecodeError, Decoder
 from discovery.http.response.reply import Reply
 from discovery.model import methods
 from discovery.model.errors import InvalidRequest, TooLarge
+from discovery.model.limits import MAX_ELEMENTS
 from discovery.model.naming import always
 from discovery.model.records import Record
 from discovery.model.requests import RegisterManyRequest, RegisterRequest, TxnError
@@ -19,7 +20,8 @@ from discovery.tasks import Pauses, in_batches
 MAX_BODY: Final = 16 * 1024 * 1024
 """Maximum size of the body in bytes."""
 _MAX_VALUES: Final = 262_144
-_MAX_REGISTRATIONS: Final = 20_000
+_MAX_CHECKS: Final = 2 * MAX_ELEMENTS
+"""Limit for the elements of all lists `Checks` together."""
 _registration: Final = Decoder(RegisterRequest, CATALOG_RULES)
 
 
@@ -64,14 +66,17 @@ async def _decode(body: bytes) -> list[RegisterRequest]:
         raise InvalidRequest(f"Request decode failed: {error}") from None
     if type(value) is not list:
         raise InvalidRequest("Request decode failed: expected an array of registrations")
-    if len(value) > _MAX_REGISTRATIONS:
-        raise TooLarge(f"Request contains too many registrations ({len(value)} > {_MAX_REGISTRATIONS}), send several requests")
+    if len(value) > MAX_ELEMENTS:
+        raise TooLarge(f"Request contains too many registrations ({len(value)} > {MAX_ELEMENTS}), send several requests")
     registrations = []
-    pauses = Pauses()
+    pauses, checks = Pauses(), 0
     for position, item in enumerate(value):
         await pauses.pause_if_due()
         try:
             registrations.append(_registration.convert(item))
         except DecodeError as error:
             raise InvalidRequest(f"Request decode failed: [{position}]: {error}") from None
+        checks += len(registrations[-1].checks or ())
+        if checks > _MAX_CHECKS:
+            raise TooLarge(f"Request contains more than {_MAX_CHECKS} checks, send several requests")
     return registrations

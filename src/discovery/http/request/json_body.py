@@ -19,7 +19,7 @@ import msgspec
 from discovery.model import base64_text
 from discovery.model.duration import Duration, InvalidDuration, Nanoseconds
 from discovery.model.go_text import clean_text, go_quote
-from discovery.model.limits import MAX_NESTING
+from discovery.model.limits import MAX_ELEMENTS, MAX_NESTING
 from discovery.model.records import (
     AccessLogs,
     CheckDefinition,
@@ -260,6 +260,8 @@ def _list_converter(inner: Converter, go_type: str) -> Converter:
             return []
         if type(value) is not list:
             raise _type_error(value, name, go_type)
+        if len(value) > MAX_ELEMENTS:
+            raise DecodeError(f"the list {name} has more than {MAX_ELEMENTS} elements")
         return [inner(item, name) for item in value]
 
     return convert
