@@ -101,4 +101,5 @@ def test_open_http_port_gets_a_warning(tmp_path: Path) -> None:
 
     assert not warns()
     assert warns("ports { http = 8500 }")
+    assert not warns("ports { http = 8500 }", 'addresses { http = "unix:///run/api" }')
     assert not warns("ports { http = 8500 }", 'acl { enabled = true default_policy = "deny" }')

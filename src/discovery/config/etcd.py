@@ -128,12 +128,11 @@ def find_etcd_warnings(options: Options, settings: Settings) -> Iterator[str]:
     for url in etcd.listen_client_urls:
         if etcd.cert_file and not parse_url(url).has_tls:
             yield f"etcd: certificates have no effect on {url}, use https:// to protect it"
-    # Whether authentication is on is not known yet. The key `require_member_add` shows that the operator relies on it.
+    # Whether authentication is on is not known yet. Each of these keys shows that the operator expects protection.
     is_protected = etcd.trusted_ca_file or etcd.require_member_add or options.tls.internal_rpc.verify_incoming
-    has_http = options.ports.http > 0 or (options.ports.https > 0 and not options.tls.https.verify_incoming)
     if (
         is_protected
-        and has_http
+        and options.has_open_http()
         and not options.acl.enabled
         and not "/v1/snapshot".startswith(options.http_config.block_endpoints)
     ):

@@ -520,3 +520,10 @@ class Options(Section, frozen=True, kw_only=True):
     enable_agent_tls_for_checks: bool = False
     """Whether checks use the agent's CA certificates and client certificate."""
     disable_coordinates: bool = False
+
+    def has_open_http(self) -> bool:
+        """Return whether the HTTP API has a TCP listener that needs no client certificate."""
+        listeners = self.addresses.http if self.ports.http > 0 else ()
+        if self.ports.https > 0 and not self.tls.https.verify_incoming:
+            listeners += self.addresses.https
+        return not all(each.startswith("unix://") for each in listeners)

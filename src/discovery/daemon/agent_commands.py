@@ -8,7 +8,6 @@ from typing import Any, Final
 
 from discovery.acl.identity import is_refusal
 from discovery.acl.settings import TokenSlots
-from discovery.config.addresses import UNIX_PREFIX
 from discovery.config.options import Options
 from discovery.http.routes import is_blocked
 from discovery.model import agent_commands as a
@@ -36,11 +35,7 @@ def find_remote_refusal(options: Options, route_path: str, subpath: str = "") ->
         return "http_config.block_endpoints"
     if options.http_config.allow_write_http_from:
         return "http_config.allow_write_http_from"
-    if options.acl.is_denying_by_default():
-        return None
-    has_http = options.ports.http > 0 and not all(each.startswith(UNIX_PREFIX) for each in options.addresses.http)
-    has_open_https = options.ports.https > 0 and not options.tls.https.verify_incoming
-    return None if has_http or has_open_https else "ports.http or addresses.http"
+    return None if options.acl.is_denying_by_default() or options.has_open_http() else "ports.http or addresses.http"
 
 
 def _find_path(command: a.AgentCommand) -> tuple[str, str]:
