@@ -36,3 +36,9 @@ def test_search_finds_match_at_any_position() -> None:
 
 def test_search_takes_linear_time() -> None:
     assert compile_pattern("(a|aa)+$").search("a" * 20_000 + "b") is None
+
+
+def test_large_pattern_is_accepted_only_if_stored() -> None:
+    assert compile_pattern(r"\pL{20}", is_stored=True).search("ä" * 20) is not None
+    with pytest.raises(InvalidPattern, match="too large"):
+        compile_pattern(r"\pL{20}")

@@ -15,7 +15,6 @@ from .base import (
     require,
     require_absolute_paths,
     require_choice,
-    require_pattern,
     require_port,
     require_set,
     require_unique,
@@ -144,10 +143,11 @@ class PathMatch(Part, frozen=True, kw_only=True):
 
     def validate(self) -> None:
         require_choice(self, "match", "exact", "prefix", "regex")
-        if self.match == "regex":
-            require_pattern(self.value)
-        else:
+        if self.match != "regex":
             require_absolute_paths(self, "value")
+
+    def get_pattern(self) -> str:
+        return self.value if self.match == "regex" else ""
 
 
 class QueryMatch(Part, frozen=True, kw_only=True):

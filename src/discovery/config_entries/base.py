@@ -7,7 +7,7 @@ from typing import Any, Final
 from discovery.model.errors import InvalidRequest, RequestFailed
 from discovery.model.limits import MAX_PORT
 from discovery.model.naming import always, go_name
-from discovery.model.patterns import InvalidPattern, compile_pattern
+from discovery.model.patterns import InvalidPattern, PatternBudget
 from discovery.model.records import Record
 
 PROTOCOLS: Final = ("tcp", "http", "http2", "grpc")
@@ -24,6 +24,10 @@ class Part(Record, frozen=True, kw_only=True, rename=_to_api_name):
 
     def validate(self) -> None:
         """Check the fields of this record. `validate_parts` checks the nested records."""
+
+    def get_pattern(self) -> str:
+        """Return the regular expression of this record, which `validate_parts` checks, or an empty text."""
+        return ""
 
 
 class ConfigEntry(Part, frozen=True, kw_only=True):
@@ -48,23 +52,24 @@ class Scoped(Part, frozen=True, kw_only=True):
     partition: str = ""
 
 
-def validate_parts(value: Any, path: str = "") -> None:
+def validate_parts(value: Any, path: str = "", patterns: PatternBudget | None = None) -> None:
     """Validate all parts in `value`. An error begins with the path of the part, such as `Listeners[0].TLS`."""
+    patterns = patterns or PatternBudget()
     if isinstance(value, list | dict):
         for key, item in enumerate(value) if isinstance(value, list) else value.items():
-            validate_parts(item, f"{path}[{key}]")
+            validate_parts(item, f"{path}[{key}]", patterns)
     elif isinstance(value, Record):
         if isinstance(value, Part):
             try:
-                _validate_part(value)
+                _validate_part(value, patterns)
             except RequestFailed as error:
                 raise InvalidRequest(f"{path}: {error.text}" if path else error.text) from None
         for field in value.__struct_fields__:
             if item := getattr(value, field):
-                validate_parts(item, f"{path}.{_to_api_name(field)}".lstrip("."))
+                validate_parts(item, f"{path}.{_to_api_name(field)}".lstrip("."), patterns)
 
 
-def _validate_part(part: Part) -> None:
+def _validate_part(part: Part, patterns: PatternBudget) -> None:
     for field in part.__struct_fields__:
         value = getattr(part, field)
         if type(value) is int and value < 0:
@@ -73,6 +78,11 @@ def _validate_part(part: Part) -> None:
         require_choice(part, "namespace", "default")
         require_choice(part, "partition", "default")
     part.validate()
+    if pattern := part.get_pattern():
+        try:
+            patterns.compile(pattern)
+        except InvalidPattern as error:
+            raise InvalidRequest(str(error)) from None
 
 
 def require(condition: object, problem: str) -> None:
@@ -110,13 +120,6 @@ def require_absolute_paths(record: Record, *fields: str) -> None:
     for field in fields:
         path = getattr(record, field)
         require(path[:1] in ("", "/"), f"{_to_api_name(field)} doesn't start with '/': \"{path}\"")
-
-
-def require_pattern(pattern: str) -> None:
-    try:
-        compile_pattern(pattern)
-    except InvalidPattern as error:
-        raise InvalidRequest(str(error)) from None
 
 
 def require_unique(label: str, items: Iterable[object]) -> None:

@@ -16,7 +16,6 @@ from .base import (
     require_at_most_one,
     require_choice,
     require_one,
-    require_pattern,
     require_set,
     require_unique,
 )
@@ -42,7 +41,9 @@ class PermissionHeader(Part, frozen=True, kw_only=True):
         require_set(self, "name")
         require_one(self, "present", "exact", "prefix", "suffix", "contains", "regex")
         require_at_most_one(self, "ignore_case", "present", "regex")
-        require_pattern(self.regex)
+
+    def get_pattern(self) -> str:
+        return self.regex
 
 
 class PermissionHTTP(Part, frozen=True, kw_only=True):
@@ -56,9 +57,11 @@ class PermissionHTTP(Part, frozen=True, kw_only=True):
         require(self != PermissionHTTP(), "a path, Header or Methods is required")
         require_at_most_one(self, "path_exact", "path_prefix", "path_regex")
         require_absolute_paths(self, "path_exact", "path_prefix")
-        require_pattern(self.path_regex)
         require_choice(self, "methods", *HTTP_METHODS)
         require_unique("Methods", self.methods or ())
+
+    def get_pattern(self) -> str:
+        return self.path_regex
 
 
 class IntentionPermission(Part, frozen=True, kw_only=True):

@@ -15,7 +15,7 @@ from typing import Any, Final, TypeVar, Union, get_args, get_origin
 import msgspec
 
 from discovery.model.go_text import go_quote, parse_bool
-from discovery.model.patterns import InvalidPattern, compile_pattern
+from discovery.model.patterns import InvalidPattern, PatternBudget
 from discovery.tasks import in_batches
 
 from .syntax import And, Comparison, Expression, FilterError, Not, Or, load_parser, parse_filter
@@ -37,7 +37,7 @@ _list_fields: Final = cache(msgspec.structs.fields)
 
 def compile_filter(expression: str, record_type: type) -> Predicate:
     """Compile an expression to a predicate for records of `record_type`. Raises `FilterError`."""
-    return _compile(parse_filter(expression), record_type)
+    return _compile(parse_filter(expression), record_type, PatternBudget())
 
 
 async def apply_filter(expression: str, record_type: type, items: Sequence[T]) -> list[T]:
@@ -49,13 +49,13 @@ async def apply_filter(expression: str, record_type: type, items: Sequence[T]) -
     return [item async for batch in in_batches(items) for item in batch if matches(item)]
 
 
-def _compile(expression: Expression, record_type: type) -> Predicate:
+def _compile(expression: Expression, record_type: type, patterns: PatternBudget) -> Predicate:
     if isinstance(expression, Comparison):
-        matches = _compile_selector(record_type, expression.selector, expression)
+        matches = _compile_selector(record_type, expression.selector, expression, patterns)
         return _negate(matches) if _is_negative(expression) else matches
     if isinstance(expression, Not):
-        return _negate(_compile(expression.part, record_type))
-    parts = [_compile(part, record_type) for part in expression.parts]
+        return _negate(_compile(expression.part, record_type, patterns))
+    parts = [_compile(part, record_type, patterns) for part in expression.parts]
     if isinstance(expression, And):
         return lambda item: all(part(item) for part in parts)
     assert isinstance(expression, Or)
@@ -73,34 +73,38 @@ def _is_negative(comparison: Comparison) -> bool:
     return "Not " in comparison.operator
 
 
-def _compile_selector(kind: Any, path: tuple[str, ...], comparison: Comparison) -> Predicate:
+def _compile_selector(kind: Any, path: tuple[str, ...], comparison: Comparison, patterns: PatternBudget) -> Predicate:
     """Compile the positive form of `comparison` for values of type `kind`. `path` leads from them to the compared value."""
     kind = _without_none(kind)
-    if path and (step := _compile_step(kind, path, comparison)):
+    if path and (step := _compile_step(kind, path, comparison, patterns)):
         return step
     selector = ".".join(comparison.selector)
     if path:
         raise FilterError(f"Selector {go_quote(selector)} is not valid")
-    compile_operator = _OPERATORS.get((_kind_name(kind), comparison.operator.split()[-1]))
+    operator = comparison.operator.split()[-1]
+    if kind is str and operator == "Matches":
+        return _matches(comparison.value, patterns)
+    compile_operator = _OPERATORS.get((_kind_name(kind), operator))
     if compile_operator is None:
         raise FilterError(f"Invalid match operator {go_quote(comparison.operator)} for selector {go_quote(selector)}")
     return compile_operator(comparison.value, selector)
 
 
-def _compile_step(kind: Any, path: tuple[str, ...], comparison: Comparison) -> Predicate | None:
+def _compile_step(kind: Any, path: tuple[str, ...], comparison: Comparison, patterns: PatternBudget) -> Predicate | None:
     """Compile the first name of `path`. Return None if it is not valid for `kind`."""
     name, rest = path[0], path[1:]
     origin = get_origin(kind)
     if origin is list:
         element = _without_none(get_args(kind)[0])
-        return _match_any_element(_compile_selector(element, path, comparison), comparison) if _is_record(element) else None
+        if _is_record(element):
+            return _match_any_element(_compile_selector(element, path, comparison, patterns), comparison)
     if origin is dict and get_args(kind)[1] not in (object, Any):
-        return _match_map_value(name, _compile_selector(get_args(kind)[1], rest, comparison), comparison)
+        return _match_map_value(name, _compile_selector(get_args(kind)[1], rest, comparison, patterns), comparison)
     if not _is_record(kind) or name in _NOT_SELECTABLE:
         return None
     for field in _list_fields(kind):
         if field.encode_name == name:
-            return _match_field(field.name, _compile_selector(field.type, rest, comparison))
+            return _match_field(field.name, _compile_selector(field.type, rest, comparison, patterns))
     return None
 
 
@@ -166,9 +170,9 @@ def _is_empty(_value: str, _selector: str) -> Predicate:
     return lambda items: not items
 
 
-def _matches(value: str, _selector: str) -> Predicate:
+def _matches(value: str, patterns: PatternBudget) -> Predicate:
     try:
-        search = compile_pattern(value).search
+        search = patterns.compile(value).search
     except InvalidPattern as error:
         raise FilterError(f"Failed to compile regular expression {go_quote(value)}: {error}") from None
     return lambda text: search(text) is not None
@@ -209,7 +213,6 @@ def _coercion_error(value: str, selector: str, parser: str, reason: str = "inval
 _OPERATORS: Final[dict[tuple[str, str], Callable[[str, str], Predicate]]] = {
     ("text", "Equal"): _equals_text,
     ("text", "In"): _contains_text,
-    ("text", "Matches"): _matches,
     ("int", "Equal"): _equals_int,
     ("float", "Equal"): _equals_float,
     ("bool", "Equal"): _equals_bool,

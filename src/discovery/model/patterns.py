@@ -1,11 +1,18 @@
 """Regular expressions from clients, with the syntax and the error messages of Go.
 
-They are matched by RE2, which takes linear time, so that no expression can block a server.
+They are matched by RE2, which takes linear time, so that no text can block a server. Compiling takes up to quadratic time in
+the size of the program, and `a{0,1000}` alone has 2,000 instructions. So the size is limited, for each pattern and each request.
 """
 
 from typing import Any, Final
 
 MAX_LENGTH: Final = 512
+_MAX_MEMORY_BYTES: Final = 128 * 1024
+"""Memory of one pattern. It allows about 10,000 instructions."""
+_MAX_TOTAL_SIZE: Final = 25_000
+"""Instructions of all patterns of a request."""
+_UNICODE_CLASS_SIZE: Final = 100
+"""Number of instructions that take as long as parsing `\\pL`, which may add nothing to the program."""
 
 _GO_MESSAGES: Final = {
     "missing ]": "missing closing ]",
@@ -23,8 +30,26 @@ class InvalidPattern(ValueError):
     """Text that is not a valid regular expression. The message is Go's."""
 
 
-def compile_pattern(pattern: str, *, ignore_case: bool = False) -> Any:
-    """Return a compiled expression with `search(text)` and `groups`. Raises `InvalidPattern`."""
+class PatternBudget:
+    """Compiler for all patterns of one request, which limits their total size."""
+
+    def __init__(self) -> None:
+        self._size = 0
+
+    def compile(self, pattern: str) -> Any:
+        """Return the result of `compile_pattern`. Raises `InvalidPattern`."""
+        compiled = compile_pattern(pattern)
+        self._size += compiled.programsize + _UNICODE_CLASS_SIZE * pattern.lower().count("\\p")
+        if self._size > _MAX_TOTAL_SIZE:
+            raise InvalidPattern("the regular expressions are too large together; use fewer, or smaller repeat counts")
+        return compiled
+
+
+def compile_pattern(pattern: str, *, ignore_case: bool = False, is_stored: bool = False) -> Any:
+    """Return a compiled expression with `search(text)` and `groups`. Raises `InvalidPattern`.
+
+    Set `is_stored` for patterns in the log or the state. Release 0.2.0 accepts larger ones, and all servers must decide alike.
+    """
     import re2
 
     if len(pattern) > MAX_LENGTH:
@@ -32,6 +57,8 @@ def compile_pattern(pattern: str, *, ignore_case: bool = False) -> Any:
     options = re2.Options()
     options.log_errors = False
     options.case_sensitive = not ignore_case
+    if not is_stored:
+        options.max_mem = _MAX_MEMORY_BYTES
     try:
         return re2.compile(pattern, options)
     except re2.error as error:
@@ -43,5 +70,7 @@ def _to_go_message(error: Exception) -> str:
     text = message.decode("utf-8", "replace") if isinstance(message, bytes) else str(message)
     if text.startswith("trailing \\"):
         return "trailing backslash at end of expression: ``"
+    if text.startswith("pattern too large"):
+        return "expression too large; use smaller repeat counts"
     problem, _, expression = text.partition(": ")
     return f"{_GO_MESSAGES.get(problem, problem)}: `{expression}`"

@@ -34,10 +34,7 @@ def validate_template(query: PreparedQuery) -> None:
     template = query.template
     if template.type != NAME_PREFIX_MATCH:
         raise InvalidRequest(f"Bad Template.Type '{template.type}'")
-    try:
-        compile_pattern(template.regexp)
-    except InvalidPattern as error:
-        raise InvalidRequest(f"Bad Regexp: {error}") from None
+    _require_pattern(template.regexp, "Bad Regexp", is_stored=True)
     for path, text in _iterate_texts("Service", msgspec.to_builtins(query.service)):
         for found in _VARIABLE.finditer(text):
             variable = (found[1] or "").strip()
@@ -47,10 +44,18 @@ def validate_template(query: PreparedQuery) -> None:
 
 
 def validate_template_syntax(query: PreparedQuery) -> None:
-    """Refuse empty and unclosed variables. Call this before the log: entries with such templates must still be applied."""
+    """Refuse large patterns, and empty and unclosed variables. Call this before the log: such entries must still be applied."""
+    _require_pattern(query.template.regexp, "failed compiling template: Bad Regexp", is_stored=False)
     for path, text in _iterate_texts("Service", msgspec.to_builtins(query.service)):
         if any(found[0] != "$${" and not (found[1] or "").strip() for found in _VARIABLE.finditer(text)):
             raise InvalidRequest(f"failed compiling template: Bad format '{text}' in {path}: parse error: syntax error")
+
+
+def _require_pattern(pattern: str, prefix: str, *, is_stored: bool) -> None:
+    try:
+        compile_pattern(pattern, is_stored=is_stored)
+    except InvalidPattern as error:
+        raise InvalidRequest(f"{prefix}: {error}") from None
 
 
 def _iterate_texts(path: str, value: Any) -> Iterator[tuple[str, str]]:
@@ -73,7 +78,7 @@ def render(query: PreparedQuery, name: str, segment: str) -> PreparedQuery:
         "name.suffix": name[len(query.name) :],
         "agent.segment": segment,
     }
-    found = compile_pattern(query.template.regexp).search(name) if query.template.regexp else None
+    found = compile_pattern(query.template.regexp, is_stored=True).search(name) if query.template.regexp else None
     groups = (found.group(0), *found.groups("")) if found is not None else ()
 
     def value(variable: str) -> str:
