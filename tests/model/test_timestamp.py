@@ -39,3 +39,16 @@ def test_rpc_uses_the_binary_format() -> None:
     assert go_msgpack.unpack(go_msgpack.encode(Timestamp(0))) == bytes([1, *[0] * 12, 255, 255])
     with pytest.raises(go_msgpack.DecodeError, match="invalid time"):
         go_msgpack.decode(go_msgpack.encode(b"x"), Timestamp)
+
+
+@pytest.mark.parametrize(
+    ("time", "shown"),
+    [
+        (Timestamp.parse("9999-12-31T23:59:59Z"), "2554-07-21T23:34:33.709551615Z"),
+        (Timestamp.parse("1000-01-01T00:00:00Z"), "1677-09-21T00:12:43.145224192Z"),
+        (Timestamp.from_go(b"\1\x7f" + bytes(13)), "2554-07-21T23:34:33.709551615Z"),
+    ],
+    ids=["no expiry", "early", "binary"],
+)
+def test_distant_time_becomes_the_nearest_that_can_be_stored(time: Timestamp, shown: str) -> None:
+    assert str(Timestamp(go_msgpack.decode(go_msgpack.encode(int(time)), int))) == shown

@@ -3,7 +3,7 @@
 import re
 import struct
 from datetime import UTC, datetime, timedelta
-from typing import Any, Final
+from typing import Any, Final, Self
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _SECONDS_BEFORE_EPOCH: Final = 62_135_596_800
@@ -16,9 +16,16 @@ _ZERO_TEXT: Final = "0001-01-01T00:00:00Z"
 
 
 class Timestamp(int):
-    """Time in nanoseconds since 1970. 0 stands for Go's zero time, the beginning of the year 1."""
+    """Time in nanoseconds since 1970. 0 stands for Go's zero time, the beginning of the year 1.
+
+    The log and snapshots store 64 bits, which cover the years 1677 to 2554. Other times, such as the year 9999 in a certificate
+    without expiry, become the nearest of these.
+    """
 
     __slots__ = ()
+
+    def __new__(cls, nanoseconds: int = 0) -> Self:
+        return super().__new__(cls, min(max(nanoseconds, -(2**63)), 2**64 - 1))
 
     @classmethod
     def parse(cls, text: str) -> "Timestamp":
