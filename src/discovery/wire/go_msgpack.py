@@ -90,6 +90,7 @@ def _to_builtin(value: object) -> int | str | bytes:
 
 _encoder: Final = msgspec.msgpack.Encoder(enc_hook=_to_builtin, order="sorted")
 _unsorted_encoder: Final = msgspec.msgpack.Encoder(enc_hook=_to_builtin)
+_json_encoder: Final = msgspec.json.Encoder(enc_hook=_to_builtin, order="deterministic")
 _FAST_DECODER_ERRORS: Final = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 _ITEMS_PER_CHUNK: Final = 64
 _PLACEHOLDER: Final = "\x00placeholder for a long list\x00"
@@ -111,6 +112,30 @@ def decode_each(objects: Sequence[Buffer], value_type: type[T]) -> list[T]:
         return list(map(_make_fast_decoder(cast(Hashable, value_type)).decode, objects))
     except _FAST_DECODER_ERRORS:
         return [decode(data, value_type) for data in objects]
+
+
+def check_untyped(values: Sequence[object]) -> None:
+    """Raise `DecodeError` if a field without a type has a value that JSON cannot express. All `values` have the same type.
+
+    The fast decoder accepts any value there, such as a map with numbers as keys. Once stored, it would fail all replies with it.
+    """
+    if values and _has_untyped(cast(Hashable, type(values[0]))):
+        try:
+            _json_encoder.encode(values)
+        except TypeError:
+            raise DecodeError("a free-form setting has a key or value that JSON cannot express, expected text as keys") from None
+
+
+@cache
+def _has_untyped(value_type: Hashable) -> bool:
+    pending: list[Any] = [value_type]
+    seen = set()
+    while pending:
+        if (kind := pending.pop()) not in seen:
+            seen.add(kind)
+            is_struct = isinstance(kind, type) and issubclass(kind, msgspec.Struct)
+            pending += [field.type for field in msgspec.structs.fields(kind)] if is_struct else get_args(kind)
+    return Any in seen
 
 
 @cache
@@ -323,7 +348,9 @@ def _to_untyped(value: object) -> object:
     if type(value) is list:
         return [_to_untyped(item) for item in value]
     if type(value) is dict:
-        return {_to_untyped(key): _to_untyped(item) for key, item in value.items()}
+        return {_to_text(key): _to_untyped(item) for key, item in value.items()}
+    if isinstance(value, msgpack.ExtType | msgpack.Timestamp):
+        _raise_mismatch("a value that JSON can express", value)
     return value
 
 

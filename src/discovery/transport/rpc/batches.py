@@ -186,11 +186,14 @@ class BatchServer:
         """Decode the writes within the limits of single calls. Raises `RequestFailed`."""
         try:
             if all(map(bounded_decode.is_simple, bodies)):
-                return go_msgpack.decode_each(bodies, method.request_type)
-            async with self._decoding:
-                return await run_in_steps(_decode_in_steps(method, bodies))
+                requests = go_msgpack.decode_each(bodies, method.request_type)
+            else:
+                async with self._decoding:
+                    requests = await run_in_steps(_decode_in_steps(method, bodies))
+            go_msgpack.check_untyped(requests)
         except go_msgpack.DecodeError as error:
             raise RequestFailed(f"{_MALFORMED}{error}") from None
+        return requests
 
 
 def _decode_in_steps(method: Method[Any, Any], bodies: list[bytes]) -> Generator[None, None, list[Any]]:

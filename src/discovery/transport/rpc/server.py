@@ -135,6 +135,7 @@ class RpcServer:
             return False
         try:
             request = await self._decode_request(bytes(message.body), method)
+            go_msgpack.check_untyped((request,))
         except go_msgpack.DecodeError as error:
             output.write(msgpack_rpc.encode_error_reply(header.seq, name, f"codec.decoder: {error}"))
             return False
