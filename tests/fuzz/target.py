@@ -21,8 +21,17 @@ TARGETS: Final = (
     "snapshots",
     "hcl_files",
     "json_files",
+    "acl_policies",
+    "filter_expressions",
+    "consul_snapshots",
+    "grpc_connections",
+    "etcd_gateway",
+    "key_requests",
+    "write_batches",
 )
 """Names of the modules in `targets/`."""
+SEPARATOR: Final = b"\xfe\xfd"
+"""Boundary between the parts of an input. Unlike a length, it stays valid when the fuzzer inserts or removes bytes."""
 
 
 @dataclass(frozen=True)

@@ -8,11 +8,8 @@
 The target uses only the public interface of `HttpServer`, and runs it on an event loop without sockets.
 """
 
-import asyncio
 import re
-import socket
-from collections.abc import Callable
-from typing import Any, Final, cast
+from typing import Any, Final
 
 from aiohttp.base_protocol import BaseProtocol
 from aiohttp.http_exceptions import HttpProcessingError
@@ -23,13 +20,14 @@ from discovery.http.options import HttpOptions
 from discovery.http.server import HttpServer
 from discovery.listeners.options import Listener
 from discovery.model import methods
+from discovery.model.delegate import DirectKeys
 from discovery.model.errors import RequestFailed
+from discovery.model.requests import KVSRequest
+from tests.fuzz.connections import Loop
 from tests.fuzz.target import Target
 from tests.http.conftest import encode_request
 from tests.http.fakes import FakeAgent, FakeDelegate, FakeMetrics, FakeServices
 
-_IDLE_ITERATIONS: Final = 3
-"""Number of loop iterations without a callback after which all requests are finished. Timers run one iteration later."""
 _LONGEST_QUERY_SECONDS: Final = 0.01
 _MAX_LINE_BYTES: Final = 64 * 1024
 _VARIABLE_PARTS: Final = re.compile(
@@ -38,65 +36,7 @@ _VARIABLE_PARTS: Final = re.compile(
 """Headers with a time, and what depends on the part that arrived first: the text of an error, and the request for a body."""
 
 
-_SOCKET: Final = socket.socket()
-"""Socket that the server can configure. Nothing is sent through it."""
-
-
-class _Loop(asyncio.SelectorEventLoop):
-    """Event loop whose servers do not listen. `make_connection` creates a server's side of a new connection."""
-
-    make_connection: Callable[[], asyncio.Protocol]
-    callbacks = 0
-    """Number of scheduled callbacks."""
-
-    def call_soon(self, callback: Any, *arguments: Any, context: Any = None) -> asyncio.Handle:  # type: ignore[override]
-        self.callbacks += 1
-        return super().call_soon(callback, *arguments, context=context)
-
-    def call_at(self, when: float, callback: Any, *arguments: Any, context: Any = None) -> asyncio.TimerHandle:  # type: ignore[override]
-        """Run callbacks of blocking queries at once, so that the result does not depend on the clock."""
-        if when - self.time() > _LONGEST_QUERY_SECONDS:
-            return super().call_at(when, callback, *arguments, context=context)
-        return cast(asyncio.TimerHandle, self.call_soon(callback, *arguments, context=context))
-
-    async def create_server(self, protocol_factory: Any, *arguments: object, **options: object) -> Any:
-        self.make_connection = protocol_factory
-        return asyncio.Server(self, [], protocol_factory, None, 1, None)  # type: ignore[call-arg]
-
-
-class _Transport(asyncio.Transport):
-    """Transport that records the output. It stops reading when the server closes the connection."""
-
-    def __init__(self) -> None:
-        super().__init__({"peername": ("127.0.0.1", 40_000), "socket": _SOCKET})
-        self.output = bytearray()
-        self.closed = False
-
-    def write(self, data: Any) -> None:
-        if not self.closed:
-            self.output += data
-
-    def writelines(self, list_of_data: Any) -> None:
-        self.write(b"".join(list_of_data))
-
-    def is_closing(self) -> bool:
-        return self.closed
-
-    def close(self) -> None:
-        self.closed = True
-
-    abort = close
-
-    def can_write_eof(self) -> bool:
-        return False
-
-    def pause_reading(self) -> None:
-        pass
-
-    resume_reading = pause_reading
-
-
-class _Delegate(FakeDelegate):
+class KeyDelegate(FakeDelegate):
     """Fake cluster that knows only the methods of the key-value store."""
 
     async def call(self, method: str, request: Any) -> Any:
@@ -105,55 +45,34 @@ class _Delegate(FakeDelegate):
         return await super().call(method, request)
 
 
-class _Server:
-    """HTTP server on its own event loop."""
+class Server:
+    """HTTP server on its own event loop. With `direct_keys`, it has the short path for keys."""
 
-    def __init__(self) -> None:
-        self.loop = _Loop()
-        self.errors: list[dict[str, Any]] = []
-        self.loop.set_exception_handler(lambda _, context: self.errors.append(context))
-        self._delegate = _Delegate()
+    def __init__(self, delegate: FakeDelegate, direct_keys: DirectKeys | None = None) -> None:
+        # Blocking queries end at once, so that the result does not depend on the clock.
+        self.loop = Loop(_LONGEST_QUERY_SECONDS)
+        self._delegate = delegate
         # The shortest possible wait, so that blocking queries respond at once.
         self._options = HttpOptions(max_connections_per_client=0, default_query_time=1, max_query_time=1)
-        self._server = HttpServer(self._delegate, FakeServices(), FakeAgent(), FakeMetrics(), self._options)
+        self._server = HttpServer(delegate, FakeServices(), FakeAgent(), FakeMetrics(), self._options, direct_keys=direct_keys)
         self.loop.run_until_complete(self._server.start([Listener(host="127.0.0.1", port=8500)]))
         # An exchange ends after some loop iterations, and would not wait for the thread that loads aiohttp.
         assert isinstance(self.loop.make_connection, ConnectionFactory)
         self.loop.run_until_complete(self.loop.make_connection.aiohttp.load())
 
     def clear_cache(self) -> None:
-        self._server.reconfigure(self._options)
+        """Clear the cached responses and templates before the next exchange."""
+        self.loop.call_soon(self._server.reconfigure, self._options)
 
-    def exchange(self, packets: list[bytes]) -> tuple[bytes, list[bytes]]:
-        """Send the packets on a new connection. Return the response without variable parts, and the written values."""
+    def exchange(self, packets: list[bytes]) -> tuple[bytes, list[KVSRequest]]:
+        """Send the packets on a new connection. Return the response without variable parts, and the writes."""
         self._delegate.calls.clear()
-        output = self.loop.run_until_complete(self._exchange(packets))
-        assert not self.errors, self.errors
-        writes = [request.dir_ent.value or b"" for method, request in self._delegate.calls if method == methods.KVS_APPLY]
+        output = self.loop.exchange(packets)
+        writes = [request for method, request in self._delegate.calls if method == methods.KVS_APPLY]
         return _VARIABLE_PARTS.sub(b"", output), writes
 
-    async def _exchange(self, packets: list[bytes]) -> bytes:
-        connection, transport = self.loop.make_connection(), _Transport()
-        connection.connection_made(transport)
-        for packet in packets:
-            if not transport.closed:
-                connection.data_received(packet)
-                await self._run_pending()
-        output = bytes(transport.output)
-        connection.connection_lost(None)
-        await self._run_pending()
-        return output
 
-    async def _run_pending(self) -> None:
-        idle = 0
-        while idle < _IDLE_ITERATIONS:
-            before = self.loop.callbacks
-            await asyncio.sleep(0)
-            # One callback continues this function.
-            idle = idle + 1 if self.loop.callbacks == before + 1 else 0
-
-
-_server: Final = _Server()
+_server: Final = Server(KeyDelegate())
 
 
 def _check(data: bytes) -> None:
@@ -167,7 +86,7 @@ def _check(data: bytes) -> None:
     packets = [packet for packet in (data[:1], data[1:middle], data[middle:]) if packet]
     assert _server.exchange(packets) == (response, writes), "the division changes the response"
     bodies = iter(_read_bodies(data))
-    assert all(value in bodies for value in writes), "a written value is not the body of a request"
+    assert all((write.dir_ent.value or b"") in bodies for write in writes), "a written value is not the body of a request"
 
 
 def _read_bodies(data: bytes) -> list[bytes]:
