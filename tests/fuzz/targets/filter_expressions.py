@@ -26,6 +26,9 @@ _OPERATORS = {
     "Not Matches": "not matches {}", "Is Empty": "is empty", "Is Not Empty": "is not empty",
 }  # fmt: skip
 
+# The first call creates the parser, which must not count as the time of an input.
+parse_filter("a == b")
+
 
 def _check(data: bytes) -> None:
     text = data.decode(errors="replace")
