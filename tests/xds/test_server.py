@@ -69,6 +69,17 @@ def test_deleted_token_ends_the_stream(mesh: Mesh) -> None:
             next(responses)
 
 
+def test_idle_stream_ends_when_its_token_loses_write_access(mesh: Mesh) -> None:
+    reads = 'service_prefix "" { policy = "read" } node_prefix "" { policy = "read" }'
+    policy = mesh.api("PUT", "acl/policy", {"Name": "shrinks", "Rules": reads + ' service "web" { policy = "write" }'})
+    token = mesh.api("PUT", "acl/token", {"Policies": [{"Name": "shrinks"}]})["SecretID"]
+    with subscribe(mesh.agent, WEB, SECRETS, token) as (_, responses):
+        next(responses)
+        mesh.api("PUT", f"acl/policy/{policy['ID']}", {"Name": "shrinks", "Rules": reads})
+        with pytest.raises(grpc.RpcError, match="PERMISSION_DENIED"):
+            next(responses)
+
+
 @pytest.mark.parametrize(
     ("proxy_id", "error"),
     [

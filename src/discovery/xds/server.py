@@ -6,8 +6,9 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from discovery.acl.identity import Identity, IdentityResolver, TokenUnknown, is_refusal
+from discovery.acl.identity import Identity, TokenUnknown, is_refusal
 from discovery.acl.permissions import SERVICE, Access
+from discovery.acl.resolver import Identities
 from discovery.acl.settings import AccessOptions
 from discovery.envoy_config.ingress import build_ingress
 from discovery.envoy_config.inputs import INGRESS, IngressInputs, SidecarInputs
@@ -37,6 +38,7 @@ _REGISTRATION_SECONDS: Final = 300.0
 _RETENTION_SECONDS: Final = 300.0
 """Time for which the queries of a closed stream continue, so that its proxy can restart while the servers are away."""
 _TOKEN_CHECK_SECONDS: Final = 60.0
+"""Interval for changes that nothing reports: a token expires, or changes in the primary datacenter and is not copied."""
 _LOADING_SECONDS: Final = 3.0
 """Time for which a new stream waits for slow upstreams, before it sends the other resources."""
 
@@ -46,7 +48,7 @@ class XdsServer(NamedTuple):
 
     caller: Caller
     local: LocalState
-    identities: IdentityResolver
+    identities: Identities
     access: AccessOptions
     dns_domain: str
     queries: SharedQueries
@@ -167,12 +169,16 @@ class _Session:
             self._service = self._server.local.registration(self._service.id) or self._service
             identity = await self._authorize(self._service)
             caller = self._server.caller._replace(token=self._token, permissions=identity.authorizer.key)
-            if has_changed or caller != previous or not self._snapshot:
-                await self._update(caller, identity, may_wait=not self._snapshot and loop.time() < loading_ends)
-            idle_seconds = _TOKEN_CHECK_SECONDS if self._server.identities.enabled else None
-            with suppress(TimeoutError):
-                async with asyncio.timeout(idle_seconds if self._snapshot else _LOADING_SECONDS):
-                    await changed.wait()
+            unsubscribe = self._server.identities.on_change(self._token, changed.set)
+            try:
+                if has_changed or caller != previous or not self._snapshot:
+                    await self._update(caller, identity, may_wait=not self._snapshot and loop.time() < loading_ends)
+                idle_seconds = _TOKEN_CHECK_SECONDS if self._server.identities.enabled else None
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(idle_seconds if self._snapshot else _LOADING_SECONDS):
+                        await changed.wait()
+            finally:
+                unsubscribe()
 
     async def _update(self, caller: Caller, identity: Identity, *, may_wait: bool) -> None:
         self._queries.mark_unused()
