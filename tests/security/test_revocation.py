@@ -131,6 +131,37 @@ def test_down_policy_deny_ends_all_tokens_without_the_primary_datacenter(tmp_pat
             wait_until_accepted(agent, secret)
 
 
+def test_down_policy_deny_ends_old_permissions_while_replication_is_broken(agents: dict[str, Agent]) -> None:
+    primary, servers = agents["primary"], (agents["remote"], agents["copy"])
+    rules = 'agent_prefix "" { policy = "read" } key_prefix "" { policy = "read" }'
+    policy = call(primary, "PUT", "acl/policy", {"Name": "shrinks", "Rules": rules})[1]
+    role = call(primary, "PUT", "acl/role", {"Name": "shrinks", **ALL})[1]
+    token = call(primary, "PUT", "acl/token", ALL)[1]
+    secrets = [token["SecretID"], *(create_token(primary, **{kind: [{"Name": "shrinks"}]}) for kind in ("Policies", "Roles"))]
+    uses = [(agents[name], secret) for name in SECONDARIES for secret in secrets]
+    wait_until_accepted(agents["copy"], secrets[-1])
+    uses.append((agents["copy"], create_token(agents["copy"], Local=True, Roles=[{"ID": role["ID"]}])))
+    for agent, secret in uses:
+        wait_until_accepted(agent, secret)
+
+    def set_replication_token(secret: str) -> None:
+        for server in servers:
+            assert call(server, "PUT", "agent/token/replication", {"Token": secret})[0] == 200
+
+    replication = call(primary, "PUT", "acl/token", ALL)[1]
+    set_replication_token(replication["SecretID"])
+    try:
+        call(primary, "DELETE", f"acl/token/{replication['AccessorID']}")
+        call(primary, "PUT", f"acl/policy/{policy['ID']}", {"Name": "shrinks", "Rules": ""})
+        call(primary, "PUT", f"acl/role/{role['ID']}", {"Name": "shrinks"})
+        call(primary, "PUT", f"acl/token/{token['AccessorID']}", {"Policies": []})
+        for agent, secret in uses:
+            until(partial(is_refused, agent, secret), f"{agent.name} to refuse the token")
+            assert call(agent, "GET", "kv/a?stale", token=secret)[0] == 403
+    finally:
+        set_replication_token(MANAGEMENT)
+
+
 def test_copied_tokens_are_ignored_when_replication_is_switched_off(agents: dict[str, Agent], tmp_path: Path) -> None:
     primary = agents["primary"]
     flags = ("-server", "-bootstrap", RAFT, "-datacenter=former", f"-retry-join-wan={primary.address}", "-retry-interval-wan=1s")

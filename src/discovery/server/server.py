@@ -158,7 +158,7 @@ class Server:
             uses=TokenUseLog(time.time(), options.token_use_file if options.access.enabled else None, log),
             wait_for_state=self.replica.finish_replay,
             is_state_outdated=self._are_tokens_outdated,
-            primary=None if is_primary else RemoteTokens(options.access, self._datacenters.call),
+            primary=None if is_primary else RemoteTokens(options.access, options.datacenter, self._datacenters.call),
         )
         self._primary = None if is_primary else PrimaryDatacenter(options.access, self._datacenters.call, log)
 

@@ -1,6 +1,7 @@
 """Tokens as the primary datacenter knows them, for the servers of the other datacenters.
 
-While the primary datacenter cannot be reached, known tokens stay valid, unless `acl.down_policy` is `deny`.
+While the primary datacenter cannot be reached, known tokens stay valid, unless `acl.down_policy` is `deny`. With that policy,
+the copies of a token, its policies and its roles are also compared with their originals, because replication may have stopped.
 """
 
 import time
@@ -16,7 +17,7 @@ from discovery.model import methods
 from discovery.model.acl import TokenRow
 from discovery.model.errors import DiscoveryError
 from discovery.model.methods import Method, Reply, Request
-from discovery.state.acl import ANONYMOUS_SECRET
+from discovery.state.acl import ANONYMOUS_SECRET, GLOBAL_MANAGEMENT_ID, AccessControl
 
 _CAPACITY: Final = 16_384
 
@@ -36,16 +37,16 @@ class _Known(msgspec.Struct, frozen=True, gc=False):
 class RemoteTokens:
     """Finds tokens in the primary datacenter by their secrets. `clock` returns seconds since 1970."""
 
-    def __init__(self, options: AccessOptions, call: CallDatacenter, clock: Callable[[], float] = time.time) -> None:
+    def __init__(
+        self, options: AccessOptions, datacenter: str, call: CallDatacenter, clock: Callable[[], float] = time.time
+    ) -> None:
+        self._datacenter = datacenter
         self._options = options
         self._call = call
         self._clock = clock
         self._known: dict[str, _Known] = {}
-
-    def is_confirmed(self, secret: str) -> bool:
-        """Return whether the primary datacenter has had this token within `acl.token_ttl`."""
-        known = self._known.get(secret)
-        return known is not None and known.token is not None and self._is_fresh(known)
+        self._compared: dict[str, _Known] = {}
+        """Tokens whose copies were equal to the originals. Later changes of a copy come from the primary datacenter."""
 
     async def find(self, secret: str) -> TokenRow | None:
         """Return the global token of a secret, or None if there is none. It may have expired. Raises `DiscoveryError`."""
@@ -53,6 +54,48 @@ class RemoteTokens:
         if known is None or not self._is_fresh(known):
             known = await self._fetch(secret)
         return known.token
+
+    def has_current_copies(self, secret: str) -> bool:
+        """Return whether `require_current_copies` has passed for a token within `acl.token_ttl`."""
+        return secret in self._compared and self._is_fresh(self._compared[secret])
+
+    async def require_current_copies(self, token: TokenRow, acl: AccessControl) -> None:
+        """Raise `PermissionDenied` unless a token, its roles and its policies in `acl` equal those of the primary datacenter."""
+        if self.has_current_copies(token.secret):
+            return
+        started = self._clock()
+        try:
+            problem = "" if await self._compare(token, acl) else "they differ"
+        except DiscoveryError as error:
+            problem = error.text
+        if problem:
+            raise PermissionDenied(
+                "Permission denied: the primary datacenter does not confirm the copies of the token, its policies and its roles"
+                f' ({problem}), and acl.down_policy is "deny". Check /v1/acl/replication and acl.tokens.replication'
+            )
+        _remember(self._compared, token.secret, _Known(token, started))
+
+    async def _compare(self, token: TokenRow, acl: AccessControl) -> bool:
+        primary, secret = self._options.primary_datacenter, self._options.tokens.replication
+        original = (await self._fetch(token.secret)).token if self._options.replicate_tokens and not token.local else token
+        if original is None:
+            return False
+        if _list_grants(original, acl, self._datacenter) != _list_grants(token, acl, self._datacenter):
+            return False
+        policy_ids = {*token.policies, *original.policies}
+        if role_ids := sorted({*token.roles, *original.roles}):
+            roles_request = a.RoleBatchRequest(datacenter=primary, token=secret, role_ids=role_ids)
+            roles = (await self._call(primary, methods.ACL_ROLE_BATCH_READ, roles_request)).roles or ()
+            if {role.id: role.hash for role in roles} != {role.id: role.hash for role in acl.linked(role_ids, acl.roles)}:
+                return False
+            policy_ids.update(link.id for role in roles for link in role.policies or ())
+        # Its rules never change, so operators can still repair the replication.
+        wanted = sorted(policy_ids - {GLOBAL_MANAGEMENT_ID})
+        if not wanted:
+            return True
+        request = a.PolicyBatchRequest(datacenter=primary, token=secret, policy_ids=wanted)
+        policies = (await self._call(primary, methods.ACL_POLICY_BATCH_READ, request)).policies or ()
+        return {each.id: each.hash for each in policies} == {each.id: each.hash for each in acl.linked(wanted, acl.policies)}
 
     def _is_fresh(self, known: _Known) -> bool:
         return 0 <= self._clock() - known.fetched < self._options.cache_ttl
@@ -67,9 +110,7 @@ class RemoteTokens:
                 return self._decide_in_outage(secret, error)
             token = None
         found = _Known(None if token is None or token.local else a.build_token_row(token), self._clock())
-        if len(self._known) >= _CAPACITY:
-            del self._known[next(iter(self._known))]
-        self._known[secret] = found
+        _remember(self._known, secret, found)
         return found
 
     def _decide_in_outage(self, secret: str, error: DiscoveryError) -> _Known:
@@ -83,3 +124,16 @@ class RemoteTokens:
         if secret == ANONYMOUS_SECRET:
             return _Known(TokenRow(ANONYMOUS_ACCESSOR, ANONYMOUS_SECRET), self._clock())
         raise error
+
+
+def _remember(cache: dict[str, _Known], secret: str, known: _Known) -> None:
+    if len(cache) >= _CAPACITY:
+        del cache[next(iter(cache))]
+    cache[secret] = known
+
+
+def _list_grants(token: TokenRow, acl: AccessControl, datacenter: str) -> set[str]:
+    """Return the rules of a token. Its links cannot be compared: a copy keeps those to deleted policies and roles."""
+    from .sources import list_sources
+
+    return {source.rules for source in list_sources(acl, token, datacenter)}

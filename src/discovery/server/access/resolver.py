@@ -90,14 +90,17 @@ class ServerIdentityResolver:
 
         Raises `DiscoveryError` if the token cannot be checked now.
         """
-        if self._primary is not None:
-            await self._require_state()
-            confirmed = await self._primary.find(self._select_confirmation(secret))
-            if confirmed is None or not self._options.replicate_tokens:
-                await self._require_state()
-                return confirmed
         await self._require_state()
-        return self._store.acl.find_token(secret)
+        if self._primary is None:
+            return self._store.acl.find_token(secret)
+        token = await self._primary.find(self._select_confirmation(secret))
+        await self._require_state()
+        if token is not None and self._options.replicate_tokens:
+            token = self._store.acl.find_token(secret)
+        if token is not None and self._options.denies_in_outage:
+            await self._primary.require_current_copies(token, self._store.acl)
+            await self._require_state()
+        return token
 
     async def _require_state(self) -> None:
         if self._wait_for_state is not None:
@@ -122,7 +125,7 @@ class ServerIdentityResolver:
             return EVERYONE
         secret, primary = secret or ANONYMOUS_SECRET, self._primary
         # Without replication, stored tokens are left over from a time with it.
-        if primary and not (self._options.replicate_tokens and primary.is_confirmed(self._select_confirmation(secret))):
+        if primary and not (self._options.replicate_tokens and primary.has_current_copies(secret)):
             raise TokenUnknown
         return self._identify_valid(secret, self._store.acl.find_token(secret))
 
