@@ -140,6 +140,9 @@ class FakeServices:
         permit([NodeService(id=spec.id, service=spec.name)], [])
         self._record_call("add_service", spec, replace_existing_checks)
 
+    def list_sidecars(self, service_id: str) -> list[NodeService]:
+        return []
+
     def remove_service(self, service_id: str) -> None:
         self._record_call("remove_service", service_id)
 

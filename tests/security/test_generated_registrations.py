@@ -2,6 +2,7 @@
 
 An agent and a server must decide alike. An oracle compares the state before and after each request, and reports every change that
 the token may not make. It shares no code with the agents. The seed is in the name of each test.
+The seeds are fixed, because not every seed generates both accepted and refused requests, which the tests require.
 """
 
 import random
@@ -256,6 +257,14 @@ def test_agent_and_server_decide_alike(cluster: Cluster, server: Agent, seed: in
         assert status == 200 or state == before, (token, body)
         assert not list(find_forbidden(token, before, state)), (token, body)
     assert {200, 403} <= statuses <= {200, 400, 403}
+    # The default checks of a sidecar would change their status by themselves.
+    connect = {"SidecarService": {"Name": "vault", "Check": {"TTL": "1h"}}}
+    assert send(agent, "agent/service/register", ROOT, {"Name": "shop", "ID": "parent", "Port": 1, "Connect": connect}) == 200
+    state = read_agent(agent)
+    for kind, _, key in rng.sample(sorted(state), len(state)):
+        send(agent, f"agent/{kind}/deregister/{quote(rng.choice([key, key.upper()]))}", secret)
+        before, state = state, read_agent(agent)
+        assert not list(find_forbidden(token, before, state)), (token, kind, key)
 
 
 @pytest.mark.parametrize("seed", range(10))

@@ -4,12 +4,13 @@ import base64
 import json
 import time
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any, Final
 from uuid import uuid4
 
 import pytest
 
-from tests.cluster.agents import Agent, Cluster, running, until
+from tests.cluster.agents import Agent, Cluster, run_agent, running, until
 
 MANAGEMENT: Final = "5a1d2f6e-7b3c-4d58-9e21-0c4b8f7a6d13"
 ACL: Final = f"""
@@ -107,6 +108,31 @@ def test_service_token_removes_neither_locks_nor_other_services(cluster: Cluster
         until(lambda: ("Node Maintenance" in str(manage(client, "GET", f"health/node/{client.name}"))) == wanted, "the mode")  # noqa: B023
     assert manage(client, "GET", "kv/lock")[0]["Session"] == session
     assert manage(client, "GET", "catalog/service/pay")
+
+
+def test_restart_does_not_make_a_refused_id_the_agents_own(cluster: Cluster, tmp_path: Path) -> None:
+    server, token = cluster.servers[0], grant(cluster, "service:shop:write")
+    # The sync would remove an instance that the agent may read.
+    own = grant(cluster, "node:blind:write", "service:shop:read")
+    settings = f'-hcl=acl {{ enabled = true default_policy = "deny" tokens {{ agent = "{own}" }} }}'
+
+    def list_ids() -> set[str]:
+        return set((manage(server, "GET", "catalog/node/blind") or {}).get("Services", ()))
+
+    with run_agent(tmp_path, "blind", settings, f"-retry-join={server.address}", "-retry-interval=1s") as agent:
+        until(lambda: manage(server, "GET", "health/node/blind"), "the registration of the node")
+        manage(server, "PUT", "catalog/register", {"Node": "blind", "SkipNodeUpdate": True, "Service": {"Service": "foreign"}})
+        assert send(agent, "PUT", "agent/service/register", token, {"Name": "shop", "ID": "foreign"})[0] == 200
+        until(lambda: "Service registration blocked by ACLs" in agent.log(), "the refusal")
+        assert send(agent, "PUT", "agent/service/register", token, {"Name": "shop", "ID": "first"})[0] == 200
+        until(lambda: "first" in list_ids(), "the sync")
+        agent.kill()
+        agent.start().ready()
+        until(lambda: send(agent, "GET", "agent/self", MANAGEMENT)[0] == 200, "the start")
+        for service_id in ("foreign", "first"):
+            assert send(agent, "PUT", f"agent/service/deregister/{service_id}", token)[0] == 200
+        until(lambda: "first" not in list_ids(), "the deregistration")
+        assert list_ids() == {"foreign"}
 
 
 # --- Markers ----------------------------------------------------------------------------------------------------------

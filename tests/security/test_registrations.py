@@ -86,6 +86,13 @@ def test_proxy_needs_write_access_to_its_destination(target: Target, field: str,
     assert target.register_proxy("shop", {field: "shop"}) == everywhere(200)
 
 
+@pytest.mark.parametrize("action", ["deregister", "drain"])
+def test_removal_of_a_service_needs_write_access_to_its_sidecar(target: Target, action: str) -> None:
+    service = {"Name": "shop", "ID": action, "Port": 1, "Connect": {"SidecarService": {"Name": "gate"}}}
+    assert target.send("agent/service/register", "root", service) == 200
+    assert [target.send(f"agent/service/{action}/{action}", token) for token in ("shop", "services")] == [403, 200]
+
+
 def test_proxy_that_took_the_id_of_a_later_service_is_not_started_for_it(target: Target) -> None:
     victim = "later"
     proxy = {"DestinationServiceName": "shop", "DestinationServiceID": victim}

@@ -1,7 +1,7 @@
 """Storage of registrations in the data directory: one JSON file each, named after the MD5 of its ID.
 
 The layout and the field names are Consul's, so that both can use the same data directory. Only the folders `alive`, `draining`
-and `defaults` and the field `check_ids` are additions.
+and `defaults` and the fields `check_ids` and `refused` are additions.
 
 Files are replaced atomically but not fsynced: a crash of the process loses nothing, and the event loop never waits for the
 disk. If a power failure damages a file, the agent renames it and logs it. A critical check takes the place of a lost one.
@@ -36,6 +36,8 @@ class SavedService(Record, frozen=True, kw_only=True):
     locally_registered_as_sidecar: bool = False
     check_ids: list[str] | None = None
     """Checks at the time of writing. They show to which service a damaged file of a check belongs."""
+    refused: bool = False
+    """Whether the servers have only refused this ID, so that an instance with it in the catalog is not this agent's."""
 
 
 class SavedCheck(Record, frozen=True, kw_only=True):

@@ -111,6 +111,7 @@ class LocalState:
         self._registry = Registry(settings.datacenter if settings.has_newer_api else "")
         self._drains = DrainTimers(self._store.drains, self, wall_clock)
         self._registered_at: FoldedDict[float] = FoldedDict()
+        self._refused: FoldedDict[None] = FoldedDict()
         self._wall = wall_clock
         self._tasks = BackgroundTasks()
         self._data_dir = data_dir
@@ -267,6 +268,7 @@ class LocalState:
             source=entry.source,
             locally_registered_as_sidecar=entry.sidecar,
             check_ids=sorted(self._registry.check_ids_of(entry.service.id)) or None,
+            refused=self.is_refused(entry.service.id),
         )
         with _refusing_unstorable():
             self._store.services.save(entry.service.id, saved)
@@ -281,14 +283,37 @@ class LocalState:
         service_id = self._registry.services.spelling(service_id)
         self._drains.cancel(service_id)
         self._registered_at.pop(service_id, None)
+        self._refused.pop(service_id, None)
         self._store.services.remove(service_id)
         for check_id in list(self._registry.check_ids_of(service_id)):
             self.remove_check(check_id)
         self._registry.remove_service(service_id)
         self._release_central_config(service_id)
-        sidecar = self._registry.services.get(sidecar_id(service_id))
-        if sidecar is not None and sidecar.sidecar:
-            self.remove_service(sidecar.service.id)
+        if sidecars := self.list_sidecars(service_id):
+            self.remove_service(sidecars[0].id)
+
+    def list_sidecars(self, service_id: str) -> list[NodeService]:
+        """Return the automatic sidecar of a service, followed by the sidecars of that one."""
+        entry = self._registry.services.get(sidecar_id(service_id))
+        return [entry.service, *self.list_sidecars(entry.service.id)] if entry is not None and entry.sidecar else []
+
+    def is_refused(self, service_id: str) -> bool:
+        """Return whether the servers have refused a service and never accepted its ID, also before a restart."""
+        return service_id in self._refused
+
+    def set_refused(self, service_id: str, is_refused: bool) -> None:
+        """Store the result of `is_refused`. Ignore an unknown service."""
+        entry = self._registry.services.get(service_id)
+        if entry is None or is_refused == self.is_refused(service_id):
+            return
+        if is_refused:
+            self._refused[service_id] = None
+        else:
+            del self._refused[service_id]
+        try:
+            self._save_service(entry.as_registered)
+        except DiscoveryError as error:
+            _log.warning("result of a sync not stored", extra=fields(service=service_id, error=error.text))
 
     def adopt_tags(self, service_id: str, tags: list[str]) -> None:
         """Replace the tags of a service with `enable_tag_override` by those of the catalog."""
@@ -569,6 +594,8 @@ class LocalState:
             service, source = normalize_service(saved.service), saved.source or REMOTE
             entry = ServiceEntry(service, saved.token, source, saved.locally_registered_as_sidecar)
             self._registry.put_service(self._merge_central_config(entry))
+            if saved.refused:
+                self._refused[service_id] = None
             return True
         self._store.services.remove(service_id)
         if present.source == FILE and fold(present.service.service) == fold(saved.service.service):

@@ -166,7 +166,9 @@ class Syncer:
         loop = asyncio.get_running_loop()
         self._full_sync_at = loop.time()
         # An earlier run of the agent may have registered them.
-        self._tokens_of_services.update((key, self._choose_token(entry)) for key, entry in self._local.service_entries.items())
+        for key, entry in self._local.service_entries.items():
+            if not self._local.is_refused(key):
+                self._tokens_of_services[key] = self._choose_token(entry)
         self._local.on_change(self._on_change)
         self._task = start_task(keep_running(self._run))
         _log.info("started state syncer")
@@ -585,6 +587,7 @@ class Syncer:
         )
         if service is not None:
             is_accepted = await self._try(request, "Service", service.id, self._metrics.acl_blocked_service_registration)
+            self._local.set_refused(service.id, is_accepted is False and service.id not in self._tokens_of_services)
         else:
             is_accepted = await self._try(request, "Check", checks[0].check_id, self._metrics.acl_blocked_check_registration)
         if is_accepted is False:

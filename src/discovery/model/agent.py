@@ -120,6 +120,9 @@ class LocalServices(Protocol):
     def add_service(self, spec: ServiceSpec, *, replace_existing_checks: bool = False, permit: Permit = permit_all) -> None:
         """Register a service, after `permit` has allowed it."""
 
+    def list_sidecars(self, service_id: str) -> list[NodeService]:
+        """Return the automatic sidecars that are removed together with a service."""
+
     def remove_service(self, service_id: str) -> None: ...
     def add_check(self, spec: CheckSpec, *, permit: Permit = permit_all) -> None:
         """Register a check, after `permit` has allowed it."""

@@ -69,9 +69,17 @@ def on_service_id(access: Access) -> Rule:
     return check
 
 
-async def on_removed_service(context: RequestContext) -> None:
-    """Require the permission to write the service with the ID in the path, which must exist."""
+async def on_service_and_sidecars(context: RequestContext) -> None:
+    """Require the permission to write the service with the ID in the path, and the sidecars that are removed with it."""
     await WRITE_SERVICE(context)
+    identity = await context.identify()
+    for sidecar in context.api.services.list_sidecars(context.subpath):
+        identity.require_stored(SERVICE, Access.WRITE, sidecar.service)
+
+
+async def on_removed_service(context: RequestContext) -> None:
+    """Require the permission to remove the service with the ID in the path, which must exist."""
+    await on_service_and_sidecars(context)
     if _refuses_unknown(context) and context.subpath not in context.api.services.services():
         raise NotFound(f"Unknown service {{{go_quote(context.subpath)} {{}}}}")
 
@@ -204,7 +212,7 @@ _BY_AGENT: Final[Mapping[str, Rule]] = {
     "/v1/agent/service/register": handler_decides,
     "/v1/agent/service/deregister/": on_removed_service,
     "/v1/agent/service/maintenance/": WRITE_SERVICE,
-    "/v1/agent/service/drain/": WRITE_SERVICE,
+    "/v1/agent/service/drain/": on_service_and_sidecars,
     "/v1/agent/health/service/id/": READ_SERVICE,
     "/v1/agent/health/service/name/": on_service_name,
     "/v1/agent/checks": handler_decides,
