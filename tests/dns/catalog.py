@@ -175,10 +175,14 @@ class FakeCatalog:
         finally:
             self.blocked_queries -= 1
 
-    async def save_snapshot(self, sink: ArchiveSink, *, datacenter: str, token: str, stale: bool) -> None:
+    async def save_snapshot(
+        self, sink: ArchiveSink, *, datacenter: str, token: str, stale: bool, via_socket_file: bool = False
+    ) -> None:
         raise NotImplementedError
 
-    async def restore_snapshot(self, archive: AsyncIterable[bytes], *, datacenter: str, token: str) -> None:
+    async def restore_snapshot(
+        self, archive: AsyncIterable[bytes], *, datacenter: str, token: str, via_socket_file: bool = False
+    ) -> None:
         raise NotImplementedError
 
     def _catalog_nodeservices(self, request: Any) -> IndexedNodeServices:

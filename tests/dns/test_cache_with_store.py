@@ -58,10 +58,14 @@ class StoreDelegate:
         reply = read.reply_type(index=result.index, **{read.field: value})
         return WatchedReply(reply, self._store.watches.watch(result.topics))
 
-    async def save_snapshot(self, sink: ArchiveSink, *, datacenter: str, token: str, stale: bool) -> None:
+    async def save_snapshot(
+        self, sink: ArchiveSink, *, datacenter: str, token: str, stale: bool, via_socket_file: bool = False
+    ) -> None:
         raise NotImplementedError
 
-    async def restore_snapshot(self, archive: AsyncIterable[bytes], *, datacenter: str, token: str) -> None:
+    async def restore_snapshot(
+        self, archive: AsyncIterable[bytes], *, datacenter: str, token: str, via_socket_file: bool = False
+    ) -> None:
         raise NotImplementedError
 
 

@@ -102,11 +102,15 @@ class FakeDelegate:
         self.on_confirm()
         return self.confirmed
 
-    async def save_snapshot(self, sink: ArchiveSink, *, datacenter: str, token: str, stale: bool) -> None:
+    async def save_snapshot(
+        self, sink: ArchiveSink, *, datacenter: str, token: str, stale: bool, via_socket_file: bool = False
+    ) -> None:
         await sink.start(QueryMeta(**META))
         await sink.write(self.archive)
 
-    async def restore_snapshot(self, archive: AsyncIterable[bytes], *, datacenter: str, token: str) -> None:
+    async def restore_snapshot(
+        self, archive: AsyncIterable[bytes], *, datacenter: str, token: str, via_socket_file: bool = False
+    ) -> None:
         self.restored = b"".join([chunk async for chunk in archive])
 
     @property

@@ -163,10 +163,14 @@ class Catalog:
     async def confirm_consistency(self) -> bool:
         return False
 
-    async def save_snapshot(self, sink: ArchiveSink, *, datacenter: str, token: str, stale: bool) -> None:
+    async def save_snapshot(
+        self, sink: ArchiveSink, *, datacenter: str, token: str, stale: bool, via_socket_file: bool = False
+    ) -> None:
         raise NotImplementedError
 
-    async def restore_snapshot(self, archive: AsyncIterable[bytes], *, datacenter: str, token: str) -> None:
+    async def restore_snapshot(
+        self, archive: AsyncIterable[bytes], *, datacenter: str, token: str, via_socket_file: bool = False
+    ) -> None:
         raise NotImplementedError
 
 

@@ -1,6 +1,8 @@
 """Attempts of a local process to get the data of a server that starts from etcd's file, with authentication on."""
 
 import socket
+import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -11,9 +13,8 @@ from discovery.model import methods
 from discovery.model.requests import EtcdWriteRequest
 from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.client import RpcError, RpcPool
-from tests.cluster.agents import Agent, fresh_address, run_agent, until
+from tests.cluster.agents import Agent, Cluster, fresh_address, run_agent, running, until
 from tests.etcd.helpers import etcdctl
-from tests.etcd.test_configuration import load_file
 from tests.etcd.test_configuration_file import Member, run_members
 
 ROOT = "--user=root:secret"
@@ -39,7 +40,7 @@ def members(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Member]]:
     folder, addresses = tmp_path_factory.mktemp("members"), {name: fresh_address() for name in ("m1", "m2", "m3")}
     members = [create_member(folder, name, addresses) for name in addresses]
     for member in members[1:]:
-        member.flags += ("-http-port=8500",)
+        member.flags += ("-http-port=8500", f'-hcl=addresses {{ http = "{member.address} unix://{folder}/{member.name}.sock" }}')
     with run_members(members):
         members[0].wait_for_log("agent running!")
         members[1].ready()
@@ -63,13 +64,30 @@ def test_gateway_is_off_if_the_file_says_so(members: list[Member]) -> None:
         assert b" 404 " in connection.makefile("rb").readline()
 
 
-def test_snapshots_are_saved_only_through_servers(members: list[Member], tmp_path: Path) -> None:
-    archives = [member.http("GET", "/v1/snapshot") for member in members[1:]]
-    assert all(archive.startswith(b"\x1f\x8b") for archive in archives)
+def test_snapshots_need_the_socket_file_of_a_server(members: list[Member], tmp_path: Path) -> None:
+    file = tmp_path / "backup.snap"
+    for member in members[1:]:
+        for action in ("save", "restore"):
+            address = f"-http-addr=unix://{member.data_dir.parent}/{member.name}.sock"
+            subprocess.run([sys.executable, "-m", "discovery", "snapshot", action, address, file], check=True, timeout=120)
     with run_agent(tmp_path, "intruder", f"-retry-join={members[0].address}") as intruder:
-        for method, target, body in (("GET", "", None), ("GET", "?stale", None), ("PUT", "?token=a", archives[0])):
-            status, _, text = intruder.status_of(method, f"/v1/snapshot{target}", body)
-            assert (status, b"etcd's API is protected" in text) == (403, True)
+        for agent in (*members[1:], intruder):
+            for method, target, body in (("GET", "", None), ("GET", "?stale&dc=dc1", None), ("PUT", "?token=a", b"x")):
+                status, _, text = agent.status_of(method, f"/v1/snapshot{target}", body)
+                assert (status, b"Unix socket" in text) == (403, True)
+
+
+def test_restarted_server_without_a_leader_gives_no_snapshot(tmp_path: Path) -> None:
+    with running(Cluster(tmp_path, 2, flags=("-hcl=etcd { enabled = true bcrypt_cost = 4 }",))) as cluster:
+        server = cluster.leader()
+        assert server.status_of("GET", "/v1/snapshot")[0] == 200
+        for words in ("user add root:secret", "user grant-role root root", "auth enable"):
+            etcdctl(server.address, *words.split())
+        assert server.status_of("GET", "/v1/snapshot")[0] == 403
+        cluster.stop()
+        server.start()
+        until(lambda: server.http("GET", "/v1/agent/self"), "the HTTP API")
+        assert server.status_of("GET", "/v1/snapshot?stale")[0] in (403, 500)
 
 
 async def test_address_of_a_server_is_not_enough_to_forward_writes(members: list[Member]) -> None:
@@ -93,13 +111,3 @@ def test_new_server_needs_member_add(members: list[Member], tmp_path: Path) -> N
         until(lambda: any("etcdctl member add" in member.log() for member in members), "the refusal", 60)
         until(lambda: f"{joining.address}:2380" in members[1].http("GET", "/v1/status/peers"), "the announced member", 60)
         assert f"{intruder.address}:8300" not in members[1].http("GET", "/v1/status/peers")
-
-
-def test_open_http_port_gets_a_warning(tmp_path: Path) -> None:
-    def warns(*fragments: str) -> bool:
-        return any("can save a snapshot" in warning for warning in load_file(tmp_path, "name: a", *fragments).warnings)
-
-    assert not warns()
-    assert warns("ports { http = 8500 }")
-    assert not warns("ports { http = 8500 }", 'addresses { http = "unix:///run/api" }')
-    assert not warns("ports { http = 8500 }", 'acl { enabled = true default_policy = "deny" }')

@@ -128,17 +128,5 @@ def find_etcd_warnings(options: Options, settings: Settings) -> Iterator[str]:
     for url in etcd.listen_client_urls:
         if etcd.cert_file and not parse_url(url).has_tls:
             yield f"etcd: certificates have no effect on {url}, use https:// to protect it"
-    # Whether authentication is on is not known yet. Each of these keys shows that the operator expects protection.
-    is_protected = etcd.trusted_ca_file or etcd.require_member_add or options.tls.internal_rpc.verify_incoming
-    if (
-        is_protected
-        and options.has_open_http()
-        and not options.acl.enabled
-        and not "/v1/snapshot".startswith(options.http_config.block_endpoints)
-    ):
-        yield (
-            "etcd: every client of the HTTP API can save a snapshot with etcd's keys and password hashes, and restore one. "
-            'Enable ACLs, or add "/v1/snapshot" to http_config.block_endpoints'
-        )
     if etcd.election_timeout and "performance.raft_multiplier" in settings and not options.dev_mode:
         yield "performance.raft_multiplier has no effect, because etcd.election_timeout is set"

@@ -246,13 +246,17 @@ class ClientMode:
     async def confirm_consistency(self) -> bool:
         return False
 
-    async def save_snapshot(self, sink: ArchiveSink, *, datacenter: str, token: str, stale: bool) -> None:
+    async def save_snapshot(
+        self, sink: ArchiveSink, *, datacenter: str, token: str, stale: bool, via_socket_file: bool = False
+    ) -> None:
         datacenter = datacenter or self._datacenter
         await as_discovery_errors(
             save_snapshot(self._dialer, self._preferred_server(), sink, datacenter=datacenter, token=token, stale=stale)
         )
 
-    async def restore_snapshot(self, archive: AsyncIterable[bytes], *, datacenter: str, token: str) -> None:
+    async def restore_snapshot(
+        self, archive: AsyncIterable[bytes], *, datacenter: str, token: str, via_socket_file: bool = False
+    ) -> None:
         datacenter = datacenter or self._datacenter
         server = self._preferred_server()
         if datacenter == self._datacenter:

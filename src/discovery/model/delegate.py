@@ -100,10 +100,17 @@ class Delegate(Protocol):
         A cached response may then serve a consistent read, if its watch has not fired when this returns.
         """
 
-    async def save_snapshot(self, sink: ArchiveSink, *, datacenter: str, token: str, stale: bool) -> None:
-        """Write a snapshot archive (gzip-compressed tar) to `sink`. After an error, the written part must not be used."""
+    async def save_snapshot(
+        self, sink: ArchiveSink, *, datacenter: str, token: str, stale: bool, via_socket_file: bool = False
+    ) -> None:
+        """Write a snapshot archive (gzip-compressed tar) to `sink`. After an error, the written part must not be used.
 
-    async def restore_snapshot(self, archive: AsyncIterable[bytes], *, datacenter: str, token: str) -> None:
+        `via_socket_file`: whether the request came from a Unix socket of this agent, whose file permissions limit the callers.
+        """
+
+    async def restore_snapshot(
+        self, archive: AsyncIterable[bytes], *, datacenter: str, token: str, via_socket_file: bool = False
+    ) -> None:
         """Replace the whole state by the state in `archive`, which is received in chunks.
 
         Refuse a request that cannot succeed before the first chunk is received, and a damaged archive before anything changes.

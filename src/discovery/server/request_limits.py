@@ -116,8 +116,12 @@ class LimitedDelegate:
     async def confirm_consistency(self) -> bool:
         return await self._server.confirm_consistency()
 
-    async def save_snapshot(self, sink: ArchiveSink, *, datacenter: str, token: str, stale: bool) -> None:
-        await self._server.save_snapshot(sink, datacenter=datacenter, token=token, stale=stale)
+    async def save_snapshot(
+        self, sink: ArchiveSink, *, datacenter: str, token: str, stale: bool, via_socket_file: bool = False
+    ) -> None:
+        await self._server.save_snapshot(sink, datacenter=datacenter, token=token, stale=stale, via_socket_file=via_socket_file)
 
-    async def restore_snapshot(self, archive: AsyncIterable[bytes], *, datacenter: str, token: str) -> None:
-        await self._server.restore_snapshot(archive, datacenter=datacenter, token=token)
+    async def restore_snapshot(
+        self, archive: AsyncIterable[bytes], *, datacenter: str, token: str, via_socket_file: bool = False
+    ) -> None:
+        await self._server.restore_snapshot(archive, datacenter=datacenter, token=token, via_socket_file=via_socket_file)

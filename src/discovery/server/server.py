@@ -572,7 +572,7 @@ class Server:
     def _etcd_protection(self) -> EtcdProtection:
         from .etcd.protection import EtcdProtection
 
-        return EtcdProtection(self._options, self.replica, self.store, lambda: bool(self._etcd and self._etcd.has_caught_up))
+        return EtcdProtection(self._options, self.replica, self.store, lambda: self._etcd)
 
     async def load_etcd(self) -> ServerBackend:
         """Return the backend of the etcd API. The first call imports and starts it."""
@@ -751,16 +751,22 @@ class Server:
     async def confirm_consistency(self) -> bool:
         return await self.dispatcher.confirm_consistency()
 
-    async def save_snapshot(self, sink: ArchiveSink, *, datacenter: str, token: str, stale: bool) -> None:
-        token = self._etcd_protection.choose_snapshot_token(token, datacenter) if self._uses_etcd else token
+    async def save_snapshot(
+        self, sink: ArchiveSink, *, datacenter: str, token: str, stale: bool, via_socket_file: bool = False
+    ) -> None:
+        if self._uses_etcd:
+            token = await self._etcd_protection.admit_snapshot(token, datacenter, via_socket_file=via_socket_file)
         await self._archive.save(sink, datacenter=datacenter, token=token, stale=stale)
 
     async def save_backup(self, sink: ArchiveSink) -> None:
         """Write an archive of the state of this server without requiring a token. Never call this for a client."""
         await self._archive.save_own_state(sink)
 
-    async def restore_snapshot(self, archive: AsyncIterable[bytes], *, datacenter: str, token: str) -> None:
-        token = self._etcd_protection.choose_snapshot_token(token, datacenter) if self._uses_etcd else token
+    async def restore_snapshot(
+        self, archive: AsyncIterable[bytes], *, datacenter: str, token: str, via_socket_file: bool = False
+    ) -> None:
+        if self._uses_etcd:
+            token = await self._etcd_protection.admit_snapshot(token, datacenter, via_socket_file=via_socket_file)
         await self._archive.restore(archive, datacenter=datacenter, token=token)
 
     async def _execute_remote_request(self, method: Method[Request, Reply], request: Request) -> Reply:

@@ -26,7 +26,11 @@ async def save(context: RequestContext) -> StreamResponse:
     download = _Download(context)
     try:
         await context.api.delegate.save_snapshot(
-            download, datacenter=context.datacenter, token=context.token, stale="stale" in context.params
+            download,
+            datacenter=context.datacenter,
+            token=context.token,
+            stale="stale" in context.params,
+            via_socket_file=not context.request.remote,
         )
     except DiscoveryError as error:
         if context.streaming:
@@ -69,5 +73,7 @@ class _Download:
 async def restore(context: RequestContext) -> Reply:
     # The leader limits the size by its free disk space.
     archive = context.iterate_body()
-    await context.api.delegate.restore_snapshot(archive, datacenter=context.datacenter, token=context.token)
+    await context.api.delegate.restore_snapshot(
+        archive, datacenter=context.datacenter, token=context.token, via_socket_file=not context.request.remote
+    )
     return DONE

@@ -1,12 +1,15 @@
-"""Rules that keep the server port from avoiding the authentication and the client certificates of etcd's API.
+"""Rules that keep the server port and snapshots from avoiding the authentication and the client certificates of etcd's API.
 
 Every process on the machine of a server has its address. So servers also present the cluster id, which only they know.
 """
 
 import hmac
 from collections.abc import Callable
+from contextlib import suppress
 
 from discovery.acl.identity import PermissionDenied
+from discovery.etcd_store.backend import Backend
+from discovery.etcd_store.errors import EtcdError
 from discovery.model.errors import NoLeader
 from discovery.model.identifiers import Address
 from discovery.server.options import ServerOptions
@@ -15,10 +18,12 @@ from discovery.state.store import StateStore
 
 
 class EtcdProtection:
-    """Rules of one server. `has_caught_up` returns whether a leader has confirmed its etcd data since its start."""
+    """Rules of one server. `get_backend` returns None until etcd's API is loaded."""
 
-    def __init__(self, options: ServerOptions, replica: Replica, store: StateStore, has_caught_up: Callable[[], bool]) -> None:
-        self._has_caught_up = has_caught_up
+    def __init__(
+        self, options: ServerOptions, replica: Replica, store: StateStore, get_backend: Callable[[], Backend | None]
+    ) -> None:
+        self._get_backend = get_backend
         self._options = options
         self._replica = replica
         self._store = store
@@ -35,16 +40,27 @@ class EtcdProtection:
         if self._is_protected():
             raise PermissionDenied(
                 "Permission denied: etcd's API is protected, and a snapshot has its data. "
-                "Use the HTTP API of a server of this datacenter, or enable ACLs"
+                "Enable ACLs, configure scheduled backups (backup.directory), or save and restore through a Unix socket "
+                'of a server of this datacenter (addresses.http = "unix:///PATH")'
             )
-        if self._options.etcd is not None and self._replica.configuration.cluster_id and not self._has_caught_up():
-            raise NoLeader("the server does not know yet whether etcd's authentication is on")
+        backend = self._get_backend()
+        if self._options.etcd is not None and self._replica.configuration.cluster_id and not (backend and backend.has_caught_up):
+            raise NoLeader("the server does not know yet whether etcd's authentication is on; its Unix socket serves snapshots")
 
-    def choose_snapshot_token(self, token: str, datacenter: str) -> str:
-        """Return the token for a snapshot request from the HTTP API of this server."""
+    async def admit_snapshot(self, token: str, datacenter: str, *, via_socket_file: bool) -> str:
+        """Return the token for a snapshot request from the HTTP API of this server. Raises the errors of `check_snapshot`."""
         if self._options.access.enabled or datacenter not in ("", self._options.datacenter):
             return token
-        return self._replica.configuration.cluster_id
+        if via_socket_file:
+            return self._replica.configuration.cluster_id
+        backend = self._get_backend()
+        if backend and not backend.has_caught_up and self._replica.known_leader:
+            # After a failure, the check below refuses the request.
+            with suppress(EtcdError):
+                await backend.barrier()
+        # Without the cluster id, the leader checks again, with its newer state.
+        self.check_snapshot("")
+        return ""
 
     def is_expected(self, address: Address) -> bool:
         """Return whether the leader may add the server at `address`, which then gets all data."""
