@@ -235,6 +235,11 @@ class Connection(asyncio.Protocol):
         if isinstance(peer, tuple):
             self._remote = str(peer[0])
             transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        elif isinstance(transport.get_extra_info("sockname"), tuple):
+            # A TCP connection that was reset has no address. Its requests would get the rights of a socket file's client.
+            self._is_admitted = self._accepts_requests = False
+            self._transport.abort()
+            return
         limits = self._shared.limits
         if limits.quota.acquire(self._remote):
             self._quota = limits.quota
