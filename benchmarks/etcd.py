@@ -20,8 +20,8 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from tests.etcd.clients.programs import GO_MODULE, run
-from tests.etcd.clients.servers import Server, encode, find_leader, run_discovery, run_etcd
+from tests.features.etcd.clients.programs import GO_MODULE, run
+from tests.features.etcd.clients.servers import Server, encode, find_leader, run_discovery, run_etcd
 
 from .forwarded_writes import CONNECTIONS, Load, Result, parse_program, parse_report, print_medians, read_processor_seconds
 

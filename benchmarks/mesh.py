@@ -20,11 +20,11 @@ from typing import cast
 
 import uvloop
 from tests.cluster.agents import HTTP_PORT, Agent, until
-from tests.mesh.builtin import DISCOVERY, Host, Proxy, fresh_port
+from tests.features.mesh.proxy.builtin import DISCOVERY, Host, Proxy, fresh_port
 from tests.transport.peers import find
 
 from benchmarks.startup import read_cpu_seconds
-from discovery.cli.commands.connect_proxy import PROXY
+from discovery.features.mesh.commands.connect_proxy import PROXY
 
 SETTINGS = """connect { enabled = true } performance { raft_multiplier = 1 }
     limits { http_max_conns_per_client = 5000 grpc_max_conns_per_client = 5000 }"""

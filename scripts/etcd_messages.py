@@ -1,4 +1,4 @@
-"""Compile `src/discovery/etcd/messages/etcd.proto` to descriptors and type hints.
+"""Compile `src/discovery/features/etcd/api/messages/etcd.proto` to descriptors and type hints.
 
 Usage: .venv/bin/python scripts/etcd_messages.py [OUTPUT_DIRECTORY]
 """
@@ -11,7 +11,7 @@ from pathlib import Path
 
 from google.protobuf.descriptor_pb2 import DescriptorProto, FieldDescriptorProto, FileDescriptorProto, FileDescriptorSet
 
-PACKAGE = Path(__file__).resolve().parent.parent / "src/discovery/etcd/messages"
+PACKAGE = Path(__file__).resolve().parent.parent / "src/discovery/features/etcd/api/messages"
 SCALARS = {
     FieldDescriptorProto.TYPE_BOOL: "bool",
     FieldDescriptorProto.TYPE_BYTES: "bytes",

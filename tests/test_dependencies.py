@@ -58,8 +58,8 @@ def test_agent_imports_only_packages_that_production_installs() -> None:
     distributions = packages_distributions()
     imported: set[str] = set()
     loaded_only_by_pytest = ROOT / "src/discovery/testing/pytest_plugin.py"
-    needs_extra_mesh = ROOT / "src/discovery/xds/messages.py"
-    need_extra_etcd = (ROOT / "src/discovery/etcd").rglob("*.py")
+    needs_extra_mesh = ROOT / "src/discovery/features/mesh/xds/messages.py"
+    need_extra_etcd = (ROOT / "src/discovery/features/etcd/api").rglob("*.py")
     for path in set((ROOT / "src").rglob("*.py")) - {loaded_only_by_pytest, needs_extra_mesh, *need_extra_etcd}:
         for node in ast.walk(ast.parse(path.read_text())):
             if isinstance(node, ast.Import):

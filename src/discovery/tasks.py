@@ -15,6 +15,8 @@ from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import asynccontextmanager, suppress
 from contextvars import Context, ContextVar
 from functools import partial
+from importlib import import_module
+from types import ModuleType
 from typing import Any, Final, Generic, ParamSpec, Self, TypeVar
 from weakref import WeakKeyDictionary, WeakMethod
 
@@ -465,3 +467,22 @@ async def interrupted_by(subscribe: Callable[[Callable[[], None]], Callable[[], 
     except TimeoutError:
         if not timeout.expired():
             raise
+
+
+_IMPORT_THREAD: Final = ThreadPoolExecutor(1, "import")
+"""Separate from the default threads, which many callers that wait for one library would all occupy."""
+_loaded: Final[set[str]] = set()
+"""Completely imported modules. `sys.modules` also contains those that a thread is still importing."""
+
+
+def is_loaded(name: str) -> bool:
+    """Return whether `load_module` has finished for this module."""
+    return name in _loaded
+
+
+async def load_module(name: str) -> ModuleType:
+    """Import a module in a thread, because Raft shares the event loop. Raises `ImportError` and `OSError`."""
+    if name not in _loaded:
+        await asyncio.get_running_loop().run_in_executor(_IMPORT_THREAD, import_module, name)
+        _loaded.add(name)
+    return import_module(name)

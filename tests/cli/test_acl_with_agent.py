@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from tests.cluster.agents import HTTP_PORT, Agent
-from tests.server.auth_methods.providers import Signer
+from tests.features.login.providers import Signer
 
 from .programs import Result, run_in_process
 

@@ -2,8 +2,8 @@
 
 from msgspec.structs import replace
 
-from discovery.cli.migration.server_process import Overrides, apply_overrides
 from discovery.config.options import Backup, Options
+from discovery.features.migration.takeover.server_process import Overrides, apply_overrides
 
 
 def test_backups_begin_when_the_server_has_replaced_consul() -> None:

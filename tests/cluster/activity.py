@@ -22,7 +22,7 @@ from typing import Any, Final
 import grpc
 import msgspec
 
-from tests.etcd.helpers import Client
+from tests.features.etcd.helpers import Client
 from tests.transport.certificates import Authority
 
 from .agents import DNS_PORT, HTTP_PORT, SERVER_PORT, TIMEOUT_SECONDS, Agent, Cluster, until

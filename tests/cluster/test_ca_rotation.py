@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from discovery.connect.renewal import ROTATION_SECONDS
+from discovery.features.mesh.ca.renewal import ROTATION_SECONDS
 from tests.transport.certificates import Authority
 
 from .agents import TIMEOUT_SECONDS, Agent, Cluster, running, until

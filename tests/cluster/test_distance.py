@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from tests.etcd.helpers import Client, etcd_flag
+from tests.features.etcd.helpers import Client, etcd_flag
 from tests.transport.certificates import Authority
 
 from .agents import Agent, Cluster, until

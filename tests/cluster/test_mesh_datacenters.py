@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from discovery.connect.certificates import create_key, create_root
+from discovery.features.mesh.ca.certificates import create_key, create_root
 
 from .agents import Agent, until
 from .test_acl_datacenters import MANAGEMENT, RAFT, call

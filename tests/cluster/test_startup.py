@@ -11,25 +11,25 @@ from pathlib import Path
 import pytest
 
 from discovery.daemon.startup_imports import LIST_FILE
+from discovery.features.mesh.xds.messages import LISTENERS
 from discovery.http.routes import list_handler_modules
-from discovery.xds.messages import LISTENERS
-from tests.xds.proxies import subscribe
+from tests.features.mesh.xds.proxies import subscribe
 
 from .agents import HTTP_PORT, TIMEOUT_SECONDS, Agent, fresh_address, until
 
 LIBRARIES_AT_START = {"httptools", "msgpack", "msgspec", "multidict", "uvloop"}
-"""Each further library delays every start. Consider `lazy_imports.load_module` before adding one."""
+"""Each further library delays every start. Consider `tasks.load_module` before adding one."""
 PRELOADED_LIBRARIES = {"dnslib", "re2"}
 """Loaded by a thread soon after the start, or by an earlier request."""
 PACKAGES_AT_START = {
-    "acl", "cli", "config", "connect", "daemon", "dns", "gossip", "grpc", "http", "lazy_imports", "listeners", "local",
-    "membership", "model", "raft", "server", "state", "storage", "tasks", "telemetry", "tls_handshake", "transport", "wire",
+    "acl", "cli", "config", "connect", "daemon", "dns", "gossip", "grpc", "http", "tasks", "listeners", "local",
+    "membership", "model", "raft", "server", "state", "storage", "telemetry", "tls_handshake", "transport", "wire",
 }  # fmt: skip
 MAX_OWN_MODULES_AT_START = 382
 """Each module adds about half a millisecond."""
 NOT_AT_START = {
     "ctypes", "difflib", "email", "gzip", "logging.handlers", "statistics", "tarfile", "discovery.daemon.client",
-    "discovery.http.endpoints.catalog", "discovery.http.openapi.document", "discovery.listeners.tls_listener",
+    "discovery.http.endpoints.catalog", "discovery.http.openapi.document", "discovery.transport.listeners.tls_listener",
     "discovery.local.checks.probes", "discovery.server.access.guard", "discovery.server.endpoints.acl_base",
     "discovery.dns.wire", "discovery.http.request.json_body", "discovery.server.endpoints.on_demand",
     "discovery.server.leader.access", "discovery.transport.rpc.snapshots",
@@ -131,9 +131,9 @@ def test_plain_agent_loads_nothing_of_etcd(agent: Agent) -> None:
 
 
 def test_first_configuration_entry_loads_its_package_in_a_thread(agent: Agent) -> None:
-    assert "imported discovery.config_entries" not in agent.log()
+    assert "imported discovery.features.mesh.entries" not in agent.log()
     assert agent.http("PUT", "/v1/config", {"Kind": "mesh"}) is True
-    assert "imported discovery.config_entries" in agent.log()
+    assert "imported discovery.features.mesh.entries" in agent.log()
     assert not re.search(r"imported discovery\.config_entries\S* MainThread", agent.log())
 
 

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from discovery.connect import certificates
-from discovery.connect.identity import AgentIdentity
-from discovery.daemon import auto_encrypt
+from discovery.features.mesh.agent import auto_encrypt
+from discovery.features.mesh.ca import certificates
+from discovery.features.mesh.ca.identity import AgentIdentity
 from discovery.model.connect import AgentCertificate, CaRoots, IssuedCertificate
 from discovery.model.timestamp import Timestamp
 from discovery.transport.rpc.client import NoReply

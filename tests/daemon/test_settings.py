@@ -19,8 +19,8 @@ from discovery.config.options import (
     UnixSockets,
 )
 from discovery.daemon import certificates, settings
+from discovery.model.capabilities import encode_known
 from discovery.model.duration import Duration
-from discovery.model.features import encode_known
 
 NODE_ID = "11111111-1111-1111-1111-111111111111"
 

@@ -24,8 +24,13 @@ from tests.fuzz.target import TARGETS, Target, load
 INSTRUMENTED: Final = [
     *("discovery.config", "discovery.dns.wire", "discovery.gossip", "discovery.http.connection", "discovery.http.fastpath"),
     *("discovery.raft.messages", "discovery.state", "discovery.transport.raft.frames", "discovery.wire", "dnslib", "hcl"),
-    *("discovery.acl", "discovery.consul_snapshot", "discovery.filters"),
-    *("discovery.etcd.gateway", "discovery.etcd.grpc", "discovery.etcd.http2", "discovery.transport.rpc.batches"),
+    *("discovery.acl", "discovery.features.migration.snapshot", "discovery.http.filters"),
+    *(
+        "discovery.features.etcd.api.gateway",
+        "discovery.features.etcd.api.grpc",
+        "discovery.wire.http2",
+        "discovery.transport.rpc.batches",
+    ),
 ]
 """Modules whose branches guide the fuzzer. It takes seconds to instrument all modules."""
 TIMEOUT_SECONDS: Final = 10

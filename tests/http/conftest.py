@@ -14,7 +14,7 @@ from discovery.acl.resolver import UNRESTRICTED, Identities
 from discovery.acl.settings import AccessOptions
 from discovery.http.options import HttpOptions
 from discovery.http.server import HttpServer
-from discovery.listeners.options import Listener
+from discovery.transport.listeners.options import Listener
 from tests.http.fakes import FakeAgent, FakeDelegate, FakeMetrics, FakeServices
 
 

@@ -15,11 +15,11 @@ from discovery import tasks
 from discovery.http.options import HttpOptions
 from discovery.http.response.long_json import encode_json
 from discovery.http.response.reply import accepts_gzip, to_json
-from discovery.listeners.options import Listener
 from discovery.model import methods
 from discovery.model.errors import NoLeader, NoPathToDatacenter, NoServers, OutcomeUnknown, RemoteError, RequestFailed
 from discovery.model.records import DirEntry, Node
 from discovery.model.requests import IndexedDirEntries, IndexedNodes
+from discovery.transport.listeners.options import Listener
 from tests.http.conftest import ApiHarness, Client, Response, encode_request
 from tests.http.fakes import META
 

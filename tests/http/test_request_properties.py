@@ -14,7 +14,7 @@ import uvloop
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from discovery.config_entries.kinds import KINDS
+from discovery.features.mesh.entries.kinds import KINDS
 from discovery.http.options import HttpOptions
 from discovery.http.request.json_body import DecodeError, Decoder
 from discovery.http.request.query_string import Params

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from discovery.http.ui import FOLDER
-from discovery.http.ui_modules import COMBINED, combine_first_modules
+from discovery.features.ui.modules import COMBINED, combine_first_modules
+from discovery.features.ui.serving import FOLDER
 from tests.cluster.agents import HTTP_PORT, Agent, run_agent
 
 _SERVER = ("s1", "-server", "-bootstrap")

@@ -1,6 +1,6 @@
-"""Combination of the first modules of the web interface. The tests in `tests/ui/` run the result in a browser."""
+"""Combination of the first modules of the web interface. The tests in `tests/features/ui/` run the result in a browser."""
 
-from discovery.http.ui_modules import COMBINED, combine_first_modules
+from discovery.features.ui.modules import COMBINED, combine_first_modules
 
 FILES = {
     "main.js": b'import { b } from "./core/b.js";\nimport { a } from "./core/a.js";\nstart(a, b);\n',

@@ -8,9 +8,9 @@ from typing import NamedTuple
 import pytest
 
 from tests.cluster.agents import Cluster, running, until
-from tests.mesh.builtin import Host, Proxy, echoes, fresh_port
-from tests.mesh.test_builtin_proxy import create_context
-from tests.xds.proxies import ACL, MANAGEMENT_TOKEN, Mesh
+from tests.features.mesh.proxy.builtin import Host, Proxy, echoes, fresh_port
+from tests.features.mesh.proxy.test_builtin_proxy import create_context
+from tests.features.mesh.xds.proxies import ACL, MANAGEMENT_TOKEN, Mesh
 
 TO_API = fresh_port()
 INTENTIONS = "service-intentions"

@@ -12,8 +12,8 @@ import pytest
 
 from discovery.model.proxy_values import _VARIABLES
 from tests.cluster.agents import Agent, until
+from tests.features.mesh.xds.proxies import ACL, REFUSED, Mesh, new_port, request
 from tests.transport.peers import needs
-from tests.xds.proxies import ACL, REFUSED, Mesh, new_port, request
 
 pytestmark = needs("envoy")
 
@@ -22,8 +22,8 @@ INTENTIONS = "service-intentions"
 UNCHECKED = {"Meta": {"unchecked": "yes"}}
 PROGRAM = """
 import runpy
-from discovery.config_entries import rules
-from discovery.envoy_config import routes
+from discovery.features.mesh.entries import rules
+from discovery.features.mesh.envoy import routes
 check = rules.check_entry
 rules.check_entry = lambda kind, entry: entry.get("Meta") or check(kind, entry)
 build = routes._build_match

@@ -8,14 +8,14 @@ from pathlib import Path
 
 import pytest
 
-from discovery.etcd_store import operations as o
+from discovery.features.etcd.state import operations as o
 from discovery.model import methods
 from discovery.model.requests import EtcdWriteRequest
 from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.client import RpcError, RpcPool
 from tests.cluster.agents import Agent, Cluster, fresh_address, run_agent, running, until
-from tests.etcd.helpers import etcdctl
-from tests.etcd.test_configuration_file import Member, run_members
+from tests.features.etcd.helpers import etcdctl
+from tests.features.etcd.test_configuration_file import Member, run_members
 
 ROOT = "--user=root:secret"
 

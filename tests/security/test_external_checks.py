@@ -12,10 +12,10 @@ from typing import Any
 import pytest
 
 from discovery.config.load import Sources, load
-from discovery.external_checks.local_addresses import LocalAddresses
+from discovery.features.external_checks.local_addresses import LocalAddresses
 from tests.cluster.agents import Agent, fresh_address, until
 from tests.cluster.network import can_create_namespaces, network
-from tests.external_checks.test_with_agents import read_checks, register
+from tests.features.external_checks.test_with_agents import read_checks, register
 
 REFUSAL = "is not in its external_checks_allow_local"
 ENABLED = "-hcl=enable_external_checks = true"

@@ -13,10 +13,10 @@ from functools import partial
 import pytest
 from h2.connection import H2Connection
 
-from discovery.grpc import server as grpc_server
-from discovery.grpc.streams import MESSAGE_PREFIX, Stream
-from discovery.listeners.options import Listener
 from discovery.model.limits import ClientQuota
+from discovery.transport.grpc import server as grpc_server
+from discovery.transport.grpc.streams import MESSAGE_PREFIX, Stream
+from discovery.transport.listeners.options import Listener
 from tests.cluster.activity import HTTPS_PORT
 from tests.cluster.agents import DNS_PORT, HTTP_PORT, SERVER_PORT, TIMEOUT_SECONDS, Agent, Cluster, fresh_address, running, until
 from tests.transport.certificates import Authority

@@ -14,7 +14,8 @@ from unittest import mock
 
 import msgspec
 
-from discovery.model import features, methods
+from discovery.model import capabilities as features
+from discovery.model import methods
 from discovery.model import requests as r
 from discovery.model.identifiers import ServerId
 from discovery.model.methods import Method, Reply, Request

@@ -5,13 +5,13 @@ from typing import Any
 
 import pytest
 
+from discovery.features.ui.reads.health_rows import NodeRowCache, RowCache, ServiceRowCache
+from discovery.features.ui.reads.key_search import search_keys
+from discovery.features.ui.reads.recent_changes import list_changes
 from discovery.model import commands as c
 from discovery.model.records import HealthCheck, NodeService
 from discovery.model.requests import DeregisterRequest, RegisterRequest
 from discovery.model.ui_reads import HealthRow, KeySearchRequest, RecentChangesRequest
-from discovery.server.ui_reads.health_rows import NodeRowCache, RowCache, ServiceRowCache
-from discovery.server.ui_reads.key_search import search_keys
-from discovery.server.ui_reads.recent_changes import list_changes
 from discovery.state.change_feed import CAPACITY
 from discovery.state.store import StateStore
 

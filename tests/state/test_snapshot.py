@@ -10,8 +10,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery.etcd_store import operations as o
-from discovery.etcd_store.errors import EtcdError
+from discovery.features.etcd.state import operations as o
+from discovery.features.etcd.state.errors import EtcdError
 from discovery.model import commands as c
 from discovery.model import records as m
 from discovery.model.duration import Duration

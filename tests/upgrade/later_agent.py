@@ -2,7 +2,8 @@
 
 import runpy
 
-from discovery.model import commands, features, methods
+from discovery.model import capabilities as features
+from discovery.model import commands, methods
 
 if __name__ == "__main__":
     feature = features.BY_NAME["trial"] = features.Feature("trial")

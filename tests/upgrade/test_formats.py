@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 from msgspec.msgpack import encode
 
+from discovery.model import capabilities as features
 from discovery.model import commands as c
-from discovery.model import features
 from discovery.model.identifiers import ServerId
 from discovery.raft.messages import Entry, EntryKind, HardState
 from discovery.server.replication.feature_gate import FeatureGate

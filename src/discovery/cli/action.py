@@ -69,7 +69,7 @@ class LazyCommand(NamedTuple):
 
     def load(self) -> Handler:
         module, _, name = self.location.partition(":")
-        return cast(Handler, getattr(import_module(f"{__package__}.commands.{module}"), name))
+        return cast(Handler, getattr(import_module(module if "." in module else f"{__package__}.commands.{module}"), name))
 
 
 class Group(NamedTuple):

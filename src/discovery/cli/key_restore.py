@@ -6,7 +6,7 @@ from functools import partial
 from itertools import chain, islice
 from typing import Any, BinaryIO
 
-from discovery.consul_snapshot.conversion import Conversion
+from discovery.features.migration.snapshot.conversion import Conversion
 from discovery.model.errors import RequestFailed
 from discovery.model.records import DirEntry
 from discovery.state.snapshot import read_rows

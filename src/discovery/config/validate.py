@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from discovery.connect.settings import PROVIDER, InvalidSettings, parse_settings, refuse_misplaced_key, to_api_names
+from discovery.features.mesh.ca.settings import PROVIDER, InvalidSettings, parse_settings, refuse_misplaced_key, to_api_names
 from discovery.model import base64_text
 from discovery.model.dns_name import MAX_LABEL_BYTES, parse_name
 from discovery.model.identifiers import join_host_port

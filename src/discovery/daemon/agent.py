@@ -22,10 +22,10 @@ from discovery.config.load import LoadedConfig, Sources, find_keys_requiring_res
 from discovery.config.options import Options
 from discovery.config.statsd import COLLECTOR_KEYS, read_collector
 from discovery.config.tree import ConfigError
-from discovery.grpc.server import GrpcServer
+from discovery.features.agent_commands.agent import CommandReceiver, find_remote_refusal
+from discovery.features.mesh.agent.bootstrap_entries import read_bootstrap_entries
+from discovery.features.mesh.agent.xds import XDS_PATH, XdsHandler
 from discovery.http.server import HttpServer
-from discovery.lazy_imports import load_module
-from discovery.listeners.options import Listener
 from discovery.local.services import LocalState
 from discovery.local.sync import Syncer
 from discovery.model.errors import DiscoveryError, RequestFailed
@@ -34,13 +34,13 @@ from discovery.model.limits import ClientQuota
 from discovery.model.redaction import Redactor
 from discovery.model.server_members import ALIVE, SYNCED_TAG, find_servers
 from discovery.server.replication.raft_node import open_storage
-from discovery.tasks import BackgroundTasks, keep_running, stop_agent_on_failure, supervise
+from discovery.tasks import BackgroundTasks, keep_running, load_module, stop_agent_on_failure, supervise
 from discovery.telemetry import Logs, Metrics, fields
+from discovery.transport.grpc.server import GrpcServer
+from discovery.transport.listeners.options import Listener
 
 from . import open_files, settings
-from .agent_commands import CommandReceiver, find_remote_refusal
 from .agent_tokens import AgentIdentities, AgentTokens
-from .bootstrap_entries import read_bootstrap_entries
 from .certificate_monitor import CertificateMonitor
 from .certificates import Certificates, Contexts, read_certificates
 from .consul_servers import refuse_consul_data_dir
@@ -61,12 +61,11 @@ from .preload import preload_modules
 from .server import ServerMode
 from .slow_requests import SlowRequestLog
 from .systemd import SystemdNotifier
-from .xds import XDS_PATH, XdsHandler
 
 if TYPE_CHECKING:
     from discovery.dns.options import DnsOptions
     from discovery.dns.server import DnsServer
-    from discovery.watches.runner import WatchRunner
+    from discovery.features.watches.runner import WatchRunner
 
 _log = logging.getLogger(__name__)
 
@@ -192,7 +191,7 @@ class Agent:
         if options.server:
             refuse_consul_data_dir(Path(options.data_dir))
         if options.etcd.enabled:
-            from .etcd_directories import refuse_etcd_directories
+            from discovery.features.etcd.directories import refuse_etcd_directories
 
             refuse_etcd_directories(options)
         directory = DataDirectory(Path(options.data_dir))
@@ -231,7 +230,7 @@ class Agent:
         memory_limit.start()
         self._cleanup.callback(memory_limit.stop)
         if self._options.etcd.enabled:
-            from discovery.telemetry.etcd import RaftMeasurements
+            from discovery.features.etcd.api.monitoring.raft import RaftMeasurements
 
             metrics.etcd = RaftMeasurements(settings.raft_options(self._options).timings().heartbeat_interval)
         return metrics
@@ -268,7 +267,7 @@ class Agent:
     def _prepare_raft_dir(self, data_dir: Path) -> Path:
         directory = data_dir / "raft"
         if wal_dir := self._options.etcd.wal_dir:
-            from .etcd_directories import link_raft_directory
+            from discovery.features.etcd.directories import link_raft_directory
 
             link_raft_directory(directory, Path(wal_dir))
         return directory
@@ -338,8 +337,8 @@ class Agent:
         ).run()
 
     async def _run_external_checks(self) -> None:
-        await load_module("discovery.external_checks.monitor")
-        from discovery.external_checks.monitor import ExternalMonitor
+        await load_module("discovery.features.external_checks.monitor")
+        from discovery.features.external_checks.monitor import ExternalMonitor
 
         await ExternalMonitor(
             lambda: self._options,
@@ -364,8 +363,8 @@ class Agent:
     async def _configure_watches(self) -> None:
         """Run the watches of the current options, instead of any earlier ones."""
         if self._watches is None and self._options.watches:
-            await load_module("discovery.watches.runner")
-            from discovery.watches.runner import WatchRunner
+            await load_module("discovery.features.watches.runner")
+            from discovery.features.watches.runner import WatchRunner
 
             self._watches = WatchRunner(self._http.read)
             self._cleanup.push_async_callback(self._watches.stop)
@@ -376,7 +375,7 @@ class Agent:
         options, delegate = self._options, self._mode.delegate
         if not (options.auto_encrypt.allow_tls or options.auto_encrypt.tls):
             return
-        from .auto_encrypt import CertificateRequester, needs_certificate, trust_issued_certificates
+        from discovery.features.mesh.agent.auto_encrypt import CertificateRequester, needs_certificate, trust_issued_certificates
 
         if options.auto_encrypt.allow_tls:
             self._tasks.spawn(keep_running(trust_issued_certificates, delegate, self._certificates))
@@ -426,8 +425,8 @@ class Agent:
         self._cleanup.push_async_callback(self._http.stop)
 
     async def _start_etcd(self, mode: ServerMode) -> None:
-        await load_module("discovery.daemon.etcd")
-        from .etcd import serve_etcd
+        await load_module("discovery.features.etcd.agent")
+        from discovery.features.etcd.agent import serve_etcd
 
         backend = await mode.load_etcd(lambda: self._tasks.spawn(stop_agent_on_failure(self.leave)))
         await self._cleanup.enter_async_context(serve_etcd(self._options, backend, self._certificates.etcd, self.metrics))

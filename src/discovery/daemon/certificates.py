@@ -16,7 +16,6 @@ from discovery.config.tree import ConfigError
 from discovery.local.checks.tls import AgentTls
 from discovery.local.checks.tls import TlsContexts as CheckContexts
 from discovery.model.errors import DiscoveryError
-from discovery.tls_handshake import load_issued_certificate
 from discovery.transport.tls import (
     InvalidTls,
     Tls,
@@ -25,6 +24,7 @@ from discovery.transport.tls import (
     list_certificate_files,
     read_contexts,
 )
+from discovery.transport.tls_handshake import load_issued_certificate
 
 _OTHER_KEYS: Final = {"verify_incoming": ("verify_incoming_rpc",)}
 """Other flat keys that set an option, by the name of the option."""

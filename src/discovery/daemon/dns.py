@@ -10,8 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from discovery.dns.options import DnsOptions
 from discovery.dns.sockets import Sockets, bind_all, close_all
-from discovery.lazy_imports import load_module
-from discovery.tasks import BackgroundTasks, stop_agent_on_failure
+from discovery.tasks import BackgroundTasks, load_module, stop_agent_on_failure
 from discovery.telemetry import fields
 
 if TYPE_CHECKING:

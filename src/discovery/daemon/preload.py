@@ -8,7 +8,7 @@ import logging
 from typing import Final
 
 from discovery.http.routes import list_handler_modules
-from discovery.lazy_imports import load_module
+from discovery.tasks import load_module
 from discovery.telemetry import fields
 
 _log = logging.getLogger(__name__)

@@ -11,8 +11,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import NamedTuple
 
 from discovery.config.cloud_join import describe_entry, is_cloud_join, read_parameters
-from discovery.lazy_imports import load_module
 from discovery.model.errors import DiscoveryError, RequestFailed
+from discovery.tasks import load_module
 from discovery.telemetry import fields
 
 _log = logging.getLogger(__name__)
@@ -123,8 +123,8 @@ async def _resolve_cloud_entries(entries: Sequence[str], cluster: str) -> list[s
 async def _look_up(entry: str, cluster: str) -> list[str]:
     """Return the addresses of a cloud entry. A failure is only logged, because the other entries may work."""
     try:
-        await load_module("discovery.cloud.lookup")
-        from discovery.cloud.lookup import find_addresses
+        await load_module("discovery.features.cloud_join.lookup")
+        from discovery.features.cloud_join.lookup import find_addresses
 
         addresses = await find_addresses(read_parameters(entry), os.environ)
     except (DiscoveryError, ImportError, OSError) as error:

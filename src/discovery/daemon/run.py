@@ -14,12 +14,11 @@ from discovery import __version__
 from discovery.config.load import LoadedConfig, Sources
 from discovery.config.options import Options
 from discovery.config.tree import ConfigError
-from discovery.lazy_imports import load_module
 from discovery.model.errors import DiscoveryError
 from discovery.model.redaction import Redactor
 from discovery.storage.errors import StorageError
 from discovery.storage.files import atomic_write
-from discovery.tasks import BackgroundTasks, stop_agent_on_failure
+from discovery.tasks import BackgroundTasks, load_module, stop_agent_on_failure
 from discovery.telemetry import Logs, fields
 from discovery.telemetry.metrics import PROMETHEUS_MODULE
 from discovery.telemetry.process_memory import configure_heap

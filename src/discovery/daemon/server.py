@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from discovery.acl.resolver import Identities
 from discovery.acl.settings import AccessOptions
 from discovery.config.options import Options
-from discovery.lazy_imports import load_module
+from discovery.features.mesh.agent.bootstrap_entries import read_bootstrap_entries
 from discovery.model.delegate import Delegate, DirectKeys, WatchedReply
 from discovery.model.identifiers import join_host_port
 from discovery.model.methods import Method, Reply, Request
@@ -19,18 +19,17 @@ from discovery.server.endpoints.datacenters import WanPool
 from discovery.server.replication.raft_node import Storage
 from discovery.server.request_limits import LimitedDelegate
 from discovery.server.server import Gossip, Server
-from discovery.tasks import BackgroundTasks, keep_running
+from discovery.tasks import BackgroundTasks, keep_running, load_module
 from discovery.telemetry import Metrics
 from discovery.transport.tls import Tls
 
 from . import settings
-from .bootstrap_entries import read_bootstrap_entries
 from .consul_servers import ConsulServerDetector
 from .errors import opening
 from .gossip import GossipPools
 
 if TYPE_CHECKING:
-    from discovery.etcd_store.backend import Backend
+    from discovery.features.etcd.state.backend import Backend
 
 
 class ServerMode:
@@ -157,8 +156,8 @@ class ServerMode:
             self._tasks.spawn(keep_running(self._run_backups))
 
     async def _run_backups(self) -> None:
-        await load_module("discovery.backups.schedule")
-        from discovery.backups.schedule import BackupSchedule
+        await load_module("discovery.features.backups.schedule")
+        from discovery.features.backups.schedule import BackupSchedule
 
         options, server = self._options, self._server
         owner = f"{options.datacenter}-{options.node_name}"

@@ -14,15 +14,16 @@ from discovery import __version__
 from discovery.acl.settings import AccessOptions, TokenSlots
 from discovery.config.log_subsystems import find_logger_name
 from discovery.config.options import Etcd, Options
-from discovery.connect.settings import to_api_names
 from discovery.dns.options import DnsOptions, SoaOptions
+from discovery.features.mesh.agent.bootstrap_entries import read_bootstrap_entries
+from discovery.features.mesh.ca.settings import to_api_names
+from discovery.features.mesh.leader.connect_ca import AuthorityOptions
 from discovery.gossip.timing import LAN, LOCAL, WAN, Timing
 from discovery.http.options import HttpOptions
-from discovery.listeners.options import Listener
 from discovery.local.checks.tls import TlsContexts as CheckContexts
 from discovery.local.diff import NodeIdentity
 from discovery.local.settings import Settings as LocalSettings
-from discovery.model import features
+from discovery.model import capabilities as features
 from discovery.model.definitions import CheckSpec, ServiceSpec
 from discovery.model.duration import Duration, decode_duration
 from discovery.model.identifiers import ServerId, expand_wildcard
@@ -30,15 +31,14 @@ from discovery.model.records import AutopilotConfig, Locality
 from discovery.model.server_members import CONNECT_CA_TAG, EXTERNAL_CHECKS_TAG, FEATURES_TAG, RELEASE_TAG
 from discovery.raft.core import Options as RaftOptions
 from discovery.server.endpoints.operator import COORDINATE_UPDATE_PERIOD
-from discovery.server.leader.connect_ca import AuthorityOptions
 from discovery.server.options import EtcdSettings
 from discovery.server.replication.snapshots import SnapshotPolicy
 from discovery.server.request_limits import RequestLimitOptions
 from discovery.server.server import ServerOptions
 from discovery.telemetry import LogOptions
+from discovery.transport.listeners.options import Listener
 
 from . import open_files
-from .bootstrap_entries import read_bootstrap_entries
 from .info import COMPATIBLE_VERSION
 
 _DEV_COORDINATE_UPDATE_PERIOD: Final = 0.1

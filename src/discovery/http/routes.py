@@ -136,7 +136,7 @@ _ROUTES: Final = (
     _put("/v1/agent/check/update/", "agent.update_check"),
     _put("/v1/agent-command/", "agent_actions.send_command"),
     _put("/v1/agent/check/run/", "agent_actions.run_check"),
-    Route("/v1/agent/connect/authorize", {"POST": "intentions.authorize"}),
+    Route("/v1/agent/connect/authorize", {"POST": "discovery.features.mesh.http.intentions.authorize"}),
     _put("/v1/event/fire/", "event.fire"),
     _get("/v1/event/list", "event.list_all"),
     Route("/v1/events/stream", {"GET": "event_stream.stream"}, streams=True),
@@ -186,33 +186,33 @@ _ROUTES: Final = (
         {"GET": "prepared_queries.explain", "OPTIONS": "prepared_queries.list_read_methods"},
         "/explain", meta_on_error=True,
     ),
-    _put("/v1/config", "config_entries.write"),
-    Route("/v1/config/", {"GET": "config_entries.read", "DELETE": "config_entries.delete"}),
-    Route("/v1/connect/intentions", {"GET": "intentions.list_all", "POST": "intentions.create"}, meta_on_error=True),
-    _get("/v1/connect/intentions/match", "intentions.list_matches"),
-    _get("/v1/connect/intentions/check", "intentions.check"),
+    _put("/v1/config", "discovery.features.mesh.http.config_entries.write"),
+    Route("/v1/config/", {"GET": "discovery.features.mesh.http.config_entries.read", "DELETE": "discovery.features.mesh.http.config_entries.delete"}),
+    Route("/v1/connect/intentions", {"GET": "discovery.features.mesh.http.intentions.list_all", "POST": "discovery.features.mesh.http.intentions.create"}, meta_on_error=True),
+    _get("/v1/connect/intentions/match", "discovery.features.mesh.http.intentions.list_matches"),
+    _get("/v1/connect/intentions/check", "discovery.features.mesh.http.intentions.check"),
     Route(
         "/v1/connect/intentions/exact",
-        {"GET": "intentions.read_exact", "PUT": "intentions.write_exact", "DELETE": "intentions.delete_exact"},
+        {"GET": "discovery.features.mesh.http.intentions.read_exact", "PUT": "discovery.features.mesh.http.intentions.write_exact", "DELETE": "discovery.features.mesh.http.intentions.delete_exact"},
     ),
     Route(
-        "/v1/connect/intentions/", {"GET": "intentions.read", "PUT": "intentions.update", "DELETE": "intentions.delete"}
+        "/v1/connect/intentions/", {"GET": "discovery.features.mesh.http.intentions.read", "PUT": "discovery.features.mesh.http.intentions.update", "DELETE": "discovery.features.mesh.http.intentions.delete"}
     ),
-    _query("/v1/connect/ca/roots", "connect_ca.list_roots"),
+    _query("/v1/connect/ca/roots", "discovery.features.mesh.http.connect_ca.list_roots"),
     Route(
-        "/v1/connect/ca/configuration", {"GET": "connect_ca.read_configuration", "PUT": "connect_ca.update_configuration"}
+        "/v1/connect/ca/configuration", {"GET": "discovery.features.mesh.http.connect_ca.read_configuration", "PUT": "discovery.features.mesh.http.connect_ca.update_configuration"}
     ),
-    _get("/v1/agent/connect/ca/roots", "connect_ca.list_cached_roots"),
-    _get("/v1/agent/connect/ca/leaf/", "connect_ca.read_leaf"),
+    _get("/v1/agent/connect/ca/roots", "discovery.features.mesh.http.connect_ca.list_cached_roots"),
+    _get("/v1/agent/connect/ca/leaf/", "discovery.features.mesh.http.connect_ca.read_leaf"),
     Route(
-        "/v1/discovery-chain/", {"GET": "discovery_chain.read", "POST": "discovery_chain.read_with_overrides"}, meta_on_error=True
+        "/v1/discovery-chain/", {"GET": "discovery.features.mesh.http.discovery_chain.read", "POST": "discovery.features.mesh.http.discovery_chain.read_with_overrides"}, meta_on_error=True
     ),
-    _get("/v1/internal/ui/service-health", "ui_reads.list_service_health"),
-    _get("/v1/internal/ui/node-health", "ui_reads.list_node_health"),
-    _get("/v1/internal/ui/changes", "ui_reads.list_changes"),
-    _get("/v1/internal/ui/kv-search", "ui_reads.search_keys"),
-    _get("/v1/internal/ui/locks", "ui_reads.list_locks"),
-    _get("/v1/internal/ui/permissions", "ui_reads.read_permissions"),
+    _get("/v1/internal/ui/service-health", "discovery.features.ui.http.list_service_health"),
+    _get("/v1/internal/ui/node-health", "discovery.features.ui.http.list_node_health"),
+    _get("/v1/internal/ui/changes", "discovery.features.ui.http.list_changes"),
+    _get("/v1/internal/ui/kv-search", "discovery.features.ui.http.search_keys"),
+    _get("/v1/internal/ui/locks", "discovery.features.ui.http.list_locks"),
+    _get("/v1/internal/ui/permissions", "discovery.features.ui.http.read_permissions"),
     _query("/v1/internal/ui/nodes", "internal_ui.list_nodes"),
     _query("/v1/internal/ui/node/", "internal_ui.read_node"),
     _query("/v1/internal/ui/services", "internal_ui.list_services"),
@@ -227,8 +227,8 @@ _ROUTES: Final = (
     _put("/v1/acl/clone/", "acl_system.clone_legacy"),
     _query("/v1/acl/info/", "acl_system.read_legacy"),
     _query("/v1/acl/list", "acl_system.list_legacy"),
-    Route("/v1/acl/login", {"POST": "acl_login.log_in"}),
-    Route("/v1/acl/logout", {"POST": "acl_login.log_out"}),
+    Route("/v1/acl/login", {"POST": "discovery.features.login.http.log_in"}),
+    Route("/v1/acl/logout", {"POST": "discovery.features.login.http.log_out"}),
     _put("/v1/acl/token", "acl_tokens.create"),
     Route(
         "/v1/acl/token/",
@@ -257,24 +257,24 @@ _ROUTES: Final = (
     _get("/v1/acl/templated-policies", "acl_policies.list_templates"),
     _get("/v1/acl/templated-policy/name/", "acl_policies.read_template"),
     Route("/v1/acl/templated-policy/preview/", {"POST": "acl_policies.preview_template"}),
-    _put("/v1/acl/auth-method", "acl_login.create_method"),
+    _put("/v1/acl/auth-method", "discovery.features.login.http.create_method"),
     Route(
         "/v1/acl/auth-method/",
-        {"GET": "acl_login.read_method", "PUT": "acl_login.update_method", "DELETE": "acl_login.delete_method"},
+        {"GET": "discovery.features.login.http.read_method", "PUT": "discovery.features.login.http.update_method", "DELETE": "discovery.features.login.http.delete_method"},
         meta_on_error=True,
     ),
-    _query("/v1/acl/auth-methods", "acl_login.list_methods"),
-    _put("/v1/acl/binding-rule", "acl_login.create_rule"),
+    _query("/v1/acl/auth-methods", "discovery.features.login.http.list_methods"),
+    _put("/v1/acl/binding-rule", "discovery.features.login.http.create_rule"),
     Route(
         "/v1/acl/binding-rule/",
-        {"GET": "acl_login.read_rule", "PUT": "acl_login.update_rule", "DELETE": "acl_login.delete_rule"},
+        {"GET": "discovery.features.login.http.read_rule", "PUT": "discovery.features.login.http.update_rule", "DELETE": "discovery.features.login.http.delete_rule"},
         meta_on_error=True,
     ),
-    _query("/v1/acl/binding-rules", "acl_login.list_rules"),
+    _query("/v1/acl/binding-rules", "discovery.features.login.http.list_rules"),
     Route("/v1/internal/acl/authorize", {"POST": "acl_system.authorize"}),
     _get("/v1/internal/acl/decisions", "acl_system.list_decisions"),
     _get("/v1/internal/acl/token-use", "acl_system.list_uses"),
-    _get("/debug/pprof/", "debug.read_profile"),
+    _get("/debug/pprof/", "discovery.features.diagnostics.http.read_profile"),
     Route("/v1/openapi.json", {"GET": _read_description}),
 )  # fmt: skip
 
@@ -335,14 +335,18 @@ def is_blocked(route_path: str, subpath: str, prefixes: tuple[str, ...]) -> bool
 @functools.cache
 def load_handler(name: str) -> Handler:
     """Return the handler `module.function` of the package `endpoints`. The import of one module takes about a millisecond."""
-    module, _, function = name.partition(".")
-    return cast(Handler, getattr(import_module(f"{_ENDPOINTS}.{module}"), function))
+    return cast(Handler, getattr(import_module(_find_module(name)), name.rpartition(".")[2]))
+
+
+def _find_module(name: str) -> str:
+    module = name.rpartition(".")[0]
+    return module if "." in module else f"{_ENDPOINTS}.{module}"
 
 
 def list_handler_modules() -> list[str]:
     """Return the modules that `load_handler` imports."""
     names = [handler for route in ROUTES for handler in route.methods.values() if isinstance(handler, str)]
-    return sorted({f"{_ENDPOINTS}.{name.partition('.')[0]}" for name in names})
+    return sorted({_find_module(name) for name in names})
 
 
 def documented_routes() -> Iterator[tuple[str, dict[str, Handler]]]:

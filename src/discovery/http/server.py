@@ -13,8 +13,8 @@ from urllib.parse import quote
 
 from discovery.acl.resolver import UNRESTRICTED, Identities
 from discovery.acl.settings import AccessOptions
+from discovery.features.mesh.http.leaf_certificates import LeafCertificates
 from discovery.http.connection.connection import ConnectionFactory, ConnectionLimits, EncodedResponse, Response
-from discovery.http.connection.key_requests import KeyRequests
 from discovery.http.connection.parser import create_get_request
 from discovery.http.endpoints.access import anyone
 from discovery.http.fastpath.cached_queries import FastPath
@@ -23,22 +23,21 @@ from discovery.http.fastpath.response_cache import CachedResponse, ResponseCache
 from discovery.http.openapi.operation import Handler, find_operation
 from discovery.http.request.context import ApiServices, RequestContext
 from discovery.http.request.http_request import HttpRequest
-from discovery.http.request.leaf_certificates import LeafCertificates
 from discovery.http.request.query_string import BAD_ESCAPE
 from discovery.http.response.errors import error_reply, internal_error_reply, text_reply
 from discovery.http.response.reply import Reply, compress_in_thread, date_header, encode_response, header, is_compressed_in_thread
-from discovery.lazy_imports import load_module
-from discovery.listeners.listener_set import ListenerSet
-from discovery.listeners.options import Listener
 from discovery.model.agent import AgentControl, LocalServices
 from discovery.model.delegate import Delegate, DirectKeys
 from discovery.model.errors import DiscoveryError, InvalidRequest
 from discovery.model.rate_limit import ClientRateLimit
-from discovery.tasks import interrupted_by, release_in_steps
+from discovery.tasks import interrupted_by, load_module, release_in_steps
 from discovery.telemetry.delays import SLOW_SECONDS, ReportSlowRequest, RequestKind
+from discovery.transport.listeners.listener_set import ListenerSet
+from discovery.transport.listeners.options import Listener
 
 from .audit import AuditLog
 from .browser_requests import BrowserRequests
+from .fastpath.key_requests import KeyRequests
 from .options import HttpOptions
 from .request_log import FAILURES, RequestLog
 from .request_metrics import Metrics, RequestMetrics
@@ -422,8 +421,8 @@ class HttpServer:
         return Route(ui_path, {"GET": self._serve_ui, "HEAD": self._serve_ui}, rule=anyone), path.removeprefix(ui_path)
 
     async def _serve_ui(self, context: RequestContext) -> Reply:
-        await load_module("discovery.http.ui")
-        from . import ui
+        await load_module("discovery.features.ui.serving")
+        from discovery.features.ui import serving as ui
 
         return await ui.serve(context, can_write=not self._write_networks or self._can_write(context.request.remote))
 

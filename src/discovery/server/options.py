@@ -7,6 +7,7 @@ from typing import NamedTuple
 import msgspec
 
 from discovery.acl.settings import AccessOptions
+from discovery.features.mesh.leader.connect_ca import AuthorityOptions
 from discovery.model.identifiers import ServerId
 from discovery.model.records import AutopilotConfig
 from discovery.model.requests import ConfigEntryRequest
@@ -17,7 +18,6 @@ from discovery.server.endpoints.dispatch import RPC_HOLD_TIME
 from discovery.server.endpoints.keyrings import ExecuteKeyringRequest, no_keyrings
 from discovery.server.endpoints.operator import COORDINATE_UPDATE_PERIOD
 from discovery.server.leader.autopilot import DEFAULTS as AUTOPILOT_DEFAULTS
-from discovery.server.leader.connect_ca import AuthorityOptions
 from discovery.server.replication.disk_space import SpaceReserve
 from discovery.server.replication.snapshots import SnapshotPolicy
 from discovery.server.request_limits import RequestLimitOptions

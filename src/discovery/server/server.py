@@ -13,8 +13,15 @@ from typing import TYPE_CHECKING, Any, Final
 
 from discovery.acl.decision_log import DecisionLog
 from discovery.acl.identity import PermissionDenied
-from discovery.lazy_imports import load_module
-from discovery.model import features, methods
+from discovery.features.agent_commands.rpc import AgentCommandEndpoints
+from discovery.features.mesh.leader.authority_metrics import report_authority
+from discovery.features.mesh.leader.bootstrap_entries import EntryBootstrap
+from discovery.features.mesh.leader.connect_ca import CertificateAuthority
+from discovery.features.mesh.leader.primary import PrimaryDatacenter
+from discovery.features.mesh.rpc.connect_ca import ConnectCaEndpoints
+from discovery.features.ui.rpc import UiEndpoints
+from discovery.model import capabilities as features
+from discovery.model import methods
 from discovery.model.connect import AgentCertificate, CaSignRequest
 from discovery.model.delegate import ArchiveSink, LeaderContact, WatchedReply
 from discovery.model.errors import DiscoveryError, NoLeader
@@ -32,7 +39,7 @@ from discovery.model.requests import (
     RaftRemovePeerRequest,
 )
 from discovery.model.server_members import ALIVE, FAILED, Member, ServerMember, find_servers, parse_server
-from discovery.tasks import BackgroundTasks, client_address, keep_running
+from discovery.tasks import BackgroundTasks, client_address, keep_running, load_module
 from discovery.telemetry import Metrics, fields
 from discovery.transport import connection_types
 from discovery.transport.connection import Connection
@@ -48,10 +55,7 @@ from discovery.transport.tls import Tls
 from .access.remote_tokens import RemoteTokens
 from .access.resolver import ServerIdentityResolver
 from .access.token_use import TokenUseLog
-from .authority_metrics import report_authority
-from .endpoints.agent_commands import AgentCommandEndpoints
 from .endpoints.blocking_queries import BlockingQueries
-from .endpoints.connect_ca import ConnectCaEndpoints
 from .endpoints.datacenters import Datacenters
 from .endpoints.direct_keys import ServerKeys
 from .endpoints.dispatch import Dispatcher
@@ -62,12 +66,9 @@ from .endpoints.status import StatusEndpoints
 from .endpoints.write_checks import WriteValidator
 from .endpoints.writes import WriteExecutor
 from .leader.autopilot import Autopilot, AutopilotOptions
-from .leader.bootstrap_entries import EntryBootstrap
 from .leader.cluster_id import ClusterIdCreator
-from .leader.connect_ca import CertificateAuthority
 from .leader.duties import LeaderDuties
 from .leader.new_servers import NewServers
-from .leader.primary import PrimaryDatacenter
 from .leader.reconcile import Reconciler
 from .leader.restores import Restores
 from .options import Gossip, ServerOptions
@@ -78,12 +79,12 @@ from .replication.quorum_monitor import QuorumMonitor
 from .replication.raft_node import RaftNode, Storage
 from .replication.snapshots import SnapshotPolicy
 from .request_limits import RequestLimitOptions, RequestLimits, wait_for_client
-from .ui_endpoints import UiEndpoints
 
 if TYPE_CHECKING:
+    from discovery.features.etcd.rpc.backend import ServerBackend
+    from discovery.features.etcd.rpc.protection import EtcdProtection
+
     from .access.guard import Guard
-    from .etcd.backend import ServerBackend
-    from .etcd.protection import EtcdProtection
     from .leader.access import AccessDuty
     from .leader.acl_replication import AclReplicator
     from .snapshot_archive import SnapshotArchive
@@ -409,7 +410,7 @@ class Server:
         )
 
     def _add_entry_replication(self, primary: PrimaryDatacenter) -> None:
-        from .leader.entry_replication import EntryReplicator
+        from discovery.features.mesh.leader.entry_replication import EntryReplicator
 
         replicator = EntryReplicator(
             primary, replica=self.replica, store=self.store, datacenter=self._options.datacenter, log=self._log
@@ -570,16 +571,16 @@ class Server:
 
     @cached_property
     def _etcd_protection(self) -> EtcdProtection:
-        from .etcd.protection import EtcdProtection
+        from discovery.features.etcd.rpc.protection import EtcdProtection
 
         return EtcdProtection(self._options, self.replica, self.store, lambda: self._etcd)
 
     async def load_etcd(self) -> ServerBackend:
         """Return the backend of the etcd API. The first call imports and starts it."""
-        await load_module("discovery.server.etcd.backend")
+        await load_module("discovery.features.etcd.rpc.backend")
         if self._etcd is None:
-            from .etcd.backend import ServerBackend
-            from .etcd.membership import Membership
+            from discovery.features.etcd.rpc.backend import ServerBackend
+            from discovery.features.etcd.rpc.membership import Membership
 
             self._etcd = ServerBackend(
                 self._options,

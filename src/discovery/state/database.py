@@ -7,23 +7,23 @@ from functools import cached_property, partial
 from itertools import chain
 from typing import TYPE_CHECKING, Any, Final
 
-from discovery.model.features import ETCD
+from discovery.features.agent_commands.state import AgentCommands
+from discovery.features.mesh.state.connect_ca import ConnectCa
+from discovery.features.mesh.state.intentions import Intentions
+from discovery.features.mesh.state.replication_source import ReplicationSource
+from discovery.features.mesh.state.service_intentions import ServiceIntentions
+from discovery.model.capabilities import ETCD
 
 from .acl import AccessControl
-from .agent_commands import AgentCommands
 from .autopilot import Autopilot
 from .catalog import Catalog
 from .catalog_reads import CatalogReads
 from .catalog_tables import with_status_time
 from .config_entries import ConfigEntries
-from .connect_ca import ConnectCa
 from .coordinate import Coordinates
-from .intentions import Intentions
 from .kv import KVStore
 from .ordered_map import OrderedMap
 from .prepared_queries import PreparedQueries
-from .replication_source import ReplicationSource
-from .service_intentions import ServiceIntentions
 from .session import Sessions, SessionTable
 from .snapshot import (
     IndexRow,
@@ -42,8 +42,8 @@ from .tables import Changes, Steps, Topics, release_dict
 from .watches import PREFIX
 
 if TYPE_CHECKING:
-    from discovery.etcd_store.snapshot import Loader
-    from discovery.etcd_store.store import EtcdStore
+    from discovery.features.etcd.state.snapshot import Loader
+    from discovery.features.etcd.state.store import EtcdStore
 
 ALL_KEYS: Final = (PREFIX, "")
 """Topic that stores `KVStore.latest_index` in a snapshot."""
@@ -80,7 +80,7 @@ class Database:
         """Data of the etcd API. Its package is imported only when there is such data."""
 
     def create_etcd(self) -> "EtcdStore":
-        from discovery.etcd_store.store import EtcdStore
+        from discovery.features.etcd.state.store import EtcdStore
 
         self.etcd = EtcdStore()
         self.used_features.add(ETCD.name)
@@ -167,7 +167,7 @@ class Database:
     def _capture_etcd(self) -> tuple[Mapping[str, Rows], list[Releasable]]:
         if self.etcd is None:
             return dict.fromkeys(ETCD.sections, tuple), []
-        from discovery.etcd_store.snapshot import capture
+        from discovery.features.etcd.state.snapshot import capture
 
         captured = capture(self.etcd)
         return captured.sections, [captured.history]
@@ -236,7 +236,7 @@ class SnapshotLoader:
 
     @cached_property
     def _etcd_loader(self) -> "Loader":
-        from discovery.etcd_store.snapshot import Loader
+        from discovery.features.etcd.state.snapshot import Loader
 
         return Loader(self.database.create_etcd())
 

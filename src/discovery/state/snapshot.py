@@ -20,10 +20,10 @@ import msgspec
 
 from discovery.model.acl import AclPolicy, AclRole, AuthMethod, BindingRule, TokenRow
 from discovery.model.agent_commands import StoredCommand
+from discovery.model.capabilities import find_unknown
 from discovery.model.commands import FIRST_DISPOSABLE
 from discovery.model.connect import CaAuthority, CaRoot
 from discovery.model.errors import NEWER_FORMAT_ADVICE, InvalidRequest, NewerFormat
-from discovery.model.features import find_unknown
 from discovery.model.records import (
     AutopilotConfig,
     DirEntry,
@@ -141,7 +141,7 @@ SECTIONS: Final[Mapping[int, tuple[str, Any]]] = {
 """Name and row type of each section by its number. The order is the order in the snapshot.
 
 A section without rows is not written. So older versions can read a snapshot unless it has rows that they do not know.
-They skip unknown sections from `FIRST_DISPOSABLE` on. A new section needs an entry in `model/features.py`.
+They skip unknown sections from `FIRST_DISPOSABLE` on. A new section needs an entry in `model/capabilities.py`.
 """
 
 _encoder: Final = msgspec.msgpack.Encoder(enc_hook=int)

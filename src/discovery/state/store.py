@@ -17,8 +17,11 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 
+from discovery.features.agent_commands.state import AgentCommands
+from discovery.features.mesh.state.connect_ca import ConnectCa
+from discovery.features.mesh.state.intentions import ServiceName
+from discovery.model import capabilities as features
 from discovery.model import commands as c
-from discovery.model import features
 from discovery.model.config_entries import SERVICE_INTENTIONS
 from discovery.model.discovery_chain import Chain, ChainOverrides
 from discovery.model.errors import RequestFailed
@@ -51,15 +54,12 @@ from discovery.model.requests import (
 )
 
 from .acl import AccessControl, AclRow
-from .agent_commands import AgentCommands
 from .catalog import CHECKS, NODES, SERVICES, Catalog
 from .catalog_reads import CatalogReads, MetaFilters
 from .change_feed import ChangeBatch, ChangeFeed, to_change, watched_topics
 from .chunks import Chunks, join_chunks
-from .connect_ca import ConnectCa
 from .database import ALL_KEYS, Database, SnapshotLoader, SnapshotVerifier
 from .discovery_chain import ChainFormat, ConfigEntry
-from .intentions import ServiceName
 from .partial_restore import restore_scope
 from .snapshot import InvalidSnapshot, RestoreRow, Snapshot
 from .tables import Changes, Steps
@@ -67,7 +67,7 @@ from .txn import Txn, TxnOutcome
 from .watches import Watches
 
 if TYPE_CHECKING:
-    from discovery.etcd_store.store import EtcdStore
+    from discovery.features.etcd.state.store import EtcdStore
 
 T = TypeVar("T")
 

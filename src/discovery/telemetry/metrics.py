@@ -22,7 +22,7 @@ from .instruments import MILLISECONDS, PLAIN, QUANTILES, WINDOW, Counter, Family
 from .process_memory import read_memory_limit, read_resident_bytes
 
 if TYPE_CHECKING:
-    from .etcd import RaftMeasurements
+    from discovery.features.etcd.api.monitoring.raft import RaftMeasurements
 
 PROMETHEUS_MODULE: Final = f"{__package__}.prometheus"
 _COMMIT_BUCKETS: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)

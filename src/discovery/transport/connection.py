@@ -8,7 +8,8 @@ from typing import ClassVar, Final, cast
 
 from discovery.model.identifiers import join_host_port, remove_mapped_prefix
 from discovery.telemetry.rate_limited_log import RateLimitedLog
-from discovery.tls_handshake import describe_tls_error
+
+from .tls_handshake import describe_tls_error
 
 _limited_log = RateLimitedLog(logging.getLogger(__name__))
 

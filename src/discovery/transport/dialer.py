@@ -7,11 +7,10 @@ import ssl
 import time
 from typing import Final, TypeVar
 
-from discovery.tls_handshake import describe_tls_error
-
 from .connection import WRITE_TIMEOUT_SECONDS, Connection
 from .connection_types import TLS, TLS_INSECURE
 from .tls import Tls
+from .tls_handshake import describe_tls_error
 
 ConnectionT = TypeVar("ConnectionT", bound=Connection)
 

@@ -17,12 +17,12 @@ from discovery.model.identifiers import is_ipv6_wildcard, join_host_port, remove
 from discovery.tasks import BackgroundTasks, cancel_task, keep_running, start_task
 from discovery.telemetry import fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
-from discovery.tls_handshake import HandshakeRefused, accept_tls
 
 from .connection import Connection
 from .connection_types import RAFT, TLS, TLS_INSECURE, UNSUPPORTED
 from .dialer import configure_socket
 from .tls import Tls
+from .tls_handshake import HandshakeRefused, accept_tls
 
 log = logging.getLogger(__name__)
 

@@ -17,7 +17,7 @@ from typing import Final
 
 import msgspec
 
-from discovery.tls_handshake import AlertingContext
+from .tls_handshake import AlertingContext
 
 _VERSIONS: Final = {
     "tls10": ssl.TLSVersion.TLSv1,

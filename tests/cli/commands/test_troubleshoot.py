@@ -5,7 +5,7 @@ import socket
 
 import pytest
 
-from discovery.cli.commands.troubleshoot import TROUBLESHOOT
+from discovery.features.diagnostics.commands.troubleshoot import TROUBLESHOOT
 
 
 def test_ports_are_reported_as_open_or_closed(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:

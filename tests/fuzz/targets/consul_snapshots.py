@@ -9,13 +9,13 @@
 import io
 from typing import Final
 
-from discovery.consul_snapshot.conversion import Conversion
-from discovery.consul_snapshot.records import RecordType, split_records
+from discovery.features.migration.snapshot.conversion import Conversion
+from discovery.features.migration.snapshot.records import RecordType, split_records
 from discovery.state.snapshot import InvalidSnapshot
 from discovery.state.store import StateStore
 from discovery.wire import archive, go_msgpack
 from tests.archives import pack as pack_archive
-from tests.consul_snapshot.archives import PROTECTED, encode_record, pack, read_records
+from tests.features.migration.snapshot.archives import PROTECTED, encode_record, pack, read_records
 from tests.fuzz.target import Target, divide
 from tests.state.store_helpers import encode_snapshot
 

@@ -17,15 +17,15 @@ from typing import Any, Final, cast
 
 from google.protobuf.json_format import MessageToJson
 
-from discovery.etcd import messages
-from discovery.etcd.calls import Call, Router
-from discovery.etcd.gateway.connection import HttpConnection
-from discovery.etcd.gateway.from_json import decode_request
-from discovery.etcd.gateway.routing import Gateway
-from discovery.etcd.methods import METHODS, Method
-from discovery.etcd.options import EtcdOptions
+from discovery.features.etcd.api import messages
+from discovery.features.etcd.api.calls import Call, Router
+from discovery.features.etcd.api.gateway.connection import HttpConnection
+from discovery.features.etcd.api.gateway.from_json import decode_request
+from discovery.features.etcd.api.gateway.routing import Gateway
+from discovery.features.etcd.api.methods import METHODS, Method
+from discovery.features.etcd.api.options import EtcdOptions
 from discovery.model.limits import MemoryBudget
-from tests.etcd.test_json import example
+from tests.features.etcd.test_json import example
 from tests.fuzz.connections import Loop
 from tests.fuzz.target import Target
 from tests.http.conftest import encode_request

@@ -15,15 +15,15 @@ from typing import Final
 import hpack
 from hyperframe.frame import DataFrame, Frame, GoAwayFrame, HeadersFrame, RstStreamFrame
 
-from discovery.etcd.calls import Call, Metadata
-from discovery.etcd.grpc.connection import GrpcConnection
-from discovery.etcd.http2 import frames
-from discovery.etcd.http2.frames import DATA, END_HEADERS, END_STREAM, HEAD_BYTES, HEADERS, Http2Error, encode_frame
-from discovery.etcd.http2.headers import DISABLE_TABLE, HeaderDecoder, decode_string, encode_header
-from discovery.etcd.options import EtcdOptions
-from discovery.grpc.streams import MESSAGE_PREFIX
+from discovery.features.etcd.api.calls import Call, Metadata
+from discovery.features.etcd.api.grpc.connection import GrpcConnection
+from discovery.features.etcd.api.options import EtcdOptions
 from discovery.model.limits import MemoryBudget
-from tests.etcd.echo_service import EchoService
+from discovery.transport.grpc.streams import MESSAGE_PREFIX
+from discovery.wire.http2 import frames
+from discovery.wire.http2.frames import DATA, END_HEADERS, END_STREAM, HEAD_BYTES, HEADERS, Http2Error, encode_frame
+from discovery.wire.http2.headers import DISABLE_TABLE, HeaderDecoder, decode_string, encode_header
+from tests.features.etcd.echo_service import EchoService
 from tests.fuzz.connections import Loop
 from tests.fuzz.target import SEPARATOR, Target
 

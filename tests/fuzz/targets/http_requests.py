@@ -18,11 +18,11 @@ from aiohttp.http_parser import HttpRequestParser
 from discovery.http.connection.connection import ConnectionFactory
 from discovery.http.options import HttpOptions
 from discovery.http.server import HttpServer
-from discovery.listeners.options import Listener
 from discovery.model import methods
 from discovery.model.delegate import DirectKeys
 from discovery.model.errors import RequestFailed
 from discovery.model.requests import KVSRequest
+from discovery.transport.listeners.options import Listener
 from tests.fuzz.connections import Loop
 from tests.fuzz.target import Target
 from tests.http.conftest import encode_request

@@ -15,9 +15,9 @@ from discovery.http.connection.parser import ChunkedBody
 from discovery.http.endpoints import kv
 from discovery.http.options import HttpOptions
 from discovery.http.response.reply import Reply
-from discovery.listeners.options import Listener
 from discovery.model import methods
 from discovery.model.requests import ChangesReply
+from discovery.transport.listeners.options import Listener
 from tests.http.conftest import ApiHarness, Client, encode_request
 from tests.server.rig import wait_until
 from tests.transport.certificates import Authority

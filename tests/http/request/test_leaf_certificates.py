@@ -9,14 +9,14 @@ from typing import Any
 
 import pytest
 
-from discovery.connect import certificates
-from discovery.http.request.leaf_certificates import LeafCertificates
+from discovery.features.mesh.ca import certificates
+from discovery.features.mesh.http.leaf_certificates import LeafCertificates
+from discovery.features.mesh.leader.connect_ca import AuthorityOptions
 from discovery.http.request.read_cache import ReadCache
 from discovery.model import methods
 from discovery.model.connect import CaConfiguration, CaConfigurationRequest, IssuedCertificate
 from discovery.model.errors import CertificateRateExceeded, RequestFailed
 from discovery.model.requests import DCSpecificRequest
-from discovery.server.leader.connect_ca import AuthorityOptions
 from tests.server.rig import start_cluster, wait_until
 
 TIMEOUT = 20.0
@@ -114,7 +114,7 @@ async def test_pitfall_silent_expiry_is_reported_and_renewal_recovers(
     rig: Rig, error: Exception, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The clock jumps past the expiry, as after a suspension, and servers do not sign at first."""
-    monkeypatch.setattr("discovery.http.request.leaf_certificates._MAX_SLEEP_SECONDS", 0.05)
+    monkeypatch.setattr("discovery.features.mesh.http.leaf_certificates._MAX_SLEEP_SECONDS", 0.05)
     before = await rig.get()
     assert rig.certificates.seconds_left() > rig.certificates.seconds_overdue() == 0
     rig.error, rig.now = error, before.valid_before / 1e9 + 1

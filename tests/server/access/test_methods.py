@@ -10,7 +10,8 @@ import pytest
 from msgspec.structs import replace
 
 from discovery.acl.identity import PermissionDenied, TokenUnknown
-from discovery.connect.certificates import create_intermediate_request, create_key
+from discovery.features.mesh.ca.certificates import create_intermediate_request, create_key
+from discovery.features.mesh.leader.connect_ca import AuthorityOptions
 from discovery.model import methods
 from discovery.model import requests as r
 from discovery.model import ui_reads as ui
@@ -31,7 +32,6 @@ from discovery.model.records import (
 )
 from discovery.model.token_use import TokenUseRequest
 from discovery.server.access.rules import RULES
-from discovery.server.leader.connect_ca import AuthorityOptions
 from tests.server.rig import Node, start_cluster
 
 from .tokens import ROOT, Tokens, start_protected_cluster

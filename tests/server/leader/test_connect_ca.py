@@ -7,8 +7,9 @@ from typing import Any
 
 import pytest
 
-from discovery.connect import certificates
-from discovery.connect.identity import agent_uri, service_uri
+from discovery.features.mesh.ca import certificates
+from discovery.features.mesh.ca.identity import agent_uri, service_uri
+from discovery.features.mesh.leader.connect_ca import AuthorityOptions
 from discovery.model import methods
 from discovery.model.connect import (
     CaConfiguration,
@@ -20,9 +21,8 @@ from discovery.model.connect import (
 )
 from discovery.model.errors import CertificateRateExceeded, DiscoveryError
 from discovery.model.requests import DCSpecificRequest
-from discovery.server.leader.connect_ca import AuthorityOptions
 from tests.archives import MemorySink
-from tests.connect.test_certificates import verify
+from tests.features.mesh.ca.test_certificates import verify
 from tests.server.access.tokens import start_protected_cluster
 from tests.server.rig import Node, start_cluster, wait_until
 

@@ -9,13 +9,13 @@ import pytest
 from msgspec.structs import replace
 
 from discovery.acl.settings import AccessOptions
+from discovery.features.mesh.leader.connect_ca import AuthorityOptions
 from discovery.model import methods
 from discovery.model.errors import DiscoveryError, NoPathToDatacenter, RequestFailed
 from discovery.model.requests import ConfigEntryRequest
 from discovery.server.endpoints.datacenters import Datacenters
-from discovery.server.leader.connect_ca import AuthorityOptions
 from tests.archives import MemorySink
-from tests.connect.test_certificates import verify
+from tests.features.mesh.ca.test_certificates import verify
 from tests.server.rig import Node, start_cluster, wait_until
 
 from .test_connect_ca import active, configure, read_roots, sign
@@ -39,7 +39,7 @@ class Link:
 
 @pytest.fixture
 async def link(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Link]:
-    monkeypatch.setattr("discovery.server.leader.primary._WAIT_NS", 10**8)
+    monkeypatch.setattr("discovery.features.mesh.leader.primary._WAIT_NS", 10**8)
     async with (
         start_cluster(tmp_path / "a", 1, connect_ca=AuthorityOptions()) as first,
         start_cluster(tmp_path / "b", connect_ca=AuthorityOptions(), access=AccessOptions(primary_datacenter="main")) as second,

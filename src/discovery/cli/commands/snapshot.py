@@ -71,8 +71,8 @@ def _describe_conversion(file: BinaryIO) -> tuple[dict[str, object], str]:
     try:
         if not file.seekable() or not is_from_consul(file):
             return {}, ""
-        from discovery.cli.migration.report import format_conversion
-        from discovery.consul_snapshot.conversion import Conversion
+        from discovery.features.migration.snapshot.conversion import Conversion
+        from discovery.features.migration.takeover.report import format_conversion
 
         conversion = Conversion(file)
     except RequestFailed as error:

@@ -8,8 +8,8 @@ from discovery.cli.action import Action
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.config.load import Sources, load
 from discovery.config.tree import ConfigError
-from discovery.daemon.bootstrap_entries import read_bootstrap_entries
 from discovery.daemon.certificates import read_certificates
+from discovery.features.mesh.agent.bootstrap_entries import read_bootstrap_entries
 
 _FLAGS: Final = (
     Flag("config-format", FlagType.TEXT, "Format of all files, `hcl` or `json`, regardless of their extensions."),

@@ -15,9 +15,8 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from discovery.http.request.http_request import HttpRequest
-from discovery.lazy_imports import load_module
-from discovery.listeners.waiting_protocol import WaitingProtocol
-from discovery.tasks import BackgroundTasks
+from discovery.tasks import BackgroundTasks, load_module
+from discovery.transport.listeners.waiting_protocol import WaitingProtocol
 
 if TYPE_CHECKING:
     from aiohttp.web import BaseRequest, Server

@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias, cast
 import msgspec
 
 from discovery.http.fastpath.cached_queries import BlockingQuery, FastPath, parse_query
+from discovery.http.fastpath.key_requests import KeyRequests
 from discovery.http.fastpath.response_cache import CachedResponse, Subscribers
 from discovery.http.request.http_request import HttpRequest
 from discovery.http.request_log import RequestLog, read_status
@@ -38,7 +39,6 @@ from discovery.telemetry.delays import SLOW_SECONDS
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
 from .aiohttp_bridge import AiohttpBridge, LazyServer, encode_part, encode_start
-from .key_requests import KeyRequests
 from .parser import ChunkedBody, MalformedRequest, RequestParser, SizedBody
 
 if TYPE_CHECKING:

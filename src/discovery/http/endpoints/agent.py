@@ -13,21 +13,21 @@ import msgspec
 
 from discovery import __version__
 from discovery.acl.permissions import NODE, SERVICE
-from discovery.filters.evaluation import compile_filter
-from discovery.filters.syntax import load_parser
+from discovery.http.filters.evaluation import compile_filter
+from discovery.http.filters.syntax import load_parser
 from discovery.http.openapi.operation import documented
 from discovery.http.request.context import DONE, RequestContext
 from discovery.http.request.json_body import PROXY_RULES, Decoder, FieldRules
 from discovery.http.request.query_string import blocking_options, parse_wait
 from discovery.http.response.errors import bad_request, text_reply
 from discovery.http.response.reply import Reply, header, to_json
-from discovery.lazy_imports import load_module
 from discovery.model.agent import AgentService, MemberInfo
 from discovery.model.definitions import CheckSpec, ServiceSpec
 from discovery.model.errors import InvalidRequest, NotFound
 from discovery.model.go_text import parse_bool
 from discovery.model.naming import always
 from discovery.model.records import CRITICAL, PASSING, WARNING, Coordinate, HealthCheck, Record
+from discovery.tasks import load_module
 from discovery.telemetry import parse_level
 from discovery.telemetry.metrics import PROMETHEUS_MODULE
 

@@ -4,8 +4,8 @@ from typing import Final
 
 import msgspec
 
-from discovery.filters.evaluation import apply_filter, compile_filter
-from discovery.filters.syntax import load_parser
+from discovery.http.filters.evaluation import apply_filter, compile_filter
+from discovery.http.filters.syntax import load_parser
 from discovery.http.openapi.operation import COMMON, CONSISTENCY, INSTANCES, READ, documented
 from discovery.http.request.cached_reads import read_cached
 from discovery.http.request.context import RequestContext

@@ -4,8 +4,8 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from discovery.filters.evaluation import apply_filter
-from discovery.filters.syntax import FilterError
+from discovery.http.filters.evaluation import apply_filter
+from discovery.http.filters.syntax import FilterError
 from discovery.http.openapi.operation import CHECKS, INSTANCES, READ, documented
 from discovery.http.request.cached_reads import read_cached
 from discovery.http.request.context import QueryT, RequestContext

@@ -5,7 +5,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from discovery.filters.evaluation import apply_filter
+from discovery.http.filters.evaluation import apply_filter
 from discovery.http.openapi.operation import READ, documented
 from discovery.http.request.context import RequestContext
 from discovery.http.response.cache_policy import CachePolicy

@@ -16,6 +16,7 @@ from discovery.acl.identity import Identity, PermissionDenied
 from discovery.acl.permissions import Access
 from discovery.acl.resolver import UNRESTRICTED, Identities
 from discovery.acl.settings import AccessOptions
+from discovery.features.mesh.http.leaf_certificates import LeafCertificates
 from discovery.http.options import DEFAULT_BODY_SIZE, HttpOptions
 from discovery.http.request_metrics import Metrics
 from discovery.http.response.cache_policy import CachePolicy, index_headers, is_too_old, leader_headers
@@ -32,7 +33,6 @@ from discovery.model.requests import QueryMeta, QueryOptions, QuerySource
 from discovery.tasks import find_long_lists
 
 from .http_request import HttpRequest
-from .leaf_certificates import LeafCertificates
 from .query_string import NO_PARAMS, Params, blocking_options, consistency_options
 from .read_cache import ReadCache
 

@@ -9,10 +9,10 @@ from typing import Final
 import msgspec
 
 from discovery.acl.settings import TokenSlots
-from discovery.lazy_imports import is_loaded, load_module
 from discovery.model.definitions import CheckSpec
 from discovery.model.delegate import Delegate
 from discovery.model.identifiers import fold
+from discovery.tasks import is_loaded, load_module
 
 from ..definitions import get_check_type
 from ..entries import Runner

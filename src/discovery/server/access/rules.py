@@ -6,11 +6,13 @@ A method that is not in the table is open to management tokens only.
 from typing import Final
 
 from discovery.acl.permissions import ACL, EVENT, INTENTION, KEY, KEYRING, NODE, OPERATOR, SERVICE, SESSION, Access
+from discovery.features.agent_commands import access as agent_commands
+from discovery.features.mesh.rpc import access as mesh
 from discovery.model import methods
 from discovery.model import requests as r
 from discovery.model.records import ANY, Session
 
-from . import agent_commands, catalog_reads, catalog_writes, keys, mesh, queries, transactions
+from . import catalog_reads, catalog_writes, keys, queries, transactions
 from .call import OPEN, Call, Rule, keep, requires, when_selecting
 from .catalog_writes import require_on_node
 

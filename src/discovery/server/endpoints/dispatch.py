@@ -26,7 +26,8 @@ from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 
-from discovery.model import features, methods
+from discovery.model import capabilities as features
+from discovery.model import methods
 from discovery.model.delegate import LeaderContact, WatchedReply
 from discovery.model.errors import NoLeader, RequestFailed
 from discovery.model.identifiers import Address

@@ -1,11 +1,12 @@
 """Endpoints that are not needed during the start. They are collected here, so that one import loads them all later."""
 
+from discovery.features.mesh.rpc.intentions import IntentionEndpoints
+from discovery.features.mesh.rpc.mesh_configuration import MeshConfigurationEndpoint
+
 from .access_decisions import AccessRecordEndpoints
 from .event import EventEndpoint
 from .event_stream import EventStreamEndpoint
-from .intentions import IntentionEndpoints
 from .keyrings import KeyringEndpoint
-from .mesh_configuration import MeshConfigurationEndpoint
 from .prepared_queries import PreparedQueryEndpoints, PreparedQueryExecutor
 from .register_bulk import BulkRegistrationEndpoint
 from .session import SessionEndpoint

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import msgspec
 
-from discovery.connect.identity import trust_domain
+from discovery.features.mesh.ca.identity import trust_domain
 from discovery.model import methods
 from discovery.model import requests as r
 from discovery.model.discovery_chain import Chain, ChainOverrides

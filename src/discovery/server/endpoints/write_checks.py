@@ -125,7 +125,7 @@ class WriteValidator:
             raise InvalidRequest(f"Cannot modify non-existent prepared query: '{query_id}'")
 
     def validate_config_entry(self, request: r.ConfigEntryRequest) -> c.ConfigEntryChange:
-        from discovery.config_entries.rules import normalize_config_entry
+        from discovery.features.mesh.entries.rules import normalize_config_entry
 
         if request.op in ("delete", "delete-cas"):
             return c.ConfigEntryChange(replace(request, token=""))
@@ -168,7 +168,7 @@ def require_same_source(store: StateStore, request: r.IntentionRequest) -> None:
 
 def _normalize_named_intention(intention: Intention) -> Intention:
     """Validate the permissions of an intention; the store checks the rest. Drop its ID, because the names select it."""
-    from discovery.config_entries.rules import normalize_config_entry
+    from discovery.features.mesh.entries.rules import normalize_config_entry
 
     if not intention.has_local_source:
         raise InvalidRequest(format_errors(["SourcePeer and SourceSamenessGroup can only be set in a service-intentions entry"]))

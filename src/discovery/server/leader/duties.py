@@ -7,6 +7,8 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import Final
 
+from discovery.features.mesh.leader.bootstrap_entries import EntryBootstrap
+from discovery.features.mesh.leader.connect_ca import CertificateAuthority
 from discovery.model import commands as c
 from discovery.model import requests as r
 from discovery.model.errors import DiscoveryError, NoLeader, OutcomeUnknown
@@ -18,9 +20,7 @@ from discovery.tasks import BackgroundTasks, keep_running
 from discovery.telemetry import Metrics
 
 from .autopilot import Autopilot
-from .bootstrap_entries import EntryBootstrap
 from .cluster_id import ClusterIdCreator
-from .connect_ca import CertificateAuthority
 from .reconcile import Reconciler
 from .session_timers import SessionTimers
 

@@ -10,8 +10,8 @@ from collections import deque
 from collections.abc import Iterator
 from typing import BinaryIO, Final
 
+from discovery.model import capabilities as features
 from discovery.model import commands as c
-from discovery.model import features
 from discovery.model.errors import DiscoveryError, NoLeader, OutcomeUnknown, RequestFailed
 from discovery.server.replication.replica import Replica
 from discovery.state.store import Result, StateStore, verify_snapshot
@@ -100,7 +100,7 @@ def _read_valid_state(file: BinaryIO) -> tuple[Iterator[bytes], set[str]]:
         used_features = verify_snapshot(archive.read_state(file))
         file.seek(0)
         return archive.read_state(file), used_features
-    from discovery.consul_snapshot.conversion import Conversion
+    from discovery.features.migration.snapshot.conversion import Conversion
 
     conversion = Conversion(file)
     verify_snapshot(conversion.encode())

@@ -4,7 +4,7 @@ import time
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from discovery.model.features import Feature, FeatureUnavailable
+from discovery.model.capabilities import Feature, FeatureUnavailable
 from discovery.model.identifiers import ServerId
 from discovery.model.server_members import ALIVE, ServerMember
 from discovery.state.store import StateStore

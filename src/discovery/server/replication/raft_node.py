@@ -8,7 +8,8 @@ import time
 from pathlib import Path
 from typing import NamedTuple
 
-from discovery.model import commands, features
+from discovery.model import capabilities as features
+from discovery.model import commands
 from discovery.model.identifiers import Address, ServerId
 from discovery.raft.core import Options as RaftOptions
 from discovery.raft.core import Raft

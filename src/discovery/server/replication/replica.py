@@ -21,8 +21,8 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
+from discovery.model import capabilities as features
 from discovery.model import commands as c
-from discovery.model import features
 from discovery.model.errors import DiscoveryError, NoLeader, OutcomeUnknown, RequestFailed
 from discovery.model.identifiers import Address, RaftIndex, ServerId
 from discovery.raft.configuration import ChangeKind, ConfigurationChange

@@ -1,0 +1,157 @@
+"""Execution of the commands that reach this agent through the servers. `model.agent_commands` describes the steps."""
+
+import asyncio
+import logging
+import time
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Any, Final
+
+from discovery.acl.identity import is_refusal
+from discovery.acl.settings import TokenSlots
+from discovery.config.options import Options
+from discovery.http.routes import is_blocked
+from discovery.model import agent_commands as a
+from discovery.model import capabilities as features
+from discovery.model import methods
+from discovery.model.agent import CheckRun, LocalServices
+from discovery.model.errors import DiscoveryError
+from discovery.model.requests import NodeSpecificRequest
+from discovery.model.server_members import ALIVE, Member, find_servers
+from discovery.tasks import BackgroundTasks
+from discovery.telemetry import fields
+
+_log = logging.getLogger(__name__)
+
+_WAIT_NS: Final = 60 * 10**9
+_MIN_PAUSE_SECONDS: Final = 0.05
+_MAX_PAUSE_SECONDS: Final = 3.0
+
+
+def find_remote_refusal(options: Options, route_path: str, subpath: str = "") -> str | None:
+    """Return the setting that forbids other agents what a request to this path does, or None.
+
+    An agent does not know where their requests came from, so they get only what every client of its own HTTP API gets.
+    """
+    if is_blocked(route_path, subpath, options.http_config.block_endpoints):
+        return "http_config.block_endpoints"
+    if options.http_config.allow_write_http_from:
+        return "http_config.allow_write_http_from"
+    return None if options.acl.is_denying_by_default() or options.has_open_http() else "ports.http or addresses.http"
+
+
+def _find_path(command: a.AgentCommand) -> tuple[str, str]:
+    """Return the route of the agent's own API that has the same effect, and the rest of the path."""
+    if command.action == a.RUN_CHECK:
+        return "/v1/agent/check/run/", command.check_id
+    if command.action == a.DRAIN:
+        return "/v1/agent/service/drain/", command.service_id
+    return ("/v1/agent/service/maintenance/", command.service_id) if command.service_id else ("/v1/agent/maintenance", "")
+
+
+class CommandReceiver:
+    """Waits for commands and executes them. `call` executes an RPC method, `members` returns the members of the LAN pool."""
+
+    def __init__(
+        self,
+        services: LocalServices,
+        call: Callable[[methods.Method[Any, Any], Any], Awaitable[Any]],
+        *,
+        options: Callable[[], Options],
+        tokens: TokenSlots,
+        members: Callable[[], Iterable[Member]],
+        wait_for_sync: Callable[[], Awaitable[None]],
+        tasks: BackgroundTasks,
+    ) -> None:
+        self._services = services
+        self._call = call
+        self._options = options
+        """Returns the current options, which a reload replaces."""
+        self._node = options().node_name
+        self._datacenter = options().datacenter
+        self._tokens = tokens
+        self._members = members
+        self._wait_for_sync = wait_for_sync
+        self._tasks = tasks
+        self._refused_index = a.NO_COMMANDS_INDEX
+        """Index of the commands that the agent token was not allowed to take. They are not requested again."""
+
+    async def run(self) -> None:
+        """Receive commands until cancelled. Servers that do not know them get no request, because they would log it."""
+        pause = _MIN_PAUSE_SECONDS
+        while True:
+            await asyncio.sleep(pause)
+            pause = min(2 * pause, _MAX_PAUSE_SECONDS)
+            try:
+                if self._has_capable_servers():
+                    await self._receive()
+                    pause = _MIN_PAUSE_SECONDS
+            except DiscoveryError as error:
+                _log.debug("waiting for commands failed, will retry", extra=fields(retry_seconds=pause, error=error))
+
+    def _has_capable_servers(self) -> bool:
+        servers = [server for server in find_servers(self._members(), self._datacenter) if server.status == ALIVE]
+        return bool(servers) and all(features.AGENT_COMMANDS.name in server.features for server in servers)
+
+    async def _receive(self) -> None:
+        query = NodeSpecificRequest(
+            node=self._node, min_query_index=self._refused_index, max_query_time=_WAIT_NS, allow_stale=True
+        )
+        index = (await self._call(methods.AGENT_COMMAND_WAIT, query)).index
+        if index == self._refused_index:
+            return
+        self._refused_index = a.NO_COMMANDS_INDEX
+        try:
+            if index != a.NO_COMMANDS_INDEX:
+                await self._take()
+        except DiscoveryError as error:
+            if not is_refusal(error):
+                raise
+            self._refused_index = index
+            _log.warning("command not received, give the agent token node:write for this node", extra=fields(error=error))
+
+    async def _take(self) -> None:
+        # The time of the call counts towards the age, because the reply may have been delayed.
+        started = time.monotonic()
+        reply = await self._call(methods.AGENT_COMMAND_TAKE, a.TakeRequest(node=self._node, token=self._tokens.node_token))
+        for taken in reply.commands:
+            self._tasks.spawn(self._execute_and_report(taken.stored, started + taken.remaining_seconds))
+
+    async def _execute_and_report(self, stored: a.StoredCommand, deadline: float) -> None:
+        try:
+            if time.monotonic() >= deadline:
+                raise DiscoveryError("The command reached its agent too late and was not executed. Try again.", status=504)
+            a.validate_command(stored.command)
+            if setting := find_remote_refusal(self._options(), *_find_path(stored.command)):
+                raise DiscoveryError(f"The agent takes no such command from others, because of its {setting}.", status=403)
+            self._require_owner(stored)
+            result = a.CommandResult(check=await self._execute(stored.command))
+            await self._wait_for_sync()
+        except DiscoveryError as error:
+            result = a.CommandResult(error=error.text, status=error.status)
+        except OSError as error:
+            result = a.CommandResult(error=f"The agent cannot store the change: {error}", status=500)
+        report = a.ReportRequest(node=self._node, token=self._tokens.node_token, id=stored.id, result=result)
+        try:
+            await self._call(methods.AGENT_COMMAND_REPORT, report)
+        except DiscoveryError as error:
+            _log.warning("result of a command not reported", extra=fields(action=stored.command.action, error=error))
+
+    def _require_owner(self, stored: a.StoredCommand) -> None:
+        """Refuse a command whose ID belongs to a different service here than the one for which the server has permitted it."""
+        check = self._services.checks().get(stored.command.check_id)
+        service = self._services.service((check or stored.command).service_id)
+        if (check or service) and stored.owner not in (None, service.service if service else ""):
+            raise DiscoveryError("The catalog differs from the agent for this ID. Try again after the agent's sync.", status=409)
+
+    async def _execute(self, command: a.AgentCommand) -> CheckRun | None:
+        target = command.check_id or command.service_id or self._node
+        _log.info("executing a remote command", extra=fields(action=command.action, target=target))
+        if command.action == a.RUN_CHECK:
+            return await self._services.run_check(command.check_id)
+        if command.action == a.DRAIN:
+            self._services.drain_service(command.service_id, a.parse_drain_seconds(command.wait), command.reason)
+        elif command.service_id:
+            self._services.set_service_maintenance(command.service_id, command.action == a.ENABLE_MAINTENANCE, command.reason)
+        else:
+            self._services.set_node_maintenance(command.action == a.ENABLE_MAINTENANCE, command.reason)
+        return None

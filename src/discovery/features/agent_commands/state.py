@@ -1,0 +1,39 @@
+"""Commands that wait for their agents (`model.agent_commands`)."""
+
+from collections.abc import Iterable
+
+from msgspec.structs import replace
+
+from discovery.model.agent_commands import NO_COMMANDS_INDEX, StoredCommand
+from discovery.model.commands import AgentCommandChange
+from discovery.model.identifiers import fold
+from discovery.model.query import QueryResult, Topic
+from discovery.state.tables import Changes, Index, Table
+
+
+def _node_topic(node: str) -> Topic:
+    return ("agent-commands", node)
+
+
+class AgentCommands:
+    """Commands by ID. Older servers skip this table, so it stores nothing in `Topics`."""
+
+    def __init__(self, changes: Changes) -> None:
+        self._changes = changes
+        self._by_node: Index[str, str, StoredCommand] = Index(lambda _id, row: (row.node,))
+        self.table: Table[str, StoredCommand] = Table(changes, self._by_node)
+
+    def apply(self, change: AgentCommandChange) -> None:
+        for command_id in change.removed:
+            self.table.remove(command_id)
+        if change.added is not None:
+            self.table.put(change.added.id, replace(change.added, index=self._changes.index))
+            self._changes.topics.append(_node_topic(change.added.node))
+
+    def list_for_node(self, node: str) -> QueryResult[list[StoredCommand]]:
+        """Return the commands of a node, oldest first."""
+        rows = sorted((self.table.rows[command_id] for command_id in self._by_node[fold(node)]), key=lambda row: row.index)
+        return QueryResult(NO_COMMANDS_INDEX + (rows[-1].index if rows else 0), rows, (_node_topic(fold(node)),))
+
+    def load(self, rows: Iterable[StoredCommand]) -> None:
+        self.table.load({row.id: row for row in rows})

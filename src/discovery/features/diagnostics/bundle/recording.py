@@ -1,0 +1,133 @@
+"""Collection of the files of a bundle. A source that fails or hangs does not affect the others."""
+
+import json
+import math
+import platform
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Collection
+from datetime import UTC, datetime
+from functools import partial
+from typing import Final
+
+from discovery import __version__
+from discovery.cli.client import Params, RequestError
+from discovery.cli.errors import CommandError
+from discovery.cli.output import format_json
+from discovery.features.diagnostics.doctor.examine import examine
+from discovery.features.diagnostics.doctor.target import Target
+
+from .scrubbing import scrub
+
+CAPTURES: Final = ("doctor", "agent", "host", "members", "raft", "metrics", "logs", "pprof")
+
+_DOCUMENTS: Final[tuple[tuple[str, str, str, Params], ...]] = (
+    ("agent", "agent.json", "/v1/agent/self", {}),
+    ("host", "host.json", "/v1/agent/host", {}),
+    ("members", "members.json", "/v1/agent/members", {}),
+    ("members", "members-wan.json", "/v1/agent/members", {"wan": "1"}),
+    ("raft", "raft.json", "/v1/operator/raft/configuration", {"stale": True}),
+    ("raft", "autopilot.json", "/v1/operator/autopilot/health", {}),
+)
+"""Value of `-capture`, file, path and parameters."""
+_LOGS: Final = "logs.json"
+_MAX_LOG_LINES: Final = 100_000
+_MAX_PROFILE_SECONDS: Final = 30
+
+
+class Recording:
+    """Files of a bundle, each collected by its own thread."""
+
+    def __init__(self, target: Target, captures: Collection[str], seconds: float, interval_seconds: float) -> None:
+        self._target = target
+        self._captures = captures
+        self._seconds = seconds
+        self._interval_seconds = interval_seconds
+        self._start = datetime.now(UTC)
+        self._end = time.monotonic() + seconds
+        self._threads: dict[str, threading.Thread] = {}
+        self._contents: dict[str, object] = {}
+        self._errors: dict[str, str] = {}
+
+    def run(self) -> None:
+        """Record until the duration has passed, or all sources have ended."""
+        sources: list[tuple[str, str, Callable[[str], None]]] = [
+            ("logs", _LOGS, self._record_logs),
+            ("metrics", "metrics.json", self._record_metrics),
+            ("pprof", "stacks.txt", partial(self._record_profile, "goroutine", 0)),
+            (
+                "pprof",
+                "profile.prof",
+                partial(self._record_profile, "profile", min(math.ceil(self._seconds), _MAX_PROFILE_SECONDS)),
+            ),
+            ("doctor", "doctor.json", self._record_findings),
+            *((capture, file, partial(self._record_document, path, params)) for capture, file, path, params in _DOCUMENTS),
+        ]
+        for capture, file, record in sources:
+            if capture in self._captures:
+                # The log stream never ends, and an interrupted command must not wait for any thread.
+                self._threads[file] = threading.Thread(target=self._run_source, args=(record, file), daemon=True)
+                self._threads[file].start()
+        for file, thread in self._threads.items():
+            thread.join(self._end - time.monotonic() if file == _LOGS else None)
+
+    def list_errors(self) -> dict[str, str]:
+        """Return why files are missing or incomplete, by their names."""
+        unfinished = {file: "no result before the end of the recording" for file in self._threads if file not in self._contents}
+        return unfinished | self._errors
+
+    def encode_files(self) -> dict[str, bytes]:
+        """Return the files so far, without secrets."""
+        index = {
+            "Version": __version__,
+            "Platform": platform.platform(),
+            "Start": self._start.isoformat(),
+            "End": datetime.now(UTC).isoformat(),
+            "Errors": self.list_errors(),
+        }
+        return {file: self._encode(content) for file, content in {"index.json": index, **self._contents}.items()}
+
+    def _encode(self, content: object) -> bytes:
+        if isinstance(content, bytes):
+            return content
+        document = list(content) if isinstance(content, deque) else content
+        return format_json(scrub(document, self._target.redact), indent=2).encode(errors="replace")
+
+    def _run_source(self, record: Callable[[str], None], file: str) -> None:
+        try:
+            record(file)
+        except (RequestError, CommandError, OSError, ValueError) as error:
+            self._errors[file] = self._target.redact(str(error))
+
+    def _record_findings(self, file: str) -> None:
+        self._contents[file] = examine(self._target)
+
+    def _record_document(self, path: str, params: Params, file: str) -> None:
+        # Autopilot describes an unhealthy cluster with status 429.
+        self._contents[file] = self._target.client.get(path, params, accept=(200, 429)).json()
+
+    def _record_metrics(self, file: str) -> None:
+        samples = [self._target.client.get("/v1/agent/metrics").json()]
+        self._contents[file] = samples
+        while (remaining := self._end - time.monotonic()) > 0:
+            time.sleep(min(remaining, self._interval_seconds))
+            samples.append(self._target.client.get("/v1/agent/metrics").json())
+
+    def _record_logs(self, file: str) -> None:
+        client = self._target.client._replace(timeout_seconds=None)
+        lines: deque[object] = deque(maxlen=_MAX_LOG_LINES)
+        with client.stream("/v1/agent/monitor", {"loglevel": "debug", "logjson": "true"}) as stream:
+            self._contents[file] = lines
+            for line in stream:
+                lines.append(json.loads(line))
+        raise RequestError("the agent closed the log stream")
+
+    def _record_profile(self, name: str, seconds: int, file: str) -> None:
+        """Store a profile, which contains names of functions but no data. With 0 seconds, store the current state as text."""
+        client = self._target.client
+        client = client._replace(timeout_seconds=(client.timeout_seconds or 0) + seconds)
+        response = client.get(f"/debug/pprof/{name}", {"seconds": seconds} if seconds else {"debug": 1}, accept=(200, 401, 404))
+        if response.status != 200:
+            raise RequestError("profiles are disabled; set enable_debug = true and reload the agent")
+        self._contents[file] = response.body

@@ -1,0 +1,131 @@
+"""The examined agent: its configuration and its own description. Each of them may be unavailable."""
+
+import os
+from pathlib import Path
+from typing import Any, Final
+
+from discovery.cli.client import Client, RequestError, StatusError
+from discovery.cli.commands import agent
+from discovery.cli.endpoint import AGENT_FLAGS, resolve_endpoint
+from discovery.cli.errors import CommandError
+from discovery.cli.flags import Arguments, Flag, FlagType
+from discovery.cli.member_fields import get_status, get_type
+from discovery.config.addresses import UNIX_PREFIX, is_unspecified
+from discovery.config.load import LoadedConfig, load
+from discovery.config.options import Options
+from discovery.config.tree import ConfigError
+from discovery.features.mesh.agent.bootstrap_entries import read_bootstrap_entries
+from discovery.model.duration import Duration
+from discovery.model.identifiers import join_host_port
+from discovery.model.redaction import Redactor
+
+TARGET_FLAGS: Final = (
+    *AGENT_FLAGS,
+    # The default exceeds `rpc_hold_timeout`, after which a server states why it has no leader.
+    Flag("timeout", FlagType.DURATION, "Time to wait for each response of the agent.", Duration.from_seconds(10)),
+    *(flag._replace(group="Options of the Agent") for flag in agent.FLAGS),
+)
+
+
+class Target:
+    """Facts that several checks need. The constructor collects them, and raises `CommandError` for invalid flags."""
+
+    def __init__(self, args: Arguments) -> None:
+        if args.positional:
+            raise CommandError(f'Unexpected argument "{args.positional[0]}". Pass files with -config-file or -config-dir.')
+        self.config: LoadedConfig | None = None
+        self.config_error: ConfigError | None = None
+        if args.explicit & {flag.name for flag in agent.FLAGS}:
+            self._load_config(args)
+        self.options = self.config.options if self.config else None
+        self.client = _create_client(args, self.options)
+        self.redact = Redactor([self.client.endpoint.token, *(self.config.secrets if self.config else ())])
+        self.description: dict[str, Any] = {}
+        """Response of `/v1/agent/self`. Empty if the request failed."""
+        self.members: list[dict[str, Any]] = []
+        self.agent_error: RequestError | None = None
+        try:
+            self._read_agent()
+        except RequestError as error:
+            self.agent_error = error
+        except CommandError as error:
+            # The TLS files are unusable, which the check of the certificates explains.
+            self.agent_error = RequestError(f"tls: {error}")
+
+    def _load_config(self, args: Arguments) -> None:
+        try:
+            self.config = load(agent.create_sources(args))
+            read_bootstrap_entries(self.config.options)
+        except ConfigError as error:
+            self.config_error = error
+
+    def _read_agent(self) -> None:
+        description = self.client.get("/v1/agent/self").json()
+        if not isinstance(description, dict) or not description.keys() >= {"Config", "DebugConfig", "Member", "Stats"}:
+            raise RequestError("unexpected response, not the description of an agent")
+        name = description["Config"]["NodeName"]
+        if self.options and name != self.options.node_name:
+            raise OtherNodeError(f"The agent at {self.client.endpoint.url} is {name}, expected {self.options.node_name}.")
+        self.description = description
+        self.members = self.client.get("/v1/agent/members").json() or []
+
+    @property
+    def is_responding(self) -> bool:
+        """Whether an agent responds, even if with an error. Status 404 comes from a different program."""
+        return bool(self.description) or (isinstance(self.agent_error, StatusError) and self.agent_error.status != 404)
+
+    @property
+    def is_server(self) -> bool:
+        return self.options.server if self.options else bool(self.description and self.description["Config"]["Server"])
+
+    def list_servers(self) -> list[dict[str, Any]]:
+        """Return the members that are alive and are servers."""
+        return [member for member in self.members if get_type(member) == "server" and get_status(member) == "alive"]
+
+    def find_data_dir(self) -> Path | None:
+        """Return the data directory, or None if it is unknown, unused or on a different machine."""
+        if self.options:
+            return None if self.options.dev_mode else Path(self.options.data_dir)
+        if not self.description:
+            return None
+        directory = Path(self.description["DebugConfig"]["DataDir"])
+        try:
+            return directory if (directory / "node-id").read_text().strip() == self.description["Config"]["NodeID"] else None
+        except OSError:
+            return None
+
+    def read_gauges(self, name: str) -> list[dict[str, Any]]:
+        """Return the agent's gauges with this name after their prefix. Raise `RequestError`."""
+        gauges = self.client.get("/v1/agent/metrics").json()["Gauges"] if self.description else []
+        return [gauge for gauge in gauges if gauge["Name"].endswith(name)]
+
+
+class OtherNodeError(RequestError):
+    """Response from an agent with a different name than the configuration has."""
+
+
+def _create_client(args: Arguments, options: Options | None) -> Client:
+    timeout = args.duration("timeout")
+    if timeout.seconds <= 0:
+        raise CommandError(f"-timeout is {timeout}, expected a positive duration such as 10s")
+    if options and not args.text("http-addr") and not os.environ.get("CONSUL_HTTP_ADDR"):
+        args = args._replace(values={**args.values, "http-addr": _find_http_address(options)})
+    endpoint = resolve_endpoint(args)
+    if options and endpoint.tls and not (endpoint.tls.ca_file or endpoint.tls.ca_path):
+        https = options.tls.https
+        endpoint = endpoint._replace(tls=endpoint.tls._replace(ca_file=https.ca_file, ca_path=https.ca_path))
+    return Client(endpoint, timeout_seconds=timeout.seconds)
+
+
+def _find_http_address(options: Options) -> str:
+    """Return the first configured address of the HTTP API, or an empty string if there is none."""
+    for scheme in ("http", "https"):
+        port: int = getattr(options.ports, scheme)
+        hosts: tuple[str, ...] = getattr(options.addresses, scheme)
+        if port <= 0 or not hosts:
+            continue
+        host = hosts[0]
+        if is_unspecified(host):
+            host = "::1" if ":" in host else "127.0.0.1"
+        return host if host.startswith(UNIX_PREFIX) else f"{scheme}://{join_host_port(host, port)}"
+    return ""

@@ -1,0 +1,112 @@
+"""Authentication of every call before its handler starts, and the rule for connections from other hosts."""
+
+import asyncio
+import ipaddress
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from typing import Final
+
+from discovery.features.etcd.api.calls import Call, DirectHandler, Router
+from discovery.features.etcd.api.services.context import Context
+from discovery.features.etcd.state import errors
+from discovery.features.etcd.state.errors import EtcdError
+from discovery.features.etcd.state.operations import Caller
+
+from .rules import RULES, Rule
+from .tokens import read_login_revision
+
+_STATUS: Final = "/etcdserverpb.Maintenance/Status"
+_MAX_WAITING_BYTES: Final = 64 << 20
+"""Limit for the requests that wait until this server has caught up."""
+
+
+class Guard:
+    """Access control of one server. It calls `on_disabled` when authentication was switched off."""
+
+    def __init__(self, context: Context, on_disabled: Callable[[], None]) -> None:
+        self._context = context
+        self._backend = context.backend
+        self._on_disabled = on_disabled
+        self._is_enabled = self._is_disabled = False
+        """State of authentication. Both are false after a restart, until the log is replayed."""
+        self._waiting_bytes = 0
+        self._backend.subscribe(self._refresh)
+
+    def protect(self, router: Router) -> None:
+        """Put the check of its rule before each handler. The handlers find the result in `Call.caller`."""
+        for path, route in router.routes.items():
+            if RULES[path] is not Rule.PUBLIC:
+                router.routes[path] = replace(route, start=self._wrap(route.start, needs_root=RULES[path] is Rule.ROOT))
+
+    def find_refusal(self, transport: asyncio.Transport) -> str | None:
+        """Return why a client may not be connected, or None if it may."""
+        self._refresh()
+        if not self._context.options.requires_remote_identity or self._is_enabled or transport.get_extra_info("peercert"):
+            return None
+        address = transport.get_extra_info("peername")
+        if address and ipaddress.ip_address(address[0]).is_loopback:
+            return None
+        reason = 'ACLs deny by default, so other hosts need TLS with etcd.trusted_ca_file, or "etcdctl auth enable"'
+        return reason if self._is_disabled else f"{reason}; the latter counts when this server has found a leader"
+
+    def _refresh(self) -> None:
+        if self._backend.has_caught_up:
+            was_enabled, self._is_enabled = self._is_enabled, self._backend.store.auth.is_enabled
+            self._is_disabled = not self._is_enabled
+            if was_enabled and self._is_disabled:
+                self._on_disabled()
+
+    def _wrap(self, handler: DirectHandler, *, needs_root: bool) -> DirectHandler:
+        def start(request: bytes, call: Call) -> None:
+            if (self._is_disabled and call.metadata.is_anonymous) or self._try_accept(call, needs_root):
+                handler(request, call)
+            else:
+                call.start_after(partial(self._decide, call, len(request), self._is_enabled), partial(handler, request, call))
+
+        return start
+
+    def _try_accept(self, call: Call, needs_root: bool) -> bool:
+        """Return whether the state of this server is sufficient to accept the call."""
+        store, metadata = self._backend.store, call.metadata
+        if not store.auth.is_enabled:
+            if metadata.token:
+                return self._is_disabled and read_login_revision(metadata.token) < store.auth.revision
+            # The leader may already have enabled authentication.
+            call.caller = Caller(metadata.common_name) if metadata.common_name else None
+            return self._is_disabled
+        try:
+            self._authenticate(call, needs_root)
+        except EtcdError:
+            return False
+        return self._is_enabled
+
+    def _authenticate(self, call: Call, needs_root: bool) -> None:
+        store = self._backend.store
+        call.caller = self._context.tokens.identify(store.auth, call.metadata)
+        if needs_root:
+            store.authorizer.require_root(call.caller)
+
+    async def _decide(self, call: Call, size: int, was_enabled: bool) -> None:
+        """Decide with the newest state, because this server may lack a login or a grant. Raises `EtcdError`."""
+        backend, rule = self._backend, RULES[call.route.path]
+        self._context.admit(call)
+        # Operators need the status of a restarted server that finds no leader.
+        if backend.has_leader or not (backend.has_caught_up or call.route.path == _STATUS):
+            await self._catch_up(size)
+        self._refresh()
+        if not backend.store.auth.is_enabled:
+            if was_enabled and self._context.options.requires_remote_identity:
+                # The call may come from one of the connections that are being closed.
+                raise EtcdError(errors.AUTH_JUST_DISABLED)
+        elif rule is not Rule.PER_REQUEST:
+            self._authenticate(call, rule is Rule.ROOT)
+
+    async def _catch_up(self, size: int) -> None:
+        if self._waiting_bytes > _MAX_WAITING_BYTES:
+            raise EtcdError(errors.TOO_MANY_REQUESTS)
+        self._waiting_bytes += size
+        try:
+            await self._backend.barrier()
+        finally:
+            self._waiting_bytes -= size

@@ -1,0 +1,281 @@
+"""Interface between the transports (gRPC, JSON gateway) and the services. All messages are encoded protobuf.
+
+A service adds its handlers to the `Router`. A transport subclasses `Call`, creates one for each request, and passes on what the
+client does with `feed`, `end_requests`, `notify_writable` and `cancel`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from abc import ABC, abstractmethod
+from collections import deque
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+from typing import Final, Literal, TypeAlias
+
+from discovery.features.etcd.state.errors import EtcdError
+from discovery.features.etcd.state.operations import Caller
+from discovery.tasks import start_task
+from discovery.telemetry.instruments import Histogram
+from discovery.transport.grpc.streams import GrpcError, Status
+
+_log = logging.getLogger(__name__)
+
+_OK: Final = Status.OK
+
+Kind: TypeAlias = Literal["unary", "server_stream", "bidi_stream"]
+DirectHandler: TypeAlias = Callable[[bytes, "Call"], None]
+"""Function that runs without a task. It ends the call now or later, with `respond`, `fail` or `respond_with`."""
+UnaryHandler: TypeAlias = Callable[[bytes, "Call"], Awaitable[bytes]]
+ServerStreamHandler: TypeAlias = Callable[[bytes, "Call"], Awaitable[None]]
+BidiStreamHandler: TypeAlias = Callable[["Call"], Awaitable[None]]
+
+
+@dataclass(frozen=True, slots=True)
+class Metadata:
+    """Facts about the caller. Many calls may share one instance."""
+
+    requires_leader: bool = False
+    """Whether the client has sent `hasleader: true`."""
+    token: str = field(default="", repr=False)
+    common_name: str = ""
+    """Name in the verified certificate of a gRPC client, if `client_cert_auth` is set."""
+    is_anonymous: bool = field(init=False)
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "token", self.token.removeprefix("Bearer "))
+        object.__setattr__(self, "is_anonymous", not (self.token or self.common_name))
+
+
+@dataclass(slots=True)
+class CallCounts:
+    """Calls of one method over all transports, for the metrics."""
+
+    started: int = 0
+    ended: list[int] = field(default_factory=lambda: [0] * len(Status))
+    """Number of calls for each status."""
+    received_bytes: int = 0
+    sent_bytes: int = 0
+    stream_requests: int = 0
+    stream_responses: int = 0
+    durations: Histogram | None = None
+    """None: calls are not timed."""
+
+
+@dataclass(frozen=True, slots=True)
+class Route:
+    """Handler of one method. `path` has the form `/etcdserverpb.KV/Put`."""
+
+    path: str
+    kind: Kind
+    start: DirectHandler
+    counts: CallCounts = field(default_factory=CallCounts, compare=False)
+
+
+class Router:
+    """Methods of all services, by gRPC path.
+
+    Every handler may raise `GrpcError` or `EtcdError`. A coroutine ends its call by returning. It is cancelled when the call
+    ends in another way: the client cancels or disconnects, the deadline passes, or `Call.fail` is used.
+    """
+
+    def __init__(self) -> None:
+        self.routes: dict[str, Route] = {}
+
+    def add_direct(self, path: str, handler: DirectHandler) -> None:
+        self.routes[path] = Route(path, "unary", handler)
+
+    def add_unary(self, path: str, handler: UnaryHandler) -> None:
+        self.add_direct(path, lambda request, call: call.respond_with(lambda: handler(request, call)))
+
+    def add_server_stream(self, path: str, handler: ServerStreamHandler) -> None:
+        self.routes[path] = Route(path, "server_stream", lambda request, call: call.respond_with(lambda: handler(request, call)))
+
+    def add_bidi_stream(self, path: str, handler: BidiStreamHandler) -> None:
+        self.routes[path] = Route(path, "bidi_stream", lambda _, call: call.respond_with(lambda: handler(call)))
+
+
+class Call(ABC):
+    """One call of any kind. After its end, all methods that send do nothing.
+
+    The handler of a bidirectional stream starts in the next iteration of the event loop, any other handler with the request.
+    """
+
+    def __init__(self, route: Route, metadata: Metadata) -> None:
+        self.route = route
+        self.metadata = metadata
+        self.has_ended = False
+        self.caller: Caller | None = None
+        """The user, which `access.guard` sets before the handler starts."""
+        self._has_all_requests = False
+        self._task: asyncio.Task[None] | None = None
+        self._writable: asyncio.Event | None = None
+        route.counts.started += 1
+        if route.counts.durations is not None:
+            self._started_at = time.monotonic()
+        if route.kind == "bidi_stream":
+            self._requests: deque[bytes] = deque()
+            self._arrived = asyncio.Event()
+            route.start(b"", self)
+
+    # --- For services -------------------------------------------------------------------------------------------------
+
+    def respond(self, message: bytes) -> None:
+        """Send the last or only response, and end the call."""
+        if not self.has_ended:
+            self.route.counts.sent_bytes += len(message)
+            self._end(_OK)
+            self._write_response(message)
+
+    def fail(self, error: Exception) -> None:
+        """End the call with an error. Anything but `GrpcError` and `EtcdError` is logged, and reported as an internal error."""
+        if not isinstance(error, GrpcError | EtcdError):
+            _log.error("etcd call %s failed", self.route.path, exc_info=error)
+            error = GrpcError(Status.INTERNAL, "internal error, see the log of the agent")
+        self._finish(Status(error.status), str(error))
+
+    def respond_with(self, work: Callable[[], Awaitable[bytes | None]]) -> None:
+        """Run `work` in a task, and end the call with its result or error. None ends a stream."""
+        if not self.has_ended:
+            self._task = start_task(self._run(work))
+
+    def start_after(self, check: Callable[[], Awaitable[None]], start: Callable[[], None]) -> None:
+        """Run `check` in a task, and then `start` the handler. An error of either ends the call."""
+
+        async def run() -> None:
+            try:
+                await check()
+                self._task = None
+                if not self.has_ended:
+                    start()
+            except Exception as error:
+                self._task = None
+                self.fail(error)
+
+        self._task = start_task(run())
+
+    async def receive(self) -> bytes | None:
+        """Return the next request of a bidirectional stream, or None after the last one. Sending remains possible."""
+        while not self._requests:
+            if self._has_all_requests:
+                return None
+            self._arrived.clear()
+            await self._arrived.wait()
+        message = self._requests.popleft()
+        self._request_consumed(len(message))
+        return message
+
+    def send(self, message: bytes) -> None:
+        """Queue a response of a stream. To bound the queue, check `is_writable` or await `drain` between messages."""
+        if not self.has_ended:
+            self.route.counts.stream_responses += 1
+            self.route.counts.sent_bytes += len(message)
+            self._write_message(message)
+
+    async def drain(self) -> None:
+        """Wait until the call is writable or has ended. If it already is, other tasks do not get to run."""
+        while not (self.has_ended or self.is_writable):
+            self._writable = self._writable or asyncio.Event()
+            self._writable.clear()
+            await self._writable.wait()
+
+    @property
+    @abstractmethod
+    def is_writable(self) -> bool:
+        """Whether the client has read enough of the previous responses."""
+
+    # --- For transports -----------------------------------------------------------------------------------------------
+
+    def feed(self, message: bytes) -> None:
+        """Pass on a request. Only a bidirectional stream takes more than one."""
+        if self.has_ended or self._has_all_requests:
+            return
+        route = self.route
+        route.counts.received_bytes += len(message)
+        if route.kind == "bidi_stream":
+            route.counts.stream_requests += 1
+            self._requests.append(message)
+            self._arrived.set()
+            return
+        self._has_all_requests = True
+        try:
+            route.start(message, self)
+        except Exception as error:
+            self.fail(error)
+
+    def end_requests(self) -> None:
+        """Note that the client has sent its last request."""
+        if self.route.kind == "bidi_stream":
+            self._has_all_requests = True
+            self._arrived.set()
+        elif not self._has_all_requests:
+            self._finish(Status.INTERNAL, "the call has no request message, expected one")
+
+    def notify_writable(self) -> None:
+        """Make `drain` check `is_writable` again."""
+        if self._writable is not None:
+            self._writable.set()
+
+    def expire(self) -> None:
+        """End the call because the client's deadline has passed."""
+        self._finish(Status.DEADLINE_EXCEEDED, "context deadline exceeded")
+
+    def cancel(self) -> None:
+        """End the call without a response, because the client has cancelled it or disconnected."""
+        if not self.has_ended:
+            self._end(Status.CANCELLED)
+
+    @abstractmethod
+    def _write_message(self, message: bytes) -> None:
+        """Send or queue one response."""
+
+    @abstractmethod
+    def _write_status(self, status: Status, text: str) -> None:
+        """Send the result of the call after all queued responses."""
+
+    @abstractmethod
+    def _request_consumed(self, size: int) -> None:
+        """Allow the client to send more, because the handler of a bidirectional stream has taken `size` bytes."""
+
+    def _write_response(self, message: bytes) -> None:
+        """Send the last response and the status OK."""
+        self._write_message(message)
+        self._write_status(_OK, "")
+
+    # --- Ending -------------------------------------------------------------------------------------------------------
+
+    async def _run(self, work: Callable[[], Awaitable[bytes | None]]) -> None:
+        try:
+            try:
+                response = await work()
+            finally:
+                self._task = None
+        except asyncio.CancelledError:
+            self._finish(Status.UNAVAILABLE, "the server has cancelled the call, try again")
+            raise
+        except Exception as error:
+            self.fail(error)
+        else:
+            if response is None:
+                self._finish(_OK, "")
+            else:
+                self.respond(response)
+
+    def _finish(self, status: Status, text: str) -> None:
+        if not self.has_ended:
+            self._end(status)
+            self._write_status(status, text)
+
+    def _end(self, status: Status) -> None:
+        self.has_ended = True
+        counts = self.route.counts
+        counts.ended[status] += 1
+        if counts.durations is not None:
+            counts.durations.observe(time.monotonic() - self._started_at)
+        if self._task is not None:
+            self._task.cancel()
+            self._task = None
+        if self._writable is not None:
+            self._writable.set()

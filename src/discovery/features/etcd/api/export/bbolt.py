@@ -1,0 +1,157 @@
+"""Writer of bbolt's file format, version 2, for little-endian machines.
+
+A file has two meta pages, a list of free pages, a B+ tree for each bucket, and a tree with the names of the buckets. Each node
+follows its children, so only one unfinished node for each level is in memory. The meta pages name the last node, so the rows
+are read twice: `measure` finds the layout, and `encode_file` produces the bytes.
+"""
+
+import struct
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Final, NamedTuple
+
+from discovery.features.etcd.state.steps import Steps
+
+Row = tuple[bytes, bytes]
+Buckets = Mapping[bytes, Callable[[], Iterable[Row]]]
+"""For each name, a function that returns the keys and values, sorted by key. Each call must return the same rows."""
+
+_PAGE_BYTES: Final = 4096
+_MAGIC: Final = 0xED0CDAED
+_FORMAT_VERSION: Final = 2
+_BRANCH_PAGE, _LEAF_PAGE, _META_PAGE, _FREELIST_PAGE = 0x01, 0x02, 0x04, 0x10
+_FREELIST_ID: Final = 2
+_CHILDREN_PER_BRANCH: Final = 118
+"""With the keys of etcd's versions, this about fills a page."""
+_MIN_CHILDREN: Final = 2
+"""bbolt panics when it rebalances a branch with fewer children."""
+
+_PAGE_HEADER: Final = struct.Struct("<QHHI")
+"""Page id, type, number of elements, number of overflow pages."""
+_LEAF_ELEMENT: Final = struct.Struct("<IIII")
+"""Whether the value is a bucket, distance from the element to its key, size of the key, size of the value."""
+_BRANCH_ELEMENT: Final = struct.Struct("<IIQ")
+"""Distance from the element to its key, size of the key, page of the child."""
+_BUCKET: Final = struct.Struct("<Q8x")
+"""Page of the root, and an unused sequence number."""
+_META: Final = struct.Struct("<III4x16sQQQ")
+"""Magic number, version, page size, root bucket, page of the free list, number of pages, transaction id."""
+
+
+class Layout(NamedTuple):
+    root_page: int
+    page_count: int
+
+    @property
+    def size(self) -> int:
+        """Bytes of the file."""
+        return self.page_count * _PAGE_BYTES
+
+
+class _Child(NamedTuple):
+    first_key: bytes
+    page: int
+
+
+def measure(buckets: Buckets) -> Steps[Layout]:
+    writer = _TreeWriter()
+    for _ in writer.encode_buckets(buckets):
+        yield
+    return Layout(writer.last_node, writer.page_count)
+
+
+def encode_file(buckets: Buckets, layout: Layout) -> Iterator[bytes]:
+    """Yield the file, one node at a time."""
+    for page in range(_FREELIST_ID):
+        meta = _META.pack(
+            _MAGIC, _FORMAT_VERSION, _PAGE_BYTES, _BUCKET.pack(layout.root_page), _FREELIST_ID, layout.page_count, page
+        )
+        yield _encode_page(page, _META_PAGE, 0, meta + _hash_fnv1a(meta).to_bytes(8, "little"))
+    yield _encode_page(_FREELIST_ID, _FREELIST_PAGE, 0, b"")
+    yield from _TreeWriter().encode_buckets(buckets)
+
+
+class _TreeWriter:
+    """Encoder of trees on consecutive pages. The root of a tree is its last node."""
+
+    def __init__(self) -> None:
+        self.page_count = _FREELIST_ID + 1
+        self.last_node = 0
+        self._levels: list[list[_Child]] = []
+        """Nodes of the current tree that have no parent yet, from the leaves upwards."""
+
+    def encode_buckets(self, buckets: Buckets) -> Iterator[bytes]:
+        roots = []
+        for name in sorted(buckets):
+            yield from self._encode_tree(buckets[name](), has_buckets=False)
+            roots.append((name, _BUCKET.pack(self.last_node)))
+        yield from self._encode_tree(roots, has_buckets=True)
+
+    def _encode_tree(self, rows: Iterable[Row], *, has_buckets: bool) -> Iterator[bytes]:
+        self._levels = []
+        for leaf in _split_into_leaves(rows):
+            yield from self._add_node(0, leaf[0][0] if leaf else b"", len(leaf), _encode_leaf(leaf, has_buckets=has_buckets))
+        level = 0
+        while len(self._levels[level]) > 1:
+            yield from self._add_parent(level, len(self._levels[level]))
+            level += 1
+
+    def _add_node(self, level: int, first_key: bytes, count: int, body: bytes) -> Iterator[bytes]:
+        self.last_node = self.page_count
+        encoded = _encode_page(self.last_node, _BRANCH_PAGE if level else _LEAF_PAGE, count, body)
+        self.page_count += len(encoded) // _PAGE_BYTES
+        yield encoded
+        if level == len(self._levels):
+            self._levels.append([])
+        self._levels[level].append(_Child(first_key, self.last_node))
+        if len(self._levels[level]) == _CHILDREN_PER_BRANCH + _MIN_CHILDREN:
+            yield from self._add_parent(level, _CHILDREN_PER_BRANCH)
+
+    def _add_parent(self, level: int, count: int) -> Iterator[bytes]:
+        """Encode a branch for the first `count` waiting nodes of a level."""
+        children = self._levels[level][:count]
+        del self._levels[level][:count]
+        yield from self._add_node(level + 1, children[0].first_key, count, _encode_branch(children))
+
+
+def _split_into_leaves(rows: Iterable[Row]) -> Iterator[list[Row]]:
+    """Yield the rows of each leaf. A row that exceeds a page has its own leaf. An empty tree has one empty leaf."""
+    leaf: list[Row] = []
+    size = _PAGE_HEADER.size
+    for row in rows:
+        row_size = _LEAF_ELEMENT.size + len(row[0]) + len(row[1])
+        if leaf and size + row_size > _PAGE_BYTES:
+            yield leaf
+            leaf, size = [], _PAGE_HEADER.size
+        leaf.append(row)
+        size += row_size
+    yield leaf
+
+
+def _encode_leaf(rows: list[Row], *, has_buckets: bool) -> bytes:
+    elements, distance = [], len(rows) * _LEAF_ELEMENT.size
+    for key, value in rows:
+        elements.append(_LEAF_ELEMENT.pack(has_buckets, distance, len(key), len(value)))
+        distance += len(key) + len(value) - _LEAF_ELEMENT.size
+    return b"".join(elements + [part for row in rows for part in row])
+
+
+def _encode_branch(children: list[_Child]) -> bytes:
+    elements, distance = [], len(children) * _BRANCH_ELEMENT.size
+    for key, page in children:
+        elements.append(_BRANCH_ELEMENT.pack(distance, len(key), page))
+        distance += len(key) - _BRANCH_ELEMENT.size
+    return b"".join(elements + [child.first_key for child in children])
+
+
+def _encode_page(page: int, kind: int, count: int, body: bytes) -> bytes:
+    """Encode a page, followed by the overflow pages that its body needs."""
+    size = _PAGE_HEADER.size + len(body)
+    return b"".join((_PAGE_HEADER.pack(page, kind, count, (size - 1) // _PAGE_BYTES), body, bytes(-size % _PAGE_BYTES)))
+
+
+def _hash_fnv1a(data: bytes) -> int:
+    """Return the 64-bit FNV-1a hash."""
+    result = 0xCBF29CE484222325
+    for byte in data:
+        result = (result ^ byte) * 0x100000001B3 % 2**64
+    return result

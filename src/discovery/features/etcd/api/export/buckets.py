@@ -1,0 +1,132 @@
+"""The content of a store as the buckets of etcd 3.5."""
+
+import json
+import struct
+import zlib
+from collections.abc import Callable, Iterator
+from typing import Final, TypeVar
+
+from discovery.features.etcd.api.services.encoding import message_field, number_field
+from discovery.features.etcd.api.version import CLUSTER_VERSION
+from discovery.features.etcd.state.auth import Role, User
+from discovery.features.etcd.state.leases import Lease
+from discovery.features.etcd.state.ranges import sort_in_steps
+from discovery.features.etcd.state.steps import Steps
+from discovery.features.etcd.state.store import EtcdStore
+
+from .bbolt import Buckets, Row
+
+T = TypeVar("T")
+
+_REVISION: Final = struct.Struct(">QcQ")
+"""Revision, `_`, and the position of a change within the revision."""
+_DELETION_MARK: Final = b"t"
+
+
+class StoreView:
+    """A store at one moment. It shares the versions with the store, and is unaffected by later changes.
+
+    Run `prepare` before reading it, and `release` afterwards.
+    """
+
+    def __init__(self, store: EtcdStore) -> None:
+        self.revision, self.compact_revision = store.revision, store.compact_revision
+        self._history = store.keyspace.history.copy()
+        self._leases = list(store.leases.values())
+        auth = store.auth
+        self._users, self._roles = list(auth.users.values()), list(auth.roles.values())
+        self._auth_rows = [(b"authEnabled", bytes([auth.is_enabled])), (b"authRevision", auth.revision.to_bytes(8))]
+
+    def prepare(self) -> Steps[None]:
+        # The store may have been between two steps of a compaction.
+        yield from self._history.remove_compacted(self.compact_revision)
+        self._leases = yield from _sort(self._leases, _encode_lease_id)
+        self._users = yield from _sort(self._users, lambda user: user.name.encode())
+        self._roles = yield from _sort(self._roles, lambda role: role.name.encode())
+
+    def release(self) -> Steps[None]:
+        """Free the versions that the store has compacted meanwhile."""
+        return self._history.release()
+
+    def key_buckets(self, revision: int) -> Buckets:
+        """Return the versions up to `revision`."""
+        return {b"key": lambda: self._encode_versions(revision)}
+
+    def data_buckets(self) -> Buckets:
+        """Return the versions, leases, users and roles, which are equal on all servers."""
+        return {
+            **self.key_buckets(self.revision),
+            b"lease": lambda: map(_encode_lease, self._leases),
+            b"auth": lambda: self._auth_rows,
+            b"authUsers": lambda: map(_encode_user, self._users),
+            b"authRoles": lambda: map(_encode_role, self._roles),
+        }
+
+    def file_buckets(self, index: int, term: int, voter_ids: list[int]) -> Buckets:
+        """Return all buckets of a snapshot. It has no members and alarms, because a restore creates a new cluster."""
+        meta = {
+            b"consistent_index": index.to_bytes(8),
+            b"term": term.to_bytes(8),
+            b"confState": json.dumps({"voters": voter_ids, "auto_leave": False}).encode(),
+        }
+        if self.compact_revision > 0:
+            meta[b"scheduledCompactRev"] = meta[b"finishedCompactRev"] = _REVISION.pack(self.compact_revision, b"_", 0)
+        return {
+            **self.data_buckets(),
+            **dict.fromkeys((b"alarm", b"members", b"members_removed"), lambda: ()),
+            b"cluster": lambda: [(b"clusterVersion", CLUSTER_VERSION.encode())],
+            b"meta": lambda: sorted(meta.items()),
+        }
+
+    def _encode_versions(self, last_revision: int) -> Iterator[Row]:
+        revision = position = 0
+        for pair in self._history.between(0, last_revision):
+            position = position + 1 if pair.mod_revision == revision else 0
+            revision = pair.mod_revision
+            key = _REVISION.pack(revision, b"_", position)
+            yield (key, pair.encoded) if pair.version else (key + _DELETION_MARK, message_field(1, pair.key))
+
+
+def hash_buckets(buckets: Buckets) -> Steps[int]:
+    """Return the CRC-32 of all names, keys and values. etcd uses CRC-32C, which the standard library lacks."""
+    checksum = 0
+    for name in sorted(buckets):
+        checksum = zlib.crc32(name, checksum)
+        for key, value in buckets[name]():
+            checksum = zlib.crc32(value, zlib.crc32(key, checksum))
+            yield
+    return checksum
+
+
+def _sort(items: list[T], key: Callable[[T], bytes]) -> Steps[list[T]]:
+    result = []
+    for item in (yield from sort_in_steps(items, key)):
+        result.append(item)
+        yield
+    return result
+
+
+def _encode_lease_id(lease: Lease) -> bytes:
+    return lease.id.to_bytes(8, signed=True)
+
+
+def _encode_lease(lease: Lease) -> Row:
+    """Encode a `leasepb.Lease`."""
+    return _encode_lease_id(lease), number_field(1, lease.id) + number_field(2, lease.ttl)
+
+
+def _encode_user(user: User) -> Row:
+    """Encode an `authpb.User`."""
+    name = user.name.encode()
+    roles = b"".join(message_field(3, role.encode()) for role in user.roles)
+    options = message_field(4, number_field(1, user.no_password))
+    return name, message_field(1, name) + message_field(2, user.password_hash) + roles + options
+
+
+def _encode_role(role: Role) -> Row:
+    """Encode an `authpb.Role`."""
+    name = role.name.encode()
+    permissions = (
+        number_field(1, each.kind) + message_field(2, each.key) + message_field(3, each.range_end) for each in role.permissions
+    )
+    return name, message_field(1, name) + b"".join(message_field(2, each) for each in permissions)

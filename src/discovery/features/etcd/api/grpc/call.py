@@ -1,0 +1,230 @@
+"""One gRPC call: its messages, its deadline, and backpressure in both directions."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from itertools import islice
+from typing import Final
+
+from discovery.features.etcd.api.calls import Call
+from discovery.transport.grpc.streams import MESSAGE_PREFIX, GrpcError, Status
+from discovery.wire.http2.frames import DEFAULT_WINDOW, MAX_31_BITS
+from discovery.wire.http2.receiver import Receiver
+from discovery.wire.http2.sender import Sender, Stream
+
+from .encoding import OK_TRAILERS, RESPONSE_HEADERS, RequestHead, decode_timeout, decompress, encode_trailers
+
+MAX_BUFFERED_BYTES: Final = 256 * 2**20
+"""Limit for each direction of a connection. Beyond it, the calls that add to the buffers fail."""
+_WRITABLE_BYTES: Final = 64 * 1024
+_SMALL_RESPONSE_BYTES: Final = 1024
+"""Size up to which a unary response is never refused, so that a client learns of its successful writes."""
+_MAX_UPLOADS: Final = 16
+_BYTES_PER_WORK: Final = 2048
+_PREFIX_BYTES: Final = MESSAGE_PREFIX.size
+_pack_prefix: Final = MESSAGE_PREFIX.pack
+
+
+@dataclass(slots=True)
+class Channel:
+    """State that the calls of one connection share."""
+
+    sender: Sender
+    receiver: Receiver[RequestHead | bytes]
+    schedule_flush: Callable[[], None]
+    max_message_bytes: int
+    unread_bytes: int = 0
+    running_bytes: int = 0
+    """Size of the long or compressed requests of the calls in progress, after decompression."""
+    uploads: OrderedDict[GrpcCall, None] = field(default_factory=OrderedDict)
+    """Calls whose current request is larger than a window. Only the first ones may continue, which bounds their memory."""
+    new_timeouts: dict[GrpcCall, tuple[float, bytes]] = field(default_factory=dict)
+    """Start time and encoded timeout of the calls that have no timer yet."""
+
+
+class GrpcCall(Call):
+    # Defaults in the class cost nothing for the small unary calls, which never use them.
+    _missing_bytes = 0
+    """What `_partial` lacks, as far as the length of its message is known."""
+    _queued_bytes = 0
+    """Size of the complete requests that the handler has not taken."""
+    _counted_bytes = 0
+    """Share of this call in `Channel.unread_bytes`."""
+    _running_bytes = 0
+    """Share of this call in `Channel.running_bytes`."""
+
+    def __init__(self, channel: Channel, stream: Stream, head: RequestHead) -> None:
+        self._channel = channel
+        self._stream = stream
+        self._uses_gzip = head.uses_gzip
+        self._has_sent_headers = False
+        self._partial: bytearray | None = None
+        self._timer: asyncio.TimerHandle | None = None
+        Call.__init__(self, head.route, head.metadata)
+
+    def start_timer(self, started_at: float, timeout: bytes) -> None:
+        try:
+            deadline = started_at + decode_timeout(timeout)
+        except GrpcError as error:
+            self.fail(error)
+            return
+        loop = asyncio.get_running_loop()
+        self._timer = loop.call_at(deadline, self.expire)
+
+    def stream_closed(self) -> None:
+        self.cancel()
+        self._channel.new_timeouts.pop(self, None)
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        if self._partial is not None:
+            self._discard_requests()
+
+    # --- Requests -----------------------------------------------------------------------------------------------------
+
+    def data_received(self, data: bytes, is_last: bool) -> None:
+        if self.has_ended or self._has_all_requests:
+            return
+        if self._partial is None:
+            size = len(data) - _PREFIX_BYTES
+            if size >= 0 and self.route.kind != "bidi_stream" and MESSAGE_PREFIX.unpack_from(data) == (False, size):
+                self.feed(data[_PREFIX_BYTES:])
+                return
+            self._partial = bytearray()
+        self._partial += data
+        try:
+            self._read_messages(self._partial, is_last)
+        except GrpcError as error:
+            self.fail(error)
+        if self.has_ended:
+            self._discard_requests()
+        # The flush also counts the requests in the memory budget.
+        self._channel.schedule_flush()
+
+    def _read_messages(self, buffer: bytearray, is_last: bool) -> None:
+        while not self._has_all_requests and (message := self._take_message(buffer)) is not None:
+            self._channel.receiver.work += 1 + len(message) // _BYTES_PER_WORK
+            self._end_upload()
+            if self.route.kind == "bidi_stream":
+                self._queued_bytes += _PREFIX_BYTES + len(message)
+            elif not self.has_ended:
+                self._running_bytes = len(message)
+                self._channel.running_bytes += len(message)
+            self.feed(message)
+        self._count_unread()
+        if self._has_all_requests:
+            return
+        if self._channel.unread_bytes > MAX_BUFFERED_BYTES:
+            raise GrpcError(Status.RESOURCE_EXHAUSTED, "too many unfinished requests on this connection, send fewer at a time")
+        if not is_last:
+            self._update_window()
+        elif buffer:
+            raise GrpcError(Status.INTERNAL, "the request ends in the middle of a message")
+        else:
+            self.end_requests()
+
+    def _take_message(self, buffer: bytearray) -> bytes | None:
+        if len(buffer) < _PREFIX_BYTES:
+            return None
+        is_compressed, size = MESSAGE_PREFIX.unpack_from(buffer)
+        limit = self._channel.max_message_bytes
+        if size > limit:
+            raise GrpcError(Status.RESOURCE_EXHAUSTED, f"grpc: received message larger than max ({size} vs. {limit})")
+        if is_compressed and not self._uses_gzip:
+            raise GrpcError(Status.INTERNAL, "grpc: compressed flag set with identity or empty encoding")
+        end = _PREFIX_BYTES + size
+        self._missing_bytes = max(0, end - len(buffer))
+        if self._missing_bytes:
+            return None
+        message = bytes(buffer[_PREFIX_BYTES:end])
+        del buffer[:end]
+        try:
+            return decompress(message, limit) if is_compressed else message
+        except GrpcError:
+            # A few bytes of input may have expanded to the limit before the error.
+            self._channel.receiver.work += limit // _BYTES_PER_WORK
+            raise
+
+    def _request_consumed(self, size: int) -> None:
+        if not self.has_ended:
+            self._queued_bytes -= _PREFIX_BYTES + size
+            self._count_unread()
+            self._update_window()
+
+    def _update_window(self) -> None:
+        if self._queued_bytes or self.has_ended or self._stream.has_request_ended:
+            return
+        channel = self._channel
+        if self._missing_bytes > DEFAULT_WINDOW:
+            channel.uploads[self] = None
+        if self not in channel.uploads or self in islice(channel.uploads, _MAX_UPLOADS):
+            channel.sender.allow_data(self._stream, min(self._missing_bytes + DEFAULT_WINDOW, MAX_31_BITS))
+            channel.schedule_flush()
+
+    def _end_upload(self) -> None:
+        uploads = self._channel.uploads
+        if self in uploads:
+            del uploads[self]
+            for call in list(islice(uploads, _MAX_UPLOADS - 1, _MAX_UPLOADS)):
+                call._update_window()
+
+    def _count_unread(self) -> None:
+        size = self._queued_bytes + len(self._partial or b"")
+        self._channel.unread_bytes += size - self._counted_bytes
+        self._counted_bytes = size
+
+    def _discard_requests(self) -> None:
+        self._channel.running_bytes -= self._running_bytes
+        self._partial, self._queued_bytes, self._running_bytes = None, 0, 0
+        self._count_unread()
+        self._end_upload()
+
+    # --- Responses ----------------------------------------------------------------------------------------------------
+
+    @property
+    def is_writable(self) -> bool:
+        return self._stream.unsent_bytes < _WRITABLE_BYTES
+
+    def respond(self, message: bytes) -> None:
+        if len(message) > _SMALL_RESPONSE_BYTES:
+            self._fail_if_congested()
+        Call.respond(self, message)
+
+    def send(self, message: bytes) -> None:
+        if self._stream.unsent:
+            self._fail_if_congested()
+        Call.send(self, message)
+
+    def _fail_if_congested(self) -> None:
+        if self._channel.sender.unsent_bytes > MAX_BUFFERED_BYTES:
+            self._finish(Status.RESOURCE_EXHAUSTED, "too many unread responses on this connection, request fewer at a time")
+
+    def _write_message(self, message: bytes) -> None:
+        sender, stream = self._channel.sender, self._stream
+        if not self._has_sent_headers:
+            self._has_sent_headers = True
+            sender.send_headers(stream, RESPONSE_HEADERS)
+        prefix = _pack_prefix(False, len(message))
+        if len(message) < _WRITABLE_BYTES:
+            sender.send_data(stream, prefix + message)
+        else:
+            # Copying a large message in one step would block the event loop.
+            sender.send_data(stream, prefix)
+            sender.send_data(stream, message)
+        self._channel.schedule_flush()
+
+    def _write_response(self, message: bytes) -> None:
+        channel = self._channel
+        if self._has_sent_headers or len(message) >= _WRITABLE_BYTES:
+            Call._write_response(self, message)
+        else:
+            channel.sender.send_response(self._stream, RESPONSE_HEADERS, _pack_prefix(False, len(message)) + message, OK_TRAILERS)
+            channel.schedule_flush()
+
+    def _write_status(self, status: Status, text: str) -> None:
+        trailers = encode_trailers(status, text)
+        self._channel.sender.send_trailers(self._stream, trailers if self._has_sent_headers else RESPONSE_HEADERS + trailers)
+        self._channel.schedule_flush()

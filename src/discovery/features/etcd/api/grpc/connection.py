@@ -1,0 +1,273 @@
+"""Connection of one gRPC client: I/O, timers, and the limits against floods."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import Callable
+from functools import partial
+from itertools import islice
+from typing import Final, cast
+
+from discovery.features.etcd.api.calls import Router
+from discovery.features.etcd.api.options import EtcdOptions
+from discovery.model.limits import MemoryBudget
+from discovery.telemetry.rate_limited_log import RateLimitedLog
+from discovery.transport.grpc.streams import GrpcError, Status
+from discovery.wire.http2.frames import ACK, PING, ErrorCode, Http2Error
+from discovery.wire.http2.headers import HeaderDecoder
+from discovery.wire.http2.receiver import Receiver
+from discovery.wire.http2.sender import Sender, Stream
+
+from .call import Channel, GrpcCall
+from .encoding import RequestHead, interpret_headers
+
+_log = RateLimitedLog(logging.getLogger(__name__))
+
+HANDSHAKE_SECONDS: Final = 20.0
+MAX_OVERHEAD_FRAMES: Final = 10_000
+"""Resets, settings and the like per second. Further input is only delayed, because an honest client may cancel many calls."""
+_MAX_EARLY_PINGS: Final = 2
+_PING_DELAY_SECONDS: Final = 0.25
+"""Go's client pings after every response unless a ping is outstanding. A prompt reply would double the packets of small calls."""
+_MAX_SOCKET_BUFFER_BYTES: Final = 16 * 2**20
+"""Only frames without flow control can reach this limit, because DATA waits while the socket is full."""
+_MESSAGE_MARGIN_BYTES: Final = 512 * 1024
+"""Amount by which a message may exceed `max_request_bytes` and still get the error of the service, as in etcd."""
+_STREAM_BYTES: Final = 4096
+"""Estimated memory of an open call."""
+_TIMER_DELAY_SECONDS: Final = 0.05
+"""Most calls end within this time, so their timeouts are never decoded and need no timer."""
+_CLOSING_SECONDS: Final = 1.0
+_STREAMS_PER_STEP: Final = 500
+
+
+class GrpcConnection(asyncio.Protocol):
+    def __init__(self, router: Router, options: EtcdOptions, budget: MemoryBudget) -> None:
+        self._router = router
+        self._options = options
+        self._budget = budget
+        self._loop = asyncio.get_running_loop()
+        self._sender = Sender()
+        self._is_closed = False
+        self._is_stopping = False
+        self._is_flush_due = False
+        self._counted_bytes = 0
+        self._are_timers_due = False
+        self._held_input: list[bytes] | None = None
+        """Data that arrives although reading is paused, as it can with TLS. None while reading."""
+        self._received_at = self._overhead_since = self._loop.time()
+        self._pinged_at = -math.inf
+        self._progress_at_ping = 0
+        self._early_pings = 0
+        self._is_ping_delayed = False
+        self._awaits_reply = False
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast(asyncio.Transport, transport)
+        decoder = HeaderDecoder(partial(interpret_headers, self._router, self._read_common_name()))
+        self._receiver = Receiver(self._sender, decoder)
+        max_message_bytes = self._options.max_request_bytes + _MESSAGE_MARGIN_BYTES
+        self._channel = Channel(self._sender, self._receiver, self._schedule_flush, max_message_bytes)
+        first_check = min(HANDSHAKE_SECONDS, self._options.grpc_keepalive_interval or math.inf)
+        self._timer = self._loop.call_later(first_check, self._keep_alive)
+        self._schedule_flush()
+
+    def _read_common_name(self) -> str:
+        """Return the user that the client's verified certificate names. As in Go, the last of several names counts."""
+        certificate = self._transport.get_extra_info("peercert") if self._options.client_cert_auth else None
+        subject = certificate.get("subject", ()) if certificate else ()
+        return str({name: value for part in subject for name, value in part}.get("commonName", ""))
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._is_closed = True
+        self._timer.cancel()
+        self._budget.update(self, 0)
+        # This breaks a reference cycle.
+        self._channel.schedule_flush = lambda: None
+        self._cancel_calls()
+
+    # --- Reading ------------------------------------------------------------------------------------------------------
+
+    def data_received(self, data: bytes) -> None:
+        if self._is_closed:
+            return
+        if self._held_input is not None:
+            self._held_input.append(data)
+            return
+        self._received_at = now = self._loop.time()
+        self._awaits_reply = False
+        if self._receiver.receive_single_request(data, self):
+            return
+        if now - self._overhead_since >= 1:
+            self._overhead_since, self._receiver.overhead_frames = now, 0
+        self._is_flush_due = True
+        try:
+            has_more = self._receiver.receive(data, self)
+        except Http2Error as error:
+            self._log_closing(str(error))
+            self._receiver.go_away(error.code, str(error))
+            self._close()
+            return
+        if self._receiver.overhead_frames > MAX_OVERHEAD_FRAMES:
+            self._pause_reading(self._overhead_since + 1 - now)
+        elif has_more:
+            self._pause_reading(0)
+        self._flush()
+
+    def _pause_reading(self, seconds: float) -> None:
+        self._held_input = []
+        self._transport.pause_reading()
+        self._loop.call_later(seconds, self._resume_reading)
+
+    def _resume_reading(self) -> None:
+        if self._transport.is_closing():
+            return
+        data, self._held_input = b"".join(self._held_input or ()), None
+        self.data_received(data)
+        if self._held_input is None and not self._is_closed:
+            self._transport.resume_reading()
+
+    def stream_opened(self, stream: Stream, request: RequestHead | bytes, timeout: bytes) -> None:
+        if isinstance(request, bytes):
+            self._sender.send_trailers(stream, request)
+            self._schedule_flush()
+            return
+        stream.listener = call = GrpcCall(self._channel, stream, request)
+        if timeout:
+            self._channel.new_timeouts[call] = (self._received_at, timeout)
+            if not self._are_timers_due:
+                self._are_timers_due = True
+                self._loop.call_later(_TIMER_DELAY_SECONDS, self._start_timers)
+
+    def _start_timers(self) -> None:
+        timeouts = self._channel.new_timeouts
+        delay, now = 0.0, self._loop.time()
+        for call, (started_at, timeout) in list(islice(timeouts.items(), _STREAMS_PER_STEP)):
+            if (delay := started_at + _TIMER_DELAY_SECONDS - now) > 0:
+                break
+            del timeouts[call]
+            call.start_timer(started_at, timeout)
+        self._are_timers_due = bool(timeouts)
+        if timeouts:
+            self._loop.call_later(delay, self._start_timers)
+
+    # --- Writing ------------------------------------------------------------------------------------------------------
+
+    def pause_writing(self) -> None:
+        self._sender.is_paused = True
+
+    def resume_writing(self) -> None:
+        self._sender.is_paused = False
+        self._schedule_flush()
+
+    def _schedule_flush(self) -> None:
+        """Write the output after this iteration, or at once if no open call can add to it."""
+        if self._is_flush_due:
+            return
+        self._is_flush_due = True
+        if self._sender.streams:
+            self._loop.call_soon(self._flush)
+        else:
+            self._flush()
+
+    def _flush(self) -> None:
+        if self._is_closed or self._transport.is_closing():
+            return
+        sender = self._sender
+        if output := sender.take_output():
+            self._transport.write(output)
+        self._is_flush_due = False
+        if sender.streams or sender.is_paused or self._counted_bytes or self._is_stopping:
+            self._check_buffers()
+
+    def _check_buffers(self) -> None:
+        """Continue to send what is left, and count it in the memory budget."""
+        sender = self._sender
+        if sender.unsent_bytes and sender.can_send_more:
+            self._schedule_flush()
+        buffered = self._transport.get_write_buffer_size() if sender.is_paused else 0
+        if buffered > _MAX_SOCKET_BUFFER_BYTES:
+            self.abort("the client does not read its responses")
+        elif self._is_stopping and not sender.streams:
+            self._close()
+        else:
+            buffered += sender.unsent_bytes + self._channel.unread_bytes + self._channel.running_bytes
+            self._counted_bytes = buffered + len(sender.streams) * _STREAM_BYTES
+            self._budget.update(self, self._counted_bytes)
+
+    # --- Keepalive ----------------------------------------------------------------------------------------------------
+
+    def ping_received(self, payload: bytes) -> None:
+        """Acknowledge a ping. Limit those of an idle connection; on a busy one, clients use them to estimate the bandwidth."""
+        progress = self._sender.data_frames + self._receiver.last_stream_id
+        is_idle = progress == self._progress_at_ping
+        interval = self._received_at - self._pinged_at
+        is_early = is_idle and interval < self._options.grpc_keepalive_min_time
+        self._receiver.overhead_frames += is_idle
+        self._early_pings = self._early_pings + 1 if is_early else 0
+        self._pinged_at, self._progress_at_ping = self._received_at, progress
+        if self._early_pings > _MAX_EARLY_PINGS:
+            # Clients recognize this text, and double their interval.
+            raise Http2Error("too_many_pings", ErrorCode.ENHANCE_YOUR_CALM)
+        # Keepalive pings are seconds apart, and a large response needs the window that the client derives from the reply.
+        if is_idle or interval > 2 * _PING_DELAY_SECONDS or self._is_ping_delayed or self._sender.unsent_bytes:
+            self._sender.send_frame(PING, ACK, 0, payload)
+        else:
+            self._is_ping_delayed = True
+            self._loop.call_later(_PING_DELAY_SECONDS, self._acknowledge_delayed_ping, payload)
+
+    def _acknowledge_delayed_ping(self, payload: bytes) -> None:
+        self._is_ping_delayed = False
+        self._sender.send_frame(PING, ACK, 0, payload)
+        self._schedule_flush()
+
+    def _keep_alive(self) -> None:
+        interval, timeout = self._options.grpc_keepalive_interval, self._options.grpc_keepalive_timeout
+        if not self._receiver.has_settings:
+            self.abort("the client has not completed the handshake of HTTP/2")
+        elif self._awaits_reply:
+            self.abort("the client has not answered a ping within grpc_keepalive_timeout")
+        elif interval and timeout:
+            remaining = self._received_at + interval - self._loop.time()
+            if remaining <= 0:
+                self._awaits_reply = True
+                self._sender.send_frame(PING, 0, 0, bytes(8))
+                self._schedule_flush()
+            self._set_timer(timeout if self._awaits_reply else remaining, self._keep_alive)
+
+    def _set_timer(self, seconds: float, action: Callable[[], None]) -> None:
+        self._timer.cancel()
+        self._timer = self._loop.call_later(seconds, action)
+
+    # --- Closing ------------------------------------------------------------------------------------------------------
+
+    def shut_down(self) -> None:
+        """Send GOAWAY and end the streaming calls. The connection closes when the unary calls have ended too."""
+        self._is_stopping = True
+        self._receiver.go_away()
+        for call in [stream.listener for stream in self._sender.streams.values()]:
+            if isinstance(call, GrpcCall) and call.route.kind != "unary":
+                call.fail(GrpcError(Status.UNAVAILABLE, "etcdserver: server stopped"))
+        self._flush()
+
+    def abort(self, reason: str) -> None:
+        self._log_closing(reason)
+        self._is_closed = True
+        self._transport.abort()
+
+    def _close(self) -> None:
+        self._is_closed = True
+        self._transport.write(self._sender.take_output())
+        self._transport.close()
+        self._set_timer(_CLOSING_SECONDS, self._transport.abort)
+
+    def _cancel_calls(self) -> None:
+        for stream in list(islice(self._sender.streams.values(), _STREAMS_PER_STEP)):
+            self._sender.close_stream(stream)
+        if self._sender.streams:
+            self._loop.call_soon(self._cancel_calls)
+
+    def _log_closing(self, reason: str) -> None:
+        _log.warning("closing etcd connection", client=self._transport.get_extra_info("peername"), reason=reason)

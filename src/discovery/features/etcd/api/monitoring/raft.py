@@ -1,0 +1,46 @@
+"""Measurements of Raft that only etcd's metrics need. Durations are in seconds, with the buckets of etcd."""
+
+from collections import defaultdict
+from typing import Final
+
+from discovery.telemetry.instruments import Histogram
+
+_DISK_BUCKETS: Final = tuple(0.001 * 2**power for power in range(14))
+_NETWORK_BUCKETS: Final = tuple(0.0001 * 2**power for power in range(16))
+_SLOW_APPLY_SECONDS: Final = 0.1
+
+
+class PeerMeasurements:
+    """Raft messages between this server and another one."""
+
+    def __init__(self) -> None:
+        self.round_trips = Histogram(_NETWORK_BUCKETS)
+        self.sent_bytes = self.received_bytes = self.send_failures = 0
+        self.heartbeat_term = -1
+        self.heartbeat_sent_at = 0.0
+
+
+class RaftMeasurements:
+    """Value of `Metrics.etcd`. `peers` has the ids of servers as keys."""
+
+    def __init__(self, heartbeat_interval: float) -> None:
+        self.log_writes = Histogram(_DISK_BUCKETS)
+        self.applies = Histogram(_DISK_BUCKETS)
+        self.peers: defaultdict[str, PeerMeasurements] = defaultdict(PeerMeasurements)
+        self.leader_changes = self.slow_applies = self.late_heartbeats = 0
+        self._heartbeat_interval = heartbeat_interval
+        self._apply_seconds = 0.0
+
+    def record_apply(self, seconds: float, *, has_completed_entry: bool) -> None:
+        """Record a pass of apply. The passes of a long entry count as one."""
+        self._apply_seconds += seconds
+        if has_completed_entry:
+            self.applies.observe(self._apply_seconds)
+            self.slow_applies += self._apply_seconds > _SLOW_APPLY_SECONDS
+            self._apply_seconds = 0.0
+
+    def record_heartbeat(self, server_id: str, term: int, now: float) -> None:
+        """Record a sent heartbeat. As in etcd, it is late if the previous one is more than two intervals old."""
+        peer = self.peers[server_id]
+        self.late_heartbeats += term == peer.heartbeat_term and now - peer.heartbeat_sent_at > 2 * self._heartbeat_interval
+        peer.heartbeat_term, peer.heartbeat_sent_at = term, now

@@ -1,0 +1,88 @@
+"""The etcd API of one server: connects the services with the listeners."""
+
+import asyncio
+from functools import partial
+from typing import Final
+
+from msgspec.structs import replace
+
+from discovery.features.etcd.state.backend import Backend
+from discovery.telemetry import Metrics
+from discovery.transport.listeners.listener_set import ListenerSet
+from discovery.transport.listeners.options import Listener
+
+from .access.guard import Guard
+from .calls import Router
+from .connections import Connections
+from .gateway.connection import HttpConnection
+from .gateway.replies import PageHandler
+from .gateway.routing import Gateway
+from .grpc.health import add_health_service
+from .monitoring.health import Health
+from .monitoring.metrics import MetricsPage
+from .options import EtcdOptions
+from .services.auth import AuthService
+from .services.cluster import ClusterService
+from .services.context import Context
+from .services.election import ElectionService
+from .services.kv import KvService
+from .services.lease import LeaseService
+from .services.lock import LockService
+from .services.maintenance import MaintenanceService
+from .services.queues import Queues
+from .services.snapshots import SnapshotService
+from .services.watch import WatchService
+
+_MAX_MONITORING_CONNECTIONS: Final = 128
+
+
+class EtcdServer:
+    """Services and their listeners. Create it on the event loop."""
+
+    def __init__(self, backend: Backend, options: EtcdOptions, metrics: Metrics) -> None:
+        context = self._context = Context(backend, options)
+        router = Router()
+        guard = Guard(context, on_disabled=lambda: self._clients.close_refused())
+        self._listeners = ListenerSet("etcd")
+        gateway = Gateway(router if options.has_gateway else Router(), options)
+        self._clients: Connections = Connections(router, options, partial(HttpConnection, gateway), guard.find_refusal)
+        watches, health = WatchService(context), Health(backend)
+        self._add_services(context, router, watches)
+        guard.protect(router)
+        gateway.pages = health.list_pages() | {"/metrics": MetricsPage(context, router, watches, health, metrics).serve}
+        self._monitoring = _create_monitoring_connections(gateway.pages, options)
+
+    def _add_services(self, context: Context, router: Router, watches: WatchService) -> None:
+        add_health_service(router)
+        AuthService(context).add_to(router)
+        KvService(context).add_to(router)
+        LeaseService(context).add_to(router)
+        ClusterService(context).add_to(router)
+        MaintenanceService(context).add_to(router)
+        SnapshotService(context).add_to(router)
+        watches.add_to(router)
+        queues = Queues(context, watches.dispatcher)
+        LockService(context, queues).add_to(router)
+        ElectionService(context, queues).add_to(router)
+
+    async def listen(self, listener: Listener) -> None:
+        """Open a further listener. Raises `OSError`."""
+        await self._listeners.open([listener], self._clients.accept, self._clients.quota)
+
+    async def listen_for_monitoring(self, listener: Listener) -> None:
+        """Open a listener that serves only health and metrics, to all hosts. Raises `OSError`."""
+        await self._listeners.open([listener], self._monitoring.accept, self._monitoring.quota)
+
+    async def stop(self) -> None:
+        """Close the listeners, then the connections, and then stop the services."""
+        self._listeners.close()
+        await asyncio.gather(self._clients.close(), self._monitoring.close())
+        await self._context.close()
+
+
+def _create_monitoring_connections(pages: dict[str, PageHandler], options: EtcdOptions) -> Connections:
+    """Return connections without gRPC methods. They have their own limit, so probes still work when the client port is full."""
+    router, limits = Router(), replace(options, max_connections=_MAX_MONITORING_CONNECTIONS, max_request_bytes=0)
+    gateway = Gateway(router, limits)
+    gateway.pages = pages
+    return Connections(router, limits, partial(HttpConnection, gateway))

@@ -1,0 +1,129 @@
+"""What all services share: admission of calls, response headers, reads and writes. Handlers may raise `EtcdError`."""
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Final, TypeVar
+
+from discovery.features.etcd.api.access.tokens import Tokens
+from discovery.features.etcd.api.calls import Call
+from discovery.features.etcd.api.messages import DecodeError, Message
+from discovery.features.etcd.api.options import EtcdOptions
+from discovery.features.etcd.state import errors
+from discovery.features.etcd.state import operations as o
+from discovery.features.etcd.state.backend import Backend, Tracker
+from discovery.features.etcd.state.errors import EtcdError
+from discovery.tasks import BackgroundTasks, keep_running
+from discovery.transport.grpc.streams import GrpcError, Status
+
+from .encoding import message_field, number_field
+from .writer import Writer
+
+M = TypeVar("M", bound=Message)
+R = TypeVar("R", bound=o.Record)
+
+_ELECTION_TIMEOUTS_WITHOUT_LEADER: Final = 3
+"""Time after which etcd ends the streams that require a leader."""
+
+
+def parse(kind: type[M], data: bytes) -> M:
+    """Decode a request. Raises `GrpcError`."""
+    try:
+        request: M = kind.FromString(data)
+    except DecodeError as error:
+        raise GrpcError(Status.INTERNAL, f"grpc: error unmarshalling request: {error}") from None
+    return request
+
+
+class Context:
+    """Shared parts of the services of one server. Create it on the event loop. `close` cancels all `tasks`."""
+
+    def __init__(self, backend: Backend, options: EtcdOptions) -> None:
+        self.backend = backend
+        self.options = options
+        self.tasks = BackgroundTasks()
+        self.tokens = Tokens(options.auth_token_ttl)
+        self.writer = Writer(backend, options, self.tasks)
+        self._header_term = self._header_revision = -1
+        self._header = self._encoded_ids = self._encoded_term = b""
+        self._is_starting = True
+        """Whether the server still waits for its first leader. A refusal then would end the watches of reconnecting clients."""
+        self._leader_streams: set[Call] = set()
+        self.tasks.spawn(keep_running(self._monitor_leader))
+
+    async def close(self) -> None:
+        await self.tasks.cancel_all()
+
+    # --- Admission ---
+
+    def admit(self, call: Call) -> None:
+        """Raise `EtcdError` if the call requires a leader and there is none. Every handler starts with this."""
+        if call.metadata.requires_leader and not (self.backend.has_leader or self._is_starting):
+            raise EtcdError(errors.NO_LEADER)
+
+    @contextmanager
+    def admit_stream(self, call: Call) -> Iterator[None]:
+        """Admit a stream like `admit`. If it requires a leader, end it when there has been none for a while."""
+        self.admit(call)
+        if call.metadata.requires_leader:
+            self._leader_streams.add(call)
+        try:
+            yield
+        finally:
+            self._leader_streams.discard(call)
+
+    def check_read(self, call: Call, key: bytes, range_end: bytes) -> None:
+        """Raise `EtcdError` unless the caller may read a range now. A call outlasts the expiry of a token that it has used."""
+        store = self.backend.store
+        if store.auth.is_enabled:
+            call.caller = call.caller or self.tokens.identify(store.auth, call.metadata)
+            store.authorizer.find_rights(call.caller).readable.require(key, range_end)
+
+    async def _monitor_leader(self) -> None:
+        timeouts_without_leader = 0
+        while True:
+            await asyncio.sleep(self.options.election_timeout)
+            if self.backend.has_leader:
+                self._is_starting = False
+                timeouts_without_leader = 0
+                continue
+            timeouts_without_leader += 1
+            if timeouts_without_leader >= _ELECTION_TIMEOUTS_WITHOUT_LEADER:
+                self._is_starting = False
+                for call in list(self._leader_streams):
+                    call.fail(EtcdError(errors.NO_LEADER))
+
+    # --- Responses ---
+
+    def header(self, revision: int) -> bytes:
+        """Return the encoded first field of a response. The other encoded fields follow it directly."""
+        term = self.backend.term
+        if term != self._header_term:
+            cluster_id = self.backend.cluster_id
+            self._encoded_ids = number_field(1, cluster_id) + number_field(2, self.backend.member_id)
+            self._encoded_term = number_field(4, term)
+            self._header_term = term if cluster_id else -1
+        elif revision == self._header_revision:
+            return self._header
+        self._header_revision = revision
+        self._header = message_field(1, self._encoded_ids + number_field(3, revision) + self._encoded_term)
+        return self._header
+
+    def encode(self, response: Message, revision: int | None = None) -> bytes:
+        """Encode a response that has no header yet. The default revision is the current one."""
+        fields: bytes = response.SerializeToString()
+        return self.header(self.backend.store.revision if revision is None else revision) + fields
+
+    # --- Writes ---
+
+    async def write(
+        self, operation: o.Operation, caller: o.Caller | None, result_type: type[R], tracker: Tracker | None = None
+    ) -> R:
+        """Execute an operation through the log. Raises `EtcdError`. If this is cancelled, the write still continues."""
+        future: asyncio.Future[o.Result] = asyncio.get_running_loop().create_future()
+        self.writer.submit(operation, caller, future.set_result, tracker)
+        result = await asyncio.shield(future)
+        if isinstance(result, o.Failure):
+            raise EtcdError(result)
+        assert isinstance(result, result_type)
+        return result

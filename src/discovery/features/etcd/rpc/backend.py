@@ -1,0 +1,290 @@
+"""Implementation of `etcd_store.backend.Backend`, and of the RPC methods with which it calls the leader."""
+
+import asyncio
+import itertools
+import logging
+import secrets
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
+from typing import Final, TypeVar
+
+from msgspec.structs import replace
+
+from discovery.features.etcd.state import errors
+from discovery.features.etcd.state import operations as o
+from discovery.features.etcd.state.backend import Member, RaftStatus, Tracker, derive_id
+from discovery.features.etcd.state.errors import EtcdError
+from discovery.features.etcd.state.store import EtcdStore
+from discovery.model import methods
+from discovery.model.errors import DiscoveryError, NoLeader, OutcomeUnknown
+from discovery.model.identifiers import Address, ServerId
+from discovery.model.requests import EtcdLeasesRequest, EtcdMemberAction, EtcdMemberRequest, EtcdReply, EtcdWriteRequest
+from discovery.server.endpoints.dispatch import LeaderLink
+from discovery.server.options import ServerOptions
+from discovery.server.replication.replica import Replica
+from discovery.state.store import StateStore
+from discovery.tasks import BackgroundTasks, keep_running
+from discovery.telemetry.rate_limited_log import RateLimitedLog
+
+from .compaction import Compactor
+from .leader import EtcdLeader
+from .membership import Membership, raise_refusal
+
+T = TypeVar("T")
+
+_RETRY_SECONDS: Final = 0.05
+_PUBLISH_INTERVAL: Final = 1.0
+_MAX_FORWARDED_BYTES: Final = 16 << 20
+"""Size of the unfinished forwarded writes from which further ones wait. The leader closes connections when its buffers fill."""
+
+
+class ServerBackend:
+    """`confirm_consistency` is that of the dispatcher. The server calls `notify` after each pass of apply."""
+
+    def __init__(
+        self,
+        options: ServerOptions,
+        *,
+        replica: Replica,
+        state: StateStore,
+        leader_link: LeaderLink,
+        confirm_consistency: Callable[[], Awaitable[bool]],
+        membership: Membership,
+        name_of: Callable[[ServerId], str],
+        log: logging.Logger,
+    ) -> None:
+        self._options = options
+        self._replica = replica
+        self._state = state
+        self._empty_store = EtcdStore()
+        self._leader_link = leader_link
+        self._confirm_consistency = confirm_consistency
+        self._name_of = name_of
+        self._log = log
+        self._subscribers: list[Callable[[], None]] = []
+        # The random start keeps them apart from those of other servers, and of earlier runs.
+        self._tracker_ids = itertools.count(1 + secrets.randbits(62))
+        self._forwarded_bytes = 0
+        self._forwarding_ended = asyncio.Event()
+        self.member_id = derive_id(options.node_id)
+        self.has_caught_up = False
+        self.membership = membership
+        self.leader = EtcdLeader(replica, lambda: self.store)
+
+    def start(self, tasks: BackgroundTasks) -> None:
+        self._watch_restores()
+        tasks.spawn(keep_running(self._keep_published))
+        tasks.spawn(keep_running(Compactor(self, self._log).run))
+
+    # --- State ---
+
+    @property
+    def store(self) -> EtcdStore:
+        return self._state.etcd or self._empty_store
+
+    @property
+    def cluster_id(self) -> int:
+        secret = self._replica.configuration.cluster_id
+        return derive_id(secret) if secret else 0
+
+    @property
+    def term(self) -> int:
+        return self._replica.term
+
+    @property
+    def has_leader(self) -> bool:
+        replica = self._replica
+        return replica.known_leader and not (replica.stopped or replica.is_frozen or replica.apply_failure)
+
+    def status(self) -> RaftStatus:
+        replica = self._replica
+        return RaftStatus(derive_id(replica.leader_id) if replica.leader_id else 0, replica.commit_index, replica.applied_index)
+
+    def members(self) -> list[Member]:
+        servers = self._replica.configuration.servers
+        return sorted(Member(derive_id(each.id), self._name_of(each.id), each.address, each.voter) for each in servers)
+
+    def subscribe(self, callback: Callable[[], None]) -> None:
+        self._subscribers.append(callback)
+
+    def notify(self) -> None:
+        for callback in self._subscribers:
+            callback()
+
+    def _watch_restores(self) -> None:
+        # No command changes this topic, but all watches fire when a snapshot replaces the state.
+        self._state.watches.watch((("etcd-restore",),)).on_fire(self._watch_restores)
+        self.notify()
+
+    # --- Calls of the API ---
+
+    @contextmanager
+    def track(self) -> Iterator[Tracker]:
+        tracker = Tracker(next(self._tracker_ids), [])
+        self._state.etcd_results[tracker.id] = tracker.results
+        try:
+            yield tracker
+        finally:
+            del self._state.etcd_results[tracker.id]
+
+    async def write(self, requests: Sequence[bytes], tracker: Tracker | None = None) -> list[o.Result]:
+        return await self._retry_until_leader(lambda: self._try_write(requests, tracker))
+
+    async def barrier(self) -> None:
+        await self._retry_until_leader(self._try_barrier)
+
+    async def keep_alive(self, lease_ids: Sequence[int]) -> list[int]:
+        return (await self._retry_until_leader(lambda: self._try_leases(lease_ids, renew=True))).ttls
+
+    async def time_to_live(self, lease_id: int) -> int:
+        return (await self._retry_until_leader(lambda: self._try_leases([lease_id], renew=False))).ttls[0]
+
+    async def change_member(self, action: EtcdMemberAction, member_id: int) -> None:
+        request = EtcdMemberRequest(datacenter=self._options.datacenter, action=action, member_id=member_id)
+        await self._retry_until_leader(lambda: self._try_member_change(request))
+
+    async def _retry_until_leader(self, attempt: Callable[[], Awaitable[T]]) -> T:
+        """Repeat `attempt` while it raises `NoLeader`, which means that it had no effect. Convert all errors to `EtcdError`."""
+        try:
+            async with asyncio.timeout(self._options.rpc_hold_time):
+                while not self._replica.stopped:
+                    try:
+                        return await attempt()
+                    except NoLeader:
+                        await self._replica.wait_for_leadership_change(_RETRY_SECONDS)
+        except TimeoutError:
+            raise EtcdError(errors.TIMEOUT) from None
+        except DiscoveryError as error:
+            raise EtcdError(_convert_error(error)) from None
+        raise EtcdError(errors.STOPPED)
+
+    async def _try_write(self, requests: Sequence[bytes], tracker: Tracker | None) -> list[o.Result]:
+        if self._replica.is_leader:
+            return await self.leader.write(requests, tracker.id if tracker else 0)
+        with nullcontext(tracker) if tracker else self.track() as applied:
+            reply = await self._forward(requests, applied.id)
+            await self._catch_up(reply)
+        # The writes share one log entry, so a snapshot hides either all their results or none.
+        omitted = filter(_may_have_pairs, applied.results)
+        return [result or next(omitted, errors.TIMEOUT) for result in o.decode_results(reply.results)]
+
+    async def _forward(self, requests: Sequence[bytes], tracker_id: int) -> EtcdReply:
+        while self._forwarded_bytes >= _MAX_FORWARDED_BYTES:
+            self._forwarding_ended.clear()
+            await self._forwarding_ended.wait()
+        size = sum(map(len, requests))
+        self._forwarded_bytes += size
+        try:
+            request = EtcdWriteRequest(
+                datacenter=self._options.datacenter,
+                token=self._replica.configuration.cluster_id,
+                requests=list(requests),
+                tracker_id=tracker_id,
+            )
+            return await self._leader_link.call(self._find_leader(), methods.ETCD_WRITE, request)
+        finally:
+            self._forwarded_bytes -= size
+            self._forwarding_ended.set()
+
+    async def _try_barrier(self) -> None:
+        if not await self._confirm_consistency():
+            raise NoLeader
+        self.has_caught_up = True
+
+    async def _try_leases(self, lease_ids: Sequence[int], *, renew: bool) -> EtcdReply:
+        request = EtcdLeasesRequest(
+            datacenter=self._options.datacenter, token=self._replica.configuration.cluster_id, leases=list(lease_ids), renew=renew
+        )
+        if self._replica.is_leader:
+            return await self.execute(request)
+        # If a keep-alive waited for a silent leader, the next leader would let the lease expire.
+        call = self._leader_link.call(self._find_leader(), methods.ETCD_LEASES, request)
+        reply = await self._replica.wait_for_leader_reply(call)
+        if not renew:
+            await self._catch_up(reply)
+        return reply
+
+    async def _try_member_change(self, request: EtcdMemberRequest) -> None:
+        if self._replica.is_leader:
+            await self.membership.execute(request)
+            return
+        request = replace(request, token=self._replica.configuration.cluster_id)
+        reply = await self._leader_link.call(self._find_leader(), methods.ETCD_MEMBER, request)
+        raise_refusal(reply)
+        # A removed server gets no further entries.
+        if (request.action, request.member_id) != ("remove", self.member_id):
+            await self._catch_up(reply)
+
+    def _find_leader(self) -> Address:
+        address = self._replica.leader_address
+        if not (address and self.has_leader):
+            raise NoLeader
+        return address
+
+    async def _catch_up(self, reply: EtcdReply) -> None:
+        """Wait until this server has applied what the leader had. This never raises `NoLeader`, which would repeat a write."""
+        self._replica.report_committed(reply.index, reply.term)
+        if self._replica.applied_index < reply.index:
+            await self._retry_until_leader(lambda: self._replica.wait_until_applied(reply.index))
+
+    # --- Calls of other servers ---
+
+    async def execute(self, request: EtcdWriteRequest | EtcdLeasesRequest | EtcdMemberRequest) -> EtcdReply:
+        """Execute a request of another server. Raises `DiscoveryError`."""
+        results, ttls = b"", []
+        if isinstance(request, EtcdWriteRequest):
+            written = await self.leader.write(request.requests, request.tracker_id)
+            # Pairs may be many times as large as the store. The follower gets them without a copy when it applies the writes.
+            results = o.encode([None if request.tracker_id and _may_have_pairs(each) else each for each in written])
+        elif isinstance(request, EtcdMemberRequest):
+            results = o.encode([await self._execute_member_change(request)])
+        else:
+            ttls = await self.leader.query_leases(request.leases, renew=request.renew)
+        index = self._replica.applied_index
+        return EtcdReply(results=results, ttls=ttls, index=index, term=self._replica.term_at(index))
+
+    async def _execute_member_change(self, request: EtcdMemberRequest) -> o.Result:
+        try:
+            await self.membership.execute(request)
+        except EtcdError as error:
+            return error.failure
+        return o.Done(self.store.revision)
+
+    # --- Settings of this server ---
+
+    async def _keep_published(self) -> None:
+        """Keep the client URLs and the retention of this server in the store. Remove them if etcd is off here."""
+        settings, log = self._options.etcd, RateLimitedLog(self._log)
+        absent = o.PublishMember(self.member_id)
+        wanted = o.PublishMember(self.member_id, self._options.node_name, *settings) if settings else absent
+        while True:
+            try:
+                if not self.has_caught_up:
+                    await self.barrier()
+                await self._claim_announcement()
+                if self.store.members.get(self.member_id, absent) != wanted:
+                    await self.write([o.encode(o.Request(wanted, caller=o.SERVER))])
+            except EtcdError as error:
+                log.warning("failed to publish the etcd settings of this server, will retry", error=error)
+            await asyncio.sleep(_PUBLISH_INTERVAL)
+
+    async def _claim_announcement(self) -> None:
+        """Record that this server is the member that a client has added with its address."""
+        own = self._replica.configuration.get(self._replica.server_id)
+        for announced in list(self.store.announcements.values()):
+            if own and own.address in announced.addresses and not announced.joined_as:
+                await self.write([o.encode(o.Request(replace(announced, joined_as=self.member_id), caller=o.SERVER))])
+
+
+def _may_have_pairs(result: o.Result) -> bool:
+    if type(result) is o.PutResult:
+        return result.prev_kv is not None
+    return isinstance(result, o.KeyResult)
+
+
+def _convert_error(error: DiscoveryError) -> o.Failure:
+    """Return an error with the status UNAVAILABLE, after which clients do not repeat a write."""
+    # Errors of the leader arrive as text.
+    if isinstance(error, OutcomeUnknown) or error.text.endswith(OutcomeUnknown().text):
+        return errors.TIMEOUT_LEADER_FAILURE
+    return o.Failure(errors.TIMEOUT.status, f"etcdserver: {error.text}")

@@ -1,0 +1,82 @@
+"""Automatic compaction. Every server notes the age of revisions, so that a new leader continues where the last one stopped."""
+
+import asyncio
+import logging
+import time
+from collections import deque
+from collections.abc import Generator
+from typing import Final
+
+from discovery.features.etcd.state import operations as o
+from discovery.features.etcd.state.backend import Backend
+from discovery.features.etcd.state.errors import EtcdError
+from discovery.features.etcd.state.store import EtcdStore
+from discovery.tasks import run_in_steps
+from discovery.telemetry import fields
+
+_MIN_INTERVAL: Final = 1.0
+_MAX_INTERVAL: Final = 300.0
+_CHECKS_PER_RETENTION: Final = 10
+
+
+class Compactor:
+    def __init__(self, backend: Backend, log: logging.Logger) -> None:
+        self._backend = backend
+        self._log = log
+        self._samples: deque[tuple[float, int]] = deque()
+        """Monotonic times, and the revision at each."""
+
+    async def run(self) -> None:
+        """Check the history regularly, and compact it while this server leads."""
+        checked_at = time.monotonic()
+        while True:
+            await asyncio.sleep(_MIN_INTERVAL)
+            settings = self._find_settings()
+            interval = min(_MAX_INTERVAL, settings.retention_seconds / _CHECKS_PER_RETENTION or _MAX_INTERVAL)
+            if time.monotonic() - checked_at >= interval:
+                checked_at = time.monotonic()
+                await self._check(settings)
+
+    def _find_settings(self) -> o.PublishMember:
+        """Return the settings of this server. If etcd is off here, return those of another one."""
+        published = self._backend.store.members
+        member_ids = [self._backend.member_id]
+        if member_ids[0] not in published:
+            member_ids = sorted(member.id for member in self._backend.members())
+        return next((published[each] for each in member_ids if each in published), o.PublishMember(0))
+
+    async def _check(self, settings: o.PublishMember) -> None:
+        backend = self._backend
+        revision = self._find_by_age(settings.retention_seconds) if settings.retention_seconds else 0
+        if backend.status().leader_id != backend.member_id:
+            return
+        try:
+            if settings.retention_revisions:
+                revision = await run_in_steps(find_by_count(backend.store, settings.retention_revisions))
+            if revision > max(1, backend.store.compact_revision):
+                [result] = await backend.write([o.encode(o.Request(o.Compact(revision, disarms=True), caller=o.SERVER))])
+                if isinstance(result, o.Failure):
+                    raise EtcdError(result)
+                self._log.info("etcd history compacted", extra=fields(revision=revision))
+        except EtcdError as error:
+            self._log.warning("failed to compact the etcd history, will retry", extra=fields(error=error))
+
+    def _find_by_age(self, seconds: float) -> int:
+        """Note the current revision. Return the newest one that was current `seconds` ago, or 0."""
+        samples, now = self._samples, time.monotonic()
+        samples.append((now, self._backend.store.revision))
+        while len(samples) > 1 and samples[1][0] <= now - seconds:
+            samples.popleft()
+        return samples[0][1] if samples[0][0] <= now - seconds else 0
+
+
+def find_by_count(store: EtcdStore, count: int) -> Generator[None, None, int]:
+    """Return the revision that `count` others follow, or 0. Revisions skip numbers, so a subtraction would keep too few."""
+    newest: deque[int] = deque()
+    for pair in store.changes_from(max(1, store.compact_revision)):
+        if not newest or pair.mod_revision != newest[-1]:
+            newest.append(pair.mod_revision)
+            if len(newest) > count + 1:
+                newest.popleft()
+        yield
+    return newest[0] if len(newest) > count else 0

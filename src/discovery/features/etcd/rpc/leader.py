@@ -1,0 +1,111 @@
+"""Work that only the leader does: proposals, and the renewal and expiry of leases.
+
+`NoLeader` means that the next leader may execute the call instead.
+"""
+
+import asyncio
+import time
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+import msgspec
+
+from discovery.features.etcd.state import errors
+from discovery.features.etcd.state import operations as o
+from discovery.features.etcd.state.store import EtcdStore, needs_space
+from discovery.model import capabilities as features
+from discovery.model import commands as c
+from discovery.model.errors import NoLeader
+from discovery.server.replication.replica import Replica
+from discovery.tasks import run_in_steps
+
+from .lease_timers import TICK_SECONDS, LeaseTimers
+
+_EXPIRIES_PER_PROPOSAL: Final = 256
+
+
+class EtcdLeader:
+    def __init__(self, replica: Replica, get_store: Callable[[], EtcdStore]) -> None:
+        self._replica = replica
+        self._get_store = get_store
+        self._timers: LeaseTimers | None = None
+        self._timers_term = -1
+        self._revocations: dict[asyncio.Future[Any], set[int]] = {}
+        """Ids of the leases that each unfinished proposal revokes."""
+
+    # --- Writes ---
+
+    async def write(self, requests: Sequence[bytes], tracker_id: int = 0) -> list[o.Result]:
+        """Propose encoded requests at once, and return their results. Raises the errors of `Replica.propose`."""
+        if not self._replica.leader_ready:
+            raise NoLeader
+        self._replica.hooks.require_feature(features.ETCD)
+        try:
+            operations = [o.decode_request(each).operation for each in requests]
+        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+            return [errors.MALFORMED_OPERATION] * len(requests)
+        revoked = {each.id for each in operations if type(each) is o.LeaseRevoke}
+        if not self._replica.space.is_low:
+            return await self._propose(requests, revoked, tracker_id)
+        refusals = list(map(needs_space, operations))
+        allowed = [each for each, is_refused in zip(requests, refusals, strict=True) if not is_refused]
+        results = iter(await self._propose(allowed, revoked, tracker_id) if allowed else ())
+        return [errors.NO_SPACE if is_refused else next(results) for is_refused in refusals]
+
+    def _propose(self, requests: Sequence[bytes], revoked: set[int], tracker_id: int) -> asyncio.Future[list[Any]]:
+        proposal = self._replica.propose_keys([c.Etcd(each, tracker_id) for each in requests])
+        if not revoked:
+            return proposal
+        self._revocations[proposal] = revoked
+        proposal.add_done_callback(self._revocations.pop)
+        # The revocation continues if its caller gives up.
+        return asyncio.shield(proposal)
+
+    # --- Leases ---
+
+    async def expire_leases(self) -> None:
+        """Revoke the leases that expire, until this is cancelled."""
+        while True:
+            store = self._get_store()
+            timers = self._timers = LeaseTimers(store.leases, time.monotonic)
+            self._timers_term = self._replica.term
+            store.on_lease_change = timers.restart
+            try:
+                await run_in_steps(timers.start_all())
+                while store is self._get_store():
+                    await self._revoke_expired(timers)
+            finally:
+                if self._timers is timers:
+                    self._timers = store.on_lease_change = None
+
+    async def _revoke_expired(self, timers: LeaseTimers) -> None:
+        if expired := timers.take_expired(_EXPIRIES_PER_PROPOSAL):
+            revocations = [o.LeaseRevoke(lease.id, lease.granted_at) for lease in expired]
+            await self.write([o.encode(o.Request(each, caller=o.SERVER)) for each in revocations])
+        else:
+            await asyncio.sleep(TICK_SECONDS)
+
+    async def query_leases(self, lease_ids: Sequence[int], *, renew: bool) -> list[int]:
+        """Return the results of `Backend.keep_alive` if `renew` is set, and otherwise those of `Backend.time_to_live`."""
+        if renew:
+            # The leases must not expire while this call waits for a quorum.
+            self._renew(lease_ids)
+        await self._replica.read_barrier()
+        # The store may refuse a revocation, so only its result tells whether the lease still exists.
+        while proposals := [each for each, revoked in self._revocations.items() if not revoked.isdisjoint(lease_ids)]:
+            await asyncio.wait(proposals)
+        return self._renew(lease_ids) if renew else list(map(self._require_timers().remaining, lease_ids))
+
+    def _renew(self, lease_ids: Sequence[int]) -> list[int]:
+        timers = self._require_timers()
+        for lease_id in lease_ids:
+            timers.restart(lease_id)
+        return [lease.ttl if lease else 0 for lease in map(timers.leases.get, lease_ids)]
+
+    def _require_timers(self) -> LeaseTimers:
+        replica, timers = self._replica, self._timers
+        # When the disk is full, proposals have failed that may still take effect.
+        is_leading = replica.leader_ready and replica.term == self._timers_term and not replica.space.is_full
+        if not is_leading or timers is None or timers.leases is not self._get_store().leases:
+            raise NoLeader
+        return timers

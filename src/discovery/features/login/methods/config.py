@@ -1,0 +1,160 @@
+"""Settings of auth methods, and the checks when one is written. The names and error texts are Consul's."""
+
+import re
+from collections.abc import Callable
+from typing import Final, TypeVar
+
+import msgspec
+
+from discovery.model.acl import AuthMethod
+from discovery.model.duration import Duration, InvalidDuration, decode_duration
+from discovery.model.errors import InvalidRequest
+from discovery.tasks import load_module
+
+from .attributes import JWT, KUBERNETES
+
+T = TypeVar("T")
+
+ALGORITHMS: Final = ("RS256", "RS384", "RS512", "ES256", "ES384", "ES512", "PS256", "PS384", "PS512")
+_JWT_FORMAT: Final = re.compile(r"[\w-]+\.[\w-]+\.[\w-]*")
+_JWT_NAMES: Final = {
+    "public_keys": "JWTValidationPubKeys",
+    "jwks_url": "JWKSURL",
+    "jwks_ca": "JWKSCACert",
+    "discovery_url": "OIDCDiscoveryURL",
+    "discovery_ca": "OIDCDiscoveryCACert",
+    "algorithms": "JWTSupportedAlgs",
+    "issuer": "BoundIssuer",
+    "audiences": "BoundAudiences",
+    "value_claims": "ClaimMappings",
+    "list_claims": "ListClaimMappings",
+    "expiration_leeway": "ExpirationLeeway",
+    "not_before_leeway": "NotBeforeLeeway",
+    "clock_skew_leeway": "ClockSkewLeeway",
+}
+
+
+class JwtConfig(msgspec.Struct, frozen=True, rename=_JWT_NAMES, forbid_unknown_fields=True):
+    """Settings of the type `jwt`. The mappings lead from claims to the names of attributes.
+
+    A leeway of zero stands for the default, and a negative one disables it.
+    """
+
+    public_keys: list[str] = []
+    jwks_url: str = ""
+    jwks_ca: str = ""
+    discovery_url: str = ""
+    discovery_ca: str = ""
+    algorithms: list[str] = []
+    issuer: str = ""
+    audiences: list[str] = []
+    value_claims: dict[str, str] = {}
+    list_claims: dict[str, str] = {}
+    expiration_leeway: Duration = Duration(0)
+    not_before_leeway: Duration = Duration(0)
+    clock_skew_leeway: Duration = Duration(0)
+
+
+class KubernetesConfig(
+    msgspec.Struct,
+    frozen=True,
+    rename={"host": "Host", "ca": "CACert", "token": "ServiceAccountJWT"},
+    forbid_unknown_fields=True,
+):
+    """Settings of the type `kubernetes`: the address of the API server, its CA, and the token for requests to it."""
+
+    host: str = ""
+    ca: str = ""
+    token: str = ""
+
+    @property
+    def url(self) -> str:
+        return (self.host if "://" in self.host else f"https://{self.host}").rstrip("/")
+
+
+async def load_libraries() -> None:
+    """Import the libraries for cryptography and HTTP in a thread. Most agents never need them."""
+    await load_module(f"{__package__}.signing_keys")
+
+
+async def check_method(method: AuthMethod) -> None:
+    """Raise `InvalidRequest` if the type or the settings of an auth method are invalid. No other system is contacted."""
+    await load_libraries()
+    if method.type == JWT:
+        _check_jwt(read_jwt_config(method))
+    elif method.type == KUBERNETES:
+        _check_kubernetes(read_kubernetes_config(method))
+    elif method.type == "oidc":
+        raise _invalid("the type oidc is not available. To accept tokens of an OIDC provider, use jwt with OIDCDiscoveryURL")
+    else:
+        raise _invalid(f"Type should be one of: [{JWT} {KUBERNETES}]")
+
+
+def read_jwt_config(method: AuthMethod) -> JwtConfig:
+    return _convert(method, JwtConfig)
+
+
+def read_kubernetes_config(method: AuthMethod) -> KubernetesConfig:
+    return _convert(method, KubernetesConfig)
+
+
+def _convert(method: AuthMethod, config_type: type[T]) -> T:
+    # Consul stores unset values as null.
+    given = {name: value for name, value in (method.config or {}).items() if value is not None}
+    try:
+        return msgspec.convert(given, config_type, dec_hook=decode_duration, strict=False)
+    except (msgspec.ValidationError, InvalidDuration) as error:
+        raise _invalid(f"error decoding config: {error}") from None
+
+
+def _invalid(reason: str) -> InvalidRequest:
+    return InvalidRequest(f"Invalid Auth Method: {reason}")
+
+
+def _check_jwt(config: JwtConfig) -> None:
+    if sum(map(bool, (config.public_keys, config.jwks_url, config.discovery_url))) != 1:
+        raise _invalid("exactly one of 'JWTValidationPubKeys', 'JWKSURL', or 'OIDCDiscoveryURL' must be set for type \"jwt\"")
+    for ca, url, names in (
+        (config.jwks_ca, config.jwks_url, ("JWKSCACert", "JWKSURL")),
+        (config.discovery_ca, config.discovery_url, ("OIDCDiscoveryCACert", "OIDCDiscoveryURL")),
+    ):
+        if ca and not url:
+            raise _invalid(f"'{names[0]}' should not be set unless '{names[1]}' is set")
+    for algorithm in config.algorithms:
+        if algorithm not in ALGORITHMS:
+            raise _invalid(f"Invalid supported algorithm: {algorithm}")
+    for name, mappings in (("ClaimMappings", config.value_claims), ("ListClaimMappings", config.list_claims)):
+        targets = list(mappings.values())
+        for target in targets:
+            if targets.count(target) > 1:
+                raise _invalid(f'{name} contains multiple mappings for key "{target}"')
+    from cryptography.x509 import load_pem_x509_certificates
+
+    from .signing_keys import load_public_key
+
+    for number, pem in enumerate(config.public_keys):
+        _check_pem(f"error parsing public key JWTValidationPubKeys[{number}]", load_public_key, pem)
+    for name, pem in (("JWKSCACert", config.jwks_ca), ("OIDCDiscoveryCACert", config.discovery_ca)):
+        if pem:
+            _check_pem(f"error checking {name}", load_pem_x509_certificates, pem)
+
+
+def _check_kubernetes(config: KubernetesConfig) -> None:
+    from cryptography.x509 import load_pem_x509_certificates
+
+    if not config.host:
+        raise _invalid("Config.Host is required")
+    if not config.ca:
+        raise _invalid("Config.CACert is required")
+    _check_pem("error parsing kubernetes ca cert", load_pem_x509_certificates, config.ca)
+    if not config.token:
+        raise _invalid("Config.ServiceAccountJWT is required")
+    if not _JWT_FORMAT.fullmatch(config.token):
+        raise _invalid("Config.ServiceAccountJWT is not a valid JWT")
+
+
+def _check_pem(context: str, load: Callable[[bytes], object], pem: str) -> None:
+    try:
+        load(pem.encode())
+    except ValueError as error:
+        raise _invalid(f"{context}: {error}") from None

@@ -1,0 +1,129 @@
+"""Verification of the bearer tokens that clients send to `acl/login`.
+
+Libraries for cryptography and HTTP are imported by the first login.
+"""
+
+import time
+from collections import OrderedDict
+from typing import TYPE_CHECKING, Any, Final, cast
+
+from discovery.acl.identity import PermissionDenied
+from discovery.http.filters.syntax import load_parser
+from discovery.model.acl import AuthMethod
+from discovery.model.errors import DiscoveryError
+
+from .attributes import JWT, KUBERNETES, Attributes, ServiceAccount, from_service_account
+from .claims import InvalidClaim, check_claims, map_claims
+from .config import ALGORITHMS, JwtConfig, check_method, read_jwt_config, read_kubernetes_config
+
+if TYPE_CHECKING:
+    from .signing_keys import KeySet, PublicKey, RemoteKeys
+
+_DEFAULT_ALGORITHMS: Final = ("RS256",)
+_MAX_KEY_SETS: Final = 64
+_MAX_BEARER: Final = 64 * 1024
+_SERVICE_NAME_ANNOTATION: Final = "consul.hashicorp.com/service-name"
+
+
+class LoginVerifier:
+    """Verifies bearer tokens, and caches the public keys of identity providers."""
+
+    def __init__(self) -> None:
+        self._remote_keys: OrderedDict[tuple[str, str], RemoteKeys] = OrderedDict()
+
+    async def verify(self, method: AuthMethod, bearer: str) -> Attributes:
+        """Return the attributes of the login. Raises `PermissionDenied`, whose text names the check that failed."""
+        try:
+            if len(bearer) > _MAX_BEARER:
+                raise InvalidClaim(f"the bearer token is longer than {_MAX_BEARER} bytes")
+            await check_method(method)
+            # `bind` needs the parser next, and loading it would block the event loop.
+            await load_parser()
+            if method.type == JWT:
+                return await self._verify_jwt(read_jwt_config(method), bearer)
+            assert method.type == KUBERNETES
+            return await _verify_kubernetes(method, bearer)
+        except (InvalidClaim, DiscoveryError) as error:
+            raise PermissionDenied(f'Permission denied: login with auth method "{method.name}": {error}') from None
+
+    async def _verify_jwt(self, config: JwtConfig, bearer: str) -> Attributes:
+        header = _read_header(bearer)
+        algorithm, key_id = header.get("alg"), str(header.get("kid") or "")
+        allowed = config.algorithms or _DEFAULT_ALGORITHMS
+        if algorithm not in allowed or algorithm not in ALGORITHMS:
+            raise InvalidClaim(f"the signature algorithm is {algorithm!r}, expected {' or '.join(allowed)} (JWTSupportedAlgs)")
+        keys = await self._load_keys(config, key_id, algorithm)
+        claims = _check_signature(bearer, keys.find(key_id, algorithm), algorithm)
+        check_claims(claims, config, time.time(), keys.issuer)
+        return map_claims(claims, config)
+
+    async def _load_keys(self, config: JwtConfig, key_id: str, algorithm: str) -> "KeySet":
+        from .signing_keys import KeySet, RemoteKeys, load_public_key
+
+        if config.public_keys:
+            return KeySet(tuple(("", load_public_key(pem.encode())) for pem in config.public_keys))
+        url, ca = (config.jwks_url, config.jwks_ca) if config.jwks_url else (config.discovery_url, config.discovery_ca)
+        remote = self._remote_keys.get((url, ca))
+        if remote is None:
+            remote = self._remote_keys[url, ca] = RemoteKeys(url, ca, is_discovery=not config.jwks_url)
+            if len(self._remote_keys) > _MAX_KEY_SETS:
+                self._remote_keys.popitem(last=False)
+        return await remote.get(key_id, algorithm)
+
+
+def _read_header(bearer: str) -> dict[str, Any]:
+    """Return the header of a JWT, which is not verified yet."""
+    import jwt
+
+    try:
+        return jwt.get_unverified_header(bearer)
+    except (jwt.PyJWTError, ValueError):
+        raise InvalidClaim("the bearer token is not a JWT") from None
+
+
+def _check_signature(bearer: str, keys: list["PublicKey"], algorithm: str) -> dict[str, Any]:
+    """Return the claims of a JWT if one of the keys has signed it."""
+    import jwt
+
+    # The claims have rules of their own here (`claims`), which differ from those of the library.
+    options = {f"verify_{name}": False for name in ("exp", "nbf", "iat", "aud", "iss", "sub", "jti")}
+    for key in keys:
+        try:
+            return jwt.decode(bearer, key, algorithms=[algorithm], options=cast(Any, options))
+        except jwt.InvalidSignatureError:
+            continue
+        except (jwt.PyJWTError, ValueError) as error:
+            raise InvalidClaim(f"the bearer token is not valid: {error}") from None
+    raise InvalidClaim("no known key successfully validated the token signature")
+
+
+async def _verify_kubernetes(method: AuthMethod, bearer: str) -> Attributes:
+    """Let the API server review the token, and read the service account that it belongs to."""
+    from .json_client import request_json
+
+    config = read_kubernetes_config(method)
+    review = {"kind": "TokenReview", "apiVersion": "authentication.k8s.io/v1", "spec": {"token": bearer}}
+    reply = await request_json(f"{config.url}/apis/authentication.k8s.io/v1/tokenreviews", config.ca, config.token, review)
+    status = _get_object(reply, "status")
+    if status.get("error"):
+        raise InvalidClaim(f"lookup failed: {status['error']}")
+    if status.get("authenticated") is not True:
+        raise InvalidClaim("lookup failed: service account jwt not valid")
+    user = _get_object(status, "user")
+    match str(user.get("username")).split(":"):
+        case ["system", "serviceaccount", namespace, name] if _is_path_segment(namespace) and _is_path_segment(name):
+            pass
+        case _:
+            raise InvalidClaim("lookup failed: username returned is not a service account")
+    account = await request_json(f"{config.url}/api/v1/namespaces/{namespace}/serviceaccounts/{name}", config.ca, config.token)
+    service = _get_object(_get_object(account, "metadata"), "annotations").get(_SERVICE_NAME_ANNOTATION)
+    return from_service_account(ServiceAccount(namespace, str(service or name), str(user.get("uid") or "")))
+
+
+def _get_object(document: dict[str, Any], name: str) -> dict[str, Any]:
+    value = document.get(name)
+    return value if isinstance(value, dict) else {}
+
+
+def _is_path_segment(name: str) -> bool:
+    return name.replace("-", "").replace(".", "").isalnum()

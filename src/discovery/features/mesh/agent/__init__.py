@@ -1,0 +1,1 @@
+"""Parts of the mesh that run on every agent."""

@@ -1,0 +1,149 @@
+"""Certificates that servers issue to client agents (`auto_encrypt`).
+
+A client agent without a certificate file requests its certificate on a type of connection that needs none. It renews the
+certificate before it expires, and after a change of the root. Servers trust the authority of Connect for this purpose.
+
+Source: Consul documentation, auto-encryption.
+"""
+
+import asyncio
+import logging
+import random
+import time
+from collections.abc import Callable
+from typing import Final
+
+from discovery.config.options import Options
+from discovery.daemon.certificates import Certificates
+from discovery.features.mesh.ca.identity import agent_uri
+from discovery.features.mesh.ca.renewal import ROTATION_SECONDS, choose_renewal_time
+from discovery.model import methods
+from discovery.model.connect import AgentCertificate, CaSignRequest
+from discovery.model.delegate import Delegate
+from discovery.model.errors import DiscoveryError, NoServers
+from discovery.model.requests import DCSpecificRequest
+from discovery.telemetry import fields
+from discovery.transport.dialer import Dialer
+from discovery.transport.rpc.client import NoReply, RpcError
+from discovery.transport.rpc.single_call import call_without_certificate
+
+_log = logging.getLogger(__name__)
+
+_UNKNOWN_TRUST_DOMAIN: Final = "dummy.trustdomain"
+"""Placeholder, which the server replaces. Consul's agents use the same one."""
+_CALL_TIMEOUT_SECONDS: Final = 10.0
+_SEARCH_SECONDS: Final = 0.1
+"""Time between two attempts while gossip has not found a server."""
+_RETRY_SECONDS: Final = (1.0, 5.0)
+"""Range of the random time between two attempts."""
+_MAX_WAIT_SECONDS: Final = 600.0
+
+
+def needs_certificate(options: Options) -> bool:
+    """Return whether a client agent requests its certificate from a server."""
+    return options.auto_encrypt.tls and not options.tls.internal_rpc.cert_file
+
+
+class CertificateRequester:
+    """Task of a client agent. `list_servers` returns the addresses of the servers, `token` the token of the agent.
+
+    `on_issued` is called when the agent has a certificate, so that it can repeat what has failed without one.
+    """
+
+    def __init__(
+        self,
+        options: Options,
+        certificates: Certificates,
+        delegate: Delegate,
+        *,
+        list_servers: Callable[[], list[str]],
+        token: Callable[[], str],
+        on_issued: Callable[[], object],
+        rng: random.Random,
+    ) -> None:
+        self._options = options
+        self._certificates = certificates
+        self._delegate = delegate
+        self._dialer = Dialer(certificates.rpc)
+        self._list_servers = list_servers
+        self._token = token
+        self._on_issued = on_issued
+        self._rng = rng
+
+    async def run(self) -> None:
+        """Request a certificate, and renew it whenever it is due, until cancelled."""
+        while True:
+            try:
+                reply = await self._request()
+            except NoServers:
+                await asyncio.sleep(_SEARCH_SECONDS)
+                continue
+            except (RpcError, NoReply) as error:
+                delay = self._rng.uniform(*_RETRY_SECONDS)
+                _log.warning(
+                    "no server has issued a certificate for this agent, will retry: check auto_encrypt.allow_tls on the servers, "
+                    "ca_file, and the permission node:write of the agent token",
+                    extra=fields(error=error, retry_seconds=round(delay, 1)),
+                )
+                await asyncio.sleep(delay)
+                continue
+            issued = reply.issued_cert
+            _log.info("certificate issued", extra=fields(uri=issued.agent_uri, valid_until=issued.valid_before))
+            self._on_issued()
+            await self._wait_until_due(reply)
+
+    async def _request(self) -> AgentCertificate:
+        """Request a certificate from one of the servers, and use it."""
+        options = self._options
+        servers = self._list_servers()
+        if not servers:
+            raise NoServers
+        uri = agent_uri(_UNKNOWN_TRUST_DOMAIN, options.datacenter, options.node_name)
+        names = ("localhost", *options.auto_encrypt.dns_san)
+        addresses = ("127.0.0.1", "::1", *options.auto_encrypt.ip_san)
+        csr, key = await asyncio.to_thread(_create_signing_request, uri, names, addresses)
+        request = CaSignRequest(datacenter=options.datacenter, token=self._token(), csr=csr)
+        reply = await call_without_certificate(
+            self._dialer, self._rng.choice(servers), methods.AUTO_ENCRYPT_SIGN, request, timeout=_CALL_TIMEOUT_SECONDS
+        )
+        self._certificates.use_issued(reply.issued_cert.cert_pem, key, check_names=reply.verify_server_hostname)
+        return reply
+
+    async def _wait_until_due(self, reply: AgentCertificate) -> None:
+        """Wait until the time of the renewal, or until a random moment after a change of the root."""
+        roots = reply.connect_ca_roots
+        active, index = roots.active_root_id, roots.index
+        renew_at = choose_renewal_time(reply.issued_cert, self._rng) / 1e9
+        while (remaining := renew_at - time.time()) > 0:
+            query = DCSpecificRequest(min_query_index=index, max_query_time=int(min(remaining, _MAX_WAIT_SECONDS) * 1e9))
+            try:
+                roots = await self._delegate.call(methods.CONNECT_CA_ROOTS, query)
+            except DiscoveryError:
+                # Without a server, there is no new certificate either.
+                await asyncio.sleep(self._rng.uniform(*_RETRY_SECONDS))
+                continue
+            if roots.active_root_id != active:
+                await asyncio.sleep(self._rng.uniform(0, ROTATION_SECONDS))
+                return
+            index = roots.index
+
+
+async def trust_issued_certificates(delegate: Delegate, certificates: Certificates) -> None:
+    """Let this server accept the certificates of client agents, also after a change of the root. Runs until cancelled."""
+    index = 0
+    while True:
+        query = DCSpecificRequest(allow_stale=True, min_query_index=index, max_query_time=int(_MAX_WAIT_SECONDS * 1e9))
+        try:
+            reply = await delegate.call(methods.CONNECT_CA_ROOTS, query)
+        except DiscoveryError as error:
+            _log.debug("root certificates not read, will retry", extra=fields(error=error))
+            await asyncio.sleep(_RETRY_SECONDS[0])
+            continue
+        certificates.trust("".join(root.root_cert for root in reply.roots or ()))
+        index = reply.index
+
+
+def _create_signing_request(uri: str, names: tuple[str, ...], addresses: tuple[str, ...]) -> tuple[str, str]:
+    from discovery.features.mesh.ca import certificates
+
+    return certificates.create_signing_request(uri, names, addresses)

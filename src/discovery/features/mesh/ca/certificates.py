@@ -1,0 +1,381 @@
+"""Creation and signing of X.509 certificates. Keys and certificates are text in PEM, times are nanoseconds since 1970.
+
+These functions may take long, for example to create an RSA key. Call them in a thread.
+
+Source of the fields: certificates of Consul 1.8.7.
+"""
+
+import hashlib
+from collections.abc import Sequence
+from datetime import UTC, datetime, timedelta
+from ipaddress import ip_address
+from typing import Final
+
+import msgspec
+from cryptography import x509
+from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
+from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes
+from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+
+from discovery.model.connect import CaAuthority, CaRoot, IssuedCertificate
+from discovery.model.errors import InvalidRequest, RequestFailed
+from discovery.model.timestamp import Timestamp
+
+from .identity import AgentIdentity, ServiceIdentity, agent_uri, authority_uri, common_name, parse_uri, service_uri, trust_domain
+from .roots import intermediate_id
+from .settings import InvalidSettings
+
+_ROOT_NAME: Final = "Consul CA Root Cert"
+_CURVES: Final[dict[int, ec.EllipticCurve]] = {
+    224: ec.SECP224R1(), 256: ec.SECP256R1(), 384: ec.SECP384R1(), 521: ec.SECP521R1(),
+}  # fmt: skip
+_CLOCK_DRIFT: Final = timedelta(minutes=1)
+_CROSS_SIGNED_LIFETIME: Final = timedelta(days=7)
+_MAX_REQUEST_LENGTH: Final = 64 * 1024
+
+PrivateKey = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey
+
+
+class SigningRequest(msgspec.Struct, frozen=True):
+    """Checked request to sign a certificate. `dns_names` and `ip_addresses` are signed only for an agent."""
+
+    identity: ServiceIdentity | AgentIdentity
+    public_key: CertificatePublicKeyTypes
+    dns_names: tuple[str, ...] = ()
+    ip_addresses: tuple[str, ...] = ()
+    gateway_names: tuple[str, ...] = ()
+    """DNS names that the server has approved for a service."""
+
+
+# --- Keys -------------------------------------------------------------------------------------------------------------
+
+
+def create_key(key_type: str, bits: int) -> str:
+    """Return a new private key."""
+    key = rsa.generate_private_key(65537, bits) if key_type == "rsa" else ec.generate_private_key(_CURVES[bits])
+    return _format_key(key)
+
+
+def _format_key(key: PrivateKey) -> str:
+    form = serialization.PrivateFormat.TraditionalOpenSSL
+    return key.private_bytes(serialization.Encoding.PEM, form, serialization.NoEncryption()).decode()
+
+
+def _load_key(text: str) -> PrivateKey:
+    """Read a private key. The error does not contain it."""
+    try:
+        key = serialization.load_pem_private_key(text.encode(), password=None)
+    except (ValueError, TypeError, UnsupportedAlgorithm):
+        raise InvalidSettings("PrivateKey is not a private key in PEM without a password") from None
+    if not isinstance(key, ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey):
+        raise InvalidSettings("PrivateKey must be an EC or an RSA key")
+    return key
+
+
+def _key_id(key: CertificatePublicKeyTypes) -> bytes:
+    encoded = key.public_bytes(serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo)
+    return hashlib.sha256(encoded).digest()
+
+
+def is_same_key(first: str, second: str) -> bool:
+    """Return whether two texts contain the same private key."""
+    return first == second or _key_id(_load_key(first).public_key()) == _key_id(_load_key(second).public_key())
+
+
+# --- Roots ------------------------------------------------------------------------------------------------------------
+
+
+def create_root(private_key: str, cluster_id: str, serial: int, now: int, lifetime: int) -> CaRoot:
+    """Return a new self-signed root."""
+    key = _load_key(private_key)
+    public_key = key.public_key()
+    identifier = _key_id(public_key)
+    domain = trust_domain(cluster_id)
+    name = _create_name(f"pri-{identifier.hex()[:8]}.consul.ca.{cluster_id[:8]}.consul")
+    start = _to_datetime(now)
+    builder = (
+        x509.CertificateBuilder()
+        .subject_name(name)
+        .issuer_name(name)
+        .public_key(public_key)
+        .serial_number(serial)
+        .not_valid_before(start)
+        .not_valid_after(start + timedelta(microseconds=lifetime // 1000))
+    )
+    builder = _add_authority_extensions(builder, identifier, identifier, domain)
+    return describe_root(_to_pem(builder.sign(key, hashes.SHA256())), private_key, cluster_id)
+
+
+def describe_root(root_cert: str, private_key: str, cluster_id: str) -> CaRoot:
+    """Return the record of a root certificate. Raises `InvalidSettings` if it cannot be used with the key."""
+    try:
+        certificate = x509.load_pem_x509_certificate(root_cert.encode())
+        is_authority = certificate.extensions.get_extension_for_class(x509.BasicConstraints).value.ca
+    except (ValueError, x509.ExtensionNotFound):
+        raise InvalidSettings("RootCert is not the certificate of an authority in PEM") from None
+    key = _load_key(private_key)
+    if not is_authority or _key_id(_get_public_key(certificate)) != _key_id(key.public_key()):
+        raise InvalidSettings("RootCert is not the certificate of an authority with this PrivateKey")
+    return CaRoot(
+        id=_format_hex(certificate.fingerprint(hashes.SHA1())),
+        name=_ROOT_NAME,
+        serial_number=certificate.serial_number & 0xFFFF_FFFF_FFFF_FFFF,
+        signing_key_id=_format_hex(_get_key_id(certificate)),
+        external_trust_domain=cluster_id,
+        not_before=_to_timestamp(certificate.not_valid_before_utc),
+        not_after=_to_timestamp(certificate.not_valid_after_utc),
+        root_cert=root_cert if root_cert.endswith("\n") else f"{root_cert}\n",
+        active=True,
+        private_key_type="rsa" if isinstance(key, rsa.RSAPrivateKey) else "ec",
+        private_key_bits=key.key_size,
+    )
+
+
+def cross_sign(new_root: str, old_root: str, old_key: str, serial: int, now: int) -> str:
+    """Return a certificate for the key of the new root that the old root signs.
+
+    Clients that only trust the old root can verify certificates of the new one with it.
+    """
+    new, old = x509.load_pem_x509_certificate(new_root.encode()), x509.load_pem_x509_certificate(old_root.encode())
+    start = _to_datetime(now) - _CLOCK_DRIFT
+    builder = (
+        x509.CertificateBuilder()
+        .subject_name(new.subject)
+        .issuer_name(old.subject)
+        .public_key(_get_public_key(new))
+        .serial_number(serial)
+        .not_valid_before(start)
+        .not_valid_after(start + _CROSS_SIGNED_LIFETIME)
+    )
+    names = new.extensions.get_extension_for_class(x509.SubjectAlternativeName).value if _has_names(new) else None
+    uris = names.get_values_for_type(x509.UniformResourceIdentifier) if names is not None else []
+    domain = uris[0].partition("://")[2] if uris else ""
+    builder = _add_authority_extensions(builder, _get_key_id(new), _get_key_id(old), domain)
+    return _to_pem(builder.sign(_load_key(old_key), hashes.SHA256()))
+
+
+def _has_names(certificate: x509.Certificate) -> bool:
+    return any(extension.oid == x509.SubjectAlternativeName.oid for extension in certificate.extensions)
+
+
+def _add_authority_extensions(
+    builder: x509.CertificateBuilder, key_id: bytes, issuer_key_id: bytes, domain: str, path_length: int | None = None
+) -> x509.CertificateBuilder:
+    builder = (
+        builder.add_extension(x509.BasicConstraints(ca=True, path_length=path_length), critical=True)
+        .add_extension(_create_key_usage(is_authority=True), critical=True)
+        .add_extension(x509.SubjectKeyIdentifier(key_id), critical=False)
+        .add_extension(x509.AuthorityKeyIdentifier(issuer_key_id, None, None), critical=False)
+    )
+    if domain:
+        names = x509.SubjectAlternativeName([x509.UniformResourceIdentifier(authority_uri(domain))])
+        builder = builder.add_extension(names, critical=False)
+    return builder
+
+
+# --- Intermediates of secondary datacenters ---------------------------------------------------------------------------
+
+
+def create_intermediate_request(private_key: str, domain: str) -> str:
+    builder = x509.CertificateSigningRequestBuilder().subject_name(x509.Name([]))
+    builder = builder.add_extension(_create_alternative_names(authority_uri(domain)), critical=True)
+    return builder.sign(_load_key(private_key), hashes.SHA256()).public_bytes(serialization.Encoding.PEM).decode()
+
+
+def sign_intermediate(request: str, root: CaRoot, authority: CaAuthority, serial: int, now: int, lifetime: int) -> str:
+    """Return the certificate of an authority that can only sign leaf certificates. Raises `RequestFailed`."""
+    public_key, names = _load_signing_request(request)
+    domain = trust_domain(authority.cluster_id)
+    if names.get_values_for_type(x509.UniformResourceIdentifier) != [authority_uri(domain)]:
+        raise InvalidRequest(f"incoming CSR is not for our trust domain: expected the URI {authority_uri(domain)}")
+    issuer, identifier = x509.load_pem_x509_certificate(root.root_cert.encode()), _key_id(public_key)
+    name = _create_name(f"sec-{identifier.hex()[:8]}.consul.ca.{authority.cluster_id[:8]}.consul")
+    builder = _begin_certificate(issuer, serial, now, lifetime).subject_name(name).public_key(public_key)
+    builder = _add_authority_extensions(builder, identifier, _get_key_id(issuer), domain, path_length=0)
+    return _to_pem(builder.sign(_load_key(authority.private_key), hashes.SHA256()))
+
+
+def describe_intermediate(certificate: str, private_key: str, root: CaRoot, cross_signed: Sequence[str]) -> CaRoot:
+    """Return the row of an intermediate (`roots`). Raises `RequestFailed` unless `root` has signed it for this key."""
+    try:
+        issuer = x509.load_pem_x509_certificate(root.root_cert.encode())
+        x509.load_pem_x509_certificate(certificate.encode()).verify_directly_issued_by(issuer)
+    except (ValueError, TypeError, InvalidSignature):
+        raise RequestFailed(
+            f"the intermediate certificate is not from the root {root.id}, which may have been replaced"
+        ) from None
+    row = describe_root(certificate, private_key, root.external_trust_domain)
+    return msgspec.structs.replace(row, id=intermediate_id(root), intermediate_certs=[*cross_signed, row.root_cert])
+
+
+# --- Leaf certificates ------------------------------------------------------------------------------------------------
+
+
+def create_signing_request(uri: str, dns_names: Sequence[str] = (), ip_addresses: Sequence[str] = ()) -> tuple[str, str]:
+    """Create a key. Return a request to sign a certificate for it, and the key."""
+    identity = parse_uri(uri)
+    assert identity is not None
+    key = ec.generate_private_key(ec.SECP256R1())
+    names = _create_alternative_names(uri, dns_names, ip_addresses)
+    builder = x509.CertificateSigningRequestBuilder().subject_name(_create_name(common_name(identity)))
+    request = builder.add_extension(names, critical=False).sign(key, hashes.SHA256())
+    return request.public_bytes(serialization.Encoding.PEM).decode(), _format_key(key)
+
+
+def _load_signing_request(text: str) -> tuple[CertificatePublicKeyTypes, x509.SubjectAlternativeName]:
+    """Return the key and the names in a request with a correct signature. Raises `RequestFailed`."""
+    if len(text) > _MAX_REQUEST_LENGTH:
+        raise InvalidRequest(
+            f"the certificate signing request has {len(text)} characters, expected at most {_MAX_REQUEST_LENGTH}"
+        )
+    if "-----BEGIN" not in text:
+        raise InvalidRequest("no PEM-encoded data found")
+    if "CERTIFICATE REQUEST-----" not in text:
+        raise InvalidRequest("first PEM-block should be CERTIFICATE REQUEST type")
+    try:
+        request = x509.load_pem_x509_csr(text.encode())
+        is_valid = request.is_signature_valid
+        names = request.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+        public_key = request.public_key()
+    except x509.ExtensionNotFound:
+        raise InvalidRequest("URI must be either service or agent") from None
+    except (ValueError, InvalidSignature, UnsupportedAlgorithm, x509.DuplicateExtension):
+        raise InvalidRequest("the certificate signing request is damaged") from None
+    if not is_valid:
+        raise InvalidRequest("the certificate signing request has a wrong signature")
+    return public_key, names
+
+
+def parse_signing_request(text: str) -> SigningRequest:
+    """Check a request, including its signature. Raises `RequestFailed`."""
+    public_key, names = _load_signing_request(text)
+    uris = names.get_values_for_type(x509.UniformResourceIdentifier)
+    identity = parse_uri(uris[0]) if len(uris) == 1 else None
+    if identity is None:
+        raise InvalidRequest("SPIFFE ID in CSR must be a service or agent ID")
+    return SigningRequest(
+        identity,
+        public_key,
+        tuple(names.get_values_for_type(x509.DNSName)),
+        tuple(str(address) for address in names.get_values_for_type(x509.IPAddress)),
+    )
+
+
+def sign(request: SigningRequest, root: CaRoot, private_key: str, serial: int, now: int, lifetime: int) -> IssuedCertificate:
+    """Sign a certificate. It is valid for `lifetime` nanoseconds, but not longer than the root.
+
+    After a rotation, `cert_pem` also has the certificates that connect the root with the one before.
+    """
+    issuer = x509.load_pem_x509_certificate(root.root_cert.encode())
+    identity = request.identity
+    if isinstance(identity, ServiceIdentity):
+        uri = service_uri(identity.trust_domain, identity.datacenter, identity.service)
+        names = _create_alternative_names(uri, request.gateway_names)
+    else:
+        uri = agent_uri(identity.trust_domain, identity.datacenter, identity.node)
+        names = _create_alternative_names(uri, request.dns_names, request.ip_addresses)
+    certificate = (
+        _begin_certificate(issuer, serial, now, lifetime)
+        .subject_name(_create_name(common_name(identity)))
+        .public_key(request.public_key)
+        .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
+        .add_extension(_create_key_usage(is_authority=False), critical=True)
+        .add_extension(x509.ExtendedKeyUsage([ExtendedKeyUsageOID.CLIENT_AUTH, ExtendedKeyUsageOID.SERVER_AUTH]), critical=False)
+        .add_extension(x509.SubjectKeyIdentifier(_key_id(request.public_key)), critical=False)
+        .add_extension(x509.AuthorityKeyIdentifier(_get_key_id(issuer), None, None), critical=False)
+        .add_extension(names, critical=False)
+        .sign(_load_key(private_key), hashes.SHA256())
+    )
+    is_service = isinstance(identity, ServiceIdentity)
+    return IssuedCertificate(
+        serial_number=_format_hex(serial.to_bytes((serial.bit_length() + 7) // 8, "big")),
+        cert_pem=_to_pem(certificate) + "".join(root.intermediate_certs or ()),
+        service=identity.service if isinstance(identity, ServiceIdentity) else "",
+        service_uri=uri if is_service else "",
+        agent=identity.node if isinstance(identity, AgentIdentity) else "",
+        agent_uri="" if is_service else uri,
+        valid_after=_to_timestamp(certificate.not_valid_before_utc),
+        valid_before=_to_timestamp(certificate.not_valid_after_utc),
+        create_index=serial,
+        modify_index=serial,
+    )
+
+
+def _create_alternative_names(
+    uri: str, dns_names: Sequence[str] = (), ip_addresses: Sequence[str] = ()
+) -> x509.SubjectAlternativeName:
+    return x509.SubjectAlternativeName(
+        [
+            x509.UniformResourceIdentifier(uri),
+            *map(x509.DNSName, dns_names),
+            *(x509.IPAddress(ip_address(address)) for address in ip_addresses),
+        ]
+    )
+
+
+# --- Parts of certificates --------------------------------------------------------------------------------------------
+
+
+def _begin_certificate(issuer: x509.Certificate, serial: int, now: int, lifetime: int) -> x509.CertificateBuilder:
+    """Begin a certificate that is not valid for longer than its issuer. Raises `RequestFailed` if that has expired."""
+    start, latest = _to_datetime(now), issuer.not_valid_after_utc
+    if latest <= start:
+        raise RequestFailed(
+            f"the certificate of the authority expired at {latest.isoformat()}: rotate the root, or restore the connection to "
+            "the primary datacenter"
+        )
+    return (
+        x509.CertificateBuilder()
+        .issuer_name(issuer.subject)
+        .serial_number(serial)
+        .not_valid_before(start - _CLOCK_DRIFT)
+        .not_valid_after(min(start + timedelta(microseconds=lifetime // 1000), latest))
+    )
+
+
+def _create_name(common_name: str) -> x509.Name:
+    return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name)])
+
+
+def _create_key_usage(*, is_authority: bool) -> x509.KeyUsage:
+    return x509.KeyUsage(
+        digital_signature=True,
+        content_commitment=False,
+        key_encipherment=not is_authority,
+        data_encipherment=not is_authority,
+        key_agreement=not is_authority,
+        key_cert_sign=is_authority,
+        crl_sign=is_authority,
+        encipher_only=False,
+        decipher_only=False,
+    )
+
+
+def _get_public_key(certificate: x509.Certificate) -> CertificatePublicKeyTypes:
+    return certificate.public_key()
+
+
+def _get_key_id(certificate: x509.Certificate) -> bytes:
+    """Return the key identifier in a certificate. Authorities from other programs may have one that is computed differently."""
+    try:
+        return certificate.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value.digest
+    except x509.ExtensionNotFound:
+        return _key_id(certificate.public_key())
+
+
+def _to_pem(certificate: x509.Certificate) -> str:
+    return certificate.public_bytes(serialization.Encoding.PEM).decode()
+
+
+def _format_hex(data: bytes) -> str:
+    return data.hex(":")
+
+
+def _to_datetime(time: int) -> datetime:
+    return datetime.fromtimestamp(time // 10**9, UTC)
+
+
+def _to_timestamp(moment: datetime) -> Timestamp:
+    return Timestamp(int(moment.timestamp()) * 10**9)

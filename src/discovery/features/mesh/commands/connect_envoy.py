@@ -1,0 +1,299 @@
+"""`connect envoy`: Envoy as a sidecar or an ingress gateway."""
+
+import json
+import os
+import shutil
+import ssl
+import sys
+import tempfile
+from collections.abc import Mapping, Sequence
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Final, NoReturn
+
+import msgspec
+
+from discovery.cli.action import Action
+from discovery.cli.client import Client, StatusError, create_client, error_context
+from discovery.cli.client_tls import list_certificates
+from discovery.cli.endpoint import AGENT_FLAGS, resolve_tls_files
+from discovery.cli.errors import CommandError, format_file_error
+from discovery.cli.flags import ARGUMENTS, Arguments, Flag, FlagType
+from discovery.config.interfaces import list_interfaces
+from discovery.config.templates import expand_addresses
+from discovery.features.mesh.envoy.bootstrap import Bootstrap, build_bootstrap, parse_address, split_address
+from discovery.features.mesh.envoy.clusters import is_ip_address
+from discovery.features.mesh.envoy.inputs import INGRESS
+from discovery.features.mesh.envoy.support import find_kind_refusal, find_refusals
+from discovery.features.mesh.envoy.tls import build_tls_socket
+from discovery.features.mesh.envoy.values import ALL_ADDRESSES, LOOPBACK, Json
+from discovery.local.central_merge import list_entry_names, merge_defaults
+from discovery.model.identifiers import join_host_port
+from discovery.model.records import NodeService
+
+from .sidecars import find_sidecar_id
+
+_GRPC_PORT: Final = 8502
+_HOT_RESTART_OPTIONS: Final = ("--restart-epoch", "--base-id", "--use-dynamic-base-id", "--disable-hot-restart")
+
+
+def _run(args: Arguments) -> None:
+    _validate_flags(args)
+    if find_spec("xds") is None:
+        raise CommandError("Envoy needs packages that are not installed. Install them with: pip install 'discovery[mesh]'")
+    program = "" if args.flag("bootstrap") else _find_envoy(args.text("envoy-binary"))
+    try:
+        with error_context("Error querying the agent"):
+            inputs = _read_inputs(args, create_client(args))
+            bootstrap = json.dumps(build_bootstrap(inputs), indent=2)
+        if program:
+            _execute(program, bootstrap, args.positional, inputs.environment)
+    except ValueError as error:
+        raise CommandError(f"Error preparing configuration: {error}") from None
+    except OSError as error:
+        raise CommandError(f"Error starting Envoy: {format_file_error('open', error)}") from None
+    print(bootstrap)
+
+
+def _validate_flags(args: Arguments) -> None:
+    gateway = "mesh" if args.flag("mesh-gateway") else args.text("gateway")
+    if gateway not in ("", "api", "ingress", "mesh", "terminating"):
+        raise CommandError("Gateway must be one of: api, terminating, mesh, or ingress")
+    if gateway and (refusal := find_kind_refusal(f"{gateway}-gateway")):
+        raise CommandError(f"Cannot run Envoy: {refusal}")
+    if args.flag("register") and not gateway:
+        raise CommandError("Auto-Registration can only be used for gateways")
+    if gateway and args.text("sidecar-for"):
+        raise CommandError("Only one of -gateway or -sidecar-for may be provided")
+    # Orchestrators pass these flags in every mode, so they are not refused.
+    unused = {flag.name for flag in _FLAGS_WITHOUT_EFFECT}
+    unused |= set() if args.flag("register") else {"address", "wan-address", "bind-address", "deregister-after-critical"}
+    unused |= {"envoy-binary"} if args.flag("bootstrap") else set()
+    for name in sorted(args.explicit & unused):
+        print(f"Warning: -{name} has no effect", file=sys.stderr)
+
+
+def _read_inputs(args: Arguments, client: Client) -> Bootstrap:
+    agent = client.get("/v1/agent/self", accept=(200, 403))
+    options = agent.json()["DebugConfig"] if agent.status == 200 else {}
+    grpc = args.text("grpc-addr") or os.environ.get("CONSUL_GRPC_ADDR") or _find_grpc_address(client, options)
+    agent_tls, admin_address = _build_agent_tls(args, client, grpc), parse_address(args.text("admin-bind"))
+    registration = client.get(f"/v1/agent/service/{_find_proxy_id(args, client)}").json()
+    service = msgspec.convert(registration, NodeService)
+    return Bootstrap(
+        proxy_id=service.id,
+        service=service.proxy.destination_service_name or service.service,
+        datacenter=registration.get("Datacenter") or options.get("Datacenter", ""),
+        token=client.endpoint.token,
+        agent_address=parse_address(grpc),
+        agent_tls=agent_tls,
+        admin_address=admin_address,
+        admin_log=args.text("admin-access-log-path"),
+        prometheus_path=args.text("prometheus-scrape-path"),
+        config=_read_config(args, client, service),
+        environment=_select_environment(client.endpoint.token),
+    )
+
+
+def _select_environment(token: str) -> dict[str, str]:
+    """Return the environment without credentials for the agent. Settings of Envoy can copy variables into requests."""
+    return {
+        name: value for name, value in os.environ.items() if not name.startswith("CONSUL_") and not (token and value == token)
+    }
+
+
+# --- Registration -----------------------------------------------------------------------------------------------------
+
+
+def _find_proxy_id(args: Arguments, client: Client) -> str:
+    proxy_id, service_id = args.text("proxy-id"), args.text("sidecar-for")
+    if not (proxy_id or service_id):
+        proxy_id, service_id = os.environ.get("CONNECT_PROXY_ID", ""), os.environ.get("CONNECT_SIDECAR_FOR", "")
+    if args.flag("register"):
+        return _register_gateway(args, client, proxy_id)
+    if args.text("gateway"):
+        return proxy_id or _find_gateway_id(client, args.text("service"))
+    if not (proxy_id or service_id):
+        raise CommandError("No proxy ID specified. One of -proxy-id, -sidecar-for, or -gateway is required")
+    return proxy_id or find_sidecar_id(client, service_id)
+
+
+def _find_gateway_id(client: Client, name: str) -> str:
+    services = client.get("/v1/agent/services").json().values()
+    found = [service["ID"] for service in services if service.get("Kind") == INGRESS and name in ("", service["Service"])]
+    if len(found) != 1:
+        raise CommandError(f"The agent has {len(found)} matching ingress gateways, expected one. Pass -register or -proxy-id.")
+    return str(found[0])
+
+
+def _register_gateway(args: Arguments, client: Client, proxy_id: str) -> str:
+    """Register an ingress gateway, and return its ID."""
+    name = args.text("service") or INGRESS
+    host, port = _resolve_gateway_address(args.text("address"))
+    check = {"Name": "Ingress Gateway Listening", "TCP": join_host_port(host or LOOPBACK, port), "Interval": "10s"}
+    check["DeregisterCriticalServiceAfter"] = args.text("deregister-after-critical")
+    service: Json = {"Kind": INGRESS, "ID": proxy_id or name, "Name": name, "Address": host, "Port": port, "Check": check}
+    if args.text("wan-address"):
+        service["TaggedAddresses"] = {"wan": _to_service_address(args.text("wan-address"))}
+    if binds := {label: _to_service_address(text) for label, text in args.pairs("bind-address").items()}:
+        service["Proxy"] = {"Config": {"envoy_gateway_no_default_bind": True, "envoy_gateway_bind_addresses": binds}}
+    client.put("/v1/agent/service/register", service)
+    print(f"Registered service: {name}", file=sys.stderr)
+    return proxy_id or name
+
+
+def _resolve_gateway_address(text: str) -> tuple[str, int]:
+    host, port = split_address(expand_addresses(text, list_interfaces), "")
+    if host and not is_ip_address(host):
+        raise ValueError(f"the address {text!r} is not an IP address with a port")
+    return "" if host == ALL_ADDRESSES else host, port
+
+
+def _to_service_address(text: str) -> Json:
+    host, port = _resolve_gateway_address(text)
+    return {"Address": host or ALL_ADDRESSES, "Port": port}
+
+
+def _read_config(args: Arguments, client: Client, service: NodeService) -> Json:
+    """Return `Proxy.Config` with the central configuration and the flags. Refuse a proxy that is not supported."""
+    if refusal := find_kind_refusal(service.kind):
+        raise CommandError(f"Cannot run Envoy for {service.id}: {refusal}")
+    proxy = service.proxy
+    if not args.flag("no-central-config"):
+        try:
+            proxy = merge_defaults(service, {name: _read_entry(client, *name) for name in list_entry_names(service)})
+        except StatusError as error:
+            print(f"Warning: config entries not read, their settings for metrics may be missing: {error}", file=sys.stderr)
+    if refusals := sorted(set(find_refusals(msgspec.to_builtins(proxy)))):
+        raise CommandError(f"Cannot run Envoy for {service.id}: {'; '.join(refusals)}")
+    config = dict(proxy.config or {})
+    if port := args.number("envoy-ready-bind-port"):
+        config["envoy_ready_bind_addr"] = join_host_port(args.text("envoy-ready-bind-address"), port)
+    elif service.kind == INGRESS and service.port and args.text("gateway"):
+        # The check of the gateway connects to this port.
+        config.setdefault("envoy_ready_bind_addr", join_host_port(service.address or LOOPBACK, service.port))
+    return config
+
+
+def _read_entry(client: Client, kind: str, name: str) -> Json:
+    """Return a config entry. It is empty if it does not exist, or belongs to an upstream that the token may not read."""
+    response = client.get(f"/v1/config/{kind}/{name}", {"stale": True}, accept=(200, 403, 404))
+    return dict(response.json()) if response.status == 200 else {}
+
+
+# --- Connection to the agent ------------------------------------------------------------------------------------------
+
+
+def _find_grpc_address(client: Client, options: Json) -> str:
+    """Return the URL of the agent's gRPC port. `options` is empty if the token may not read them."""
+    host = client.endpoint.host or LOOPBACK
+    if not options:
+        print(f"Warning: the token lacks agent:read, assuming the gRPC port {_GRPC_PORT}. Set -grpc-addr.", file=sys.stderr)
+        return join_host_port(host, _GRPC_PORT)
+    for scheme, name in (("https", "GrpcTLS"), ("http", "Grpc")):
+        port, addresses = options.get("Ports", {}).get(name, -1), options.get("Addresses", {}).get(name)
+        if port > 0 and addresses:
+            is_shared = {host, ALL_ADDRESSES, "::"}.intersection(addresses) or addresses == options["Addresses"]["HTTP"]
+            address = host if is_shared and not addresses[0].startswith("unix://") else str(addresses[0])
+            return address if address.startswith("unix://") else f"{scheme}://{join_host_port(address, port)}"
+    raise CommandError(
+        f"The agent has no gRPC port, which Envoy needs. Add ports {{ grpc = {_GRPC_PORT} }} and restart the agent."
+    )
+
+
+def _build_agent_tls(args: Arguments, client: Client, address: str) -> Json | None:
+    """Return the transport socket for the gRPC port. An address without a scheme uses TLS if HTTP does, or if it has a CA."""
+    ca_file = args.text("grpc-ca-file") or os.environ.get("CONSUL_GRPC_CACERT", "")
+    ca_path = args.text("grpc-ca-path") or os.environ.get("CONSUL_GRPC_CAPATH", "")
+    if not (address.startswith("https://") or ("://" not in address and (client.endpoint.tls or ca_file or ca_path))):
+        return None
+    files = resolve_tls_files(args)
+    authorities = _read_authorities(ca_file, ca_path) or _read_authorities(files.ca_file, files.ca_path)
+    authorities = authorities or _read_authorities(ssl.get_default_verify_paths().cafile or "", "")
+    if not authorities:
+        raise CommandError("The gRPC port uses TLS, but no CA is known. Pass -grpc-ca-file.")
+    # Without the name, any owner of a certificate from the same CA could receive the token.
+    name = files.server_name or split_address(address, LOOPBACK)[0]
+    names = [name, "localhost"] if name == LOOPBACK else [name]
+    matchers = [{"san_type": "IP_ADDRESS" if is_ip_address(name) else "DNS", "matcher": {"exact": name}} for name in names]
+    validation = {"trusted_ca": {"inline_string": authorities}, "match_typed_subject_alt_names": matchers}
+    context: Json = {
+        "validation_context": validation,
+        "alpn_protocols": ["h2"],
+        "tls_params": {"tls_maximum_protocol_version": "TLSv1_3"},
+    }
+    if files.cert and files.key:
+        paths = {"certificate_chain": files.cert, "private_key": files.key}
+        context["tls_certificates"] = [{field: {"filename": os.path.abspath(path)} for field, path in paths.items()}]
+    return build_tls_socket("Upstream", common_tls_context=context)
+
+
+def _read_authorities(file: str, directory: str) -> str:
+    return "\n".join(Path(path).read_text() for path in (file, *list_certificates(directory)) if path)
+
+
+# --- Process ----------------------------------------------------------------------------------------------------------
+
+
+def _find_envoy(program: str) -> str:
+    if path := shutil.which(program):
+        return path
+    raise CommandError(f"Couldn't find envoy binary: {program} is not an executable file. Install Envoy, or pass -envoy-binary.")
+
+
+def _execute(program: str, bootstrap: str, arguments: Sequence[str], environment: Mapping[str, str]) -> NoReturn:
+    """Replace this process by Envoy. The configuration contains the token, so it is passed in a file without a name."""
+    # With hot restarts, two proxies on a machine need different base IDs.
+    if not any(argument.startswith(_HOT_RESTART_OPTIONS) for argument in arguments):
+        arguments = ["--disable-hot-restart", *arguments]
+    with tempfile.TemporaryFile("w+") as file:
+        file.write(bootstrap)
+        file.seek(0)
+        os.set_inheritable(file.fileno(), True)
+        os.execve(program, [program, "--config-path", f"/dev/fd/{file.fileno()}", *arguments], environment)
+
+
+_FLAGS_WITHOUT_EFFECT: Final = (
+    Flag("envoy-version", help="Version of Envoy. It has no effect."),
+    Flag("ignore-envoy-compatibility", FlagType.BOOL, "No effect: the version of Envoy is not checked."),
+    Flag("omit-deprecated-tags", FlagType.BOOL, "No effect: metrics never have Consul's deprecated tags."),
+    Flag("expose-servers", FlagType.BOOL, "No effect: it applies to mesh gateways."),
+)
+
+ENVOY: Final = Action(
+    "connect envoy [options] [-- ENVOY_OPTIONS]",
+    "Runs Envoy as a sidecar or an ingress gateway",
+    _run,
+    (
+        *AGENT_FLAGS,
+        *_FLAGS_WITHOUT_EFFECT,
+        Flag("sidecar-for", help="ID of the local service whose registered sidecar to run. Default: CONNECT_SIDECAR_FOR.",
+             excludes=("proxy-id",)),
+        Flag("proxy-id", help="ID of the registered proxy to run. Default: CONNECT_PROXY_ID."),
+        Flag("bootstrap", FlagType.BOOL, "Whether to print the configuration, with the token, instead of running Envoy.",
+             excludes=(ARGUMENTS,)),
+        Flag("envoy-binary", help="Name or path of the Envoy program.", default="envoy"),
+        Flag("admin-bind", help="Address and port of Envoy's admin interface, which has no access control.",
+             default="localhost:19000"),
+        Flag("admin-access-log-path", help="File for the access log of the admin interface.", default="/dev/null"),
+        Flag("grpc-addr", help="Address and port of the agent's gRPC interface, optionally with `http://`, `https://` or "
+             "`unix://`. Default: CONSUL_GRPC_ADDR, or the one that the agent reports."),
+        Flag("grpc-ca-file", help="File with the trusted CA certificates for gRPC. Default: CONSUL_GRPC_CACERT, or -ca-file."),
+        Flag("grpc-ca-path", help="Directory with trusted CA certificates for gRPC. Default: CONSUL_GRPC_CAPATH, or -ca-path."),
+        Flag("no-central-config", FlagType.BOOL, "Whether to build the configuration without reading config entries."),
+        Flag("prometheus-scrape-path", help="Path of the metrics at envoy_prometheus_bind_addr.", default="/metrics"),
+        Flag("envoy-ready-bind-address", help="Address for -envoy-ready-bind-port.", default=LOOPBACK,
+             needs=("envoy-ready-bind-port",)),
+        Flag("envoy-ready-bind-port", FlagType.UINT, "Port at which Envoy serves /ready."),
+        Flag("gateway", help="Kind of gateway to run. Only `ingress` is supported."),
+        Flag("mesh-gateway", FlagType.BOOL, "Older form of -gateway=mesh, which is not supported."),
+        Flag("register", FlagType.BOOL, "Whether to register the gateway first."),
+        Flag("service", help="Name of the gateway and of its config entry. Default for -register: ingress-gateway.",
+             needs=("gateway", "mesh-gateway")),
+        Flag("address", help="IP address of the gateway, and the port for its health check.", default=":8443"),
+        Flag("wan-address", help="IP address and port of the gateway for other datacenters."),
+        Flag("bind-address", FlagType.PAIRS, "Address of the listeners instead of -address, as `name=ip:port`. May be repeated."),
+        Flag("deregister-after-critical", help="Time after which a failed gateway is deregistered.", default="6h"),
+    ),
+    "The token needs service:write for the service, and read access to the upstreams, their sidecars and their nodes.",
+)  # fmt: skip

@@ -1,0 +1,99 @@
+"""`connect proxy`: the built-in proxy of the service mesh."""
+
+import logging
+import os
+from contextlib import closing
+from typing import Final
+
+from discovery.cli.action import Action
+from discovery.cli.client import Client, create_client, error_context
+from discovery.cli.endpoint import AGENT_FLAGS
+from discovery.cli.errors import CommandError
+from discovery.cli.flags import Arguments, Flag, FlagType
+from discovery.features.mesh.proxy.process import Proxy
+from discovery.features.mesh.proxy.registration import Registration
+from discovery.features.mesh.proxy.settings import (
+    ANY_HOST,
+    LOOPBACK,
+    Inbound,
+    Settings,
+    parse_address,
+    parse_registration,
+    parse_upstream,
+)
+from discovery.telemetry import LogOptions, Logs, fields
+
+from .sidecars import find_sidecar_id
+
+_log = logging.getLogger(__name__)
+
+_TIMEOUT_SECONDS: Final = 15.0
+_SETTING_FLAGS: Final = frozenset({"service", "service-addr", "listen", "upstream", "register", "register-id"})
+"""Flags that a registration replaces."""
+
+
+def _run(args: Arguments) -> None:
+    client = create_client(args)._replace(timeout_seconds=_TIMEOUT_SECONDS)
+    proxy_id = _find_proxy_id(client, args)
+    try:
+        settings = _read_registration(client, proxy_id) if proxy_id else _parse_flags(args)
+        logs = Logs(LogOptions(level=args.text("log-level"), json=args.flag("log-json")))
+    except ValueError as error:
+        raise CommandError(f"Error preparing configuration: {error}") from None
+    registration = None
+    if args.flag("register") and settings.inbound is not None and not proxy_id:
+        registration = Registration(client, settings.service, settings.inbound.bind, args.text("register-id"))
+    with closing(logs):
+        for name in sorted(args.explicit & {"pprof-addr", *(_SETTING_FLAGS if proxy_id else ())}):
+            _log.warning("flag has no effect", extra=fields(flag=f"-{name}"))
+        Proxy(client, settings, proxy_id, registration).run()
+
+
+def _find_proxy_id(client: Client, args: Arguments) -> str:
+    """Return the ID of the proxy's registration. Empty if flags describe the proxy."""
+    proxy_id, service_id = args.text("proxy-id"), args.text("sidecar-for")
+    if not (proxy_id or service_id or args.text("service")):
+        proxy_id, service_id = os.environ.get("CONNECT_PROXY_ID", ""), os.environ.get("CONNECT_SIDECAR_FOR", "")
+    return proxy_id or (service_id and find_sidecar_id(client, service_id))
+
+
+def _read_registration(client: Client, proxy_id: str) -> Settings:
+    with error_context("Error reading the registration of the proxy"):
+        return parse_registration(client.get(f"/v1/agent/service/{proxy_id}").json())
+
+
+def _parse_flags(args: Arguments) -> Settings:
+    listen, local = args.text("listen"), args.text("service-addr")
+    if not args.text("service"):
+        raise ValueError("-service, -sidecar-for or -proxy-id must be specified")
+    if bool(listen) != bool(local):
+        raise ValueError("-listen and -service-addr must be specified together")
+    if args.flag("register") and not listen:
+        raise ValueError("-register may only be specified with -listen")
+    inbound = Inbound(parse_address(listen, ANY_HOST), parse_address(local, LOOPBACK)) if listen else None
+    return Settings(args.text("service"), inbound, tuple(map(parse_upstream, args.texts("upstream"))))
+
+
+PROXY: Final = Action(
+    "connect proxy [options]",
+    "Runs the built-in proxy, which connects services with mutual TLS",
+    _run,
+    (
+        *AGENT_FLAGS,
+        Flag("sidecar-for", help="ID of the local service whose registered sidecar to run. Default: CONNECT_SIDECAR_FOR.",
+             excludes=("proxy-id",)),
+        Flag("proxy-id", help="ID of the registered proxy to run. Default: CONNECT_PROXY_ID."),
+        Flag("service", help="Name of the service, for a proxy without a registration."),
+        Flag("upstream", FlagType.LIST, "Service and its local port, as `name:port` or `name:host:port`. `name.query` is a "
+             "prepared query. May be repeated."),
+        Flag("listen", help="Address and port for connections from other proxies. Requires -service-addr."),
+        Flag("service-addr", help="Address and port of the local service. Requires -listen."),
+        Flag("register", FlagType.BOOL, "Whether to register the proxy while it runs. Requires -listen."),
+        Flag("register-id", help="Suffix of the ID for -register, if an agent has several proxies of one service.",
+             needs=("register",)),
+        Flag("log-level", help="Lowest level of log lines: trace, debug, info, warn or error.", default="INFO"),
+        Flag("log-json", FlagType.BOOL, "Whether to write log lines as JSON."),
+        Flag("pprof-addr", help="Address for profiles in Consul. It has no effect."),
+    ),
+    "The token needs service:write for the service, and read access to the upstreams and their nodes.",
+)  # fmt: skip

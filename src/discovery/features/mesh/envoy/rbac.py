@@ -1,0 +1,85 @@
+"""Conversion of intentions to the rules of Envoy's RBAC filters.
+
+The first matching intention or permission decides, but Envoy's rules have no order. So the rules list what is allowed, and
+each one excludes the cases that an earlier intention or permission decides.
+"""
+
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+from discovery.features.mesh.ca.identity import service_uri_suffix
+from discovery.model.config_entries import WILDCARD
+from discovery.model.records import Intention
+
+from .matchers import match_header, match_methods, match_text
+from .values import Json
+
+DENY_ALL: Final[Json] = {"action": "ALLOW", "policies": {}}
+_ANY: Final[Json] = {"any": True}
+
+
+def build_rules(intentions: Iterable[Intention], *, allows_by_default: bool, is_http: bool) -> Json:
+    """Return the rules for the intentions that match one destination. Without `is_http`, permissions count as a denial."""
+    allowed = {
+        source: _list_allowed(intention, allows_by_default=allows_by_default, is_http=is_http)
+        for source, intention in sorted(_select_by_source(intentions).items())
+    }
+    for_others = allowed.pop(WILDCARD, [_ANY] if allows_by_default else [])
+    # An intention without effect must not change the rules, because a changed TCP listener drains its connections.
+    grants = [(_match_source(source), permissions) for source, permissions in allowed.items() if permissions != for_others]
+    others = {"not_id": {"or_ids": {"ids": [principal for principal, _ in grants]}}} if grants else _ANY
+    policies: Json = {}
+    for number, (principal, permissions) in enumerate([*grants, (others, for_others)]):
+        if permissions:
+            name = "consul-intentions-layer4" if permissions == [_ANY] else f"consul-intentions-layer7-{number}"
+            policies.setdefault(name, {"principals": [], "permissions": permissions})["principals"].append(principal)
+    return {"action": "ALLOW", "policies": policies}
+
+
+def _select_by_source(intentions: Iterable[Intention]) -> dict[str, Intention]:
+    """Return the intention that decides about each source."""
+    selected: dict[str, Intention] = {}
+    for intention in sorted(intentions, key=lambda intention: -intention.precedence):
+        if intention.has_local_source and intention.source_ns in ("", "default", WILDCARD) and WILDCARD not in selected:
+            selected.setdefault(intention.source_name, intention)
+    return selected
+
+
+def _match_source(service: str) -> Json:
+    """Return the principal of a service in any datacenter. The TLS handshake has checked the beginning of its URI."""
+    return {"authenticated": {"principal_name": {"suffix": service_uri_suffix(service)}}}
+
+
+def _list_allowed(intention: Intention, *, allows_by_default: bool, is_http: bool) -> list[Json]:
+    """Return the conditions of which a request must meet one."""
+    if not intention.permissions:
+        return [_ANY] if intention.action == "allow" else []
+    if not is_http:
+        return []
+    allowed: list[Json] = []
+    not_denied: list[Json] = []
+    for permission in intention.permissions:
+        condition = _match_request(permission.get("HTTP") or {})
+        # No filter verifies tokens, so no request meets a JWT requirement.
+        if permission["Action"] == "allow" and not permission.get("JWT"):
+            allowed.append(_match_all([condition, *not_denied]))
+        else:
+            not_denied.append({"not_rule": condition})
+    return [*allowed, _match_all(not_denied)] if allows_by_default else allowed
+
+
+def _match_request(http: Json) -> Json:
+    conditions: list[Json] = []
+    if path := match_text(http, "Path"):
+        conditions.append({"url_path": {"path": path}})
+    for header in http.get("Header") or ():
+        condition = {"header": match_header(header)}
+        # With Envoy's `invert_match`, a client could avoid a denial by omitting the header.
+        conditions.append({"not_rule": condition} if header.get("Invert") else condition)
+    if http.get("Methods"):
+        conditions.append({"header": match_methods(http["Methods"])})
+    return _match_all(conditions)
+
+
+def _match_all(conditions: Sequence[Json]) -> Json:
+    return {"and_rules": {"rules": list(conditions)}} if conditions else _ANY

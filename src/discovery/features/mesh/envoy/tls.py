@@ -1,0 +1,87 @@
+"""TLS of listeners and clusters. They refer to the certificates as secrets, so that a renewal drains no connection."""
+
+from collections.abc import Iterable
+from typing import Any, Final
+
+from discovery.features.mesh.ca.identity import service_uri, service_uri_prefix
+from discovery.model.discovery_chain import ChainTarget
+from discovery.model.proxy_values import HOST_NAME, check_cipher_suites
+
+from .inputs import Inputs
+from .values import FROM_AGENT, HTTP2_PROTOCOLS, HTTP_PROTOCOLS, Json, build_extension, get_setting, omit_unset
+
+_LEAF: Final = "leaf"
+_ROOTS: Final = "roots"
+
+
+def build_secrets(inputs: Inputs) -> dict[str, Json]:
+    roots = "\n".join(sorted(root.root_cert for root in inputs.roots.roots or ()))
+    leaf = {
+        "certificate_chain": {"inline_string": inputs.leaf.cert_pem},
+        "private_key": {"inline_string": inputs.leaf.private_key_pem},
+    }
+    return {
+        _ROOTS: {"name": _ROOTS, "validation_context": {"trusted_ca": {"inline_string": roots}}},
+        _LEAF: {"name": _LEAF, "tls_certificate": leaf},
+    }
+
+
+def build_inbound_tls(inputs: Inputs, protocol: str) -> Json:
+    """Return a transport socket that accepts only services. The same authority also signs the certificates of agents."""
+    context = _build_context(get_setting(inputs.mesh.get("TLS"), "incoming") or {}, protocol)
+    context |= _require_uri([{"prefix": service_uri_prefix(inputs.roots.trust_domain)}])
+    return build_tls_socket("Downstream", common_tls_context=context, require_client_certificate=True)
+
+
+def build_outbound_tls(inputs: Inputs, sni: str, targets: Iterable[ChainTarget]) -> Json:
+    """Return a transport socket that accepts only the services of `targets`."""
+    uris = {service_uri(inputs.roots.trust_domain, target.datacenter, target.service) for target in targets}
+    # Envoy's default for clients is at most TLS 1.2, which would fail with listeners that require 1.3.
+    context = _build_context({"TLSMaxVersion": "TLSv1_3", **(get_setting(inputs.mesh.get("TLS"), "outgoing") or {})})
+    context |= _require_uri({"exact": uri} for uri in sorted(uris))
+    return build_tls_socket("Upstream", common_tls_context=context, sni=sni if HOST_NAME.fullmatch(sni) else None)
+
+
+def build_gateway_tls(parameters: Json, protocol: str) -> Json:
+    """Return a transport socket for clients outside the mesh, which have no certificate."""
+    return build_tls_socket("Downstream", common_tls_context=_build_context(parameters, protocol))
+
+
+def build_tls_socket(direction: str, **fields: Any) -> Json:
+    return build_extension("transport_sockets.tls", f"transport_sockets.tls.v3.{direction}TlsContext", **fields)
+
+
+def _build_context(parameters: Json, protocol: str = "") -> Json:
+    context: Json = {
+        "tls_certificate_sds_secret_configs": [{"name": _LEAF, "sds_config": FROM_AGENT}],
+        "tls_params": omit_unset(
+            tls_minimum_protocol_version=parameters.get("TLSMinVersion"),
+            tls_maximum_protocol_version=parameters.get("TLSMaxVersion"),
+            cipher_suites=list_cipher_suites(parameters),
+        ),
+    }
+    if protocol in HTTP_PROTOCOLS:
+        context["alpn_protocols"] = ["h2", "http/1.1"] if protocol in HTTP2_PROTOCOLS else ["http/1.1"]
+    return context
+
+
+def list_cipher_suites(parameters: Json) -> list[str]:
+    """Return the `CipherSuites` with the names that OpenSSL uses. Raises `ValueError`."""
+    check_cipher_suites(parameters)
+    return [_to_openssl_name(suite) for suite in parameters.get("CipherSuites") or ()]
+
+
+def _to_openssl_name(suite: str) -> str:
+    """Convert the IANA name of a cipher suite, such as TLS_ECDHE_RSA_WITH_AES_128_CBC_SHA to ECDHE-RSA-AES128-SHA."""
+    name = suite.removeprefix("TLS_").removeprefix("RSA_").replace("WITH_", "").replace("CBC_", "")
+    return name.replace("AES_", "AES").replace("POLY1305_SHA256", "POLY1305").replace("_", "-")
+
+
+def _require_uri(matchers: Iterable[Json]) -> Json:
+    names = [{"san_type": "URI", "matcher": matcher} for matcher in matchers]
+    return {
+        "combined_validation_context": {
+            "default_validation_context": {"match_typed_subject_alt_names": names},
+            "validation_context_sds_secret_config": {"name": _ROOTS, "sds_config": FROM_AGENT},
+        }
+    }

@@ -1,0 +1,284 @@
+"""`/v1/connect/intentions`: rules that allow or deny connections between services."""
+
+from typing import Any, Final
+
+import msgspec
+
+from discovery.acl.permissions import SERVICE, Access
+from discovery.features.mesh.ca.identity import ServiceIdentity, is_authority_uri, parse_uri
+from discovery.http.filters.evaluation import apply_filter
+from discovery.http.openapi.operation import COMMON, READ, documented
+from discovery.http.request.cached_reads import read_cached
+from discovery.http.request.context import RequestContext
+from discovery.http.request.json_body import DecodeError, Decoder, run_decoder
+from discovery.http.response.errors import bad_request
+from discovery.http.response.reply import Reply
+from discovery.model import methods
+from discovery.model.config_entries import SERVICE_INTENTIONS
+from discovery.model.errors import InvalidRequest, NotFound, RequestFailed
+from discovery.model.go_text import go_quote
+from discovery.model.naming import always
+from discovery.model.records import Intention, Record
+from discovery.model.requests import (
+    DCSpecificRequest,
+    IndexedIntentionMatches,
+    IndexedIntentions,
+    IntentionMatchEntry,
+    IntentionQueryCheck,
+    IntentionQueryMatch,
+    IntentionQueryRequest,
+    IntentionRequest,
+)
+from discovery.tasks import in_batches
+
+from .config_entries import decode_entry
+
+_NAMESPACE: Final = "default"
+_WILDCARD: Final = "*"
+_body: Final = Decoder(Intention)
+
+
+class Authorization(Record, frozen=True, kw_only=True):
+    """Body of `agent/connect/authorize`, which describes the client certificate of a connection."""
+
+    target: str = always(str)
+    client_cert_uri: str = msgspec.field(name="ClientCertURI", default="")
+    client_cert_serial: str = always(str)
+    namespace: str = always(str)
+
+
+class AuthorizationReply(Record, frozen=True, kw_only=True):
+    """Decision about a connection."""
+
+    authorized: bool
+    reason: str
+
+
+_authorization_body: Final = Decoder(Authorization)
+
+
+@documented("Lists the intentions, sorted by precedence.", params=(*READ, "filter"), reply=list[Intention])
+async def list_all(context: RequestContext) -> Reply:
+    reply: IndexedIntentions
+    reply, cache_policy = await context.read(methods.INTENTION_LIST, DCSpecificRequest(**context.query_options()))
+    intentions = await apply_filter(context.params.get("filter"), Intention, reply.intentions)
+    return await context.query_reply(await _list_to_api(context, intentions), reply, cache_policy=cache_policy)
+
+
+def _to_api(context: RequestContext, intention: Intention) -> Intention | dict[str, Any]:
+    """Omit empty fields as Consul 1.9 and later do. Only these releases have intentions without an ID."""
+    if intention.id and not context.api.options.has_newer_api:
+        return intention
+    return {field: value for field, value in msgspec.to_builtins(intention).items() if value}
+
+
+async def _list_to_api(context: RequestContext, intentions: list[Intention]) -> list[Intention | dict[str, Any]]:
+    return [_to_api(context, intention) async for batch in in_batches(intentions) for intention in batch]
+
+
+@documented("Creates an intention.", params=COMMON, body=Intention, reply=dict[str, str])
+async def create(context: RequestContext) -> Reply:
+    try:
+        intention = await run_decoder(_body.decode, await context.read_body())
+    except DecodeError as error:
+        raise InvalidRequest(f"Failed to decode request body: {error}") from None
+    return context.json_reply({"ID": await _apply(context, "create", intention)})
+
+
+@documented("Reads an intention.", subpath="{intention}", params=READ, reply=Intention)
+async def read(context: RequestContext) -> Reply:
+    try:
+        reply = await context.call(
+            methods.INTENTION_GET, IntentionQueryRequest(intention_id=context.subpath, **context.query_options())
+        )
+    except RequestFailed as error:
+        if "UUID must be" in error.text:
+            raise bad_request(error.text) from None
+        raise
+    if not reply.intentions:
+        raise NotFound("Intention not found")
+    return context.json_reply(_to_api(context, reply.intentions[0]))
+
+
+@documented("Updates an intention.", subpath="{intention}", params=COMMON, body=Intention, reply=dict[str, str])
+async def update(context: RequestContext) -> Reply:
+    body = await context.decode_body(_body, "Bad request: Request decode failed: ")
+    intention = msgspec.structs.replace(body, id=context.subpath)
+    await _apply(context, "update", intention)
+    return context.json_reply({"ID": context.subpath})
+
+
+@documented("Deletes an intention.", subpath="{intention}", params=COMMON, reply=bool)
+async def delete(context: RequestContext) -> Reply:
+    await _apply(context, "delete", Intention(id=context.subpath))
+    return context.boolean_reply(True)
+
+
+async def _apply(context: RequestContext, operation: str, intention: Intention) -> str:
+    request = IntentionRequest(op=operation, intention=intention, **context.request_fields())
+    return await context.call(methods.INTENTION_APPLY, request)
+
+
+def _parse_service(parameter: str, text: str) -> IntentionMatchEntry:
+    """Parse the name of a service in a query parameter: `name` or `namespace/name`."""
+    namespace, separator, name = text.partition("/")
+    if "/" in name:
+        raise InvalidRequest(f"{parameter} {go_quote(text)} is invalid: input can contain at most one '/'")
+    return IntentionMatchEntry(namespace, name) if separator else IntentionMatchEntry(_NAMESPACE, text)
+
+
+@documented(
+    "Lists the intentions that apply to a service.",
+    params=(*READ, "by", "name", "cached"),
+    reply=dict[str, list[Intention] | None],
+)
+async def list_matches(context: RequestContext) -> Reply:
+    by = _read_single_parameter(context, "by")
+    if by not in ("source", "destination"):
+        raise InvalidRequest("'by' parameter must be one of 'source' or 'destination'")
+    names = context.params.get_all("name")
+    if not names:
+        raise _missing_parameter_error("name")
+    query = IntentionQueryMatch(type=by, entries=[_parse_service("name", name) for name in names])
+    result = await read_cached(context, methods.INTENTION_MATCH, IntentionQueryRequest(match=query, **context.query_options()))
+    reply: IndexedIntentionMatches = result.reply
+    found = {name: await _list_to_api(context, matches) for name, matches in zip(names, reply.matches, strict=True)}
+    if context.api.options.has_newer_api or "cached" in context.params or "index" in context.params:
+        return await context.query_reply(found, reply, headers=result.cache_headers)
+    return context.json_reply({name: matches or None for name, matches in found.items()})
+
+
+@documented("Checks whether a service may connect to another.", params=(*READ, "source", "destination"), reply=dict[str, bool])
+async def check(context: RequestContext) -> Reply:
+    source, destination = _read_service_parameter(context, "source"), _read_service_parameter(context, "destination")
+    query = IntentionQueryCheck(
+        source_ns=source.namespace,
+        source_name=source.name,
+        destination_ns=destination.namespace,
+        destination_name=destination.name,
+        source_type=context.params.get("source-type") or "consul",
+    )
+    reply = await context.call(methods.INTENTION_CHECK, IntentionQueryRequest(check=query, **context.query_options()))
+    return context.json_reply({"Allowed": reply.allowed})
+
+
+def _read_service_parameter(context: RequestContext, name: str) -> IntentionMatchEntry:
+    return _parse_service(name, _read_single_parameter(context, name))
+
+
+def _read_single_parameter(context: RequestContext, name: str) -> str:
+    """Return the value of a parameter that must be given exactly once."""
+    values = context.params.get_all(name)
+    if len(values) != 1:
+        raise _missing_parameter_error(name)
+    return values[0]
+
+
+def _missing_parameter_error(name: str) -> InvalidRequest:
+    return InvalidRequest(f"required query parameter '{name}' not set")
+
+
+@documented("Reads the intention between two services.", params=(*READ, "source", "destination"), reply=Intention)
+async def read_exact(context: RequestContext) -> Reply:
+    wanted = _read_names(context)
+    reply = await context.call(methods.INTENTION_LIST, DCSpecificRequest(**context.query_options()))
+    for intention in reply.intentions:
+        if intention.has_local_source and all(getattr(intention, field) == name for field, name in wanted.items()):
+            return await context.query_reply(_to_api(context, intention), reply)
+    raise NotFound("Intention not found")
+
+
+@documented(
+    "Creates or updates the intention between two services.",
+    params=(*COMMON, "source", "destination"),
+    body=Intention,
+    reply=bool,
+)
+async def write_exact(context: RequestContext) -> Reply:
+    body = await context.decode_body(_body, "Bad request: Request decode failed: ")
+    if body.permissions:
+        entry = await decode_entry(
+            msgspec.json.encode({"Kind": SERVICE_INTENTIONS, "Sources": [{"Permissions": body.permissions}]})
+        )
+        body = msgspec.structs.replace(body, permissions=entry["Sources"][0]["Permissions"])
+    await _apply(context, "upsert", msgspec.structs.replace(body, id="", **_read_names(context)))
+    return context.boolean_reply(True)
+
+
+@documented("Deletes the intention between two services.", params=(*COMMON, "source", "destination"), reply=bool)
+async def delete_exact(context: RequestContext) -> Reply:
+    await _apply(context, "delete", Intention(**_read_names(context)))
+    return context.boolean_reply(True)
+
+
+def _read_names(context: RequestContext) -> dict[str, Any]:
+    """Return the fields of an intention that the parameters `source` and `destination` give."""
+    source, destination = _read_service_parameter(context, "source"), _read_service_parameter(context, "destination")
+    return {
+        "source_ns": source.namespace,
+        "source_name": source.name,
+        "destination_ns": destination.namespace,
+        "destination_name": destination.name,
+    }
+
+
+@documented(
+    "Checks whether the owner of a certificate may connect to a local service.",
+    params=COMMON,
+    body=Authorization,
+    reply=AuthorizationReply,
+)
+async def authorize(context: RequestContext) -> Reply:
+    """Decide from the agent's cache, because proxies call this endpoint for each connection."""
+    body = await context.decode_body(_authorization_body, "Bad request: Request decode failed: ")
+    if not body.target:
+        raise bad_request("Target service must be specified")
+    source = parse_uri(body.client_cert_uri)
+    if source is None and not is_authority_uri(body.client_cert_uri):
+        raise bad_request("ClientCertURI not a valid Connect identifier")
+    if not isinstance(source, ServiceIdentity):
+        raise bad_request("ClientCertURI not a valid Service identifier")
+    identity = await context.identify()
+    identity.require(SERVICE, Access.WRITE, body.target)
+    query = IntentionQueryMatch(type="destination", entries=[IntentionMatchEntry(_NAMESPACE, body.target)])
+    cached = await context.wait_for_servers(
+        context.api.cache.get_refreshed(methods.INTENTION_MATCH, IntentionQueryRequest(match=query, **context.request_fields()))
+    )
+    reply: IndexedIntentionMatches = cached.reply
+    is_newer = context.api.options.has_newer_api
+    decision = _find_decision(source, reply.matches[0] if reply.matches else [], is_newer=is_newer)
+    if decision is None:
+        allowed = context.api.access.connects_by_default(identity.authorizer)
+        decision = AuthorizationReply(authorized=allowed, reason=_describe_default(context))
+    return context.json_reply(decision, headers=cached.headers())
+
+
+def _describe_default(context: RequestContext) -> str:
+    if context.api.access.default_intention_policy:
+        return "Default intention policy"
+    if context.api.identities.enabled or context.api.options.has_newer_api:
+        return "Default behavior configured by ACLs"
+    return "ACLs disabled, access is allowed by default"
+
+
+def _find_decision(source: ServiceIdentity, matches: list[Intention], *, is_newer: bool) -> AuthorizationReply | None:
+    """Return the decision of the first intention that matches, or None."""
+    for intention in matches:
+        if (
+            intention.has_local_source
+            and intention.source_ns in (source.namespace, _WILDCARD)
+            and intention.source_name in (source.service, _WILDCARD)
+        ):
+            return AuthorizationReply(authorized=intention.action == "allow", reason=_format_reason(intention, is_newer=is_newer))
+    return None
+
+
+def _format_reason(intention: Intention, *, is_newer: bool) -> str:
+    source = f"{intention.source_ns or _NAMESPACE}/{intention.source_name}"
+    destination = f"{intention.destination_ns or _NAMESPACE}/{intention.destination_name}"
+    details = (f"ID: {intention.id}, " if intention.id else "") + f"Precedence: {intention.precedence}"
+    if intention.permissions:
+        return f"Matched L7 intention: {source} => {destination} ({details}, Permissions: {len(intention.permissions)})"
+    if is_newer or not intention.id:
+        return f"Matched L4 intention: {source} => {destination} ({details}, Action: {intention.action.upper()})"
+    return f"Matched intention: {intention.action.upper()} {source} => {destination} ({details})"

@@ -1,0 +1,194 @@
+"""Certificates of the services on this agent (`agent/connect/ca/leaf`).
+
+The agent creates each key itself, and only servers sign. Keys exist only in memory. While a certificate is in use, it is
+renewed before it expires and after a change of the root.
+"""
+
+import asyncio
+import logging
+import random
+import time
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+import msgspec
+
+from discovery.features.mesh.ca.identity import service_uri
+from discovery.features.mesh.ca.renewal import ROTATION_SECONDS, choose_renewal_time
+from discovery.http.request.read_cache import CachedReply, ReadCache
+from discovery.model import methods
+from discovery.model.connect import CaRoots, CaSignRequest, IssuedCertificate
+from discovery.model.delegate import Delegate
+from discovery.model.errors import DiscoveryError
+from discovery.model.requests import DCSpecificRequest
+from discovery.tasks import cancel_task, keep_running, report_failure, start_task
+from discovery.telemetry import fields
+
+_log = logging.getLogger(__name__)
+
+UNUSED_SECONDS: Final = 3 * 86400.0
+"""Time without requests after which a certificate is no longer renewed: three days, as in Consul."""
+_MAX_SLEEP_SECONDS: Final = 600.0
+"""Time after which the clock is read again. It may have been set, or the machine suspended."""
+
+
+class _Subject(NamedTuple):
+    """Names in a certificate. Only ingress gateways have `dns_names`."""
+
+    service: str
+    dns_names: tuple[str, ...]
+
+
+class _Entry:
+    """Certificate of a service. `token` is the one of the last request, which signs the next certificate."""
+
+    def __init__(self, certificate: IssuedCertificate, root_id: str, renew_at: float) -> None:
+        self.certificate = certificate
+        self.root_id = root_id
+        self.renew_at = renew_at
+        self.issued_at = self.used_at = time.monotonic()
+        self.token = ""
+        self.changed = asyncio.Event()
+        self.renewal: asyncio.Task[None] | None = None
+
+
+class LeafCertificates:
+    """Certificates by the name of the service. `clock` returns seconds since 1970."""
+
+    def __init__(
+        self, delegate: Delegate, cache: ReadCache, datacenter: str, rng: random.Random, clock: Callable[[], float] = time.time
+    ) -> None:
+        self._delegate = delegate
+        self._cache = cache
+        self._datacenter = datacenter
+        self._rng = rng
+        self._clock = clock
+        self._entries: dict[_Subject, _Entry] = {}
+        self._pending: dict[_Subject, asyncio.Task[_Entry]] = {}
+        """First certificates that are being created. Concurrent requests for the same name share one."""
+
+    async def get(
+        self, service: str, token: str, *, min_index: int = 0, wait_seconds: float = 0.0, dns_names: tuple[str, ...] = ()
+    ) -> CachedReply:
+        """Return the certificate of a service. With `min_index`, wait for a newer one. Raises `DiscoveryError`."""
+        subject = _Subject(service, dns_names)
+        entry = self._entries.get(subject)
+        if entry is not None and entry.certificate.valid_before <= self._clock() * 1e9:
+            # The entry stays until it is replaced, so that the metrics show it.
+            entry = None
+        is_new = entry is None
+        if entry is None:
+            entry = await self._create(subject, token)
+        entry.used_at, entry.token = time.monotonic(), token
+        if 0 < min_index >= entry.certificate.modify_index:
+            await _wait_for_change(entry, wait_seconds)
+            is_new = True
+        return CachedReply(entry.certificate, None if is_new else int(time.monotonic() - entry.issued_at))
+
+    def seconds_left(self) -> float:
+        """Return the time until the first certificate expires, or 0 if there is none."""
+        return min((entry.certificate.valid_before / 1e9 - self._clock() for entry in self._entries.values()), default=0.0)
+
+    def seconds_overdue(self) -> float:
+        """Return the longest time for which a renewal has been due."""
+        return max([0.0, *(self._clock() - entry.renew_at for entry in self._entries.values())])
+
+    def close(self) -> None:
+        """Remove all certificates and stop renewing them."""
+        for task in self._pending.values():
+            task.cancel()
+        for subject, entry in list(self._entries.items()):
+            self._remove(subject, entry)
+
+    def _remove(self, subject: _Subject, entry: _Entry) -> None:
+        if self._entries.get(subject) is entry:
+            del self._entries[subject]
+        cancel_task(entry.renewal)
+        entry.changed.set()
+
+    async def _create(self, subject: _Subject, token: str) -> _Entry:
+        task = self._pending.get(subject)
+        if task is None:
+            task = self._pending[subject] = start_task(self._create_entry(subject, token), expected=(DiscoveryError,))
+            task.add_done_callback(lambda _: self._pending.pop(subject, None))
+        return await asyncio.shield(task)
+
+    async def _create_entry(self, subject: _Subject, token: str) -> _Entry:
+        certificate, root_id = await self._issue(subject, token)
+        entry = _Entry(certificate, root_id, choose_renewal_time(certificate, self._rng) / 1e9)
+        entry.token = token
+        if expired := self._entries.get(subject):
+            self._remove(subject, expired)
+        self._entries[subject] = entry
+        entry.renewal = start_task(keep_running(self._renew, subject, entry))
+        return entry
+
+    async def _issue(self, subject: _Subject, token: str) -> tuple[IssuedCertificate, str]:
+        """Return a new certificate with its key, and the id of the root that was active before."""
+        roots = await self._read_roots()
+        uri = service_uri(roots.trust_domain, self._datacenter, subject.service)
+        csr, private_key = await asyncio.to_thread(_create_signing_request, uri, subject.dns_names)
+        request = CaSignRequest(datacenter=self._datacenter, token=token, csr=csr)
+        certificate = await self._delegate.call(methods.CONNECT_CA_SIGN, request)
+        return msgspec.structs.replace(certificate, private_key_pem=private_key), roots.active_root_id
+
+    async def _read_roots(self, min_index: int = 0, wait_seconds: float = 0.0) -> CaRoots:
+        request = DCSpecificRequest(
+            datacenter=self._datacenter, min_query_index=min_index, max_query_time=int(wait_seconds * 1e9)
+        )
+        reply: CaRoots = (await self._cache.get_refreshed(methods.CONNECT_CA_ROOTS, request)).reply
+        return reply
+
+    # --- Renewal ------------------------------------------------------------------------------------------------------
+
+    async def _renew(self, subject: _Subject, entry: _Entry) -> None:
+        """Renew a certificate whenever it is due, until it is no longer used."""
+        while time.monotonic() - entry.used_at < UNUSED_SECONDS:
+            try:
+                await self._wait_until_due(entry)
+                certificate, entry.root_id = await self._issue(subject, entry.token)
+            except Exception as error:
+                # If any error ended this task, the certificate would expire without a message.
+                delay = self._rng.uniform(0, ROTATION_SECONDS)
+                _log.warning(
+                    "certificate not renewed, will retry",
+                    extra=fields(service=subject.service, error=error, retry_seconds=round(delay, 1)),
+                )
+                if not isinstance(error, DiscoveryError):
+                    report_failure("certificate not renewed", error)
+                await asyncio.sleep(delay)
+                continue
+            entry.certificate, entry.issued_at = certificate, time.monotonic()
+            entry.renew_at = choose_renewal_time(certificate, self._rng) / 1e9
+            entry.changed.set()
+            entry.changed = asyncio.Event()
+            if entry.renew_at <= self._clock():
+                # With a wrong clock, or just before the authority expires, each new certificate is due at once.
+                await asyncio.sleep(ROTATION_SECONDS)
+        self._remove(subject, entry)
+
+    async def _wait_until_due(self, entry: _Entry) -> None:
+        """Wait until the time of the renewal, or until a random moment after a change of the root."""
+        roots = await self._read_roots()
+        while roots.active_root_id == entry.root_id:
+            remaining = entry.renew_at - self._clock()
+            if remaining <= 0:
+                return
+            roots = await self._read_roots(roots.index, min(remaining, _MAX_SLEEP_SECONDS))
+        if entry.renew_at > self._clock():
+            await asyncio.sleep(self._rng.uniform(0, ROTATION_SECONDS))
+            entry.renew_at = self._clock()
+
+
+def _create_signing_request(uri: str, dns_names: tuple[str, ...]) -> tuple[str, str]:
+    from discovery.features.mesh.ca import certificates
+
+    return certificates.create_signing_request(uri, dns_names)
+
+
+async def _wait_for_change(entry: _Entry, wait_seconds: float) -> None:
+    try:
+        async with asyncio.timeout(wait_seconds):
+            await entry.changed.wait()
+    except TimeoutError:
+        pass

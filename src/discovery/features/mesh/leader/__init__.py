@@ -1,0 +1,1 @@
+"""Tasks of the leader for the mesh."""

@@ -1,0 +1,414 @@
+"""Certificate authority of Connect on the leader: creation, changes of its settings, rotation of the root, and signatures.
+
+Its state is in the log, so every later leader can continue. Work with keys runs in threads, and the package for it is loaded at
+the first use, because it takes long. A secondary datacenter has no root of its own: the primary one signs its key.
+"""
+
+import asyncio
+import logging
+import time
+import uuid
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+from msgspec.structs import replace
+
+from discovery.features.mesh.ca.identity import cluster_id_of, trust_domain
+from discovery.features.mesh.ca.roots import find_signer, is_intermediate, merge, needs_intermediate, retire, without_unused
+from discovery.features.mesh.ca.settings import (
+    PRIVATE_KEY,
+    PROVIDER,
+    SHOWN_DEFAULTS,
+    AuthoritySettings,
+    InvalidSettings,
+    find_unknown,
+    parse_settings,
+    refuse_misplaced_key,
+    without_private_key,
+    without_root,
+)
+from discovery.model import capabilities as features
+from discovery.model import commands as c
+from discovery.model import methods
+from discovery.model.connect import CaAuthority, CaConfiguration, CaRoot, CaRoots, CaSignRequest, IssuedCertificate
+from discovery.model.errors import DiscoveryError, InvalidRequest, NoLeader, OutcomeUnknown, RequestFailed
+from discovery.model.redaction import HIDDEN, remove_private_keys
+from discovery.model.server_members import LEFT, Member, find_servers
+from discovery.server.replication.replica import Replica
+from discovery.state.store import StateStore
+from discovery.telemetry import fields
+
+from .primary import PrimaryDatacenter
+from .signing_limit import SigningLimit
+
+if TYPE_CHECKING:
+    from discovery.features.mesh.ca.certificates import SigningRequest
+
+_CREATION_DELAY_SECONDS: Final = 0.5
+"""Time after an election at which the first root is created, so that it does not delay the start. Requests do not wait for it."""
+_RETRY_SECONDS: Final = 0.1
+_RETRY_SETTINGS_SECONDS: Final = 60.0
+_WARN_AFTER_SECONDS: Final = 60.0
+_PRUNE_INTERVAL_SECONDS: Final = 3600.0
+_CLUSTER_ID: Final = "ClusterID"
+_NO_OWN_ROOT: Final = (
+    "this datacenter has only an intermediate certificate: correct primary_datacenter, or create a root with "
+    '"PUT /v1/connect/ca/configuration" in the primary datacenter'
+)
+
+
+class AuthorityOptions(msgspec.Struct, frozen=True):
+    """Initial settings, with the names of the HTTP API."""
+
+    config: Mapping[str, Any] = {}
+
+
+class CertificateAuthority:
+    """The authority, as the leader uses it. `members` returns the LAN pool. `primary` is None in the primary datacenter."""
+
+    def __init__(
+        self,
+        options: AuthorityOptions,
+        *,
+        replica: Replica,
+        store: StateStore,
+        datacenter: str,
+        primary: PrimaryDatacenter | None,
+        members: Callable[[], Iterable[Member]],
+        log: logging.Logger,
+    ) -> None:
+        self._options = options
+        self._replica = replica
+        self._store = store
+        self._datacenter = datacenter
+        self.primary = primary
+        self._members = members
+        self._log = log
+        self._requested = asyncio.Event()
+        """Set when a request needs a root, which is then created at once."""
+        self._change_lock = asyncio.Lock()
+        self._signing_limit = SigningLimit()
+
+    def request_creation(self) -> None:
+        """Create the first root now, if there is none."""
+        self._requested.set()
+
+    # --- Task of the leader -------------------------------------------------------------------------------------------
+
+    async def run(self) -> None:
+        """Store the settings at once, and create the first root soon. Then remove old roots, until cancelled.
+
+        In a secondary datacenter, follow the roots of the primary one instead.
+        """
+        await self._replica.finish_entry()
+        if self._store.connect_ca.authority().value is None:
+            await self._wait_for_servers()
+            await self._store_initial_settings()
+        self._compare_with_file()
+        if self.primary is not None:
+            await self.primary.follow(
+                partial(self._follow_roots, self.primary),
+                "certificate authority not updated from the primary datacenter, will retry: it must be reachable, upgraded "
+                "and have Connect enabled, and the replication token needs operator:write",
+            )
+        while not self._read_settings().private_key:
+            await self._wait_for_request()
+            try:
+                await self._create_first_root()
+            except (NoLeader, OutcomeUnknown):
+                raise
+            except RequestFailed as error:
+                self._log.error(
+                    "certificate authority not created, correct connect.ca_config on all servers and restart them",
+                    extra=fields(error=error, retry_seconds=_RETRY_SETTINGS_SECONDS),
+                )
+                await asyncio.sleep(_RETRY_SETTINGS_SECONDS)
+        while True:
+            await self._remove_old_roots()
+            if is_intermediate(_find_active(self._read()[1])):
+                self._log.warning(_NO_OWN_ROOT)
+            await asyncio.sleep(_PRUNE_INTERVAL_SECONDS)
+
+    async def _wait_for_request(self) -> None:
+        try:
+            async with asyncio.timeout(_CREATION_DELAY_SECONDS):
+                await self._requested.wait()
+        except TimeoutError:
+            pass
+
+    async def _wait_for_servers(self) -> None:
+        """Wait until all servers can read the commands of the authority."""
+        clock = asyncio.get_running_loop().time
+        warn_at = clock() + _WARN_AFTER_SECONDS
+        while unprepared := self.find_unprepared():
+            if clock() >= warn_at:
+                warn_at += _WARN_AFTER_SECONDS * 60
+                self._log.warning(
+                    "no certificate authority can be created yet: upgrade these servers, or remove them",
+                    extra=fields(servers=", ".join(unprepared)),
+                )
+            await asyncio.sleep(_RETRY_SECONDS)
+
+    def find_unprepared(self) -> list[str]:
+        """Return the names of the other servers whose version has no certificate authority."""
+        servers = find_servers(self._members(), self._datacenter)
+        others = (server for server in servers if server.id != self._replica.server_id and server.status != LEFT)
+        return sorted(server.name for server in others if not server.connect_ca)
+
+    async def _store_initial_settings(self) -> None:
+        config = {**SHOWN_DEFAULTS, **self._options.config}
+        cluster_id = str(config.pop(_CLUSTER_ID, "") or uuid.uuid4())
+        has_key = bool(parse_settings(config).private_key)
+        authority = CaAuthority(
+            cluster_id=cluster_id, provider=PROVIDER, config=without_private_key(config), has_configured_key=has_key
+        )
+        await self._propose(c.CaChange(authority, [], 0))
+
+    async def _create_first_root(self) -> None:
+        async with self._change_lock:
+            await self._replica.finish_entry()
+            authority = self._read_settings()
+            settings = parse_settings({**authority.config, PRIVATE_KEY: self._options.config.get(PRIVATE_KEY, "")})
+            private_key, root = await self._create_root(settings, authority.cluster_id)
+            authority = replace(authority, private_key=private_key, has_configured_key=bool(settings.private_key))
+            await self._propose(c.CaChange(authority, [root], authority.version))
+        self._log.info(
+            "certificate authority created", extra=fields(root=root.id, trust_domain=trust_domain(authority.cluster_id))
+        )
+
+    def _compare_with_file(self) -> None:
+        """Warn if the settings in the file differ from those in use, because a change of the file has no effect."""
+        authority = self._read_settings()
+        if self.primary is not None and self._options.config.get(PRIVATE_KEY):
+            self._log.warning("private_key and root_cert of connect.ca_config have no effect in a secondary datacenter")
+        ignored = {_CLUSTER_ID, PRIVATE_KEY}
+        differing = [name for name, value in self._options.config.items() if authority.config.get(name) != value]
+        if differing := sorted(set(differing) - ignored):
+            self._log.warning(
+                'connect.ca_config was only used to create the certificate authority: use "PUT /v1/connect/ca/configuration" to '
+                "change these settings",
+                extra=fields(settings=", ".join(differing)),
+            )
+
+    async def _remove_old_roots(self) -> None:
+        async with self._change_lock:
+            await self._replica.finish_entry()
+            authority, roots = self._read()
+            remaining = without_unused(roots, _parse_stored(authority).leaf_ttl, time.time_ns())
+            if len(remaining) < len(roots):
+                await self._propose(c.CaChange(authority, remaining, authority.version))
+                self._log.info("old root certificates removed", extra=fields(count=len(roots) - len(remaining)))
+
+    def _read_settings(self) -> CaAuthority:
+        authority = self._store.connect_ca.authority().value
+        if authority is None:
+            raise RequestFailed("cluster has no CA bootstrapped yet")
+        return authority
+
+    def _read(self) -> tuple[CaAuthority, list[CaRoot]]:
+        return self._read_settings(), self._store.connect_ca.roots().value
+
+    # --- Secondary datacenter -----------------------------------------------------------------------------------------
+
+    async def _follow_roots(self, primary: PrimaryDatacenter, index: int) -> int:
+        """Wait for roots after `index`, store them, and renew the intermediate if it is due. Return their index."""
+        self._replica.hooks.require_feature(features.INTERMEDIATES)
+        remote = await primary.read(methods.CONNECT_CA_ROOTS, index)
+        root = find_signer(remote.roots or ())
+        if root is None:
+            raise RequestFailed("the primary datacenter has no active root")
+        async with self._change_lock:
+            await self._replica.finish_entry()
+            authority, rows = self._read()
+            signer = find_signer(rows)
+            if signer is not None and is_intermediate(signer):
+                # Services must trust a new root even if it then refuses to sign.
+                await self._store_signer(authority, signer, remote)
+            if needs_intermediate(signer, root, time.time_ns()):
+                await self._renew_intermediate(primary, remote)
+        return remote.index
+
+    async def _renew_intermediate(self, primary: PrimaryDatacenter, remote: CaRoots) -> None:
+        await self._replica.finish_entry()
+        current, rows = self._read()
+        root, previous = _find_active(remote.roots or ()), find_signer(rows)
+        config = without_root(current.config)
+        key, csr = await asyncio.to_thread(_create_intermediate_request, parse_settings(config), remote.trust_domain)
+        certificate = await primary.call(methods.CONNECT_CA_SIGN_INTERMEDIATE, CaSignRequest(csr=csr))
+        cross_signed = root.intermediate_certs or []
+        if previous is not None and not is_intermediate(previous):
+            # For a moment, some services still trust only the former root of this datacenter.
+            cross_signed = [await self._cross_sign(root, previous, current)]
+        signer = await asyncio.to_thread(_describe_intermediate, certificate, key, root, cross_signed)
+        cluster_id = cluster_id_of(remote.trust_domain)
+        authority = replace(current, cluster_id=cluster_id, config=config, private_key=key, has_configured_key=False)
+        await self._store_signer(authority, signer, remote)
+        self._log.info(
+            "intermediate certificate received from the primary datacenter",
+            extra=fields(root=root.id, trust_domain=remote.trust_domain, valid_until=signer.not_after),
+        )
+
+    async def _store_signer(self, authority: CaAuthority, signer: CaRoot, remote: CaRoots) -> None:
+        await self._replica.finish_entry()
+        rows, now = self._store.connect_ca.roots().value, time.time_ns()
+        merged = without_unused(merge(rows, remote.roots or (), signer, now), _parse_stored(authority).leaf_ttl, now)
+        if merged != rows:
+            await self._propose(c.CaChange(authority, merged, authority.version))
+
+    # --- Settings and rotation ----------------------------------------------------------------------------------------
+
+    async def configure(self, configuration: CaConfiguration) -> None:
+        """Replace the settings. If they result in a different root, rotate to it. Raises `RequestFailed`."""
+        refuse_misplaced_key(configuration.provider, configuration.config or {})
+        if configuration.provider != PROVIDER:
+            raise InvalidRequest(f'could not initialize provider: unknown CA provider "{configuration.provider}"')
+        async with self._change_lock:
+            await self._replica.finish_entry()
+            current, roots = self._read()
+            config = dict(configuration.config or {})
+            for name in [name for name in config if name.lower() == PRIVATE_KEY.lower()]:
+                if config[name] == HIDDEN and current.has_configured_key:
+                    config[name] = current.private_key
+            settings = parse_settings(config)
+            authority = replace(
+                current,
+                config=without_private_key(config),
+                has_configured_key=bool(settings.private_key),
+                force_without_cross_signing=configuration.force_without_cross_signing,
+            )
+            active = _find_active(roots)
+            if await self._needs_new_root(settings, current, active):
+                private_key, root = await self._create_root(settings, current.cluster_id)
+                authority = replace(authority, private_key=private_key)
+                roots = await self._rotate(roots, active, root, current)
+            await self._propose(c.CaChange(authority, roots, current.version))
+            if (new := _find_active(roots)).id != active.id:
+                self._log.info(
+                    "root certificate replaced, agents renew their certificates", extra=fields(old=active.id, new=new.id)
+                )
+        if unknown := find_unknown(config):
+            self._log.warning("unknown settings of the certificate authority stored", extra=fields(settings=", ".join(unknown)))
+
+    async def _needs_new_root(self, settings: AuthoritySettings, current: CaAuthority, active: CaRoot) -> bool:
+        if is_intermediate(active):
+            if self.primary is not None and settings.private_key:
+                raise InvalidSettings(f"a secondary datacenter has no root of its own: set PrivateKey in {self.primary.name}")
+            return self.primary is None
+        if not settings.private_key:
+            return current.has_configured_key
+        if not await asyncio.to_thread(_is_same_key, settings.private_key, current.private_key):
+            return True
+        wanted, present = (remove_private_keys(pem).strip() for pem in (settings.root_cert, active.root_cert))
+        return bool(settings.root_cert) and wanted != present
+
+    async def _create_root(self, settings: AuthoritySettings, cluster_id: str) -> tuple[str, CaRoot]:
+        """Return the private key and the new root."""
+        serial = await self._propose(c.CaSerial())
+        return await asyncio.to_thread(_create_root, settings, cluster_id, serial, time.time_ns())
+
+    async def _rotate(self, roots: list[CaRoot], old: CaRoot, new: CaRoot, current: CaAuthority) -> list[CaRoot]:
+        """Return all roots with `new` as the active one. The old root signs it, so that clients accept both at any time."""
+        if any(root.id == new.id for root in roots):
+            raise InvalidSettings("this root certificate was used before: create a new one")
+        # An intermediate cannot sign another authority.
+        cross_signed = None if is_intermediate(old) else [await self._cross_sign(new, old, current)]
+        return [*(retire(root, time.time_ns()) for root in roots), replace(new, intermediate_certs=cross_signed)]
+
+    async def _cross_sign(self, new: CaRoot, old: CaRoot, current: CaAuthority) -> str:
+        serial = await self._propose(c.CaSerial())
+        return await asyncio.to_thread(_cross_sign, new, old, current.private_key, serial, time.time_ns())
+
+    # --- Signatures ---------------------------------------------------------------------------------------------------
+
+    async def sign(self, request: "SigningRequest") -> IssuedCertificate:
+        """Sign a certificate for a checked request. Raises `CertificateRateExceeded`."""
+        await self._replica.finish_entry()
+        settings = _parse_stored(self._read_settings())
+        async with self._signing_limit.acquire(settings.csr_max_per_second, settings.csr_max_concurrent):
+            serial = await self._propose(c.CaSerial())
+            await self._replica.finish_entry()
+            authority, roots = self._read()
+            lifetime = int(settings.leaf_ttl)
+            return await asyncio.to_thread(_sign, request, _find_active(roots), authority, serial, time.time_ns(), lifetime)
+
+    async def sign_intermediate(self, csr: str) -> str:
+        """Return the certificate for the authority of a secondary datacenter. Raises `RequestFailed`."""
+        serial = await self._propose(c.CaSerial())
+        await self._replica.finish_entry()
+        authority, roots = self._read()
+        root = _find_active(roots)
+        if is_intermediate(root):
+            raise InvalidRequest(_NO_OWN_ROOT)
+        return await asyncio.to_thread(_sign_intermediate, csr, root, authority, serial, time.time_ns())
+
+    async def _propose(self, command: c.Command) -> Any:
+        result = await self._replica.propose(command)
+        if isinstance(result, DiscoveryError):
+            raise result
+        return result
+
+
+def _find_active(roots: Iterable[CaRoot]) -> CaRoot:
+    root = find_signer(roots)
+    assert root is not None
+    return root
+
+
+def _parse_stored(authority: CaAuthority) -> AuthoritySettings:
+    """Return the settings in use. The key is stored apart from them, but a `RootCert` is valid only together with it."""
+    return parse_settings({**authority.config, PRIVATE_KEY: authority.private_key})
+
+
+# --- Work with keys, for threads --------------------------------------------------------------------------------------
+
+
+def _is_same_key(first: str, second: str) -> bool:
+    from discovery.features.mesh.ca import certificates
+
+    return certificates.is_same_key(first, second)
+
+
+def _create_root(settings: AuthoritySettings, cluster_id: str, serial: int, now: int) -> tuple[str, CaRoot]:
+    """Return the private key and the root certificate, created as far as the settings do not contain them."""
+    from discovery.features.mesh.ca import certificates
+
+    key = settings.private_key or certificates.create_key(settings.key_type, settings.key_bits)
+    if settings.root_cert:
+        return key, certificates.describe_root(settings.root_cert, key, cluster_id)
+    return key, certificates.create_root(key, cluster_id, serial, now, int(settings.root_ttl))
+
+
+def _cross_sign(new: CaRoot, old: CaRoot, old_key: str, serial: int, now: int) -> str:
+    from discovery.features.mesh.ca import certificates
+
+    return certificates.cross_sign(new.root_cert, old.root_cert, old_key, serial, now)
+
+
+def _create_intermediate_request(settings: AuthoritySettings, domain: str) -> tuple[str, str]:
+    """Return a new private key, and the request to sign it."""
+    from discovery.features.mesh.ca import certificates
+
+    key = certificates.create_key(settings.key_type, settings.key_bits)
+    return key, certificates.create_intermediate_request(key, domain)
+
+
+def _sign_intermediate(csr: str, root: CaRoot, authority: CaAuthority, serial: int, now: int) -> str:
+    from discovery.features.mesh.ca import certificates
+
+    return certificates.sign_intermediate(csr, root, authority, serial, now, int(_parse_stored(authority).intermediate_ttl))
+
+
+def _describe_intermediate(certificate: str, key: str, root: CaRoot, cross_signed: list[str]) -> CaRoot:
+    from discovery.features.mesh.ca import certificates
+
+    return certificates.describe_intermediate(certificate, key, root, cross_signed)
+
+
+def _sign(
+    request: "SigningRequest", root: CaRoot, authority: CaAuthority, serial: int, now: int, lifetime: int
+) -> IssuedCertificate:
+    from discovery.features.mesh.ca import certificates
+
+    return certificates.sign(request, root, authority.private_key, serial, now, lifetime)

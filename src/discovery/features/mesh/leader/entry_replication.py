@@ -1,0 +1,125 @@
+"""Replication of configuration entries and intentions from the primary datacenter. It runs on the leader of each other one.
+
+A datacenter may have entries of its own, from an earlier release or from a time without a primary datacenter. Replication starts
+only when it would lose none of them. Until then, writes stay in this datacenter.
+"""
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any, Final
+
+from discovery.model import capabilities as features
+from discovery.model import methods
+from discovery.model.commands import ReplicationStart
+from discovery.model.errors import DiscoveryError, NoLeader, RequestFailed
+from discovery.model.methods import Method
+from discovery.model.requests import ConfigEntryRequest, MeshConfiguration, Request
+from discovery.server.replication.replica import Replica
+from discovery.state.store import StateStore
+from discovery.telemetry import fields
+
+from .entry_changes import LOCAL_KIND, describe_intention, find_local_only, find_lost_intentions, plan_changes
+from .primary import PrimaryDatacenter
+
+_MAX_NAMED: Final = 20
+_LISTED_PER_SECOND: Final = 5000
+
+
+class EntryReplicator:
+    """Task of the leader, which also decides where writes of entries and intentions are executed."""
+
+    def __init__(
+        self, primary: PrimaryDatacenter, *, replica: Replica, store: StateStore, datacenter: str, log: logging.Logger
+    ) -> None:
+        self._primary = primary
+        self._replica = replica
+        self._store = store
+        self._datacenter = datacenter
+        self._log = log
+        self._start_lock = asyncio.Lock()
+        """Prevents a local write between the comparison with the primary datacenter and the start."""
+
+    async def run(self) -> None:
+        """Run until cancelled."""
+        await self._primary.follow(
+            self._replicate, "configuration entries and intentions not copied from the primary datacenter, will retry"
+        )
+
+    async def write(self, method: Method[Any, Any], request: Request, write_locally: Callable[[], Awaitable[Any]]) -> Any:
+        """Execute the write of a client in the datacenter that owns the data, and return its reply."""
+        if isinstance(request, ConfigEntryRequest) and request.kind == LOCAL_KIND:
+            return await write_locally()
+        async with self._start_lock:
+            if not self._has_started() and not await self._try_start():
+                return await write_locally()
+        return await self._primary.forward(method, request)
+
+    def _has_started(self) -> bool:
+        return self._store.replication_source == self._primary.name
+
+    async def _try_start(self) -> bool:
+        """Return False if this datacenter has data of its own, or if servers are too old. Raise for other obstacles."""
+        if await asyncio.to_thread(find_local_only, await self._read_local(), MeshConfiguration()):
+            return False
+        try:
+            await self._start(await self._read_remote(0))
+        except NoLeader:
+            raise
+        except DiscoveryError as error:
+            if features.is_unavailable(error):
+                return False
+            raise RequestFailed(
+                f"replication from the primary datacenter {self._primary.name} has not started: {error}"
+            ) from None
+        return True
+
+    async def _start(self, remote: MeshConfiguration) -> None:
+        if own := await asyncio.to_thread(find_local_only, await self._read_local(), remote):
+            raise RequestFailed(
+                f"these exist only in this datacenter; write them in the primary one, or delete them here: {_summarize(own)}"
+            )
+        await self._replica.propose(ReplicationStart(self._primary.name))
+        self._log.info(
+            "replication of configuration entries and intentions started", extra=fields(primary_datacenter=self._primary.name)
+        )
+
+    async def _replicate(self, index: int) -> int:
+        remote = await self._read_remote(index)
+        async with self._start_lock:
+            if not self._has_started():
+                await self._start(remote)
+        lost = await asyncio.to_thread(find_lost_intentions, await self._read_local(), remote)
+        if denials := [describe_intention(row) for row in lost if row.action != "allow"]:
+            self._log.warning(
+                "removing or changing intentions that deny, to match the primary datacenter",
+                extra=fields(intentions=", ".join(denials)),
+            )
+        await self._apply(remote)
+        # Each change sends the whole lists, so there are fewer rounds if they are long.
+        await asyncio.sleep((len(remote.entries) + len(remote.intentions)) / _LISTED_PER_SECOND)
+        return remote.index
+
+    async def _apply(self, remote: MeshConfiguration) -> None:
+        """Store `remote`. Repeat refused changes while they become fewer, because an entry may depend on another one."""
+        refused: list[str] = []
+        while commands := await asyncio.to_thread(plan_changes, await self._read_local(), remote, self._datacenter):
+            # Commands that are proposed together share a log entry, up to its size. So no reader sees a part of the change.
+            results = await asyncio.gather(*map(self._replica.propose, commands))
+            before, refused = refused, [result.text for result in results if isinstance(result, DiscoveryError)]
+            if not refused:
+                return
+            if before and len(refused) >= len(before):
+                raise RequestFailed(f"delete these entries in the primary datacenter and write them again: {_summarize(refused)}")
+
+    async def _read_remote(self, index: int) -> MeshConfiguration:
+        self._replica.hooks.require_feature(features.ENTRY_REPLICATION)
+        return await self._primary.read(methods.INTERNAL_MESH_CONFIGURATION, index)
+
+    async def _read_local(self) -> MeshConfiguration:
+        await self._replica.finish_entry()
+        return self._store.mesh_configuration().value
+
+
+def _summarize(texts: Sequence[str]) -> str:
+    return ", ".join(texts[:_MAX_NAMED]) + (f" and {len(texts) - _MAX_NAMED} more" if len(texts) > _MAX_NAMED else "")

@@ -1,0 +1,110 @@
+"""TLS contexts with the current roots and the current certificate of the service."""
+
+import asyncio
+import logging
+import ssl
+from typing import Any, Final
+
+from discovery.cli.client import Client
+from discovery.features.mesh.ca.identity import parse_uri, service_uri, service_uri_prefix
+from discovery.features.mesh.envoy.tls import list_cipher_suites
+from discovery.features.mesh.envoy.values import Json
+from discovery.telemetry import fields
+from discovery.transport.tls_handshake import load_issued_certificate
+
+from .watches import Watch
+
+_log = logging.getLogger(__name__)
+
+_DEFAULT_CIPHER_SUITES: Final = "ECDHE+AESGCM:ECDHE+CHACHA20"
+"""Those of Envoy."""
+
+
+class Certificates:
+    """Certificates of one service. The contexts exist once `loaded` is set. A change does not affect open connections."""
+
+    server_context: ssl.SSLContext
+    client_context: ssl.SSLContext
+
+    def __init__(self, client: Client, service: str) -> None:
+        self._client = client
+        self._service = service
+        self._roots: dict[str, Any] = {}
+        self._leaf: dict[str, Any] = {}
+        self._parameters: Json = {}
+        self.is_current = False
+        """Whether the contexts have the latest roots and settings. Otherwise they must not be used."""
+        self.loaded = asyncio.Event()
+
+    def set_parameters(self, parameters: Json) -> None:
+        """Apply the field `TLS` of the `mesh` entry. Raises `ValueError` if the proxy cannot comply with it."""
+        for direction in parameters.values():
+            list_cipher_suites(direction)
+            if direction.get("TLSMaxVersion") in ("TLSv1_0", "TLSv1_1"):
+                raise ValueError("the built-in proxy needs at least TLS 1.2, raise TLSMaxVersion in the mesh entry")
+        if parameters != self._parameters:
+            self._parameters = parameters
+            self._replace_contexts()
+
+    def is_service(self, uri: str) -> bool:
+        """Return whether a URI names a service of this trust domain."""
+        return uri.startswith(service_uri_prefix(self._roots["TrustDomain"]))
+
+    def build_uri(self, service: str, datacenter: str) -> str:
+        """Return the URI that the certificate of a service must have. An empty `datacenter` is that of this proxy."""
+        own = parse_uri(self._leaf["ServiceURI"])
+        assert own is not None
+        return service_uri(self._roots["TrustDomain"], datacenter or own.datacenter, service)
+
+    async def watch_roots(self) -> None:
+        watch = Watch(self._client, "/v1/agent/connect/ca/roots")
+        while True:
+            roots = await watch.read_with_retries()
+            if roots.get("Roots") and roots != self._roots:
+                self._roots = roots
+                self._replace_contexts()
+
+    async def watch_leaf(self) -> None:
+        watch = Watch(self._client, f"/v1/agent/connect/ca/leaf/{self._service}")
+        while True:
+            leaf = await watch.read_with_retries()
+            if leaf != self._leaf:
+                self._leaf = leaf
+                self._replace_contexts()
+
+    def _replace_contexts(self) -> None:
+        if not (self._roots and self._leaf):
+            return
+        try:
+            self.server_context, self.client_context = self._create_context(is_server=True), self._create_context(is_server=False)
+        except OSError as error:
+            _log.error("certificates cannot be loaded, connections are refused until they change", extra=fields(error=error))
+            self.is_current = False
+            return
+        self.is_current = True
+        values = fields(serial=self._leaf["SerialNumber"], expires=self._leaf["ValidBefore"], roots=len(self._roots["Roots"]))
+        _log.info("certificates loaded", extra=values)
+        self.loaded.set()
+
+    def _create_context(self, *, is_server: bool) -> ssl.SSLContext:
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if is_server else ssl.PROTOCOL_TLS_CLIENT)
+        parameters = self._parameters.get("Incoming" if is_server else "Outgoing") or {}
+        context.minimum_version = (
+            ssl.TLSVersion.TLSv1_3 if parameters.get("TLSMinVersion") == "TLSv1_3" else ssl.TLSVersion.TLSv1_2
+        )
+        if parameters.get("TLSMaxVersion") == "TLSv1_2":
+            context.maximum_version = ssl.TLSVersion.TLSv1_2
+        context.set_ciphers(":".join(list_cipher_suites(parameters)) or _DEFAULT_CIPHER_SUITES)
+        # The identity is a URI, which the caller compares after the handshake.
+        context.check_hostname = False
+        context.verify_mode = ssl.CERT_REQUIRED
+        # A session that is resumed with a ticket would skip the verification of the certificate.
+        context.options |= ssl.OP_NO_TICKET | ssl.OP_NO_RENEGOTIATION
+        if is_server:
+            context.num_tickets = 0
+        else:
+            # On some processors, OpenSSL's default X25519 is several times slower. Every proxy supports P-256 for its own key.
+            context.set_ecdh_curve("prime256v1")
+        context.load_verify_locations(cadata="\n".join(root["RootCert"] for root in self._roots["Roots"]))
+        load_issued_certificate(context, self._leaf["CertPEM"], self._leaf["PrivateKeyPEM"])
+        return context

@@ -1,0 +1,176 @@
+"""Rules for config entries, discovery chains and intentions."""
+
+import re
+from collections.abc import Iterator, Mapping
+from typing import Any, Final
+
+from discovery.acl.permissions import INTENTION, MESH, OPERATOR, SERVICE, Access, Permission
+from discovery.acl.registrations import find_raw_settings
+from discovery.model import requests as r
+from discovery.model.config_entries import SERVICE_INTENTIONS
+from discovery.model.identifiers import fold
+from discovery.model.records import Intention
+from discovery.server.access.call import Call, select
+from discovery.server.access.catalog_writes import create_rules
+from discovery.state.discovery_chain import CHAIN_KINDS
+
+READ: Final = Access.READ
+WRITE: Final = Access.WRITE
+_SERVICE_KINDS: Final = frozenset({"service-defaults", "service-router", "service-splitter", "service-resolver"})
+_GATEWAY_KINDS: Final = frozenset({"ingress-gateway", "terminating-gateway", "api-gateway"})
+_OPERATOR_KINDS: Final = frozenset({"control-plane-request-limit", "rate-limit"})
+_PUBLIC_KINDS: Final = frozenset({"proxy-defaults", "mesh"})
+_NAMED_SERVICE: Final = re.compile(r'(discovery chain|service|intentions of) "([^"]*)"')
+_CYCLE: Final = re.compile(r"^(detected circular [a-z ]+: )\[.*", re.DOTALL)
+
+
+# --- Config entries ---------------------------------------------------------------------------------------------------
+
+
+def check_entry_change(call: Call) -> None:
+    """Require write access to the service of an entry, and read access to the others that it names."""
+    request: r.ConfigEntryRequest = call.request
+    if request.kind == SERVICE_INTENTIONS:
+        _require_destination_write(call, request.name)
+    elif request.kind not in _SERVICE_KINDS:
+        call.require(OPERATOR if request.kind in _OPERATOR_KINDS else MESH, WRITE)
+    else:
+        create_rules(call).require_service_name(request.name)
+        if any(find_raw_settings(request.entry)):
+            call.require(MESH, WRITE)
+        stored = call.store.config_entry_get(request.kind, request.name).value
+        if stored is not None and stored["Name"] != request.name:
+            call.require_stored(SERVICE, WRITE, stored["Name"])
+        if request.kind in CHAIN_KINDS:
+            for service in _find_services({**(request.entry or {}), "Meta": None}):
+                if service != request.name:
+                    call.require(SERVICE, READ, service)
+
+
+def redact_entry_error(call: Call, text: str) -> str:
+    """Remove hidden services from an error. A change is also refused if it makes the entries of other services invalid."""
+    request: r.ConfigEntryRequest = call.request
+    if request.kind in _GATEWAY_KINDS or call.sees_all((SERVICE,)):
+        return text
+
+    def hide(found: re.Match[str]) -> str:
+        return found[0] if found[2] == request.name or call.allows(SERVICE, READ, found[2]) else f'{found[1]} "<hidden>"'
+
+    return _CYCLE.sub(r"\1[<hidden>]", _NAMED_SERVICE.sub(hide, text))
+
+
+def _find_services(value: Any) -> Iterator[str]:
+    """Yield the values of all fields `Service` in an entry."""
+    if isinstance(value, Mapping):
+        if isinstance(value.get("Service"), str) and value["Service"]:
+            yield value["Service"]
+        for item in value.values():
+            yield from _find_services(item)
+    elif isinstance(value, list):
+        for item in value:
+            yield from _find_services(item)
+
+
+def check_entry_read(call: Call) -> None:
+    request: r.ConfigEntryQuery = call.request
+    if request.kind not in _PUBLIC_KINDS:
+        call.require(*_find_read_permission(request.kind, request.name))
+
+
+async def filter_entry(call: Call, reply: r.IndexedConfigEntries) -> r.IndexedConfigEntries:
+    """Require read access to the stored name too, which may differ in letter case from the requested one."""
+    for entry in reply.entries:
+        if entry["Name"] != call.request.name and entry["Kind"] not in _PUBLIC_KINDS:
+            call.require_stored(*_find_read_permission(entry["Kind"], entry["Name"]))
+    return reply
+
+
+async def filter_chain(call: Call, reply: r.DiscoveryChainResponse) -> r.DiscoveryChainResponse:
+    """Require read access to the stored names of the service's entries, which may have been written while the query blocked."""
+    for kind in sorted(_SERVICE_KINDS):
+        stored = call.store.config_entry_get(kind, call.request.name).value
+        if stored is not None and stored["Name"] != call.request.name:
+            call.require_stored(SERVICE, READ, stored["Name"])
+    return reply
+
+
+def _find_read_permission(kind: str, name: str) -> tuple[str, Access, str]:
+    if kind in _SERVICE_KINDS or kind in _GATEWAY_KINDS:
+        return SERVICE, READ, name
+    if kind == SERVICE_INTENTIONS:
+        return INTENTION, READ, name
+    return OPERATOR if kind in _OPERATOR_KINDS else MESH, READ, ""
+
+
+def _sees_listed_entry(call: Call, entry: dict[str, Any]) -> bool:
+    return entry["Kind"] in _PUBLIC_KINDS or call.allows(*_find_read_permission(entry["Kind"], entry["Name"]))
+
+
+async def filter_entries(call: Call, reply: r.IndexedConfigEntries) -> r.IndexedConfigEntries:
+    visible = await select(call, reply.entries, _sees_listed_entry)
+    return reply if len(visible) == len(reply.entries) else call.mark_filtered(reply, entries=visible)
+
+
+# --- Intentions -------------------------------------------------------------------------------------------------------
+
+
+def _require_intention(call: Call, access: Access, destination: str, requested: str) -> None:
+    stored = call.store.catalog.services.any_instance(fold(destination))
+    for name in (destination, stored.service if stored is not None else destination):
+        call.require_stored(INTENTION, access, name, requested)
+
+
+def _require_destination_write(call: Call, destination: str) -> None:
+    """Require write access to all stored spellings of `destination`: rules distinguish letter case, but the store does not."""
+    _require_intention(call, WRITE, destination, destination)
+    for name in sorted({intention.destination_name for intention in call.store.intentions_to(destination)} - {destination}):
+        call.require_stored(INTENTION, WRITE, name)
+
+
+def check_intention_change(call: Call) -> None:
+    """Require write access to the new destination and the present one. The store refuses to delete an unknown intention."""
+    intention: Intention | None = call.request.intention
+    if intention is None:
+        return
+    present = call.store.intention_get(intention.id).value if intention.id else None
+    if present is not None:
+        _require_intention(call, WRITE, present.destination_name, intention.destination_name)
+    if call.request.op != "delete" or call.request.is_by_name:
+        _require_destination_write(call, intention.destination_name)
+
+
+def sees_intention(call: Call, intention: Intention) -> bool:
+    """Return whether the token may read the intentions of the destination or the source."""
+    return call.allows(INTENTION, READ, intention.destination_name) or (
+        intention.has_local_source and call.allows(INTENTION, READ, intention.source_name)
+    )
+
+
+async def filter_intention(call: Call, reply: r.IndexedIntentions) -> r.IndexedIntentions:
+    for intention in reply.intentions:
+        if not sees_intention(call, intention):
+            call.require_stored(INTENTION, READ, intention.destination_name)
+    return reply
+
+
+def check_match(call: Call) -> None:
+    match: r.IntentionQueryMatch | None = call.request.match
+    for entry in match.entries if match is not None else ():
+        _require_intention(call, READ, entry.name, entry.name)
+
+
+async def filter_matches(call: Call, reply: r.IndexedIntentionMatches) -> r.IndexedIntentionMatches:
+    """Refuse a reply with a hidden intention that matches in another letter case. Omitting it could remove a denial."""
+    match: r.IntentionQueryMatch = call.request.match
+    for entry, intentions in zip(match.entries, reply.matches, strict=True):
+        for intention in intentions:
+            name = intention.source_name if match.type == "source" else intention.destination_name
+            if name != entry.name and fold(name) == fold(entry.name) and not sees_intention(call, intention):
+                raise call.identity.denial(Permission(INTENTION, READ, name), hides_name=True)
+    return reply
+
+
+def check_connection(call: Call) -> None:
+    check: r.IntentionQueryCheck | None = call.request.check
+    if check is not None:
+        call.require(SERVICE, READ, check.destination_name)

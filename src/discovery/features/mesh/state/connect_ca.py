@@ -1,0 +1,89 @@
+"""Certificate authority: its root certificates and its settings with the private key."""
+
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from discovery.model.commands import CaChange, CaSerial
+from discovery.model.connect import CaAuthority, CaRoot
+from discovery.model.errors import RequestFailed
+from discovery.model.query import QueryResult
+from discovery.state.tables import Changes, Table, Topics
+
+ROOTS: Final = ("ca-roots",)
+SETTINGS: Final = ("ca-settings",)
+_KEY: Final = "authority"
+
+
+class ConnectCa:
+    """Tables of the certificate authority. Both are empty while there is none."""
+
+    def __init__(self, changes: Changes, topics: Topics) -> None:
+        self._roots: Table[str, CaRoot] = Table(changes)
+        self._authority: Table[str, CaAuthority] = Table(changes)
+        self._changes = changes
+        self._topics = topics
+
+    def apply(self, command: CaChange) -> None:
+        """Replace the settings, the key and all roots, if they are still those that the change was computed from."""
+        existing = self._authority.rows.get(_KEY)
+        if (existing.version if existing is not None else 0) != command.expected_version:
+            raise RequestFailed("could not atomically update roots and config")
+        index = self._changes.index
+        authority = replace(command.authority, create_index=index, modify_index=index, version=index)
+        if existing is not None:
+            authority = replace(authority, create_index=existing.create_index)
+            with_old_key = replace(
+                authority, private_key=existing.private_key, modify_index=existing.modify_index, version=existing.version
+            )
+            if with_old_key == existing:
+                authority = replace(authority, modify_index=existing.modify_index)
+        self._authority.put(_KEY, authority)
+        self._topics.touch(SETTINGS)
+        self._replace_roots({root.id: root for root in command.roots})
+
+    def _replace_roots(self, roots: Mapping[str, CaRoot]) -> None:
+        index, has_changed = self._changes.index, False
+        for root_id in sorted(self._roots.rows.keys() - roots.keys()):
+            self._roots.remove(root_id)
+            has_changed = True
+        for root_id, root in roots.items():
+            existing = self._roots.rows.get(root_id)
+            if existing is not None and existing == replace(
+                root, create_index=existing.create_index, modify_index=existing.modify_index
+            ):
+                continue
+            created = existing.create_index if existing is not None else index
+            self._roots.put(root_id, replace(root, create_index=created, modify_index=index))
+            has_changed = True
+        if has_changed:
+            self._topics.touch(ROOTS)
+
+    def next_serial(self, _command: CaSerial) -> int:
+        """Return the state index, which no other certificate of this cluster has as its serial number."""
+        return self._changes.index
+
+    def authority(self) -> QueryResult[CaAuthority | None]:
+        """Return the settings with the private key of the active root. They must not leave the server."""
+        return self._topics.read(self._authority.rows.get(_KEY), SETTINGS)
+
+    def roots(self) -> QueryResult[list[CaRoot]]:
+        """Return all roots, sorted by their id."""
+        return self._topics.read([root for _, root in sorted(self._roots.rows.items())], ROOTS)
+
+    # --- Snapshots ----------------------------------------------------------------------------------------------------
+
+    def tables(self) -> dict[str, Table[str, Any]]:
+        """Return the tables by the name of their section in a snapshot."""
+        return {"ca_roots": self._roots, "ca_authority": self._authority}
+
+    def loaders(self) -> dict[str, Callable[[list[Any]], None]]:
+        return {"ca_roots": self._load_roots, "ca_authority": self._load_authority}
+
+    def _load_roots(self, rows: Iterable[CaRoot]) -> None:
+        self._roots.load({row.id: row for row in rows})
+
+    def _load_authority(self, rows: Iterable[CaAuthority]) -> None:
+        for row in rows:
+            self._authority.load({_KEY: row})

@@ -1,0 +1,329 @@
+"""Intentions: rules that allow or deny connections between services.
+
+The matching intention with the highest precedence decides. Sources: Consul's documentation of intentions (open source edition,
+one namespace); the order of the checks and their errors are those of Consul 1.8.7.
+"""
+
+import hashlib
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from discovery.model.config_entries import SERVICE_INTENTIONS, WILDCARD
+from discovery.model.errors import InvalidRequest
+from discovery.model.identifiers import fold
+from discovery.model.query import QueryResult, Topic
+from discovery.model.records import Intention
+from discovery.model.requests import IntentionRequest
+from discovery.model.service_rules import format_errors
+from discovery.state.config_entries import ConfigEntries, entry_topic, kind_topic
+from discovery.state.discovery_chain import ConfigEntry
+from discovery.state.error_context import error_context
+from discovery.state.lookup import require_uuid
+from discovery.state.tables import Changes, Index, Table, Topics
+
+INTENTIONS: Final = ("intentions",)
+
+_NAMESPACE: Final = "default"
+_SOURCE_TYPE: Final = "consul"
+_SOURCE_FIELDS: Final = {
+    "Name": "SourceName", "Peer": "SourcePeer", "SamenessGroup": "SourceSamenessGroup", "Type": "SourceType", "Action": "Action",
+    "Permissions": "Permissions", "Description": "Description",
+}  # fmt: skip
+"""Fields of an intention, by the fields of a source in an entry."""
+
+ServiceName = tuple[str, str]
+"""Namespace and name."""
+
+ServicePair = tuple[ServiceName, ServiceName, str, str]
+"""Source, destination, and the peer and the sameness group of the source."""
+
+_MAX_DESCRIPTION: Final = 512
+"""Maximum length in bytes, like the other lengths."""
+_META_PAIRS: Final = 64
+_META_KEY_LENGTH: Final = 128
+_META_VALUE_LENGTH: Final = 512
+
+
+def intention_topic(intention_id: str) -> Topic:
+    return ("intention", intention_id)
+
+
+def pair_key(intention: Intention) -> ServicePair:
+    return (
+        _fold_service(_source(intention)),
+        _fold_service(_destination(intention)),
+        intention.source_peer,
+        intention.source_sameness_group,
+    )
+
+
+def fits_in_entry(intention: Intention) -> bool:
+    """Return whether a `service-intentions` entry can express the namespaces. Consul 1.8 accepts any."""
+    return intention.source_ns == intention.destination_ns == _NAMESPACE
+
+
+def read_sources(entry: ConfigEntry) -> list[Intention]:
+    """Return the intentions of a `service-intentions` entry. Raises `ValueError` if it is malformed."""
+    shared = {field: entry[field] for field in ("Meta", "CreateIndex", "ModifyIndex") if entry.get(field)}
+    shared["DestinationName"] = entry["Name"]
+    try:
+        documents = [
+            shared | {_SOURCE_FIELDS[field]: value for field, value in source.items() if field in _SOURCE_FIELDS}
+            for source in entry.get("Sources") or ()
+        ]
+        return [with_defaults(intention) for intention in msgspec.convert(documents, list[Intention])]
+    except (AttributeError, TypeError, msgspec.ValidationError) as error:
+        raise ValueError(f"invalid Sources: {error}") from None
+
+
+def _fold_service(service: ServiceName) -> ServiceName:
+    return fold(service[0]), fold(service[1])
+
+
+class _EntrySources:
+    """Intentions of the stored entries, by folded destination."""
+
+    def __init__(self) -> None:
+        self.by_destination: dict[str, list[Intention]] = {}
+
+    def update(self, key: tuple[str, str], _old: ConfigEntry | None, new: ConfigEntry | None) -> None:
+        kind, name = key
+        if kind == SERVICE_INTENTIONS:
+            self.by_destination.pop(name, None)
+            if new is not None:
+                self.by_destination[name] = read_sources(new)
+
+
+class Intentions:
+    """Intentions by id. Reads also return the sources of `service-intentions` entries, which have no id."""
+
+    def __init__(self, changes: Changes, topics: Topics, entries: ConfigEntries) -> None:
+        self._by_pair: Index[ServicePair, str, Intention] = Index(lambda _id, intention: [pair_key(intention)])
+        self._by_destination: Index[str, str, Intention] = Index(
+            lambda _id, intention: [fold(intention.destination_name)] if fits_in_entry(intention) else []
+        )
+        self.table: Table[str, Intention] = Table(changes, self._by_pair, self._by_destination)
+        self._sources = _EntrySources()
+        entries.table.observers.append(self._sources.update)
+        self._changes = changes
+        self._topics = topics
+
+    # --- Writes -------------------------------------------------------------------------------------------------------
+
+    def apply(self, request: IntentionRequest) -> str:
+        intention = request.intention
+        if intention is None:
+            raise InvalidRequest("Must provide an intention")
+        if request.op == "delete":
+            self.remove(self._require_existing(intention.id, "delete"))
+        elif request.op == "create":
+            self._put(intention, None)
+        elif request.op == "update":
+            self._put(intention, self._require_existing(intention.id, "modify"))
+        else:
+            raise InvalidRequest(f"Unknown intention operation: {request.op}")
+        return intention.id
+
+    def _require_existing(self, intention_id: str, verb: str) -> Intention:
+        with error_context("Intention lookup failed: "):
+            require_uuid(intention_id, "intention")
+        existing = self.table.rows.get(intention_id)
+        if existing is None:
+            raise InvalidRequest(f"Cannot {verb} non-existent intention: '{intention_id}'")
+        return existing
+
+    def _put(self, given: Intention, existing: Intention | None) -> None:
+        intention = _complete(given)
+        if intention.permissions or not intention.has_local_source:
+            problem = "An intention with an ID cannot have Permissions or a remote source. Write a service-intentions entry."
+            raise InvalidRequest(format_errors([problem]))
+        validate_intention(intention)
+        for other in (self.find_with_id(intention), *self.without_id(intention.destination_name)):
+            if other is not None and other.id != intention.id and pair_key(other) == pair_key(intention):
+                raise InvalidRequest(f"duplicate intention found: {_describe(other)}")
+        index = self._changes.index
+        stored = replace(
+            intention,
+            created_at=existing.created_at if existing is not None else intention.created_at,
+            create_index=existing.create_index if existing is not None else index,
+            modify_index=index,
+        )
+        self.table.put(intention.id, stored)
+        self._topics.touch(INTENTIONS, intention_topic(intention.id))
+        self.touch_entry(intention.destination_name)
+        if existing is not None:
+            self.touch_entry(existing.destination_name)
+
+    def remove(self, intention: Intention) -> None:
+        self.table.remove(intention.id)
+        self._topics.touch(INTENTIONS)
+        self._topics.delete(intention_topic(intention.id))
+        self.touch_entry(intention.destination_name)
+
+    def touch_entry(self, destination: str) -> None:
+        """Record that the current command changes the `service-intentions` entry of `destination`."""
+        topic = entry_topic(SERVICE_INTENTIONS, fold(destination))
+        self._topics.touch(kind_topic(SERVICE_INTENTIONS), topic)
+        if not self._by_destination[fold(destination)] and not self.without_id(destination):
+            self._topics.delete(topic)
+
+    # --- Reads --------------------------------------------------------------------------------------------------------
+
+    def get(self, intention_id: str) -> QueryResult[Intention | None]:
+        return self._topics.read(self.table.rows.get(intention_id), intention_topic(intention_id))
+
+    def find_with_id(self, intention: Intention) -> Intention | None:
+        """Return the row with the same source and destination."""
+        return next((self.table.rows[key] for key in self._by_pair[pair_key(intention)]), None)
+
+    def with_id(self, destination: str) -> list[Intention]:
+        """Return the rows that the entry of `destination` shows, oldest first."""
+        rows = (self.table.rows[key] for key in self._by_destination[fold(destination)])
+        return sorted(rows, key=lambda row: (row.create_index, row.id))
+
+    def without_id(self, destination: str) -> Sequence[Intention]:
+        """Return the sources in the stored entry of `destination`."""
+        return self._sources.by_destination.get(fold(destination), ())
+
+    def destinations(self) -> list[str]:
+        """Return the folded names of all entries."""
+        return sorted({*self._by_destination, *self._sources.by_destination})
+
+    def _all(self) -> Iterable[Intention]:
+        return chain(self.table.rows.values(), *self._sources.by_destination.values())
+
+    def list_all(self) -> QueryResult[list[Intention]]:
+        return self._topics.read(_sort_by_precedence(self._all()), INTENTIONS)
+
+    def match(self, by: str, services: Sequence[ServiceName]) -> QueryResult[list[list[Intention]]]:
+        """Return the intentions that match each service, by precedence. `by` is "source" or "destination"."""
+        matches = [_sort_by_precedence(row for row in self._all() if _matches(row, by, service)) for service in services]
+        return self._topics.read(matches, INTENTIONS)
+
+    def allows(self, source: ServiceName, destination: ServiceName) -> bool | None:
+        """Return whether `source` may connect to `destination`, or None if no intention matches.
+
+        As in Consul, the name of the source is case-sensitive and that of the destination is not.
+        """
+        for intention in _sort_by_precedence(self._all()):
+            if (
+                intention.has_local_source
+                and _covers(_source(intention), source)
+                and _matches(intention, "destination", destination)
+            ):
+                return intention.action == "allow"
+        return None
+
+    def load(self, rows: Iterable[Intention]) -> None:
+        self.table.load({row.id: row for row in rows})
+
+
+def _sort_by_precedence(intentions: Iterable[Intention]) -> list[Intention]:
+    return sorted(intentions, key=lambda one: (-one.precedence, *_source(one), *_destination(one)))
+
+
+def _source(intention: Intention) -> ServiceName:
+    return intention.source_ns, intention.source_name
+
+
+def _destination(intention: Intention) -> ServiceName:
+    return intention.destination_ns, intention.destination_name
+
+
+def _matches(intention: Intention, by: str, service: ServiceName) -> bool:
+    if by == "source" and not intention.has_local_source:
+        return False
+    side = _source(intention) if by == "source" else _destination(intention)
+    return _covers(_fold_service(side), _fold_service(service))
+
+
+def _covers(pattern: ServiceName, service: ServiceName) -> bool:
+    return pattern[0] in (service[0], WILDCARD) and pattern[1] in (service[1], WILDCARD)
+
+
+def with_defaults(intention: Intention) -> Intention:
+    """Fill in the defaults and the precedence."""
+    completed = replace(
+        intention,
+        source_ns=intention.source_ns or _NAMESPACE,
+        destination_ns=intention.destination_ns or _NAMESPACE,
+        source_type=intention.source_type or _SOURCE_TYPE,
+    )
+    return replace(completed, precedence=_precedence(completed))
+
+
+def _complete(intention: Intention) -> Intention:
+    """Fill in the defaults, the precedence and the hash."""
+    completed = with_defaults(intention)
+    content = replace(completed, created_at="", updated_at="", hash=b"", create_index=0, modify_index=0)
+    encoded = msgspec.msgpack.encode(content, order="deterministic")
+    return replace(completed, hash=hashlib.blake2b(encoded, digest_size=32).digest())
+
+
+def _precedence(intention: Intention) -> int:
+    """Return the precedence, from 1 (only wildcards) to 9 (no wildcards). The destination counts more than the source."""
+    destination = _count_exact_parts(intention.destination_ns, intention.destination_name)
+    source = _count_exact_parts(intention.source_ns, intention.source_name)
+    return 3 * destination + source + 1
+
+
+def _count_exact_parts(namespace: str, name: str) -> int:
+    if namespace == WILDCARD:
+        return 0
+    return 1 if name == WILDCARD else 2
+
+
+def validate_intention(intention: Intention) -> None:
+    """Refuse an invalid intention with all its problems."""
+    problems = list(_validate(intention))
+    if problems:
+        raise InvalidRequest(format_errors(problems))
+
+
+def _validate(intention: Intention) -> Iterator[str]:
+    """Yield the problems of an intention."""
+    sides = (
+        ("Source", intention.source_ns, intention.source_name),
+        ("Destination", intention.destination_ns, intention.destination_name),
+    )
+    for side, _, name in sides:
+        if not name:
+            yield f"{side}Name must be set"
+    for side, namespace, name in sides:
+        for part, text in (("NS", namespace), ("Name", name)):
+            if WILDCARD in text and text != WILDCARD:
+                yield f"{side}{part}: wildcard character '*' cannot be used with partial values"
+        if namespace == WILDCARD and name != WILDCARD:
+            yield f"{side}Name: exact value cannot follow wildcard namespace"
+    yield from _validate_lengths(intention)
+    if intention.action not in ("allow", "deny") and not intention.permissions:
+        yield "Action must be set to 'allow' or 'deny'"
+    if intention.source_type != _SOURCE_TYPE:
+        yield "SourceType must be set to 'consul'"
+
+
+def _validate_lengths(intention: Intention) -> Iterator[str]:
+    meta = intention.meta or {}
+    if _byte_length(intention.description) > _MAX_DESCRIPTION:
+        yield f"Description exceeds maximum length {_MAX_DESCRIPTION}"
+    if len(meta) > _META_PAIRS:
+        yield f"Meta exceeds maximum element count {_META_PAIRS}"
+    for key, value in meta.items():
+        if _byte_length(key) > _META_KEY_LENGTH:
+            yield f'Meta key "{key}" exceeds maximum length {_META_KEY_LENGTH}'
+        if _byte_length(value) > _META_VALUE_LENGTH:
+            yield f'Meta value for key "{key}" exceeds maximum length {_META_VALUE_LENGTH}'
+
+
+def _byte_length(text: str) -> int:
+    return len(text.encode())
+
+
+def _describe(intention: Intention) -> str:
+    source = f"{intention.source_ns}/{intention.source_name}"
+    destination = f"{intention.destination_ns}/{intention.destination_name}"
+    return f"{intention.action.upper()} {source} => {destination} (ID: {intention.id}, Precedence: {intention.precedence})"

@@ -1,0 +1,133 @@
+"""Protobuf encoding of xDS messages and resources. No other module imports the packages of the extra `mesh`."""
+
+import hashlib
+from collections.abc import Iterable, Mapping
+from typing import Final, NamedTuple, TypeAlias
+
+# The import of a message registers its type, which `ParseDict` then finds by the name in `@type`.
+import envoy.config.cluster.v3.cluster_pb2
+import envoy.config.endpoint.v3.endpoint_pb2
+import envoy.config.listener.v3.listener_pb2
+import envoy.config.route.v3.route_pb2
+import envoy.extensions.filters.http.rbac.v3.rbac_pb2
+import envoy.extensions.filters.http.router.v3.router_pb2
+import envoy.extensions.filters.network.connection_limit.v3.connection_limit_pb2
+import envoy.extensions.filters.network.http_connection_manager.v3.http_connection_manager_pb2
+import envoy.extensions.filters.network.rbac.v3.rbac_pb2
+import envoy.extensions.filters.network.tcp_proxy.v3.tcp_proxy_pb2
+import envoy.extensions.transport_sockets.tls.v3.tls_pb2
+import envoy.extensions.upstreams.http.v3.http_protocol_options_pb2  # noqa: F401
+from envoy.service.discovery.v3.discovery_pb2 import DeltaDiscoveryRequest, DeltaDiscoveryResponse
+from google.protobuf.any_pb2 import Any
+from google.protobuf.json_format import ParseDict, ParseError
+from google.protobuf.message import DecodeError
+from msgspec import json
+
+from discovery.features.mesh.envoy.inputs import Resources
+from discovery.features.mesh.envoy.routes import build_closed_route_table
+from discovery.features.mesh.envoy.values import Json
+from discovery.transport.grpc.streams import GrpcError, Status
+
+CLUSTERS: Final = "type.googleapis.com/envoy.config.cluster.v3.Cluster"
+ENDPOINTS: Final = "type.googleapis.com/envoy.config.endpoint.v3.ClusterLoadAssignment"
+SECRETS: Final = "type.googleapis.com/envoy.extensions.transport_sockets.tls.v3.Secret"
+LISTENERS: Final = "type.googleapis.com/envoy.config.listener.v3.Listener"
+ROUTES: Final = "type.googleapis.com/envoy.config.route.v3.RouteConfiguration"
+TYPES: Final = (CLUSTERS, ENDPOINTS, SECRETS, LISTENERS, ROUTES)
+"""Types of resources, in the order in which a proxy needs them."""
+MAX_NAMES: Final = 20_000
+"""Limit for the resources of one type that a proxy can name."""
+
+
+class Resource(NamedTuple):
+    """Encoded resource. `needs` are the names of the endpoints of a cluster, or of the routes of a listener."""
+
+    version: str
+    data: bytes
+    needs: tuple[str, ...] = ()
+
+
+Snapshot: TypeAlias = Mapping[str, Mapping[str, Resource]]
+"""All resources of a proxy, by type and name."""
+
+
+class Request(NamedTuple):
+    """`DeltaDiscoveryRequest`. `error` is None, unless the proxy rejects the response with `nonce`."""
+
+    type: str
+    proxy_id: str = ""
+    subscribe: tuple[str, ...] = ()
+    unsubscribe: tuple[str, ...] = ()
+    initial_versions: Mapping[str, str] = {}
+    nonce: str = ""
+    error: str | None = None
+
+
+class Response(NamedTuple):
+    type: str
+    nonce: str
+    resources: Mapping[str, Resource]
+    removed: Iterable[str]
+
+
+def decode_request(data: bytes) -> Request:
+    """Decode a request. Raises `GrpcError`."""
+    try:
+        request = DeltaDiscoveryRequest.FromString(data)
+    except DecodeError:
+        raise GrpcError(Status.INVALID_ARGUMENT, "the message is not a DeltaDiscoveryRequest") from None
+    added, removed, versions = (
+        request.resource_names_subscribe,
+        request.resource_names_unsubscribe,
+        request.initial_resource_versions,
+    )
+    check_name_count(max(len(added), len(removed), len(versions)))
+    error = request.error_detail.message if request.HasField("error_detail") else None
+    return Request(request.type_url, request.node.id, tuple(added), tuple(removed), dict(versions), request.response_nonce, error)
+
+
+def check_name_count(count: int) -> None:
+    if count > MAX_NAMES:
+        raise GrpcError(Status.RESOURCE_EXHAUSTED, f"the proxy names {count} resources, expected at most {MAX_NAMES}")
+
+
+def encode_response(response: Response) -> bytes:
+    message = DeltaDiscoveryResponse(type_url=response.type, nonce=response.nonce, removed_resources=response.removed)
+    for name, resource in response.resources.items():
+        message.resources.add(name=name, version=resource.version, resource=Any(type_url=response.type, value=resource.data))
+    return bytes(message.SerializeToString())
+
+
+def encode_resources(resources: Resources, previous: Snapshot) -> Snapshot:
+    """Encode the resources that differ from those in `previous`. Omit or close invalid ones, and add them to the problems."""
+    groups = (resources.clusters, resources.endpoints, resources.secrets, resources.listeners, resources.routes)
+    snapshot: dict[str, dict[str, Resource]] = {kind: {} for kind in TYPES}
+    for kind, group in zip(TYPES, groups, strict=True):
+        for name, content in group.items():
+            try:
+                snapshot[kind][name] = _encode(kind, content, previous.get(kind, {}).get(name))
+            except ParseError as error:
+                resources.problems.append(f"{name} is not sent, correct its settings: {error}")
+                if kind == ROUTES:
+                    snapshot[kind][name] = encode_closed_routes(name)
+    return snapshot
+
+
+def encode_closed_routes(name: str) -> Resource:
+    """Return a route table that refuses all requests. Unlike other resources, a route table cannot be removed."""
+    return _encode(ROUTES, build_closed_route_table(name), None)
+
+
+def _encode(kind: str, content: Json, previous: Resource | None) -> Resource:
+    # Protobuf does not guarantee the same bytes after a restart of the agent, but the version must be the same.
+    version = hashlib.sha256(json.encode(content, order="deterministic")).hexdigest()[:32]
+    if previous is not None and previous.version == version:
+        return previous
+    return Resource(version, ParseDict({"@type": kind, **content}, Any()).value, _list_needs(content))
+
+
+def _list_needs(content: Json) -> tuple[str, ...]:
+    if "eds_cluster_config" in content:
+        return (content["name"],)
+    filters = [item["typed_config"] for chain in content.get("filter_chains", ()) for item in chain["filters"]]
+    return tuple(item["rds"]["route_config_name"] for item in filters if "rds" in item)

@@ -1,0 +1,162 @@
+"""Reads from the cluster, in the form that `QuerySet.watch` needs.
+
+Their values omit what proxies do not need, such as the output of checks, so that such changes cause no update.
+"""
+
+import asyncio
+from collections.abc import Sequence
+from typing import Any, Final, NamedTuple, Protocol
+
+from discovery.features.mesh.envoy.clusters import to_endpoint
+from discovery.features.mesh.envoy.inputs import Destination, Endpoint, Intentions
+from discovery.features.mesh.envoy.values import Json
+from discovery.http.filters.evaluation import apply_filter
+from discovery.model import methods
+from discovery.model import requests as r
+from discovery.model.config_entries import SERVICE_INTENTIONS, ResolverSubset
+from discovery.model.connect import CaRoots, IssuedCertificate
+from discovery.model.delegate import Delegate
+from discovery.model.discovery_chain import Chain, ChainNode, ChainResolver, ChainTarget
+from discovery.model.duration import Duration
+from discovery.model.errors import RequestFailed
+from discovery.model.records import CONSUL_SERVICE, NO_MESH_GATEWAY, CheckServiceNode
+from discovery.tasks import in_batches
+
+_WAIT_SECONDS: Final = 600
+_PREPARED_QUERY_SECONDS: Final = 30.0
+"""Time between two executions of a prepared query, which cannot block."""
+
+
+class LeafReply(Protocol):
+    @property
+    def reply(self) -> IssuedCertificate: ...
+
+
+class Leaves(Protocol):
+    """Certificates of the services on this agent."""
+
+    async def get(
+        self, service: str, token: str, *, min_index: int, wait_seconds: float, dns_names: tuple[str, ...]
+    ) -> LeafReply: ...
+
+
+class Caller(NamedTuple):
+    """Access to the cluster with a token. `permissions` identifies its rules: when they change, all queries start again."""
+
+    delegate: Delegate
+    leaves: Leaves
+    datacenter: str
+    node: str
+    token: str = ""
+    permissions: str = ""
+
+    def build_options(self, index: int, datacenter: str = "") -> dict[str, Any]:
+        """Return the options of a query. The first one goes to the leader: a server that is catching up has old intentions."""
+        blocking = {"min_query_index": index, "max_query_time": _WAIT_SECONDS * 10**9}
+        return {"datacenter": datacenter or self.datacenter, "token": self.token, "allow_stale": index > 0, **blocking}
+
+
+class Overrides(NamedTuple):
+    """Settings of an upstream that replace those of its discovery chain."""
+
+    datacenter: str = ""
+    protocol: str = ""
+    connect_timeout_ms: int = 0
+
+
+async def read_roots(index: int, caller: Caller) -> tuple[int, CaRoots]:
+    reply = await caller.delegate.call(methods.CONNECT_CA_ROOTS, r.DCSpecificRequest(**caller.build_options(index)))
+    if not reply.roots:
+        raise RequestFailed("the certificate authority has no root yet")
+    return reply.index, CaRoots(trust_domain=reply.trust_domain, roots=reply.roots)
+
+
+async def read_leaf(index: int, caller: Caller, service: str, dns_names: tuple[str, ...]) -> tuple[int, IssuedCertificate]:
+    leaf = await caller.leaves.get(service, caller.token, min_index=index, wait_seconds=_WAIT_SECONDS, dns_names=dns_names)
+    return leaf.reply.modify_index, leaf.reply
+
+
+async def read_entry(index: int, caller: Caller, kind: str, name: str) -> tuple[int, Json]:
+    """Read a config entry. It is empty if it does not exist."""
+    request = r.ConfigEntryQuery(kind=kind, name=name, **caller.build_options(index))
+    reply = await caller.delegate.call(methods.CONFIG_ENTRY_GET, request)
+    return reply.index, reply.entries[0] if reply.entries else {}
+
+
+async def read_intentions(index: int, caller: Caller, service: str) -> tuple[int, Intentions]:
+    """Read the intentions together with their entries, so that none takes effect before its JWT requirement."""
+    match = r.IntentionQueryMatch(type="destination", entries=[r.IntentionMatchEntry("default", service)])
+    reply = await caller.delegate.call(
+        methods.INTENTION_MATCH, r.IntentionQueryRequest(match=match, **caller.build_options(index))
+    )
+    matches = reply.matches[0] if reply.matches else []
+    names = {intention.destination_name for intention in matches}
+    entries = [(await read_entry(0, caller, SERVICE_INTENTIONS, name))[1] for name in names]
+    return reply.index, Intentions(matches, any(entry.get("JWT") for entry in entries))
+
+
+async def read_mesh_services(index: int, caller: Caller) -> tuple[int, set[str]]:
+    """Read the names of the services that a wildcard of an ingress gateway can match."""
+    reply = await caller.delegate.call(methods.INTERNAL_SERVICE_SUMMARIES, r.QueryOptions(**caller.build_options(index)))
+    names: set[str] = set()
+    async for batch in in_batches(reply.services):
+        names.update(name for summary in batch for name in (summary.proxy_for or () if summary.kind else [summary.name]))
+    return reply.index, names - {CONSUL_SERVICE}
+
+
+async def read_chain(index: int, caller: Caller, service: str, overrides: Overrides) -> tuple[int, Chain | None]:
+    request = r.DiscoveryChainRequest(
+        name=service,
+        evaluate_in_datacenter=overrides.datacenter,
+        override_protocol=overrides.protocol,
+        override_connect_timeout=overrides.connect_timeout_ms * 10**6,
+        has_newer_format=True,
+        **caller.build_options(index),
+    )
+    reply = await caller.delegate.call(methods.DISCOVERY_CHAIN_GET, request)
+    return reply.index, reply.chain
+
+
+async def read_endpoints(
+    index: int, caller: Caller, service: str, datacenter: str, subset: ResolverSubset
+) -> tuple[int, list[Endpoint]]:
+    request = r.ServiceSpecificRequest(service_name=service, connect=True, **caller.build_options(index, datacenter))
+    reply = await caller.delegate.call(methods.HEALTH_SERVICE_NODES, request)
+    instances = await apply_filter(subset.filter, CheckServiceNode, reply.nodes)
+    return reply.index, await _to_endpoints(
+        instances, only_passing=subset.only_passing, is_remote=datacenter != caller.datacenter
+    )
+
+
+async def read_prepared_query(
+    index: int, caller: Caller, name: str, overrides: Overrides, domain: str
+) -> tuple[int, Destination]:
+    """Execute a prepared query. Return its result as a chain with one target. `domain` is the trust domain."""
+    if index:
+        await asyncio.sleep(_PREPARED_QUERY_SECONDS)
+    datacenter, source = overrides.datacenter or caller.datacenter, r.QuerySource(datacenter=caller.datacenter, node=caller.node)
+    request = r.PreparedQueryExecuteRequest(
+        query_id_or_name=name, connect=True, agent=source, **caller.build_options(0, datacenter)
+    )
+    reply = await caller.delegate.call(methods.PREPARED_QUERY_EXECUTE, request)
+    cluster = f"{name}.default.{datacenter}.query.{domain}"
+    target = ChainTarget(
+        id=name, service=reply.service, namespace="default", datacenter=reply.datacenter, mesh_gateway=NO_MESH_GATEWAY,
+        subset=ResolverSubset(), sni=cluster, name=cluster,
+    )  # fmt: skip
+    resolver = ChainResolver(connect_timeout=Duration((overrides.connect_timeout_ms or 5000) * 10**6), target=name)
+    chain = Chain(
+        service_name=name, namespace="default", datacenter=datacenter, protocol=overrides.protocol, start_node=name,
+        nodes={name: ChainNode(type="resolver", name=name, resolver=resolver)}, targets={name: target},
+    )  # fmt: skip
+    endpoints = await _to_endpoints(reply.nodes or (), only_passing=False, is_remote=reply.datacenter != caller.datacenter)
+    # The query has selected the instances by its own rules, which may ignore checks.
+    return 1, Destination(chain, {name: sorted(endpoint._replace(is_healthy=True) for endpoint in endpoints)})
+
+
+async def _to_endpoints(instances: Sequence[CheckServiceNode], *, only_passing: bool, is_remote: bool) -> list[Endpoint]:
+    return [
+        to_endpoint(item, only_passing=only_passing, is_remote=is_remote)
+        async for batch in in_batches(instances)
+        for item in batch
+    ]

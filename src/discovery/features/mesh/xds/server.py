@@ -1,0 +1,214 @@
+"""Streams of proxies: access control, and an update whenever an input changes."""
+
+import asyncio
+import logging
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from discovery.acl.identity import Identity, TokenUnknown, is_refusal
+from discovery.acl.permissions import SERVICE, Access
+from discovery.acl.resolver import Identities
+from discovery.acl.settings import AccessOptions
+from discovery.features.mesh.envoy.ingress import build_ingress
+from discovery.features.mesh.envoy.inputs import INGRESS, IngressInputs, SidecarInputs
+from discovery.features.mesh.envoy.sidecar import build_closed_sidecar, build_sidecar
+from discovery.features.mesh.envoy.support import find_kind_refusal
+from discovery.local.services import LocalState
+from discovery.model.errors import DiscoveryError
+from discovery.model.records import NodeService
+from discovery.tasks import BackgroundTasks, Pauses
+from discovery.telemetry import fields
+from discovery.telemetry.rate_limited_log import RateLimitedLog
+from discovery.transport.grpc.streams import GrpcError, Status, Stream
+
+from .collector import Collector, get_service_name
+from .messages import LISTENERS, SECRETS, Request, Snapshot, decode_request, encode_resources, encode_response
+from .queries import QuerySet, SharedQueries
+from .reads import Caller
+from .subscriptions import Subscriptions
+
+_log = logging.getLogger(__name__)
+_limited_log = RateLimitedLog(_log, burst=10)
+
+_THREAD: Final = ThreadPoolExecutor(1, "xds")
+"""Builds and encodes resources. With many upstreams or instances, this takes too long for the event loop."""
+_REGISTRATION_SECONDS: Final = 300.0
+"""Time for which a stream waits until its proxy is registered."""
+_RETENTION_SECONDS: Final = 300.0
+"""Time for which the queries of a closed stream continue, so that its proxy can restart while the servers are away."""
+_TOKEN_CHECK_SECONDS: Final = 60.0
+"""Interval for changes that nothing reports: a token expires, or changes in the primary datacenter and is not copied."""
+_LOADING_SECONDS: Final = 3.0
+"""Time for which a new stream waits for slow upstreams, before it sends the other resources."""
+
+
+class XdsServer(NamedTuple):
+    """Objects that all streams share."""
+
+    caller: Caller
+    local: LocalState
+    identities: Identities
+    access: AccessOptions
+    dns_domain: str
+    queries: SharedQueries
+
+    async def serve(self, stream: Stream) -> None:
+        """Serve a call of `DeltaAggregatedResources`. Raises `GrpcError`."""
+        try:
+            await _Session(self, stream).run()
+        except GrpcError as error:
+            _limited_log.warning("xDS stream refused", error=str(error))
+            raise
+
+
+class _Session:
+    """Stream of one proxy."""
+
+    def __init__(self, server: XdsServer, stream: Stream) -> None:
+        self._server = server
+        self._stream = stream
+        self._queries = QuerySet(server.queries)
+        self._subscriptions = Subscriptions()
+        self._snapshot: Snapshot = {}
+        self._is_complete = False
+        self._problems: set[str] = set()
+
+    @property
+    def _token(self) -> str:
+        return self._stream.metadata.get("x-consul-token") or self._server.access.tokens.default
+
+    async def run(self) -> None:
+        await self._identify()
+        self._service = await self._wait_for_proxy()
+        await self._authorize(self._service)
+        _log.debug("proxy connected", extra=fields(proxy=self._service.id))
+        tasks = BackgroundTasks()
+        try:
+            loops = (self._watch_registration(), self._receive_requests(), self._update_on_changes())
+            await next(asyncio.as_completed([tasks.spawn(loop, expected=(DiscoveryError, GrpcError)) for loop in loops]))
+        finally:
+            asyncio.get_running_loop().call_later(_RETENTION_SECONDS, self._queries.close)
+            await tasks.cancel_all()
+
+    # --- Registration and token ---------------------------------------------------------------------------------------
+
+    async def _wait_for_proxy(self) -> NodeService:
+        """Return the registration of the proxy that the first request names."""
+        local = self._server.local
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_REGISTRATION_SECONDS):
+                request = decode_request(await self._stream.receive() or b"")
+                if not request.proxy_id:
+                    raise GrpcError(Status.INVALID_ARGUMENT, "node.id is empty, expected the service ID of the proxy")
+                self._subscriptions.apply(request)
+                while (service := local.registration(request.proxy_id)) is None:
+                    _limited_log.info("proxy is not registered, its xDS stream waits", proxy=request.proxy_id[:200])
+                    await local.wait_for_service_change(request.proxy_id)
+                return service
+        raise GrpcError(Status.NOT_FOUND, "the proxy is not registered with this agent, register it or correct node.id")
+
+    async def _watch_registration(self) -> None:
+        while True:
+            await self._server.local.wait_for_service_change(self._service.id)
+            self._queries.changed.set()
+
+    async def _identify(self, writable_service: str = "") -> Identity:
+        try:
+            identity = await self._server.identities.resolve(self._token)
+            if writable_service:
+                identity.require_stored(SERVICE, Access.WRITE, writable_service)
+        except TokenUnknown as error:
+            raise GrpcError(Status.UNAUTHENTICATED, error.text) from None
+        except DiscoveryError as error:
+            raise GrpcError(Status.PERMISSION_DENIED if is_refusal(error) else Status.UNAVAILABLE, error.text) from None
+        return identity
+
+    async def _authorize(self, service: NodeService) -> Identity:
+        identity = await self._identify(get_service_name(service))
+        if refusal := find_kind_refusal(service.kind):
+            raise GrpcError(Status.INVALID_ARGUMENT, f"{service.id}: {refusal}")
+        return identity
+
+    # --- Requests and responses ---------------------------------------------------------------------------------------
+
+    async def _receive_requests(self) -> None:
+        pauses = Pauses()
+        while (message := await self._stream.receive()) is not None:
+            request = decode_request(message)
+            if request.error is not None:
+                self._log_rejection(request)
+            self._subscriptions.apply(request)
+            self._send_responses()
+            await pauses.pause_if_due()
+
+    def _log_rejection(self, request: Request) -> None:
+        # Envoy's error may quote the resource.
+        error = "see the log of the proxy" if request.type == SECRETS else str(request.error)[:2000]
+        _limited_log.error(
+            "proxy rejected its configuration, the affected traffic is refused",
+            proxy=self._service.id,
+            type=request.type[:100],
+            error=error,
+        )
+
+    def _send_responses(self) -> None:
+        if self._snapshot:
+            for response in self._subscriptions.take_responses(self._snapshot, is_complete=self._is_complete):
+                self._stream.send(encode_response(response))
+
+    # --- Updates ------------------------------------------------------------------------------------------------------
+
+    async def _update_on_changes(self) -> None:
+        loop, changed = asyncio.get_running_loop(), self._queries.changed
+        loading_ends, caller = loop.time() + _LOADING_SECONDS, None
+        while True:
+            has_changed, previous = changed.is_set(), caller
+            changed.clear()
+            # A proxy that is deregistered but still runs must continue to receive intentions.
+            self._service = self._server.local.registration(self._service.id) or self._service
+            identity = await self._authorize(self._service)
+            caller = self._server.caller._replace(token=self._token, permissions=identity.authorizer.key)
+            unsubscribe = self._server.identities.on_change(self._token, changed.set)
+            try:
+                if has_changed or caller != previous or not self._snapshot:
+                    await self._update(caller, identity, may_wait=not self._snapshot and loop.time() < loading_ends)
+                idle_seconds = _TOKEN_CHECK_SECONDS if self._server.identities.enabled else None
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(idle_seconds if self._snapshot else _LOADING_SECONDS):
+                        await changed.wait()
+            finally:
+                unsubscribe()
+
+    async def _update(self, caller: Caller, identity: Identity, *, may_wait: bool) -> None:
+        self._queries.mark_unused()
+        collector = Collector(self._queries, caller, identity.authorizer, self._service)
+        inputs: SidecarInputs | IngressInputs | None
+        if self._service.kind == INGRESS:
+            inputs = await collector.collect_ingress(self._server.dns_domain)
+        else:
+            inputs = await collector.collect_sidecar(
+                allows_by_default=self._server.access.connects_by_default(identity.authorizer)
+            )
+        if inputs is not None:
+            self._queries.release_unused()
+        problems = {*collector.problems, *(f"query failed, will retry: {error}" for error in self._queries.list_errors())}
+        if inputs is not None and not (may_wait and self._queries.is_loading()):
+            self._snapshot, found = await asyncio.get_running_loop().run_in_executor(_THREAD, _build, inputs, self._snapshot)
+            self._is_complete = collector.is_complete or bool(inputs.common.refusals) or not self._snapshot[LISTENERS]
+            self._send_responses()
+            problems.update(found)
+        for problem in sorted(problems - self._problems):
+            _log.warning("proxy is not fully configured", extra=fields(proxy=self._service.id, reason=problem))
+        self._problems = problems
+
+
+def _build(inputs: SidecarInputs | IngressInputs, previous: Snapshot) -> tuple[Snapshot, list[str]]:
+    """Return the encoded resources and their problems."""
+    try:
+        resources = build_sidecar(inputs) if isinstance(inputs, SidecarInputs) else build_ingress(inputs)
+    except ValueError as error:
+        # With its previous resources, the proxy would also continue with its previous intentions.
+        resources = build_closed_sidecar()
+        resources.problems.append(f"all traffic is refused: {error}")
+    return encode_resources(resources, previous), resources.problems

@@ -1,0 +1,182 @@
+"""Conversion of a whole snapshot. All rows keep their indexes, so that check-and-set continues to work."""
+
+import hashlib
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator, Mapping
+from functools import partial
+from typing import Any, BinaryIO, Final
+
+from msgspec.structs import replace
+
+from discovery.acl.identities import BUILTIN_POLICIES
+from discovery.acl.rules import InvalidRules, parse
+from discovery.features.mesh.ca.settings import PROVIDER, InvalidSettings, parse_settings, without_private_key
+from discovery.model.connect import CaAuthority, CaConfiguration
+from discovery.model.identifiers import fold
+from discovery.model.records import CONSUL_SERVICE, CRITICAL, SERF_CHECK_ID
+from discovery.state.database import ALL_KEYS
+from discovery.state.snapshot import SECTIONS, IndexRow, Snapshot, TopicRow
+from discovery.state.tables import START
+from discovery.wire import archive
+
+from .records import RecordType, identify_record, split_records
+from .rows import CA_KEYS, CA_SETTINGS, ConvertedRecord, convert_record
+
+_INDEX_MARGIN: Final = 1000
+"""Distance of our first state index from Consul's last one. Blocking queries with any index of Consul then return at once."""
+
+_LABELS: Final = {
+    "nodes": "Nodes",
+    "services": "Services",
+    "checks": "Checks",
+    "kv": "Keys",
+    "sessions": "Sessions",
+    "queries": "Prepared queries",
+    "config_entries": "Configuration entries",
+    "intentions": "Intentions",
+    "acl_tokens": "ACL tokens",
+    "acl_policies": "ACL policies",
+    "acl_roles": "ACL roles",
+    "acl_auth_methods": "Auth methods",
+    "acl_binding_rules": "Binding rules",
+    "ca_roots": "Root certificates",
+}
+
+
+class Conversion:
+    """Converted state of the Consul archive in `file`. Raises `RequestFailed` if the archive is damaged.
+
+    Records that are unchanged since the conversion `previous` are not decoded again. With `holds_keys`, `sections` has the
+    keys too. Otherwise `encode` reads them from `file` again, so that they need no memory.
+    """
+
+    def __init__(self, file: BinaryIO, previous: "Conversion | None" = None, *, holds_keys: bool = False) -> None:
+        file.seek(0)
+        self.meta = archive.verify(file)
+        self.sections: defaultdict[str, list[Any]] = defaultdict(list)
+        self.losses: Counter[str] = Counter()
+        """Data that is not taken over, with the number of occurrences."""
+        self.failed_nodes: list[str] = []
+        """Nodes whose agent has failed. The leader removes them until they join again."""
+        self._records: dict[bytes, ConvertedRecord] = {}
+        self._file = file
+        self._key_count = None if holds_keys else self._check_keys()
+        """Number of the keys that remain in the file. None: they are in `sections`."""
+        self._read(previous._records if previous is not None else {})
+        self._remove_membership()
+        self._create_authority()
+        self._check_policies()
+
+    def count_rows(self) -> dict[str, int]:
+        """Return the numbers of the objects that are taken over, by their label."""
+        counts = {name: len(self.sections[name]) for name in _LABELS}
+        counts["kv"] += self._key_count or 0
+        return {label: counts[name] for name, label in _LABELS.items() if counts[name]}
+
+    def describe_losses(self) -> list[str]:
+        return [text if count == 1 else f"{text}, {count} times" for text, count in sorted(self.losses.items())]
+
+    def encode(self) -> Iterator[bytes]:
+        """Yield the state in our format."""
+        if self._key_count is None:
+            return self.encode_sections(self.sections)
+        keys = (row for record in self._convert_keys() for _, row in record.rows)
+        return self.encode_sections({**self.sections, "kv": keys})
+
+    def encode_sections(self, sections: Mapping[str, Iterable[Any]]) -> Iterator[bytes]:
+        """Yield a snapshot with the given rows and the index of this state."""
+        index = self.meta.index + _INDEX_MARGIN
+        rows: dict[str, Iterable[Any]] = {
+            **{name: sections.get(name, ()) for name, _ in SECTIONS.values()},
+            "topics": [TopicRow(START, index), TopicRow(ALL_KEYS, index)],
+            # This tombstone raises the index of all prefixes and missing keys, and so replaces those of Consul.
+            "tree_tombstones": [IndexRow("", index)],
+        }
+        return Snapshot(index, {name: partial(rows.__getitem__, name) for name in rows}).chunks()
+
+    def _split_records(self) -> Iterator[bytes]:
+        self._file.seek(0)
+        return split_records(archive.read_state(self._file))
+
+    def _convert_keys(self) -> Iterator[ConvertedRecord]:
+        yield from (convert_record(record) for record in self._split_records() if record[0] == RecordType.KEY)
+
+    def _check_keys(self) -> int | None:
+        """Count the keys and their losses. Return None if they need to be sorted. Consul writes them in order."""
+        count, last, losses = 0, "", Counter[str]()
+        for record in self._convert_keys():
+            losses.update(record.losses)
+            for _, entry in record.rows:
+                if entry.key < last:
+                    return None
+                count, last = count + 1, entry.key
+        self.losses += losses
+        return count
+
+    def _read(self, known: dict[bytes, ConvertedRecord]) -> None:
+        for record in self._split_records():
+            if self._key_count is not None and record[0] == RecordType.KEY:
+                continue
+            key = hashlib.sha256(identify_record(record)).digest()
+            converted = self._records[key] = known.get(key) or convert_record(record)
+            for section, row in converted.rows:
+                self.sections[section].append(row)
+            for loss in converted.losses:
+                self.losses[loss] += 1
+        self.sections["kv"].sort(key=lambda entry: entry.key)
+
+    def _remove_membership(self) -> None:
+        """Remove Consul's servers, and the checks `serfHealth`: the leader deregisters nodes with one that are not members yet.
+
+        Failed nodes keep the check, because their services would be healthy without it.
+        """
+        sections = self.sections
+        servers = {fold(row.node) for row in sections["services"] if row.service.id == CONSUL_SERVICE}
+        sections["services"] = [row for row in sections["services"] if row.service.id != CONSUL_SERVICE]
+        sections["checks"] = [row for row in sections["checks"] if row.check_id != SERF_CHECK_ID or row.status == CRITICAL]
+        self.failed_nodes = [row.node for row in sections["checks"] if row.check_id == SERF_CHECK_ID]
+        unused = servers - {fold(row.node) for name in ("services", "checks", "sessions") for row in sections[name]}
+        for name in ("nodes", "coordinates"):
+            sections[name] = [row for row in sections[name] if fold(row.node) not in unused]
+
+    def _create_authority(self) -> None:
+        roots = self.sections.pop("ca_roots", [])
+        active = next((root for root in roots if root.active), None)
+        if active is None:
+            return
+        private_key = dict(self.sections[CA_KEYS]).get(active.root_cert.strip(), "")
+        try:
+            authority = _build_authority(next(iter(self.sections[CA_SETTINGS]), CaConfiguration()), private_key)
+        except InvalidSettings as error:
+            self.losses[f"certificate authority, so the servers create a new one ({error})"] += 1
+            return
+        self.sections |= {"ca_roots": roots, "ca_authority": [authority]}
+
+    def _check_policies(self) -> None:
+        builtin = {policy.id: policy.rules for policy in BUILTIN_POLICIES}
+        policies = self.sections["acl_policies"]
+        policies[:] = [replace(policy, rules=builtin.get(policy.id, policy.rules)) for policy in policies]
+        for policy in policies:
+            try:
+                parse(policy.rules, strict=False)
+            except InvalidRules as error:
+                self.losses[f"permissions of all tokens with the policy {policy.name!r}, which cannot be read: {error}"] += 1
+
+
+def _build_authority(settings: CaConfiguration, private_key: str) -> CaAuthority:
+    if settings.provider != PROVIDER:
+        raise InvalidSettings(f"{settings.provider!r} is not supported")
+    if not private_key:
+        raise InvalidSettings("the key of the root certificate is not in this datacenter")
+    config = settings.config or {}
+    return CaAuthority(
+        cluster_id=settings.cluster_id,
+        provider=PROVIDER,
+        config=without_private_key(config),
+        private_key=private_key,
+        has_configured_key=bool(parse_settings(config).private_key),
+        force_without_cross_signing=settings.force_without_cross_signing,
+        create_index=settings.create_index,
+        modify_index=settings.modify_index,
+        version=settings.modify_index,
+    )

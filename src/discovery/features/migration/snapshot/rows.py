@@ -1,0 +1,209 @@
+"""Conversion of one record of Consul to rows of our snapshots."""
+
+import io
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, Final, NamedTuple
+
+import msgpack
+import msgspec
+
+from discovery.features.mesh.entries.intentions import ServiceIntentions, SourceIntention
+from discovery.features.mesh.entries.kinds import KINDS
+from discovery.features.mesh.state.intentions import with_defaults
+from discovery.model.acl import AclPolicy, AclRole, AclToken, AuthMethod, BindingRule, build_token_row
+from discovery.model.connect import CaConfiguration, CaRoot
+from discovery.model.records import DirEntry, HealthCheck, Intention, Node, NodeCoordinate, NodeService, PreparedQuery, Session
+from discovery.state.acl import BOOTSTRAP
+from discovery.state.snapshot import IndexRow, ServiceRow
+from discovery.wire.go_msgpack import DecodeError, unpack
+
+from .fields import GoStruct, convert_struct, quote
+from .records import RecordType, describe_type
+
+Row = tuple[str, Any]
+"""Name of a section of our snapshots, and a row of it."""
+
+CA_SETTINGS: Final = "ca_settings"
+CA_KEYS: Final = "ca_keys"
+"""Sections that exist only during a conversion. Together they become the section `ca_authority`."""
+
+
+class ConvertedRecord(NamedTuple):
+    """Rows of a record. `losses` describes the parts that they lack, and never contains a secret."""
+
+    rows: tuple[Row, ...] = ()
+    losses: tuple[str, ...] = ()
+
+
+class _Unsupported(Exception):
+    """Record that our servers cannot store. The text names it."""
+
+
+def convert_record(record: bytes) -> ConvertedRecord:
+    """Convert a record that begins with its type byte."""
+    number = record[0]
+    if number in _CLUSTER_INTERNAL:
+        return ConvertedRecord()
+    if number not in _CONVERTERS:
+        return ConvertedRecord(losses=(describe_type(number),))
+    unknown: list[str] = []
+    try:
+        rows = tuple(_CONVERTERS[number](unpack(record[1:]), unknown))
+    except _Unsupported as error:
+        return ConvertedRecord(losses=(str(error),))
+    except (AttributeError, LookupError, OverflowError, RecursionError, TypeError, ValueError) as error:
+        reason = str(error) if isinstance(error, DecodeError) else "unexpected structure"
+        return ConvertedRecord(losses=(f"{describe_type(number)} that cannot be read: {reason}",))
+    return ConvertedRecord(rows, tuple(f"field {path}" for path in unknown))
+
+
+def _require_default_scope(value: GoStruct) -> None:
+    """Refuse objects of other namespaces, partitions and clusters, which would replace local ones with the same name."""
+    for field in (b"Namespace", b"Partition", b"PeerName"):
+        if value.get(field) and (field == b"PeerName" or value[field] != b"default"):
+            raise _Unsupported(f"object with {field.decode()} {quote(value[field])}")
+
+
+_Converter = Callable[[Any, list[str]], Iterator[Row]]
+"""Function that gets an unpacked record, and a list to which it appends unknown fields."""
+
+
+def _make_converter(section: str, row_type: type) -> _Converter:
+    """Return the converter of a record that has the fields of our row."""
+
+    def convert(value: GoStruct, unknown: list[str]) -> Iterator[Row]:
+        _require_default_scope(value)
+        yield section, convert_struct(value, row_type, unknown)
+
+    return convert
+
+
+def _convert_registration(value: GoStruct, unknown: list[str]) -> Iterator[Row]:
+    service, check = value.get(b"Service"), value.get(b"Check")
+    _require_default_scope(value)
+    _require_default_scope(service or check or {})
+    if service:
+        yield "services", ServiceRow(value[b"Node"].decode(errors="replace"), convert_struct(service, NodeService, unknown))
+    elif check:
+        # Newer releases copy these from the agent that runs the check, which keeps them.
+        check = {name: item for name, item in check.items() if name not in (b"Interval", b"Timeout")}
+        yield "checks", convert_struct(check, HealthCheck, unknown)
+    else:
+        value[b"Meta"] = value.pop(b"NodeMeta", None)
+        yield "nodes", convert_struct(value, Node, unknown)
+
+
+def _convert_key(value: GoStruct, unknown: list[str]) -> Iterator[Row]:
+    _require_default_scope(value)
+    entry = convert_struct(value, DirEntry, unknown)
+    if entry.key.encode() != value[b"Key"]:
+        raise _Unsupported(f"key {quote(value[b'Key'])}, whose name is not UTF-8")
+    yield "kv", entry
+
+
+def _convert_coordinates(values: list[GoStruct], unknown: list[str]) -> Iterator[Row]:
+    for value in values:
+        _require_default_scope(value)
+        yield "coordinates", convert_struct(value, NodeCoordinate, unknown)
+
+
+def _convert_token(value: GoStruct, unknown: list[str]) -> Iterator[Row]:
+    _require_default_scope(value)
+    legacy_type = value.pop(b"Type", b"").decode()
+    token = convert_struct(value, AclToken, unknown)
+    if not token.accessor_id:
+        raise _Unsupported(f"legacy token {token.description!r}, to which Consul has not given an accessor yet")
+    row = msgspec.structs.replace(
+        build_token_row(token),
+        legacy_type="" if token.policies and not token.rules else legacy_type,
+        create_index=token.create_index,
+        modify_index=token.modify_index,
+    )
+    yield "acl_tokens", row
+
+
+def _convert_index(value: GoStruct, _unknown: list[str]) -> Iterator[Row]:
+    # Without this row, any client could bootstrap the ACLs again and get a management token.
+    if value[b"Key"] == b"acl-token-bootstrap":
+        yield "acl_bootstrap", IndexRow(BOOTSTRAP, value[b"Value"])
+
+
+def _convert_ca_key(value: GoStruct, _unknown: list[str]) -> Iterator[Row]:
+    # In a secondary datacenter, the key belongs to an intermediate certificate and not to the root.
+    if not value.get(b"IntermediateCert"):
+        yield CA_KEYS, (value[b"RootCert"].decode().strip(), value[b"PrivateKey"].decode())
+
+
+def _convert_config_entry(encoded: bytes, unknown: list[str]) -> Iterator[Row]:
+    kind, request = msgpack.Unpacker(io.BytesIO(encoded), raw=True, strict_map_key=False)
+    value = request[b"Entry"]
+    if type(value) is bytes:
+        value = unpack(value)
+    _require_default_scope(value)
+    # Consul does not store a kind or a name that is the same for all entries of a type.
+    value |= {b"Kind": kind, b"Name": value.get(b"Name") or kind}
+    if kind.decode() not in KINDS:
+        raise _Unsupported(f"configuration entry {quote(value[b'Name'])} of the unknown kind {quote(kind)}")
+    for split in value.get(b"Splits") or ():
+        # Weights have two decimal places, and are stored as floats of 32 bits.
+        split[b"Weight"] = round(split[b"Weight"], 2)
+    entry = convert_struct(value, KINDS[kind.decode()], unknown)
+    if isinstance(entry, ServiceIntentions):
+        # Our store would apply the other sources to the local services with the same names.
+        sources = [source for source in entry.sources or () if source.namespace in ("", "*") and not source.partition]
+        if len(sources) < len(entry.sources or ()):
+            unknown.append(f"ServiceIntentions.Sources of {quote(value[b'Name'])} in another namespace or partition")
+        # Our store has intentions with an ID in a table of their own.
+        yield from [("intentions", _build_intention(entry, source)) for source in sources if source.legacy_id]
+        entry = msgspec.structs.replace(entry, sources=[source for source in sources if not source.legacy_id])
+        if not entry.sources:
+            return
+    yield "config_entries", msgspec.to_builtins(entry, enc_hook=str)
+
+
+def _build_intention(entry: ServiceIntentions, source: SourceIntention) -> Intention:
+    intention = Intention(
+        id=source.legacy_id,
+        description=source.description,
+        source_name=source.name,
+        destination_name=entry.name,
+        action=source.action,
+        meta=source.legacy_meta or {},
+        created_at=source.legacy_create_time,
+        updated_at=source.legacy_update_time,
+        create_index=entry.create_index,
+        modify_index=entry.modify_index,
+    )
+    return with_defaults(intention)
+
+
+_CLUSTER_INTERNAL: Final = frozenset(
+    {
+        RecordType.TOMBSTONE,
+        RecordType.AUTOPILOT,
+        RecordType.UNFINISHED_WRITES,
+        RecordType.FEDERATION_STATE,
+        RecordType.SYSTEM_METADATA,
+        RecordType.FREE_VIRTUAL_IP,
+    }
+)
+"""Records about Consul's servers and their bookkeeping. The new servers have their own."""
+
+_CONVERTERS: Final[Mapping[int, _Converter]] = {
+    RecordType.REGISTRATION: _convert_registration,
+    RecordType.KEY: _convert_key,
+    RecordType.SESSION: _make_converter("sessions", Session),
+    RecordType.COORDINATE: _convert_coordinates,
+    RecordType.PREPARED_QUERY: _make_converter("queries", PreparedQuery),
+    RecordType.INTENTION: _make_converter("intentions", Intention),
+    RecordType.CA_ROOT: _make_converter("ca_roots", CaRoot),
+    RecordType.CA_PROVIDER_STATE: _convert_ca_key,
+    RecordType.CA_CONFIGURATION: _make_converter(CA_SETTINGS, CaConfiguration),
+    RecordType.INDEX: _convert_index,
+    RecordType.ACL_TOKEN: _convert_token,
+    RecordType.ACL_POLICY: _make_converter("acl_policies", AclPolicy),
+    RecordType.ACL_ROLE: _make_converter("acl_roles", AclRole),
+    RecordType.BINDING_RULE: _make_converter("acl_binding_rules", BindingRule),
+    RecordType.AUTH_METHOD: _make_converter("acl_auth_methods", AuthMethod),
+    RecordType.CONFIG_ENTRY: _convert_config_entry,
+}

@@ -1,0 +1,133 @@
+"""`/v1/internal/ui/`: reads of our web interface that Consul does not have."""
+
+from typing import Final
+
+from discovery.http.endpoints.event_stream import parse_change_filters
+from discovery.http.openapi.operation import COMMON, CONSISTENCY, READ, documented
+from discovery.http.request.context import RequestContext
+from discovery.http.request.query_string import parse_uint
+from discovery.http.response.reply import Reply
+from discovery.model import methods
+from discovery.model import ui_reads as ui
+from discovery.model.errors import InvalidRequest
+from discovery.model.records import Record
+from discovery.model.requests import QueryOptions
+
+_DEFAULT_LIMIT: Final = 100
+_MAX_SEARCH_CHARACTERS: Final = 1024
+
+
+class OmittedRows(Record, frozen=True):
+    """Numbers of the services that `limit` has excluded, and of their instances. All of them are passing."""
+
+    services: int
+    instances: int
+
+
+class ServiceHealthList(Record, frozen=True):
+    """Rows of all services if `complete`, else the changed ones. `failed_nodes` is always complete."""
+
+    index: int
+    complete: bool
+    services: list[ui.HealthRow]
+    removed: list[str]
+    failed_nodes: list[ui.Problem]
+    omitted: OmittedRows | None = None
+
+
+class NodeHealthList(Record, frozen=True):
+    """Rows of all nodes if `complete`, else the changed ones."""
+
+    index: int
+    complete: bool
+    nodes: list[ui.HealthRow]
+    removed: list[str]
+
+
+class RecentChangeList(Record, frozen=True):
+    """Changes, newest first."""
+
+    index: int
+    changes: list[ui.RecentChange]
+
+
+class KeyMatchList(Record, frozen=True):
+    """Result of a search. `truncated`: there are more matches than the limit."""
+
+    matches: list[ui.KeyMatch]
+    truncated: bool
+
+
+@documented("Lists the services with the states of their instances.", params=(*READ, "since", "limit"), reply=ServiceHealthList)
+async def list_service_health(context: RequestContext) -> Reply:
+    limit = _parse_limit(context) if context.params.get("limit") else None
+    reply = await context.call(methods.INTERNAL_SERVICE_HEALTH, _build_rows_request(context))
+    rows, omitted = _limit_rows(reply.rows, limit) if limit else (reply.rows, None)
+    body = ServiceHealthList(reply.index, reply.complete, rows, reply.removed, reply.failed_nodes, omitted)
+    return await context.query_reply(body, reply)
+
+
+def _limit_rows(rows: list[ui.HealthRow], limit: int) -> tuple[list[ui.HealthRow], OmittedRows | None]:
+    """Return the first `limit` rows and all later ones with a problem, and the totals of the others."""
+    sizes = [row.passing for row in rows[limit:] if row.problem is None]
+    kept = rows[:limit] + [row for row in rows[limit:] if row.problem is not None]
+    return kept, OmittedRows(len(sizes), sum(sizes)) if sizes else None
+
+
+@documented("Lists the nodes with the states of their instances.", params=(*READ, "since"), reply=NodeHealthList)
+async def list_node_health(context: RequestContext) -> Reply:
+    reply = await context.call(methods.INTERNAL_NODE_HEALTH, _build_rows_request(context))
+    return await context.query_reply(NodeHealthList(reply.index, reply.complete, reply.rows, reply.removed), reply)
+
+
+def _build_rows_request(context: RequestContext) -> ui.HealthRowsRequest:
+    return ui.HealthRowsRequest(since=_parse_number(context, "since", 0), **context.query_options())
+
+
+@documented(
+    "Lists the latest changes with their times and former states.",
+    params=(*READ, "since", "limit", "kind", "prefix", "node", "service"),
+    reply=RecentChangeList,
+)
+async def list_changes(context: RequestContext) -> Reply:
+    since, limit = _parse_number(context, "since", 0), _parse_limit(context)
+    request = ui.RecentChangesRequest(since=since, limit=limit, **parse_change_filters(context), **context.query_options())
+    reply = await context.call(methods.INTERNAL_RECENT_CHANGES, request)
+    return await context.query_reply(RecentChangeList(reply.index, reply.changes), reply)
+
+
+@documented("Searches the names and values of keys.", params=(*COMMON, *CONSISTENCY, "q", "prefix", "limit"), reply=KeyMatchList)
+async def search_keys(context: RequestContext) -> Reply:
+    text, prefix = context.params.get("q"), context.params.get("prefix")
+    if not 0 < len(text) <= _MAX_SEARCH_CHARACTERS:
+        raise InvalidRequest(f"Invalid q: the text to search for must have 1 to {_MAX_SEARCH_CHARACTERS} characters")
+    request = ui.KeySearchRequest(text=text, prefix=prefix, limit=_parse_limit(context), **context.query_options())
+    reply = await context.call(methods.KVS_SEARCH, request)
+    return await context.query_reply(KeyMatchList(reply.matches, reply.truncated), reply)
+
+
+@documented("Lists the locked keys with their sessions.", params=(*COMMON, *CONSISTENCY), reply=dict[str, list[ui.HeldLock]])
+async def list_locks(context: RequestContext) -> Reply:
+    reply = await context.call(methods.KVS_LOCKS, QueryOptions(**context.query_options()))
+    return await context.query_reply({"Locks": reply.locks}, reply)
+
+
+@documented("Returns whether the token may write anything.", params=COMMON, reply=ui.WriteAccess)
+async def read_permissions(context: RequestContext) -> Reply:
+    request = QueryOptions(allow_stale=True, **context.request_fields())
+    return context.json_reply(await context.call(methods.INTERNAL_WRITE_ACCESS, request))
+
+
+def _parse_limit(context: RequestContext) -> int:
+    limit = _parse_number(context, "limit", _DEFAULT_LIMIT)
+    if not 0 < limit <= ui.MAX_RESULTS:
+        raise InvalidRequest(f"Invalid limit: {limit} is not between 1 and {ui.MAX_RESULTS}")
+    return limit
+
+
+def _parse_number(context: RequestContext, name: str, default: int) -> int:
+    text = context.params.get(name)
+    try:
+        return parse_uint(text) if text else default
+    except InvalidRequest:
+        raise InvalidRequest(f'Invalid {name}: "{text}" is not an unsigned integer') from None

@@ -1,0 +1,146 @@
+/**
+ * @file Start of the interface: the bar, the footer, the state of the connection, and the page for each address.
+ * The agent combines this module with its imports (`features/ui/modules.py`), so their top-level names must differ.
+ */
+import { readOnlyReason } from "./components/actions.js";
+import { DialogHost, loadDialog, openDialog } from "./components/dialog.js";
+import { Headline, Imported, Shape, useNow } from "./components/page.js";
+import { read, token, useLoad, usePoll, waitForPreloads } from "./core/api.js";
+import { duration, unique } from "./core/format.js";
+import { agent, html, render, Store, useLayoutEffect, useStore } from "./core/html.js";
+import { link, navigate, route, useKeys } from "./core/router.js";
+// Letters that follow "/" must reach the search, so it cannot be loaded on demand.
+import { Search } from "./dialogs/search.js";
+import { Services } from "./pages/services.js";
+
+const MAX_SILENCE_MS = 8000;
+const SECTIONS = [
+  { label: "Services", key: "s", segments: ["services"] },
+  { label: "Nodes", key: "n", segments: ["nodes"] },
+  { label: "Keys", key: "k", segments: ["kv"] },
+  { label: "Cluster", key: "c", segments: ["overview", "server-status"] },
+  { label: "Intentions", key: "i", segments: ["intentions"] },
+  ...(agent.hasAcls ? [{ label: "Access", key: "a", segments: ["acls", "tokens"] }] : []),
+];
+
+const hasLeader = new Store(true);
+
+function ConnectionState() {
+  const { data: leader, error, readAt } = usePoll("status/leader");
+  const silenceMs = useNow() - readAt;
+  useLayoutEffect(() => hasLeader.set(leader !== ""), [leader]);
+  if (!error && !(silenceMs > MAX_SILENCE_MS)) return null;
+  return html`<span class="not-live warning">Not live${readAt && `, last news ${duration(silenceMs)} ago`}</span>`;
+}
+
+function LeaderNotice() {
+  if (useStore(hasLeader)) return null;
+  return html`
+    <div class="notice" role="alert">
+      <${Shape} state="critical" />
+      <p><b>The cluster has no leader.</b> Nothing can be written, and this page may be out of date.</p>
+      <a class="link" href=${link("overview", "server-status")}>Open Cluster</a>
+    </div>`;
+}
+
+function DatacenterChoice({ datacenter, section }) {
+  const { data } = useLoad("datacenters", (signal) => read("catalog/datacenters", signal));
+  const open = (event) => navigate(`${agent.contentPath}${event.target.value}/${section}`);
+  return html`
+    <select aria-label="Datacenter" value=${datacenter} onChange=${open}>
+      ${unique([...(data ?? []), datacenter]).map((name) => html`<option key=${name} value=${name}>${name}</option>`)}
+    </select>`;
+}
+
+function ReadOnlyLock() {
+  const target = agent.hasAcls && agent.canWrite ? "internal/ui/permissions" : "";
+  const { data } = useLoad(target, (signal) => read(target, signal));
+  useLayoutEffect(() => {
+    if (target) readOnlyReason.set(data && !data.CanWrite ? "The token has no write permission." : "");
+  }, [data]);
+  const reason = useStore(readOnlyReason);
+  if (!reason) return null;
+  return html`
+    <svg width="10" height="12" role="img">
+      <title>Read only. ${reason}</title>
+      <path d="M0 5h1.5V3.5a3.5 3.5 0 0 1 7 0V5H10v7H0zM3 5h4V3.5a2 2 0 0 0-4 0z" />
+    </svg>`;
+}
+
+function Bar({ datacenter, section }) {
+  useKeys({
+    ...Object.fromEntries(SECTIONS.map(({ key, segments }) => [`g ${key}`, () => navigate(link(...segments))])),
+    "/": () => openDialog(Search),
+    "?": () => loadDialog("help"),
+  });
+  const login = html`<button class="link" onClick=${() => loadDialog("login")}>${token.value ? "Token" : "Log in"}</button>`;
+  const renderSection = ({ label, segments }) => html`
+    <a href=${link(...segments)} aria-current=${segments[0] === section && "page"}>${label}</a>`;
+  return html`
+    <header class="bar">
+      <a class="logo" href=${link("services")}>
+        <svg width="17" height="16" aria-hidden="true">
+          <path d="M0 8h3v8H0zM4.6 8h3v8h-3zM13.8 8h3v8h-3z" /><path class="link" d="M9.2 0h3v16h-3z" />
+        </svg>
+        discovery
+      </a>
+      <div class="datacenter"><${DatacenterChoice} datacenter=${datacenter} section=${section} /><${ReadOnlyLock} /></div>
+      <nav class="tabs" aria-label="Main">${SECTIONS.map(renderSection)}</nav>
+      <${ConnectionState} />
+      <button class="find" onClick=${() => openDialog(Search)}>
+        <span>Find<span class="wide"> a service, node or key</span></span><kbd>/</kbd>
+      </button>
+      ${agent.hasAcls && login}
+    </header>`;
+}
+
+function Footer({ datacenter }) {
+  return html`
+    <footer>
+      <span class="hint"><kbd>j</kbd><kbd>k</kbd> move</span>
+      <span class="hint"><kbd>Enter</kbd> open</span>
+      <span class="hint"><kbd>x</kbd> select</span>
+      <span class="hint"><kbd>g</kbd> go to</span>
+      <button class="hint" onClick=${() => loadDialog("help")}><kbd>?</kbd> all keys</button>
+      <span class="end cut">${datacenter}, answered by ${agent.node}</span>
+      <a href=${link("settings")}>Settings</a>
+    </footer>`;
+}
+
+/** Return the name of the module in `pages/` for the segments after the datacenter. */
+function findPage([section, name, ...rest]) {
+  if (section === "services") return !name ? "services" : rest.length >= 2 && rest[0] !== "intentions" ? "instance" : "service";
+  if (section === "nodes") return name ? "node" : "nodes";
+  const pages = { kv: "keys", overview: "cluster", intentions: "intentions", acls: "access", settings: "settings" };
+  return Object.hasOwn(pages, section) ? pages[section] : undefined;
+}
+
+function LazyPage({ name, ...props }) {
+  return html`<${Imported} module="pages/${name}.js">${(loaded) => html`<${loaded.default} ...${props} />`}<//>`;
+}
+
+function Page({ segments, params }) {
+  const name = findPage(segments.filter(Boolean));
+  if (!name) return html`<${Headline} title="Not found" text="This page does not exist." />`;
+  if (name === "services") return html`<${Services} params=${params} />`;
+  return html`<${LazyPage} key=${name} name=${name} segments=${segments.slice(1)} params=${params} />`;
+}
+
+function App() {
+  const { datacenter, segments, params } = useStore(route);
+  // The key discards all data that was read in a different datacenter or with a different token.
+  return html`
+    <div class="app" key=${`${datacenter} ${useStore(token)}`}>
+      <${Bar} datacenter=${datacenter} section=${segments[0]} />
+      <main>
+        ${segments[0] !== "overview" && html`<${LeaderNotice} />`}
+        <${Page} segments=${segments} params=${params} />
+      </main>
+      <${Footer} datacenter=${datacenter} />
+      <${DialogHost} />
+    </div>`;
+}
+
+// An empty page that is drawn first would delay the rows.
+await waitForPreloads();
+render(html`<${App} />`, document.getElementById("app"));

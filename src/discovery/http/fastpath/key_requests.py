@@ -1,0 +1,293 @@
+"""Short path for GET, PUT and DELETE of single keys, from the received bytes to the response.
+
+The requests of a client differ only in key and value. The rest of such a request is parsed once, by the parser and the rules of
+all other requests, and cached as a template. This is safe for keys that consist of characters without a meaning in HTTP and URLs.
+All other requests take the normal path, which returns the same bytes. `docs/benchmarks.md` compares the alternatives.
+
+Requests that arrive together are executed together. Reads then share the checks of lease and token, and writes one task.
+"""
+
+import asyncio
+import re
+from collections.abc import Sequence
+from itertools import zip_longest
+from time import perf_counter
+from typing import Final, Protocol
+
+import msgspec
+
+from discovery.http.connection.parser import MalformedRequest, RequestParser
+from discovery.http.endpoints.kv import RAW_HEADERS, RAW_TYPE
+from discovery.http.request.context import ApiServices, RequestContext
+from discovery.http.request.http_request import HttpRequest
+from discovery.http.request_log import FAILURES, RequestLog, read_status
+from discovery.http.request_metrics import RequestMetrics
+from discovery.http.response.cache_policy import leader_headers
+from discovery.http.response.errors import error_reply, internal_error_reply
+from discovery.http.response.reply import GZIP_ENCODING, JSON, Reply, date_header, encode_response, gzip, to_json
+from discovery.model.delegate import DirectKeys, LeaderContact
+from discovery.model.errors import DiscoveryError
+from discovery.model.records import DirEntry
+from discovery.model.requests import KVSRequest
+from discovery.tasks import MAX_GROUP, BackgroundTasks, GroupCommit
+from discovery.telemetry import Sample
+from discovery.telemetry.delays import SLOW_SECONDS
+
+_ROUTE: Final = "/v1/kv/"
+_PATH: Final = rb"/v1/kv/([A-Za-z0-9_~:@-]+(?:[./][A-Za-z0-9_~:@-]+)*/?)"
+"""Path that needs neither decoding nor cleaning: no segment is empty or starts with a dot."""
+_match_read: Final = re.compile(rb"GET %b(.*)" % _PATH, re.DOTALL).match
+_match_write: Final = re.compile(rb"(PUT|DELETE) %b(.*)" % _PATH, re.DOTALL).match
+_PARAMETER: Final = rb"(?:stale|consistent|raw|dc|token)(?:=[\w-]*)?"
+_AFTER_PATH: Final = re.compile(rb"(?:\?%b(?:&%b)*)? " % (_PARAMETER, _PARAMETER))
+"""Query string with parameters whose values seldom change, and the end of the target."""
+_END_OF_HEAD: Final = b"\r\n\r\n"
+_MAX_HEAD_BYTES: Final = 2048
+_MAX_TEMPLATES: Final = 1024
+_MAX_READ_BYTES: Final = 4096
+"""Size of a value from which it is faster to cache its response than to encode it again."""
+_AT_LEADER: Final = LeaderContact(known=True, age=0)
+_OK: Final = b"HTTP/1.1 200 OK\r\n"
+
+
+class KeyClient(Protocol):
+    """Connection of a request. One of these methods is called, in a later event loop iteration."""
+
+    @property
+    def remote(self) -> str:
+        """IP address of the client."""
+
+    def send_response(self, response: bytes) -> None:
+        """Send a complete response, and continue with the next request."""
+
+    def restart_request(self, data: bytes) -> None:
+        """Serve the request in progress, which consists of `data`, on the normal path."""
+
+
+_Read = tuple[KeyClient, str, bytes]
+
+
+class _Template(msgspec.Struct):
+    """Meaning of a request apart from key and value.
+
+    `token` is empty for the default token. `response` follows the headers that change with time: for a read it is a format for
+    index, length and body, and for a write it is complete. `waiting` has the client, key and bytes of each read that has
+    not been answered yet.
+    """
+
+    request: HttpRequest
+    token: str
+    stale: bool
+    consistent: bool
+    raw: bool
+    response: bytes
+    sample: Sample
+    waiting: list[_Read] = []
+
+
+_Write = tuple[KeyClient, _Template, KVSRequest]
+
+
+class KeyRequests:
+    """Short path for one configuration of the HTTP server. `common_headers` are those of all responses."""
+
+    def __init__(
+        self,
+        api: ApiServices,
+        keys: DirectKeys,
+        metrics: RequestMetrics,
+        log: RequestLog,
+        common_headers: bytes,
+        tasks: BackgroundTasks,
+    ) -> None:
+        self._tasks = tasks
+        self._api = api
+        self._keys = keys
+        self._metrics = metrics
+        self._log = log
+        self._common_headers = common_headers
+        self._tokens = api.access.tokens
+        self._datacenter = api.agent.datacenter
+        self._pretty = api.agent.dev
+        self._loop = asyncio.get_running_loop()
+        self._reads: dict[bytes, _Template | None] = {}
+        """Templates by what follows the path. None: such requests take the normal path."""
+        self._writes: dict[bytes, _Template | None] = {}
+        """The same by the head without its path."""
+        self._write_groups: GroupCommit[_Write] = GroupCommit(tasks, self._execute_writes)
+
+    # --- Reads -------------------------------------------------------------------------------------------------------
+
+    def start_read(self, data: bytes, client: KeyClient) -> HttpRequest | None:
+        """Start `data` if it is exactly one suitable GET request, and return an equivalent request. Otherwise return None."""
+        match = _match_read(data)
+        if match is None or len(data) > _MAX_HEAD_BYTES:
+            return None
+        key, rest = match.groups()
+        template = self._reads.get(rest)
+        if template is None:
+            head, end_of_head, following = data.partition(_END_OF_HEAD)
+            template = self._find_template(self._reads, rest, head, rest) if end_of_head and not following else None
+            if template is None:
+                return None
+        if not template.waiting:
+            self._loop.call_soon(self._answer_reads, template)
+        template.waiting.append((client, key.decode(), data))
+        return template.request
+
+    def _answer_reads(self, template: _Template) -> None:
+        started = perf_counter()
+        reads, template.waiting = template.waiting[:MAX_GROUP], template.waiting[MAX_GROUP:]
+        if template.waiting:
+            self._loop.call_soon(self._answer_reads, template)
+        if template.consistent:
+            self._tasks.spawn(self._confirm_and_send(template, reads, started))
+        else:
+            self._send_reads(template, reads, started, is_allowed=True)
+
+    async def _confirm_and_send(self, template: _Template, reads: list[_Read], started: float) -> None:
+        self._send_reads(template, reads, started, is_allowed=await self._api.delegate.confirm_consistency())
+
+    def _send_reads(self, template: _Template, reads: list[_Read], started: float, *, is_allowed: bool) -> None:
+        clients, keys, requests = zip(*reads, strict=True)
+        responses = self._encode_reads(template, keys) if is_allowed else []
+        seconds = perf_counter() - started
+        template.sample.observe_many(seconds, len(responses) - responses.count(b""))
+        if seconds > SLOW_SECONDS or self._log.is_verbose():
+            for client, key, response in zip_longest(clients, keys, responses):
+                self._log_request("GET", key, client, response, seconds)
+        for client, response, data in zip_longest(clients, responses, requests):
+            if response:
+                client.send_response(response)
+            else:
+                # The value may be long, so each of these reads gets a callback of its own.
+                self._loop.call_soon(client.restart_request, data)
+
+    def _encode_reads(self, template: _Template, keys: Sequence[str]) -> list[bytes]:
+        """Return the response for each key. It is empty or missing if the read has to take the normal path."""
+        contact = self._api.delegate.leader_contact() if template.stale else _AT_LEADER
+        if contact is None:
+            return []
+        response = _OK + date_header() + leader_headers(contact.known, contact.age) + template.response
+        raw, pretty, compress = template.raw, self._pretty, template.request.head.accepts_gzip
+        responses = []
+        needs_lease = not (template.stale or template.consistent)
+        for entry in self._keys.read_keys(keys, template.token or self._tokens.default, needs_lease=needs_lease):
+            if entry is None or not entry.value or len(entry.value) > _MAX_READ_BYTES:
+                responses.append(b"")
+                continue
+            body = entry.value if raw else to_json((entry,), pretty=pretty)
+            if compress:
+                body = gzip(body)
+            responses.append(response % (entry.modify_index, len(body), body))
+        return responses
+
+    # --- Writes ------------------------------------------------------------------------------------------------------
+
+    def start_write(self, data: bytes, client: KeyClient) -> HttpRequest | None:
+        """Start a PUT or DELETE request like `start_read`."""
+        head, end_of_head, value = data.partition(_END_OF_HEAD)
+        match = _match_write(head)
+        if match is None or not end_of_head or len(head) > _MAX_HEAD_BYTES:
+            return None
+        method, key, rest = match.groups()
+        template = self._writes.get(method + rest) or self._find_template(self._writes, method + rest, head, rest)
+        if template is None or len(value) != template.request.head.content_length:
+            return None
+        request = KVSRequest(
+            datacenter=self._datacenter,
+            token=template.token or self._tokens.default,
+            op="set" if method == b"PUT" else "delete",
+            dir_ent=DirEntry(0, key.decode(), 0, value or None, "", 0, 0),
+        )
+        self._write_groups.add((client, template, request))
+        return template.request
+
+    async def _execute_writes(self, writes: list[_Write]) -> None:
+        started = perf_counter()
+        await self._write_groups.close(writes)
+        clients, templates, requests = zip(*writes, strict=True)
+        try:
+            outcomes = await self._keys.write_keys(requests)
+        except Exception as error:
+            outcomes = [error] * len(requests)
+        seconds = perf_counter() - started
+        is_logged = seconds > SLOW_SECONDS or self._log.is_verbose()
+        start = _OK + date_header()
+        for client, template, request, outcome in zip(clients, templates, requests, outcomes, strict=True):
+            # Consul servers reply false to successful unconditional writes.
+            if isinstance(outcome, bool):
+                response = start + template.response
+            else:
+                response = self._report_error(template.request, request.dir_ent.key, client, outcome)
+            if is_logged:
+                self._log_request(template.request.method, request.dir_ent.key, client, response, seconds)
+            client.send_response(response)
+        samples = [template.sample for template in templates]
+        for sample in set(samples):
+            sample.observe_many(seconds, samples.count(sample))
+
+    def _log_request(self, method: str, key: str, client: KeyClient, response: bytes | None, seconds: float) -> None:
+        """Log a request. Without a response, it continues on the normal path."""
+        if seconds > SLOW_SECONDS:
+            self._log.slow(method, _ROUTE + key, client.remote, "read" if method == "GET" else "write", seconds, seconds)
+        if response and self._log.admit():
+            self._log.finished(method, _ROUTE + key, client.remote, read_status(response), seconds)
+
+    def _report_error(self, request: HttpRequest, key: str, client: KeyClient, error: Exception) -> bytes:
+        """Log a failed write, and return its response."""
+        if isinstance(error, DiscoveryError):
+            reply = error_reply(error, with_meta=False, token_source=self._create_context(request).token_source)
+        else:
+            reply = internal_error_reply(error, request.method, _ROUTE)
+        if reply.status in FAILURES:
+            self._log.failed(request.method, _ROUTE + key, client.remote, reply.status, reply.body)
+        return date_header().join(self._encode(request, reply))
+
+    def _encode(self, request: HttpRequest, reply: Reply) -> tuple[bytes, bytes]:
+        return encode_response(reply, self._common_headers, b"", compress=request.head.accepts_gzip)
+
+    # --- Templates ---------------------------------------------------------------------------------------------------
+
+    def _find_template(self, templates: dict[bytes, _Template | None], name: bytes, head: bytes, rest: bytes) -> _Template | None:
+        """Return the template with this name, or create it from `head`. `rest` is what follows the path."""
+        if name not in templates:
+            if not _AFTER_PATH.match(rest):
+                return None
+            if len(templates) >= _MAX_TEMPLATES:
+                templates.clear()
+            templates[name] = self._create_template(head)
+        return templates[name]
+
+    def _create_template(self, head: bytes) -> _Template | None:
+        try:
+            request = RequestParser().parse(head, "")
+            context = self._create_context(request)
+        except (MalformedRequest, DiscoveryError):
+            return None
+        stale, consistent, raw = (name in context.params for name in ("stale", "consistent", "raw"))
+        if not self._is_suitable(request) or context.datacenter != self._datacenter or (stale and consistent):
+            return None
+        is_read = request.method == "GET"
+        response = self._create_format(request, raw=raw) if is_read else self._encode(request, self._api.true_reply)[1]
+        sample = self._metrics.sample(request.method, _ROUTE)
+        return _Template(request, context.own_token, stale, consistent, raw, response, sample)
+
+    def _create_context(self, request: HttpRequest) -> RequestContext:
+        return RequestContext(self._api, request, _ROUTE, "", request.target.partition("?")[2])
+
+    def _is_suitable(self, request: HttpRequest) -> bool:
+        """Return whether no header and no option needs a decision for each request."""
+        head, options = request.head, self._api.options
+        if not head.keep_alive or head.is_http_1_0 or head.is_chunked or head.expects_continue:
+            return False
+        if head.is_from_browser or head.namespace or "Cache-Control" in request.headers:
+            return False
+        if options.block_endpoints or (options.allow_write_http_from and request.method != "GET"):
+            return False
+        return head.content_length <= (options.kv_max_value_size if request.method == "PUT" else 0)
+
+    def _create_format(self, request: HttpRequest, *, raw: bool) -> bytes:
+        before = (RAW_TYPE if raw else JSON) + self._common_headers.replace(b"%", b"%%")
+        after = (RAW_HEADERS if raw else b"") + (GZIP_ENCODING if request.head.accepts_gzip else b"")
+        return before + b"X-Consul-Index: %d\r\n" + after + b"Content-Length: %d\r\n\r\n%b"

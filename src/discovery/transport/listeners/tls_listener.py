@@ -1,0 +1,130 @@
+"""Listener with TLS. Each new connection uses the current certificate, which a reload can replace."""
+
+import asyncio
+import logging
+import socket
+import ssl
+from collections.abc import Callable, Coroutine, Sequence
+from typing import Any, Final
+
+from discovery.model.limits import ClientQuota
+from discovery.tasks import keep_running, start_task
+from discovery.telemetry.rate_limited_log import RateLimitedLog
+from discovery.transport.tls_handshake import HandshakeRefused, accept_tls
+
+_log = RateLimitedLog(logging.getLogger(__name__))
+
+_PAUSE_AFTER_ERROR: Final = 0.1
+"""Time in seconds until the next attempt after an error, for example when no file descriptor is free."""
+_HANDSHAKE: Final = 0x16
+"""First byte of each TLS connection."""
+_PLAIN_HTTP: Final = b"HTTP/1.0 400 Bad Request\r\n\r\nClient sent an HTTP request to an HTTPS server.\n"
+"""Consul's response to plain HTTP on the HTTPS port."""
+_MAX_DISCARDED_BYTES: Final = 64 * 1024
+_WITHOUT_CERTIFICATE: Final = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+"""Context that fails each handshake with an alert."""
+
+
+class TlsListener:
+    """Accepts connections on `listening` and passes them to protocols created by `factory`.
+
+    `context` returns the current TLS context, or None if there is no certificate. Then every connection fails. `timeout` is the
+    time in seconds that a client has for the handshake. `name` names the port in the log. An address may have as many
+    unfinished handshakes as `quota` allows it connections.
+    """
+
+    def __init__(
+        self,
+        listening: socket.socket,
+        factory: Callable[[], asyncio.BaseProtocol],
+        context: Callable[[], ssl.SSLContext | None],
+        timeout: float,
+        name: str,
+        quota: ClientQuota,
+    ) -> None:
+        listening.setblocking(False)
+        self.sockets: Sequence[socket.socket] = (listening,)
+        self._factory = factory
+        self._context = context
+        self._timeout = timeout
+        self._name = name
+        self._quota = quota
+        self._handshakes = ClientQuota()
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._spawn(keep_running(self._accept, listening))
+
+    def close(self) -> None:
+        """Stop listening, and close connections whose handshake has not finished. The others stay open."""
+        for task in list(self._tasks):
+            task.cancel()
+        for listening in self.sockets:
+            listening.close()
+        self.sockets = ()
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        task = start_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def _accept(self, listening: socket.socket) -> None:
+        loop = asyncio.get_running_loop()
+        while True:
+            try:
+                connection, address = await loop.sock_accept(listening)
+            except OSError as error:
+                _log.warning("connections cannot be accepted, trying again", port=self._name, error=error)
+                await asyncio.sleep(_PAUSE_AFTER_ERROR)
+                continue
+            host = address[0] if isinstance(address, tuple) else ""
+            # A reload may have changed the limit.
+            self._handshakes.per_client = limit = self._quota.client_limit
+            if self._handshakes.acquire(host):
+                self._spawn(self._handle(connection, host))
+            else:
+                _log.warning("refused connection, too many unfinished TLS handshakes", port=self._name, client=host, limit=limit)
+                connection.close()
+
+    async def _handle(self, connection: socket.socket, host: str) -> None:
+        client, established = host or "socket file", False
+        try:
+            async with asyncio.timeout(self._timeout):
+                first = await _peek_first_byte(connection)
+                if first == _HANDSHAKE:
+                    await self._start_tls(connection, client)
+                    established = True
+                elif first is not None:
+                    _log.warning("refused connection without TLS", port=self._name, client=client)
+                    connection.recv(_MAX_DISCARDED_BYTES)
+                    connection.send(_PLAIN_HTTP)
+        except HandshakeRefused as refusal:
+            _log.warning("refused TLS connection", port=self._name, client=client, reason=refusal, setting=refusal.setting)
+        except OSError as error:
+            _log.warning("TLS handshake failed", port=self._name, client=client, error=error or type(error).__name__)
+        finally:
+            self._handshakes.release(host)
+            if not established:
+                connection.close()
+
+    async def _start_tls(self, connection: socket.socket, client: str) -> None:
+        context = self._context()
+        if context is None:
+            _log.warning(
+                "refused TLS connection, this agent has no certificate; set cert_file and key_file",
+                port=self._name,
+                client=client,
+            )
+        await accept_tls(connection, self._factory, context or _WITHOUT_CERTIFICATE)
+
+
+async def _peek_first_byte(connection: socket.socket) -> int | None:
+    """Return the first byte without consuming it, or None if the client has closed the connection."""
+    loop = asyncio.get_running_loop()
+    connection.setblocking(False)
+    arrived = asyncio.Event()
+    loop.add_reader(connection, arrived.set)
+    try:
+        await arrived.wait()
+    finally:
+        loop.remove_reader(connection)
+    data = connection.recv(1, socket.MSG_PEEK)
+    return data[0] if data else None

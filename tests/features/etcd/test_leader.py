@@ -1,0 +1,42 @@
+"""Rules of the leader for low disk space, revocations in progress, and compaction by revision."""
+
+import asyncio
+from pathlib import Path
+
+from discovery.features.etcd.rpc.compaction import find_by_count
+from discovery.features.etcd.state import errors
+from discovery.features.etcd.state import operations as o
+from discovery.server.replication.disk_space import SpaceReserve
+from discovery.tasks import run_in_steps
+from tests.server.rig import start_cluster, wait_until
+
+from .helpers import write
+
+
+async def test_low_disk_space_refuses_only_new_data(tmp_path: Path) -> None:
+    async with start_cluster(tmp_path, 1) as cluster:
+        server = cluster.nodes[0].server
+        backend = await server.load_etcd()
+        await write(backend, o.Put(b"a"), o.LeaseGrant(1, 600))
+        server.replica.space._reserve = SpaceReserve(bytes=1 << 60, fraction=1.0)
+        await wait_until(lambda: server.replica.space.is_low, "the low space to be noticed")
+        put, *others = await write(backend, o.Put(b"b"), o.DeleteRange(b"a"), o.LeaseRevoke(1), o.Compact(backend.store.revision))
+        assert put == errors.NO_SPACE
+        assert list(map(type, others)) == [o.DeleteResult, o.Done, o.Done]
+
+
+async def test_keep_alive_waits_for_a_proposed_revocation(tmp_path: Path) -> None:
+    async with start_cluster(tmp_path, 1) as cluster:
+        backend = await cluster.nodes[0].server.load_etcd()
+        await write(backend, o.LeaseGrant(1, 600), o.LeaseGrant(2, 600))
+        assert await backend.keep_alive([1, 2]) == [600, 600]
+        _, ttls = await asyncio.gather(write(backend, o.LeaseRevoke(1)), backend.keep_alive([1, 2]))
+        assert ttls == [0, 600]
+
+
+async def test_compaction_counts_only_existing_revisions(tmp_path: Path) -> None:
+    async with start_cluster(tmp_path, 1) as cluster:
+        backend = await cluster.nodes[0].server.load_etcd()
+        results = await write(backend, *(o.Put(b"a"), o.DeleteRange(b"missing")) * 4)
+        assert o.PutResult(await run_in_steps(find_by_count(backend.store, 2))) == results[2]
+        assert await run_in_steps(find_by_count(backend.store, 4)) == 0

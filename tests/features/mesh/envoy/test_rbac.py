@@ -1,0 +1,91 @@
+"""RBAC rules decide like the table of intentions. The evaluator follows Envoy's documentation of the RBAC filter."""
+
+import itertools
+import re
+
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from discovery.features.mesh.ca.identity import service_uri
+from discovery.features.mesh.envoy.rbac import build_rules
+from discovery.model.records import Intention
+
+NAMES = ("web", "Web", "w.b", "my web", "a/svc/web")
+PRECEDENCE = {(False, False): 9, (True, False): 8, (False, True): 6, (True, True): 5}
+"""Precedence by whether source and destination are wildcards."""
+REQUESTS = [
+    {":path": path, ":method": method, **header}
+    for path, method, header in itertools.product(("/", "/a", "/a/b"), ("GET", "PUT"), ({}, {"role": "boss"}, {"role": "x"}))
+]
+CONDITIONS = [
+    ({"PathExact": "/a"}, lambda request: request[":path"] == "/a"),
+    ({"PathPrefix": "/a", "Methods": ["PUT"]}, lambda request: request[":path"] != "/" and request[":method"] == "PUT"),
+    ({"PathRegex": "/a/."}, lambda request: request[":path"] == "/a/b"),
+    ({"Methods": ["GET", "HEAD"]}, lambda request: request[":method"] == "GET"),
+    ({"Header": [{"Name": "Role", "Present": True}]}, lambda request: "role" in request),
+    ({"Header": [{"Name": "Role", "Suffix": "ss", "Invert": True}]}, lambda request: request.get("role") != "boss"),
+]
+
+actions = st.sampled_from(("allow", "deny"))
+permissions = st.lists(
+    st.tuples(actions, st.sampled_from(CONDITIONS), st.sampled_from((False, False, True))), min_size=1, max_size=4
+)
+pairs = st.tuples(st.sampled_from(("*", *NAMES)), st.sampled_from(("db", "*")), st.sampled_from(("", "", "peer")))
+
+
+def to_intention(source: str, destination: str, peer: str, rule) -> Intention:
+    fields: dict = {"action": rule}
+    if isinstance(rule, list):
+        fields = {"permissions": [{"Action": action, "HTTP": http, "JWT": needs_jwt} for action, (http, _), needs_jwt in rule]}
+    precedence = PRECEDENCE[source == "*", destination == "*"]
+    return Intention(source_name=source, destination_name=destination, source_peer=peer, precedence=precedence, **fields)
+
+
+def decide_by_table(table: dict, source: str, request: dict | None, default: bool) -> bool:
+    for pair in ((source, "db"), ("*", "db"), (source, "*"), ("*", "*")):
+        if isinstance(rule := table.get((*pair, "")), str):
+            return rule == "allow"
+        if rule:
+            decisions = (action == "allow" and not needs_jwt for action, (_, applies), needs_jwt in rule if applies(request))
+            return request is not None and next(decisions, default)
+    return default
+
+
+def matches_text(matcher: dict, text: str) -> bool:
+    if "safe_regex" in matcher:
+        return bool(re.fullmatch(matcher["safe_regex"]["regex"], text))
+    tests: dict = {"exact": text.__eq__, "prefix": text.startswith, "suffix": text.endswith}
+    return next(test(matcher[kind]) for kind, test in tests.items() if kind in matcher)
+
+
+def matches(rule: dict, subject) -> bool:
+    """Evaluate a principal for a URI, or a permission for a request."""
+    match rule:
+        case {"not_id": inner} | {"not_rule": inner}:
+            return not matches(inner, subject)
+        case {"or_ids": {"ids": [_, *_] as parts}}:
+            return any(matches(part, subject) for part in parts)
+        case {"and_rules": {"rules": [_, *_] as parts}}:
+            return all(matches(part, subject) for part in parts)
+        case {"authenticated": {"principal_name": matcher}}:
+            return matches_text(matcher, subject)
+        case {"url_path": {"path": matcher}}:
+            return matches_text(matcher, subject[":path"])
+        case {"header": {"name": name} as header}:
+            return name in subject and ("present_match" in header or matches_text(header["string_match"], subject[name]))
+    return rule["any"]
+
+
+@settings(max_examples=200, deadline=None)
+@given(st.dictionaries(pairs, actions | permissions, max_size=8), st.booleans(), st.booleans())
+def test_rules_decide_like_the_table_of_intentions(table: dict, default: bool, is_http: bool) -> None:
+    intentions = [to_intention(source, destination, peer, rule) for (source, destination, peer), rule in table.items()]
+    rules = build_rules(intentions, allows_by_default=default, is_http=is_http)
+    assert rules["action"] == "ALLOW"
+    assert rules == build_rules(reversed(intentions), allows_by_default=default, is_http=is_http)
+    for source in (*NAMES, "other"):
+        uri = service_uri("a.consul", "dc2", source)
+        policies = [policy for policy in rules["policies"].values() if any(matches(rule, uri) for rule in policy["principals"])]
+        for request in REQUESTS if is_http else [None]:
+            is_allowed = any(matches(rule, request) for policy in policies for rule in policy["permissions"])
+            assert is_allowed == decide_by_table(table, source, request, default), (source, request)

@@ -1,0 +1,153 @@
+"""The xDS stream and `connect envoy` with an agent in development mode: access control, limits and refusals."""
+
+import json
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import grpc
+import pytest
+from envoy.service.discovery.v3.discovery_pb2 import DeltaDiscoveryRequest
+
+from discovery.features.mesh.commands.connect_envoy import ENVOY
+from discovery.features.mesh.xds.messages import CLUSTERS, LISTENERS, SECRETS
+from tests.cluster.agents import Agent, until
+from tests.transport.peers import find, needs
+
+from .proxies import ACL, MANAGEMENT_TOKEN, Mesh, subscribe
+
+WEB = "web-sidecar-proxy"
+WITHOUT_EXTRA = "import sys, runpy; sys.modules.update(envoy=None, xds=None); runpy.run_module('discovery', run_name='__main__')"
+
+
+@pytest.fixture(scope="module")
+def mesh(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Mesh]:
+    with Mesh(Agent(tmp_path_factory.mktemp("xds"), "dev", "-dev", ACL)) as mesh:
+        mesh.callback(mesh.agent.kill)
+        mesh.agent.start().ready()
+        until(lambda: mesh.api("GET", "acl/token/self"), "the management token")
+        mesh.add_service("web", Upstreams=[mesh.upstream("db", 1234), mesh.upstream("api", 1235)])
+        mesh.add_service("db", Mode="transparent")
+        mesh.api("PUT", "agent/service/register", {"Name": "exit", "Kind": "terminating-gateway", "Port": 8443})
+        yield mesh
+        assert "Traceback" not in mesh.agent.log()
+
+
+def run_command(mesh: Mesh, *flags: str) -> int:
+    mode = () if "-bootstrap=false" in flags else ("-bootstrap",)
+    return ENVOY([f"-http-addr={mesh.agent.address}:8500", f"-token={MANAGEMENT_TOKEN}", *mode, *flags])
+
+
+def assert_refused(agent: Agent, proxy_id: str, token: str, error: str) -> None:
+    with subscribe(agent, proxy_id, SECRETS, token) as (_, responses), pytest.raises(grpc.RpcError, match=error):
+        next(responses)
+
+
+def test_pitfall_token_needs_write_access_to_the_service(mesh: Mesh) -> None:
+    assert_refused(mesh.agent, WEB, "", "PERMISSION_DENIED")
+    assert_refused(mesh.agent, WEB, "unknown", "UNAUTHENTICATED")
+    assert_refused(mesh.agent, WEB, mesh.create_token("db"), "service:write")
+
+
+def test_pitfall_missing_read_access_to_upstreams_is_logged(mesh: Mesh) -> None:
+    mesh.write("service-intentions", "*", Sources=[{"Name": "everywhere", "Action": "allow"}])
+    mesh.api("PUT", "acl/policy", {"Name": "few", "Rules": 'service "web" { policy = "write" } service "db" { policy = "read" }'})
+    token = mesh.api("PUT", "acl/token", {"Policies": [{"Name": "few"}]})["SecretID"]
+    with subscribe(mesh.agent, WEB, LISTENERS, token) as (_, responses):
+        assert b"/svc/everywhere" in next(responses).resources[0].resource.value
+        until(lambda: "db has no instance that the token of the proxy may read" in mesh.agent.log(), "the warning")
+        assert "lacks permission 'service:read'" in mesh.agent.log()
+
+
+def test_deleted_token_ends_the_stream(mesh: Mesh) -> None:
+    token = mesh.api("PUT", "acl/token", {"ServiceIdentities": [{"ServiceName": "web"}]})
+    with subscribe(mesh.agent, WEB, SECRETS, token["SecretID"]) as (_, responses):
+        assert {resource.name for resource in next(responses).resources} == {"leaf", "roots"}
+        mesh.api("DELETE", f"acl/token/{token['AccessorID']}")
+        with pytest.raises(grpc.RpcError, match="UNAUTHENTICATED"):
+            next(responses)
+
+
+def test_idle_stream_ends_when_its_token_loses_write_access(mesh: Mesh) -> None:
+    reads = 'service_prefix "" { policy = "read" } node_prefix "" { policy = "read" }'
+    policy = mesh.api("PUT", "acl/policy", {"Name": "shrinks", "Rules": reads + ' service "web" { policy = "write" }'})
+    token = mesh.api("PUT", "acl/token", {"Policies": [{"Name": "shrinks"}]})["SecretID"]
+    with subscribe(mesh.agent, WEB, SECRETS, token) as (_, responses):
+        next(responses)
+        mesh.api("PUT", f"acl/policy/{policy['ID']}", {"Name": "shrinks", "Rules": reads})
+        with pytest.raises(grpc.RpcError, match="PERMISSION_DENIED"):
+            next(responses)
+
+
+@pytest.mark.parametrize(
+    ("proxy_id", "error"),
+    [
+        ("", "node.id is empty"),
+        ("web", "not a proxy"),
+        ("exit", "not supported"),
+        pytest.param("x" * 2**22, "UNAVAILABLE", id="large"),
+    ],
+)
+def test_stream_of_an_unusable_proxy_is_refused(mesh: Mesh, proxy_id: str, error: str) -> None:
+    assert_refused(mesh.agent, proxy_id, MANAGEMENT_TOKEN, error)
+
+
+def test_stream_waits_for_a_registration_with_many_upstreams(mesh: Mesh) -> None:
+    with subscribe(mesh.agent, "late-sidecar-proxy", CLUSTERS, MANAGEMENT_TOKEN) as (requests, responses):
+        until(lambda: "late-sidecar-proxy" in mesh.agent.log(), "the stream")
+        mesh.add_service("late", Upstreams=[mesh.upstream(f"s{number}", 2000 + number) for number in range(150)])
+        names: set[str] = set()
+        while len(names) < 151:
+            response = next(responses)
+            names |= {resource.name for resource in response.resources}
+            requests.put(DeltaDiscoveryRequest(type_url=CLUSTERS, response_nonce=response.nonce, error_detail={"message": "odd"}))
+        until(lambda: "error=odd" in mesh.agent.log(), "the rejection in the log")
+
+
+@pytest.mark.parametrize(
+    ("flags", "error"),
+    [
+        ("-gateway=mesh -register", "mesh-gateway is not supported"),
+        ("-mesh-gateway", "mesh-gateway is not supported"),
+        ("-gateway=terminating", "terminating-gateway is not supported"),
+        ("-proxy-id=exit", "terminating-gateway is not supported"),
+        ("-sidecar-for=db", "transparent proxy is not supported"),
+        ("-gateway=ingress", "Pass -register"),
+        ("-sidecar-for=web -admin-bind=a", "expected host:port"),
+        ("-sidecar-for=web -bootstrap=false -envoy-binary=missing", "Install Envoy"),
+        ("", "No proxy ID specified"),
+    ],
+)
+def test_command_explains_its_refusal(mesh: Mesh, capsys: pytest.CaptureFixture[str], flags: str, error: str) -> None:
+    assert run_command(mesh, *flags.split()) == 1
+    assert error in capsys.readouterr().err
+
+
+@needs("envoy")
+def test_envoy_accepts_the_bootstrap_with_all_settings(mesh: Mesh, capsys: pytest.CaptureFixture[str]) -> None:
+    config = {
+        "envoy_stats_bind_addr": ":9102",
+        "envoy_statsd_url": "udp://127.0.0.1:8125",
+        "envoy_dogstatsd_url": "unix:///run/statsd",
+        "envoy_stats_tags": ["team=a", "canary"],
+        "envoy_stats_flush_interval": "1m",
+        "envoy_extra_static_clusters_json": '{"name": "a"}, {"name": "b"}',
+    }
+    with mesh.entry("proxy-defaults", "global", Config=config):
+        assert run_command(mesh, "-sidecar-for=web", "-grpc-addr=unix:///run/grpc") == 0
+    bootstrap = capsys.readouterr().out
+    assert len(json.loads(bootstrap)["stats_sinks"]) == 2
+    result = subprocess.run(
+        [str(find("envoy")), "--mode", "validate", "--config-yaml", bootstrap], capture_output=True, text=True
+    )
+    assert result.returncode == 0, result.stderr
+    assert "deprecated" not in result.stderr
+
+
+def test_agent_and_command_name_the_missing_extra(tmp_path: Path) -> None:
+    with Mesh(Agent(tmp_path, "plain", "-dev")) as mesh:
+        mesh.agent.program = [sys.executable, "-c", WITHOUT_EXTRA]
+        mesh.callback(mesh.agent.kill)
+        assert_refused(mesh.agent.start().ready(), WEB, "", r"discovery\[mesh\]")
+        assert "pip install 'discovery[mesh]'" in subprocess.run(mesh.command(), capture_output=True, text=True).stderr
