@@ -25,7 +25,7 @@ from typing import Any, Final, TypeVar
 
 import uvloop
 
-from discovery.cli.main import main
+from discovery.__main__ import main
 from discovery.http.connection.connection import EncodedResponse, Response
 from discovery.http.request.http_request import HttpRequest
 from discovery.http.server import HttpServer

@@ -4,7 +4,7 @@ import os
 import runpy
 import sys
 
-from discovery.cli.main import main
+from discovery.__main__ import main
 
 
 def restore_environment() -> None:

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
-from discovery.cli.main import main
+from discovery.__main__ import main
 
 PROGRAM = (sys.executable, "-m", "discovery")
 TIMEOUT_SECONDS = 30.0

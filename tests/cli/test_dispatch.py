@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from discovery import __version__
+from discovery.__main__ import load_schema
 from discovery.cli.action import Action, Group, LazyCommand
 from discovery.cli.registry import COMMANDS
 
@@ -30,7 +31,7 @@ COMMAND_PATHS = [path for name, entry in COMMANDS.items() for path in list_paths
 def call(path: tuple[str, ...], flag: str) -> int | str | None:
     """Call a command in this process and return the exit code."""
     try:
-        return COMMANDS[path[0]].load()([*path[1:], flag])
+        return COMMANDS[path[0]].load()([*path[1:], flag], load_schema)
     except SystemExit as error:
         return error.code
 
@@ -107,7 +108,7 @@ def test_version_prints_consuls_json_fields() -> None:
 
 def test_version_does_not_import_aiohttp() -> None:
     """Check that commands do not wait for the slow imports of the agent."""
-    script = "import sys; from discovery.cli.main import main; main(['version']); print('aiohttp' in sys.modules)"
+    script = "import sys; from discovery.__main__ import main; main(['version']); print('aiohttp' in sys.modules)"
     done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=TIMEOUT_SECONDS, check=True)
     assert done.stdout.endswith("False\n")
 

@@ -5,6 +5,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from discovery.__main__ import load_schema
 from discovery.cli.action import Action, Group, LazyCommand
 from discovery.cli.flags import ARGUMENTS
 from discovery.cli.registry import COMMANDS
@@ -60,7 +61,7 @@ def test_command_is_refused(line: str, error: str, fake_agent: FakeAgent, capsys
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("CONSUL_HTTP_ADDR", fake_agent.address)
         try:
-            code: object = COMMANDS[name].load()(arguments)
+            code: object = COMMANDS[name].load()(arguments, load_schema)
         except SystemExit as stopped:
             code = stopped.code
     assert (code, fake_agent.request_lines) == (1, [])

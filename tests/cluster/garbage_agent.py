@@ -18,7 +18,7 @@ from pathlib import Path
 
 import msgspec
 
-from discovery.cli.main import main
+from discovery.__main__ import main
 from discovery.daemon.garbage_collection import CollectionSchedule
 from discovery.telemetry.process_memory import release_free_memory
 

@@ -12,7 +12,7 @@ class ImportReporter:
 
 if __name__ == "__main__":
     sys.meta_path.insert(0, ImportReporter())
-    from discovery.cli.main import main
+    from discovery.__main__ import main
 
     if sys.argv[1] == "agent":
         from discovery.daemon import startup_imports

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from contextlib import redirect_stdout
 from unittest.mock import patch
 
-from discovery.cli.main import main
+from discovery.__main__ import main
 
 
 def list_own_modules() -> list[str]:

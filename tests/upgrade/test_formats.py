@@ -63,7 +63,7 @@ def test_feature_names_fit_into_gossip_tags() -> None:
 
 
 def test_unseen_peer_prevents_only_first_use_of_feature() -> None:
-    store, feature = StateStore(), features.Feature("trial")
+    store, feature = StateStore(), features.Capability("trial")
     gate = FeatureGate(store, peers=lambda: [ServerId("unseen")], servers=list)
     with pytest.raises(features.FeatureUnavailable, match="unseen"):
         gate.require(feature)

@@ -9,7 +9,7 @@ from importlib import import_module
 from typing import NamedTuple, TypeAlias, cast
 
 from .errors import CommandError, UsageError
-from .flags import HELP_FLAGS, Arguments, CommandHelp, Flag, find_ineffective_flag, format_help, parse, program_name
+from .flags import HELP_FLAGS, Arguments, CommandHelp, Flag, LoadSchema, find_ineffective_flag, format_help, parse, program_name
 from .output import validate_format
 
 Handler: TypeAlias = "Action | Group"
@@ -36,7 +36,7 @@ class Action(NamedTuple):
         words = self.usage.replace("[options of the agent]", "").partition("[options]")[2].split()
         return any(not word.startswith("-") for word in words)
 
-    def __call__(self, arguments: Sequence[str]) -> int:
+    def __call__(self, arguments: Sequence[str], load_schema: LoadSchema) -> int:
         help_text = CommandHelp(self.usage, f"{self.synopsis}. {self.description}".strip().replace("\n", " "))
         try:
             args = parse(help_text, self.flags, arguments, own_arguments=self.own_arguments)
@@ -45,7 +45,7 @@ class Action(NamedTuple):
             if reason := find_ineffective_flag(args, self.flags):
                 raise CommandError(reason)
             validate_format(args, self.flags)
-            return self.run(args) or 0
+            return self.run(args._replace(load_schema=load_schema)) or 0
         except UsageError as error:
             print(f"{error}\n\n{format_help(help_text, self.flags)}", file=sys.stderr)
             return error.code
@@ -82,7 +82,7 @@ class Group(NamedTuple):
     examples: Sequence[str] = ()
     """Command lines without the program's name."""
 
-    def __call__(self, arguments: Sequence[str]) -> int:
+    def __call__(self, arguments: Sequence[str], load_schema: LoadSchema) -> int:
         first = arguments[0] if arguments else ""
         if first in HELP_FLAGS:
             print(self._format_help())
@@ -92,7 +92,7 @@ class Group(NamedTuple):
             print(self._format_help(), file=sys.stderr)
             return 1
         handler = command.load() if isinstance(command, LazyCommand) else command
-        return handler(arguments[1:])
+        return handler(arguments[1:], load_schema)
 
     def _format_help(self) -> str:
         lines = [f"Usage: {program_name()} {self.name} <subcommand> [options] [args]", "", f"  {self.synopsis}."]

@@ -4,14 +4,14 @@ import sys
 from typing import Final
 
 from .action import format_command_list
-from .flags import HELP_FLAGS, program_name
+from .flags import HELP_FLAGS, LoadSchema, program_name
 from .registry import COMMANDS
 
 _VERSION_FLAGS: Final = frozenset({"-v", "-version", "--version"})
 _UNKNOWN_COMMAND: Final = 127
 
 
-def run_command(arguments: list[str]) -> int:
+def run_command(arguments: list[str], load_schema: LoadSchema) -> int:
     """Run the command and return its exit code."""
     first = arguments[0] if arguments else ""
     if first in HELP_FLAGS:
@@ -23,7 +23,7 @@ def run_command(arguments: list[str]) -> int:
     if command is None:
         print(_format_usage(), file=sys.stderr)
         return _UNKNOWN_COMMAND
-    return command.load()(arguments[1:])
+    return command.load()(arguments[1:], load_schema)
 
 
 def _format_usage() -> str:

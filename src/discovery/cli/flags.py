@@ -7,14 +7,17 @@ Source: the documentation of Go's package flag; Consul's help pages and errors, 
 """
 
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from enum import StrEnum
 from pathlib import PurePath
-from typing import Final, NamedTuple, NoReturn
+from typing import TYPE_CHECKING, Final, NamedTuple, NoReturn, TypeAlias
 
 from discovery.model.duration import Duration, InvalidDuration
 
 from .errors import CommandError
+
+if TYPE_CHECKING:
+    from discovery.model.feature import Schema
 
 
 class FlagType(StrEnum):
@@ -91,6 +94,13 @@ class CommandHelp(NamedTuple):
     """Text without indentation. Long lines are wrapped."""
 
 
+LoadSchema: TypeAlias = Callable[[], "Schema"]
+
+
+def _lack_schema() -> "Schema":
+    raise RuntimeError("only the arguments of a running command have a schema")
+
+
 class Arguments(NamedTuple):
     """Parsed arguments of a command. `values` contains all flags by name, including defaults."""
 
@@ -100,6 +110,8 @@ class Arguments(NamedTuple):
     """Names of the flags that were set."""
     raw_flags: tuple[tuple[str, str], ...]
     """Names and texts of the flags in their order. The text of a boolean flag without a value is `true`."""
+    load_schema: LoadSchema = _lack_schema
+    """Imports the declarations of all features."""
 
     def flag(self, name: str) -> bool:
         value = self.values[name]

@@ -10,7 +10,11 @@ import io
 import os
 import signal
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from discovery.model.feature import Schema
 
 
 def _avoid_collections() -> None:
@@ -20,7 +24,7 @@ def _avoid_collections() -> None:
     atexit.register(gc.freeze)
 
 
-def main(arguments: Sequence[str] | None = None) -> int:
+def run_program(load_schema: Callable[[], "Schema"], arguments: Sequence[str] | None = None) -> int:
     """Run a command and return the exit code. By default, `arguments` are those of the process."""
     if sys.platform == "win32":
         print("discovery does not run on Windows; use WSL 2 or a Linux container instead.", file=sys.stderr)
@@ -40,7 +44,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     try:
         from .dispatch import run_command
 
-        code = run_command(arguments)
+        code = run_command(arguments, load_schema)
         sys.stdout.flush()
         return code
     except KeyboardInterrupt:

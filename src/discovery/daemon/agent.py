@@ -29,6 +29,7 @@ from discovery.http.server import HttpServer
 from discovery.local.services import LocalState
 from discovery.local.sync import Syncer
 from discovery.model.errors import DiscoveryError, RequestFailed
+from discovery.model.feature import Schema
 from discovery.model.identifiers import ServerId, join_host_port
 from discovery.model.limits import ClientQuota
 from discovery.model.redaction import Redactor
@@ -78,7 +79,8 @@ class Agent:
     With `is_standby`, a Consul agent still owns the node: this one neither runs checks nor changes the services of the node.
     """
 
-    def __init__(self, sources: Sources, loaded: LoadedConfig, logs: Logs, *, is_standby: bool = False) -> None:
+    def __init__(self, schema: Schema, sources: Sources, loaded: LoadedConfig, logs: Logs, *, is_standby: bool = False) -> None:
+        self._schema = schema
         self._is_standby = is_standby
         self._sources = sources
         self._loaded = loaded

@@ -15,6 +15,7 @@ from discovery.config.load import LoadedConfig, Sources
 from discovery.config.options import Options
 from discovery.config.tree import ConfigError
 from discovery.model.errors import DiscoveryError
+from discovery.model.feature import Schema
 from discovery.model.redaction import Redactor
 from discovery.storage.errors import StorageError
 from discovery.storage.files import atomic_write
@@ -34,7 +35,7 @@ from .keyring import KeyringError
 _log = logging.getLogger(__name__)
 
 
-def run_agent(sources: Sources, loaded: LoadedConfig, *, is_standby: bool = False) -> int:
+def run_agent(schema: Schema, sources: Sources, loaded: LoadedConfig, *, is_standby: bool = False) -> int:
     """Run an agent until it ends, and return the exit status. `Agent` explains `is_standby`."""
     print("==> Starting Consul agent...", flush=True)
     try:
@@ -46,7 +47,7 @@ def run_agent(sources: Sources, loaded: LoadedConfig, *, is_standby: bool = Fals
     if loaded.options.server and not loaded.options.dev_mode:
         configure_heap()
     try:
-        return uvloop.run(_Process(sources, loaded, logs).run(is_standby=is_standby))
+        return uvloop.run(_Process(schema, sources, loaded, logs).run(is_standby=is_standby))
     except Exception:
         # The traceback of the interpreter could contain secrets. The log hides them.
         _log.critical("agent stopped by an unexpected error", exc_info=True)
@@ -56,7 +57,8 @@ def run_agent(sources: Sources, loaded: LoadedConfig, *, is_standby: bool = Fals
 
 
 class _Process:
-    def __init__(self, sources: Sources, loaded: LoadedConfig, logs: Logs) -> None:
+    def __init__(self, schema: Schema, sources: Sources, loaded: LoadedConfig, logs: Logs) -> None:
+        self._schema = schema
         self._sources = sources
         self._loaded = loaded
         self._logs = logs
@@ -68,7 +70,7 @@ class _Process:
     async def run(self, *, is_standby: bool) -> int:
         options = self._loaded.options
         open_files.raise_limit()
-        agent = self._agent = Agent(self._sources, self._loaded, self._logs, is_standby=is_standby)
+        agent = self._agent = Agent(self._schema, self._sources, self._loaded, self._logs, is_standby=is_standby)
         self._handle_signals()
         startup_signals.release()
         try:

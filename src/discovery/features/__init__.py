@@ -1,0 +1,20 @@
+"""The optional features. They may import the core, which imports none of them. `model/feature.py` shows how to write one."""
+
+from typing import Final
+
+from . import agent_commands, backups, cloud_join, diagnostics, etcd, external_checks, login, mesh, migration, sql, ui, watches
+
+FEATURES: Final = (
+    agent_commands.FEATURE,
+    backups.FEATURE,
+    cloud_join.FEATURE,
+    diagnostics.FEATURE,
+    etcd.FEATURE,
+    external_checks.FEATURE,
+    login.FEATURE,
+    mesh.FEATURE,
+    migration.FEATURE,
+    sql.FEATURE,
+    ui.FEATURE,
+    watches.FEATURE,
+)

@@ -13,7 +13,7 @@ from .commands import AgentCommandChange, Etcd, ReplicationStart
 from .errors import DiscoveryError, RequestFailed
 
 
-class Feature(NamedTuple):
+class Capability(NamedTuple):
     """Addition since release 0.2.0. `name` is short, because all gossip tags share 512 bytes, and it never changes."""
 
     name: str
@@ -24,8 +24,8 @@ class Feature(NamedTuple):
     """Whether a rollback may drop its data. Its commands and sections then have numbers from `commands.FIRST_DISPOSABLE` on."""
 
 
-DELAYS: Final = Feature("delays", methods=(m.STATUS_DELAYS,), disposable=True)
-UI: Final = Feature(
+DELAYS: Final = Capability("delays", methods=(m.STATUS_DELAYS,), disposable=True)
+UI: Final = Capability(
     "ui",
     methods=(
         m.INTERNAL_SERVICE_HEALTH,
@@ -37,25 +37,25 @@ UI: Final = Feature(
     ),
     disposable=True,
 )
-AGENT_COMMANDS: Final = Feature(
+AGENT_COMMANDS: Final = Capability(
     "commands",
     commands=(AgentCommandChange,),
     methods=(m.AGENT_COMMAND_SEND, m.AGENT_COMMAND_WAIT, m.AGENT_COMMAND_TAKE, m.AGENT_COMMAND_REPORT),
     sections=("agent_commands",),
     disposable=True,
 )
-INTERMEDIATES: Final = Feature("subca", methods=(m.CONNECT_CA_SIGN_INTERMEDIATE,), disposable=True)
-ENTRY_REPLICATION: Final = Feature(
+INTERMEDIATES: Final = Capability("subca", methods=(m.CONNECT_CA_SIGN_INTERMEDIATE,), disposable=True)
+ENTRY_REPLICATION: Final = Capability(
     "entries",
     commands=(ReplicationStart,),
     methods=(m.INTERNAL_MESH_CONFIGURATION,),
     sections=("replication_source",),
     disposable=True,
 )
-ETCD: Final = Feature(
+ETCD: Final = Capability(
     "etcd", commands=(Etcd,), methods=(m.ETCD_WRITE, m.ETCD_LEASES, m.ETCD_MEMBER), sections=("etcd", "etcd_versions")
 )
-FEATURES: Final[tuple[Feature, ...]] = (DELAYS, UI, AGENT_COMMANDS, INTERMEDIATES, ENTRY_REPLICATION, ETCD)
+FEATURES: Final[tuple[Capability, ...]] = (DELAYS, UI, AGENT_COMMANDS, INTERMEDIATES, ENTRY_REPLICATION, ETCD)
 
 BY_NAME: Final = {feature.name: feature for feature in FEATURES}
 BY_COMMAND: Final = {command: feature for feature in FEATURES for command in feature.commands}
@@ -67,7 +67,7 @@ _UNAVAILABLE: Final = "is not available until all servers support it"
 class FeatureUnavailable(RequestFailed):
     """Request that was not executed, because some servers do not know its feature."""
 
-    def __init__(self, feature: Feature, servers: Iterable[str]) -> None:
+    def __init__(self, feature: Capability, servers: Iterable[str]) -> None:
         super().__init__(
             f'feature "{feature.name}" {_UNAVAILABLE}: upgrade and start these servers, or remove them: {", ".join(servers)}'
         )

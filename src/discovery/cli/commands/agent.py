@@ -163,7 +163,7 @@ def _run(parsed: Arguments) -> int:
     import_startup_modules()
     from discovery.daemon.run import run_agent
 
-    return run_agent(sources, loaded)
+    return run_agent(parsed.load_schema(), sources, loaded)
 
 
 def _print_error(text: str) -> int:

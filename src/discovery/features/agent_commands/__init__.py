@@ -1,0 +1,9 @@
+"""Commands for the agent of another node."""
+
+from typing import Final
+
+from discovery.model.feature import Feature
+
+FEATURE: Final = Feature(
+    package=__name__,
+)

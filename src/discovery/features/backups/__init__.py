@@ -1,1 +1,9 @@
-"""Scheduled backups of a server. `schedule.BackupSchedule` is the interface."""
+"""Scheduled backups of a server."""
+
+from typing import Final
+
+from discovery.model.feature import Feature
+
+FEATURE: Final = Feature(
+    package=__name__,
+)

@@ -1,1 +1,9 @@
-"""Checks of nodes that have no agent, registered as for consul-esm. The interface is `monitor.ExternalMonitor`."""
+"""Checks of nodes that have no agent, registered as for consul-esm."""
+
+from typing import Final
+
+from discovery.model.feature import Feature
+
+FEATURE: Final = Feature(
+    package=__name__,
+)

@@ -1,0 +1,9 @@
+"""Auth methods, binding rules, login and logout."""
+
+from typing import Final
+
+from discovery.model.feature import Feature
+
+FEATURE: Final = Feature(
+    package=__name__,
+)

@@ -1,0 +1,10 @@
+"""Takeover of a Consul cluster, and conversion of Consul's snapshots."""
+
+from typing import Final
+
+from discovery.model.feature import Feature
+
+FEATURE: Final = Feature(
+    package=__name__,
+    requires=("mesh",),
+)

@@ -1,1 +1,9 @@
-"""SQL queries on a copy of the cluster's data: `tables` reads it from the HTTP API, `query` runs the statement."""
+"""`discovery sql`: queries on a copy of the cluster's data."""
+
+from typing import Final
+
+from discovery.model.feature import Feature
+
+FEATURE: Final = Feature(
+    package=__name__,
+)

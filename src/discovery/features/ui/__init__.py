@@ -1,0 +1,9 @@
+"""Web interface."""
+
+from typing import Final
+
+from discovery.model.feature import Feature
+
+FEATURE: Final = Feature(
+    package=__name__,
+)

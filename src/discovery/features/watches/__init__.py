@@ -1,1 +1,9 @@
-"""Watches that the agent runs from its configuration. An agent without watches does not load this package."""
+"""Watches that the agent runs from its configuration."""
+
+from typing import Final
+
+from discovery.model.feature import Feature
+
+FEATURE: Final = Feature(
+    package=__name__,
+)

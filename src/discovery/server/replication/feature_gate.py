@@ -4,7 +4,7 @@ import time
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from discovery.model.capabilities import Feature, FeatureUnavailable
+from discovery.model.capabilities import Capability, FeatureUnavailable
 from discovery.model.identifiers import ServerId
 from discovery.model.server_members import ALIVE, ServerMember
 from discovery.state.store import StateStore
@@ -24,7 +24,7 @@ class FeatureGate:
         self._servers = servers
         self._available_until: dict[str, float] = {}
 
-    def require(self, feature: Feature) -> None:
+    def require(self, feature: Capability) -> None:
         """Raise `FeatureUnavailable` unless all servers know the feature, or the state depends on it already."""
         now = time.monotonic()
         if now < self._available_until.get(feature.name, now):
@@ -34,7 +34,7 @@ class FeatureGate:
         if feature.disposable:
             self._available_until[feature.name] = now + _DISPOSABLE_VALID_SECONDS
 
-    def _find_unprepared(self, feature: Feature) -> list[str]:
+    def _find_unprepared(self, feature: Capability) -> list[str]:
         """Return the servers that may not know the feature. Failed peers count, because they read the log when they return."""
         peers = set(self._peers())
         servers = [server for server in self._servers() if server.status == ALIVE or server.id in peers]

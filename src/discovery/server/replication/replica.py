@@ -88,7 +88,7 @@ class Hooks(msgspec.Struct):
     """A pass of apply has ended."""
     configuration_changed: Callable[[Configuration], None] = lambda configuration: None
     """A change of the Raft configuration was committed."""
-    require_feature: Callable[[features.Feature], None] = lambda feature: None
+    require_feature: Callable[[features.Capability], None] = lambda feature: None
     """A request needs this feature. Raises `FeatureUnavailable` if some servers do not know it."""
     send_snapshot: Callable[[InstallSnapshot], None] = lambda header: None
     install_snapshot: Callable[[SnapshotMeta], None] = lambda meta: None

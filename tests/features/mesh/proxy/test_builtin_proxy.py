@@ -16,7 +16,7 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from discovery.cli.main import main
+from discovery.__main__ import main
 from discovery.transport.tls_handshake import load_issued_certificate
 from tests.cluster.agents import HTTP_PORT, TIMEOUT_SECONDS, Agent, until
 from tests.transport.peers import find, needs

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 import msgspec
 from msgspec.structs import replace
 
+from discovery.__main__ import load_schema
 from discovery.cli.commands.agent import FLAGS, create_sources
 from discovery.cli.flags import CommandHelp, parse
 from discovery.config.load import load
@@ -79,7 +80,7 @@ def main(arguments: Sequence[str]) -> int:
         return 1
     overrides = msgspec.json.decode(message, type=Overrides)
     loaded = replace(loaded, options=apply_overrides(loaded.options, overrides))
-    return run_agent(sources, loaded, is_standby=bool(overrides.temporary_port))
+    return run_agent(load_schema(), sources, loaded, is_standby=bool(overrides.temporary_port))
 
 
 if __name__ == "__main__":
