@@ -9,7 +9,18 @@ from importlib import import_module
 from typing import NamedTuple, TypeAlias, cast
 
 from .errors import CommandError, UsageError
-from .flags import HELP_FLAGS, Arguments, CommandHelp, Flag, LoadSchema, find_ineffective_flag, format_help, parse, program_name
+from .flags import (
+    HELP_FLAGS,
+    Arguments,
+    CommandHelp,
+    Flag,
+    LoadSchema,
+    find_ineffective_flag,
+    format_help,
+    lack_schema,
+    parse,
+    program_name,
+)
 from .output import validate_format
 
 Handler: TypeAlias = "Action | Group"
@@ -36,7 +47,7 @@ class Action(NamedTuple):
         words = self.usage.replace("[options of the agent]", "").partition("[options]")[2].split()
         return any(not word.startswith("-") for word in words)
 
-    def __call__(self, arguments: Sequence[str], load_schema: LoadSchema) -> int:
+    def __call__(self, arguments: Sequence[str], load_schema: LoadSchema = lack_schema) -> int:
         help_text = CommandHelp(self.usage, f"{self.synopsis}. {self.description}".strip().replace("\n", " "))
         try:
             args = parse(help_text, self.flags, arguments, own_arguments=self.own_arguments)
@@ -82,7 +93,7 @@ class Group(NamedTuple):
     examples: Sequence[str] = ()
     """Command lines without the program's name."""
 
-    def __call__(self, arguments: Sequence[str], load_schema: LoadSchema) -> int:
+    def __call__(self, arguments: Sequence[str], load_schema: LoadSchema = lack_schema) -> int:
         first = arguments[0] if arguments else ""
         if first in HELP_FLAGS:
             print(self._format_help())

@@ -97,7 +97,7 @@ class CommandHelp(NamedTuple):
 LoadSchema: TypeAlias = Callable[[], "Schema"]
 
 
-def _lack_schema() -> "Schema":
+def lack_schema() -> "Schema":
     raise RuntimeError("only the arguments of a running command have a schema")
 
 
@@ -110,7 +110,7 @@ class Arguments(NamedTuple):
     """Names of the flags that were set."""
     raw_flags: tuple[tuple[str, str], ...]
     """Names and texts of the flags in their order. The text of a boolean flag without a value is `true`."""
-    load_schema: LoadSchema = _lack_schema
+    load_schema: LoadSchema = lack_schema
     """Imports the declarations of all features."""
 
     def flag(self, name: str) -> bool:
