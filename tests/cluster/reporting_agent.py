@@ -14,9 +14,4 @@ if __name__ == "__main__":
     sys.meta_path.insert(0, ImportReporter())
     from discovery.__main__ import main
 
-    if sys.argv[1] == "agent":
-        from discovery.daemon import startup_imports
-
-        # The import in one pass does not call finders, so the reporter would miss its modules.
-        startup_imports.import_startup_modules = lambda: None
     sys.exit(main())

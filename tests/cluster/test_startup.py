@@ -10,30 +10,15 @@ from pathlib import Path
 
 import pytest
 
-from discovery.daemon.startup_imports import LIST_FILE
 from discovery.features.mesh.xds.messages import LISTENERS
-from discovery.http.routes import list_handler_modules
 from tests.features.mesh.xds.proxies import subscribe
 
-from .agents import HTTP_PORT, TIMEOUT_SECONDS, Agent, fresh_address, until
+from .agents import HTTP_PORT, TIMEOUT_SECONDS, Agent, until
 
 LIBRARIES_AT_START = {"httptools", "msgpack", "msgspec", "multidict", "uvloop"}
 """Each further library delays every start. Consider `tasks.load_module` before adding one."""
-PRELOADED_LIBRARIES = {"dnslib", "re2"}
-"""Loaded by a thread soon after the start, or by an earlier request."""
-PACKAGES_AT_START = {
-    "acl", "cli", "config", "connect", "daemon", "dns", "gossip", "grpc", "http", "tasks", "listeners", "local",
-    "membership", "model", "raft", "server", "state", "storage", "telemetry", "tls_handshake", "transport", "wire",
-}  # fmt: skip
-MAX_OWN_MODULES_AT_START = 382
-"""Each module adds about half a millisecond."""
-NOT_AT_START = {
-    "ctypes", "difflib", "email", "gzip", "logging.handlers", "statistics", "tarfile", "discovery.daemon.client",
-    "discovery.http.endpoints.catalog", "discovery.http.openapi.document", "discovery.transport.listeners.tls_listener",
-    "discovery.local.checks.probes", "discovery.server.access.guard", "discovery.server.endpoints.acl_base",
-    "discovery.dns.wire", "discovery.http.request.json_body", "discovery.server.endpoints.on_demand",
-    "discovery.server.leader.access", "discovery.transport.rpc.snapshots",
-}  # fmt: skip
+SMALL_LIBRARIES = {"dnslib", "re2"}
+"""Small libraries that the event loop may import."""
 GRPC_PORT = 8502
 
 
@@ -58,51 +43,16 @@ def list_libraries(agent: Agent, thread: str = "") -> set[str]:
 
 def assert_loaded_in_thread(agent: Agent, library: str) -> None:
     assert library in list_libraries(agent)
-    assert list_libraries(agent, "MainThread") - PRELOADED_LIBRARIES == LIBRARIES_AT_START
+    assert list_libraries(agent, "MainThread") - SMALL_LIBRARIES == LIBRARIES_AT_START
 
 
 def test_plain_agent_loads_only_listed_libraries(agent: Agent) -> None:
     assert agent.put("key", b"value")
     assert agent.get("key") == b"value"
     agent.dns("consul.service.consul")
-    assert list_libraries(agent, "MainThread") - PRELOADED_LIBRARIES == LIBRARIES_AT_START
+    assert list_libraries(agent, "MainThread") - SMALL_LIBRARIES == LIBRARIES_AT_START
     # A thread creates the certificate authority soon after the start.
-    assert list_libraries(agent) - {"cryptography", "_cffi_backend", "bcrypt"} - PRELOADED_LIBRARIES == LIBRARIES_AT_START
-
-
-def test_start_loads_only_listed_packages(agent: Agent) -> None:
-    until(lambda: "agent running!" in agent.log(), "the banner")
-    modules = set(re.findall(r"imported (\S+)", agent.log().partition("agent running!")[0]))
-    own = [name.split(".")[1] for name in modules if name.startswith("discovery.")]
-    assert set(own) == PACKAGES_AT_START
-    assert not modules & (NOT_AT_START | PRELOADED_LIBRARIES)
-    assert len(own) <= MAX_OWN_MODULES_AT_START
-
-
-def test_list_of_startup_modules_is_current() -> None:
-    address = fresh_address()
-    command = [sys.executable, "-m", "tests.cluster.startup_modules", f"-bind={address}", f"-client={address}"]
-    imported = subprocess.check_output(command, text=True, timeout=TIMEOUT_SECONDS).split()
-    assert set(LIST_FILE.read_text().split()) == set(imported), "if the change is intended, run scripts/list-startup-modules"
-
-
-@pytest.mark.parametrize("tcp", [False, True], ids=["UDP", "TCP"])
-def test_first_dns_query_loads_the_server_in_a_thread(agent: Agent, tcp: bool) -> None:
-    agent.http("PUT", "/v1/catalog/register", {"Node": "first", "Address": "10.0.0.1"})
-    assert [str(record.rdata) for record in agent.dns("first.node.consul", tcp=tcp).rr] == ["10.0.0.1"]
-    assert re.findall(r"imported discovery\.dns\.server (\S+)", agent.log()) == ["import_0"]
-
-
-def test_requests_import_nothing_after_the_preload(agent: Agent) -> None:
-    until(lambda: f"imported {list_handler_modules()[-1]} " in agent.log(), "the last preloaded module")
-    start = len(agent.log())
-    agent.dns("consul.service.consul")
-    agent.http("PUT", "/v1/agent/check/register", {"Name": "self", "Interval": "1s", "TCP": f"{agent.address}:{HTTP_PORT}"})
-    agent.http("PUT", "/v1/event/fire/deploy?node=pl.*")
-    assert agent.http("GET", "/v1/catalog/datacenters") == ["dc1"]
-    assert agent.http("PUT", "/v1/txn", [{"KV": {"Verb": "get-tree", "Key": "a"}}])
-    assert agent.http("GET", "/v1/snapshot")
-    assert not re.findall(r"imported (\S+) MainThread", agent.log()[start:])
+    assert list_libraries(agent) - {"cryptography", "_cffi_backend", "bcrypt"} - SMALL_LIBRARIES == LIBRARIES_AT_START
 
 
 def test_kv_get_loads_few_modules(agent: Agent) -> None:

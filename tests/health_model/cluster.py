@@ -10,6 +10,7 @@ from typing import Any, Final, NamedTuple
 
 from dnslib import RCODE, DNSRecord
 
+from discovery.__main__ import load_schema
 from discovery.config.load import Sources, load
 from discovery.daemon.agent import Agent
 from discovery.model.records import HealthCheck
@@ -60,7 +61,7 @@ class Node:
     async def start(self) -> None:
         self.write_config()
         sources = Sources(paths=(self._file,))
-        agent = Agent(sources, load(sources), self._logs)
+        agent = Agent(load_schema(), sources, load(sources), self._logs)
         await agent.start()
         self.agent = agent
 

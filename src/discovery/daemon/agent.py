@@ -22,6 +22,8 @@ from discovery.config.load import LoadedConfig, Sources, find_keys_requiring_res
 from discovery.config.options import Options
 from discovery.config.statsd import COLLECTOR_KEYS, read_collector
 from discovery.config.tree import ConfigError
+from discovery.dns.server import DnsServer
+from discovery.dns.sockets import bind_all
 from discovery.features.agent_commands.agent import CommandReceiver, find_remote_refusal
 from discovery.features.mesh.agent.bootstrap_entries import read_bootstrap_entries
 from discovery.features.mesh.agent.xds import XDS_PATH, XdsHandler
@@ -37,17 +39,20 @@ from discovery.model.server_members import ALIVE, SYNCED_TAG, find_servers
 from discovery.server.replication.raft_node import open_storage
 from discovery.tasks import BackgroundTasks, keep_running, load_module, stop_agent_on_failure, supervise
 from discovery.telemetry import Logs, Metrics, fields
+from discovery.telemetry.statsd import export_metrics
 from discovery.transport.grpc.server import GrpcServer
 from discovery.transport.listeners.options import Listener
 
 from . import open_files, settings
 from .agent_tokens import AgentIdentities, AgentTokens
+from .audit import open_audit_files
+from .auto_reload import reload_on_changes, require_same_verification
 from .certificate_monitor import CertificateMonitor
 from .certificates import Certificates, Contexts, read_certificates
+from .client import ClientMode
 from .consul_servers import refuse_consul_data_dir
 from .control import AgentParts, Control
 from .coordinates import send_coordinates
-from .dns import DeferredDnsServer
 from .errors import StartFailed, opening
 from .events import UserEvents
 from .garbage_collection import collect_when_grown
@@ -55,17 +60,15 @@ from .gossip import GossipPools
 from .identity import DataDirectory, create_volatile_node_id
 from .info import COMPATIBLE_VERSION
 from .keyring import KeyringError
+from .lookups import LookupDelegate
 from .loop_lag import LoopLagMonitor
 from .memory_limit import MemoryLimitMonitor, warn_of_low_memory
 from .mode import AgentMode
-from .preload import preload_modules
 from .server import ServerMode
 from .slow_requests import SlowRequestLog
 from .systemd import SystemdNotifier
 
 if TYPE_CHECKING:
-    from discovery.dns.options import DnsOptions
-    from discovery.dns.server import DnsServer
     from discovery.features.watches.runner import WatchRunner
 
 _log = logging.getLogger(__name__)
@@ -164,25 +167,16 @@ class Agent:
             write_audit_event=self._open_audit_log(),
             report_slow=self._slow_requests.report,
         )
-        self._dns = DeferredDnsServer(
-            self._create_dns_server, settings.dns_options(options, self._tokens.slots), lambda: self.finish(1)
-        )
-        self.metrics.rpc_queries_blocking.read = lambda: float(self._http.blocking_queries + self._mode.blocking_queries)
-
-    def _create_dns_server(self, options: "DnsOptions") -> "DnsServer":
-        from discovery.dns.server import DnsServer
-
-        from .lookups import LookupDelegate
-
-        return DnsServer(
+        self._dns = DnsServer(
             LookupDelegate(self._mode, self._slow_requests.report),
-            options,
+            settings.dns_options(options, self._tokens.slots),
             self._rng,
-            node_name=self._options.node_name,
-            datacenter=self._options.datacenter,
+            node_name=options.node_name,
+            datacenter=options.datacenter,
             metrics=self.metrics,
             identities=self._mode.identities,
         )
+        self.metrics.rpc_queries_blocking.read = lambda: float(self._http.blocking_queries + self._mode.blocking_queries)
 
     def _open_data_dir(self) -> Path | None:
         """Lock the data directory and read the node ID from it. Return None in development mode, which has none."""
@@ -209,8 +203,6 @@ class Agent:
         sinks = read_audit_sinks(self._options)
         if not sinks:
             return None
-        from .audit import open_audit_files
-
         with opening("the audit log"):
             write, close = open_audit_files(sinks)
         self._cleanup.callback(close)
@@ -254,8 +246,6 @@ class Agent:
                 on_failure=self._on_server_failure,
                 on_consul_cluster=lambda: self._tasks.spawn(self._leave_consul_cluster()),
             )
-        from .client import ClientMode
-
         return ClientMode(
             options,
             self._gossip.members,
@@ -320,7 +310,6 @@ class Agent:
         self._start_auto_reload()
         if self._options.enable_external_checks and not self._is_standby:
             self._tasks.spawn(keep_running(self._run_external_checks))
-        self._tasks.spawn(preload_modules(is_server=self._options.server))
         self._tasks.spawn(keep_running(collect_when_grown, self.metrics))
         if self._options.server:
             self._tasks.spawn(keep_running(warn_of_low_memory))
@@ -357,9 +346,6 @@ class Agent:
         telemetry = self._options.telemetry
         for protocol in COLLECTOR_KEYS:
             if address := read_collector(telemetry, protocol):
-                await load_module("discovery.telemetry.statsd")
-                from discovery.telemetry.statsd import export_metrics
-
                 self._tasks.spawn(keep_running(export_metrics, self.metrics, protocol, address, telemetry.dogstatsd_tags))
 
     async def _configure_watches(self) -> None:
@@ -410,7 +396,7 @@ class Agent:
     async def _start_listeners(self) -> None:
         dns_addresses = settings.dns_addresses(self._options)
         with opening(f"DNS on {_format_addresses(dns_addresses)}"):
-            self._dns.start(dns_addresses)
+            await self._dns.start(bind_all(dns_addresses))
         self._cleanup.push_async_callback(self._dns.stop)
         xds = XdsHandler(self._options, self._mode, self._local, self._http.leaf_certificates, self._access)
         quota = ClientQuota(open_files.get_limit() // 8, self._options.limits.grpc_max_conns_per_client)
@@ -513,8 +499,6 @@ class Agent:
 
     def _start_auto_reload(self) -> None:
         if self._options.auto_reload_config and (self._auto_reload is None or self._auto_reload.done()):
-            from .auto_reload import reload_on_changes
-
             reload = partial(self.reload, is_automatic=True)
             self._auto_reload = self._tasks.spawn(keep_running(reload_on_changes, self._sources, lambda: self._loaded, reload))
 
@@ -529,8 +513,6 @@ class Agent:
         try:
             loaded = await asyncio.to_thread(load, self._sources)
             if is_automatic:
-                from .auto_reload import require_same_verification
-
                 require_same_verification(self._options, loaded.options)
             contexts = await asyncio.to_thread(read_certificates, loaded)
             await asyncio.to_thread(read_bootstrap_entries, loaded.options)

@@ -13,6 +13,7 @@ from typing import Final
 import msgspec
 
 from discovery.acl.authorizer_cache import AuthorizerCache
+from discovery.acl.identities import agent_recovery_rules
 from discovery.acl.identity import Identity
 from discovery.acl.resolver import Identities
 from discovery.acl.settings import TokenSlots
@@ -115,8 +116,6 @@ class AgentIdentities:
 
     @cached_property
     def _recovery(self) -> Identity:
-        from discovery.acl.identities import agent_recovery_rules
-
         authorizer = AuthorizerCache(allow_by_default=False).get([agent_recovery_rules(self._node)])
         return Identity(authorizer, "agent-recovery", "agent recovery token")
 

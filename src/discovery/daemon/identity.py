@@ -11,6 +11,7 @@ from typing import IO
 
 from discovery.model.errors import NEWER_FORMAT_ADVICE
 from discovery.storage.files import LOG_FILE, atomic_write, make_directory, read_surviving_text, restrict_to_owner
+from discovery.storage.log import OWNER, LogStore
 from discovery.telemetry import fields
 
 _log = logging.getLogger(__name__)
@@ -118,8 +119,6 @@ class DataDirectory:
         file = self.path / "raft" / LOG_FILE
         if not file.exists():
             return ""
-        from discovery.storage.log import OWNER, LogStore
-
         with closing(LogStore(file)) as log:
             return (log.get_meta(OWNER) or b"").decode()
 

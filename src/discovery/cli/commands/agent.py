@@ -11,7 +11,6 @@ from discovery.config.load import Sources, load
 from discovery.config.schema import known_keys
 from discovery.config.tree import ConfigError
 from discovery.config.value_types import LISTS, MAPS, ValueType
-from discovery.daemon.startup_imports import import_startup_modules
 
 
 class _ConfigFlag(NamedTuple):
@@ -160,7 +159,6 @@ def _run(parsed: Arguments) -> int:
     except ConfigError as error:
         return _print_error(str(error))
     # Importing the agent takes long, so configuration errors are reported first.
-    import_startup_modules()
     from discovery.daemon.run import run_agent
 
     return run_agent(parsed.load_schema(), sources, loaded)
