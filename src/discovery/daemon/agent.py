@@ -27,6 +27,7 @@ from discovery.dns.sockets import bind_all
 from discovery.features.agent_commands.agent import CommandReceiver, find_remote_refusal
 from discovery.features.mesh.agent.bootstrap_entries import read_bootstrap_entries
 from discovery.features.mesh.agent.xds import XDS_PATH, XdsHandler
+from discovery.features.mesh.http.leaf_certificates import create_leaf_certificates
 from discovery.http.server import HttpServer
 from discovery.local.services import LocalState
 from discovery.local.sync import Syncer
@@ -398,7 +399,8 @@ class Agent:
         with opening(f"DNS on {_format_addresses(dns_addresses)}"):
             await self._dns.start(bind_all(dns_addresses))
         self._cleanup.push_async_callback(self._dns.stop)
-        xds = XdsHandler(self._options, self._mode, self._local, self._http.leaf_certificates, self._access)
+        leaves = self._http.api.share(create_leaf_certificates)
+        xds = XdsHandler(self._options, self._mode, self._local, leaves, self._access)
         quota = ClientQuota(open_files.get_limit() // 8, self._options.limits.grpc_max_conns_per_client)
         grpc = GrpcServer(quota, handlers={XDS_PATH: xds})
         grpc_listeners = settings.grpc_listeners(self._options, self._certificates.grpc)

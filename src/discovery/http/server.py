@@ -13,7 +13,6 @@ from urllib.parse import quote
 
 from discovery.acl.resolver import UNRESTRICTED, Identities
 from discovery.acl.settings import AccessOptions
-from discovery.features.mesh.http.leaf_certificates import LeafCertificates
 from discovery.http.connection.connection import ConnectionFactory, ConnectionLimits, EncodedResponse, Response
 from discovery.http.connection.parser import create_get_request
 from discovery.http.endpoints.access import anyone
@@ -78,9 +77,9 @@ class HttpServer:
         report_slow: ReportSlowRequest | None = None,
     ) -> None:
         """Create the server. With `write_audit_event`, each request causes a call of it, and no response is cached."""
-        self._api = ApiServices(delegate, services, agent, metrics, options, identities=identities, access=access)
+        self.api = ApiServices(delegate, services, agent, metrics, options, identities=identities, access=access)
         self._router = Router()
-        self._audit = AuditLog(self._api, write_audit_event) if write_audit_event else None
+        self._audit = AuditLog(self.api, write_audit_event) if write_audit_event else None
         self._direct_keys = direct_keys if self._audit is None else None
         self._request_metrics = RequestMetrics(metrics)
         self._request_log = RequestLog(report_slow)
@@ -90,9 +89,9 @@ class HttpServer:
             holds_lease=delegate.holds_lease,
             confirm_consistency=delegate.confirm_consistency,
             leader_contact=delegate.leader_contact,
-            wait_seconds=lambda requested_ns: self._api.options.wait_seconds(requested_ns),
-            permissions=RequestPermissions(self._api.identities, self._api.access.tokens)
-            if self._api.identities.enabled
+            wait_seconds=lambda requested_ns: self.api.options.wait_seconds(requested_ns),
+            permissions=RequestPermissions(self.api.identities, self.api.access.tokens)
+            if self.api.identities.enabled
             else None,
         )
         self._connections: ConnectionFactory | None = None
@@ -115,7 +114,7 @@ class HttpServer:
             raise
 
     def _create_rate_limit(self) -> ClientRateLimit | None:
-        rate = self._api.options.client_request_rate
+        rate = self.api.options.client_request_rate
         return ClientRateLimit(rate) if rate > 0 else None
 
     async def stop(self) -> None:
@@ -124,8 +123,7 @@ class HttpServer:
         if self._connections is not None:
             await self._connections.shutdown(_STOP_TIMEOUT_SECONDS)
             self._connections = None
-        self._api.leaf_certificates.close()
-        self._api.cache.close()
+        self.api.close()
 
     def reconfigure(self, options: HttpOptions) -> None:
         """Use `options` for all further requests, including those on open connections."""
@@ -133,17 +131,13 @@ class HttpServer:
 
     def set_delegate(self, delegate: Delegate, direct_keys: DirectKeys | None) -> None:
         """Execute further requests through these objects, which change when request limits are enabled or disabled."""
-        self._api.delegate = self._api.cache.delegate = delegate
+        self.api.delegate = self.api.cache.delegate = delegate
         self._direct_keys = direct_keys if self._audit is None else None
         self._renew_key_requests()
 
     @property
-    def leaf_certificates(self) -> LeafCertificates:
-        return self._api.leaf_certificates
-
-    @property
     def has_newer_api(self) -> bool:
-        return self._api.options.has_newer_api
+        return self.api.options.has_newer_api
 
     @property
     def addresses(self) -> list[tuple[str, int]]:
@@ -161,7 +155,7 @@ class HttpServer:
         return self._fast_path.blocking_queries
 
     def _configure(self, options: HttpOptions) -> None:
-        self._api.options = options
+        self.api.options = options
         self._limits.quota.per_client = options.max_connections_per_client
         self._limits.budget.max_bytes = options.body_budget
         # Cached responses contain the configured headers, so a new configuration needs a new cache.
@@ -172,15 +166,15 @@ class HttpServer:
         self._browser_requests = BrowserRequests(
             options.allowed_origins,
             options.response_headers,
-            node_name=self._api.agent.node_name,
+            node_name=self.api.agent.node_name,
             dns_domain=options.dns_domain,
         )
         headers = [b"Vary: Accept-Encoding\r\n"]
         headers += [header(name, value) for name, value in options.response_headers.items()]
         if options.translate_wan_addrs:
             headers.append(b"X-Consul-Translate-Addresses: true\r\n")
-        if self._api.identities.enabled or options.has_newer_api:
-            policy = self._api.access.default_policy if self._api.identities.enabled else "allow"
+        if self.api.identities.enabled or options.has_newer_api:
+            policy = self.api.access.default_policy if self.api.identities.enabled else "allow"
             headers.append(header("X-Consul-Default-ACL-Policy", policy))
         if options.has_newer_api:
             headers.append(b"X-Consul-Query-Backend: blocking-query\r\n")
@@ -194,7 +188,7 @@ class HttpServer:
         self._connections.key_requests = None
         if self._direct_keys is not None:
             self._connections.key_requests = KeyRequests(
-                self._api,
+                self.api,
                 self._direct_keys,
                 self._request_metrics,
                 self._request_log,
@@ -302,12 +296,12 @@ class HttpServer:
             if handler is None:
                 reply: Reply | Awaitable[Reply | StreamResponse] = _reply_without_handler(route, request.method)
             else:
-                context = RequestContext(self._api, request, path, subpath, query)
+                context = RequestContext(self.api, request, path, subpath, query)
                 if route.refuses_namespace and (query or request.head.namespace):
                     context.refuse_namespace()
                 if query and request.method not in _SAFE_METHODS:
                     _refuse_unknown_conditions(context, handler)
-                reply = _check_and_handle(route, handler, context) if self._api.identities.enabled else handler(context)
+                reply = _check_and_handle(route, handler, context) if self.api.identities.enabled else handler(context)
         except Exception as error:
             reply = _failure_reply(error, request, route, context)
         if context is not None and not isinstance(reply, Reply):
@@ -409,13 +403,13 @@ class HttpServer:
         found = self._router.find(path)
         if found is not None and method == "GET" and method not in found[0].methods and path.startswith(_AGENT_SERVICE):
             service_id = path.removeprefix(_AGENT_SERVICE)
-            if self._api.services.service(service_id) is not None and (reading := self._router.find(_AGENT_SERVICE)):
+            if self.api.services.service(service_id) is not None and (reading := self._router.find(_AGENT_SERVICE)):
                 return reading[0], service_id
         return found
 
     def _find_ui_route(self, path: str) -> tuple[Route, str] | None:
         """Return the route of the web interface and the rest of `path`. Its files contain no data, so they need no token."""
-        ui_path = self._api.options.ui_path
+        ui_path = self.api.options.ui_path
         if not ui_path or not path.startswith(ui_path) or path.startswith("/v1/"):
             return None
         return Route(ui_path, {"GET": self._serve_ui, "HEAD": self._serve_ui}, rule=anyone), path.removeprefix(ui_path)
@@ -455,7 +449,7 @@ class HttpServer:
         return any(address in network for network in self._write_networks)
 
     def _reply_without_route(self, path: str, query: str, method: str) -> Reply:
-        ui_path = self._api.options.ui_path
+        ui_path = self.api.options.ui_path
         if ui_path and path in ("/", ui_path.rstrip("/")):
             return _redirect(ui_path, query, method)
         if path == "/":

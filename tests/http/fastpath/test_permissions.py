@@ -29,7 +29,7 @@ async def api() -> AsyncIterator[ApiHarness]:
 
 
 def rules(api: ApiHarness) -> dict[str, str]:
-    identities = api.server._api.identities
+    identities = api.server.api.identities
     assert isinstance(identities, FakeIdentities)
     return identities.rules
 
@@ -115,7 +115,7 @@ async def test_agent_cache_is_shared_by_permissions_and_dropped_after_a_refusal(
     assert [await is_hit(token) for token in ("one", "two", "other")] == [False, True, False]
     assert (await api.get(target, X_Consul_Token="unknown")).status == 403
     refreshed.set()
-    while len(api.server._api.cache._entries):  # noqa: ASYNC110  there is no event to wait for
+    while len(api.server.api.cache._entries):  # noqa: ASYNC110  there is no event to wait for
         await asyncio.sleep(0)
     assert not await is_hit("two")
 

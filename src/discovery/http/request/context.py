@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import random
 import re
 import sys
-from collections.abc import AsyncIterator, Awaitable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from time import perf_counter
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
 from msgspec.structs import replace
 
@@ -16,7 +15,6 @@ from discovery.acl.identity import Identity, PermissionDenied
 from discovery.acl.permissions import Access
 from discovery.acl.resolver import UNRESTRICTED, Identities
 from discovery.acl.settings import AccessOptions
-from discovery.features.mesh.http.leaf_certificates import LeafCertificates
 from discovery.http.options import DEFAULT_BODY_SIZE, HttpOptions
 from discovery.http.request_metrics import Metrics
 from discovery.http.response.cache_policy import CachePolicy, index_headers, is_too_old, leader_headers
@@ -55,6 +53,13 @@ _BODY_TIMEOUT_SECONDS: Final = 30.0
 _CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
 
 
+class Closable(Protocol):
+    def close(self) -> None: ...
+
+
+ClosableT = TypeVar("ClosableT", bound=Closable)
+
+
 class ApiServices:
     """Objects that all requests share."""
 
@@ -77,11 +82,21 @@ class ApiServices:
         self.identities = identities
         self.access = access or AccessOptions()
         self.cache = ReadCache(delegate, identities)
-        self.leaf_certificates = LeafCertificates(delegate, self.cache, agent.datacenter, random.Random())
-        metrics.mesh_leaf_expiry.read = self.leaf_certificates.seconds_left
-        metrics.mesh_leaf_overdue.read = self.leaf_certificates.seconds_overdue
         self.true_reply = Reply(200, to_json(True, pretty=agent.dev), JSON)
         self.false_reply = Reply(200, to_json(False, pretty=agent.dev), JSON)
+        self._shared: dict[object, Any] = {}
+
+    def share(self, create: Callable[[ApiServices], ClosableT]) -> ClosableT:
+        """Return this agent's one result of `create`, which the first call creates. The parts of a feature share state so."""
+        if create not in self._shared:
+            self._shared[create] = create(self)
+        shared: ClosableT = self._shared[create]
+        return shared
+
+    def close(self) -> None:
+        """Close the shared objects and the cache."""
+        for shared in (*self._shared.values(), self.cache):
+            shared.close()
 
 
 class RequestContext:

@@ -5,6 +5,7 @@ from typing import Any, Final
 import msgspec
 
 from discovery.acl.permissions import SERVICE, Access
+from discovery.features.mesh.http.leaf_certificates import create_leaf_certificates
 from discovery.http.openapi.operation import COMMON, READ, documented
 from discovery.http.request.context import RequestContext
 from discovery.http.request.json_body import Decoder
@@ -98,7 +99,7 @@ async def read_leaf(context: RequestContext) -> Reply:
     if not service:
         raise InvalidRequest("URI must be either service or agent")
     (await context.identify()).require(SERVICE, Access.WRITE, service)
-    cached = await context.api.leaf_certificates.get(
+    cached = await context.api.share(create_leaf_certificates).get(
         service,
         context.token,
         min_index=options.min_query_index,

@@ -15,6 +15,7 @@ import msgspec
 
 from discovery.features.mesh.ca.identity import service_uri
 from discovery.features.mesh.ca.renewal import ROTATION_SECONDS, choose_renewal_time
+from discovery.http.request.context import ApiServices
 from discovery.http.request.read_cache import CachedReply, ReadCache
 from discovery.model import methods
 from discovery.model.connect import CaRoots, CaSignRequest, IssuedCertificate
@@ -184,6 +185,14 @@ def _create_signing_request(uri: str, dns_names: tuple[str, ...]) -> tuple[str, 
     from discovery.features.mesh.ca import certificates
 
     return certificates.create_signing_request(uri, dns_names)
+
+
+def create_leaf_certificates(api: ApiServices) -> LeafCertificates:
+    """Create the certificates of an agent. Pass this function to `ApiServices.share`."""
+    leaves = LeafCertificates(api.delegate, api.cache, api.agent.datacenter, random.Random())
+    api.metrics.mesh_leaf_expiry.read = leaves.seconds_left
+    api.metrics.mesh_leaf_overdue.read = leaves.seconds_overdue
+    return leaves
 
 
 async def _wait_for_change(entry: _Entry, wait_seconds: float) -> None:
