@@ -227,7 +227,7 @@ class Agent:
         if self._options.etcd.enabled:
             from discovery.features.etcd.api.monitoring.raft import RaftMeasurements
 
-            metrics.etcd = RaftMeasurements(settings.raft_options(self._options).timings().heartbeat_interval)
+            metrics.raft_observer = RaftMeasurements(settings.raft_options(self._options).timings().heartbeat_interval)
         return metrics
 
     async def _create_mode(self, data_dir: Path | None) -> AgentMode:

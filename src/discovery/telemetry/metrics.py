@@ -13,16 +13,13 @@ import re
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
 from .delays import Delays
 from .instruments import MILLISECONDS, PLAIN, QUANTILES, WINDOW, Counter, Family, Gauge, Histogram, Instrument, Sample, go_float
 from .process_memory import read_memory_limit, read_resident_bytes
-
-if TYPE_CHECKING:
-    from discovery.features.etcd.api.monitoring.raft import RaftMeasurements
 
 PROMETHEUS_MODULE: Final = f"{__package__}.prometheus"
 _COMMIT_BUCKETS: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
@@ -35,6 +32,34 @@ class ClientApi(msgspec.Struct, frozen=True):
     requests: Counter
     succeeded: Counter
     failed: Counter
+
+
+class RaftObserver:
+    """Receiver of the events of Raft, for a feature with metrics of its own. This class ignores them."""
+
+    def record_log_write(self, seconds: float) -> None:
+        """Record the time until a write of the log was durable."""
+
+    def record_apply(self, seconds: float, *, has_completed_entry: bool) -> None:
+        """Record a pass of apply. A long entry needs several."""
+
+    def record_new_leader(self) -> None:
+        """Record that this server has learned of another leader."""
+
+    def record_heartbeat(self, server_id: str, term: int, now: float) -> None:
+        """Record a sent heartbeat. `now` is in seconds of the monotonic clock."""
+
+    def record_round_trip(self, server_id: str, seconds: float) -> None:
+        """Record the time until a follower replied to a heartbeat."""
+
+    def record_sent(self, server_id: str, frame: bytes) -> None:
+        """Record a frame for another server."""
+
+    def record_received(self, server_id: str, frames: Sequence[bytes]) -> None:
+        """Record the frames from another server."""
+
+    def record_unreachable(self, server_id: str) -> None:
+        """Record that a connection to another server has failed."""
 
 
 class _Series(msgspec.Struct, frozen=True):
@@ -65,8 +90,8 @@ class Metrics:
         self._allowed_by_default = True
         self._timer: asyncio.TimerHandle | None = None
         self._window_ended = asyncio.Event()
-        self.etcd: RaftMeasurements | None = None
-        """Set before Raft starts, if etcd's API is enabled."""
+        self.raft_observer = RaftObserver()
+        """A feature may replace it. It misses the events before that, such as the first election."""
         self._declare_raft()
         self._declare_gossip()
         self._declare_rpc()

@@ -38,7 +38,7 @@ class Api:
     def __init__(self, backend: ServerBackend) -> None:
         self.backend = backend
         metrics = Metrics()
-        metrics.etcd = RaftMeasurements(0.1)
+        metrics.raft_observer = RaftMeasurements(0.1)
         self.server = EtcdServer(backend, EtcdOptions(election_timeout=0.05), metrics)
         self.connections = self.server._clients
         self.writers: list[asyncio.StreamWriter] = []

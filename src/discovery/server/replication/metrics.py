@@ -42,7 +42,7 @@ class ReplicationMetrics:
         self._heartbeats = metrics.raft_replication_heartbeat
         self._contact = metrics.raft_leader_contact
         self._entries = metrics.raft_replication_append_entries_logs
-        self._etcd = metrics.etcd
+        self._metrics = metrics
         self._followers: dict[str, _PendingMessages] = {}
 
     def find_expected_index(self, follower: str) -> int:
@@ -61,8 +61,7 @@ class ReplicationMetrics:
                 self._entries.inc(len(message.entries))
             elif type(message) is Heartbeat:
                 _record(self._pending_for(message.target).heartbeats, message.sequence, now, last_index)
-                if self._etcd:
-                    self._etcd.record_heartbeat(message.target, message.term, now)
+                self._metrics.raft_observer.record_heartbeat(message.target, message.term, now)
 
     def received(self, messages: Sequence[Message]) -> None:
         now = time.monotonic()
@@ -79,8 +78,8 @@ class ReplicationMetrics:
                 while heartbeats and heartbeats[0][0] <= message.sequence:
                     sequence, sent_at, pending.announced_index = heartbeats.popleft()
                     duration = pending.round_trip = now - sent_at
-                    if self._etcd and sequence == message.sequence:
-                        self._etcd.peers[message.sender].round_trips.observe(duration)
+                    if sequence == message.sequence:
+                        self._metrics.raft_observer.record_round_trip(message.sender, duration)
                     self._heartbeats.observe(duration)
                     # A lease begins when its heartbeat is sent, not when the reply arrives. So does the last contact.
                     self._contact.observe(duration)

@@ -103,8 +103,7 @@ class RaftTransport:
         address = self._addresses.find(server_id)
         if address:
             self.peers.send(address, frame)
-            if self._metrics.etcd:
-                self._metrics.etcd.peers[server_id].sent_bytes += len(frame)
+            self._metrics.raft_observer.record_sent(server_id, frame)
 
     async def close(self) -> None:
         await self.peers.close()
@@ -123,8 +122,7 @@ class RaftTransport:
             self._replica.receive(messages)
         except MessageRefused as refusal:
             raise PeerRefused(str(refusal), values={"sender": sender, "term": refusal.message.term}) from None
-        if self._metrics.etcd and sender in self._metrics.etcd.peers:
-            self._metrics.etcd.peers[sender].received_bytes += sum(map(len, frames))
+        self._metrics.raft_observer.record_received(sender, frames)
 
     def _greet(self, server_id: ServerId) -> None:
         if server_id not in self._greeting:
@@ -142,8 +140,7 @@ class RaftTransport:
     def _on_unreachable(self, address: Address) -> None:
         for server_id in self._addresses.find_ids(address):
             self._replica.report_unreachable(server_id)
-            if self._metrics.etcd:
-                self._metrics.etcd.peers[server_id].send_failures += 1
+            self._metrics.raft_observer.record_unreachable(server_id)
 
     # --- Detection of a dead leader ---
 

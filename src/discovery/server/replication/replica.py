@@ -740,8 +740,7 @@ class Replica:
         entries, hard_state, started = ready.entries, ready.hard_state, time.monotonic()
 
         def persisted() -> None:
-            if self._metrics.etcd:
-                self._metrics.etcd.log_writes.observe(time.monotonic() - started)
+            self._metrics.raft_observer.record_log_write(time.monotonic() - started)
             if self.is_leader:
                 self._metrics.raft_leader_dispatch_log.observe(time.monotonic() - started)
                 self._metrics.raft_leader_dispatch_num_logs.set(len(entries))
@@ -773,8 +772,7 @@ class Replica:
             last = self._apply_entries(started + APPLY_BUDGET)
             seconds = time.monotonic() - started
             self._metrics.raft_fsm_apply.observe(seconds)
-            if self._metrics.etcd:
-                self._metrics.etcd.record_apply(seconds, has_completed_entry=last is not None)
+            self._metrics.raft_observer.record_apply(seconds, has_completed_entry=last is not None)
             if last is not None:
                 self._raft.applied(last)
                 self._resolve_change(last)
@@ -905,8 +903,8 @@ class Replica:
         previous_role, previous_term, previous_leader = previous
         role, term, leader = current
         self._had_leader = self._had_leader or leader is not None
-        if self._metrics.etcd and leader not in (None, previous_leader):
-            self._metrics.etcd.leader_changes += 1
+        if leader not in (None, previous_leader):
+            self._metrics.raft_observer.record_new_leader()
         if previous_role is Role.LEADER and (role is not Role.LEADER or term != previous_term):
             self._step_down()
         if role is not previous_role:

@@ -1,10 +1,9 @@
 """Calls whose messages are JSON in the bodies of one HTTP request and its response."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
-from typing import TYPE_CHECKING, Final
+from collections.abc import Awaitable, Callable
+from typing import Final, Protocol
 
 from discovery.features.etcd.api.calls import Call
 from discovery.tasks import Pauses
@@ -15,10 +14,23 @@ from .replies import GRPC_METADATA, JSON, Reply, error_reply, stream_error_reply
 from .routing import Endpoint, Gateway
 from .to_json import MAX_STEP_BYTES, encode_in_parts, encode_response
 
-if TYPE_CHECKING:
-    from .connection import HttpConnection
-
 _PART_BYTES: Final = 32 * 1024
+
+
+class Responder(Protocol):
+    """What a call needs of its connection. `HttpConnection` describes the methods."""
+
+    is_writable: bool
+
+    def reply(self, reply: Reply) -> None: ...
+    def start_response(self, status: int, size: int | None) -> None: ...
+    def write_chunk(self, data: bytes) -> None: ...
+    async def write_long_chunk(self, parts: deque[bytes]) -> None: ...
+    async def write_parts(self, parts: deque[bytes]) -> None: ...
+    def end_response(self) -> None: ...
+    def run(self, work: Callable[[], Awaitable[None]]) -> None: ...
+    def continue_soon(self) -> None: ...
+    def count_memory(self) -> None: ...
 
 
 def check_size(size: int, gateway: Gateway) -> None:
@@ -40,7 +52,7 @@ class JsonCall(Call):
     _json_bytes = 0
     """Size of the JSON for the first of them."""
 
-    def __init__(self, connection: HttpConnection, endpoint: Endpoint) -> None:
+    def __init__(self, connection: Responder, endpoint: Endpoint) -> None:
         self._connection = connection
         self._method = endpoint.method
         super().__init__(endpoint.route, endpoint.metadata)
@@ -95,7 +107,7 @@ class JsonCall(Call):
 class StreamCall(JsonCall):
     """Call with one line for each response. Each line is one chunk, because some clients parse chunks instead of lines."""
 
-    def __init__(self, connection: HttpConnection, endpoint: Endpoint) -> None:
+    def __init__(self, connection: Responder, endpoint: Endpoint) -> None:
         self._splitter = ObjectSplitter()
         self._has_started = False
         self._backlog: deque[bytes] = deque()

@@ -31,13 +31,13 @@ class MetricsPage:
     """Create it when `router` is complete, and before the first call."""
 
     def __init__(self, context: Context, router: Router, watches: WatchService, health: Health, metrics: Metrics) -> None:
-        assert metrics.etcd is not None
+        assert isinstance(metrics.raft_observer, RaftMeasurements)
         self._context = context
         self._routes = router.routes.values()
         self._watches = watches
         self._health = health
         self._metrics = metrics
-        self._raft = metrics.etcd
+        self._raft = metrics.raft_observer
         self._lock = asyncio.Lock()
         if context.options.measures_calls:
             for route in self._routes:
