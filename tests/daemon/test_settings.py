@@ -19,7 +19,7 @@ from discovery.config.options import (
     UnixSockets,
 )
 from discovery.daemon import certificates, settings
-from discovery.model.capabilities import encode_known
+from discovery.features.interim import encode_known
 from discovery.model.duration import Duration
 
 NODE_ID = "11111111-1111-1111-1111-111111111111"

@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 
+from discovery.features.mesh.schema import CONNECT_CA_ROOTS, INTENTION_MATCH, IndexedIntentionMatches
 from discovery.http.endpoints.access import management, server_decides
 from discovery.http.options import HttpOptions
 from discovery.http.routes import ROUTES, Route
@@ -12,7 +13,7 @@ from discovery.model import methods
 from discovery.model.agent import AgentService, UserEvent
 from discovery.model.errors import RemoteError
 from discovery.model.records import HealthCheck
-from discovery.model.requests import ChangesReply, IndexedConfigEntries, IndexedIntentionMatches
+from discovery.model.requests import ChangesReply, IndexedConfigEntries
 from tests.http.conftest import ApiHarness, encode_request
 from tests.http.fakes import META
 from tests.http.identities import FakeIdentities
@@ -24,7 +25,7 @@ BODIES: dict[str, Any] = {
     "/v1/agent/check/update/": {"Status": "passing"},
     "/v1/agent/connect/authorize": {"Target": "web", "ClientCertURI": "spiffe://x.consul/ns/default/dc/dc1/svc/a"},
 }
-PUBLIC = {methods.CONNECT_CA_ROOTS}
+PUBLIC = {CONNECT_CA_ROOTS}
 """Methods whose replies all clients may see."""
 SUBPATHS = {
     "/v1/agent/token/": "default",
@@ -160,7 +161,7 @@ async def test_responses_state_the_default_policy(api: ApiHarness) -> None:
 
 
 async def test_authorize_endpoint_needs_write_access_and_follows_default_policy(api: ApiHarness) -> None:
-    api.delegate.replies[methods.INTENTION_MATCH] = IndexedIntentionMatches(matches=[], **META)
+    api.delegate.replies[INTENTION_MATCH] = IndexedIntentionMatches(matches=[], **META)
     target, body = "/v1/agent/connect/authorize", BODIES["/v1/agent/connect/authorize"]
     assert (await api.request("POST", target, body, X_Consul_Token="reader")).status == 403
     decision = (await api.request("POST", target, body, X_Consul_Token="web")).json()

@@ -15,6 +15,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from discovery.features.mesh.entries.kinds import KINDS
+from discovery.features.mesh.schema import Intention
 from discovery.http.options import HttpOptions
 from discovery.http.request.json_body import DecodeError, Decoder
 from discovery.http.request.query_string import Params
@@ -22,7 +23,7 @@ from discovery.http.response.reply import to_json
 from discovery.model import methods
 from discovery.model.definitions import CheckSpec, ServiceSpec
 from discovery.model.delegate import WatchedReply
-from discovery.model.records import DirEntry, Intention, PreparedQuery
+from discovery.model.records import DirEntry, PreparedQuery
 from discovery.model.requests import CoordinateUpdateRequest, IndexedDirEntries, KVSRequest, RegisterRequest
 from tests.http.conftest import ApiHarness, Response, encode_request
 from tests.http.fakes import META, FakeDelegate, FakeWatch

@@ -1,16 +1,16 @@
 """Encoding of command blocks."""
 
-from typing import get_args
-
 import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from discovery.features.mesh.schema import ConfigEntryChange
 from discovery.model import commands as c
 from discovery.model import records as m
 from discovery.model import requests as r
 from discovery.model.duration import Duration
+from tests.schema import SCHEMA, decode_block
 from tests.state.commands import commands
 
 blocks = st.lists(commands, max_size=20)
@@ -18,7 +18,7 @@ blocks = st.lists(commands, max_size=20)
 
 @given(blocks)
 def test_decoded_block_equals_encoded_block(block: list[c.Command]) -> None:
-    assert c.decode_block(c.encode_block(block)) == block
+    assert decode_block(c.encode_block(block)) == block
 
 
 @pytest.mark.parametrize("count", [0, 1, 15, 16, 17, 65_535, 65_536])
@@ -38,18 +38,18 @@ def test_decode_restores_untyped_values_and_durations() -> None:
     check = m.HealthCheck(check_id="c", definition=m.CheckDefinition(interval=Duration(5)))
     block: list[c.Command] = [
         c.Register(r.RegisterRequest(node="n", service=proxy, checks=[check])),
-        c.ConfigEntryChange(r.ConfigEntryRequest(op="upsert", kind="mesh", name="mesh", entry=config)),
+        ConfigEntryChange(r.ConfigEntryRequest(op="upsert", kind="mesh", name="mesh", entry=config)),
         c.AutopilotChange(m.AutopilotConfig(last_contact_threshold=Duration(7))),
         c.RestoreChunk("id", b"\x00\xff", last=True),
     ]
-    decoded = c.decode_block(c.encode_block(block))
+    decoded = decode_block(c.encode_block(block))
     assert decoded == block
     assert isinstance(decoded[2], c.AutopilotChange)
     assert type(decoded[2].config.last_contact_threshold) is Duration
 
 
 def test_command_tags_never_change() -> None:
-    tags = {kind.__name__: kind.__struct_config__.tag for kind in get_args(c.Command)}
+    tags = {kind.__name__: kind.__struct_config__.tag for kind in SCHEMA.commands.values()}
     assert tags == {
         "Skipped": 0,
         "KV": 1, "Register": 2, "Deregister": 3, "SessionChange": 4, "Txn": 5, "PreparedQueryChange": 6, "ConfigEntryChange": 7,
@@ -62,4 +62,4 @@ def test_command_tags_never_change() -> None:
 @pytest.mark.parametrize("data", [b"", b"\xc1", b"\x91\x91\x63", b"\x91\x92\x01\x05", b"\x90\x90", b"\x80"])
 def test_decode_rejects_invalid_blocks(data: bytes) -> None:
     with pytest.raises(msgspec.MsgspecError):
-        c.decode_block(data)
+        decode_block(data)

@@ -5,8 +5,8 @@ from typing import Any
 import msgspec
 import pytest
 
-from discovery.model.methods import METHODS
 from discovery.model.requests import QueryMeta, QueryOptions, Request
+from tests.schema import METHODS
 
 
 @pytest.mark.parametrize("name", METHODS)

@@ -6,6 +6,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from discovery.features.mesh.schema import Intention
 from discovery.model import records as m
 from discovery.model.duration import Duration
 from discovery.model.naming import go_name
@@ -47,7 +48,7 @@ EMPTY: list[tuple[Any, str]] = [
         f'"Tags":null,"NodeMeta":null,"ServiceMeta":null,"Connect":false}},"DNS":{{"TTL":""}},{INDEXES}}}',
     ),
     (
-        m.Intention(),
+        Intention(),
         '{"ID":"","Description":"","SourceNS":"","SourceName":"","DestinationNS":"","DestinationName":"","SourceType":"","Action":"",'
         f'"DefaultAddr":"","DefaultPort":0,"Meta":{{}},"Precedence":0,"CreatedAt":"","UpdatedAt":"","Hash":"",{INDEXES}}}',
     ),

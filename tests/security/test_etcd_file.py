@@ -8,9 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from discovery.features.etcd.schema import ETCD_WRITE, EtcdWriteRequest
 from discovery.features.etcd.state import operations as o
-from discovery.model import methods
-from discovery.model.requests import EtcdWriteRequest
 from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.client import RpcError, RpcPool
 from tests.cluster.agents import Agent, Cluster, fresh_address, run_agent, running, until
@@ -97,7 +96,7 @@ async def test_address_of_a_server_is_not_enough_to_forward_writes(members: list
             for token in ("", "guess"):
                 request = EtcdWriteRequest(datacenter="dc1", token=token, requests=[o.encode(o.Request(o.Put(b"a")))])
                 with pytest.raises(RpcError, match="cluster id"):
-                    await pool.call(f"{member.address}:2380", methods.ETCD_WRITE, request)
+                    await pool.call(f"{member.address}:2380", ETCD_WRITE, request)
     finally:
         await pool.close()
     assert etcdctl(members[0].address, ROOT, "get", "a") == "a\nhidden\n"

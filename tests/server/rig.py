@@ -14,7 +14,7 @@ from unittest import mock
 
 import msgspec
 
-from discovery.model import capabilities as features
+from discovery.features.interim import encode_known
 from discovery.model import methods
 from discovery.model import requests as r
 from discovery.model.identifiers import ServerId
@@ -26,6 +26,7 @@ from discovery.server.replication.raft_node import open_storage
 from discovery.server.replication.snapshots import SnapshotPolicy
 from discovery.server.server import Gossip, Server, ServerOptions
 from discovery.telemetry import Metrics
+from tests.schema import SCHEMA
 
 PORT = 8300
 RAFT = Options(heartbeat_timeout=0.3, election_timeout=0.3, lease_timeout=0.15)
@@ -129,6 +130,7 @@ class Node:
         )
         log = logging.getLogger(f"test.{self.name}")
         self.server = Server(
+            SCHEMA,
             options,
             open_storage(options.directory, options.node_id, log),
             gossip=self.cluster.pool.gossip(),
@@ -155,7 +157,7 @@ class Node:
             "raft_vsn": "3",
             "build": "1.8.7:x",
             "ca": "1",
-            FEATURES_TAG: features.encode_known(),
+            FEATURES_TAG: encode_known(),
         }
         acls = {"acls": "1"} if "access" in self.cluster.options else {}
         return FakeMember(name=self.name, address=self.host, tags=tags | expect | acls | self.tags)

@@ -8,10 +8,10 @@ import pytest
 from discovery.features.ui.reads.health_rows import NodeRowCache, RowCache, ServiceRowCache
 from discovery.features.ui.reads.key_search import search_keys
 from discovery.features.ui.reads.recent_changes import list_changes
+from discovery.features.ui.schema import HealthRow, KeySearchRequest, RecentChangesRequest
 from discovery.model import commands as c
 from discovery.model.records import HealthCheck, NodeService
 from discovery.model.requests import DeregisterRequest, RegisterRequest
-from discovery.model.ui_reads import HealthRow, KeySearchRequest, RecentChangesRequest
 from discovery.state.change_feed import CAPACITY
 from discovery.state.store import StateStore
 

@@ -6,9 +6,9 @@ import zlib
 
 import msgspec
 
-from discovery.model import commands as c
 from discovery.raft.messages import Entry, EntryKind
 from discovery.state.store import Result, StateStore
+from tests.schema import decode_block
 
 ReadValue = tuple[str, int] | None
 """Value and ModifyIndex of a key. None if the key does not exist."""
@@ -36,7 +36,7 @@ class Machine:
         if entry.index != self.applied + 1:
             raise AssertionError(f"entry {entry.index} applied after {self.applied}")
         self.applied = entry.index
-        results = self.store.apply(c.decode_block(entry.data)) if entry.kind is EntryKind.COMMAND else []
+        results = self.store.apply(decode_block(entry.data)) if entry.kind is EntryKind.COMMAND else []
         summary = f"{entry.index}@{entry.term} {entry.kind} {results} {self.store.index}".encode()
         self.digest = zlib.crc32(entry.data, zlib.crc32(summary, self.digest))
         return results

@@ -36,6 +36,7 @@ from discovery.server.replication.received_blocks import ReceivedBlocks
 from discovery.server.replication.server_addresses import ServerAddresses
 from discovery.storage.recovery import recover
 from discovery.transport.raft.hello import FORMAT, Hello, PeerRefused
+from tests.schema import decode_block
 from tests.simulation.client import REFUSED
 from tests.simulation.disk import Disk
 from tests.simulation.machine import Machine
@@ -404,7 +405,7 @@ class Node:
 
     def _apply_entry(self, entry: Entry) -> None:
         if entry.kind is EntryKind.COMMAND:
-            assert self._blocks.take(entry) == c.decode_block(entry.data)
+            assert self._blocks.take(entry) == decode_block(entry.data)
         results = self.machine.apply(entry)
         self.cluster.invariants.on_applied(self)
         if entry.kind is EntryKind.CONFIGURATION:

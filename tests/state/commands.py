@@ -4,6 +4,7 @@ from typing import Any
 
 from hypothesis import strategies as st
 
+from discovery.features.mesh.schema import ConfigEntryChange, Intention, IntentionChange, IntentionRequest
 from discovery.model import acl as a
 from discovery.model import commands as c
 from discovery.model import records as m
@@ -134,7 +135,7 @@ queries = st.builds(
 )
 
 intentions = st.builds(
-    m.Intention,
+    Intention,
     id=st.sampled_from([uuid(61), uuid(62)]),
     source_name=st.sampled_from(["a", "*", ""]),
     destination_name=st.sampled_from(["b", "*"]),
@@ -204,8 +205,8 @@ commands: st.SearchStrategy[c.Command] = st.one_of(
     st.builds(c.RegisterMany, st.lists(registrations.map(c.encode_registration), max_size=3)),
     st.builds(lambda ops: c.Txn(r.TxnRequest(datacenter="dc1", ops=ops)), st.lists(txn_ops, max_size=4)),
     st.builds(lambda op, query: c.PreparedQueryChange(r.PreparedQueryRequest(op=op, query=query)), st.sampled_from(ops), queries),
-    st.builds(lambda op, given: c.IntentionChange(r.IntentionRequest(op=op, intention=given)), st.sampled_from(ops), intentions),
-    st.builds(c.ConfigEntryChange, documents),
+    st.builds(lambda op, given: IntentionChange(IntentionRequest(op=op, intention=given)), st.sampled_from(ops), intentions),
+    st.builds(ConfigEntryChange, documents),
     coordinates,
     st.builds(lambda quorum, cas: c.AutopilotChange(m.AutopilotConfig(min_quorum=quorum), cas), small, st.booleans()),
     st.builds(c.ReapTombstones, small),

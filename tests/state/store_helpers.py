@@ -3,6 +3,7 @@
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from discovery.features.mesh.schema import ConfigEntryChange, Intention, IntentionChange, IntentionRequest
 from discovery.model import commands as c
 from discovery.model import records as m
 from discovery.model import requests as r
@@ -123,16 +124,14 @@ def query(number: int, name: str, *, op: str = "create", service: str = "web", *
     return c.PreparedQueryChange(r.PreparedQueryRequest(op=op, query=given))
 
 
-def intention(number: int, source: str, destination: str, *, op: str = "create", **fields: Any) -> c.IntentionChange:
-    given = m.Intention(
-        **{"id": uuid(number), "source_name": source, "destination_name": destination, "action": "allow", **fields}
-    )
-    return c.IntentionChange(r.IntentionRequest(op=op, intention=given))
+def intention(number: int, source: str, destination: str, *, op: str = "create", **fields: Any) -> IntentionChange:
+    given = Intention(**{"id": uuid(number), "source_name": source, "destination_name": destination, "action": "allow", **fields})
+    return IntentionChange(IntentionRequest(op=op, intention=given))
 
 
-def config_entry(kind: str, name: str, *, op: str = "upsert", cas: int = 0, **fields: Any) -> c.ConfigEntryChange:
+def config_entry(kind: str, name: str, *, op: str = "upsert", cas: int = 0, **fields: Any) -> ConfigEntryChange:
     """Return a command that writes or deletes a config entry. `fields` have Consul's names."""
-    return c.ConfigEntryChange(r.ConfigEntryRequest(datacenter="dc1", op=op, kind=kind, name=name, cas=cas, entry=fields))
+    return ConfigEntryChange(r.ConfigEntryRequest(datacenter="dc1", op=op, kind=kind, name=name, cas=cas, entry=fields))
 
 
 def deregistration(node: str, *, service: str = "", check: str = "") -> c.Deregister:

@@ -15,6 +15,7 @@ from discovery.model.acl import AclLink, AclPolicy, AclRole, AuthMethod, Binding
 from discovery.model.errors import RequestFailed
 from discovery.state.chunks import join_chunks
 from discovery.state.store import StateStore
+from tests.schema import decode_block
 
 from .commands import acl_commands
 
@@ -25,7 +26,7 @@ METHOD = AuthMethod(name="Minikube", type="kubernetes")
 
 def apply(store: StateStore, *commands: c.Command) -> list[Any]:
     """Apply commands that must succeed, after a round trip through the log's encoding."""
-    results: Sequence[Any] = store.apply(c.decode_block(c.encode_block(commands)))
+    results: Sequence[Any] = store.apply(decode_block(c.encode_block(commands)))
     for result in results:
         if isinstance(result, RequestFailed):
             raise result

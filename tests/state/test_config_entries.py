@@ -6,6 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from discovery.features.mesh.schema import ConfigEntryChange
 from discovery.model import commands as c
 from discovery.model.errors import RequestFailed
 
@@ -21,28 +22,28 @@ def list_names(harness: StoreHarness, kind: str = "") -> list[tuple[str, str]]:
     return [(entry["Kind"], entry["Name"]) for entry in harness.store.config_entry_list(kind).value]
 
 
-def defaults(name: str, protocol: str) -> c.ConfigEntryChange:
+def defaults(name: str, protocol: str) -> ConfigEntryChange:
     return config_entry("service-defaults", name, Protocol=protocol)
 
 
-def default_protocol(protocol: str) -> c.ConfigEntryChange:
+def default_protocol(protocol: str) -> ConfigEntryChange:
     return config_entry("proxy-defaults", "global", Config={"protocol": protocol})
 
 
-def resolver(name: str, **fields: Any) -> c.ConfigEntryChange:
+def resolver(name: str, **fields: Any) -> ConfigEntryChange:
     return config_entry("service-resolver", name, **fields)
 
 
-def router(name: str, *services: str, subset: str = "") -> c.ConfigEntryChange:
+def router(name: str, *services: str, subset: str = "") -> ConfigEntryChange:
     routes = [{"Destination": {"Service": service, **({"ServiceSubset": subset} if subset else {})}} for service in services]
     return config_entry("service-router", name, Routes=routes)
 
 
-def splitter(name: str, *splits: dict[str, Any]) -> c.ConfigEntryChange:
+def splitter(name: str, *splits: dict[str, Any]) -> ConfigEntryChange:
     return config_entry("service-splitter", name, Splits=list(splits))
 
 
-def delete(kind: str, name: str) -> c.ConfigEntryChange:
+def delete(kind: str, name: str) -> ConfigEntryChange:
     return config_entry(kind, name, op="delete")
 
 

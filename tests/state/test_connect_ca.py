@@ -2,8 +2,7 @@
 
 import pytest
 
-from discovery.model.commands import CaChange, CaSerial
-from discovery.model.connect import CaAuthority, CaRoot
+from discovery.features.mesh.schema import CaAuthority, CaChange, CaRoot, CaSerial
 from discovery.model.errors import RequestFailed
 from discovery.model.timestamp import Timestamp
 from discovery.state.store import StateStore

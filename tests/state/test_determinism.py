@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 from discovery.model import commands as c
 from discovery.model.errors import RequestFailed
 from discovery.state.store import StateStore
+from tests.schema import decode_block
 
 from .commands import commands
 from .store_helpers import check, coordinates, deregistration, encode_snapshot, query, registration, service, session, uuid
@@ -38,7 +39,7 @@ def test_block_boundaries_do_not_affect_the_state(log: list[c.Command], size: in
 
 @given(logs)
 def test_encoding_a_block_does_not_affect_the_state(log: list[c.Command]) -> None:
-    assert encode_snapshot(apply_log(c.decode_block(c.encode_block(log)))) == encode_snapshot(apply_log(log))
+    assert encode_snapshot(apply_log(decode_block(c.encode_block(log)))) == encode_snapshot(apply_log(log))
 
 
 @given(logs, logs)

@@ -2,9 +2,8 @@
 
 import pytest
 
+from discovery.features.mesh.schema import Intention, IntentionChange, IntentionRequest
 from discovery.model import commands as c
-from discovery.model import requests as r
-from discovery.model.records import Intention
 
 from .store_helpers import StoreHarness, intention, uuid
 
@@ -164,7 +163,7 @@ def test_intentions_distinguish_namespaces(harness: StoreHarness) -> None:
             "Intention lookup failed: failed intention lookup: index error: UUID must be 36 characters",
         ),
         (intention(9, "a", "c", op="zap"), "Unknown intention operation: zap"),
-        (c.IntentionChange(r.IntentionRequest(op="create")), "Must provide an intention"),
+        (IntentionChange(IntentionRequest(op="create")), "Must provide an intention"),
     ],
 )
 def test_invalid_intention_is_refused(harness: StoreHarness, command: c.Command, text: str) -> None:

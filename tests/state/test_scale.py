@@ -12,6 +12,7 @@ from discovery.model import requests as r
 from discovery.state import kv
 from discovery.state.ordered_map import OrderedMap
 from discovery.state.store import StateStore
+from tests.schema import decode_block
 
 from .store_helpers import encode_snapshot
 
@@ -38,7 +39,7 @@ def fill_with_keys(count: int = KEYS) -> StateStore:
     store = StateStore()
     for start in range(0, count, 1000):
         block = [c.KV("set", f"service/app-{number:07}/config", b"some-%d" % number) for number in range(start, start + 1000)]
-        store.apply(c.decode_block(c.encode_block(block)))
+        store.apply(decode_block(c.encode_block(block)))
     return store
 
 
@@ -56,7 +57,7 @@ def fill_with_services(count: int = INSTANCES) -> StateStore:
     store = StateStore()
     for start in range(0, count, 100):
         block = c.encode_block([registration(number) for number in range(start, start + 100)])
-        assert set(store.apply(c.decode_block(block))) == {None}
+        assert set(store.apply(decode_block(block))) == {None}
     return store
 
 

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from discovery.model.commands import ConfigEntryChange
+from discovery.features.mesh.schema import ConfigEntryChange
 from discovery.state.store import StateStore
 
 from .store_helpers import StoreHarness, config_entry, intention, uuid

@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from discovery.features.etcd.schema import Etcd
 from discovery.features.etcd.state import operations as o
 from discovery.features.etcd.state.errors import EtcdError
 from discovery.model import commands as c
@@ -414,7 +415,7 @@ def fill_large_tables(store: StateStore, kind: str) -> None:
             checks = [check(f"check-{number}", service_id=instance.id)]
             store.apply([registration(f"node-{number % 100}", service=instance, checks=checks)])
         elif kind == "etcd":
-            store.apply([c.Etcd(o.encode(o.Request(o.Put(b"key/%d" % number, bytes(2000)))))])
+            store.apply([Etcd(o.encode(o.Request(o.Put(b"key/%d" % number, bytes(2000)))))])
         else:
             store.apply([c.KV("set", f"key/{number}", bytes(2000 if kind == "large keys" else 2))])
 

@@ -7,6 +7,7 @@ from discovery.model import commands as c
 from discovery.model import records as m
 from discovery.model import requests as r
 from discovery.state.store import StateStore
+from tests.schema import decode_block
 
 from .store_helpers import StoreHarness, check, check_op, deregistration, kv_op, registration, service
 
@@ -69,7 +70,7 @@ def test_commands_of_older_versions_have_no_time(harness: StoreHarness) -> None:
     put(harness.store, ONE, m.PASSING)
     command = registration(checks=[check("c", m.CRITICAL, service_id="web")])
     encoded = msgspec.msgpack.encode([[2, msgspec.to_builtins(command.request)]])
-    assert harness.store.apply(c.decode_block(encoded)) == [None]
+    assert harness.store.apply(decode_block(encoded)) == [None]
     assert times(harness.store) == [""]
 
 

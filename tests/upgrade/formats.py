@@ -6,9 +6,9 @@ from typing import Any, get_args
 import msgspec
 
 from discovery.model.commands import Command
-from discovery.model.methods import METHODS
 from discovery.raft.messages import Message
 from discovery.state.snapshot import SECTIONS
+from tests.schema import METHODS
 
 
 def describe() -> dict[str, Any]:

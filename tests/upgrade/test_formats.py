@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 from msgspec.msgpack import encode
 
+from discovery.features.interim import FEATURES, encode_known
 from discovery.model import capabilities as features
 from discovery.model import commands as c
 from discovery.model.identifiers import ServerId
@@ -20,6 +21,7 @@ from discovery.state.store import StateStore
 from discovery.storage.errors import UnsupportedFormat
 from discovery.storage.files import LOG_FILE
 from discovery.storage.log import LogStore
+from tests.schema import decode_block
 from tests.state.test_snapshot import HEADER, frame
 
 from . import formats
@@ -39,7 +41,7 @@ def new() -> dict[str, Any]:
 @pytest.mark.parametrize("kind", ["commands", "sections", "methods"])
 def test_additions_belong_to_a_feature(kind: str, old: dict[str, Any], new: dict[str, Any]) -> None:
     assert old[kind].items() <= new[kind].items(), f"{kind} of the previous release were changed or removed"
-    declared = {getattr(each, "__name__", each) for feature in features.FEATURES for each in getattr(feature, kind)}
+    declared = {getattr(each, "__name__", each) for feature in FEATURES for each in getattr(feature, kind)}
     assert not new[kind].keys() - old[kind].keys() - declared, f"add these {kind} to FEATURES in model/features.py"
 
 
@@ -51,15 +53,15 @@ def test_fields_are_only_added_and_have_defaults(old: dict[str, Any], new: dict[
 
 
 def test_only_disposable_features_have_high_numbers(new: dict[str, Any]) -> None:
-    for feature in features.FEATURES:
+    for feature in FEATURES:
         numbers = [new["commands"][each.__name__] for each in feature.commands]
         numbers += [new["sections"][name] for name in feature.sections]
         assert all((c.FIRST_DISPOSABLE <= number < 255) == feature.disposable for number in numbers), feature.name
 
 
 def test_feature_names_fit_into_gossip_tags() -> None:
-    assert len(features.encode_known().split()) == len(features.FEATURES)
-    assert len(features.encode_known()) <= 200
+    assert len(encode_known().split()) == len(FEATURES)
+    assert len(encode_known()) <= 200
 
 
 def test_unseen_peer_prevents_only_first_use_of_feature() -> None:
@@ -73,7 +75,7 @@ def test_unseen_peer_prevents_only_first_use_of_feature() -> None:
 
 def test_later_fields_and_disposable_commands_are_skipped() -> None:
     store = StateStore()
-    block = c.decode_block(encode([[254, {"Later": 1}], [11, 5, "later"], [3, {"Node": "a", "Later": 1}]]))
+    block = decode_block(encode([[254, {"Later": 1}], [11, 5, "later"], [3, {"Node": "a", "Later": 1}]]))
     assert block[:2] == [c.Skipped(), c.ReapTombstones(5)]
     store.apply(block)
     assert store.index == 3

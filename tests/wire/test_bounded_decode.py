@@ -9,11 +9,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery.model.methods import METHODS
 from discovery.model.records import DirEntry, HealthCheck, NodeService
 from discovery.model.requests import BootstrapRequest, ConfigEntryRequest, KVSRequest, RegisterManyRequest, RegisterRequest
 from discovery.wire import bounded_decode, go_msgpack
 from discovery.wire.bounded_decode import BULK_REQUEST, REQUEST
+from tests.schema import METHODS
 
 T = TypeVar("T")
 

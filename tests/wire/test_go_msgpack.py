@@ -13,10 +13,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from discovery.model.duration import Duration
-from discovery.model.methods import METHODS
 from discovery.model.records import DirEntry
 from discovery.model.requests import IndexedDirEntries
 from discovery.wire import go_msgpack
+from tests.schema import METHODS
 from tests.state import commands
 from tests.wire import vectors as v
 

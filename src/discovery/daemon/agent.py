@@ -235,6 +235,7 @@ class Agent:
         if options.server:
             directory = self._prepare_raft_dir(data_dir) if data_dir is not None else self._create_temporary_dir()
             return ServerMode(
+                self._schema,
                 options,
                 self.node_id,
                 directory,

@@ -12,6 +12,7 @@ from discovery.acl.settings import AccessOptions
 from discovery.config.options import Options
 from discovery.features.mesh.agent.bootstrap_entries import read_bootstrap_entries
 from discovery.model.delegate import Delegate, DirectKeys, WatchedReply
+from discovery.model.feature import Schema
 from discovery.model.identifiers import join_host_port
 from discovery.model.methods import Method, Reply, Request
 from discovery.model.server_members import ALIVE, Member, find_servers
@@ -41,6 +42,7 @@ class ServerMode:
 
     def __init__(
         self,
+        schema: Schema,
         options: Options,
         node_id: str,
         directory: Path,
@@ -59,6 +61,7 @@ class ServerMode:
         self._metrics = metrics
         self._tasks = BackgroundTasks()
         self._server = Server(
+            schema,
             settings.server_options(options, node_id, directory, access),
             storage,
             gossip=Gossip(

@@ -15,6 +15,7 @@ from discovery.acl.settings import AccessOptions, TokenSlots
 from discovery.config.log_subsystems import find_logger_name
 from discovery.config.options import Etcd, Options
 from discovery.dns.options import DnsOptions, SoaOptions
+from discovery.features.interim import encode_known
 from discovery.features.mesh.agent.bootstrap_entries import read_bootstrap_entries
 from discovery.features.mesh.ca.settings import to_api_names
 from discovery.features.mesh.leader.connect_ca import AuthorityOptions
@@ -23,7 +24,6 @@ from discovery.http.options import HttpOptions
 from discovery.local.checks.tls import TlsContexts as CheckContexts
 from discovery.local.diff import NodeIdentity
 from discovery.local.settings import Settings as LocalSettings
-from discovery.model import capabilities as features
 from discovery.model.definitions import CheckSpec, ServiceSpec
 from discovery.model.duration import Duration, decode_duration
 from discovery.model.identifiers import ServerId, expand_wildcard
@@ -87,7 +87,7 @@ def gossip_tags(options: Options, node_id: str, *, wan: bool = False) -> dict[st
         "vsn_max": "3",
         "build": f"{COMPATIBLE_VERSION}:",
         "acls": str(int(options.acl.enabled)),
-        FEATURES_TAG: features.encode_known(),
+        FEATURES_TAG: encode_known(),
     }
     if options.enable_external_checks and not wan:
         tags[EXTERNAL_CHECKS_TAG] = "1"

@@ -203,19 +203,6 @@ class AuthMethod(Record, frozen=True, kw_only=True):
     modify_index: int = always(int)
 
 
-class AuthMethodStub(Record, frozen=True, kw_only=True):
-    """Auth method in a list, without its configuration."""
-
-    name: str = always(str)
-    type: str = always(str)
-    display_name: str = ""
-    description: str = ""
-    max_token_ttl: Duration | None = None
-    token_locality: str = ""
-    create_index: int = always(int)
-    modify_index: int = always(int)
-
-
 class BindingRule(Record, frozen=True, kw_only=True):
     """Permissions for tokens that an auth method creates, if `selector` matches the attributes of the login.
 
@@ -356,70 +343,6 @@ class RoleBatchResponse(QueryMeta, frozen=True, kw_only=True):
 
 
 # --- Login ---------------------------------------------------------------------------------------------------------
-
-
-class AuthMethodReadRequest(QueryOptions, frozen=True, kw_only=True):
-    auth_method_name: str = always(str)
-
-
-class AuthMethodResponse(QueryMeta, frozen=True, kw_only=True):
-    auth_method: AuthMethod | None = always(null)
-
-
-class AuthMethodSetRequest(Request, frozen=True, kw_only=True):
-    auth_method: AuthMethod = always(AuthMethod)
-
-
-class AuthMethodDeleteRequest(Request, frozen=True, kw_only=True):
-    auth_method_name: str = always(str)
-
-
-class AuthMethodListRequest(QueryOptions, frozen=True, kw_only=True):
-    pass
-
-
-class AuthMethodListResponse(QueryMeta, frozen=True, kw_only=True):
-    auth_methods: list[AuthMethodStub] | None = always(new_list)
-
-
-class BindingRuleReadRequest(QueryOptions, frozen=True, kw_only=True):
-    binding_rule_id: str = always(str)
-
-
-class BindingRuleResponse(QueryMeta, frozen=True, kw_only=True):
-    binding_rule: BindingRule | None = always(null)
-
-
-class BindingRuleSetRequest(Request, frozen=True, kw_only=True):
-    binding_rule: BindingRule = always(BindingRule)
-
-
-class BindingRuleDeleteRequest(Request, frozen=True, kw_only=True):
-    binding_rule_id: str = always(str)
-
-
-class BindingRuleListRequest(QueryOptions, frozen=True, kw_only=True):
-    auth_method: str = always(str)
-
-
-class BindingRuleListResponse(QueryMeta, frozen=True, kw_only=True):
-    binding_rules: list[BindingRule] | None = always(new_list)
-
-
-class LoginParams(Record, frozen=True, kw_only=True):
-    """Credentials of an external system. `meta` becomes part of the token's description."""
-
-    auth_method: str = always(str)
-    bearer_token: str = always(str)
-    meta: dict[str, str] | None = always(null)
-
-
-class LoginRequest(Request, frozen=True, kw_only=True):
-    auth: LoginParams = always(LoginParams)
-
-
-class LogoutRequest(Request, frozen=True, kw_only=True):
-    """Deletion of the caller's token, which a login has created."""
 
 
 # --- Other methods -------------------------------------------------------------------------------------------------

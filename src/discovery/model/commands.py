@@ -8,19 +8,14 @@ A new command needs an entry in `features.py`. A new field goes to the end of it
 """
 
 from collections.abc import Sequence
-from typing import Any, Final, get_args
+from typing import Any, Final
 
 import msgspec
 
 from .acl import AclPolicy, AclRole, AuthMethod, BindingRule, TokenRow
-from .agent_commands import StoredCommand
-from .connect import CaAuthority, CaRoot
-from .errors import NEWER_FORMAT_ADVICE
 from .records import AutopilotConfig, Coordinate
 from .requests import (
-    ConfigEntryRequest,
     DeregisterRequest,
-    IntentionRequest,
     PreparedQueryRequest,
     RegisterRequest,
     SessionRequest,
@@ -68,14 +63,6 @@ class Txn(msgspec.Struct, array_like=True, tag=5, frozen=True):
 
 class PreparedQueryChange(msgspec.Struct, array_like=True, tag=6, frozen=True):
     request: PreparedQueryRequest
-
-
-class ConfigEntryChange(msgspec.Struct, array_like=True, tag=7, frozen=True):
-    request: ConfigEntryRequest
-
-
-class IntentionChange(msgspec.Struct, array_like=True, tag=8, frozen=True):
-    request: IntentionRequest
 
 
 class CoordinateBatch(msgspec.Struct, array_like=True, tag=9, frozen=True):
@@ -148,91 +135,46 @@ class AclBootstrap(msgspec.Struct, array_like=True, tag=16, frozen=True):
     reset_index: int = 0
 
 
-class CaChange(msgspec.Struct, array_like=True, tag=17, frozen=True):
-    """New settings and the new list of all roots of the certificate authority.
-
-    `expected_version` is that of the authority that this command replaces, and 0 if there is none. Servers of versions
-    without the authority cannot read this command and the next one. The leader writes them only when all servers announce it in
-    their gossip tags (`server.leader.connect_ca`).
-    """
-
-    authority: CaAuthority
-    roots: list[CaRoot]
-    expected_version: int
-
-
-class CaSerial(msgspec.Struct, array_like=True, tag=18, frozen=True):
-    """Request for the serial number of a new certificate."""
-
-
-class Etcd(msgspec.Struct, array_like=True, tag=19, frozen=True, gc=False, omit_defaults=True):
-    """Operation of the etcd API: an encoded `etcd_store.operations.Request`. Its result is a `Result` of that module."""
-
-    request: bytes
-    tracker_id: int = 0
-    """Number by which the server that the client called recognizes the command when it applies it, or 0."""
-
-
 class EtcdRecord(msgspec.Struct, frozen=True, gc=False):
     """Base by which `state` knows the results of `Etcd` without importing them."""
-
-
-class AgentCommandChange(msgspec.Struct, array_like=True, tag=130, frozen=True):
-    """Change of the commands that wait for their agents. `removed` has IDs."""
-
-    removed: list[str]
-    added: StoredCommand | None = None
-
-
-class ReplicationStart(msgspec.Struct, array_like=True, tag=131, frozen=True):
-    """Record that the configuration entries and intentions are copies of those in `datacenter` from now on."""
-
-    datacenter: str
 
 
 class Skipped(msgspec.Struct, array_like=True, tag=0, frozen=True):
     """Replacement for a disposable command of a later release. It only takes its state index, as on the other servers."""
 
 
-Command = (
-    KV
-    | Skipped
-    | Register
-    | Deregister
-    | SessionChange
-    | Txn
-    | PreparedQueryChange
-    | ConfigEntryChange
-    | IntentionChange
-    | CoordinateBatch
-    | AutopilotChange
-    | ReapTombstones
-    | RestoreChunk
-    | RegisterMany
-    | AclSet
-    | AclDelete
-    | AclBootstrap
-    | CaChange
-    | CaSerial
-    | Etcd
-    | AgentCommandChange
-    | ReplicationStart
+Command = msgspec.Struct
+"""Command of the core or of a feature: an array-like struct with a tag."""
+
+CORE_COMMANDS: Final[tuple[type[Command], ...]] = (
+    KV,
+    Skipped,
+    Register,
+    Deregister,
+    SessionChange,
+    Txn,
+    PreparedQueryChange,
+    CoordinateBatch,
+    AutopilotChange,
+    ReapTombstones,
+    RestoreChunk,
+    RegisterMany,
+    AclSet,
+    AclDelete,
+    AclBootstrap,
 )
 
 
 _LARGE_VALUE_BYTES: Final = 65_536
 
 
-def _convert(field_type: Any, value: Any) -> Any:
+def convert_field(field_type: Any, value: Any) -> Any:
     """Convert integers to durations. Leave values of fields with the type `object` unchanged."""
     return value if field_type is object else field_type(value)
 
 
 _encoder: Final = msgspec.msgpack.Encoder(enc_hook=int)
-_decoder: Final = msgspec.msgpack.Decoder(list[Command], dec_hook=_convert)
-_command_decoder: Final[msgspec.msgpack.Decoder[Command]] = msgspec.msgpack.Decoder(Command, dec_hook=_convert)
-_TAGS: Final = frozenset(kind.__struct_config__.tag for kind in get_args(Command))
-_registration_decoder: Final = msgspec.msgpack.Decoder(RegisterRequest, dec_hook=_convert)
+_registration_decoder: Final = msgspec.msgpack.Decoder(RegisterRequest, dec_hook=convert_field)
 
 
 def encode_registration(request: RegisterRequest) -> msgspec.Raw:
@@ -267,24 +209,3 @@ def _array_header(length: int) -> bytes:
 
 def encode_block(commands: Sequence[Command]) -> bytes:
     return _encoder.encode(commands)
-
-
-def decode_block(data: bytes) -> list[Command]:
-    """Decode a block. Raises `UnknownCommand`, or another `msgspec.DecodeError` if it is malformed."""
-    try:
-        return _decoder.decode(data)
-    except msgspec.ValidationError:
-        return [_decode_command(each) for each in msgspec.msgpack.decode(data, type=list[msgspec.Raw])]
-
-
-class _AnyCommand(msgspec.Struct, array_like=True):
-    tag: int
-
-
-def _decode_command(encoded: msgspec.Raw) -> Command:
-    tag = msgspec.msgpack.decode(encoded, type=_AnyCommand).tag
-    if tag in _TAGS:
-        return _command_decoder.decode(encoded)
-    if FIRST_DISPOSABLE <= tag <= 0xFF:
-        return Skipped()
-    raise UnknownCommand(f"command {tag} is unknown; {NEWER_FORMAT_ADVICE}")

@@ -14,10 +14,19 @@ A feature is a folder in `features/`. Its modules have the same names in every f
 """
 
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, NamedTuple
+from functools import reduce
+from operator import or_
+from typing import Any, NamedTuple, TypeVar
 
-from .capabilities import Capability
-from .methods import Method
+import msgspec
+
+from .capabilities import DELAYS, Capability
+from .commands import CORE_COMMANDS, FIRST_DISPOSABLE, Command, Skipped, UnknownCommand, convert_field
+from .errors import NEWER_FORMAT_ADVICE
+from .methods import CORE_METHODS, Method
+
+_K = TypeVar("_K")
+_V = TypeVar("_V")
 
 
 class Feature(NamedTuple):
@@ -26,7 +35,7 @@ class Feature(NamedTuple):
     package: str
     """Name of the feature's package: its `__name__`."""
 
-    commands: tuple[type, ...] = ()
+    commands: tuple[type[Command], ...] = ()
     """Log commands."""
     sections: Mapping[int, tuple[str, Any]] = {}
     """Name and row type of each snapshot section, by its number."""
@@ -61,3 +70,43 @@ class Schema:
 
     def __init__(self, features: Iterable[Feature]) -> None:
         self.features = tuple(features)
+        whole = (_CORE, *self.features)
+        self.methods: Mapping[str, Method[Any, Any]] = _unique("RPC method", ((m, m) for f in whole for m in f.methods))
+        """All RPC methods by name."""
+        self.commands = _unique("command tag", ((c.__struct_config__.tag, c) for f in whole for c in f.commands))
+        """All log commands by tag."""
+        self.capabilities = _unique("capability", ((c.name, c) for f in whole for c in f.capabilities))
+        _unique("path", ((path, f) for f in whole for path in f.paths))
+        union: Any = reduce(or_, self.commands.values())
+        self._block_decoder = msgspec.msgpack.Decoder(list[union], dec_hook=convert_field)
+
+    def decode_block(self, data: bytes) -> list[Command]:
+        """Decode a block of the log. Raises `UnknownCommand`, or another `msgspec.DecodeError` if it is malformed."""
+        try:
+            return self._block_decoder.decode(data)
+        except msgspec.ValidationError:
+            return [self._decode_command(each) for each in msgspec.msgpack.decode(data, type=list[msgspec.Raw])]
+
+    def _decode_command(self, encoded: msgspec.Raw) -> Command:
+        tag = msgspec.msgpack.decode(encoded, type=_AnyCommand).tag
+        if tag in self.commands:
+            return msgspec.msgpack.decode(encoded, type=self.commands[tag], dec_hook=convert_field)
+        if FIRST_DISPOSABLE <= tag <= 0xFF:
+            return Skipped()
+        raise UnknownCommand(f"command {tag} is unknown; {NEWER_FORMAT_ADVICE}")
+
+
+class _AnyCommand(msgspec.Struct, array_like=True):
+    tag: int
+
+
+_CORE = Feature("discovery", commands=CORE_COMMANDS, methods=CORE_METHODS, capabilities=(DELAYS,))
+
+
+def _unique(kind: str, pairs: Iterable[tuple[_K, _V]]) -> dict[_K, _V]:
+    found: dict[_K, _V] = {}
+    for key, value in pairs:
+        if key in found:
+            raise ValueError(f"{kind} {key} is declared twice")
+        found[key] = value
+    return found

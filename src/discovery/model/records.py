@@ -565,37 +565,6 @@ class PreparedQuery(Record, frozen=True):
     modify_index: int = always(int)
 
 
-class Intention(Record, frozen=True):
-    """Rule that allows or denies connections between two services. Times are RFC 3339 text."""
-
-    id: str = always(str)
-    description: str = always(str)
-    source_ns: str = always(str)
-    source_name: str = always(str)
-    destination_ns: str = always(str)
-    destination_name: str = always(str)
-    source_type: str = always(str)
-    action: str = always(str)
-    default_addr: str = always(str)
-    default_port: int = always(int)
-    meta: dict[str, str] = always(new_dict)
-    precedence: int = always(int)
-    created_at: str = always(str)
-    updated_at: str = always(str)
-    hash: bytes = always(bytes)
-    create_index: int = always(int)
-    modify_index: int = always(int)
-    source_peer: str = ""
-    source_sameness_group: str = ""
-    permissions: list[dict[str, Any]] | None = None
-    """Rules for HTTP requests, instead of `action`. Decisions about a whole connection treat them as a denial."""
-
-    @property
-    def has_local_source(self) -> bool:
-        """Whether the source is a service of this cluster."""
-        return not (self.source_peer or self.source_sameness_group)
-
-
 class AutopilotConfig(Record, frozen=True):
     """Autopilot settings of the cluster."""
 

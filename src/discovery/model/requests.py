@@ -4,11 +4,10 @@ Read requests contain `QueryOptions`, and their replies contain `QueryMeta`. Alm
 are integers in nanoseconds. Source: RPC structs of Consul 1.8.7, as observed.
 """
 
-from typing import Any, ClassVar, Final, Literal
+from typing import Any, ClassVar
 
 import msgspec
 
-from .discovery_chain import Chain
 from .naming import always, new_dict, new_list, null
 from .records import (
     AutopilotConfig,
@@ -16,9 +15,7 @@ from .records import (
     Coordinate,
     DirEntry,
     HealthCheck,
-    Intention,
     Locality,
-    MeshGateway,
     Node,
     NodeCoordinate,
     NodeService,
@@ -30,8 +27,6 @@ from .records import (
     ServiceSummary,
     Session,
 )
-
-_DEFAULT_NAMESPACE: Final = "default"
 
 
 class QuerySource(Record, frozen=True, kw_only=True):
@@ -522,93 +517,6 @@ class IndexedConfigEntries(QueryMeta, frozen=True, kw_only=True):
     entries: list[dict[str, Any]] = always(new_list)
 
 
-class MeshConfiguration(QueryMeta, frozen=True, kw_only=True):
-    """All stored entries and all intentions at one moment. Intentions without an ID are also sources in the entries."""
-
-    entries: list[dict[str, Any]] = always(new_list)
-    intentions: list[Intention] = always(new_list)
-
-
-class DiscoveryChainRequest(QueryOptions, frozen=True, kw_only=True):
-    """Query for a compiled discovery chain. The overrides are those of `ChainOverrides`."""
-
-    name: str = always(str)
-    evaluate_in_datacenter: str = always(str)
-    evaluate_in_namespace: str = always(str)
-    override_mesh_gateway: MeshGateway = always(MeshGateway)
-    override_protocol: str = always(str)
-    override_connect_timeout: int = always(int)
-    has_newer_format: bool = False
-
-
-class DiscoveryChainResponse(QueryMeta, frozen=True, kw_only=True):
-    chain: Chain | None = always(null)
-
-
-class IntentionRequest(Request, frozen=True, kw_only=True):
-    """Change of an intention. `op` is create, update, upsert or delete. The reply is the intention ID."""
-
-    op: str = always(str)
-    intention: Intention | None = always(null)
-
-    @property
-    def is_by_name(self) -> bool:
-        """Whether source and destination select the intention, and not its ID."""
-        has_only_names = self.intention is not None and not self.intention.id and bool(self.intention.destination_name)
-        return self.op == "upsert" or (self.op == "delete" and has_only_names)
-
-
-class IntentionMatchEntry(Record, frozen=True):
-    namespace: str = always(str)
-    name: str = always(str)
-
-    @property
-    def service(self) -> tuple[str, str]:
-        """Namespace and name."""
-        return self.namespace or _DEFAULT_NAMESPACE, self.name
-
-
-class IntentionQueryMatch(Record, frozen=True):
-    type: str = always(str)
-    entries: list[IntentionMatchEntry] = always(new_list)
-
-
-class IntentionQueryCheck(Record, frozen=True):
-    source_ns: str = always(str)
-    source_name: str = always(str)
-    destination_ns: str = always(str)
-    destination_name: str = always(str)
-    source_type: str = always(str)
-
-    @property
-    def source(self) -> tuple[str, str]:
-        """Namespace and name of the source."""
-        return self.source_ns or _DEFAULT_NAMESPACE, self.source_name
-
-    @property
-    def destination(self) -> tuple[str, str]:
-        """Namespace and name of the destination."""
-        return self.destination_ns or _DEFAULT_NAMESPACE, self.destination_name
-
-
-class IntentionQueryRequest(QueryOptions, frozen=True, kw_only=True):
-    intention_id: str = always(str)
-    match: IntentionQueryMatch | None = always(null)
-    check: IntentionQueryCheck | None = always(null)
-
-
-class IndexedIntentions(QueryMeta, frozen=True, kw_only=True):
-    intentions: list[Intention] = always(new_list)
-
-
-class IndexedIntentionMatches(QueryMeta, frozen=True, kw_only=True):
-    matches: list[list[Intention]] = always(new_list)
-
-
-class IntentionCheckResponse(QueryMeta, frozen=True, kw_only=True):
-    allowed: bool = always(bool)
-
-
 # --- operator ------------------------------------------------------------------------------------------------------
 
 
@@ -741,36 +649,3 @@ class RaftStatsReply(Record, frozen=True, kw_only=True):
     last_contact: str = always(str)
     last_term: int = always(int)
     last_index: int = always(int)
-
-
-class EtcdWriteRequest(Request, frozen=True, kw_only=True):
-    """Writes that a follower forwards. Each is an encoded `etcd_store.operations.Request`."""
-
-    requests: list[bytes] = always(new_list)
-    tracker_id: int = 0
-
-
-class EtcdLeasesRequest(Request, frozen=True, kw_only=True):
-    """Request for the remaining time of the leases with these ids, or for their renewal."""
-
-    leases: list[int] = always(new_list)
-    renew: bool = False
-
-
-EtcdMemberAction = Literal["lead", "promote", "remove", "leave"]
-
-
-class EtcdMemberRequest(Request, frozen=True, kw_only=True):
-    """Change of a server. The leader executes all actions except `leave`, which it sends to the server that it removes."""
-
-    action: EtcdMemberAction = "lead"
-    member_id: int = 0
-
-
-class EtcdReply(Record, frozen=True, kw_only=True):
-    """Encoded results of writes, or seconds of leases. `index` and `term` identify the last entry that the leader has applied."""
-
-    results: bytes = b""
-    ttls: list[int] = always(new_list)
-    index: int = 0
-    term: int = 0

@@ -14,30 +14,31 @@ from typing import TYPE_CHECKING, Any, Final
 from discovery.acl.decision_log import DecisionLog
 from discovery.acl.identity import PermissionDenied
 from discovery.features.agent_commands.rpc import AgentCommandEndpoints
+from discovery.features.etcd.schema import (
+    ETCD,
+    ETCD_LEASES,
+    ETCD_MEMBER,
+    ETCD_WRITE,
+    EtcdLeasesRequest,
+    EtcdMemberRequest,
+    EtcdReply,
+    EtcdWriteRequest,
+)
 from discovery.features.mesh.leader.authority_metrics import report_authority
 from discovery.features.mesh.leader.bootstrap_entries import EntryBootstrap
 from discovery.features.mesh.leader.connect_ca import CertificateAuthority
 from discovery.features.mesh.leader.primary import PrimaryDatacenter
 from discovery.features.mesh.rpc.connect_ca import ConnectCaEndpoints
+from discovery.features.mesh.schema import AUTO_ENCRYPT_SIGN, CONFIG_ENTRY_APPLY, INTENTION_APPLY, AgentCertificate, CaSignRequest
 from discovery.features.ui.rpc import UiEndpoints
-from discovery.model import capabilities as features
 from discovery.model import methods
-from discovery.model.connect import AgentCertificate, CaSignRequest
 from discovery.model.delegate import ArchiveSink, LeaderContact, WatchedReply
 from discovery.model.errors import DiscoveryError, NoLeader
+from discovery.model.feature import Schema
 from discovery.model.identifiers import Address, ServerId, join_host_port
-from discovery.model.methods import METHODS, Method, Reply, Request
+from discovery.model.methods import Method, Reply, Request
 from discovery.model.rate_limit import ClientRateLimit
-from discovery.model.requests import (
-    BootstrapReply,
-    BootstrapRequest,
-    Empty,
-    EtcdLeasesRequest,
-    EtcdMemberRequest,
-    EtcdReply,
-    EtcdWriteRequest,
-    RaftRemovePeerRequest,
-)
+from discovery.model.requests import BootstrapReply, BootstrapRequest, Empty, RaftRemovePeerRequest
 from discovery.model.server_members import ALIVE, FAILED, Member, ServerMember, find_servers, parse_server
 from discovery.tasks import BackgroundTasks, client_address, keep_running, load_module
 from discovery.telemetry import Metrics, fields
@@ -112,6 +113,7 @@ class Server:
 
     def __init__(
         self,
+        schema: Schema,
         options: ServerOptions,
         storage: Storage,
         *,
@@ -122,6 +124,7 @@ class Server:
         log: logging.Logger,
         failed: Callable[[BaseException], None],
     ) -> None:
+        self._schema = schema
         self._options = options
         self._gossip = gossip
         self._metrics = metrics
@@ -416,8 +419,8 @@ class Server:
             primary, replica=self.replica, store=self.store, datacenter=self._options.datacenter, log=self._log
         )
         self.duties.add(replicator.run)
-        self.dispatcher.route_write(methods.CONFIG_ENTRY_APPLY, replicator.write)
-        self.dispatcher.route_write(methods.INTENTION_APPLY, replicator.write)
+        self.dispatcher.route_write(CONFIG_ENTRY_APPLY, replicator.write)
+        self.dispatcher.route_write(INTENTION_APPLY, replicator.write)
 
     def _add_endpoints(self) -> None:
         """Add the endpoints that a start needs. The others are added with the first request for one of them."""
@@ -445,11 +448,15 @@ class Server:
             endpoints.add_to(self.dispatcher)
         self.dispatcher.add_endpoint(methods.STATUS_BOOTSTRAP, self._handle_bootstrap_proposal, any_server=True)
         self.dispatcher.add_endpoint(methods.STATUS_LEAVE, self._handle_leave, any_server=True)
-        self.dispatcher.add_endpoint(methods.ETCD_WRITE, self._handle_etcd_request, any_server=True)
-        self.dispatcher.add_endpoint(methods.ETCD_MEMBER, self._handle_etcd_request, any_server=True)
-        self.dispatcher.add_endpoint(methods.ETCD_LEASES, self._handle_etcd_request, any_server=True)
-        self.dispatcher.defer_endpoints([name for name in METHODS if name.startswith("ACL.")], self._add_acl_endpoints)
-        self.dispatcher.defer_endpoints([name for name in METHODS if not self.dispatcher.knows(name)], self._add_other_endpoints)
+        self.dispatcher.add_endpoint(ETCD_WRITE, self._handle_etcd_request, any_server=True)
+        self.dispatcher.add_endpoint(ETCD_MEMBER, self._handle_etcd_request, any_server=True)
+        self.dispatcher.add_endpoint(ETCD_LEASES, self._handle_etcd_request, any_server=True)
+        self.dispatcher.defer_endpoints(
+            [name for name in self._schema.methods if name.startswith("ACL.")], self._add_acl_endpoints
+        )
+        self.dispatcher.defer_endpoints(
+            [name for name in self._schema.methods if not self.dispatcher.knows(name)], self._add_other_endpoints
+        )
 
     def _add_other_endpoints(self) -> None:
         from .endpoints import on_demand
@@ -520,8 +527,10 @@ class Server:
         )
 
     def _create_listener(self, tls: Tls | None) -> Listener:
-        batches = BatchServer(self._execute_remote_request, self._execute_remote_batch)
-        rpc = self._rpc = RpcServer(batches.dispatch, {**METHODS, BATCH: BATCH}, is_server=self.raft_node.addresses.is_known_host)
+        batches = BatchServer(self._schema.methods, self._execute_remote_request, self._execute_remote_batch)
+        rpc = self._rpc = RpcServer(
+            batches.dispatch, {**self._schema.methods, BATCH: BATCH}, is_server=self.raft_node.addresses.is_known_host
+        )
         protocols = {
             connection_types.RPC: rpc.accept_single_stream,
             connection_types.RPC_MULTIPLEXED: rpc.accept_multiplexed,
@@ -553,14 +562,14 @@ class Server:
         async def issue(_method: Method[Any, Any], request: CaSignRequest) -> AgentCertificate:
             return await self._connect_ca_endpoints.issue_to_agent(request, tls)
 
-        return RpcServer(issue, {methods.AUTO_ENCRYPT_SIGN: methods.AUTO_ENCRYPT_SIGN}).accept_single_stream
+        return RpcServer(issue, {AUTO_ENCRYPT_SIGN: AUTO_ENCRYPT_SIGN}).accept_single_stream
 
     def _on_applied(self) -> None:
         self._lock_delays.update()
         self._announce_cluster_id()
         if self._etcd is not None:
             self._etcd.notify()
-        elif features.ETCD.name in self.store.used_features:
+        elif ETCD.name in self.store.used_features:
             self._needs_etcd.set()
 
     # --- etcd ---

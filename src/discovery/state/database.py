@@ -8,11 +8,11 @@ from itertools import chain
 from typing import TYPE_CHECKING, Any, Final
 
 from discovery.features.agent_commands.state import AgentCommands
+from discovery.features.etcd.schema import ETCD
 from discovery.features.mesh.state.connect_ca import ConnectCa
 from discovery.features.mesh.state.intentions import Intentions
 from discovery.features.mesh.state.replication_source import ReplicationSource
 from discovery.features.mesh.state.service_intentions import ServiceIntentions
-from discovery.model.capabilities import ETCD
 
 from .acl import AccessControl
 from .autopilot import Autopilot

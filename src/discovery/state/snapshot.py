@@ -18,17 +18,16 @@ from typing import Any, Final, Protocol
 
 import msgspec
 
+from discovery.features.agent_commands.schema import StoredCommand
+from discovery.features.interim import find_unknown
+from discovery.features.mesh.schema import CaAuthority, CaRoot, Intention
 from discovery.model.acl import AclPolicy, AclRole, AuthMethod, BindingRule, TokenRow
-from discovery.model.agent_commands import StoredCommand
-from discovery.model.capabilities import find_unknown
 from discovery.model.commands import FIRST_DISPOSABLE
-from discovery.model.connect import CaAuthority, CaRoot
 from discovery.model.errors import NEWER_FORMAT_ADVICE, InvalidRequest, NewerFormat
 from discovery.model.records import (
     AutopilotConfig,
     DirEntry,
     HealthCheck,
-    Intention,
     Node,
     NodeCoordinate,
     NodeService,

@@ -17,10 +17,21 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 
+from discovery.features.agent_commands.schema import AgentCommandChange
 from discovery.features.agent_commands.state import AgentCommands
+from discovery.features.etcd.schema import Etcd
+from discovery.features.interim import BY_COMMAND
+from discovery.features.mesh.schema import (
+    CaChange,
+    CaSerial,
+    ConfigEntryChange,
+    Intention,
+    IntentionChange,
+    MeshConfiguration,
+    ReplicationStart,
+)
 from discovery.features.mesh.state.connect_ca import ConnectCa
 from discovery.features.mesh.state.intentions import ServiceName
-from discovery.model import capabilities as features
 from discovery.model import commands as c
 from discovery.model.config_entries import SERVICE_INTENTIONS
 from discovery.model.discovery_chain import Chain, ChainOverrides
@@ -32,7 +43,6 @@ from discovery.model.records import (
     CheckServiceNode,
     DirEntry,
     HealthCheck,
-    Intention,
     Node,
     NodeCoordinate,
     PreparedQuery,
@@ -42,7 +52,6 @@ from discovery.model.records import (
 )
 from discovery.model.requests import (
     ChangesRequest,
-    MeshConfiguration,
     NodeInfo,
     NodeServiceList,
     NodeServices,
@@ -133,8 +142,8 @@ class StateStore:
             c.SessionChange: lambda command: database.sessions.apply(command.request, database.catalog),
             c.Txn: self._apply_txn,
             c.PreparedQueryChange: lambda command: database.queries.apply(command.request),
-            c.ConfigEntryChange: lambda command: database.service_intentions.apply_entry(command.request),
-            c.IntentionChange: lambda command: database.service_intentions.apply_intention(command.request),
+            ConfigEntryChange: lambda command: database.service_intentions.apply_entry(command.request),
+            IntentionChange: lambda command: database.service_intentions.apply_intention(command.request),
             c.CoordinateBatch: lambda command: database.coordinates.update(command.updates, database.catalog.nodes.rows),
             c.AutopilotChange: lambda command: database.autopilot.set(command.config, cas=command.cas),
             c.ReapTombstones: lambda command: database.reap(command.index),
@@ -142,10 +151,10 @@ class StateStore:
             c.AclSet: database.acl.set,
             c.AclDelete: database.acl.delete,
             c.AclBootstrap: database.acl.create_first_token,
-            c.ReplicationStart: lambda command: database.replication_source.set(command.datacenter),
-            c.CaChange: database.connect_ca.apply,
-            c.CaSerial: database.connect_ca.next_serial,
-            c.AgentCommandChange: database.agent_commands.apply,
+            ReplicationStart: lambda command: database.replication_source.set(command.datacenter),
+            CaChange: database.connect_ca.apply,
+            CaSerial: database.connect_ca.next_serial,
+            AgentCommandChange: database.agent_commands.apply,
         }
 
     @property
@@ -184,7 +193,7 @@ class StateStore:
                     results.append(success if type(success) is bool else (yield from success))
                     if self.index & _KV_STEP_MASK == 0:
                         yield
-                elif type(command) is c.Etcd:
+                elif type(command) is Etcd:
                     changes.recording = False
                     outcome = (self._database.etcd or self._database.create_etcd()).apply(command.request, self.index)
                     results.append(outcome if isinstance(outcome, c.EtcdRecord) else (yield from outcome))
@@ -196,7 +205,7 @@ class StateStore:
                     keys_in_feed = self._add_keys_to_feed(keys_in_feed)
                     changes.begin(self.index)
                     changes.time = getattr(command, "time", "")
-                    if (feature := features.BY_COMMAND.get(type(command))) and not feature.disposable:
+                    if (feature := BY_COMMAND.get(type(command))) and not feature.disposable:
                         self._database.used_features.add(feature.name)
                     result = self._handlers[type(command)](command)
                     if isinstance(result, Generator):

@@ -8,9 +8,9 @@ import pytest
 
 from discovery.features.etcd.state import errors
 from discovery.features.etcd.state import operations as o
-from discovery.model import methods
 from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.client import RpcError, RpcPool
+from tests.schema import METHODS
 from tests.server import rig
 from tests.server.rig import start_cluster, unused_host
 
@@ -22,7 +22,7 @@ async def test_etcd_calls_of_other_hosts_are_refused(tmp_path: Path, datacenter:
     async with start_cluster(tmp_path, 1) as cluster:
         pool = RpcPool(Dialer(None, bind_address=unused_host()))
         try:
-            for method in (methods.METHODS["Etcd.Write"], methods.METHODS["Etcd.Leases"], methods.METHODS["Etcd.Member"]):
+            for method in (METHODS["Etcd.Write"], METHODS["Etcd.Leases"], METHODS["Etcd.Member"]):
                 with pytest.raises(RpcError, match=error):
                     await pool.call(cluster.nodes[0].address, method, method.request_type(datacenter=datacenter))
         finally:

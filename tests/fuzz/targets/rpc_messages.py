@@ -12,7 +12,6 @@ from typing import Any, Final
 
 import msgspec
 
-from discovery.model.methods import METHODS
 from discovery.wire import go_msgpack
 from discovery.wire.msgpack_rpc import (
     MalformedStream,
@@ -26,6 +25,7 @@ from discovery.wire.msgpack_rpc import (
     read_request_header,
 )
 from tests.fuzz.target import Target, divide
+from tests.schema import METHODS
 from tests.wire import vectors
 
 _MAX_MESSAGE: Final = 2048

@@ -19,13 +19,14 @@ import msgspec
 from discovery.model import records as m
 from discovery.model import requests as r
 from discovery.model.errors import InvalidRequest, RequestFailed
-from discovery.model.methods import METHODS, Method
+from discovery.model.methods import Method
 from discovery.tasks import run_in_steps
 from discovery.transport.rpc.batches import BATCH, BatchClient, BatchReply, BatchRequest, BatchServer
 from discovery.transport.rpc.client import RpcError, RpcPool
 from discovery.wire import bounded_decode, go_msgpack
 from tests.fuzz.connections import Loop
 from tests.fuzz.target import SEPARATOR, Target
+from tests.schema import METHODS
 
 _METHODS: Final = [method for method in METHODS.values() if method.batched]
 _loop: Final = Loop(instant_seconds=1)
@@ -37,7 +38,7 @@ class _Pool:
     def __init__(self, reply: bytes | None = None) -> None:
         self.executed: list[bytes] = []
         self._reply = reply
-        self._server = BatchServer(self._execute, self._execute_many)
+        self._server = BatchServer(METHODS, self._execute, self._execute_many)
 
     async def call(self, address: str, method: Method[Any, Any], request: object, timeout: float) -> Any:
         return await self.call_encoded(address, method, go_msgpack.encode(request), timeout)

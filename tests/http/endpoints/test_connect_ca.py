@@ -4,8 +4,14 @@ from typing import Any
 
 import pytest
 
-from discovery.model import methods
-from discovery.model.connect import CaConfiguration, CaRoot, CaRoots
+from discovery.features.mesh.schema import (
+    CONNECT_CA_CONFIGURATION_GET,
+    CONNECT_CA_CONFIGURATION_SET,
+    CONNECT_CA_ROOTS,
+    CaConfiguration,
+    CaRoot,
+    CaRoots,
+)
 from discovery.model.requests import Empty
 from discovery.model.timestamp import Timestamp
 from tests.http.conftest import ApiHarness
@@ -17,7 +23,7 @@ ROOTS = [
 
 
 async def test_roots_have_the_fields_of_consul(api: ApiHarness) -> None:
-    api.delegate.replies[methods.CONNECT_CA_ROOTS] = CaRoots(index=9, active_root_id="new", trust_domain="t", roots=ROOTS)
+    api.delegate.replies[CONNECT_CA_ROOTS] = CaRoots(index=9, active_root_id="new", trust_domain="t", roots=ROOTS)
     for target in ("connect/ca/roots", "agent/connect/ca/roots"):
         response = await api.get(f"/v1/{target}")
         assert response.headers["X-Consul-Index"] == "9"
@@ -32,8 +38,8 @@ async def test_roots_have_the_fields_of_consul(api: ApiHarness) -> None:
 
 
 async def test_configuration_is_read_and_replaced(api: ApiHarness) -> None:
-    api.delegate.replies[methods.CONNECT_CA_CONFIGURATION_GET] = CaConfiguration(cluster_id="c", provider="consul", config={})
-    api.delegate.replies[methods.CONNECT_CA_CONFIGURATION_SET] = Empty()
+    api.delegate.replies[CONNECT_CA_CONFIGURATION_GET] = CaConfiguration(cluster_id="c", provider="consul", config={})
+    api.delegate.replies[CONNECT_CA_CONFIGURATION_SET] = Empty()
     shown = (await api.get("/v1/connect/ca/configuration")).json()
     assert list(shown) == ["Provider", "Config", "State", "ForceWithoutCrossSigning", "CreateIndex", "ModifyIndex"]
     assert (await api.put("/v1/connect/ca/configuration", {**shown, "Config": {"LeafCertTTL": "24h"}})).status == 200

@@ -4,20 +4,28 @@ from typing import Any
 
 import pytest
 
+from discovery.features.mesh.schema import (
+    CONNECT_CA_CONFIGURATION_GET,
+    CONNECT_CA_ROOTS,
+    DISCOVERY_CHAIN_GET,
+    INTENTION_APPLY,
+    INTENTION_LIST,
+    DiscoveryChainResponse,
+    IndexedIntentions,
+    Intention,
+)
 from discovery.http.options import HttpOptions
 from discovery.model import methods
 from discovery.model.config_entries import ResolverSubset
 from discovery.model.discovery_chain import Chain, ChainNode, ChainResolver, ChainTarget
 from discovery.model.duration import Duration
 from discovery.model.errors import RequestFailed
-from discovery.model.records import CheckServiceNode, HealthCheck, Intention, MeshGateway, Node, NodeService, Proxy
+from discovery.model.records import CheckServiceNode, HealthCheck, MeshGateway, Node, NodeService, Proxy
 from discovery.model.requests import (
     AutopilotState,
     ConfigEntryQuery,
-    DiscoveryChainResponse,
     IndexedCheckServiceNodes,
     IndexedConfigEntries,
-    IndexedIntentions,
     KeyringResponse,
     KeyringResponses,
     TransferLeaderResponse,
@@ -195,8 +203,8 @@ EXACT = "/v1/connect/intentions/exact"
 @pytest.fixture
 def intentions(api: ApiHarness) -> None:
     api.delegate.replies |= {
-        methods.INTENTION_LIST: IndexedIntentions(intentions=[A_TO_B], **META),
-        methods.INTENTION_APPLY: "1",
+        INTENTION_LIST: IndexedIntentions(intentions=[A_TO_B], **META),
+        INTENTION_APPLY: "1",
     }
 
 
@@ -256,7 +264,7 @@ CHAIN = Chain(
 
 
 async def test_discovery_chain_is_returned(api: ApiHarness) -> None:
-    api.delegate.replies[methods.DISCOVERY_CHAIN_GET] = DiscoveryChainResponse(chain=CHAIN, **META)
+    api.delegate.replies[DISCOVERY_CHAIN_GET] = DiscoveryChainResponse(chain=CHAIN, **META)
     response = await api.get("/v1/discovery-chain/web?compile-dc=dc9")
     assert api.delegate.last_request.evaluate_in_datacenter == "dc9"
     assert response.headers["X-Consul-Effective-Consistency"] == "leader"
@@ -266,7 +274,7 @@ async def test_discovery_chain_is_returned(api: ApiHarness) -> None:
 
 
 async def test_discovery_chain_accepts_overrides(api: ApiHarness) -> None:
-    api.delegate.replies[methods.DISCOVERY_CHAIN_GET] = DiscoveryChainResponse(chain=CHAIN, **META)
+    api.delegate.replies[DISCOVERY_CHAIN_GET] = DiscoveryChainResponse(chain=CHAIN, **META)
     overrides = {
         "OverrideConnectTimeout": "9s",
         "override_protocol": "http",
@@ -299,7 +307,7 @@ async def test_invalid_discovery_chain_request_returns_consul_error(
 )
 async def test_certificate_authority_endpoints_return_consul_error(api: ApiHarness, target: str) -> None:
     refusal = RequestFailed("Connect must be enabled in order to use this endpoint")
-    for method in (methods.CONNECT_CA_ROOTS, methods.CONNECT_CA_CONFIGURATION_GET):
+    for method in (CONNECT_CA_ROOTS, CONNECT_CA_CONFIGURATION_GET):
         api.delegate.replies[method] = refusal
     response = await api.get(f"/v1/{target}")
     assert (response.status, response.text) == (500, "Connect must be enabled in order to use this endpoint")

@@ -5,6 +5,19 @@ from typing import Any
 
 import pytest
 
+from discovery.features.mesh.schema import (
+    CONFIG_ENTRY_APPLY,
+    CONFIG_ENTRY_LIST,
+    INTENTION_APPLY,
+    INTENTION_CHECK,
+    INTENTION_GET,
+    INTENTION_LIST,
+    INTENTION_MATCH,
+    IndexedIntentionMatches,
+    IndexedIntentions,
+    Intention,
+    IntentionCheckResponse,
+)
 from discovery.http.options import HttpOptions
 from discovery.model import methods
 from discovery.model.delegate import ArchiveSink
@@ -15,7 +28,6 @@ from discovery.model.records import (
     CheckServiceNode,
     Coordinate,
     HealthCheck,
-    Intention,
     Node,
     NodeCoordinate,
     NodeService,
@@ -28,11 +40,8 @@ from discovery.model.requests import (
     IndexedCheckServiceNodes,
     IndexedConfigEntries,
     IndexedCoordinates,
-    IndexedIntentionMatches,
-    IndexedIntentions,
     IndexedNodeDump,
     IndexedPreparedQueries,
-    IntentionCheckResponse,
     NodeInfo,
     OperatorHealthReply,
     PreparedQueryExecuteResponse,
@@ -63,14 +72,14 @@ def default_replies(api: ApiHarness) -> None:
         methods.PREPARED_QUERY_APPLY: ID,
         methods.PREPARED_QUERY_LIST: IndexedPreparedQueries(**META),
         methods.PREPARED_QUERY_GET: NotFound("Query not found"),
-        methods.CONFIG_ENTRY_APPLY: True,
+        CONFIG_ENTRY_APPLY: True,
         methods.CONFIG_ENTRY_GET: IndexedConfigEntries(**META),
-        methods.CONFIG_ENTRY_LIST: IndexedConfigEntries(entries=[{"Kind": "service-defaults"}], **META),
-        methods.INTENTION_APPLY: ID,
-        methods.INTENTION_LIST: IndexedIntentions(intentions=[A_TO_B], **META),
-        methods.INTENTION_GET: IndexedIntentions(intentions=[A_TO_B], **META),
-        methods.INTENTION_MATCH: IndexedIntentionMatches(matches=[[A_TO_B]], **META),
-        methods.INTENTION_CHECK: IntentionCheckResponse(allowed=True),
+        CONFIG_ENTRY_LIST: IndexedConfigEntries(entries=[{"Kind": "service-defaults"}], **META),
+        INTENTION_APPLY: ID,
+        INTENTION_LIST: IndexedIntentions(intentions=[A_TO_B], **META),
+        INTENTION_GET: IndexedIntentions(intentions=[A_TO_B], **META),
+        INTENTION_MATCH: IndexedIntentionMatches(matches=[[A_TO_B]], **META),
+        INTENTION_CHECK: IntentionCheckResponse(allowed=True),
     }
 
 
@@ -403,7 +412,7 @@ async def test_config_entry_is_deleted_conditionally(api: ApiHarness) -> None:
     assert (await api.request("DELETE", "/v1/config/service-defaults/w")).text == "{}"
     assert api.delegate.last_request.op == "delete"
     for succeeded in (True, False):
-        api.delegate.replies[methods.CONFIG_ENTRY_APPLY] = succeeded
+        api.delegate.replies[CONFIG_ENTRY_APPLY] = succeeded
         assert (await api.request("DELETE", "/v1/config/service-defaults/w?cas=7")).text == str(succeeded).lower()
         assert (api.delegate.last_request.op, api.delegate.last_request.cas) == ("delete-cas", 7)
     assert (await api.request("DELETE", "/v1/config/service-defaults/w?cas=x")).status == 400
@@ -433,9 +442,7 @@ async def test_intention_with_unknown_field_is_rejected(api: ApiHarness) -> None
 
 
 async def test_invalid_intention_id_returns_400(api: ApiHarness) -> None:
-    api.delegate.replies[methods.INTENTION_GET] = RequestFailed(
-        "failed intention lookup: index error: UUID must be 36 characters"
-    )
+    api.delegate.replies[INTENTION_GET] = RequestFailed("failed intention lookup: index error: UUID must be 36 characters")
     response = await api.get("/v1/connect/intentions/x")
     assert (response.status, response.text[:29]) == (400, "Bad request: failed intention")
 

@@ -12,9 +12,15 @@ import pytest
 from discovery.features.mesh.ca import certificates
 from discovery.features.mesh.http.leaf_certificates import LeafCertificates
 from discovery.features.mesh.leader.connect_ca import AuthorityOptions
+from discovery.features.mesh.schema import (
+    CONNECT_CA_CONFIGURATION_SET,
+    CONNECT_CA_ROOTS,
+    CONNECT_CA_SIGN,
+    CaConfiguration,
+    CaConfigurationRequest,
+    IssuedCertificate,
+)
 from discovery.http.request.read_cache import ReadCache
-from discovery.model import methods
-from discovery.model.connect import CaConfiguration, CaConfigurationRequest, IssuedCertificate
 from discovery.model.errors import CertificateRateExceeded, RequestFailed
 from discovery.model.requests import DCSpecificRequest
 from tests.server.rig import start_cluster, wait_until
@@ -41,7 +47,7 @@ class Rig:
         self.certificates = LeafCertificates(self, self.cache, "dc1", Soon(), lambda: self.now)  # type: ignore[arg-type]
 
     async def call(self, method: Any, request: Any) -> Any:
-        if method == methods.CONNECT_CA_SIGN:
+        if method == CONNECT_CA_SIGN:
             self.signed += 1
             if self.error is not None:
                 raise self.error
@@ -54,7 +60,7 @@ class Rig:
 
     async def rotate(self) -> None:
         configuration = CaConfiguration(provider="consul", config={"PrivateKey": certificates.create_key("ec", 256)})
-        await self.delegate.call(methods.CONNECT_CA_CONFIGURATION_SET, CaConfigurationRequest(config=configuration))
+        await self.delegate.call(CONNECT_CA_CONFIGURATION_SET, CaConfigurationRequest(config=configuration))
 
 
 @pytest.fixture
@@ -105,7 +111,7 @@ async def test_error_of_the_first_request_is_returned(rig: Rig) -> None:
     with pytest.raises(RequestFailed, match="no"):
         await rig.get()
     rig.error = None
-    roots = await rig.delegate.call(methods.CONNECT_CA_ROOTS, DCSpecificRequest())
+    roots = await rig.delegate.call(CONNECT_CA_ROOTS, DCSpecificRequest())
     assert (await rig.get()).service_uri == f"spiffe://{roots.trust_domain}/ns/default/dc/dc1/svc/web"
 
 
@@ -126,6 +132,6 @@ async def test_pitfall_silent_expiry_is_reported_and_renewal_recovers(
 
     # The clock of the server has not jumped, so only a longer lifetime reaches beyond the time of the agent.
     configuration = CaConfiguration(provider="consul", config={"LeafCertTTL": "200h"})
-    await rig.delegate.call(methods.CONNECT_CA_CONFIGURATION_SET, CaConfigurationRequest(config=configuration))
+    await rig.delegate.call(CONNECT_CA_CONFIGURATION_SET, CaConfigurationRequest(config=configuration))
     rig.error = None
     await wait_until(lambda: rig.certificates.seconds_left() > rig.certificates.seconds_overdue() == 0, "the renewal")

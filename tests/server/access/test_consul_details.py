@@ -4,10 +4,11 @@ from pathlib import Path
 
 import pytest
 
+from discovery.features.mesh.schema import INTENTION_APPLY, Intention, IntentionRequest
 from discovery.model import methods
 from discovery.model import requests as r
 from discovery.model.errors import RequestFailed
-from discovery.model.records import HealthCheck, Intention, NodeService, PreparedQuery, QueryService
+from discovery.model.records import HealthCheck, NodeService, PreparedQuery, QueryService
 
 from .tokens import ROOT, start_protected_cluster
 
@@ -42,9 +43,9 @@ async def test_details_of_decisions_equal_those_of_consul(tmp_path: Path) -> Non
             await node.call(methods.CATALOG_DEREGISTER, r.DeregisterRequest(node="n1", service_id="x", token="web"))
         with pytest.raises(RequestFailed, match=r"^Unknown check 'x'$"):
             await node.call(methods.CATALOG_DEREGISTER, r.DeregisterRequest(node="n1", check_id="x", token="web"))
-        unknown = r.IntentionRequest(op="delete", intention=Intention(id="00000000-0000-4000-8000-000000000000"), token="web")
+        unknown = IntentionRequest(op="delete", intention=Intention(id="00000000-0000-4000-8000-000000000000"), token="web")
         with pytest.raises(RequestFailed, match="non-existent intention"):
-            await node.call(methods.INTENTION_APPLY, unknown)
+            await node.call(INTENTION_APPLY, unknown)
 
         reply = await node.call(methods.CATALOG_NODE_SERVICE_LIST, r.NodeSpecificRequest(node="n1", token="node"))
         assert reply.node_services.services == []

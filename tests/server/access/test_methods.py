@@ -10,21 +10,58 @@ import pytest
 from msgspec.structs import replace
 
 from discovery.acl.identity import PermissionDenied, TokenUnknown
+from discovery.features.agent_commands.schema import (
+    AGENT_COMMAND_REPORT,
+    AGENT_COMMAND_SEND,
+    AGENT_COMMAND_TAKE,
+    AgentCommand,
+    ReportRequest,
+    SendRequest,
+    TakeRequest,
+)
 from discovery.features.mesh.ca.certificates import create_intermediate_request, create_key
 from discovery.features.mesh.leader.connect_ca import AuthorityOptions
+from discovery.features.mesh.schema import (
+    CONFIG_ENTRY_APPLY,
+    CONFIG_ENTRY_LIST,
+    CONNECT_CA_CONFIGURATION_GET,
+    CONNECT_CA_CONFIGURATION_SET,
+    CONNECT_CA_SIGN_INTERMEDIATE,
+    DISCOVERY_CHAIN_GET,
+    INTENTION_APPLY,
+    INTENTION_CHECK,
+    INTENTION_GET,
+    INTENTION_LIST,
+    INTENTION_MATCH,
+    INTERNAL_MESH_CONFIGURATION,
+    CaConfiguration,
+    CaConfigurationRequest,
+    CaSignRequest,
+    DiscoveryChainRequest,
+    Intention,
+    IntentionMatchEntry,
+    IntentionQueryCheck,
+    IntentionQueryMatch,
+    IntentionQueryRequest,
+    IntentionRequest,
+)
+from discovery.features.ui import schema as ui
+from discovery.features.ui.schema import (
+    INTERNAL_NODE_HEALTH,
+    INTERNAL_RECENT_CHANGES,
+    INTERNAL_SERVICE_HEALTH,
+    KVS_LOCKS,
+    KVS_SEARCH,
+)
 from discovery.model import methods
 from discovery.model import requests as r
-from discovery.model import ui_reads as ui
 from discovery.model.access_decisions import AccessDecisionsRequest
-from discovery.model.agent_commands import AgentCommand, ReportRequest, SendRequest, TakeRequest
-from discovery.model.connect import CaConfiguration, CaConfigurationRequest, CaSignRequest
-from discovery.model.methods import METHODS, Method
+from discovery.model.methods import Method
 from discovery.model.records import (
     AutopilotConfig,
     Coordinate,
     DirEntry,
     HealthCheck,
-    Intention,
     NodeService,
     PreparedQuery,
     QueryService,
@@ -32,6 +69,7 @@ from discovery.model.records import (
 )
 from discovery.model.token_use import TokenUseRequest
 from discovery.server.access.rules import RULES
+from tests.schema import METHODS
 from tests.server.rig import Node, start_cluster
 
 from .tokens import ROOT, Tokens, start_protected_cluster
@@ -71,28 +109,28 @@ CASES: Final = (
     Case(methods.INTERNAL_NODE_DUMP, r.DCSpecificRequest(), ("node:read:n1",), "dump"),
     Case(methods.INTERNAL_SERVICE_DUMP, r.ServiceDumpRequest(), INSTANCE, "nodes"),
     Case(methods.INTERNAL_SERVICE_SUMMARIES, r.QueryOptions(), INSTANCE, "services"),
-    Case(methods.INTERNAL_SERVICE_HEALTH, ui.HealthRowsRequest(), INSTANCE, "rows"),
-    Case(methods.INTERNAL_NODE_HEALTH, ui.HealthRowsRequest(), ("node:read:n1",), "rows"),
-    Case(methods.INTERNAL_RECENT_CHANGES, ui.RecentChangesRequest(service="web"), INSTANCE, "changes"),
-    Case(methods.INTERNAL_RECENT_CHANGES, ui.RecentChangesRequest(), ("key:read:k/1",), "changes"),
-    Case(methods.KVS_LOCKS, r.QueryOptions(), ("key:read:locked",), "locks"),
-    Case(methods.KVS_SEARCH, ui.KeySearchRequest(text="v"), ("key:read:k/1",), "matches"),
+    Case(INTERNAL_SERVICE_HEALTH, ui.HealthRowsRequest(), INSTANCE, "rows"),
+    Case(INTERNAL_NODE_HEALTH, ui.HealthRowsRequest(), ("node:read:n1",), "rows"),
+    Case(INTERNAL_RECENT_CHANGES, ui.RecentChangesRequest(service="web"), INSTANCE, "changes"),
+    Case(INTERNAL_RECENT_CHANGES, ui.RecentChangesRequest(), ("key:read:k/1",), "changes"),
+    Case(KVS_LOCKS, r.QueryOptions(), ("key:read:locked",), "locks"),
+    Case(KVS_SEARCH, ui.KeySearchRequest(text="v"), ("key:read:k/1",), "matches"),
     Case(methods.INTERNAL_CHANGES, r.ChangesRequest(min_query_index=1, kinds=["key"]), ("key:read:k*",), "changes"),
-    Case(methods.INTERNAL_MESH_CONFIGURATION, r.DCSpecificRequest(), ("operator:write",)),
-    Case(methods.CONNECT_CA_SIGN_INTERMEDIATE, CaSignRequest(csr=INTERMEDIATE_REQUEST), ("operator:write",)),
-    Case(methods.CONNECT_CA_CONFIGURATION_GET, r.DCSpecificRequest(), ("operator:write",)),
+    Case(INTERNAL_MESH_CONFIGURATION, r.DCSpecificRequest(), ("operator:write",)),
+    Case(CONNECT_CA_SIGN_INTERMEDIATE, CaSignRequest(csr=INTERMEDIATE_REQUEST), ("operator:write",)),
+    Case(CONNECT_CA_CONFIGURATION_GET, r.DCSpecificRequest(), ("operator:write",)),
     Case(
-        methods.CONNECT_CA_CONFIGURATION_SET,
+        CONNECT_CA_CONFIGURATION_SET,
         CaConfigurationRequest(config=CaConfiguration(provider="consul", config={})),
         ("operator:write",),
     ),
     Case(methods.INTERNAL_ACCESS_DECISIONS, AccessDecisionsRequest(), ("acl:read",)),
     Case(methods.INTERNAL_TOKEN_USE, TokenUseRequest(), ("acl:read",)),
-    Case(methods.AGENT_COMMAND_SEND, SendRequest(node="n1"), ("node:write:n1",)),
-    Case(methods.AGENT_COMMAND_SEND, SendRequest(node="n1", command=AgentCommand(service_id="w")), ("service:write:web",)),
-    Case(methods.AGENT_COMMAND_SEND, SendRequest(node="n1", command=AgentCommand(check_id="c")), ("service:write:web",)),
-    Case(methods.AGENT_COMMAND_TAKE, TakeRequest(node="n1"), ("node:write:n1",)),
-    Case(methods.AGENT_COMMAND_REPORT, ReportRequest(node="n1"), ("node:write:n1",)),
+    Case(AGENT_COMMAND_SEND, SendRequest(node="n1"), ("node:write:n1",)),
+    Case(AGENT_COMMAND_SEND, SendRequest(node="n1", command=AgentCommand(service_id="w")), ("service:write:web",)),
+    Case(AGENT_COMMAND_SEND, SendRequest(node="n1", command=AgentCommand(check_id="c")), ("service:write:web",)),
+    Case(AGENT_COMMAND_TAKE, TakeRequest(node="n1"), ("node:write:n1",)),
+    Case(AGENT_COMMAND_REPORT, ReportRequest(node="n1"), ("node:write:n1",)),
     Case(methods.INTERNAL_EVENT_FIRE, r.EventFireRequest(name="e"), ("event:write:e",)),
     Case(methods.INTERNAL_KEYRING_OPERATION, r.KeyringRequest(operation="list"), ("keyring:read",)),
     Case(methods.INTERNAL_KEYRING_OPERATION, r.KeyringRequest(operation="remove"), ("keyring:write",)),
@@ -141,29 +179,29 @@ CASES: Final = (
     ),
     Case(methods.PREPARED_QUERY_APPLY, r.PreparedQueryRequest(op="create", query=replace(QUERY, name="q3")), ("query:write:q3",)),
     Case(methods.CONFIG_ENTRY_GET, r.ConfigEntryQuery(kind="service-defaults", name="web"), ("service:read:web",)),
-    Case(methods.CONFIG_ENTRY_LIST, r.ConfigEntryQuery(kind="service-defaults"), ("service:read:web",), "entries"),
-    Case(methods.CONFIG_ENTRY_APPLY, r.ConfigEntryRequest(op="upsert", kind="proxy-defaults", entry={}), ("operator:write",)),
+    Case(CONFIG_ENTRY_LIST, r.ConfigEntryQuery(kind="service-defaults"), ("service:read:web",), "entries"),
+    Case(CONFIG_ENTRY_APPLY, r.ConfigEntryRequest(op="upsert", kind="proxy-defaults", entry={}), ("operator:write",)),
     Case(
-        methods.CONFIG_ENTRY_APPLY,
+        CONFIG_ENTRY_APPLY,
         r.ConfigEntryRequest(op="upsert", kind="service-resolver", name="a", entry={"Redirect": {"Service": "b"}}),
         ("service:write:a", "service:read:b"),
     ),
-    Case(methods.DISCOVERY_CHAIN_GET, r.DiscoveryChainRequest(name="web"), ("service:read:web",)),
-    Case(methods.INTENTION_LIST, r.DCSpecificRequest(), ("intention:read:db",), "intentions"),
-    Case(methods.INTENTION_GET, r.IntentionQueryRequest(intention_id="{intention}"), ("intention:read:web",)),
+    Case(DISCOVERY_CHAIN_GET, DiscoveryChainRequest(name="web"), ("service:read:web",)),
+    Case(INTENTION_LIST, r.DCSpecificRequest(), ("intention:read:db",), "intentions"),
+    Case(INTENTION_GET, IntentionQueryRequest(intention_id="{intention}"), ("intention:read:web",)),
     Case(
-        methods.INTENTION_MATCH,
-        r.IntentionQueryRequest(match=r.IntentionQueryMatch("destination", [r.IntentionMatchEntry(name="db")])),
+        INTENTION_MATCH,
+        IntentionQueryRequest(match=IntentionQueryMatch("destination", [IntentionMatchEntry(name="db")])),
         ("intention:read:db",),
     ),
     Case(
-        methods.INTENTION_CHECK,
-        r.IntentionQueryRequest(check=r.IntentionQueryCheck(source_name="web", destination_name="db")),
+        INTENTION_CHECK,
+        IntentionQueryRequest(check=IntentionQueryCheck(source_name="web", destination_name="db")),
         ("service:read:db",),
     ),
     Case(
-        methods.INTENTION_APPLY,
-        r.IntentionRequest(op="update", intention=replace(INTENTION, id="{intention}", destination_name="db2")),
+        INTENTION_APPLY,
+        IntentionRequest(op="update", intention=replace(INTENTION, id="{intention}", destination_name="db2")),
         ("intention:write:db", "intention:write:db2"),
     ),
     Case(methods.OPERATOR_RAFT_GET_CONFIGURATION, r.DCSpecificRequest(), ("operator:read",)),
@@ -238,9 +276,9 @@ async def _create_objects(server: Server) -> None:
     server.ids["query"] = await server.call(methods.PREPARED_QUERY_APPLY, r.PreparedQueryRequest(op="create", query=QUERY))
     public = replace(QUERY, name="public", token="")
     await server.call(methods.PREPARED_QUERY_APPLY, r.PreparedQueryRequest(op="create", query=public))
-    server.ids["intention"] = await server.call(methods.INTENTION_APPLY, r.IntentionRequest(op="create", intention=INTENTION))
+    server.ids["intention"] = await server.call(INTENTION_APPLY, IntentionRequest(op="create", intention=INTENTION))
     entry = r.ConfigEntryRequest(op="upsert", kind="service-defaults", name="web", entry={"Protocol": "tcp"})
-    await server.call(methods.CONFIG_ENTRY_APPLY, entry)
+    await server.call(CONFIG_ENTRY_APPLY, entry)
 
 
 def _read(reply: Any, field: str) -> Any:

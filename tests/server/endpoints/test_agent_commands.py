@@ -6,9 +6,14 @@ from pathlib import Path
 
 import pytest
 
-from discovery.model import agent_commands as a
-from discovery.model import methods
-from discovery.model.commands import AgentCommandChange
+from discovery.features.agent_commands import schema as a
+from discovery.features.agent_commands.schema import (
+    AGENT_COMMAND_REPORT,
+    AGENT_COMMAND_SEND,
+    AGENT_COMMAND_TAKE,
+    AGENT_COMMAND_WAIT,
+    AgentCommandChange,
+)
 from discovery.model.requests import NodeSpecificRequest
 from discovery.model.server_members import FAILED
 from discovery.state.store import StateStore
@@ -25,22 +30,22 @@ async def server(tmp_path: Path) -> AsyncIterator[Node]:
 
 
 async def send(server: Node, node: str = "n1") -> a.CommandResult:
-    return await server.call(methods.AGENT_COMMAND_SEND, a.SendRequest(node=node, command=COMMAND))
+    return await server.call(AGENT_COMMAND_SEND, a.SendRequest(node=node, command=COMMAND))
 
 
 async def take(server: Node) -> list[a.TakenCommand]:
-    return (await server.call(methods.AGENT_COMMAND_TAKE, a.TakeRequest(node="n1"))).commands
+    return (await server.call(AGENT_COMMAND_TAKE, a.TakeRequest(node="n1"))).commands
 
 
 async def test_command_is_delivered_once_and_reported_by_its_node(server: Node) -> None:
     sending = asyncio.create_task(send(server))
-    await server.call(methods.AGENT_COMMAND_WAIT, NodeSpecificRequest(node="n1", min_query_index=a.NO_COMMANDS_INDEX))
+    await server.call(AGENT_COMMAND_WAIT, NodeSpecificRequest(node="n1", min_query_index=a.NO_COMMANDS_INDEX))
     first, second = await asyncio.gather(take(server), take(server))
     (taken,) = first + second
     assert 0 < taken.remaining_seconds < 30
     for node in ("n2", "n1", "n1"):
         report = a.ReportRequest(node=node, id=taken.stored.id, result=a.CommandResult(error=node))
-        await server.call(methods.AGENT_COMMAND_REPORT, report)
+        await server.call(AGENT_COMMAND_REPORT, report)
     assert (await sending).error == "n1"
     assert not server.server.store.agent_commands.table.rows
 

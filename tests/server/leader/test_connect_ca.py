@@ -10,8 +10,11 @@ import pytest
 from discovery.features.mesh.ca import certificates
 from discovery.features.mesh.ca.identity import agent_uri, service_uri
 from discovery.features.mesh.leader.connect_ca import AuthorityOptions
-from discovery.model import methods
-from discovery.model.connect import (
+from discovery.features.mesh.schema import (
+    CONNECT_CA_CONFIGURATION_GET,
+    CONNECT_CA_CONFIGURATION_SET,
+    CONNECT_CA_ROOTS,
+    CONNECT_CA_SIGN,
     CaConfiguration,
     CaConfigurationRequest,
     CaRoot,
@@ -30,18 +33,18 @@ OPTIONS = AuthorityOptions({"LeafCertTTL": "48h"})
 
 
 async def read_roots(node: Node, **options: Any) -> CaRoots:
-    return await node.call(methods.CONNECT_CA_ROOTS, DCSpecificRequest(**options))
+    return await node.call(CONNECT_CA_ROOTS, DCSpecificRequest(**options))
 
 
 async def sign(node: Node, service: str = "web", **fields: Any) -> IssuedCertificate:
     domain = (await read_roots(node)).trust_domain
     csr, _ = certificates.create_signing_request(service_uri(domain, "dc1", service))
-    return await node.call(methods.CONNECT_CA_SIGN, CaSignRequest(csr=csr, **fields))
+    return await node.call(CONNECT_CA_SIGN, CaSignRequest(csr=csr, **fields))
 
 
 async def configure(node: Node, provider: str = "consul", **config: Any) -> None:
     request = CaConfigurationRequest(config=CaConfiguration(provider=provider, config=config))
-    await node.call(methods.CONNECT_CA_CONFIGURATION_SET, request)
+    await node.call(CONNECT_CA_CONFIGURATION_SET, request)
 
 
 def active(roots: CaRoots) -> CaRoot:
@@ -74,7 +77,7 @@ async def test_rotation_wakes_clients_and_keeps_old_ones_working(tmp_path: Path,
         assert (len(after.roots or ()), after.trust_domain) == (2, before.trust_domain)
         for trusted in (active(before), active(after)):
             assert "chain.pem: OK" in verify(tmp_path, trusted.root_cert, leaf.cert_pem, leaf.valid_after + 10**11)
-        shown = await node.call(methods.CONNECT_CA_CONFIGURATION_GET, DCSpecificRequest())
+        shown = await node.call(CONNECT_CA_CONFIGURATION_GET, DCSpecificRequest())
         assert shown.config == {"PrivateKey": "hidden"}
         # A client that changes one setting sends the others back as it has read them.
         await configure(node, **shown.config, LeafCertTTL="24h")
@@ -155,9 +158,9 @@ async def test_certificate_needs_write_access_to_its_subject(tmp_path: Path) -> 
             csr, _ = certificates.create_signing_request(uri)
             await tokens.grant("other", "service:write:db", "node:write:n2", "service:read:web", "node:read:n1")
             with pytest.raises(DiscoveryError, match="Permission denied"):
-                await node.call(methods.CONNECT_CA_SIGN, CaSignRequest(csr=csr, token="other"))
+                await node.call(CONNECT_CA_SIGN, CaSignRequest(csr=csr, token="other"))
             await tokens.grant("owner", permission)
-            assert (await node.call(methods.CONNECT_CA_SIGN, CaSignRequest(csr=csr, token="owner"))).cert_pem
+            assert (await node.call(CONNECT_CA_SIGN, CaSignRequest(csr=csr, token="owner"))).cert_pem
 
 
 @pytest.mark.parametrize(
@@ -176,5 +179,5 @@ async def test_foreign_subject_is_refused(tmp_path: Path, uri: str, text: str) -
         domain = (await read_roots(node)).trust_domain
         csr, _ = certificates.create_signing_request(uri.format(domain=domain))
         with pytest.raises(DiscoveryError) as error:
-            await node.call(methods.CONNECT_CA_SIGN, CaSignRequest(csr=csr))
+            await node.call(CONNECT_CA_SIGN, CaSignRequest(csr=csr))
         assert error.value.text == text.format(domain=domain)

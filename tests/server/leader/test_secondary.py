@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from discovery.acl.settings import AccessOptions
 from discovery.features.mesh.leader.connect_ca import AuthorityOptions
-from discovery.model import methods
+from discovery.features.mesh.schema import CONFIG_ENTRY_APPLY
 from discovery.model.errors import DiscoveryError, NoPathToDatacenter, RequestFailed
 from discovery.model.requests import ConfigEntryRequest
 from discovery.server.endpoints.datacenters import Datacenters
@@ -53,7 +53,7 @@ async def link(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
 
 async def write(node: Node, kind: str, op: str = "upsert", **fields: Any) -> None:
     entry = {"Kind": kind, "Name": "db", **fields}
-    await node.call(methods.CONFIG_ENTRY_APPLY, ConfigEntryRequest(op=op, kind=kind, name="db", entry=entry))
+    await node.call(CONFIG_ENTRY_APPLY, ConfigEntryRequest(op=op, kind=kind, name="db", entry=entry))
 
 
 def read(node: Node, kind: str) -> dict[str, Any]:

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from discovery.model.errors import RequestFailed
-from discovery.model.methods import KVS_APPLY, KVS_LIST, METHODS, Method
+from discovery.model.methods import KVS_APPLY, KVS_LIST, Method
 from discovery.model.records import DirEntry
 from discovery.model.requests import KVSRequest
 from discovery.transport.connection_types import RPC_MULTIPLEXED
@@ -16,6 +16,7 @@ from discovery.transport.listener import Listener
 from discovery.transport.rpc.batches import BATCH, MAX_BYTES, MAX_WRITES, BatchClient, BatchRequest, BatchServer
 from discovery.transport.rpc.client import NoReply, RpcError, RpcPool
 from discovery.transport.rpc.server import RpcServer
+from tests.schema import METHODS
 
 from .helpers import open_pool, start_listener
 
@@ -30,7 +31,7 @@ class Peers:
         self.calls: list[int] = []
         self.values: list[bytes | None] = []
         self.client = BatchClient(pool, 10)
-        self._server = BatchServer(self._execute, self._execute_many)
+        self._server = BatchServer(METHODS, self._execute, self._execute_many)
 
     async def dispatch(self, method: Method[Any, Any], request: Any) -> object:
         self.calls.append(len(request.bodies) if method is BATCH else 1)

@@ -21,7 +21,6 @@ from discovery.model.errors import (
     RemoteError,
     RequestFailed,
 )
-from discovery.model.methods import METHODS
 from discovery.model.records import DirEntry
 from discovery.transport import connection_types
 from discovery.transport.dialer import Dialer
@@ -32,6 +31,7 @@ from discovery.transport.rpc.forwarder import Forwarder, LeaderForwarder, Server
 from discovery.transport.rpc.server import RpcServer
 from discovery.transport.tls import Tls, TlsOptions
 from tests.archives import MemorySink
+from tests.schema import METHODS
 from tests.transport.certificates import Authority
 
 READ = r.KeyRequest(key="a")

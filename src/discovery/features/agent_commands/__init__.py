@@ -4,6 +4,11 @@ from typing import Final
 
 from discovery.model.feature import Feature
 
+from . import schema
+
 FEATURE: Final = Feature(
     package=__name__,
+    commands=(schema.AgentCommandChange,),
+    methods=(schema.AGENT_COMMAND_SEND, schema.AGENT_COMMAND_WAIT, schema.AGENT_COMMAND_TAKE, schema.AGENT_COMMAND_REPORT),
+    capabilities=(schema.AGENT_COMMANDS,),
 )

@@ -3,9 +3,10 @@
 from msgspec.structs import replace
 
 from discovery.acl.permissions import NODE, SERVICE, Access
-from discovery.model.agent_commands import SendRequest
 from discovery.server.access.call import Call
 from discovery.server.access.catalog_writes import require_on_node
+
+from .schema import SendRequest
 
 
 def check_node(call: Call) -> None:

@@ -9,9 +9,8 @@ from typing import Any, Final
 from discovery.acl.identity import is_refusal
 from discovery.acl.settings import TokenSlots
 from discovery.config.options import Options
+from discovery.features.agent_commands.schema import AGENT_COMMAND_REPORT, AGENT_COMMAND_TAKE, AGENT_COMMAND_WAIT, AGENT_COMMANDS
 from discovery.http.routes import is_blocked
-from discovery.model import agent_commands as a
-from discovery.model import capabilities as features
 from discovery.model import methods
 from discovery.model.agent import CheckRun, LocalServices
 from discovery.model.errors import DiscoveryError
@@ -19,6 +18,8 @@ from discovery.model.requests import NodeSpecificRequest
 from discovery.model.server_members import ALIVE, Member, find_servers
 from discovery.tasks import BackgroundTasks
 from discovery.telemetry import fields
+
+from . import schema as a
 
 _log = logging.getLogger(__name__)
 
@@ -90,13 +91,13 @@ class CommandReceiver:
 
     def _has_capable_servers(self) -> bool:
         servers = [server for server in find_servers(self._members(), self._datacenter) if server.status == ALIVE]
-        return bool(servers) and all(features.AGENT_COMMANDS.name in server.features for server in servers)
+        return bool(servers) and all(AGENT_COMMANDS.name in server.features for server in servers)
 
     async def _receive(self) -> None:
         query = NodeSpecificRequest(
             node=self._node, min_query_index=self._refused_index, max_query_time=_WAIT_NS, allow_stale=True
         )
-        index = (await self._call(methods.AGENT_COMMAND_WAIT, query)).index
+        index = (await self._call(AGENT_COMMAND_WAIT, query)).index
         if index == self._refused_index:
             return
         self._refused_index = a.NO_COMMANDS_INDEX
@@ -112,7 +113,7 @@ class CommandReceiver:
     async def _take(self) -> None:
         # The time of the call counts towards the age, because the reply may have been delayed.
         started = time.monotonic()
-        reply = await self._call(methods.AGENT_COMMAND_TAKE, a.TakeRequest(node=self._node, token=self._tokens.node_token))
+        reply = await self._call(AGENT_COMMAND_TAKE, a.TakeRequest(node=self._node, token=self._tokens.node_token))
         for taken in reply.commands:
             self._tasks.spawn(self._execute_and_report(taken.stored, started + taken.remaining_seconds))
 
@@ -132,7 +133,7 @@ class CommandReceiver:
             result = a.CommandResult(error=f"The agent cannot store the change: {error}", status=500)
         report = a.ReportRequest(node=self._node, token=self._tokens.node_token, id=stored.id, result=result)
         try:
-            await self._call(methods.AGENT_COMMAND_REPORT, report)
+            await self._call(AGENT_COMMAND_REPORT, report)
         except DiscoveryError as error:
             _log.warning("result of a command not reported", extra=fields(action=stored.command.action, error=error))
 

@@ -7,10 +7,14 @@ import uuid
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from discovery.model import agent_commands as a
-from discovery.model import capabilities as features
-from discovery.model import methods
-from discovery.model.commands import AgentCommandChange
+from discovery.features.agent_commands.schema import (
+    AGENT_COMMAND_REPORT,
+    AGENT_COMMAND_SEND,
+    AGENT_COMMAND_TAKE,
+    AGENT_COMMAND_WAIT,
+    AGENT_COMMANDS,
+    AgentCommandChange,
+)
 from discovery.model.errors import DiscoveryError, InvalidRequest, NotFound
 from discovery.model.identifiers import fold
 from discovery.model.requests import Empty, NodeSpecificRequest, QueryMeta
@@ -20,6 +24,8 @@ from discovery.server.endpoints.dispatch import Dispatcher
 from discovery.server.endpoints.replies import build_reply
 from discovery.server.replication.replica import Replica
 from discovery.state.store import StateStore
+
+from . import schema as a
 
 _MAX_PENDING: Final = 1024
 
@@ -56,10 +62,10 @@ class AgentCommandEndpoints:
         self._pending: dict[str, _PendingCommand] = {}
 
     def add_to(self, dispatcher: Dispatcher) -> None:
-        dispatcher.add_endpoint(methods.AGENT_COMMAND_SEND, self._send)
-        dispatcher.add_endpoint(methods.AGENT_COMMAND_WAIT, self._wait, allow_stale=True)
-        dispatcher.add_endpoint(methods.AGENT_COMMAND_TAKE, self._take)
-        dispatcher.add_endpoint(methods.AGENT_COMMAND_REPORT, self._report)
+        dispatcher.add_endpoint(AGENT_COMMAND_SEND, self._send)
+        dispatcher.add_endpoint(AGENT_COMMAND_WAIT, self._wait, allow_stale=True)
+        dispatcher.add_endpoint(AGENT_COMMAND_TAKE, self._take)
+        dispatcher.add_endpoint(AGENT_COMMAND_REPORT, self._report)
 
     async def _send(self, request: a.SendRequest) -> a.CommandResult:
         try:
@@ -93,7 +99,7 @@ class AgentCommandEndpoints:
         if member.status != ALIVE:
             status = STATUS_NAMES.get(member.status, "unknown")
             raise DiscoveryError(f'The agent of node "{node}" has the status "{status}". Start it and try again.', status=503)
-        if features.AGENT_COMMANDS.name not in parse_features(member):
+        if AGENT_COMMANDS.name not in parse_features(member):
             raise InvalidRequest(
                 f'Node "{node}" runs Consul or an older release, which takes no commands through other agents. '
                 "Run the command on that node, or upgrade its agent."

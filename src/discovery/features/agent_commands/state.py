@@ -4,11 +4,12 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
-from discovery.model.agent_commands import NO_COMMANDS_INDEX, StoredCommand
-from discovery.model.commands import AgentCommandChange
+from discovery.features.agent_commands.schema import AgentCommandChange
 from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult, Topic
 from discovery.state.tables import Changes, Index, Table
+
+from .schema import NO_COMMANDS_INDEX, StoredCommand
 
 
 def _node_topic(node: str) -> Topic:

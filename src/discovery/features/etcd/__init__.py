@@ -4,6 +4,11 @@ from typing import Final
 
 from discovery.model.feature import Feature
 
+from . import schema
+
 FEATURE: Final = Feature(
     package=__name__,
+    commands=(schema.Etcd,),
+    methods=(schema.ETCD_WRITE, schema.ETCD_LEASES, schema.ETCD_MEMBER),
+    capabilities=(schema.ETCD,),
 )

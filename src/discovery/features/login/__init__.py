@@ -4,6 +4,20 @@ from typing import Final
 
 from discovery.model.feature import Feature
 
+from . import schema
+
 FEATURE: Final = Feature(
     package=__name__,
+    methods=(
+        schema.ACL_AUTH_METHOD_READ,
+        schema.ACL_AUTH_METHOD_SET,
+        schema.ACL_AUTH_METHOD_DELETE,
+        schema.ACL_AUTH_METHOD_LIST,
+        schema.ACL_BINDING_RULE_READ,
+        schema.ACL_BINDING_RULE_SET,
+        schema.ACL_BINDING_RULE_DELETE,
+        schema.ACL_BINDING_RULE_LIST,
+        schema.ACL_LOGIN,
+        schema.ACL_LOGOUT,
+    ),
 )

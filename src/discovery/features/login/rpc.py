@@ -11,8 +11,34 @@ from msgspec.structs import replace
 
 from discovery.acl.identity import Identity, PermissionDenied, TokenUnknown
 from discovery.acl.rules import quote
+from discovery.features.login.schema import (
+    ACL_AUTH_METHOD_DELETE,
+    ACL_AUTH_METHOD_LIST,
+    ACL_AUTH_METHOD_READ,
+    ACL_AUTH_METHOD_SET,
+    ACL_BINDING_RULE_DELETE,
+    ACL_BINDING_RULE_LIST,
+    ACL_BINDING_RULE_READ,
+    ACL_BINDING_RULE_SET,
+    ACL_LOGIN,
+    ACL_LOGOUT,
+    AuthMethodDeleteRequest,
+    AuthMethodListRequest,
+    AuthMethodListResponse,
+    AuthMethodReadRequest,
+    AuthMethodResponse,
+    AuthMethodSetRequest,
+    AuthMethodStub,
+    BindingRuleDeleteRequest,
+    BindingRuleListRequest,
+    BindingRuleListResponse,
+    BindingRuleReadRequest,
+    BindingRuleResponse,
+    BindingRuleSetRequest,
+    LoginRequest,
+    LogoutRequest,
+)
 from discovery.model import acl as a
-from discovery.model import methods
 from discovery.model.acl import AuthMethod, BindingRule
 from discovery.model.commands import AclDelete, AclSet
 from discovery.model.duration import Duration
@@ -41,35 +67,35 @@ class LoginEndpoints:
         self._log = log
 
     def add_to(self, dispatcher: Dispatcher) -> None:
-        dispatcher.add_endpoint(methods.ACL_AUTH_METHOD_READ, self._read_method, allow_stale=True)
-        dispatcher.add_endpoint(methods.ACL_AUTH_METHOD_LIST, self._list_methods, allow_stale=True)
-        dispatcher.add_endpoint(methods.ACL_AUTH_METHOD_SET, self._set_method)
-        dispatcher.add_endpoint(methods.ACL_AUTH_METHOD_DELETE, self._delete_method)
-        dispatcher.add_endpoint(methods.ACL_BINDING_RULE_READ, self._read_rule, allow_stale=True)
-        dispatcher.add_endpoint(methods.ACL_BINDING_RULE_LIST, self._list_rules, allow_stale=True)
-        dispatcher.add_endpoint(methods.ACL_BINDING_RULE_SET, self._set_rule)
-        dispatcher.add_endpoint(methods.ACL_BINDING_RULE_DELETE, self._delete_rule)
-        dispatcher.add_endpoint(methods.ACL_LOGIN, self._log_in)
-        dispatcher.add_endpoint(methods.ACL_LOGOUT, self._log_out)
+        dispatcher.add_endpoint(ACL_AUTH_METHOD_READ, self._read_method, allow_stale=True)
+        dispatcher.add_endpoint(ACL_AUTH_METHOD_LIST, self._list_methods, allow_stale=True)
+        dispatcher.add_endpoint(ACL_AUTH_METHOD_SET, self._set_method)
+        dispatcher.add_endpoint(ACL_AUTH_METHOD_DELETE, self._delete_method)
+        dispatcher.add_endpoint(ACL_BINDING_RULE_READ, self._read_rule, allow_stale=True)
+        dispatcher.add_endpoint(ACL_BINDING_RULE_LIST, self._list_rules, allow_stale=True)
+        dispatcher.add_endpoint(ACL_BINDING_RULE_SET, self._set_rule)
+        dispatcher.add_endpoint(ACL_BINDING_RULE_DELETE, self._delete_rule)
+        dispatcher.add_endpoint(ACL_LOGIN, self._log_in)
+        dispatcher.add_endpoint(ACL_LOGOUT, self._log_out)
 
     # --- Auth methods -------------------------------------------------------------------------------------------------
 
-    async def _read_method(self, request: a.AuthMethodReadRequest) -> a.AuthMethodResponse:
+    async def _read_method(self, request: AuthMethodReadRequest) -> AuthMethodResponse:
         def read(_: Identity | None) -> QueryResult[AuthMethod | None]:
             acl = self._service.acl
             return acl.read(acl.auth_methods.rows.get(fold(request.auth_method_name)), AUTH_METHODS)
 
-        return await self._service.reply(a.AuthMethodResponse, request, "auth_method", read)
+        return await self._service.reply(AuthMethodResponse, request, "auth_method", read)
 
-    async def _list_methods(self, request: a.AuthMethodListRequest) -> a.AuthMethodListResponse:
-        def read(_: Identity | None) -> QueryResult[list[a.AuthMethodStub]]:
-            rows, names = self._service.acl.auth_methods.rows, a.AuthMethodStub.__struct_fields__
-            stubs = [a.AuthMethodStub(**{name: getattr(rows[key], name) for name in names}) for key in sorted(rows)]
+    async def _list_methods(self, request: AuthMethodListRequest) -> AuthMethodListResponse:
+        def read(_: Identity | None) -> QueryResult[list[AuthMethodStub]]:
+            rows, names = self._service.acl.auth_methods.rows, AuthMethodStub.__struct_fields__
+            stubs = [AuthMethodStub(**{name: getattr(rows[key], name) for name in names}) for key in sorted(rows)]
             return self._service.acl.read(stubs, AUTH_METHODS)
 
-        return await self._service.reply(a.AuthMethodListResponse, request, "auth_methods", read)
+        return await self._service.reply(AuthMethodListResponse, request, "auth_methods", read)
 
-    async def _set_method(self, request: a.AuthMethodSetRequest) -> AuthMethod:
+    async def _set_method(self, request: AuthMethodSetRequest) -> AuthMethod:
         await self._service.authorize(request, WRITE)
         method: AuthMethod
         (method,) = await self._service.write(AclSet(auth_methods=[await self._complete_method(request.auth_method)]))
@@ -102,7 +128,7 @@ class LoginEndpoints:
             raise InvalidRequest("Invalid Auth Method: TokenLocality should be one of 'local' or 'global'")
         return replace(method, max_token_ttl=ttl or None)
 
-    async def _delete_method(self, request: a.AuthMethodDeleteRequest) -> bool:
+    async def _delete_method(self, request: AuthMethodDeleteRequest) -> bool:
         """Delete a method with its rules and tokens."""
         await self._service.authorize(request, WRITE)
         if fold(request.auth_method_name) in self._service.acl.auth_methods.rows:
@@ -111,25 +137,25 @@ class LoginEndpoints:
 
     # --- Binding rules ------------------------------------------------------------------------------------------------
 
-    async def _read_rule(self, request: a.BindingRuleReadRequest) -> a.BindingRuleResponse:
+    async def _read_rule(self, request: BindingRuleReadRequest) -> BindingRuleResponse:
         def read(_: Identity | None) -> QueryResult[BindingRule | None]:
             require_uuid(request.binding_rule_id, "acl binding rule")
             return self._service.acl.read(self._service.acl.binding_rules.rows.get(request.binding_rule_id), BINDING_RULES)
 
-        return await self._service.reply(a.BindingRuleResponse, request, "binding_rule", read)
+        return await self._service.reply(BindingRuleResponse, request, "binding_rule", read)
 
     def _rules_of(self, method: str) -> list[BindingRule]:
         """Return the rules of a method, or all if it is empty."""
         rows, method = self._service.acl.binding_rules.rows, fold(method)
         return [rows[rule_id] for rule_id in sorted(rows) if method in ("", fold(rows[rule_id].auth_method))]
 
-    async def _list_rules(self, request: a.BindingRuleListRequest) -> a.BindingRuleListResponse:
+    async def _list_rules(self, request: BindingRuleListRequest) -> BindingRuleListResponse:
         def read(_: Identity | None) -> QueryResult[list[BindingRule]]:
             return self._service.acl.read(self._rules_of(request.auth_method), BINDING_RULES)
 
-        return await self._service.reply(a.BindingRuleListResponse, request, "binding_rules", read)
+        return await self._service.reply(BindingRuleListResponse, request, "binding_rules", read)
 
-    async def _set_rule(self, request: a.BindingRuleSetRequest) -> BindingRule:
+    async def _set_rule(self, request: BindingRuleSetRequest) -> BindingRule:
         await self._service.authorize(request, WRITE)
         rule: BindingRule
         (rule,) = await self._service.write(AclSet(binding_rules=[await self._complete_rule(request.binding_rule)]))
@@ -155,7 +181,7 @@ class LoginEndpoints:
         await check_rule(rule, method)
         return replace(rule, id=rule.id or str(uuid.uuid4()))
 
-    async def _delete_rule(self, request: a.BindingRuleDeleteRequest) -> bool:
+    async def _delete_rule(self, request: BindingRuleDeleteRequest) -> bool:
         await self._service.authorize(request, WRITE)
         require_uuid(request.binding_rule_id, "acl binding rule")
         if request.binding_rule_id in self._service.acl.binding_rules.rows:
@@ -164,12 +190,12 @@ class LoginEndpoints:
 
     # --- Login and logout ---------------------------------------------------------------------------------------------
 
-    async def _log_in(self, request: a.LoginRequest) -> a.AclToken:
+    async def _log_in(self, request: LoginRequest) -> a.AclToken:
         """Create a token with the permissions that the binding rules grant. Without any, the login is refused."""
         service, login = self._service, request.auth
         service.require_enabled()
         if not service.has_local_tokens:
-            return await service.forward_to_primary(methods.ACL_LOGIN, request)
+            return await service.forward_to_primary(ACL_LOGIN, request)
         method = service.acl.auth_methods.rows.get(fold(login.auth_method))
         if method is None:
             raise TokenUnknown
@@ -194,18 +220,18 @@ class LoginEndpoints:
         self._log.info("token created by login", extra=fields(auth_method=method.name, accessor=stored.accessor))
         return service.acl.show_token(stored)
 
-    async def _log_out(self, request: a.LogoutRequest) -> bool:
+    async def _log_out(self, request: LogoutRequest) -> bool:
         """Delete the caller's token, which must come from a login."""
         service = self._service
         service.require_enabled()
         if not request.token:
             raise TokenUnknown
         if not service.has_local_tokens:
-            return await service.forward_to_primary(methods.ACL_LOGOUT, request)
+            return await service.forward_to_primary(ACL_LOGOUT, request)
         token = service.find_caller(request)
         if not token.auth_method:
             raise PermissionDenied("Permission denied")
         if not (token.local or service.is_primary):
-            return await service.forward_to_primary(methods.ACL_LOGOUT, request)
+            return await service.forward_to_primary(ACL_LOGOUT, request)
         await service.write(AclDelete(tokens=[token.accessor]))
         return True

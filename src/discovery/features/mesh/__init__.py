@@ -4,6 +4,26 @@ from typing import Final
 
 from discovery.model.feature import Feature
 
+from . import schema
+
 FEATURE: Final = Feature(
     package=__name__,
+    commands=(schema.ConfigEntryChange, schema.IntentionChange, schema.CaChange, schema.CaSerial, schema.ReplicationStart),
+    methods=(
+        schema.CONFIG_ENTRY_APPLY,
+        schema.CONFIG_ENTRY_LIST,
+        schema.DISCOVERY_CHAIN_GET,
+        schema.INTERNAL_MESH_CONFIGURATION,
+        schema.INTENTION_APPLY,
+        schema.INTENTION_GET,
+        schema.INTENTION_LIST,
+        schema.INTENTION_MATCH,
+        schema.INTENTION_CHECK,
+        schema.CONNECT_CA_ROOTS,
+        schema.CONNECT_CA_SIGN,
+        schema.CONNECT_CA_SIGN_INTERMEDIATE,
+        schema.CONNECT_CA_CONFIGURATION_GET,
+        schema.CONNECT_CA_CONFIGURATION_SET,
+    ),
+    capabilities=(schema.INTERMEDIATES, schema.ENTRY_REPLICATION),
 )

@@ -2,16 +2,24 @@
 
 from typing import Final
 
+from discovery.features.ui.schema import (
+    INTERNAL_NODE_HEALTH,
+    INTERNAL_RECENT_CHANGES,
+    INTERNAL_SERVICE_HEALTH,
+    INTERNAL_WRITE_ACCESS,
+    KVS_LOCKS,
+    KVS_SEARCH,
+)
 from discovery.http.endpoints.event_stream import parse_change_filters
 from discovery.http.openapi.operation import COMMON, CONSISTENCY, READ, documented
 from discovery.http.request.context import RequestContext
 from discovery.http.request.query_string import parse_uint
 from discovery.http.response.reply import Reply
-from discovery.model import methods
-from discovery.model import ui_reads as ui
 from discovery.model.errors import InvalidRequest
 from discovery.model.records import Record
 from discovery.model.requests import QueryOptions
+
+from . import schema as ui
 
 _DEFAULT_LIMIT: Final = 100
 _MAX_SEARCH_CHARACTERS: Final = 1024
@@ -61,7 +69,7 @@ class KeyMatchList(Record, frozen=True):
 @documented("Lists the services with the states of their instances.", params=(*READ, "since", "limit"), reply=ServiceHealthList)
 async def list_service_health(context: RequestContext) -> Reply:
     limit = _parse_limit(context) if context.params.get("limit") else None
-    reply = await context.call(methods.INTERNAL_SERVICE_HEALTH, _build_rows_request(context))
+    reply = await context.call(INTERNAL_SERVICE_HEALTH, _build_rows_request(context))
     rows, omitted = _limit_rows(reply.rows, limit) if limit else (reply.rows, None)
     body = ServiceHealthList(reply.index, reply.complete, rows, reply.removed, reply.failed_nodes, omitted)
     return await context.query_reply(body, reply)
@@ -76,7 +84,7 @@ def _limit_rows(rows: list[ui.HealthRow], limit: int) -> tuple[list[ui.HealthRow
 
 @documented("Lists the nodes with the states of their instances.", params=(*READ, "since"), reply=NodeHealthList)
 async def list_node_health(context: RequestContext) -> Reply:
-    reply = await context.call(methods.INTERNAL_NODE_HEALTH, _build_rows_request(context))
+    reply = await context.call(INTERNAL_NODE_HEALTH, _build_rows_request(context))
     return await context.query_reply(NodeHealthList(reply.index, reply.complete, reply.rows, reply.removed), reply)
 
 
@@ -92,7 +100,7 @@ def _build_rows_request(context: RequestContext) -> ui.HealthRowsRequest:
 async def list_changes(context: RequestContext) -> Reply:
     since, limit = _parse_number(context, "since", 0), _parse_limit(context)
     request = ui.RecentChangesRequest(since=since, limit=limit, **parse_change_filters(context), **context.query_options())
-    reply = await context.call(methods.INTERNAL_RECENT_CHANGES, request)
+    reply = await context.call(INTERNAL_RECENT_CHANGES, request)
     return await context.query_reply(RecentChangeList(reply.index, reply.changes), reply)
 
 
@@ -102,20 +110,20 @@ async def search_keys(context: RequestContext) -> Reply:
     if not 0 < len(text) <= _MAX_SEARCH_CHARACTERS:
         raise InvalidRequest(f"Invalid q: the text to search for must have 1 to {_MAX_SEARCH_CHARACTERS} characters")
     request = ui.KeySearchRequest(text=text, prefix=prefix, limit=_parse_limit(context), **context.query_options())
-    reply = await context.call(methods.KVS_SEARCH, request)
+    reply = await context.call(KVS_SEARCH, request)
     return await context.query_reply(KeyMatchList(reply.matches, reply.truncated), reply)
 
 
 @documented("Lists the locked keys with their sessions.", params=(*COMMON, *CONSISTENCY), reply=dict[str, list[ui.HeldLock]])
 async def list_locks(context: RequestContext) -> Reply:
-    reply = await context.call(methods.KVS_LOCKS, QueryOptions(**context.query_options()))
+    reply = await context.call(KVS_LOCKS, QueryOptions(**context.query_options()))
     return await context.query_reply({"Locks": reply.locks}, reply)
 
 
 @documented("Returns whether the token may write anything.", params=COMMON, reply=ui.WriteAccess)
 async def read_permissions(context: RequestContext) -> Reply:
     request = QueryOptions(allow_stale=True, **context.request_fields())
-    return context.json_reply(await context.call(methods.INTERNAL_WRITE_ACCESS, request))
+    return context.json_reply(await context.call(INTERNAL_WRITE_ACCESS, request))
 
 
 def _parse_limit(context: RequestContext) -> int:

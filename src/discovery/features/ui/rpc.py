@@ -7,6 +7,14 @@ from typing import TYPE_CHECKING, Any, Final
 
 from discovery.acl.resolver import Identities
 from discovery.acl.settings import AccessOptions
+from discovery.features.ui.schema import (
+    INTERNAL_NODE_HEALTH,
+    INTERNAL_RECENT_CHANGES,
+    INTERNAL_SERVICE_HEALTH,
+    INTERNAL_WRITE_ACCESS,
+    KVS_LOCKS,
+    KVS_SEARCH,
+)
 from discovery.model import methods
 from discovery.server.endpoints.blocking_queries import BlockingQueries
 from discovery.server.endpoints.dispatch import Dispatcher
@@ -24,12 +32,12 @@ _MANY_INSTANCES: Final = 5000
 _Handler = Callable[["UiReader", Any], Awaitable[Any]]
 
 _HANDLERS: Final[dict[methods.Method[Any, Any], _Handler]] = {
-    methods.INTERNAL_SERVICE_HEALTH: lambda reader, request: reader.list_services(request),
-    methods.INTERNAL_NODE_HEALTH: lambda reader, request: reader.list_nodes(request),
-    methods.INTERNAL_RECENT_CHANGES: lambda reader, request: reader.list_changes(request),
-    methods.INTERNAL_WRITE_ACCESS: lambda reader, request: reader.read_write_access(request),
-    methods.KVS_LOCKS: lambda reader, request: reader.list_locks(request),
-    methods.KVS_SEARCH: lambda reader, request: reader.search_keys(request),
+    INTERNAL_SERVICE_HEALTH: lambda reader, request: reader.list_services(request),
+    INTERNAL_NODE_HEALTH: lambda reader, request: reader.list_nodes(request),
+    INTERNAL_RECENT_CHANGES: lambda reader, request: reader.list_changes(request),
+    INTERNAL_WRITE_ACCESS: lambda reader, request: reader.read_write_access(request),
+    KVS_LOCKS: lambda reader, request: reader.list_locks(request),
+    KVS_SEARCH: lambda reader, request: reader.search_keys(request),
 }
 
 

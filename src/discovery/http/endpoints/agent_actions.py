@@ -2,13 +2,18 @@
 
 from typing import Final
 
+from discovery.features.agent_commands.schema import (
+    AGENT_COMMAND_SEND,
+    AgentCommand,
+    SendRequest,
+    parse_drain_seconds,
+    validate_command,
+)
 from discovery.http.openapi.operation import COMMON, documented
 from discovery.http.request.context import DONE, RequestContext
 from discovery.http.request.json_body import Decoder
 from discovery.http.response.reply import Reply
-from discovery.model import methods
 from discovery.model.agent import CheckRun
-from discovery.model.agent_commands import AgentCommand, SendRequest, parse_drain_seconds, validate_command
 from discovery.model.errors import DiscoveryError, RemoteError, RequestFailed
 
 _ERROR_STATUSES: Final = (400, 403, 404, 409, 429, 503, 504)
@@ -42,9 +47,7 @@ async def send_command(context: RequestContext) -> Reply:
     node, command = context.require_subpath("Missing node name"), await context.decode_body(_command_body)
     validate_command(command)
     try:
-        result = await context.call(
-            methods.AGENT_COMMAND_SEND, SendRequest(node=node, command=command, **context.request_fields())
-        )
+        result = await context.call(AGENT_COMMAND_SEND, SendRequest(node=node, command=command, **context.request_fields()))
     except RemoteError as error:
         if "rpc: can't find" not in error.text:
             raise

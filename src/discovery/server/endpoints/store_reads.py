@@ -9,6 +9,14 @@ from typing import Any, Final
 import msgspec
 
 from discovery.features.mesh.ca.identity import trust_domain
+from discovery.features.mesh.schema import (
+    CONFIG_ENTRY_LIST,
+    DISCOVERY_CHAIN_GET,
+    INTENTION_LIST,
+    DiscoveryChainRequest,
+    DiscoveryChainResponse,
+    IndexedIntentions,
+)
 from discovery.model import methods
 from discovery.model import requests as r
 from discovery.model.discovery_chain import Chain, ChainOverrides
@@ -128,7 +136,7 @@ def _node_service_list(store: StateStore, q: r.NodeSpecificRequest) -> QueryResu
     return store.node_service_list(q.node)
 
 
-def _read_chain(store: StateStore, q: r.DiscoveryChainRequest) -> QueryResult[Chain]:
+def _read_chain(store: StateStore, q: DiscoveryChainRequest) -> QueryResult[Chain]:
     authority = store.connect_ca.authority()
     domain = NO_TRUST_DOMAIN if authority.value is None else trust_domain(authority.value.cluster_id)
     chain_format = ChainFormat(domain, q.has_newer_format)
@@ -136,7 +144,7 @@ def _read_chain(store: StateStore, q: r.DiscoveryChainRequest) -> QueryResult[Ch
     return QueryResult(max(chain.index, authority.index), chain.value, (*chain.topics, *authority.topics))
 
 
-def _overrides(q: r.DiscoveryChainRequest) -> ChainOverrides:
+def _overrides(q: DiscoveryChainRequest) -> ChainOverrides:
     return ChainOverrides(
         override_mesh_gateway=q.override_mesh_gateway,
         override_protocol=q.override_protocol,
@@ -253,7 +261,7 @@ STORE_READS: Final[dict[str, StoreRead]] = {
     methods.CONFIG_ENTRY_GET: StoreRead(
         r.IndexedConfigEntries, "entries", lambda s, q: _as_list(s.config_entry_get(q.kind, q.name))
     ),
-    methods.CONFIG_ENTRY_LIST: StoreRead(r.IndexedConfigEntries, "entries", lambda s, q: s.config_entry_list(q.kind)),
-    methods.DISCOVERY_CHAIN_GET: StoreRead(r.DiscoveryChainResponse, "chain", _read_chain),
-    methods.INTENTION_LIST: StoreRead(r.IndexedIntentions, "intentions", lambda s, q: s.intention_list()),
+    CONFIG_ENTRY_LIST: StoreRead(r.IndexedConfigEntries, "entries", lambda s, q: s.config_entry_list(q.kind)),
+    DISCOVERY_CHAIN_GET: StoreRead(DiscoveryChainResponse, "chain", _read_chain),
+    INTENTION_LIST: StoreRead(IndexedIntentions, "intentions", lambda s, q: s.intention_list()),
 }

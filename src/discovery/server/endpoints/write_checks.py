@@ -11,13 +11,14 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from discovery.features.mesh.schema import ConfigEntryChange, Intention, IntentionChange, IntentionRequest
 from discovery.model import commands as c
 from discovery.model import requests as r
 from discovery.model.config_entries import SERVICE_INTENTIONS
 from discovery.model.duration import Duration, InvalidDuration
 from discovery.model.errors import InvalidRequest, RequestFailed
 from discovery.model.identifiers import fold
-from discovery.model.records import HealthCheck, Intention, PreparedQuery, Session, misuses_reserved_id
+from discovery.model.records import HealthCheck, PreparedQuery, Session, misuses_reserved_id
 from discovery.model.service_rules import format_errors
 from discovery.server.timestamps import current_time
 from discovery.state.lookup import require_uuid, validate_node_id
@@ -124,18 +125,18 @@ class WriteValidator:
         if self._store.query_get(query_id).value is None:
             raise InvalidRequest(f"Cannot modify non-existent prepared query: '{query_id}'")
 
-    def validate_config_entry(self, request: r.ConfigEntryRequest) -> c.ConfigEntryChange:
+    def validate_config_entry(self, request: r.ConfigEntryRequest) -> ConfigEntryChange:
         from discovery.features.mesh.entries.rules import normalize_config_entry
 
         if request.op in ("delete", "delete-cas"):
-            return c.ConfigEntryChange(replace(request, token=""))
+            return ConfigEntryChange(replace(request, token=""))
         name, entry = normalize_config_entry(request.kind, request.name, request.entry or {})
         if request.kind in ("control-plane-request-limit", "rate-limit") and entry.get("Mode") != "disabled":
             values = fields(kind=request.kind, name=name[:200])
             _log.warning("config entry has no effect and limits no request, use limits.request_limits instead", extra=values)
-        return c.ConfigEntryChange(replace(request, token="", name=name, entry=entry))
+        return ConfigEntryChange(replace(request, token="", name=name, entry=entry))
 
-    def validate_intention(self, request: r.IntentionRequest) -> c.IntentionChange:
+    def validate_intention(self, request: IntentionRequest) -> IntentionChange:
         intention = request.intention
         if intention is None:
             raise InvalidRequest("Must provide an intention")
@@ -147,13 +148,13 @@ class WriteValidator:
             intention = replace(intention, id=str(uuid.uuid4()), created_at=now)
         elif request.op == "upsert":
             intention = _normalize_named_intention(intention)
-        return c.IntentionChange(replace(request, token="", intention=intention))
+        return IntentionChange(replace(request, token="", intention=intention))
 
     def validate_autopilot(self, request: r.AutopilotSetRequest) -> c.AutopilotChange:
         return c.AutopilotChange(request.config, request.cas)
 
 
-def require_same_source(store: StateStore, request: r.IntentionRequest) -> None:
+def require_same_source(store: StateStore, request: IntentionRequest) -> None:
     """Refuse to replace the intention of `web` by one of `Web`, which does not apply to the connections of `web`."""
     intention = request.intention
     if intention is None or request.op != "upsert":

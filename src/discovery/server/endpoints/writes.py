@@ -5,6 +5,7 @@ import time
 from collections.abc import Callable
 from typing import Any, Final
 
+from discovery.features.mesh.schema import CONFIG_ENTRY_APPLY, INTENTION_APPLY
 from discovery.model import commands as c
 from discovery.model import methods
 from discovery.model.errors import DiscoveryError
@@ -19,7 +20,7 @@ from discovery.telemetry import Metrics
 from .lock_delays import LockDelays
 from .write_checks import WriteValidator, require_same_source
 
-_VALIDATED_IN_THREAD: Final = frozenset({methods.CONFIG_ENTRY_APPLY, methods.INTENTION_APPLY})
+_VALIDATED_IN_THREAD: Final = frozenset({CONFIG_ENTRY_APPLY, INTENTION_APPLY})
 """Methods whose validators import modules at their first use. They must not read the store."""
 
 
@@ -39,8 +40,8 @@ class WriteExecutor:
             methods.SESSION_APPLY: validator.validate_session,
             methods.TXN_APPLY: validator.validate_txn,
             methods.PREPARED_QUERY_APPLY: validator.validate_prepared_query,
-            methods.CONFIG_ENTRY_APPLY: validator.validate_config_entry,
-            methods.INTENTION_APPLY: validator.validate_intention,
+            CONFIG_ENTRY_APPLY: validator.validate_config_entry,
+            INTENTION_APPLY: validator.validate_intention,
             methods.OPERATOR_AUTOPILOT_SET_CONFIGURATION: validator.validate_autopilot,
         }
         self._durations = {
@@ -58,7 +59,7 @@ class WriteExecutor:
             await self._replica.finish_entry()
         validate = self.validators[method]
         if method in _VALIDATED_IN_THREAD:
-            if method == methods.INTENTION_APPLY:
+            if method == INTENTION_APPLY:
                 require_same_source(self._store, request)
             command = await asyncio.to_thread(validate, request)
         else:

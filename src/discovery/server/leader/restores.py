@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Iterator
 from typing import BinaryIO, Final
 
-from discovery.model import capabilities as features
+from discovery.features.interim import BY_NAME
 from discovery.model import commands as c
 from discovery.model.errors import DiscoveryError, NoLeader, OutcomeUnknown, RequestFailed
 from discovery.server.replication.replica import Replica
@@ -43,7 +43,7 @@ class Restores:
         """
         chunks, used_features = await asyncio.to_thread(_read_valid_state, archive)
         for name in used_features:
-            self._replica.hooks.require_feature(features.BY_NAME[name])
+            self._replica.hooks.require_feature(BY_NAME[name])
         async with self._lock:
             restore_id, term = str(uuid.uuid4()), self._replica.term
             proposed: deque[asyncio.Future[Result]] = deque()

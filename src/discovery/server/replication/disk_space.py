@@ -15,6 +15,7 @@ from typing import Final
 
 import msgspec
 
+from discovery.features.mesh.schema import ConfigEntryChange, IntentionChange
 from discovery.model import commands as c
 from discovery.model.errors import RequestFailed
 from discovery.tasks import BackgroundTasks, keep_running
@@ -153,9 +154,9 @@ def _needs_space(command: c.Command) -> bool:
             return change.op != "destroy"
         case c.PreparedQueryChange(request=change):
             return change.op != "delete"
-        case c.ConfigEntryChange(request=change):
+        case ConfigEntryChange(request=change):
             return change.op not in ("delete", "delete-cas")
-        case c.IntentionChange(request=change):
+        case IntentionChange(request=change):
             return change.op != "delete"
         case c.Txn(request=transaction):
             parts = (operation.kv or operation.node or operation.service for operation in transaction.ops)

@@ -8,7 +8,7 @@ import time
 from pathlib import Path
 from typing import NamedTuple
 
-from discovery.model import capabilities as features
+from discovery.features.interim import decode_block, encode_known, find_unknown
 from discovery.model import commands
 from discovery.model.identifiers import Address, ServerId
 from discovery.raft.core import Options as RaftOptions
@@ -173,13 +173,13 @@ def open_storage(directory: Path, server_id: ServerId, log: logging.Logger, *, i
 
 def _refuse_unknown_commands(log_store: LogStore, recovered: RecoveredState) -> None:
     """Raise `UnsupportedFormat` if this release could not apply the log. Only the first start after a rollback reads it."""
-    previous, known = (log_store.get_meta(_KNOWN_FEATURES) or b"").decode(), features.encode_known()
-    if unknown := features.find_unknown(previous.split()):
+    previous, known = (log_store.get_meta(_KNOWN_FEATURES) or b"").decode(), encode_known()
+    if unknown := find_unknown(previous.split()):
         applied = recovered.snapshot.index if recovered.snapshot else 0
         try:
             for entry in log_store.iterate(applied + 1):
                 if entry.kind is EntryKind.COMMAND:
-                    commands.decode_block(entry.data)
+                    decode_block(entry.data)
         except commands.UnknownCommand as error:
             raise UnsupportedFormat(f"{log_store.path} needs one of the features {', '.join(unknown)}: {error}") from None
     if previous != known:

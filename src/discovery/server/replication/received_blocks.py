@@ -7,6 +7,7 @@ commands are kept until the entry is applied.
 from collections.abc import Sequence
 from typing import Final
 
+from discovery.features.interim import decode_block
 from discovery.model import commands as c
 from discovery.raft.core import Raft
 from discovery.raft.errors import MalformedMessage
@@ -38,7 +39,7 @@ class ReceivedBlocks:
             self._bytes -= found[1]
             if found[0] == entry.term:
                 return found[2]
-        return c.decode_block(entry.data)
+        return decode_block(entry.data)
 
     def clear(self) -> None:
         self._blocks.clear()
@@ -46,7 +47,7 @@ class ReceivedBlocks:
 
     def _add(self, entry: Entry) -> None:
         try:
-            commands = c.decode_block(entry.data)
+            commands = decode_block(entry.data)
         except (ValueError, RecursionError) as error:
             raise MalformedMessage(f"entry {entry.index}@{entry.term} is not a block of known commands: {error}") from None
         replaced = self._blocks.pop(entry.index, None)

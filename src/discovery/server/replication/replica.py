@@ -21,6 +21,8 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
+from discovery.features.etcd.schema import Etcd
+from discovery.features.interim import BY_COMMAND, decode_block
 from discovery.model import capabilities as features
 from discovery.model import commands as c
 from discovery.model.errors import DiscoveryError, NoLeader, OutcomeUnknown, RequestFailed
@@ -375,13 +377,13 @@ class Replica:
             raise NoLeader
         if self.space.is_low or self.space.is_full:
             self._check_space(command)
-        if type(command) in features.BY_COMMAND:
-            self.hooks.require_feature(features.BY_COMMAND[type(command)])
+        if type(command) in BY_COMMAND:
+            self.hooks.require_feature(BY_COMMAND[type(command)])
         waiter = self._proposals.add(command)
         self._schedule()
         return waiter
 
-    def propose_keys(self, commands: Sequence[c.KV | c.Etcd]) -> "asyncio.Future[list[Result]]":
+    def propose_keys(self, commands: Sequence[c.KV | Etcd]) -> "asyncio.Future[list[Result]]":
         """Propose commands that fit into a block together, at the cost of one. If the call raises, none was proposed."""
         if not self.is_leader:
             raise NoLeader
@@ -844,7 +846,7 @@ class Replica:
 
         def read() -> bytes:
             (entry,) = log_store.read(index, index, READ_BYTES)
-            command = c.decode_block(entry.data)[position]
+            command = decode_block(entry.data)[position]
             assert isinstance(command, c.RestoreChunk)
             return command.data
 

@@ -8,13 +8,13 @@ Consul's servers do not know the method for batches. After they have refused it,
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Generator, Hashable, Sequence
+from collections.abc import Awaitable, Callable, Generator, Hashable, Mapping, Sequence
 from itertools import chain, repeat
 from typing import Any, Final, cast
 from weakref import WeakValueDictionary
 
 from discovery.model.errors import DiscoveryError, RequestFailed, get_client_status
-from discovery.model.methods import METHODS, Method
+from discovery.model.methods import Method
 from discovery.model.naming import always, new_list
 from discovery.model.records import Record
 from discovery.tasks import BackgroundTasks, client_address, run_in_steps, wait_while_growing
@@ -161,7 +161,8 @@ def _decode_outcomes(reply: BatchReply, method: Method[Any, Any], count: int) ->
 class BatchServer:
     """Adds batches, which `dispatch_many` executes, to the methods of `dispatch`."""
 
-    def __init__(self, dispatch: Dispatch, dispatch_many: DispatchMany) -> None:
+    def __init__(self, methods: Mapping[str, Method[Any, Any]], dispatch: Dispatch, dispatch_many: DispatchMany) -> None:
+        self._methods = methods
         self._dispatch = dispatch
         self._dispatch_many = dispatch_many
         self._decoding = asyncio.Lock()
@@ -172,7 +173,7 @@ class BatchServer:
         """Execute a batch or a single call, and return the reply. Raises `DiscoveryError`."""
         if method is not BATCH:
             return await self._dispatch(method, request)
-        method = _check_batch(request)
+        method = _check_batch(request, self._methods.get(request.method))
         async with self._slots.setdefault(client_address.get(), asyncio.Semaphore(_MAX_BATCHES_PER_CLIENT)):
             requests = await self._decode(method, request.bodies)
             outcomes = await self._dispatch_many(method, requests)
@@ -213,9 +214,8 @@ def _describe_error(error: Exception, method: str) -> str:
     return str(error) or type(error).__name__
 
 
-def _check_batch(request: BatchRequest) -> Method[Any, Any]:
+def _check_batch(request: BatchRequest, method: Method[Any, Any] | None) -> Method[Any, Any]:
     """Return the method of a batch. Raises `RequestFailed` if no agent would send this batch."""
-    method = METHODS.get(request.method)
     if method is None or not method.batched:
         raise RequestFailed(f"{_UNKNOWN_METHOD}method {request.method[:64]} for batches")
     count, size = len(request.bodies), sum(map(len, request.bodies))

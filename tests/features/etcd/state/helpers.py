@@ -4,10 +4,10 @@ from collections.abc import Callable
 from random import Random
 from typing import Any
 
+from discovery.features.etcd.schema import Etcd
 from discovery.features.etcd.state import operations as o
 from discovery.features.etcd.state.errors import EtcdError
 from discovery.features.etcd.state.store import EtcdStore
-from discovery.model import commands as c
 from discovery.state.store import StateStore
 
 KEYS = [b"\0", b"a", b"a\0", b"a/1", b"a/2", b"a\xff", b"b", b"c" * 130, b"d", b"e", b"\xff", b"\xff\xff"]
@@ -15,8 +15,8 @@ VALUES = [b"", b"1", b"\xff", b"x" * 200]
 LEASES = [1, 2**63 - 1, -5]
 
 
-def command(operation: o.Operation, **fields: Any) -> c.Etcd:
-    return c.Etcd(o.encode(o.Request(operation, **fields)))
+def command(operation: o.Operation, **fields: Any) -> Etcd:
+    return Etcd(o.encode(o.Request(operation, **fields)))
 
 
 def finish(steps: Any) -> Any:

@@ -6,6 +6,7 @@ import pytest
 
 from discovery.features.etcd.api import messages as m
 from discovery.features.etcd.api.services.kv_messages import to_txn
+from discovery.features.etcd.schema import Etcd
 from discovery.features.etcd.state import errors
 from discovery.features.etcd.state import operations as o
 from discovery.model import commands as c
@@ -57,7 +58,7 @@ def test_invalid_operation_is_refused(operation: o.Operation, failure: o.Failure
 
 def test_malformed_requests_are_results() -> None:
     requests = [b"", b"\xc1", b"\x91\x91\x7f", b"\x91\x93\x09\x01\xa1\xff", b"\x91" + b"\x93\x04\x90\x91" * 50_000]
-    assert set(Store().apply(list(map(c.Etcd, requests)))) == {errors.MALFORMED_OPERATION}
+    assert set(Store().apply(list(map(Etcd, requests)))) == {errors.MALFORMED_OPERATION}
 
 
 def test_nested_transactions_share_the_limit() -> None:

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from discovery.features.mesh.ca.identity import service_uri
 from discovery.features.mesh.envoy.rbac import build_rules
-from discovery.model.records import Intention
+from discovery.features.mesh.schema import Intention
 
 NAMES = ("web", "Web", "w.b", "my web", "a/svc/web")
 PRECEDENCE = {(False, False): 9, (True, False): 8, (False, True): 6, (True, True): 5}

@@ -10,15 +10,23 @@ from typing import Final, TypeVar
 
 from msgspec.structs import replace
 
+from discovery.features.etcd.schema import (
+    ETCD_LEASES,
+    ETCD_MEMBER,
+    ETCD_WRITE,
+    EtcdLeasesRequest,
+    EtcdMemberAction,
+    EtcdMemberRequest,
+    EtcdReply,
+    EtcdWriteRequest,
+)
 from discovery.features.etcd.state import errors
 from discovery.features.etcd.state import operations as o
 from discovery.features.etcd.state.backend import Member, RaftStatus, Tracker, derive_id
 from discovery.features.etcd.state.errors import EtcdError
 from discovery.features.etcd.state.store import EtcdStore
-from discovery.model import methods
 from discovery.model.errors import DiscoveryError, NoLeader, OutcomeUnknown
 from discovery.model.identifiers import Address, ServerId
-from discovery.model.requests import EtcdLeasesRequest, EtcdMemberAction, EtcdMemberRequest, EtcdReply, EtcdWriteRequest
 from discovery.server.endpoints.dispatch import LeaderLink
 from discovery.server.options import ServerOptions
 from discovery.server.replication.replica import Replica
@@ -181,7 +189,7 @@ class ServerBackend:
                 requests=list(requests),
                 tracker_id=tracker_id,
             )
-            return await self._leader_link.call(self._find_leader(), methods.ETCD_WRITE, request)
+            return await self._leader_link.call(self._find_leader(), ETCD_WRITE, request)
         finally:
             self._forwarded_bytes -= size
             self._forwarding_ended.set()
@@ -198,7 +206,7 @@ class ServerBackend:
         if self._replica.is_leader:
             return await self.execute(request)
         # If a keep-alive waited for a silent leader, the next leader would let the lease expire.
-        call = self._leader_link.call(self._find_leader(), methods.ETCD_LEASES, request)
+        call = self._leader_link.call(self._find_leader(), ETCD_LEASES, request)
         reply = await self._replica.wait_for_leader_reply(call)
         if not renew:
             await self._catch_up(reply)
@@ -209,7 +217,7 @@ class ServerBackend:
             await self.membership.execute(request)
             return
         request = replace(request, token=self._replica.configuration.cluster_id)
-        reply = await self._leader_link.call(self._find_leader(), methods.ETCD_MEMBER, request)
+        reply = await self._leader_link.call(self._find_leader(), ETCD_MEMBER, request)
         raise_refusal(reply)
         # A removed server gets no further entries.
         if (request.action, request.member_id) != ("remove", self.member_id):

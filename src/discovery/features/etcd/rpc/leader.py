@@ -10,11 +10,10 @@ from typing import Any, Final
 
 import msgspec
 
+from discovery.features.etcd.schema import ETCD, Etcd
 from discovery.features.etcd.state import errors
 from discovery.features.etcd.state import operations as o
 from discovery.features.etcd.state.store import EtcdStore, needs_space
-from discovery.model import capabilities as features
-from discovery.model import commands as c
 from discovery.model.errors import NoLeader
 from discovery.server.replication.replica import Replica
 from discovery.tasks import run_in_steps
@@ -39,7 +38,7 @@ class EtcdLeader:
         """Propose encoded requests at once, and return their results. Raises the errors of `Replica.propose`."""
         if not self._replica.leader_ready:
             raise NoLeader
-        self._replica.hooks.require_feature(features.ETCD)
+        self._replica.hooks.require_feature(ETCD)
         try:
             operations = [o.decode_request(each).operation for each in requests]
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
@@ -53,7 +52,7 @@ class EtcdLeader:
         return [errors.NO_SPACE if is_refused else next(results) for is_refused in refusals]
 
     def _propose(self, requests: Sequence[bytes], revoked: set[int], tracker_id: int) -> asyncio.Future[list[Any]]:
-        proposal = self._replica.propose_keys([c.Etcd(each, tracker_id) for each in requests])
+        proposal = self._replica.propose_keys([Etcd(each, tracker_id) for each in requests])
         if not revoked:
             return proposal
         self._revocations[proposal] = revoked

@@ -6,14 +6,13 @@ import time
 from collections.abc import Callable
 from typing import Final
 
+from discovery.features.etcd.schema import ETCD_MEMBER, EtcdMemberRequest, EtcdReply
 from discovery.features.etcd.state import errors
 from discovery.features.etcd.state import operations as o
 from discovery.features.etcd.state.backend import derive_id
 from discovery.features.etcd.state.errors import EtcdError
-from discovery.model import methods
 from discovery.model.errors import NoLeader
 from discovery.model.identifiers import ServerId
-from discovery.model.requests import EtcdMemberRequest, EtcdReply
 from discovery.server.endpoints.dispatch import LeaderLink
 from discovery.server.leader.autopilot import Autopilot, Observation
 from discovery.server.replication.replica import Replica
@@ -88,7 +87,7 @@ class Membership:
                 action="leave",
                 member_id=derive_id(server.id),
             )
-            raise_refusal(await self._link.call(server.address, methods.ETCD_MEMBER, request))
+            raise_refusal(await self._link.call(server.address, ETCD_MEMBER, request))
             await self._replica.remove_server(server.id)
         else:
             await self._autopilot.remove_failed(target.status)

@@ -5,7 +5,7 @@ from contextlib import AbstractContextManager
 from hashlib import sha256
 from typing import NamedTuple, Protocol
 
-from discovery.model.requests import EtcdMemberAction
+from discovery.features.etcd.schema import EtcdMemberAction
 
 from .operations import Result
 from .store import EtcdStore

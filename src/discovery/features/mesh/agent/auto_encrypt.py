@@ -17,8 +17,7 @@ from discovery.config.options import Options
 from discovery.daemon.certificates import Certificates
 from discovery.features.mesh.ca.identity import agent_uri
 from discovery.features.mesh.ca.renewal import ROTATION_SECONDS, choose_renewal_time
-from discovery.model import methods
-from discovery.model.connect import AgentCertificate, CaSignRequest
+from discovery.features.mesh.schema import AUTO_ENCRYPT_SIGN, CONNECT_CA_ROOTS, AgentCertificate, CaSignRequest
 from discovery.model.delegate import Delegate
 from discovery.model.errors import DiscoveryError, NoServers
 from discovery.model.requests import DCSpecificRequest
@@ -104,7 +103,7 @@ class CertificateRequester:
         csr, key = await asyncio.to_thread(_create_signing_request, uri, names, addresses)
         request = CaSignRequest(datacenter=options.datacenter, token=self._token(), csr=csr)
         reply = await call_without_certificate(
-            self._dialer, self._rng.choice(servers), methods.AUTO_ENCRYPT_SIGN, request, timeout=_CALL_TIMEOUT_SECONDS
+            self._dialer, self._rng.choice(servers), AUTO_ENCRYPT_SIGN, request, timeout=_CALL_TIMEOUT_SECONDS
         )
         self._certificates.use_issued(reply.issued_cert.cert_pem, key, check_names=reply.verify_server_hostname)
         return reply
@@ -117,7 +116,7 @@ class CertificateRequester:
         while (remaining := renew_at - time.time()) > 0:
             query = DCSpecificRequest(min_query_index=index, max_query_time=int(min(remaining, _MAX_WAIT_SECONDS) * 1e9))
             try:
-                roots = await self._delegate.call(methods.CONNECT_CA_ROOTS, query)
+                roots = await self._delegate.call(CONNECT_CA_ROOTS, query)
             except DiscoveryError:
                 # Without a server, there is no new certificate either.
                 await asyncio.sleep(self._rng.uniform(*_RETRY_SECONDS))
@@ -134,7 +133,7 @@ async def trust_issued_certificates(delegate: Delegate, certificates: Certificat
     while True:
         query = DCSpecificRequest(allow_stale=True, min_query_index=index, max_query_time=int(_MAX_WAIT_SECONDS * 1e9))
         try:
-            reply = await delegate.call(methods.CONNECT_CA_ROOTS, query)
+            reply = await delegate.call(CONNECT_CA_ROOTS, query)
         except DiscoveryError as error:
             _log.debug("root certificates not read, will retry", extra=fields(error=error))
             await asyncio.sleep(_RETRY_SECONDS[0])

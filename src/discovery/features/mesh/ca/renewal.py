@@ -3,7 +3,7 @@
 import random
 from typing import Final
 
-from discovery.model.connect import IssuedCertificate
+from discovery.features.mesh.schema import IssuedCertificate
 
 _EARLIEST: Final = 0.6
 _LATEST: Final = 0.9

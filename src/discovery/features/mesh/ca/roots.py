@@ -10,7 +10,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from discovery.model.connect import CaRoot
+from discovery.features.mesh.schema import CaRoot
 from discovery.model.redaction import remove_private_keys
 from discovery.model.timestamp import Timestamp
 

@@ -4,9 +4,9 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from discovery.model.connect import CaRoots, IssuedCertificate
+from discovery.features.mesh.schema import CaRoots, Intention, IssuedCertificate
 from discovery.model.discovery_chain import Chain
-from discovery.model.records import Intention, NodeService, Proxy, Upstream
+from discovery.model.records import NodeService, Proxy, Upstream
 
 from .values import Json
 

@@ -8,8 +8,8 @@ from collections.abc import Iterable, Sequence
 from typing import Final
 
 from discovery.features.mesh.ca.identity import service_uri_suffix
+from discovery.features.mesh.schema import Intention
 from discovery.model.config_entries import WILDCARD
-from discovery.model.records import Intention
 
 from .matchers import match_header, match_methods, match_text
 from .values import Json

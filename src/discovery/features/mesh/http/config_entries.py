@@ -6,6 +6,7 @@ from typing import Any
 
 import msgspec
 
+from discovery.features.mesh.schema import CONFIG_ENTRY_APPLY, CONFIG_ENTRY_LIST
 from discovery.http.filters.evaluation import apply_filter
 from discovery.http.openapi.operation import READ, Operation, documented
 from discovery.http.request.context import RequestContext, raw_query_reply
@@ -60,7 +61,7 @@ async def write(context: RequestContext) -> Reply:
         datacenter=context.api.agent.datacenter,
         token=context.token,
     )
-    return context.boolean_reply(await context.call(methods.CONFIG_ENTRY_APPLY, request))
+    return context.boolean_reply(await context.call(CONFIG_ENTRY_APPLY, request))
 
 
 def _to_record(entry: dict[str, Any], kinds: Mapping[str, type]) -> Any:
@@ -85,7 +86,7 @@ async def read(context: RequestContext) -> Reply:
         raise InvalidRequest(f"invalid config entry kind: {kind}")
     request = ConfigEntryQuery(kind=kind, name=name, **context.query_options())
     reply: IndexedConfigEntries
-    reply, cache_policy = await context.read(methods.CONFIG_ENTRY_GET if slash else methods.CONFIG_ENTRY_LIST, request)
+    reply, cache_policy = await context.read(methods.CONFIG_ENTRY_GET if slash else CONFIG_ENTRY_LIST, request)
     if not slash:
         records = [_to_record(entry, kinds) for entry in reply.entries or ()]
         if kind and context.api.options.has_newer_api:
@@ -108,7 +109,7 @@ async def delete(context: RequestContext) -> Reply:
         raise InvalidRequest(f"invalid config entry kind: {kind}")
     request = ConfigEntryRequest(op="delete", kind=kind, name=name, datacenter=context.api.agent.datacenter, token=context.token)
     if "cas" not in context.params:
-        await context.call(methods.CONFIG_ENTRY_APPLY, request)
+        await context.call(CONFIG_ENTRY_APPLY, request)
         return context.json_reply({})
     request = msgspec.structs.replace(request, op="delete-cas", cas=parse_uint(context.params.get("cas")))
-    return context.boolean_reply(await context.call(methods.CONFIG_ENTRY_APPLY, request))
+    return context.boolean_reply(await context.call(CONFIG_ENTRY_APPLY, request))

@@ -6,13 +6,21 @@ import msgspec
 
 from discovery.acl.permissions import SERVICE, Access
 from discovery.features.mesh.http.leaf_certificates import create_leaf_certificates
+from discovery.features.mesh.schema import (
+    CONNECT_CA_CONFIGURATION_GET,
+    CONNECT_CA_CONFIGURATION_SET,
+    CONNECT_CA_ROOTS,
+    CaConfiguration,
+    CaConfigurationRequest,
+    CaRoot,
+    CaRoots,
+    IssuedCertificate,
+)
 from discovery.http.openapi.operation import COMMON, READ, documented
 from discovery.http.request.context import RequestContext
 from discovery.http.request.json_body import Decoder
 from discovery.http.response.errors import bad_request
 from discovery.http.response.reply import Reply
-from discovery.model import methods
-from discovery.model.connect import CaConfiguration, CaConfigurationRequest, CaRoot, CaRoots, IssuedCertificate
 from discovery.model.errors import InvalidRequest
 from discovery.model.naming import always, null
 from discovery.model.records import Record
@@ -45,7 +53,7 @@ _configuration_body: Final = Decoder(Configuration)
 
 @documented("Lists the root certificates of the authority. `?pem` returns them as text.", params=(*READ, "pem"), reply=Roots)
 async def list_roots(context: RequestContext) -> Reply:
-    reply = await context.call(methods.CONNECT_CA_ROOTS, DCSpecificRequest(**context.query_options()))
+    reply = await context.call(CONNECT_CA_ROOTS, DCSpecificRequest(**context.query_options()))
     if "pem" in context.params:
         chain = "".join(root.root_cert + "".join(root.intermediate_certs or ()) for root in reply.roots or ())
         return Reply(200, chain.encode(), _PEM_CHAIN)
@@ -56,7 +64,7 @@ async def list_roots(context: RequestContext) -> Reply:
 async def list_cached_roots(context: RequestContext) -> Reply:
     """Return the roots also for unknown tokens, because they are public. All requests share the cached reply."""
     cached = await context.wait_for_servers(
-        context.api.cache.get_refreshed(methods.CONNECT_CA_ROOTS, DCSpecificRequest(**{**context.query_options(), "token": ""}))
+        context.api.cache.get_refreshed(CONNECT_CA_ROOTS, DCSpecificRequest(**{**context.query_options(), "token": ""}))
     )
     return await _reply_with_roots(context, cached.reply, headers=cached.headers())
 
@@ -69,7 +77,7 @@ async def _reply_with_roots(context: RequestContext, reply: CaRoots, *, headers:
 
 @documented("Reads the settings of the authority. They never contain its private key.", params=COMMON, reply=CaConfiguration)
 async def read_configuration(context: RequestContext) -> Reply:
-    reply = await context.call(methods.CONNECT_CA_CONFIGURATION_GET, DCSpecificRequest(**context.request_fields()))
+    reply = await context.call(CONNECT_CA_CONFIGURATION_GET, DCSpecificRequest(**context.request_fields()))
     return context.json_reply(msgspec.structs.replace(reply, cluster_id=""))
 
 
@@ -81,9 +89,7 @@ async def update_configuration(context: RequestContext) -> Reply:
     configuration = CaConfiguration(
         provider=body.provider, config=body.config, force_without_cross_signing=body.force_without_cross_signing
     )
-    await context.call(
-        methods.CONNECT_CA_CONFIGURATION_SET, CaConfigurationRequest(config=configuration, **context.request_fields())
-    )
+    await context.call(CONNECT_CA_CONFIGURATION_SET, CaConfigurationRequest(config=configuration, **context.request_fields()))
     return Reply()
 
 

@@ -2,17 +2,16 @@
 
 from typing import Final
 
+from discovery.features.mesh.schema import DISCOVERY_CHAIN_GET, DiscoveryChainRequest, DiscoveryChainResponse
 from discovery.http.openapi.operation import READ, documented
 from discovery.http.request.cached_reads import read_cached
 from discovery.http.request.context import RequestContext
 from discovery.http.request.json_body import DecodeError, Decoder, FieldRules, run_decoder
 from discovery.http.response.errors import bad_request
 from discovery.http.response.reply import Reply
-from discovery.model import methods
 from discovery.model.discovery_chain import Chain, ChainOverrides
 from discovery.model.errors import InvalidRequest
 from discovery.model.records import MeshGateway, Record
-from discovery.model.requests import DiscoveryChainRequest, DiscoveryChainResponse
 
 _body: Final = Decoder(
     ChainOverrides,
@@ -79,6 +78,6 @@ async def _read_chain(context: RequestContext, overrides: ChainOverrides) -> Rep
         has_newer_format=context.api.options.has_newer_api,
         **context.query_options(),
     )
-    result = await read_cached(context, methods.DISCOVERY_CHAIN_GET, request)
+    result = await read_cached(context, DISCOVERY_CHAIN_GET, request)
     reply: DiscoveryChainResponse = result.reply
     return await result.to_reply(DiscoveryChainReply(reply.chain))

@@ -6,6 +6,21 @@ import msgspec
 
 from discovery.acl.permissions import SERVICE, Access
 from discovery.features.mesh.ca.identity import ServiceIdentity, is_authority_uri, parse_uri
+from discovery.features.mesh.schema import (
+    INTENTION_APPLY,
+    INTENTION_CHECK,
+    INTENTION_GET,
+    INTENTION_LIST,
+    INTENTION_MATCH,
+    IndexedIntentionMatches,
+    IndexedIntentions,
+    Intention,
+    IntentionMatchEntry,
+    IntentionQueryCheck,
+    IntentionQueryMatch,
+    IntentionQueryRequest,
+    IntentionRequest,
+)
 from discovery.http.filters.evaluation import apply_filter
 from discovery.http.openapi.operation import COMMON, READ, documented
 from discovery.http.request.cached_reads import read_cached
@@ -13,22 +28,12 @@ from discovery.http.request.context import RequestContext
 from discovery.http.request.json_body import DecodeError, Decoder, run_decoder
 from discovery.http.response.errors import bad_request
 from discovery.http.response.reply import Reply
-from discovery.model import methods
 from discovery.model.config_entries import SERVICE_INTENTIONS
 from discovery.model.errors import InvalidRequest, NotFound, RequestFailed
 from discovery.model.go_text import go_quote
 from discovery.model.naming import always
-from discovery.model.records import Intention, Record
-from discovery.model.requests import (
-    DCSpecificRequest,
-    IndexedIntentionMatches,
-    IndexedIntentions,
-    IntentionMatchEntry,
-    IntentionQueryCheck,
-    IntentionQueryMatch,
-    IntentionQueryRequest,
-    IntentionRequest,
-)
+from discovery.model.records import Record
+from discovery.model.requests import DCSpecificRequest
 from discovery.tasks import in_batches
 
 from .config_entries import decode_entry
@@ -60,7 +65,7 @@ _authorization_body: Final = Decoder(Authorization)
 @documented("Lists the intentions, sorted by precedence.", params=(*READ, "filter"), reply=list[Intention])
 async def list_all(context: RequestContext) -> Reply:
     reply: IndexedIntentions
-    reply, cache_policy = await context.read(methods.INTENTION_LIST, DCSpecificRequest(**context.query_options()))
+    reply, cache_policy = await context.read(INTENTION_LIST, DCSpecificRequest(**context.query_options()))
     intentions = await apply_filter(context.params.get("filter"), Intention, reply.intentions)
     return await context.query_reply(await _list_to_api(context, intentions), reply, cache_policy=cache_policy)
 
@@ -88,9 +93,7 @@ async def create(context: RequestContext) -> Reply:
 @documented("Reads an intention.", subpath="{intention}", params=READ, reply=Intention)
 async def read(context: RequestContext) -> Reply:
     try:
-        reply = await context.call(
-            methods.INTENTION_GET, IntentionQueryRequest(intention_id=context.subpath, **context.query_options())
-        )
+        reply = await context.call(INTENTION_GET, IntentionQueryRequest(intention_id=context.subpath, **context.query_options()))
     except RequestFailed as error:
         if "UUID must be" in error.text:
             raise bad_request(error.text) from None
@@ -116,7 +119,7 @@ async def delete(context: RequestContext) -> Reply:
 
 async def _apply(context: RequestContext, operation: str, intention: Intention) -> str:
     request = IntentionRequest(op=operation, intention=intention, **context.request_fields())
-    return await context.call(methods.INTENTION_APPLY, request)
+    return await context.call(INTENTION_APPLY, request)
 
 
 def _parse_service(parameter: str, text: str) -> IntentionMatchEntry:
@@ -140,7 +143,7 @@ async def list_matches(context: RequestContext) -> Reply:
     if not names:
         raise _missing_parameter_error("name")
     query = IntentionQueryMatch(type=by, entries=[_parse_service("name", name) for name in names])
-    result = await read_cached(context, methods.INTENTION_MATCH, IntentionQueryRequest(match=query, **context.query_options()))
+    result = await read_cached(context, INTENTION_MATCH, IntentionQueryRequest(match=query, **context.query_options()))
     reply: IndexedIntentionMatches = result.reply
     found = {name: await _list_to_api(context, matches) for name, matches in zip(names, reply.matches, strict=True)}
     if context.api.options.has_newer_api or "cached" in context.params or "index" in context.params:
@@ -158,7 +161,7 @@ async def check(context: RequestContext) -> Reply:
         destination_name=destination.name,
         source_type=context.params.get("source-type") or "consul",
     )
-    reply = await context.call(methods.INTENTION_CHECK, IntentionQueryRequest(check=query, **context.query_options()))
+    reply = await context.call(INTENTION_CHECK, IntentionQueryRequest(check=query, **context.query_options()))
     return context.json_reply({"Allowed": reply.allowed})
 
 
@@ -181,7 +184,7 @@ def _missing_parameter_error(name: str) -> InvalidRequest:
 @documented("Reads the intention between two services.", params=(*READ, "source", "destination"), reply=Intention)
 async def read_exact(context: RequestContext) -> Reply:
     wanted = _read_names(context)
-    reply = await context.call(methods.INTENTION_LIST, DCSpecificRequest(**context.query_options()))
+    reply = await context.call(INTENTION_LIST, DCSpecificRequest(**context.query_options()))
     for intention in reply.intentions:
         if intention.has_local_source and all(getattr(intention, field) == name for field, name in wanted.items()):
             return await context.query_reply(_to_api(context, intention), reply)
@@ -242,7 +245,7 @@ async def authorize(context: RequestContext) -> Reply:
     identity.require(SERVICE, Access.WRITE, body.target)
     query = IntentionQueryMatch(type="destination", entries=[IntentionMatchEntry(_NAMESPACE, body.target)])
     cached = await context.wait_for_servers(
-        context.api.cache.get_refreshed(methods.INTENTION_MATCH, IntentionQueryRequest(match=query, **context.request_fields()))
+        context.api.cache.get_refreshed(INTENTION_MATCH, IntentionQueryRequest(match=query, **context.request_fields()))
     )
     reply: IndexedIntentionMatches = cached.reply
     is_newer = context.api.options.has_newer_api

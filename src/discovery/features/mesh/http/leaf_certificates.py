@@ -15,10 +15,9 @@ import msgspec
 
 from discovery.features.mesh.ca.identity import service_uri
 from discovery.features.mesh.ca.renewal import ROTATION_SECONDS, choose_renewal_time
+from discovery.features.mesh.schema import CONNECT_CA_ROOTS, CONNECT_CA_SIGN, CaRoots, CaSignRequest, IssuedCertificate
 from discovery.http.request.context import ApiServices
 from discovery.http.request.read_cache import CachedReply, ReadCache
-from discovery.model import methods
-from discovery.model.connect import CaRoots, CaSignRequest, IssuedCertificate
 from discovery.model.delegate import Delegate
 from discovery.model.errors import DiscoveryError
 from discovery.model.requests import DCSpecificRequest
@@ -130,14 +129,14 @@ class LeafCertificates:
         uri = service_uri(roots.trust_domain, self._datacenter, subject.service)
         csr, private_key = await asyncio.to_thread(_create_signing_request, uri, subject.dns_names)
         request = CaSignRequest(datacenter=self._datacenter, token=token, csr=csr)
-        certificate = await self._delegate.call(methods.CONNECT_CA_SIGN, request)
+        certificate = await self._delegate.call(CONNECT_CA_SIGN, request)
         return msgspec.structs.replace(certificate, private_key_pem=private_key), roots.active_root_id
 
     async def _read_roots(self, min_index: int = 0, wait_seconds: float = 0.0) -> CaRoots:
         request = DCSpecificRequest(
             datacenter=self._datacenter, min_query_index=min_index, max_query_time=int(wait_seconds * 1e9)
         )
-        reply: CaRoots = (await self._cache.get_refreshed(methods.CONNECT_CA_ROOTS, request)).reply
+        reply: CaRoots = (await self._cache.get_refreshed(CONNECT_CA_ROOTS, request)).reply
         return reply
 
     # --- Renewal ------------------------------------------------------------------------------------------------------

@@ -3,7 +3,7 @@
 import time
 
 from discovery.features.mesh.ca.roots import find_signer, is_intermediate, renewal_time, to_public
-from discovery.model.connect import CaRoot
+from discovery.features.mesh.schema import CaRoot
 from discovery.state.store import StateStore
 from discovery.telemetry import Metrics
 

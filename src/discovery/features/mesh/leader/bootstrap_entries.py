@@ -4,7 +4,7 @@ import asyncio
 import logging
 from collections.abc import Sequence
 
-from discovery.model.commands import ConfigEntryChange
+from discovery.features.mesh.schema import ConfigEntryChange
 from discovery.model.errors import DiscoveryError
 from discovery.model.requests import ConfigEntryRequest
 from discovery.server.replication.replica import Replica

@@ -29,10 +29,20 @@ from discovery.features.mesh.ca.settings import (
     without_private_key,
     without_root,
 )
-from discovery.model import capabilities as features
+from discovery.features.mesh.schema import (
+    CONNECT_CA_ROOTS,
+    CONNECT_CA_SIGN_INTERMEDIATE,
+    INTERMEDIATES,
+    CaAuthority,
+    CaChange,
+    CaConfiguration,
+    CaRoot,
+    CaRoots,
+    CaSerial,
+    CaSignRequest,
+    IssuedCertificate,
+)
 from discovery.model import commands as c
-from discovery.model import methods
-from discovery.model.connect import CaAuthority, CaConfiguration, CaRoot, CaRoots, CaSignRequest, IssuedCertificate
 from discovery.model.errors import DiscoveryError, InvalidRequest, NoLeader, OutcomeUnknown, RequestFailed
 from discovery.model.redaction import HIDDEN, remove_private_keys
 from discovery.model.server_members import LEFT, Member, find_servers
@@ -164,7 +174,7 @@ class CertificateAuthority:
         authority = CaAuthority(
             cluster_id=cluster_id, provider=PROVIDER, config=without_private_key(config), has_configured_key=has_key
         )
-        await self._propose(c.CaChange(authority, [], 0))
+        await self._propose(CaChange(authority, [], 0))
 
     async def _create_first_root(self) -> None:
         async with self._change_lock:
@@ -173,7 +183,7 @@ class CertificateAuthority:
             settings = parse_settings({**authority.config, PRIVATE_KEY: self._options.config.get(PRIVATE_KEY, "")})
             private_key, root = await self._create_root(settings, authority.cluster_id)
             authority = replace(authority, private_key=private_key, has_configured_key=bool(settings.private_key))
-            await self._propose(c.CaChange(authority, [root], authority.version))
+            await self._propose(CaChange(authority, [root], authority.version))
         self._log.info(
             "certificate authority created", extra=fields(root=root.id, trust_domain=trust_domain(authority.cluster_id))
         )
@@ -198,7 +208,7 @@ class CertificateAuthority:
             authority, roots = self._read()
             remaining = without_unused(roots, _parse_stored(authority).leaf_ttl, time.time_ns())
             if len(remaining) < len(roots):
-                await self._propose(c.CaChange(authority, remaining, authority.version))
+                await self._propose(CaChange(authority, remaining, authority.version))
                 self._log.info("old root certificates removed", extra=fields(count=len(roots) - len(remaining)))
 
     def _read_settings(self) -> CaAuthority:
@@ -214,8 +224,8 @@ class CertificateAuthority:
 
     async def _follow_roots(self, primary: PrimaryDatacenter, index: int) -> int:
         """Wait for roots after `index`, store them, and renew the intermediate if it is due. Return their index."""
-        self._replica.hooks.require_feature(features.INTERMEDIATES)
-        remote = await primary.read(methods.CONNECT_CA_ROOTS, index)
+        self._replica.hooks.require_feature(INTERMEDIATES)
+        remote = await primary.read(CONNECT_CA_ROOTS, index)
         root = find_signer(remote.roots or ())
         if root is None:
             raise RequestFailed("the primary datacenter has no active root")
@@ -236,7 +246,7 @@ class CertificateAuthority:
         root, previous = _find_active(remote.roots or ()), find_signer(rows)
         config = without_root(current.config)
         key, csr = await asyncio.to_thread(_create_intermediate_request, parse_settings(config), remote.trust_domain)
-        certificate = await primary.call(methods.CONNECT_CA_SIGN_INTERMEDIATE, CaSignRequest(csr=csr))
+        certificate = await primary.call(CONNECT_CA_SIGN_INTERMEDIATE, CaSignRequest(csr=csr))
         cross_signed = root.intermediate_certs or []
         if previous is not None and not is_intermediate(previous):
             # For a moment, some services still trust only the former root of this datacenter.
@@ -255,7 +265,7 @@ class CertificateAuthority:
         rows, now = self._store.connect_ca.roots().value, time.time_ns()
         merged = without_unused(merge(rows, remote.roots or (), signer, now), _parse_stored(authority).leaf_ttl, now)
         if merged != rows:
-            await self._propose(c.CaChange(authority, merged, authority.version))
+            await self._propose(CaChange(authority, merged, authority.version))
 
     # --- Settings and rotation ----------------------------------------------------------------------------------------
 
@@ -283,7 +293,7 @@ class CertificateAuthority:
                 private_key, root = await self._create_root(settings, current.cluster_id)
                 authority = replace(authority, private_key=private_key)
                 roots = await self._rotate(roots, active, root, current)
-            await self._propose(c.CaChange(authority, roots, current.version))
+            await self._propose(CaChange(authority, roots, current.version))
             if (new := _find_active(roots)).id != active.id:
                 self._log.info(
                     "root certificate replaced, agents renew their certificates", extra=fields(old=active.id, new=new.id)
@@ -305,7 +315,7 @@ class CertificateAuthority:
 
     async def _create_root(self, settings: AuthoritySettings, cluster_id: str) -> tuple[str, CaRoot]:
         """Return the private key and the new root."""
-        serial = await self._propose(c.CaSerial())
+        serial = await self._propose(CaSerial())
         return await asyncio.to_thread(_create_root, settings, cluster_id, serial, time.time_ns())
 
     async def _rotate(self, roots: list[CaRoot], old: CaRoot, new: CaRoot, current: CaAuthority) -> list[CaRoot]:
@@ -317,7 +327,7 @@ class CertificateAuthority:
         return [*(retire(root, time.time_ns()) for root in roots), replace(new, intermediate_certs=cross_signed)]
 
     async def _cross_sign(self, new: CaRoot, old: CaRoot, current: CaAuthority) -> str:
-        serial = await self._propose(c.CaSerial())
+        serial = await self._propose(CaSerial())
         return await asyncio.to_thread(_cross_sign, new, old, current.private_key, serial, time.time_ns())
 
     # --- Signatures ---------------------------------------------------------------------------------------------------
@@ -327,7 +337,7 @@ class CertificateAuthority:
         await self._replica.finish_entry()
         settings = _parse_stored(self._read_settings())
         async with self._signing_limit.acquire(settings.csr_max_per_second, settings.csr_max_concurrent):
-            serial = await self._propose(c.CaSerial())
+            serial = await self._propose(CaSerial())
             await self._replica.finish_entry()
             authority, roots = self._read()
             lifetime = int(settings.leaf_ttl)
@@ -335,7 +345,7 @@ class CertificateAuthority:
 
     async def sign_intermediate(self, csr: str) -> str:
         """Return the certificate for the authority of a secondary datacenter. Raises `RequestFailed`."""
-        serial = await self._propose(c.CaSerial())
+        serial = await self._propose(CaSerial())
         await self._replica.finish_entry()
         authority, roots = self._read()
         root = _find_active(roots)

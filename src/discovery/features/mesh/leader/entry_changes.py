@@ -5,12 +5,12 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from discovery.features.mesh.schema import ConfigEntryChange, Intention, IntentionChange, IntentionRequest, MeshConfiguration
 from discovery.features.mesh.state.intentions import pair_key
-from discovery.model.commands import Command, ConfigEntryChange, IntentionChange
+from discovery.model.commands import Command
 from discovery.model.config_entries import SERVICE_INTENTIONS
 from discovery.model.identifiers import fold
-from discovery.model.records import Intention
-from discovery.model.requests import ConfigEntryRequest, IntentionRequest, MeshConfiguration
+from discovery.model.requests import ConfigEntryRequest
 from discovery.state.config_entries import without_indexes
 from discovery.state.discovery_chain import ConfigEntry
 

@@ -9,12 +9,11 @@ import logging
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final
 
+from discovery.features.mesh.schema import ENTRY_REPLICATION, INTERNAL_MESH_CONFIGURATION, MeshConfiguration, ReplicationStart
 from discovery.model import capabilities as features
-from discovery.model import methods
-from discovery.model.commands import ReplicationStart
 from discovery.model.errors import DiscoveryError, NoLeader, RequestFailed
 from discovery.model.methods import Method
-from discovery.model.requests import ConfigEntryRequest, MeshConfiguration, Request
+from discovery.model.requests import ConfigEntryRequest, Request
 from discovery.server.replication.replica import Replica
 from discovery.state.store import StateStore
 from discovery.telemetry import fields
@@ -113,8 +112,8 @@ class EntryReplicator:
                 raise RequestFailed(f"delete these entries in the primary datacenter and write them again: {_summarize(refused)}")
 
     async def _read_remote(self, index: int) -> MeshConfiguration:
-        self._replica.hooks.require_feature(features.ENTRY_REPLICATION)
-        return await self._primary.read(methods.INTERNAL_MESH_CONFIGURATION, index)
+        self._replica.hooks.require_feature(ENTRY_REPLICATION)
+        return await self._primary.read(INTERNAL_MESH_CONFIGURATION, index)
 
     async def _read_local(self) -> MeshConfiguration:
         await self._replica.finish_entry()

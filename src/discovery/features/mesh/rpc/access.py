@@ -6,10 +6,17 @@ from typing import Any, Final
 
 from discovery.acl.permissions import INTENTION, MESH, OPERATOR, SERVICE, Access, Permission
 from discovery.acl.registrations import find_raw_settings
+from discovery.features.mesh.schema import (
+    DiscoveryChainResponse,
+    IndexedIntentionMatches,
+    IndexedIntentions,
+    Intention,
+    IntentionQueryCheck,
+    IntentionQueryMatch,
+)
 from discovery.model import requests as r
 from discovery.model.config_entries import SERVICE_INTENTIONS
 from discovery.model.identifiers import fold
-from discovery.model.records import Intention
 from discovery.server.access.call import Call, select
 from discovery.server.access.catalog_writes import create_rules
 from discovery.state.discovery_chain import CHAIN_KINDS
@@ -85,7 +92,7 @@ async def filter_entry(call: Call, reply: r.IndexedConfigEntries) -> r.IndexedCo
     return reply
 
 
-async def filter_chain(call: Call, reply: r.DiscoveryChainResponse) -> r.DiscoveryChainResponse:
+async def filter_chain(call: Call, reply: DiscoveryChainResponse) -> DiscoveryChainResponse:
     """Require read access to the stored names of the service's entries, which may have been written while the query blocked."""
     for kind in sorted(_SERVICE_KINDS):
         stored = call.store.config_entry_get(kind, call.request.name).value
@@ -146,7 +153,7 @@ def sees_intention(call: Call, intention: Intention) -> bool:
     )
 
 
-async def filter_intention(call: Call, reply: r.IndexedIntentions) -> r.IndexedIntentions:
+async def filter_intention(call: Call, reply: IndexedIntentions) -> IndexedIntentions:
     for intention in reply.intentions:
         if not sees_intention(call, intention):
             call.require_stored(INTENTION, READ, intention.destination_name)
@@ -154,14 +161,14 @@ async def filter_intention(call: Call, reply: r.IndexedIntentions) -> r.IndexedI
 
 
 def check_match(call: Call) -> None:
-    match: r.IntentionQueryMatch | None = call.request.match
+    match: IntentionQueryMatch | None = call.request.match
     for entry in match.entries if match is not None else ():
         _require_intention(call, READ, entry.name, entry.name)
 
 
-async def filter_matches(call: Call, reply: r.IndexedIntentionMatches) -> r.IndexedIntentionMatches:
+async def filter_matches(call: Call, reply: IndexedIntentionMatches) -> IndexedIntentionMatches:
     """Refuse a reply with a hidden intention that matches in another letter case. Omitting it could remove a denial."""
-    match: r.IntentionQueryMatch = call.request.match
+    match: IntentionQueryMatch = call.request.match
     for entry, intentions in zip(match.entries, reply.matches, strict=True):
         for intention in intentions:
             name = intention.source_name if match.type == "source" else intention.destination_name
@@ -171,6 +178,6 @@ async def filter_matches(call: Call, reply: r.IndexedIntentionMatches) -> r.Inde
 
 
 def check_connection(call: Call) -> None:
-    check: r.IntentionQueryCheck | None = call.request.check
+    check: IntentionQueryCheck | None = call.request.check
     if check is not None:
         call.require(SERVICE, READ, check.destination_name)

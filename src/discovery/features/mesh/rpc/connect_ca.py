@@ -12,8 +12,12 @@ from discovery.features.mesh.ca.roots import to_public
 from discovery.features.mesh.ca.settings import hide_private_key
 from discovery.features.mesh.leader.connect_ca import CertificateAuthority
 from discovery.features.mesh.leader.primary import NotPrimary
-from discovery.model import methods
-from discovery.model.connect import (
+from discovery.features.mesh.schema import (
+    CONNECT_CA_CONFIGURATION_GET,
+    CONNECT_CA_CONFIGURATION_SET,
+    CONNECT_CA_ROOTS,
+    CONNECT_CA_SIGN,
+    CONNECT_CA_SIGN_INTERMEDIATE,
     AgentCertificate,
     CaAuthority,
     CaConfiguration,
@@ -63,11 +67,11 @@ class ConnectCaEndpoints:
     def add_to(self, dispatcher: Dispatcher) -> None:
         self._call = dispatcher.call
         is_enabled = self._authority is not None
-        dispatcher.add_endpoint(methods.CONNECT_CA_ROOTS, self.read_roots if is_enabled else _refuse, allow_stale=True)
-        dispatcher.add_endpoint(methods.CONNECT_CA_SIGN, self._sign if is_enabled else _refuse)
-        dispatcher.add_endpoint(methods.CONNECT_CA_SIGN_INTERMEDIATE, self._sign_intermediate if is_enabled else _refuse)
-        dispatcher.add_endpoint(methods.CONNECT_CA_CONFIGURATION_GET, self._read_configuration if is_enabled else _refuse)
-        dispatcher.add_endpoint(methods.CONNECT_CA_CONFIGURATION_SET, self._configure if is_enabled else _refuse)
+        dispatcher.add_endpoint(CONNECT_CA_ROOTS, self.read_roots if is_enabled else _refuse, allow_stale=True)
+        dispatcher.add_endpoint(CONNECT_CA_SIGN, self._sign if is_enabled else _refuse)
+        dispatcher.add_endpoint(CONNECT_CA_SIGN_INTERMEDIATE, self._sign_intermediate if is_enabled else _refuse)
+        dispatcher.add_endpoint(CONNECT_CA_CONFIGURATION_GET, self._read_configuration if is_enabled else _refuse)
+        dispatcher.add_endpoint(CONNECT_CA_CONFIGURATION_SET, self._configure if is_enabled else _refuse)
 
     async def read_roots(self, request: DCSpecificRequest) -> CaRoots:
         """Return the roots. As in Consul, the reply does not tell the contact to the leader."""
@@ -162,7 +166,7 @@ class ConnectCaEndpoints:
         parsed = await asyncio.to_thread(_parse_signing_request, request.csr)
         if not isinstance(parsed.identity, AgentIdentity):
             raise InvalidRequest("SPIFFE ID in CSR must be an agent ID")
-        issued = await self._call(methods.CONNECT_CA_SIGN, replace(request, datacenter=self._datacenter))
+        issued = await self._call(CONNECT_CA_SIGN, replace(request, datacenter=self._datacenter))
         return AgentCertificate(
             issued_cert=issued,
             connect_ca_roots=await self.read_roots(DCSpecificRequest()),

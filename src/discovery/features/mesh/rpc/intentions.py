@@ -1,14 +1,16 @@
 """Endpoints for intentions, except the list (`store_reads`) and the writes (`writes`)."""
 
 from discovery.acl.settings import AccessOptions
-from discovery.model import methods
-from discovery.model.errors import DiscoveryError, InvalidRequest
-from discovery.model.requests import (
+from discovery.features.mesh.schema import (
+    INTENTION_CHECK,
+    INTENTION_GET,
+    INTENTION_MATCH,
     IndexedIntentionMatches,
     IndexedIntentions,
     IntentionCheckResponse,
     IntentionQueryRequest,
 )
+from discovery.model.errors import DiscoveryError, InvalidRequest
 from discovery.server.access.resolver import ServerIdentityResolver
 from discovery.server.endpoints.blocking_queries import BlockingQueries
 from discovery.server.endpoints.dispatch import Dispatcher
@@ -34,9 +36,9 @@ class IntentionEndpoints:
         self._blocking_queries = blocking_queries
 
     def add_to(self, dispatcher: Dispatcher) -> None:
-        dispatcher.add_endpoint(methods.INTENTION_GET, self._get, allow_stale=True)
-        dispatcher.add_endpoint(methods.INTENTION_MATCH, self._match, allow_stale=True)
-        dispatcher.add_endpoint(methods.INTENTION_CHECK, self._check, allow_stale=True)
+        dispatcher.add_endpoint(INTENTION_GET, self._get, allow_stale=True)
+        dispatcher.add_endpoint(INTENTION_MATCH, self._match, allow_stale=True)
+        dispatcher.add_endpoint(INTENTION_CHECK, self._check, allow_stale=True)
 
     async def _get(self, request: IntentionQueryRequest) -> IndexedIntentions:
         require_uuid(request.intention_id, "intention")

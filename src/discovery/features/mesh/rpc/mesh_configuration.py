@@ -3,8 +3,8 @@
 from msgspec.structs import replace
 
 from discovery.features.mesh.leader.primary import NotPrimary, PrimaryDatacenter
-from discovery.model import methods
-from discovery.model.requests import DCSpecificRequest, MeshConfiguration
+from discovery.features.mesh.schema import INTERNAL_MESH_CONFIGURATION, MeshConfiguration
+from discovery.model.requests import DCSpecificRequest
 from discovery.server.endpoints.blocking_queries import BlockingQueries
 from discovery.server.endpoints.dispatch import Dispatcher
 from discovery.state.store import StateStore
@@ -19,7 +19,7 @@ class MeshConfigurationEndpoint:
         self._primary = primary
 
     def add_to(self, dispatcher: Dispatcher) -> None:
-        dispatcher.add_endpoint(methods.INTERNAL_MESH_CONFIGURATION, self._read)
+        dispatcher.add_endpoint(INTERNAL_MESH_CONFIGURATION, self._read)
 
     async def _read(self, request: DCSpecificRequest) -> MeshConfiguration:
         if self._primary is not None:

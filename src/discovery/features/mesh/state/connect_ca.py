@@ -5,8 +5,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from discovery.model.commands import CaChange, CaSerial
-from discovery.model.connect import CaAuthority, CaRoot
+from discovery.features.mesh.schema import CaAuthority, CaChange, CaRoot, CaSerial
 from discovery.model.errors import RequestFailed
 from discovery.model.query import QueryResult
 from discovery.state.tables import Changes, Table, Topics

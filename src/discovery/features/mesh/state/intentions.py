@@ -12,12 +12,11 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from discovery.features.mesh.schema import Intention, IntentionRequest
 from discovery.model.config_entries import SERVICE_INTENTIONS, WILDCARD
 from discovery.model.errors import InvalidRequest
 from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult, Topic
-from discovery.model.records import Intention
-from discovery.model.requests import IntentionRequest
 from discovery.model.service_rules import format_errors
 from discovery.state.config_entries import ConfigEntries, entry_topic, kind_topic
 from discovery.state.discovery_chain import ConfigEntry

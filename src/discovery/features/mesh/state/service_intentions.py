@@ -9,12 +9,12 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
+from discovery.features.mesh.schema import Intention, IntentionRequest
 from discovery.model.config_entries import SERVICE_INTENTIONS
 from discovery.model.errors import InvalidRequest
 from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult
-from discovery.model.records import Intention
-from discovery.model.requests import ConfigEntryRequest, IntentionRequest
+from discovery.model.requests import ConfigEntryRequest
 from discovery.model.service_rules import format_errors
 from discovery.state.config_entries import ConfigEntries, entry_topic, has_expected_index, kind_topic
 from discovery.state.discovery_chain import ConfigEntry

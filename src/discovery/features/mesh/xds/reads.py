@@ -10,11 +10,21 @@ from typing import Any, Final, NamedTuple, Protocol
 from discovery.features.mesh.envoy.clusters import to_endpoint
 from discovery.features.mesh.envoy.inputs import Destination, Endpoint, Intentions
 from discovery.features.mesh.envoy.values import Json
+from discovery.features.mesh.schema import (
+    CONNECT_CA_ROOTS,
+    DISCOVERY_CHAIN_GET,
+    INTENTION_MATCH,
+    CaRoots,
+    DiscoveryChainRequest,
+    IntentionMatchEntry,
+    IntentionQueryMatch,
+    IntentionQueryRequest,
+    IssuedCertificate,
+)
 from discovery.http.filters.evaluation import apply_filter
 from discovery.model import methods
 from discovery.model import requests as r
 from discovery.model.config_entries import SERVICE_INTENTIONS, ResolverSubset
-from discovery.model.connect import CaRoots, IssuedCertificate
 from discovery.model.delegate import Delegate
 from discovery.model.discovery_chain import Chain, ChainNode, ChainResolver, ChainTarget
 from discovery.model.duration import Duration
@@ -65,7 +75,7 @@ class Overrides(NamedTuple):
 
 
 async def read_roots(index: int, caller: Caller) -> tuple[int, CaRoots]:
-    reply = await caller.delegate.call(methods.CONNECT_CA_ROOTS, r.DCSpecificRequest(**caller.build_options(index)))
+    reply = await caller.delegate.call(CONNECT_CA_ROOTS, r.DCSpecificRequest(**caller.build_options(index)))
     if not reply.roots:
         raise RequestFailed("the certificate authority has no root yet")
     return reply.index, CaRoots(trust_domain=reply.trust_domain, roots=reply.roots)
@@ -85,10 +95,8 @@ async def read_entry(index: int, caller: Caller, kind: str, name: str) -> tuple[
 
 async def read_intentions(index: int, caller: Caller, service: str) -> tuple[int, Intentions]:
     """Read the intentions together with their entries, so that none takes effect before its JWT requirement."""
-    match = r.IntentionQueryMatch(type="destination", entries=[r.IntentionMatchEntry("default", service)])
-    reply = await caller.delegate.call(
-        methods.INTENTION_MATCH, r.IntentionQueryRequest(match=match, **caller.build_options(index))
-    )
+    match = IntentionQueryMatch(type="destination", entries=[IntentionMatchEntry("default", service)])
+    reply = await caller.delegate.call(INTENTION_MATCH, IntentionQueryRequest(match=match, **caller.build_options(index)))
     matches = reply.matches[0] if reply.matches else []
     names = {intention.destination_name for intention in matches}
     entries = [(await read_entry(0, caller, SERVICE_INTENTIONS, name))[1] for name in names]
@@ -105,7 +113,7 @@ async def read_mesh_services(index: int, caller: Caller) -> tuple[int, set[str]]
 
 
 async def read_chain(index: int, caller: Caller, service: str, overrides: Overrides) -> tuple[int, Chain | None]:
-    request = r.DiscoveryChainRequest(
+    request = DiscoveryChainRequest(
         name=service,
         evaluate_in_datacenter=overrides.datacenter,
         override_protocol=overrides.protocol,
@@ -113,7 +121,7 @@ async def read_chain(index: int, caller: Caller, service: str, overrides: Overri
         has_newer_format=True,
         **caller.build_options(index),
     )
-    reply = await caller.delegate.call(methods.DISCOVERY_CHAIN_GET, request)
+    reply = await caller.delegate.call(DISCOVERY_CHAIN_GET, request)
     return reply.index, reply.chain
 
 

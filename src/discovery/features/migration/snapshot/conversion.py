@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from discovery.acl.identities import BUILTIN_POLICIES
 from discovery.acl.rules import InvalidRules, parse
 from discovery.features.mesh.ca.settings import PROVIDER, InvalidSettings, parse_settings, without_private_key
-from discovery.model.connect import CaAuthority, CaConfiguration
+from discovery.features.mesh.schema import CaAuthority, CaConfiguration
 from discovery.model.identifiers import fold
 from discovery.model.records import CONSUL_SERVICE, CRITICAL, SERF_CHECK_ID
 from discovery.state.database import ALL_KEYS

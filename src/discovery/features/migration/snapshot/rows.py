@@ -9,10 +9,10 @@ import msgspec
 
 from discovery.features.mesh.entries.intentions import ServiceIntentions, SourceIntention
 from discovery.features.mesh.entries.kinds import KINDS
+from discovery.features.mesh.schema import CaConfiguration, CaRoot, Intention
 from discovery.features.mesh.state.intentions import with_defaults
 from discovery.model.acl import AclPolicy, AclRole, AclToken, AuthMethod, BindingRule, build_token_row
-from discovery.model.connect import CaConfiguration, CaRoot
-from discovery.model.records import DirEntry, HealthCheck, Intention, Node, NodeCoordinate, NodeService, PreparedQuery, Session
+from discovery.model.records import DirEntry, HealthCheck, Node, NodeCoordinate, NodeService, PreparedQuery, Session
 from discovery.state.acl import BOOTSTRAP
 from discovery.state.snapshot import IndexRow, ServiceRow
 from discovery.wire.go_msgpack import DecodeError, unpack

@@ -9,10 +9,10 @@ from msgspec.structs import replace
 
 from discovery.acl.authorizer import Authorizer
 from discovery.acl.permissions import NODE, SERVICE, Access
+from discovery.features.ui.schema import HealthRow, HealthRows, Problem
 from discovery.model.identifiers import fold
 from discovery.model.query import Topic
 from discovery.model.records import CRITICAL, MAINTENANCE, PASSING, SERF_CHECK_ID, WARNING
-from discovery.model.ui_reads import HealthRow, HealthRows, Problem
 from discovery.state import change_feed
 from discovery.state.catalog import Catalog, node_checks_topic, node_topic, service_topic
 from discovery.state.catalog_tables import Key

@@ -3,8 +3,8 @@
 from collections.abc import Callable
 from typing import Final
 
+from discovery.features.ui.schema import MAX_RESULTS, HeldLock, HeldLocks, KeyMatch, KeyMatches, KeySearchRequest
 from discovery.model.records import DirEntry
-from discovery.model.ui_reads import MAX_RESULTS, HeldLock, HeldLocks, KeyMatch, KeyMatches, KeySearchRequest
 from discovery.state.store import StateStore
 from discovery.state.tables import Steps
 

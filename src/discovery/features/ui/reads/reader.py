@@ -12,7 +12,7 @@ from discovery.acl.authorizer import Authorizer
 from discovery.acl.permissions import KEY, NODE, SERVICE, Access
 from discovery.acl.resolver import Identities
 from discovery.acl.settings import AccessOptions
-from discovery.model import ui_reads as ui
+from discovery.features.ui import schema as ui
 from discovery.model.requests import QueryMeta, QueryOptions
 from discovery.server.endpoints.blocking_queries import BlockingQueries
 from discovery.server.endpoints.long_reads import LongReadLimit

@@ -7,9 +7,9 @@ from operator import attrgetter
 from msgspec.structs import replace
 
 from discovery.acl import permissions
+from discovery.features.ui.schema import MAX_RESULTS, RecentChange, RecentChanges, RecentChangesRequest
 from discovery.model.identifiers import fold
 from discovery.model.records import HealthCheck, NodeService
-from discovery.model.ui_reads import MAX_RESULTS, RecentChange, RecentChanges, RecentChangesRequest
 from discovery.state.change_feed import CHECK, KEY, KINDS, NODE, SERVICE, Transition
 from discovery.state.store import StateStore
 from discovery.state.tables import Steps

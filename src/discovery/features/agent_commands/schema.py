@@ -11,12 +11,21 @@ The leader and the agent exchange only durations, so their clocks may differ.
 
 from typing import Final
 
-from .agent import CheckRun
-from .duration import Duration, InvalidDuration
-from .errors import InvalidRequest
-from .naming import always, new_list
-from .records import Record
-from .requests import Request
+import msgspec
+
+from discovery.model.agent import CheckRun
+from discovery.model.capabilities import Capability
+from discovery.model.duration import Duration, InvalidDuration
+from discovery.model.errors import InvalidRequest
+from discovery.model.methods import Method
+from discovery.model.naming import always, new_list
+from discovery.model.records import Record
+from discovery.model.requests import (
+    Empty,
+    NodeSpecificRequest,
+    QueryMeta,
+    Request,
+)
 
 RUN_CHECK: Final = "run-check"
 ENABLE_MAINTENANCE: Final = "enable-maintenance"
@@ -121,3 +130,25 @@ def parse_drain_seconds(text: str) -> float:
     if seconds < 0:
         raise InvalidRequest(f"Invalid wait: {text} is negative")
     return seconds
+
+
+class AgentCommandChange(msgspec.Struct, array_like=True, tag=130, frozen=True):
+    """Change of the commands that wait for their agents. `removed` has IDs."""
+
+    removed: list[str]
+    added: StoredCommand | None = None
+
+
+AGENT_COMMAND_SEND: Final = Method("AgentCommand.Send", SendRequest, CommandResult, write=True)
+AGENT_COMMAND_WAIT: Final = Method("AgentCommand.Wait", NodeSpecificRequest, QueryMeta)
+AGENT_COMMAND_TAKE: Final = Method("AgentCommand.Take", TakeRequest, TakenCommands, write=True)
+AGENT_COMMAND_REPORT: Final = Method("AgentCommand.Report", ReportRequest, Empty)
+
+
+AGENT_COMMANDS: Final = Capability(
+    "commands",
+    commands=(AgentCommandChange,),
+    methods=(AGENT_COMMAND_SEND, AGENT_COMMAND_WAIT, AGENT_COMMAND_TAKE, AGENT_COMMAND_REPORT),
+    sections=("agent_commands",),
+    disposable=True,
+)

@@ -1,8 +1,12 @@
 """Requests and replies of the reads for the web interface. Consul does not have them. Times are in the format of RFC 3339."""
 
-from .naming import always, new_list
-from .records import Record
-from .requests import ChangesRequest, QueryMeta, QueryOptions
+from typing import Final
+
+from discovery.model.capabilities import Capability
+from discovery.model.methods import Method
+from discovery.model.naming import always, new_list
+from discovery.model.records import Record
+from discovery.model.requests import ChangesRequest, QueryMeta, QueryOptions
 
 MAX_RESULTS = 1000
 """Highest `limit` of a request."""
@@ -123,3 +127,25 @@ class WriteAccess(Record, frozen=True):
     """Whether a token may write anything."""
 
     can_write: bool = always(bool)
+
+
+INTERNAL_SERVICE_HEALTH: Final = Method("Internal.ServiceHealth", HealthRowsRequest, HealthRows)
+INTERNAL_NODE_HEALTH: Final = Method("Internal.NodeHealth", HealthRowsRequest, HealthRows)
+INTERNAL_RECENT_CHANGES: Final = Method("Internal.RecentChanges", RecentChangesRequest, RecentChanges)
+INTERNAL_WRITE_ACCESS: Final = Method("Internal.WriteAccess", QueryOptions, WriteAccess)
+KVS_SEARCH: Final = Method("KVS.Search", KeySearchRequest, KeyMatches)
+KVS_LOCKS: Final = Method("KVS.Locks", QueryOptions, HeldLocks)
+
+
+UI: Final = Capability(
+    "ui",
+    methods=(
+        INTERNAL_SERVICE_HEALTH,
+        INTERNAL_NODE_HEALTH,
+        INTERNAL_RECENT_CHANGES,
+        INTERNAL_WRITE_ACCESS,
+        KVS_SEARCH,
+        KVS_LOCKS,
+    ),
+    disposable=True,
+)

@@ -1,0 +1,64 @@
+"""The log command of etcd's API, and the RPC methods with which followers forward its calls."""
+
+from typing import Final, Literal
+
+import msgspec
+
+from discovery.model.capabilities import Capability
+from discovery.model.methods import Method
+from discovery.model.naming import always, new_list
+from discovery.model.records import Record
+from discovery.model.requests import (
+    Request,
+)
+
+
+class EtcdWriteRequest(Request, frozen=True, kw_only=True):
+    """Writes that a follower forwards. Each is an encoded `etcd_store.operations.Request`."""
+
+    requests: list[bytes] = always(new_list)
+    tracker_id: int = 0
+
+
+class EtcdLeasesRequest(Request, frozen=True, kw_only=True):
+    """Request for the remaining time of the leases with these ids, or for their renewal."""
+
+    leases: list[int] = always(new_list)
+    renew: bool = False
+
+
+EtcdMemberAction = Literal["lead", "promote", "remove", "leave"]
+
+
+class EtcdMemberRequest(Request, frozen=True, kw_only=True):
+    """Change of a server. The leader executes all actions except `leave`, which it sends to the server that it removes."""
+
+    action: EtcdMemberAction = "lead"
+    member_id: int = 0
+
+
+class EtcdReply(Record, frozen=True, kw_only=True):
+    """Encoded results of writes, or seconds of leases. `index` and `term` identify the last entry that the leader has applied."""
+
+    results: bytes = b""
+    ttls: list[int] = always(new_list)
+    index: int = 0
+    term: int = 0
+
+
+class Etcd(msgspec.Struct, array_like=True, tag=19, frozen=True, gc=False, omit_defaults=True):
+    """Operation of the etcd API: an encoded `etcd_store.operations.Request`. Its result is a `Result` of that module."""
+
+    request: bytes
+    tracker_id: int = 0
+    """Number by which the server that the client called recognizes the command when it applies it, or 0."""
+
+
+ETCD_WRITE: Final = Method("Etcd.Write", EtcdWriteRequest, EtcdReply, write=True, servers_only=True)
+ETCD_LEASES: Final = Method("Etcd.Leases", EtcdLeasesRequest, EtcdReply, servers_only=True)
+ETCD_MEMBER: Final = Method("Etcd.Member", EtcdMemberRequest, EtcdReply, write=True, servers_only=True)
+
+
+ETCD: Final = Capability(
+    "etcd", commands=(Etcd,), methods=(ETCD_WRITE, ETCD_LEASES, ETCD_MEMBER), sections=("etcd", "etcd_versions")
+)

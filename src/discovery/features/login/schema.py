@@ -1,0 +1,99 @@
+"""RPC methods for auth methods, binding rules, login and logout. The core stores their objects with the other ACL tables."""
+
+from typing import Final
+
+from discovery.model.acl import AclToken, AuthMethod, BindingRule
+from discovery.model.duration import Duration
+from discovery.model.methods import Method
+from discovery.model.naming import always, new_list, null
+from discovery.model.records import Record
+from discovery.model.requests import QueryMeta, QueryOptions, Request
+
+
+class AuthMethodStub(Record, frozen=True, kw_only=True):
+    """Auth method in a list, without its configuration."""
+
+    name: str = always(str)
+    type: str = always(str)
+    display_name: str = ""
+    description: str = ""
+    max_token_ttl: Duration | None = None
+    token_locality: str = ""
+    create_index: int = always(int)
+    modify_index: int = always(int)
+
+
+class AuthMethodReadRequest(QueryOptions, frozen=True, kw_only=True):
+    auth_method_name: str = always(str)
+
+
+class AuthMethodResponse(QueryMeta, frozen=True, kw_only=True):
+    auth_method: AuthMethod | None = always(null)
+
+
+class AuthMethodSetRequest(Request, frozen=True, kw_only=True):
+    auth_method: AuthMethod = always(AuthMethod)
+
+
+class AuthMethodDeleteRequest(Request, frozen=True, kw_only=True):
+    auth_method_name: str = always(str)
+
+
+class AuthMethodListRequest(QueryOptions, frozen=True, kw_only=True):
+    pass
+
+
+class AuthMethodListResponse(QueryMeta, frozen=True, kw_only=True):
+    auth_methods: list[AuthMethodStub] | None = always(new_list)
+
+
+class BindingRuleReadRequest(QueryOptions, frozen=True, kw_only=True):
+    binding_rule_id: str = always(str)
+
+
+class BindingRuleResponse(QueryMeta, frozen=True, kw_only=True):
+    binding_rule: BindingRule | None = always(null)
+
+
+class BindingRuleSetRequest(Request, frozen=True, kw_only=True):
+    binding_rule: BindingRule = always(BindingRule)
+
+
+class BindingRuleDeleteRequest(Request, frozen=True, kw_only=True):
+    binding_rule_id: str = always(str)
+
+
+class BindingRuleListRequest(QueryOptions, frozen=True, kw_only=True):
+    auth_method: str = always(str)
+
+
+class BindingRuleListResponse(QueryMeta, frozen=True, kw_only=True):
+    binding_rules: list[BindingRule] | None = always(new_list)
+
+
+class LoginParams(Record, frozen=True, kw_only=True):
+    """Credentials of an external system. `meta` becomes part of the token's description."""
+
+    auth_method: str = always(str)
+    bearer_token: str = always(str)
+    meta: dict[str, str] | None = always(null)
+
+
+class LoginRequest(Request, frozen=True, kw_only=True):
+    auth: LoginParams = always(LoginParams)
+
+
+class LogoutRequest(Request, frozen=True, kw_only=True):
+    """Deletion of the caller's token, which a login has created."""
+
+
+ACL_AUTH_METHOD_READ: Final = Method("ACL.AuthMethodRead", AuthMethodReadRequest, AuthMethodResponse)
+ACL_AUTH_METHOD_SET: Final = Method("ACL.AuthMethodSet", AuthMethodSetRequest, AuthMethod, write=True)
+ACL_AUTH_METHOD_DELETE: Final = Method("ACL.AuthMethodDelete", AuthMethodDeleteRequest, bool, write=True)
+ACL_AUTH_METHOD_LIST: Final = Method("ACL.AuthMethodList", AuthMethodListRequest, AuthMethodListResponse)
+ACL_BINDING_RULE_READ: Final = Method("ACL.BindingRuleRead", BindingRuleReadRequest, BindingRuleResponse)
+ACL_BINDING_RULE_SET: Final = Method("ACL.BindingRuleSet", BindingRuleSetRequest, BindingRule, write=True)
+ACL_BINDING_RULE_DELETE: Final = Method("ACL.BindingRuleDelete", BindingRuleDeleteRequest, bool, write=True)
+ACL_BINDING_RULE_LIST: Final = Method("ACL.BindingRuleList", BindingRuleListRequest, BindingRuleListResponse)
+ACL_LOGIN: Final = Method("ACL.Login", LoginRequest, AclToken, write=True)
+ACL_LOGOUT: Final = Method("ACL.Logout", LogoutRequest, bool, write=True)

@@ -1,0 +1,313 @@
+"""Certificate authority of Connect: what servers store, and the messages of its RPC methods.
+
+Field order and omitted fields are those of Consul's HTTP API, and the messages are those of Consul 1.8.7, as observed.
+"""
+
+from typing import Any, Final
+
+import msgspec
+
+from discovery.model.capabilities import Capability
+from discovery.model.discovery_chain import Chain
+from discovery.model.methods import Method
+from discovery.model.naming import always, new_dict, new_list, null
+from discovery.model.records import MeshGateway, Record
+from discovery.model.requests import (
+    ConfigEntryQuery,
+    ConfigEntryRequest,
+    DCSpecificRequest,
+    Empty,
+    IndexedConfigEntries,
+    QueryMeta,
+    QueryOptions,
+    Request,
+)
+from discovery.model.timestamp import Timestamp
+
+
+class CaRoot(Record, frozen=True, kw_only=True):
+    """Root certificate. It contains no key, so that it can be returned to clients.
+
+    `id` is the SHA-1 fingerprint of the certificate, `signing_key_id` the identifier of the key that signs. `rotated_out_at` is
+    the time at which another root replaced this one, and None for the active root.
+    """
+
+    id: str = always(str)
+    name: str = always(str)
+    serial_number: int = always(int)
+    signing_key_id: str = always(str)
+    external_trust_domain: str = always(str)
+    not_before: Timestamp = always(Timestamp)
+    not_after: Timestamp = always(Timestamp)
+    root_cert: str = always(str)
+    intermediate_certs: list[str] | None = always(null)
+    active: bool = always(bool)
+    rotated_out_at: Timestamp | None = None
+    private_key_type: str = always(str)
+    private_key_bits: int = always(int)
+    create_index: int = always(int)
+    modify_index: int = always(int)
+
+
+class CaAuthority(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """Settings of the authority, and the private key of its active root. This is a secret: no reply may contain it.
+
+    `config` has the names and values of the HTTP API, without `PrivateKey`. `has_configured_key`: whether `private_key` comes
+    from the settings. The key is empty until the first root is created. `modify_index` is the state index of the last change of
+    the settings, and `version` that of the last change of anything, also of the key or the roots.
+    """
+
+    cluster_id: str
+    provider: str
+    config: dict[str, Any]
+    private_key: str = ""
+    has_configured_key: bool = False
+    force_without_cross_signing: bool = False
+    create_index: int = 0
+    modify_index: int = 0
+    version: int = 0
+
+    def __repr__(self) -> str:
+        """Return a text without the key, for logs and errors."""
+        return f"CaAuthority(cluster_id={self.cluster_id!r}, version={self.version})"
+
+
+class CaRoots(QueryMeta, frozen=True, kw_only=True):
+    """All root certificates that clients must trust."""
+
+    active_root_id: str = always(str)
+    trust_domain: str = always(str)
+    roots: list[CaRoot] | None = always(null)
+
+
+class CaConfiguration(Record, frozen=True, kw_only=True):
+    """Settings of the authority, as clients see and change them."""
+
+    cluster_id: str = ""
+    provider: str = always(str)
+    config: dict[str, Any] | None = always(null)
+    state: dict[str, str] | None = always(null)
+    force_without_cross_signing: bool = always(bool)
+    create_index: int = always(int)
+    modify_index: int = always(int)
+
+
+class CaConfigurationRequest(Request, frozen=True, kw_only=True):
+    """Change of the settings."""
+
+    op: str = always(str)
+    config: CaConfiguration | None = always(null)
+
+
+class CaSignRequest(Request, frozen=True, kw_only=True):
+    """Request to sign a certificate. `csr` is a PKCS #10 request in PEM."""
+
+    csr: str = msgspec.field(name="CSR", default_factory=str)
+
+
+class IssuedCertificate(Record, frozen=True, kw_only=True):
+    """Signed certificate of a service or an agent. Only the agent that created the key adds `private_key_pem`."""
+
+    serial_number: str = always(str)
+    cert_pem: str = msgspec.field(name="CertPEM", default_factory=str)
+    private_key_pem: str = msgspec.field(name="PrivateKeyPEM", default="")
+    service: str = ""
+    service_uri: str = ""
+    agent: str = ""
+    agent_uri: str = ""
+    valid_after: Timestamp = always(Timestamp)
+    valid_before: Timestamp = always(Timestamp)
+    create_index: int = always(int)
+    modify_index: int = always(int)
+
+
+class AgentCertificate(Record, frozen=True, kw_only=True):
+    """Reply to a client agent that requests its certificate (`auto_encrypt`).
+
+    `manual_ca_roots` are the authorities in the files of the servers.
+    """
+
+    issued_cert: IssuedCertificate = always(IssuedCertificate)
+    connect_ca_roots: CaRoots = msgspec.field(name="ConnectCARoots", default_factory=CaRoots)
+    manual_ca_roots: list[str] | None = msgspec.field(name="ManualCARoots", default_factory=null)
+    verify_server_hostname: bool = always(bool)
+
+
+class Intention(Record, frozen=True):
+    """Rule that allows or denies connections between two services. Times are RFC 3339 text."""
+
+    id: str = always(str)
+    description: str = always(str)
+    source_ns: str = always(str)
+    source_name: str = always(str)
+    destination_ns: str = always(str)
+    destination_name: str = always(str)
+    source_type: str = always(str)
+    action: str = always(str)
+    default_addr: str = always(str)
+    default_port: int = always(int)
+    meta: dict[str, str] = always(new_dict)
+    precedence: int = always(int)
+    created_at: str = always(str)
+    updated_at: str = always(str)
+    hash: bytes = always(bytes)
+    create_index: int = always(int)
+    modify_index: int = always(int)
+    source_peer: str = ""
+    source_sameness_group: str = ""
+    permissions: list[dict[str, Any]] | None = None
+    """Rules for HTTP requests, instead of `action`. Decisions about a whole connection treat them as a denial."""
+
+    @property
+    def has_local_source(self) -> bool:
+        """Whether the source is a service of this cluster."""
+        return not (self.source_peer or self.source_sameness_group)
+
+
+_DEFAULT_NAMESPACE: Final = "default"
+
+
+class MeshConfiguration(QueryMeta, frozen=True, kw_only=True):
+    """All stored entries and all intentions at one moment. Intentions without an ID are also sources in the entries."""
+
+    entries: list[dict[str, Any]] = always(new_list)
+    intentions: list[Intention] = always(new_list)
+
+
+class DiscoveryChainRequest(QueryOptions, frozen=True, kw_only=True):
+    """Query for a compiled discovery chain. The overrides are those of `ChainOverrides`."""
+
+    name: str = always(str)
+    evaluate_in_datacenter: str = always(str)
+    evaluate_in_namespace: str = always(str)
+    override_mesh_gateway: MeshGateway = always(MeshGateway)
+    override_protocol: str = always(str)
+    override_connect_timeout: int = always(int)
+    has_newer_format: bool = False
+
+
+class DiscoveryChainResponse(QueryMeta, frozen=True, kw_only=True):
+    chain: Chain | None = always(null)
+
+
+class IntentionRequest(Request, frozen=True, kw_only=True):
+    """Change of an intention. `op` is create, update, upsert or delete. The reply is the intention ID."""
+
+    op: str = always(str)
+    intention: Intention | None = always(null)
+
+    @property
+    def is_by_name(self) -> bool:
+        """Whether source and destination select the intention, and not its ID."""
+        has_only_names = self.intention is not None and not self.intention.id and bool(self.intention.destination_name)
+        return self.op == "upsert" or (self.op == "delete" and has_only_names)
+
+
+class IntentionMatchEntry(Record, frozen=True):
+    namespace: str = always(str)
+    name: str = always(str)
+
+    @property
+    def service(self) -> tuple[str, str]:
+        """Namespace and name."""
+        return self.namespace or _DEFAULT_NAMESPACE, self.name
+
+
+class IntentionQueryMatch(Record, frozen=True):
+    type: str = always(str)
+    entries: list[IntentionMatchEntry] = always(new_list)
+
+
+class IntentionQueryCheck(Record, frozen=True):
+    source_ns: str = always(str)
+    source_name: str = always(str)
+    destination_ns: str = always(str)
+    destination_name: str = always(str)
+    source_type: str = always(str)
+
+    @property
+    def source(self) -> tuple[str, str]:
+        """Namespace and name of the source."""
+        return self.source_ns or _DEFAULT_NAMESPACE, self.source_name
+
+    @property
+    def destination(self) -> tuple[str, str]:
+        """Namespace and name of the destination."""
+        return self.destination_ns or _DEFAULT_NAMESPACE, self.destination_name
+
+
+class IntentionQueryRequest(QueryOptions, frozen=True, kw_only=True):
+    intention_id: str = always(str)
+    match: IntentionQueryMatch | None = always(null)
+    check: IntentionQueryCheck | None = always(null)
+
+
+class IndexedIntentions(QueryMeta, frozen=True, kw_only=True):
+    intentions: list[Intention] = always(new_list)
+
+
+class IndexedIntentionMatches(QueryMeta, frozen=True, kw_only=True):
+    matches: list[list[Intention]] = always(new_list)
+
+
+class IntentionCheckResponse(QueryMeta, frozen=True, kw_only=True):
+    allowed: bool = always(bool)
+
+
+class ConfigEntryChange(msgspec.Struct, array_like=True, tag=7, frozen=True):
+    request: ConfigEntryRequest
+
+
+class IntentionChange(msgspec.Struct, array_like=True, tag=8, frozen=True):
+    request: IntentionRequest
+
+
+class CaChange(msgspec.Struct, array_like=True, tag=17, frozen=True):
+    """New settings and the new list of all roots of the certificate authority.
+
+    `expected_version` is that of the authority that this command replaces, and 0 if there is none. Servers of versions
+    without the authority cannot read this command and the next one. The leader writes them only when all servers announce it in
+    their gossip tags (`server.leader.connect_ca`).
+    """
+
+    authority: CaAuthority
+    roots: list[CaRoot]
+    expected_version: int
+
+
+class CaSerial(msgspec.Struct, array_like=True, tag=18, frozen=True):
+    """Request for the serial number of a new certificate."""
+
+
+class ReplicationStart(msgspec.Struct, array_like=True, tag=131, frozen=True):
+    """Record that the configuration entries and intentions are copies of those in `datacenter` from now on."""
+
+    datacenter: str
+
+
+CONFIG_ENTRY_APPLY: Final = Method("ConfigEntry.Apply", ConfigEntryRequest, bool, write=True)
+CONFIG_ENTRY_LIST: Final = Method("ConfigEntry.List", ConfigEntryQuery, IndexedConfigEntries)
+DISCOVERY_CHAIN_GET: Final = Method("DiscoveryChain.Get", DiscoveryChainRequest, DiscoveryChainResponse)
+INTERNAL_MESH_CONFIGURATION: Final = Method("Internal.MeshConfiguration", DCSpecificRequest, MeshConfiguration)
+INTENTION_APPLY: Final = Method("Intention.Apply", IntentionRequest, str, write=True)
+INTENTION_GET: Final = Method("Intention.Get", IntentionQueryRequest, IndexedIntentions)
+INTENTION_LIST: Final = Method("Intention.List", DCSpecificRequest, IndexedIntentions)
+INTENTION_MATCH: Final = Method("Intention.Match", IntentionQueryRequest, IndexedIntentionMatches)
+INTENTION_CHECK: Final = Method("Intention.Check", IntentionQueryRequest, IntentionCheckResponse)
+CONNECT_CA_ROOTS: Final = Method("ConnectCA.Roots", DCSpecificRequest, CaRoots)
+CONNECT_CA_SIGN: Final = Method("ConnectCA.Sign", CaSignRequest, IssuedCertificate, write=True)
+CONNECT_CA_SIGN_INTERMEDIATE: Final = Method("ConnectCA.SignIntermediate", CaSignRequest, str, write=True)
+CONNECT_CA_CONFIGURATION_GET: Final = Method("ConnectCA.ConfigurationGet", DCSpecificRequest, CaConfiguration)
+CONNECT_CA_CONFIGURATION_SET: Final = Method("ConnectCA.ConfigurationSet", CaConfigurationRequest, Empty, write=True)
+AUTO_ENCRYPT_SIGN: Final = Method("AutoEncrypt.Sign", CaSignRequest, AgentCertificate)
+"""Request of a client agent for its certificate. It is not in the table, because it has a type of connection of its own."""
+
+
+INTERMEDIATES: Final = Capability("subca", methods=(CONNECT_CA_SIGN_INTERMEDIATE,), disposable=True)
+ENTRY_REPLICATION: Final = Capability(
+    "entries",
+    commands=(ReplicationStart,),
+    methods=(INTERNAL_MESH_CONFIGURATION,),
+    sections=("replication_source",),
+    disposable=True,
+)
