@@ -6,6 +6,7 @@ import pytest
 from hypothesis import settings
 
 from tests.namespaces import isolate_process
+from tests.skips import SkipCheck
 
 # Every run tests the same examples, and `pytest --hypothesis-profile=explore` new ones. They have no
 # deadline, because the machine may be busy.
@@ -18,7 +19,14 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--namespaces", action="store_true", help="give each process of a parallel run its own network")
+    parser.addoption("--only-listed-skips", action="store_true", help="fail if a test is skipped that tests/skips.py lacks")
+
+
 def pytest_configure(config: pytest.Config) -> None:
-    """Give each process of a parallel run its own network."""
-    if hasattr(config, "workerinput"):
+    is_worker = hasattr(config, "workerinput")
+    if is_worker and config.getoption("namespaces"):
         isolate_process()
+    if not is_worker and config.getoption("only_listed_skips"):
+        config.pluginmanager.register(SkipCheck())

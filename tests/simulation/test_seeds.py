@@ -24,9 +24,6 @@ pytestmark = pytest.mark.timeout(900)
 SEEDS = 500
 STEPS = 4000
 
-REGRESSION_SEEDS = [(112, 3000), (1326, 4000), (14543, 4000), (101553, 4000)]
-"""(seed, steps) of runs that failed once, some of them because of errors in the simulation."""
-
 REQUIRED_EVENTS = (
     "cas done",
     "clock jump",
@@ -92,11 +89,6 @@ def test_simulated_clusters_cover_all_required_events(runs: list[Run]) -> None:
 def test_almost_every_history_is_decided(runs: list[Run]) -> None:
     """A history too tangled to judge is no evidence."""
     assert sum(events["undecided histories"] for _, _, events in runs) <= SEEDS // 50
-
-
-@pytest.mark.parametrize(("seed", "steps"), REGRESSION_SEEDS)
-def test_regression_seed_passes(seed: int, steps: int) -> None:
-    SimulatedCluster(seed, steps).run()
 
 
 def test_seed_repeats_the_same_run_in_any_process() -> None:

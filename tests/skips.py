@@ -1,0 +1,37 @@
+"""The skips that CI accepts. Any other one means that a program is missing, and that its tests prove nothing."""
+
+from typing import Final
+
+import pytest
+
+LISTED: Final = {
+    "tests/config/test_read.py": "root may read everything",
+    "tests/features/etcd/clients/test_kubernetes.py": "kube-apiserver is neither in PATH",
+    "tests/features/etcd/faults/test_nemesis.py": "part of the long run",
+}
+"""Part of the accepted reason, by test file."""
+
+
+class SkipCheck:
+    """Plugin that fails the run after a skip that is not in `LISTED`."""
+
+    def __init__(self) -> None:
+        self._unlisted: list[str] = []
+
+    def pytest_runtest_logreport(self, report: pytest.TestReport | pytest.CollectReport) -> None:
+        if report.skipped and not hasattr(report, "wasxfail"):
+            assert isinstance(report.longrepr, tuple | list)
+            reason, accepted = report.longrepr[2], LISTED.get(report.nodeid.partition("::")[0])
+            if accepted is None or accepted not in reason:
+                self._unlisted.append(f"{report.nodeid}: {reason}")
+
+    def pytest_collectreport(self, report: pytest.CollectReport) -> None:
+        self.pytest_runtest_logreport(report)
+
+    def pytest_sessionfinish(self, session: pytest.Session) -> None:
+        if self._unlisted and session.exitstatus == pytest.ExitCode.OK:
+            session.exitstatus = pytest.ExitCode.TESTS_FAILED
+
+    def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> None:
+        for line in self._unlisted:
+            terminalreporter.write_line(f"UNLISTED SKIP {line}; install what it needs, or list it in tests/skips.py")
