@@ -1,185 +1,222 @@
-"""Import rules of docs/architecture.md: allowed dependencies between packages, and no I/O in pure packages."""
+"""Rules of docs/architecture.md: the direction of imports, pure packages, and a core that does not know its features."""
 
 import ast
-from collections.abc import Iterator
+import io
+import tokenize
+from collections.abc import Iterable, Iterator, Mapping
+from functools import cache
+from graphlib import TopologicalSorter
 from pathlib import Path
 
 import pytest
+
+from discovery.features import FEATURES
 
 SOURCE = Path(__file__).parent.parent / "src" / "discovery"
 
 PACKAGES: dict[str, set[str]] = {
     "model": set(),
+    "tasks": set(),
+    "testing": set(),
     "telemetry": set(),
     "raft": {"model"},
     "gossip": {"model"},
-    "state": {"acl", "etcd_store", "model"},
-    "etcd_store": {"model"},
-    "etcd": {"etcd_store", "grpc", "http", "lazy_imports", "listeners", "model", "tasks", "telemetry"},
     "wire": {"model"},
     "acl": {"model"},
-    "filters": {"model", "tasks"},
-    "connect": {"model"},
-    "config_entries": {"model"},
-    "consul_snapshot": {"acl", "config_entries", "connect", "model", "state", "wire"},
-    "config": {"connect", "model"},
-    "cloud": {"model", "telemetry"},
-    "storage": {"raft", "model"},
-    "membership": {"gossip", "model", "storage", "telemetry", "tasks"},
-    "transport": {"wire", "model", "telemetry", "tasks", "tls_handshake"},
-    "server": {
-        "acl", "connect", "filters", "lazy_imports", "raft", "state", "storage", "transport", "wire", "model", "telemetry",
-        "tasks", "config_entries", "consul_snapshot", "etcd_store",
-    },
-    "local": {"acl", "lazy_imports", "model", "storage", "telemetry", "tasks"},
-    "http": {
-        "acl", "config_entries", "connect", "filters", "lazy_imports", "listeners", "model", "profiling", "telemetry", "tasks",
-    },
-    "backups": {"config", "local", "model", "state", "storage", "telemetry", "wire"},
-    "envoy_config": {"connect", "model"},
-    "xds": {"acl", "envoy_config", "filters", "grpc", "local", "model", "tasks", "telemetry"},
-    "profiling": {"model", "tasks"},
-    "watches": {"config", "lazy_imports", "local", "model", "telemetry", "tasks"},
-    "external_checks": {"acl", "config", "local", "model", "telemetry", "tasks"},
-    "grpc": {"lazy_imports", "listeners", "model", "telemetry", "tasks"},
-    "listeners": {"model", "tasks", "telemetry", "tls_handshake"},
-    "dns": {"acl", "model", "telemetry", "tasks"},
+    "state": {"acl", "model"},
+    "config": {"model"},
+    "storage": {"model", "raft"},
+    "membership": {"gossip", "model", "storage", "tasks", "telemetry"},
+    "transport": {"model", "tasks", "telemetry", "wire"},
+    "server": {"acl", "model", "raft", "state", "storage", "tasks", "telemetry", "transport", "wire"},
+    "local": {"acl", "model", "storage", "tasks", "telemetry"},
+    "dns": {"acl", "model", "tasks", "telemetry"},
+    "http": {"acl", "model", "tasks", "telemetry", "transport"},
     "daemon": {
-        "acl", "cloud", "config", "connect", "dns", "gossip", "grpc", "http", "listeners", "local", "membership", "model", "raft",
-        "server", "state", "storage", "tasks", "telemetry", "transport", "watches", "wire", "lazy_imports", "config_entries",
-        "external_checks", "etcd", "etcd_store",
-        "backups", "tls_handshake", "xds",
+        "acl", "config", "dns", "gossip", "http", "local", "membership", "model", "raft", "server", "state", "storage", "tasks",
+        "telemetry", "transport", "wire",
     },
     "cli": {
-        "acl", "config", "connect", "consul_snapshot", "daemon", "gossip", "local", "membership", "model", "server", "state",
-        "storage", "tasks", "telemetry", "tls_handshake", "wire", "envoy_config",
+        "acl", "config", "daemon", "gossip", "local", "membership", "model", "server", "state", "storage", "tasks", "telemetry",
+        "transport", "wire",
     },
-    "lazy_imports": set(),
-    "tasks": set(),
-    "testing": set(),
-    "tls_handshake": set(),
-    "__main__": {"cli"},
+    "__main__": {"cli", "features", "model"},
 }  # fmt: skip
-"""Packages and the packages that each of them may import."""
+"""Packages of the core, and the packages that each of them may import. Features may import all but `__main__`."""
 
 LAYERS: dict[str, tuple[str, ...]] = {
     "http": (
-        "server",
-        "ui",
-        "ui_modules",
-        "audit",
-        "browser_requests",
-        "routes",
-        "connection",
-        "fastpath",
-        "endpoints",
-        "openapi",
-        "request",
-        "response",
-        "request_log",
-        "request_metrics",
-        "options",
+        "server", "audit", "browser_requests", "routes", "connection", "fastpath", "endpoints", "openapi", "request", "response",
+        "request_log", "request_metrics", "options", "filters",
     ),
     "server": (
-        "server",
-        "snapshot_archive",
-        "archive_receiver",
-        "etcd",
-        "options",
-        "request_limits",
-        "authority_metrics",
-        "ui_endpoints",
-        "ui_reads",
-        "endpoints",
-        "auth_methods",
-        "leader",
-        "access",
-        "replication",
-        "timestamps",
+        "server", "context", "snapshot_archive", "archive_receiver", "options", "request_limits", "endpoints", "leader", "access",
+        "replication", "timestamps",
     ),
-}
+}  # fmt: skip
 """Modules and folders inside a package. Each may import only those to its right."""
 
 PURE = (
-    "model", "raft", "gossip", "state", "wire", "acl", "connect", "config_entries", "consul_snapshot", "envoy_config",
-    "etcd_store",
+    "acl", "gossip", "model", "raft", "state", "wire",
+    "features.mesh.ca", "features.mesh.entries", "features.mesh.envoy", "features.migration.snapshot",
+    *(f"features.{feature.name}.{part}" for feature in FEATURES for part in ("schema", "state")),
 )  # fmt: skip
 IMPURE_MODULES = {
     "aiohttp", "asyncio", "concurrent", "multiprocessing", "os", "pathlib", "select", "selectors", "shutil", "signal", "socket",
     "sqlite3", "ssl", "subprocess", "tempfile", "threading", "time", "uuid", "secrets", "uvloop",
 }  # fmt: skip
 
+MODULES = {
+    ".".join(path.relative_to(SOURCE).with_suffix("").parts).removesuffix(".__init__"): path
+    for path in sorted(SOURCE.rglob("*.py"))
+    if path != SOURCE / "__init__.py"
+}
+"""Files by their module names, without `discovery.`."""
+CORE = [name for name in MODULES if not name.startswith("features")]
+Function = ast.FunctionDef | ast.AsyncFunctionDef
 
-def modules() -> list[Path]:
-    return sorted(SOURCE.rglob("*.py"))
+
+@cache
+def parse(module: str) -> ast.Module:
+    return ast.parse(MODULES[module].read_text())
 
 
-def package_of(path: Path) -> str:
-    relative = path.relative_to(SOURCE)
-    return relative.parts[0] if len(relative.parts) > 1 else relative.stem
+def is_below(module: str, packages: Iterable[str]) -> bool:
+    return any(f"{module}.".startswith(f"{package}.") for package in packages)
 
 
-def imports(path: Path) -> Iterator[tuple[int, str]]:
-    """Yield the line and the absolute name of every imported module."""
-    package = ("discovery", *path.relative_to(SOURCE).parts[:-1])
-    for node in ast.walk(ast.parse(path.read_text())):
+def list_imports(module: str, tree: ast.AST | None = None) -> Iterator[str]:
+    """Yield the absolute name of every module that `module`, or a part of it, imports. This includes imports for types."""
+    package = ("discovery", *MODULES[module].relative_to(SOURCE).parts[:-1])
+    for node in ast.walk(tree or parse(module)):
         if isinstance(node, ast.Import):
-            yield from ((node.lineno, alias.name) for alias in node.names)
+            yield from (alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
             base = package[: len(package) - node.level + 1] if node.level else ()
-            name = ".".join([*base, *([node.module] if node.module else [])])
-            yield node.lineno, name
-            if name in ("discovery", ""):
-                yield from ((node.lineno, f"discovery.{alias.name}") for alias in node.names)
+            source = ".".join([*base, *filter(None, [node.module])])
+            names = (f"{source}.{alias.name}" for alias in node.names)
+            yield from (name if name.removeprefix("discovery.") in MODULES else source for name in names)
 
 
-@pytest.mark.parametrize("path", modules(), ids=lambda path: str(path.relative_to(SOURCE)))
-def test_package_imports_only_allowed_packages(path: Path) -> None:
-    package = package_of(path)
-    if package == "__init__":
-        return
-    allowed = PACKAGES[package] | {package, "__version__"}
-    for line, name in imports(path):
-        parts = name.split(".")
-        if parts[0] == "discovery" and len(parts) > 1:
-            assert parts[1] in allowed, f"{path}:{line}: {package} may not import {name}"
+def list_own_imports(module: str, tree: ast.AST | None = None) -> set[str]:
+    return {name.removeprefix("discovery.") for name in list_imports(module, tree) if name.startswith("discovery.")}
+
+
+def require_no_cycle(imports: Mapping[str, set[str]]) -> None:
+    TopologicalSorter(imports).prepare()
+
+
+def test_source_has_at_most_twenty_packages() -> None:
+    packages = {name.partition(".")[0] for name in MODULES}
+    assert packages == {*PACKAGES, "features"}
+    assert len(packages - {"__main__"}) <= 20
+
+
+@pytest.mark.parametrize("package", PACKAGES)
+def test_core_imports_only_allowed_packages(package: str) -> None:
+    allowed = {package, *PACKAGES[package]}
+    modules = [module for module in CORE if is_below(module, [package])]
+    assert [(module, name) for module in modules for name in list_own_imports(module) if not is_below(name, allowed)] == []
+
+
+def test_core_names_no_module_of_a_feature() -> None:
+    assert [module for module in CORE if "discovery.features" in MODULES[module].read_text()] == ["__main__"]
+
+
+@pytest.mark.parametrize("package", ["server", "state", "telemetry", "transport"])
+def test_only_comments_of_the_lower_layers_mention_etcd(package: str) -> None:
+    assert [
+        f"{module}:{token.start[0]}"
+        for module in CORE
+        if is_below(module, [package])
+        for token in tokenize.generate_tokens(io.StringIO(MODULES[module].read_text()).readline)
+        if "etcd" in token.string.lower() and not token.string.startswith(("#", '"""'))
+    ] == []
+
+
+def test_every_folder_of_features_is_declared() -> None:
+    assert {name.split(".")[1] for name in MODULES if name.startswith("features.")} == {feature.name for feature in FEATURES}
+
+
+@pytest.mark.parametrize("name", [feature.name for feature in FEATURES])
+def test_feature_imports_only_the_core_and_the_features_that_it_requires(name: str) -> None:
+    feature = next(feature for feature in FEATURES if feature.name == name)
+    allowed = {*PACKAGES, *(f"features.{other}" for other in (name, *feature.requires))} - {"__main__"}
+    modules = [module for module in MODULES if is_below(module, [f"features.{name}"])]
+    assert [(module, other) for module in modules for other in list_own_imports(module) if not is_below(other, allowed)] == []
 
 
 @pytest.mark.parametrize("package", LAYERS)
-def test_layers_inside_package_import_in_one_direction(package: str) -> None:
-    layers = LAYERS[package]
-    for path in sorted((SOURCE / package).rglob("*.py")):
-        layer = path.relative_to(SOURCE / package).parts[0].removesuffix(".py")
-        if layer == "__init__":
-            continue
-        for line, name in imports(path):
-            parts = name.split(".")
-            if parts[:2] == ["discovery", package] and len(parts) > 2:
-                assert layers.index(parts[2]) >= layers.index(layer), f"{path}:{line}: {layer} may not import {name}"
+def test_layers_inside_a_package_import_in_one_direction(package: str) -> None:
+    def find_position(module: str) -> int:
+        return LAYERS[package].index(module.split(".")[1])
+
+    assert [
+        (module, name)
+        for module in CORE
+        if module.startswith(f"{package}.")
+        for name in list_own_imports(module)
+        if name.startswith(f"{package}.") and find_position(name) < find_position(module)
+    ] == []
 
 
-@pytest.mark.parametrize(
-    "path", [path for path in modules() if package_of(path) in PURE], ids=lambda path: str(path.relative_to(SOURCE))
-)
-def test_pure_package_does_no_io(path: Path) -> None:
-    for line, name in imports(path):
-        assert name.split(".")[0] not in IMPURE_MODULES, f"{path}:{line}: a pure package imports {name}"
+def test_packages_import_each_other_without_a_cycle() -> None:
+    require_no_cycle(PACKAGES)
+    require_no_cycle({feature.name: set(feature.requires) for feature in FEATURES})
 
 
-@pytest.mark.parametrize(
-    "path", [path for path in modules() if package_of(path) in PURE], ids=lambda path: str(path.relative_to(SOURCE))
-)
-def test_pure_package_uses_no_global_randomness(path: Path) -> None:
+def test_files_import_each_other_without_a_cycle() -> None:
+    require_no_cycle({module: list_own_imports(module) for module in MODULES})
+
+
+def test_functions_import_none_of_our_modules() -> None:
+    assert {
+        module
+        for module in MODULES
+        for node in ast.walk(parse(module))
+        if isinstance(node, Function) and list_own_imports(module, node)
+    } == {"__main__"}
+
+
+def test_pure_modules_do_no_io() -> None:
+    assert [
+        (module, name)
+        for module in MODULES
+        if is_below(module, PURE)
+        for name in list_imports(module)
+        if name.partition(".")[0] in IMPURE_MODULES
+        or (name.startswith("discovery.") and not is_below(name.removeprefix("discovery."), PURE))
+    ] == []
+
+
+def test_pure_modules_use_no_global_randomness() -> None:
     """Check that `random.Random` is the only name used from the module `random`: generators are passed in."""
-    for node in ast.walk(ast.parse(path.read_text())):
-        if isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name) and node.value.id == "random":
-            assert node.attr == "Random", f"{path}:{node.lineno}: random.{node.attr}"
+    assert [
+        f"{module}:{node.lineno}"
+        for module in MODULES
+        if is_below(module, PURE)
+        for node in ast.walk(parse(module))
+        if isinstance(node, ast.Attribute) and ast.unparse(node.value) == "random" and node.attr != "Random"
+    ] == []
 
 
-def test_packages_have_no_import_cycle() -> None:
-    remaining = dict(PACKAGES)
-    while remaining:
-        independent = [package for package, needs in remaining.items() if not needs & remaining.keys()]
-        assert independent, f"packages import each other in a circle: {sorted(remaining)}"
-        for package in independent:
-            del remaining[package]
+def list_public_functions(owner: ast.Module | ast.ClassDef) -> Iterator[tuple[Function, str]]:
+    """Yield public functions and methods with their docstrings. That of a method includes that of its class."""
+    shared = (ast.get_docstring(owner) or "") if isinstance(owner, ast.ClassDef) else ""
+    for node in owner.body:
+        if isinstance(node, ast.ClassDef) and not node.name.startswith("_"):
+            yield from list_public_functions(node)
+        elif isinstance(node, Function) and not node.name.startswith("_"):
+            yield node, shared + (ast.get_docstring(node) or "")
+
+
+def test_public_functions_of_the_core_say_what_they_raise() -> None:
+    """HTTP handlers are left out: their errors are responses, which `documented` describes."""
+    assert [
+        f"{module}:{function.lineno} {function.name}"
+        for module in CORE
+        for function, docstring in list_public_functions(parse(module))
+        if "aise" not in docstring
+        and not any(ast.unparse(decorator).startswith("documented(") for decorator in function.decorator_list)
+        and any(isinstance(node, ast.Raise) and node.exc is not None for node in ast.walk(function))
+    ] == []
