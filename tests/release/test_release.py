@@ -46,7 +46,7 @@ def prepare_targets(build: Path, suite: str, mirror: str) -> None:
     """Create a Debian system in `root`, and a Python environment with the libraries of the agent in `venv`."""
     bootstrap(build / "root", suite, mirror)
     run(sys.executable, "-m", "venv", "--without-pip", build / "venv")
-    run_pip(build, "install", "--no-compile", "--requirement", PROJECT / "requirements.lock")
+    run_pip(build, "install", "--no-compile", "--requirement", PROJECT / "requirements/agent.lock")
 
 
 @pytest.fixture(scope="module")
@@ -103,7 +103,7 @@ def test_archives_contain_all_modules_and_data_files(dist: Path) -> None:
     with zipfile.ZipFile(dist / WHEEL) as wheel, tarfile.open(dist / ARCHIVE) as archive, tarfile.open(dist / SOURCE) as source:
         assert not expected - set(wheel.namelist())
         assert not expected - {name.removeprefix("discovery/_internal/") for name in archive.getnames()}
-        build_files = {"scripts/release", "requirements-release.lock", "packaging/Containerfile", "config/server.hcl"}
+        build_files = {"scripts/release", "requirements/release.lock", "packaging/Containerfile", "config/server.hcl"}
         assert not build_files - {name.partition("/")[2] for name in source.getnames()}
 
 
