@@ -284,7 +284,10 @@ def decompress_message(compressed: Compressed, limit: int) -> bytes:
 
 
 def decompress_message_in_steps(compressed: Compressed, limit: int) -> Generator[None, None, bytes]:
-    """Decompress like `decompress_message`, but in steps of about a millisecond, between which the caller can pause."""
+    """Decompress like `decompress_message`, but in steps of about a millisecond, between which the caller can pause.
+
+    Raises `MalformedMessage`.
+    """
     if compressed.algo != _LZW:
         raise MalformedMessage(f"Cannot decompress unknown algorithm {compressed.algo}")
     try:

@@ -93,7 +93,10 @@ def decompress(data: bytes, limit: int) -> bytes:
 
 
 def decompress_in_steps(data: bytes, limit: int) -> Generator[None, None, bytes]:
-    """Decompress like `decompress`, but in steps of about a millisecond, between which the caller can pause."""
+    """Decompress like `decompress`, but in steps of about a millisecond, between which the caller can pause.
+
+    Raises `CorruptLzw`.
+    """
     out: list[bytes] = []
     size = 0
     table: list[bytes] = [*_LITERALS, b"", b""]

@@ -204,6 +204,7 @@ class Raft:
         """Return the metadata of a snapshot at `index`, without size and checksum. The index must be applied and not compacted.
 
         Do not call this while a received snapshot is being installed: the state machine does not match `applied_index` then.
+        Raises `InvariantViolated` otherwise.
         """
         term = self._log.term_at(index)
         if term is None or index > self._log.applied or self._installing is not None:
@@ -318,6 +319,7 @@ class Raft:
 
         A leader keeps up to `max_trailing` entries if that spares a follower a snapshot. Call again later to remove them.
         Return the index up to which the stored log may be deleted.
+        Raises `InvariantViolated` if the snapshot is beyond the applied index.
         """
         if meta.index > self._log.applied:
             raise InvariantViolated(f"snapshot at {meta.index} is beyond the applied index {self._log.applied}")
@@ -344,7 +346,10 @@ class Raft:
             raise MalformedMessage(f"invalid configuration in a snapshot: {refusal}") from refusal
 
     def snapshot_installed(self, meta: SnapshotMeta) -> None:
-        """Report that the state machine and the stored log now start from `meta`, as `Ready.install_snapshot` requested."""
+        """Report that the state machine and the stored log now start from `meta`, as `Ready.install_snapshot` requested.
+
+        Raises `InvariantViolated` for any other snapshot.
+        """
         if meta != self._installing:
             expected = self._installing and self._installing.index
             raise InvariantViolated(f"snapshot {meta.index} was installed, but expected {expected}")

@@ -127,6 +127,7 @@ class Leader:
 
         Refuse a change while another one is not committed, or before an entry of this term is committed. A change left by an
         earlier leader could otherwise lead to two majorities that do not overlap (correction of 2015 to the dissertation, 4.1).
+        Raises `ProposalRefused` then, and `ConfigurationRefused` if the configuration is not the one at `prev_index`.
         """
         self._require_no_transfer()
         membership = self._log.membership
@@ -259,6 +260,7 @@ class Leader:
         self._rounds.confirm(reached_by_majority(self._log.membership.voters, acked, 0))
 
     def on_heartbeat_reply(self, message: HeartbeatReply, now: float) -> None:
+        """Record a follower's reply to a round. Raises `MalformedMessage` if that round has not begun."""
         progress = self.progress.get(message.sender)
         if progress is None:
             return
@@ -321,6 +323,7 @@ class Leader:
         self._send(InstallSnapshot(self._server_id, peer, self._term, self.snapshot))
 
     def on_append_reply(self, message: AppendReply, now: float) -> None:
+        """Record how far a follower's log matches. Raises `MalformedMessage` for an index beyond the own log."""
         progress = self.progress.get(message.sender)
         if progress is None:
             return

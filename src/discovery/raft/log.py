@@ -101,7 +101,7 @@ class RaftLog:
         return self._older_terms[position - 1][1] if position else self.base_term
 
     def entry(self, index: int) -> Entry:
-        """Return an entry that is in memory."""
+        """Return an entry that is in memory. Raises `InvariantViolated` for any other."""
         if index < self._first_in_memory:
             raise InvariantViolated(f"entry {index} of {self!r} is not in memory")
         return self._entries[index - self._first_in_memory]
@@ -110,6 +110,7 @@ class RaftLog:
         """Return entries from `low` to at most `high` (inclusive), up to `max_bytes` in total, but at least one.
 
         If the first one is not in memory, return none and request a read. Call again after `finish_read`.
+        Raises `InvariantViolated` if the range is not in the log.
         """
         if low > high:
             return ()
@@ -140,7 +141,10 @@ class RaftLog:
             self.new_reads.append(read)
 
     def finish_read(self, read: LogRead, entries: Sequence[Entry]) -> None:
-        """Hold the result of a read for its reader, unless the entries were replaced or compacted meanwhile."""
+        """Hold the result of a read for its reader, unless the entries were replaced or compacted meanwhile.
+
+        Raises `InvariantViolated` if the stored entries are not those of the log.
+        """
         if self._running_reads.get(read.reader) is not read:
             return
         del self._running_reads[read.reader]
@@ -179,7 +183,10 @@ class RaftLog:
         return len(entries)
 
     def append(self, entries: Sequence[Entry]) -> None:
-        """Store `entries` at their indexes. Remove all entries at or after the first of them, including configurations."""
+        """Store `entries` at their indexes. Remove all entries at or after the first of them, including configurations.
+
+        Raises `InvariantViolated` if that would replace a committed entry or leave a gap.
+        """
         first = entries[0].index
         if first <= self.committed or first > self.last_index + 1:
             raise InvariantViolated(f"append at {first} would rewrite or skip entries of {self!r}")
@@ -242,6 +249,7 @@ class RaftLog:
         self._first_in_memory = index
 
     def commit_to(self, index: int) -> None:
+        """Advance the commit index. Raises `InvariantViolated` if it is beyond the log."""
         if index > self.last_index:
             raise InvariantViolated(f"commit {index} beyond {self!r}: this log was damaged, truncated or lost")
         self.committed = max(self.committed, index)
@@ -253,12 +261,16 @@ class RaftLog:
         return entries
 
     def applied_to(self, index: int) -> None:
+        """Advance the applied index. Raises `InvariantViolated` if its entry was not handed out."""
         if not self.applied <= index <= self.applying:
             raise InvariantViolated(f"applied {index} outside {self.applied}..{self.applying}")
         self.applied = index
 
     def compact(self, index: int) -> None:
-        """Remove the entries up to `index`, which must be applied. Keep the term of the last one."""
+        """Remove the entries up to `index`, which must be applied. Keep the term of the last one.
+
+        Raises `InvariantViolated` otherwise.
+        """
         if index > self.applied:
             raise InvariantViolated(f"compaction to {index} beyond applied in {self!r}")
         if index > self.base_index:

@@ -42,7 +42,10 @@ class Membership:
         return frozenset().union(*(configuration.voters() for _, configuration in self._history))
 
     def configuration_at(self, index: int) -> tuple[int, Configuration]:
-        """Return the configuration in effect at `index`, and the index of its entry."""
+        """Return the configuration in effect at `index`, and the index of its entry.
+
+        Raises `InvariantViolated` if it was discarded.
+        """
         for found in reversed(self._history):
             if found[0] <= index:
                 return found

@@ -49,7 +49,7 @@ class Persistence:
         self._writes.append((self._last_id, hard_state))
 
     def finish(self, write_id: int) -> None:
-        """Record that this write and all earlier ones are durable."""
+        """Record that this write and all earlier ones are durable. Raises `InvariantViolated` if it is not in progress."""
         if not self._writes or self._writes[0][0] != write_id:
             raise InvariantViolated(
                 f"write {write_id} finished, but the writes in progress are {[write for write, _ in self._writes]}"

@@ -165,7 +165,10 @@ class Progress:
             self.become_replicate()
 
     def become_probe(self, next_index: int, *, wait: bool = False) -> None:
-        """Send one append at a time from `next_index`. With `wait`, send the first one only after a reply to a heartbeat."""
+        """Send one append at a time from `next_index`. With `wait`, send the first one only after a reply to a heartbeat.
+
+        Raises `InvariantViolated` unless `next_index` is above the last matching entry.
+        """
         if next_index <= self.match:
             raise InvariantViolated(f"next {next_index} not above match {self.match}")
         self.state = ProgressState.PROBE

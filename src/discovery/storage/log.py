@@ -189,7 +189,10 @@ class LogStore:
             self._hard_state = hard_state or self._hard_state
 
     def compact_step(self, up_to: int) -> None:
-        """Do a short part of `compact`, so that other writes can run in between. Repeat until `base_index` is `up_to`."""
+        """Do a short part of `compact`, so that other writes can run in between. Repeat until `base_index` is `up_to`.
+
+        Raises `StorageError`.
+        """
         end, size = self._base_index, 0
         query = "SELECT length(data) FROM entries WHERE idx <= ? ORDER BY idx LIMIT ?"
         try:

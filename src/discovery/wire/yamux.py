@@ -159,7 +159,7 @@ class Session:
     # --- Streams -----------------------------------------------------------------------------------------------------
 
     def open_stream(self) -> int:
-        """Open a stream and return its ID."""
+        """Open a stream and return its ID. Raises `AssertionError` if the session can open no more."""
         if not self.can_open_stream:
             raise AssertionError(f"cannot open a stream in this session: {self!r}")
         stream_id = self._next_stream
@@ -169,7 +169,10 @@ class Session:
         return stream_id
 
     def send(self, stream_id: int, data: bytes) -> None:
-        """Queue data. Do nothing if the stream is closed, because the peer may have reset it."""
+        """Queue data. Do nothing if the stream is closed, because the peer may have reset it.
+
+        Raises `AssertionError` if this side has ended the stream.
+        """
         stream = self._streams.get(stream_id)
         if stream is None or not data:
             return
