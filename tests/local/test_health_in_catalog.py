@@ -44,8 +44,8 @@ class Servers(Catalog):
 
     def healthy(self) -> set[str]:
         store = self.harness.store
-        found = store.node_services(NODE).value
-        failing = {fold(check.service_id) for check in store.node_checks(NODE).value if check.status != "passing"}
+        found = store.catalog_reads.node_services(NODE).value
+        failing = {fold(check.service_id) for check in store.catalog_reads.node_checks(NODE).value if check.status != "passing"}
         return {key for key in (found and found.services) or () if not failing & {"", fold(key)}}
 
     async def call(self, method: str, request: Any) -> Any:
@@ -65,8 +65,10 @@ class Servers(Catalog):
         if method == methods.KVS_LIST:
             return r.IndexedDirEntries()
         if method == methods.HEALTH_NODE_CHECKS:
-            return r.IndexedHealthChecks(health_checks=list(self.harness.store.node_checks(NODE).value) if self.can_read else [])
-        found = self.harness.store.node_services(NODE).value
+            return r.IndexedHealthChecks(
+                health_checks=list(self.harness.store.catalog_reads.node_checks(NODE).value) if self.can_read else []
+            )
+        found = self.harness.store.catalog_reads.node_services(NODE).value
         services = list((found.services or {}).values()) if found and self.can_read else []
         return r.IndexedNodeServiceList(node_services=r.NodeServiceList(found.node if found else None, services))
 
@@ -154,7 +156,7 @@ def test_check_with_own_token_is_never_missing(deleted: str) -> None:
             await asyncio.sleep(300)
             assert servers.history
             assert not any(servers.history)
-            assert servers.harness.store.service_nodes("web").value
+            assert servers.harness.store.catalog_reads.service_nodes("web").value
 
     simulate(scenario())
 
@@ -273,7 +275,9 @@ def test_reload_that_moves_checks_makes_nothing_healthy(files: list[ServiceSpec]
             local.reload_definitions(files, [])
             await asyncio.sleep(300)
             assert not any(servers.history)
-            assert {check.service_id for check in servers.harness.store.node_checks(NODE).value} == {each.name for each in files}
+            assert {check.service_id for check in servers.harness.store.catalog_reads.node_checks(NODE).value} == {
+                each.name for each in files
+            }
 
     simulate(scenario())
 
@@ -295,7 +299,7 @@ def test_failing_node_check_precedes_new_services() -> None:
             local.add_service(service("web"))
             local.set_node_maintenance(True, "")
             await settle()
-            assert servers.harness.store.service_nodes("web").value
+            assert servers.harness.store.catalog_reads.service_nodes("web").value
             assert not any(servers.history)
 
     simulate(scenario())
@@ -365,7 +369,7 @@ def test_every_spelling_addresses_the_same_records(tmp_path: Path, first: str, s
             assert local.checks()[f"_service_maintenance:{first}"].service_id == first
             local.remove_service(second)
             await settle()
-            assert not servers.harness.store.node_checks(NODE).value
+            assert not servers.harness.store.catalog_reads.node_checks(NODE).value
 
     simulate(scenario())
     assert [path.parent.name for path in tmp_path.rglob("*") if path.is_file()] == ["alive"]
@@ -387,7 +391,12 @@ def test_agent_starts_with_colliding_ids_on_disk(tmp_path: Path) -> None:
         servers = Servers()
         for _ in range(2):
             async with run_agent(servers, data_dir=tmp_path) as local:
-                assert len(local.services()) == len(local.checks()) == len(servers.harness.store.node_checks(NODE).value) == 5
+                assert (
+                    len(local.services())
+                    == len(local.checks())
+                    == len(servers.harness.store.catalog_reads.node_checks(NODE).value)
+                    == 5
+                )
                 assert not any(servers.history)
                 with pytest.raises(InvalidRequest, match="duplicate:"):
                     local.update_ttl("alive" if "Alive" in list(local.checks()) else "Alive", "passing", "")
@@ -415,7 +424,9 @@ def test_first_failure_is_sent_at_once_and_logged_once(caplog: pytest.LogCapture
             for _ in range(3):
                 await settle()
                 local.update_ttl("service:web", "critical", "connection refused")
-            assert [check.output for check in servers.harness.store.node_checks(NODE).value] == ["connection refused"]
+            assert [check.output for check in servers.harness.store.catalog_reads.node_checks(NODE).value] == [
+                "connection refused"
+            ]
 
     with caplog.at_level(logging.WARNING):
         simulate(scenario())

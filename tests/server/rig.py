@@ -207,7 +207,7 @@ class Node:
 
     def serf_status(self, node: str) -> str | None:
         """Return the status of a member's `serfHealth` check in this server's catalog."""
-        checks: list[HealthCheck] = self.server.store.node_checks(node).value
+        checks: list[HealthCheck] = self.server.store.catalog_reads.node_checks(node).value
         return next((check.status for check in checks if check.check_id == "serfHealth"), None)
 
     def voters(self) -> set[str]:
@@ -273,8 +273,8 @@ class Cluster:
         await wait_until(
             lambda: (
                 replica.configuration.cluster_id
-                and store.autopilot_config().value
-                and len(store.service_nodes("consul").value) == len(self.running())
+                and store.autopilot.get().value
+                and len(store.catalog_reads.service_nodes("consul").value) == len(self.running())
             ),
             "the first reconciliation",
         )

@@ -42,7 +42,7 @@ class Machine:
         return results
 
     def read(self, key: str) -> ReadValue:
-        entry = self.store.kv_get(key).value
+        entry = self.store.kv.get(key).value
         return None if entry is None else ((entry.value or b"").decode(), entry.modify_index)
 
     def snapshot(self) -> bytes:

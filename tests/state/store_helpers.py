@@ -9,6 +9,7 @@ from discovery.model import records as m
 from discovery.model import requests as r
 from discovery.model.errors import RequestFailed
 from discovery.model.query import Topic
+from discovery.state.chunks import join_result
 from discovery.state.store import Result, StateStore
 from discovery.state.watches import Watch
 
@@ -50,7 +51,7 @@ class StoreHarness:
         return self.apply(c.KV("unlock", key, value, session=session))
 
     def entry(self, key: str) -> m.DirEntry:
-        found = self.store.kv_get(key).value
+        found = self.store.kv.get(key).value
         assert found is not None
         return found
 
@@ -64,11 +65,11 @@ class StoreHarness:
 
     def instances(self, name: str) -> list[tuple[str, str]]:
         """Return the node name and service id of each instance."""
-        return [(row.node.node, row.service.id) for row in self.store.check_service_nodes(name).value]
+        return [(row.node.node, row.service.id) for row in self.store.catalog_reads.check_service_nodes(name).value]
 
     def statuses(self, node: str) -> dict[str, str]:
         """Return the statuses of the checks on a node by check id."""
-        return {check.check_id: check.status for check in self.store.node_checks(node).value}
+        return {check.check_id: check.status for check in self.store.catalog_reads.node_checks(node).value}
 
     # --- Sessions -----------------------------------------------------------------------------------------------------
 
@@ -80,7 +81,7 @@ class StoreHarness:
         assert self.apply(c.SessionChange(r.SessionRequest(op="destroy", session=m.Session(id=session_id)))) == session_id
 
     def session_ids(self) -> list[str]:
-        return [found.id for found in self.store.session_list().value]
+        return [found.id for found in join_result(self.store.sessions.list_all()).value]
 
     # --- Transactions and watches -------------------------------------------------------------------------------------
 

@@ -6,6 +6,7 @@ import pytest
 
 from discovery.model import commands as c
 from discovery.model import records as m
+from discovery.state.chunks import join_result
 
 from .store_helpers import StoreHarness, check, registration, serf, service, uuid
 
@@ -18,24 +19,24 @@ def harness() -> StoreHarness:
 
 
 def node(harness: StoreHarness, name: str) -> m.Node:
-    found = harness.store.node_services(name).value
+    found = harness.store.catalog_reads.node_services(name).value
     assert found is not None
     assert found.node is not None
     return found.node
 
 
 def instance(harness: StoreHarness, name: str, service_id: str) -> m.NodeService:
-    found = harness.store.node_services(name).value
+    found = harness.store.catalog_reads.node_services(name).value
     assert found is not None
     return (found.services or {})[service_id]
 
 
 def find_check(harness: StoreHarness, name: str, check_id: str) -> m.HealthCheck:
-    return next(found for found in harness.store.node_checks(name).value if found.check_id == check_id)
+    return next(found for found in harness.store.catalog_reads.node_checks(name).value if found.check_id == check_id)
 
 
 def names(harness: StoreHarness) -> list[str]:
-    return [found.node for found in harness.store.nodes().value]
+    return [found.node for found in join_result(harness.store.catalog_reads.nodes()).value]
 
 
 # --- Nodes ------------------------------------------------------------------------------------------------------------
@@ -69,7 +70,7 @@ def test_registration_adds_and_removes_a_node_id(harness: StoreHarness) -> None:
     assert node(harness, "n1").id == A
     harness.register()
     assert node(harness, "n1").id == ""
-    assert harness.store.node_services(A).value is None
+    assert harness.store.catalog_reads.node_services(A).value is None
 
 
 def test_node_rename_removes_its_services_and_checks(harness: StoreHarness) -> None:
@@ -78,7 +79,7 @@ def test_node_rename_removes_its_services_and_checks(harness: StoreHarness) -> N
     assert names(harness) == ["new"]
     assert (node(harness, "new").create_index, node(harness, "new").modify_index) == (1, 2)
     assert harness.instances("web") == []
-    assert harness.store.node_checks("old").value == []
+    assert harness.store.catalog_reads.node_checks("old").value == []
 
 
 def test_node_rename_replaces_a_failed_node(harness: StoreHarness) -> None:
@@ -88,7 +89,7 @@ def test_node_rename_replaces_a_failed_node(harness: StoreHarness) -> None:
     assert names(harness) == ["y"]
     assert (node(harness, "y").id, node(harness, "y").create_index) == (A, 1)
     assert harness.instances("web") == [("y", "web")]
-    assert harness.store.node_services(B).value is None
+    assert harness.store.catalog_reads.node_services(B).value is None
 
 
 @pytest.mark.parametrize("status", [m.PASSING, m.WARNING])
@@ -126,7 +127,7 @@ def test_node_lookup_accepts_an_id_or_unique_prefix(harness: StoreHarness) -> No
     for text, name in (("aabb0000-0000-0000-0000-000000000001", "n1"), ("AABB", "n1"), ("aac", "n2")):
         assert node(harness, text).node == name
     for text in ("aa", "a", "", "ff"):
-        assert harness.store.node_services(text).value is None
+        assert harness.store.catalog_reads.node_services(text).value is None
 
 
 def test_node_lookup_prefers_a_name_to_an_id_prefix(harness: StoreHarness) -> None:
@@ -137,14 +138,14 @@ def test_node_lookup_prefers_a_name_to_an_id_prefix(harness: StoreHarness) -> No
 
 def test_watch_on_an_id_prefix_fires_for_a_matching_node(harness: StoreHarness) -> None:
     harness.register("n1", id="aabb0000-0000-0000-0000-000000000001")
-    read = harness.store.node_services("aab")
+    read = harness.store.catalog_reads.node_services("aab")
     watch = harness.watch(*read.topics)
     harness.register("n2", id="cc000000-0000-0000-0000-000000000001")
     assert not watch.fired
     harness.register("n3", id="aabc0000-0000-0000-0000-000000000001")
     assert watch.fired
-    assert harness.store.node_services("aab").value is None
-    assert harness.store.node_services("aab").index == harness.store.index
+    assert harness.store.catalog_reads.node_services("aab").value is None
+    assert harness.store.catalog_reads.node_services("aab").index == harness.store.index
 
 
 # --- Services ---------------------------------------------------------------------------------------------------------
@@ -161,9 +162,9 @@ def test_registering_an_identical_service_keeps_its_index(harness: StoreHarness)
     harness.register(
         service=service(tags=["a"], meta={"b": "1"}, weights=m.Weights(1, 1)), checks=[check("c", m.WARNING, service_id="web")]
     )
-    before = harness.store.service_dump().value
+    before = join_result(harness.store.catalog_reads.service_dump()).value
     harness.register(service=service(tags=["a"], meta={"b": "1"}))
-    assert harness.store.service_dump().value == before
+    assert join_result(harness.store.catalog_reads.service_dump()).value == before
 
 
 def test_service_id_ignores_case(harness: StoreHarness) -> None:
@@ -178,12 +179,12 @@ def test_service_list_merges_tags_by_case_sensitive_name(harness: StoreHarness) 
     harness.register(service=service("web", tags=["b", "a"]))
     harness.register("n2", "10.0.0.2", service=service("Web", tags=["c", ""]))
     harness.register("n3", "10.0.0.3", service=service("web", tags=["a"]), node_meta={"x": "1"})
-    assert harness.store.services().value == {"Web": ["", "c"], "web": ["a", "b"]}
-    assert harness.store.services({"x": "1"}).value == {"web": ["a"]}
+    assert harness.store.catalog_reads.services().value == {"Web": ["", "c"], "web": ["a", "b"]}
+    assert join_result(harness.store.catalog_reads.services_on_nodes({"x": "1"})).value == [{"web": ["a"]}]
     harness.deregister("n1", service="web")
-    assert harness.store.services().value == {"Web": ["", "c"], "web": ["a"]}
+    assert harness.store.catalog_reads.services().value == {"Web": ["", "c"], "web": ["a"]}
     harness.deregister("n3")
-    assert harness.store.services().value == {"Web": ["", "c"]}
+    assert harness.store.catalog_reads.services().value == {"Web": ["", "c"]}
 
 
 @pytest.mark.parametrize(
@@ -212,7 +213,7 @@ def test_service_list_merges_tags_by_case_sensitive_name(harness: StoreHarness) 
 )
 def test_invalid_service_is_refused_without_changes(harness: StoreHarness, given: m.NodeService, text: str) -> None:
     assert harness.expect_error(registration(service=given, checks=[check()])) == text
-    assert (names(harness), harness.store.services().value) == ([], {})
+    assert (names(harness), harness.store.catalog_reads.services().value) == ([], {})
 
 
 @pytest.mark.parametrize(
@@ -276,7 +277,7 @@ def test_single_check_is_registered_after_the_list(harness: StoreHarness) -> Non
 
 def test_check_status_may_be_any_text(harness: StoreHarness) -> None:
     harness.register(checks=[check("c", "odd")])
-    assert [found.check_id for found in harness.store.checks_in_state("odd").value] == ["c"]
+    assert [found.check_id for found in join_result(harness.store.catalog_reads.checks_in_state("odd")).value] == ["c"]
 
 
 @pytest.mark.parametrize(
@@ -290,7 +291,11 @@ def test_check_status_may_be_any_text(harness: StoreHarness) -> None:
 def test_invalid_check_is_refused_without_changes(harness: StoreHarness, given: m.HealthCheck, text: str) -> None:
     watch = harness.watch(("nodes",), ("services",), ("service", "web"))
     assert harness.expect_error(registration(service=service(), checks=[check("first"), given])) == text
-    assert (names(harness), harness.store.services().value, harness.store.node_checks("n1").value) == ([], {}, [])
+    assert (
+        names(harness),
+        harness.store.catalog_reads.services().value,
+        harness.store.catalog_reads.node_checks("n1").value,
+    ) == ([], {}, [])
     assert not watch.fired
 
 
@@ -300,7 +305,7 @@ def test_failed_command_does_not_undo_earlier_commands(harness: StoreHarness) ->
     )
     assert [type(result).__name__ for result in results] == ["NoneType", "bool", "RequestFailed", "bool"]
     assert names(harness) == ["n1"]
-    assert harness.store.kv_keys("", "").value == ["k", "l"]
+    assert harness.store.kv.keys("", "").value == ["k", "l"]
 
 
 # --- Deregistration ---------------------------------------------------------------------------------------------------
@@ -324,7 +329,12 @@ def test_deregistering_a_node_removes_everything_on_it(harness: StoreHarness) ->
     harness.register(service=service(), checks=[check("c", service_id="web"), serf()])
     harness.create_session(1)
     harness.deregister("n1")
-    assert (names(harness), harness.instances("web"), harness.store.node_checks("n1").value, harness.session_ids()) == (
+    assert (
+        names(harness),
+        harness.instances("web"),
+        harness.store.catalog_reads.node_checks("n1").value,
+        harness.session_ids(),
+    ) == (
         [],
         [],
         [],
@@ -336,12 +346,12 @@ def test_checks_keep_the_old_name_of_a_renamed_service(harness: StoreHarness) ->
     """Check that checks are still found by the service name at the time of their registration, as in Consul."""
     harness.register(service=service("web", id="w"), checks=[check("c", service_id="w")])
     harness.register(service=service("db", id="w"))
-    assert [found.check_id for found in harness.store.service_checks("web").value] == ["c"]
-    assert harness.store.service_checks("db").value == []
-    watch = harness.watch(*harness.store.service_checks("web").topics)
+    assert [found.check_id for found in harness.store.catalog_reads.service_checks("web").value] == ["c"]
+    assert harness.store.catalog_reads.service_checks("db").value == []
+    watch = harness.watch(*harness.store.catalog_reads.service_checks("web").topics)
     harness.deregister("n1", check="c")
     assert watch.fired
-    assert harness.store.service_checks("web").value == []
+    assert harness.store.catalog_reads.service_checks("web").value == []
 
 
 # --- Repeated registration --------------------------------------------------------------------------------------------
@@ -352,7 +362,7 @@ def test_is_registered_returns_whether_a_registration_changes_nothing(harness: S
     assert not harness.store.is_registered(request)
     assert names(harness) == []
     harness.apply(c.Register(request))
-    before = harness.store.index, harness.store.service_dump()
+    before = harness.store.index, join_result(harness.store.catalog_reads.service_dump())
     assert harness.store.is_registered(request)
     for other in (
         registration(id=A, service=service(tags=["b"])),
@@ -361,4 +371,4 @@ def test_is_registered_returns_whether_a_registration_changes_nothing(harness: S
         registration(id=A, checks=[check("")]),
     ):
         assert not harness.store.is_registered(other.request)
-    assert (harness.store.index, harness.store.service_dump()) == before
+    assert (harness.store.index, join_result(harness.store.catalog_reads.service_dump())) == before

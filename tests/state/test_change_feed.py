@@ -10,6 +10,7 @@ from discovery.model import commands as c
 from discovery.model import requests as r
 from discovery.model.records import HealthCheck, NodeService
 from discovery.state import change_feed
+from discovery.state.chunks import join_result
 from discovery.state.store import StateStore
 
 from .store_helpers import StoreHarness, check, service
@@ -182,11 +183,11 @@ class Subscriber:
 
 
 def read_all_items(store: StateStore) -> dict[tuple[str, str, str], object]:
-    items: dict[tuple[str, str, str], object] = {("key", entry.key, ""): entry for entry in store.kv_list("").value}
-    for info in store.node_dump().value:
+    items: dict[tuple[str, str, str], object] = {("key", entry.key, ""): entry for entry in store.kv.list_under("").value}
+    for info in join_result(store.catalog_reads.node_dump()).value:
         items |= {("service", info.node, each.id): each for each in info.services or ()}
         items |= {("check", info.node, each.check_id): each for each in info.checks or ()}
-    return items | {("node", node.node, ""): node for node in store.nodes().value}
+    return items | {("node", node.node, ""): node for node in join_result(store.catalog_reads.nodes()).value}
 
 
 @settings(deadline=None)

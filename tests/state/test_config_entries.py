@@ -51,24 +51,24 @@ def test_config_entry_can_be_created_updated_and_deleted(harness: StoreHarness) 
     assert harness.apply(defaults("web", "http")) is True
     harness.set("k")
     assert harness.apply(defaults("web", "tcp")) is True
-    assert harness.store.config_entry_get("service-defaults", "web").value == {
+    assert harness.store.config_entries.get("service-defaults", "web").value == {
         "Kind": "service-defaults", "Name": "web", "Protocol": "tcp", "CreateIndex": 1, "ModifyIndex": 3,
     }  # fmt: skip
     assert harness.apply(delete("service-defaults", "web")) is True
     assert harness.apply(delete("service-defaults", "web")) is True
-    assert harness.store.config_entry_get("service-defaults", "web").value is None
+    assert harness.store.config_entries.get("service-defaults", "web").value is None
 
 
 def test_config_entry_ignores_indexes_from_the_client(harness: StoreHarness) -> None:
     harness.apply(config_entry("mesh", "mesh", CreateIndex=77, ModifyIndex=88))
-    found = harness.store.config_entry_get("mesh", "mesh").value or {}
+    found = harness.store.config_entries.get("mesh", "mesh").value or {}
     assert (found["CreateIndex"], found["ModifyIndex"]) == (1, 1)
 
 
 def test_writing_an_identical_config_entry_keeps_its_index(harness: StoreHarness) -> None:
     harness.apply(defaults("web", "http"))
     assert harness.apply(defaults("web", "http")) is True
-    assert (harness.store.config_entry_get("service-defaults", "web").value or {})["ModifyIndex"] == 1
+    assert (harness.store.config_entries.get("service-defaults", "web").value or {})["ModifyIndex"] == 1
 
 
 @pytest.mark.parametrize(("cas", "succeeds"), [(0, False), (1, True), (9, False)])
@@ -263,7 +263,7 @@ def test_malformed_config_entries_never_crash_the_store(entries: list[tuple[str,
         if result is not True:
             assert isinstance(result, RequestFailed)
             assert harness.store.config_entry_list("") == before
-        harness.store.check_service_nodes("a", ingress=True)
+        harness.store.catalog_reads.check_service_nodes("a", ingress=True)
 
 
 def test_only_new_ingress_gateways_must_match_service_protocols() -> None:

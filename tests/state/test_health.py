@@ -5,6 +5,7 @@ import pytest
 from discovery.model import records as m
 from discovery.model.query import QueryResult
 from discovery.model.requests import NodeServiceList
+from discovery.state.chunks import join_result
 
 from .store_helpers import StoreHarness, check, config_entry, serf, service, uuid
 
@@ -27,7 +28,7 @@ def harness() -> StoreHarness:
 
 
 def test_health_is_sorted_with_node_checks_first(harness: StoreHarness) -> None:
-    found = harness.store.check_service_nodes("WEB").value
+    found = harness.store.catalog_reads.check_service_nodes("WEB").value
     assert [(row.node.node, row.service.id) for row in found] == [("N1", "w0"), ("N1", "w1"), ("n2", "w2")]
     assert [[check.check_id for check in row.checks] for row in found] == [
         ["own", "serfHealth"],
@@ -37,7 +38,7 @@ def test_health_is_sorted_with_node_checks_first(harness: StoreHarness) -> None:
 
 
 def test_catalog_and_health_list_instances_in_the_same_order(harness: StoreHarness) -> None:
-    flat = [(row.node, row.service_id) for row in harness.store.service_nodes("web").value]
+    flat = [(row.node, row.service_id) for row in harness.store.catalog_reads.service_nodes("web").value]
     assert flat == harness.instances("web")
 
 
@@ -46,30 +47,34 @@ def test_catalog_and_health_list_instances_in_the_same_order(harness: StoreHarne
     [(["v1"], ["w1", "w2"]), (["V1", "BLUE"], ["w2"]), (["blue", "none"], []), ([""], []), ([], ["w0", "w1", "w2"])],
 )
 def test_tag_filter_ignores_case(harness: StoreHarness, tags: list[str], ids: list[str]) -> None:
-    assert [row.service.id for row in harness.store.check_service_nodes("web", tags=tags).value] == ids
-    flat = harness.store.service_nodes("web", tags=tags, tag_filter=True).value
+    assert [row.service.id for row in harness.store.catalog_reads.check_service_nodes("web", tags=tags).value] == ids
+    flat = harness.store.catalog_reads.service_nodes("web", tags=tags).value
     assert [row.service_id for row in flat] == ids
-    assert len(harness.store.service_nodes("web", tags=tags).value) == 3
 
 
 def test_node_meta_filter_applies_to_all_reads(harness: StoreHarness) -> None:
     filters = {"rack": "1"}
-    assert [row.service.id for row in harness.store.check_service_nodes("web", meta=filters).value] == ["w0", "w1"]
-    assert [row.service_id for row in harness.store.service_nodes("web", meta_filters=filters).value] == ["w0", "w1"]
-    assert [node.node for node in harness.store.nodes(filters).value] == ["N1"]
-    assert [found.check_id for found in harness.store.service_checks("web", filters).value] == ["a", "z"]
-    assert harness.store.service_checks("web", {"rack": "2"}).value == []
-    assert [found.node for found in harness.store.checks_in_state("any", {"rack": "2"}).value] == ["n2"]
+    assert [row.service.id for row in harness.store.catalog_reads.check_service_nodes("web", meta=filters).value] == ["w0", "w1"]
+    assert [row.service_id for row in harness.store.catalog_reads.service_nodes("web", meta_filters=filters).value] == [
+        "w0",
+        "w1",
+    ]
+    assert [node.node for node in join_result(harness.store.catalog_reads.nodes(filters)).value] == ["N1"]
+    assert [found.check_id for found in harness.store.catalog_reads.service_checks("web", filters).value] == ["a", "z"]
+    assert harness.store.catalog_reads.service_checks("web", {"rack": "2"}).value == []
+    assert [found.node for found in join_result(harness.store.catalog_reads.checks_in_state("any", {"rack": "2"})).value] == [
+        "n2"
+    ]
 
 
 def test_address_filter_uses_the_node_address_as_fallback(harness: StoreHarness) -> None:
-    assert [row.service_id for row in harness.store.service_nodes("web", address="10.9.0.1").value] == ["w1"]
-    assert [row.service_id for row in harness.store.service_nodes("web", address="10.0.0.1").value] == ["w0"]
-    assert [row.service_id for row in harness.store.service_nodes("", address="10.0.0.2").value] == ["w2"]
+    assert [row.service_id for row in harness.store.catalog_reads.service_nodes("web", address="10.9.0.1").value] == ["w1"]
+    assert [row.service_id for row in harness.store.catalog_reads.service_nodes("web", address="10.0.0.1").value] == ["w0"]
+    assert [row.service_id for row in harness.store.catalog_reads.service_nodes("", address="10.0.0.2").value] == ["w2"]
 
 
 def test_service_nodes_include_the_fields_of_the_node(harness: StoreHarness) -> None:
-    row = harness.store.service_nodes("web").value[1]
+    row = harness.store.catalog_reads.service_nodes("web").value[1]
     assert row == m.ServiceNode(
         id=uuid(71),
         node="N1",
@@ -91,33 +96,36 @@ def test_connect_query_returns_proxies_and_native_instances(harness: StoreHarnes
     proxy = m.Proxy(destination_service_name="WEB")
     harness.register("n2", "10.0.0.2", skip_node_update=True, service=service("p", kind="connect-proxy", proxy=proxy))
     harness.register("n2", "10.0.0.2", skip_node_update=True, service=service("web", id="native", connect=m.Connect(native=True)))
-    assert [row.service.id for row in harness.store.check_service_nodes("web", connect=True).value] == ["native", "p"]
-    assert [row.service_id for row in harness.store.service_nodes("Web", connect=True).value] == ["native", "p"]
-    assert harness.store.check_service_nodes("p", connect=True).value == []
-    assert len(harness.store.check_service_nodes("web", connect=True, tags=["of-no-proxy"]).value) == 2
-    assert len(harness.store.service_nodes("web", connect=True, tags=["of-no-proxy"]).value) == 2
+    assert [row.service.id for row in harness.store.catalog_reads.check_service_nodes("web", connect=True).value] == [
+        "native",
+        "p",
+    ]
+    assert [row.service_id for row in harness.store.catalog_reads.service_nodes("Web", connect=True).value] == ["native", "p"]
+    assert harness.store.catalog_reads.check_service_nodes("p", connect=True).value == []
+    assert len(harness.store.catalog_reads.check_service_nodes("web", connect=True, tags=["of-no-proxy"]).value) == 2
+    assert len(harness.store.catalog_reads.service_nodes("web", connect=True, tags=["of-no-proxy"]).value) == 2
 
 
 @pytest.mark.parametrize("weights", [m.Weights(), m.Weights(-1, 1), m.Weights(1, -1), m.Weights(65536, 1)])
 def test_invalid_weights_become_default_weights(harness: StoreHarness, weights: m.Weights) -> None:
     harness.register("n1", skip_node_update=True, service=service("w", weights=weights))
-    assert harness.store.service_nodes("w").value[0].service_weights == m.Weights(1, 1)
-    index = harness.store.service_nodes("w").index
+    assert harness.store.catalog_reads.service_nodes("w").value[0].service_weights == m.Weights(1, 1)
+    index = harness.store.catalog_reads.service_nodes("w").index
     harness.register("n1", skip_node_update=True, service=service("w", weights=weights))
-    assert harness.store.service_nodes("w").index == index
+    assert harness.store.catalog_reads.service_nodes("w").index == index
 
 
 def test_ingress_query_returns_gateways_of_a_service(harness: StoreHarness) -> None:
     harness.register("n2", "10.0.0.2", skip_node_update=True, service=service("gw", kind="ingress-gateway"))
     harness.register("n2", "10.0.0.2", skip_node_update=True, service=service("gw", id="plain"))
-    read = harness.store.check_service_nodes("web", ingress=True)
+    read = harness.store.catalog_reads.check_service_nodes("web", ingress=True)
     watch = harness.watch(*read.topics)
     assert read.value == []
     harness.apply(
         config_entry("ingress-gateway", "gw", Listeners=[{"Port": 1, "Protocol": "tcp", "Services": [{"Name": "web"}]}])
     )
     assert watch.fired
-    read = harness.store.check_service_nodes("Web", ingress=True)
+    read = harness.store.catalog_reads.check_service_nodes("Web", ingress=True)
     assert [row.service.id for row in read.value] == ["gw"]
     watch = harness.watch(*read.topics)
     harness.register("n2", "10.0.0.2", skip_node_update=True, checks=[check("c", m.WARNING, service_id="gw")])
@@ -129,14 +137,14 @@ def test_connect_query_returns_terminating_gateways_of_a_service(harness: StoreH
     harness.register("n2", "10.0.0.2", skip_node_update=True, service=service("gw", id="plain"))
 
     def gateways_for(name: str) -> list[str]:
-        return [row.service.id for row in harness.store.check_service_nodes(name, connect=True).value]
+        return [row.service.id for row in harness.store.catalog_reads.check_service_nodes(name, connect=True).value]
 
-    watch = harness.watch(*harness.store.check_service_nodes("web", connect=True).topics)
+    watch = harness.watch(*harness.store.catalog_reads.check_service_nodes("web", connect=True).topics)
     assert gateways_for("web") == []
     harness.apply(config_entry("terminating-gateway", "gw", Services=[{"Name": "Web"}]))
     assert watch.fired
     assert [gateways_for(name) for name in ("web", "other")] == [["gw"], []]
-    assert [row.service_id for row in harness.store.service_nodes("web", connect=True).value] == ["gw"]
+    assert [row.service_id for row in harness.store.catalog_reads.service_nodes("web", connect=True).value] == ["gw"]
 
 
 @pytest.mark.parametrize("kind", ["ingress-gateway", "terminating-gateway"])
@@ -150,7 +158,7 @@ def test_gateway_wildcard_matches_only_registered_services(harness: StoreHarness
         harness.apply(config_entry(kind, "gw", Services=services))
 
     def read(name: str) -> QueryResult[list[m.CheckServiceNode]]:
-        return harness.store.check_service_nodes(name, ingress=ingress, connect=not ingress)
+        return harness.store.catalog_reads.check_service_nodes(name, ingress=ingress, connect=not ingress)
 
     def gateways_for(name: str) -> list[str]:
         return [row.service.id for row in read(name).value]
@@ -176,55 +184,58 @@ def test_cached_health_is_never_outdated(harness: StoreHarness) -> None:
         lambda: harness.deregister("n2"),
     ]
     for step in steps:
-        before = harness.store.check_service_nodes("web").value
+        before = harness.store.catalog_reads.check_service_nodes("web").value
         step()
-        after = harness.store.check_service_nodes("web").value
+        after = harness.store.catalog_reads.check_service_nodes("web").value
         assert after != before
-        assert after == [row for row in harness.store.service_dump().value if row.service.service.lower() == "web"]
+        assert after == [
+            row for row in join_result(harness.store.catalog_reads.service_dump()).value if row.service.service.lower() == "web"
+        ]
 
 
 def test_callers_cannot_modify_cached_health(harness: StoreHarness) -> None:
-    harness.store.check_service_nodes("web").value.clear()
-    assert len(harness.store.check_service_nodes("web").value) == 3
+    harness.store.catalog_reads.check_service_nodes("web").value.clear()
+    assert len(harness.store.catalog_reads.check_service_nodes("web").value) == 3
 
 
 def test_node_reads_return_services_and_checks(harness: StoreHarness) -> None:
-    found = harness.store.node_service_list("n1").value
+    found = harness.store.catalog_reads.node_service_list("n1").value
     assert [service.id for service in found.services or ()] == ["w0", "w1"]
-    assert list((harness.store.node_services("n1").value or NodeServiceList()).services or ()) == ["w0", "w1"]
-    assert harness.store.node_service_list("n9").value == NodeServiceList()
+    assert list((harness.store.catalog_reads.node_services("n1").value or NodeServiceList()).services or ()) == ["w0", "w1"]
+    assert harness.store.catalog_reads.node_service_list("n9").value == NodeServiceList()
     harness.register("bare", "10.0.0.3")
-    assert harness.store.node_service_list("bare").value.services is None
-    bare = harness.store.node_services("bare").value
+    assert harness.store.catalog_reads.node_service_list("bare").value.services is None
+    bare = harness.store.catalog_reads.node_services("bare").value
     assert bare is not None
     assert bare.services == {}
-    assert [check.check_id for check in harness.store.node_checks("N1").value] == ["a", "own", "serfHealth", "z"]
+    assert [check.check_id for check in harness.store.catalog_reads.node_checks("N1").value] == ["a", "own", "serfHealth", "z"]
 
 
 def test_checks_can_be_read_by_service_and_state(harness: StoreHarness) -> None:
-    assert [found.check_id for found in harness.store.service_checks("WEB").value] == ["a", "z"]
+    assert [found.check_id for found in harness.store.catalog_reads.service_checks("WEB").value] == ["a", "z"]
     states = {
-        state: len(harness.store.checks_in_state(state).value) for state in ("any", "passing", "critical", "warning", "PASSING")
+        state: len(join_result(harness.store.catalog_reads.checks_in_state(state)).value)
+        for state in ("any", "passing", "critical", "warning", "PASSING")
     }
     assert states == {"any": 5, "passing": 4, "critical": 1, "warning": 0, "PASSING": 0}
-    order = [(found.node, found.check_id) for found in harness.store.checks_in_state("any").value]
+    order = [(found.node, found.check_id) for found in join_result(harness.store.catalog_reads.checks_in_state("any")).value]
     assert order == sorted(order, key=lambda key: (key[0].lower(), key[1].lower()))
 
 
 def test_ui_reads_return_nodes_and_services(harness: StoreHarness) -> None:
-    dump = harness.store.node_dump().value
+    dump = join_result(harness.store.catalog_reads.node_dump()).value
     assert [(info.node, [service.id for service in info.services or ()]) for info in dump] == [
         ("N1", ["w0", "w1"]),
         ("n2", ["w2"]),
     ]
-    assert harness.store.node_info("n1").value == dump[:1]
-    assert harness.store.node_info("n9").value == []
-    assert [row.service.id for row in harness.store.service_dump().value] == ["w0", "w1", "w2"]
-    assert [row.service.id for row in harness.store.service_dump("").value] == ["w0", "w1", "w2"]
-    assert harness.store.service_dump("connect-proxy").value == []
+    assert harness.store.catalog_reads.node_info("n1").value == dump[:1]
+    assert harness.store.catalog_reads.node_info("n9").value == []
+    assert [row.service.id for row in join_result(harness.store.catalog_reads.service_dump()).value] == ["w0", "w1", "w2"]
+    assert [row.service.id for row in join_result(harness.store.catalog_reads.service_dump("")).value] == ["w0", "w1", "w2"]
+    assert join_result(harness.store.catalog_reads.service_dump("connect-proxy")).value == []
 
 
 def test_health_of_unknown_services_is_not_cached(harness: StoreHarness) -> None:
     for number in range(100):
-        harness.store.check_service_nodes(f"none-{number}")
+        harness.store.catalog_reads.check_service_nodes(f"none-{number}")
     assert len(harness.store._database.catalog.health_cache) == 0

@@ -13,6 +13,7 @@ from discovery.model import commands as c
 from discovery.model import records as m
 from discovery.model import requests as r
 from discovery.model.query import QueryResult
+from discovery.state.chunks import join_result
 from discovery.state.store import StateStore
 from discovery.state.tables import MIN_INDEX
 
@@ -32,59 +33,59 @@ from .store_helpers import (
 )
 
 READS: dict[str, Callable[[StateStore], QueryResult[Any]]] = {
-    "key": lambda s: s.kv_get("d/k"),
-    "other key": lambda s: s.kv_get("e"),
-    "missing key": lambda s: s.kv_get("d/none"),
-    "prefix": lambda s: s.kv_list("d/"),
-    "prefix keys": lambda s: s.kv_keys("d/", "/"),
-    "empty prefix": lambda s: s.kv_list("f/"),
-    "all keys": lambda s: s.kv_list(""),
-    "nodes": lambda s: s.nodes(),
-    "node n1": lambda s: s.node_services("n1"),
-    "node n1 by id": lambda s: s.node_service_list(uuid(71)),
-    "node n1 by id prefix": lambda s: s.node_services("0000"),
-    "unknown id prefix": lambda s: s.node_services("00ff"),
-    "node n2": lambda s: s.node_services("n2"),
-    "missing node": lambda s: s.node_services("n9"),
-    "missing node id": lambda s: s.node_services(uuid(79)),
-    "services": lambda s: s.services(),
-    "services with meta": lambda s: s.services({"rack": "1"}),
-    "catalog web": lambda s: s.service_nodes("web"),
-    "health web": lambda s: s.check_service_nodes("web"),
-    "checks web": lambda s: s.service_checks("web"),
-    "connect web": lambda s: s.check_service_nodes("web", connect=True),
-    "health db": lambda s: s.check_service_nodes("db"),
-    "connect db": lambda s: s.check_service_nodes("db", connect=True),
-    "ingress web": lambda s: s.check_service_nodes("web", ingress=True),
-    "missing service": lambda s: s.check_service_nodes("nope"),
-    "node checks n1": lambda s: s.node_checks("n1"),
-    "node checks n2": lambda s: s.node_checks("n2"),
-    "state any": lambda s: s.checks_in_state("any"),
-    "state passing": lambda s: s.checks_in_state("passing"),
-    "state critical": lambda s: s.checks_in_state("critical"),
-    "ui node n1": lambda s: s.node_info("n1"),
-    "ui nodes": lambda s: s.node_dump(),
-    "ui services": lambda s: s.service_dump(),
-    "sessions": lambda s: s.session_list(),
-    "session": lambda s: s.session_get(uuid(1)),
-    "missing session": lambda s: s.session_get(uuid(9)),
-    "sessions n1": lambda s: s.node_sessions("n1"),
-    "sessions n2": lambda s: s.node_sessions("n2"),
-    "coordinates": lambda s: s.coordinates(),
-    "coordinate n1": lambda s: s.coordinate("n1"),
-    "coordinate n2": lambda s: s.coordinate("n2"),
-    "queries": lambda s: s.query_list(),
-    "query": lambda s: s.query_get(uuid(51)),
-    "missing query": lambda s: s.query_get(uuid(59)),
-    "resolve": lambda s: s.query_resolve("q"),
+    "key": lambda s: s.kv.get("d/k"),
+    "other key": lambda s: s.kv.get("e"),
+    "missing key": lambda s: s.kv.get("d/none"),
+    "prefix": lambda s: s.kv.list_under("d/"),
+    "prefix keys": lambda s: s.kv.keys("d/", "/"),
+    "empty prefix": lambda s: s.kv.list_under("f/"),
+    "all keys": lambda s: s.kv.list_under(""),
+    "nodes": lambda s: join_result(s.catalog_reads.nodes()),
+    "node n1": lambda s: s.catalog_reads.node_services("n1"),
+    "node n1 by id": lambda s: s.catalog_reads.node_service_list(uuid(71)),
+    "node n1 by id prefix": lambda s: s.catalog_reads.node_services("0000"),
+    "unknown id prefix": lambda s: s.catalog_reads.node_services("00ff"),
+    "node n2": lambda s: s.catalog_reads.node_services("n2"),
+    "missing node": lambda s: s.catalog_reads.node_services("n9"),
+    "missing node id": lambda s: s.catalog_reads.node_services(uuid(79)),
+    "services": lambda s: s.catalog_reads.services(),
+    "services with meta": lambda s: join_result(s.catalog_reads.services_on_nodes({"rack": "1"})),
+    "catalog web": lambda s: s.catalog_reads.service_nodes("web"),
+    "health web": lambda s: s.catalog_reads.check_service_nodes("web"),
+    "checks web": lambda s: s.catalog_reads.service_checks("web"),
+    "connect web": lambda s: s.catalog_reads.check_service_nodes("web", connect=True),
+    "health db": lambda s: s.catalog_reads.check_service_nodes("db"),
+    "connect db": lambda s: s.catalog_reads.check_service_nodes("db", connect=True),
+    "ingress web": lambda s: s.catalog_reads.check_service_nodes("web", ingress=True),
+    "missing service": lambda s: s.catalog_reads.check_service_nodes("nope"),
+    "node checks n1": lambda s: s.catalog_reads.node_checks("n1"),
+    "node checks n2": lambda s: s.catalog_reads.node_checks("n2"),
+    "state any": lambda s: join_result(s.catalog_reads.checks_in_state("any")),
+    "state passing": lambda s: join_result(s.catalog_reads.checks_in_state("passing")),
+    "state critical": lambda s: join_result(s.catalog_reads.checks_in_state("critical")),
+    "ui node n1": lambda s: s.catalog_reads.node_info("n1"),
+    "ui nodes": lambda s: join_result(s.catalog_reads.node_dump()),
+    "ui services": lambda s: join_result(s.catalog_reads.service_dump()),
+    "sessions": lambda s: join_result(s.sessions.list_all()),
+    "session": lambda s: s.sessions.get(uuid(1)),
+    "missing session": lambda s: s.sessions.get(uuid(9)),
+    "sessions n1": lambda s: s.sessions.list_for_node("n1"),
+    "sessions n2": lambda s: s.sessions.list_for_node("n2"),
+    "coordinates": lambda s: join_result(s.coordinates.list_all()),
+    "coordinate n1": lambda s: s.coordinates.list_for_node("n1"),
+    "coordinate n2": lambda s: s.coordinates.list_for_node("n2"),
+    "queries": lambda s: s.queries.list_all(),
+    "query": lambda s: s.queries.get(uuid(51)),
+    "missing query": lambda s: s.queries.get(uuid(59)),
+    "resolve": lambda s: s.queries.resolve("q"),
     "entries": lambda s: s.config_entry_list(""),
     "entries of kind": lambda s: s.config_entry_list("service-defaults"),
-    "entry": lambda s: s.config_entry_get("service-defaults", "web"),
-    "missing entry": lambda s: s.config_entry_get("service-defaults", "nope"),
+    "entry": lambda s: s.config_entries.get("service-defaults", "web"),
+    "missing entry": lambda s: s.config_entries.get("service-defaults", "nope"),
     "intentions": lambda s: s.intention_list(),
     "intention": lambda s: s.intention_get(uuid(61)),
     "match": lambda s: s.intention_match("source", [("default", "a")]),
-    "autopilot": lambda s: s.autopilot_config(),
+    "autopilot": lambda s: s.autopilot.get(),
 }
 
 WEB = {"catalog web", "health web"}
@@ -344,7 +345,11 @@ def test_recreated_data_is_not_reaped() -> None:
     harness.register("n2", "10.0.0.2", service=service("db"))
     back = harness.store.index
     harness.apply(c.ReapTombstones(back))
-    assert harness.store.check_service_nodes("db").index == harness.store.node_services("n2").index == back
+    assert (
+        harness.store.catalog_reads.check_service_nodes("db").index
+        == harness.store.catalog_reads.node_services("n2").index
+        == back
+    )
 
 
 def test_recreating_data_removes_its_tombstone() -> None:
@@ -359,16 +364,20 @@ def test_recreating_data_removes_its_tombstone() -> None:
 def test_commands_of_a_block_have_separate_indexes() -> None:
     harness = StoreHarness()
     harness.store.apply([registration("n1"), c.KV("set", "a", b"1"), registration("n2", "10.0.0.2"), c.KV("set", "b", b"1")])
-    assert (harness.store.nodes().index, harness.store.node_services("n1").index, harness.store.kv_get("a").index) == (3, 1, 2)
+    assert (
+        join_result(harness.store.catalog_reads.nodes()).index,
+        harness.store.catalog_reads.node_services("n1").index,
+        harness.store.kv.get("a").index,
+    ) == (3, 1, 2)
 
 
 def test_unused_check_status_is_reaped() -> None:
     harness = StoreHarness()
     harness.register(checks=[check("c", "odd")])
-    assert harness.store.checks_in_state("odd").index == 1
+    assert join_result(harness.store.catalog_reads.checks_in_state("odd")).index == 1
     harness.register(checks=[check("c", m.WARNING)])
     harness.register(checks=[check("c", m.PASSING)])
-    assert harness.store.checks_in_state("odd").index == 2
+    assert join_result(harness.store.catalog_reads.checks_in_state("odd")).index == 2
     harness.apply(c.ReapTombstones(3))
-    assert harness.store.checks_in_state("odd").index == MIN_INDEX
-    assert harness.store.checks_in_state(m.WARNING).index == 3
+    assert join_result(harness.store.catalog_reads.checks_in_state("odd")).index == MIN_INDEX
+    assert join_result(harness.store.catalog_reads.checks_in_state(m.WARNING)).index == 3

@@ -47,7 +47,7 @@ def test_cas_writes_only_at_the_given_index(harness: StoreHarness, existing: boo
     if existing:
         harness.set("a", b"old")
     assert harness.apply(c.KV("cas", "a", b"new", index=index)) is succeeds
-    found = harness.store.kv_get("a").value
+    found = harness.store.kv.get("a").value
     assert (found.value if found else None) == (b"new" if succeeds else b"old" if existing else None)
 
 
@@ -58,7 +58,7 @@ def test_delete_cas_deletes_only_at_the_given_index(harness: StoreHarness, exist
     if existing:
         harness.set("a")
     assert harness.apply(c.KV("delete-cas", "a", index=index)) is succeeds
-    assert (harness.store.kv_get("a").value is None) == (succeeds or not existing)
+    assert (harness.store.kv.get("a").value is None) == (succeeds or not existing)
 
 
 def test_cas_with_identical_content_keeps_the_index(harness: StoreHarness) -> None:
@@ -76,10 +76,10 @@ def test_list_is_in_bytewise_order(harness: StoreHarness) -> None:
     for key in keys:
         harness.set(key)
     expected = sorted((key for key in keys if key.startswith("a/")), key=lambda key: key.encode())
-    assert [entry.key for entry in harness.store.kv_list("a/").value] == expected
-    assert harness.store.kv_keys("a/", "").value == expected
-    assert [entry.key for entry in harness.store.kv_list("a/\U0010ffff").value] == ["a/\U0010ffff", "a/\U0010ffffx"]
-    assert len(harness.store.kv_list("").value) == len(keys)
+    assert [entry.key for entry in harness.store.kv.list_under("a/").value] == expected
+    assert harness.store.kv.keys("a/", "").value == expected
+    assert [entry.key for entry in harness.store.kv.list_under("a/\U0010ffff").value] == ["a/\U0010ffff", "a/\U0010ffffx"]
+    assert len(harness.store.kv.list_under("").value) == len(keys)
 
 
 @pytest.mark.parametrize(
@@ -97,28 +97,28 @@ def test_list_is_in_bytewise_order(harness: StoreHarness) -> None:
 def test_keys_are_cut_after_the_separator(harness: StoreHarness, prefix: str, separator: str, names: list[str]) -> None:
     for key in ("web/a/1", "web/a/2", "web/b", "web2/x", "other"):
         harness.set(key)
-    assert harness.store.kv_keys(prefix, separator).value == names
+    assert harness.store.kv.keys(prefix, separator).value == names
 
 
 def test_key_has_its_own_index(harness: StoreHarness) -> None:
     harness.set("a")
     harness.set("b")
-    assert harness.store.kv_get("a").index == 1
+    assert harness.store.kv.get("a").index == 1
 
 
 def test_key_that_never_existed_has_the_minimum_index(harness: StoreHarness) -> None:
-    assert harness.store.kv_get("never").index == MIN_INDEX
+    assert harness.store.kv.get("never").index == MIN_INDEX
     harness.set("a")
     harness.delete("a")
     harness.set("b")
-    assert harness.store.kv_get("never").index == harness.store.kv_list("never").index == MIN_INDEX
+    assert harness.store.kv.get("never").index == harness.store.kv.list_under("never").index == MIN_INDEX
 
 
 def test_deleted_key_has_the_index_of_its_deletion(harness: StoreHarness) -> None:
     harness.set("a")
     harness.delete("a")
     harness.set("b")
-    assert harness.store.kv_get("a").index == 2
+    assert harness.store.kv.get("a").index == 2
 
 
 def test_key_deleted_with_its_tree_has_the_deletion_index(harness: StoreHarness) -> None:
@@ -127,19 +127,19 @@ def test_key_deleted_with_its_tree_has_the_deletion_index(harness: StoreHarness)
     harness.set("d/a")
     harness.delete_tree("d/")
     harness.set("b")
-    assert harness.store.kv_get("d/a").index == 4
+    assert harness.store.kv.get("d/a").index == 4
 
 
 def test_prefix_has_the_index_of_its_last_write_or_deletion(harness: StoreHarness) -> None:
     harness.set("d/a")
     harness.set("d/b")
     harness.set("e")
-    assert harness.store.kv_list("d/").index == 2
+    assert harness.store.kv.list_under("d/").index == 2
     harness.delete("d/a")
     harness.set("e", b"2")
-    assert harness.store.kv_list("d/").index == harness.store.kv_keys("d/", "/").index == 4
-    assert harness.store.kv_list("x").index == MIN_INDEX
-    assert harness.store.kv_list("").index == 5
+    assert harness.store.kv.list_under("d/").index == harness.store.kv.keys("d/", "/").index == 4
+    assert harness.store.kv.list_under("x").index == MIN_INDEX
+    assert harness.store.kv.list_under("").index == 5
 
 
 def test_deleting_a_tree_raises_the_index_of_longer_prefixes(harness: StoreHarness) -> None:
@@ -147,26 +147,26 @@ def test_deleting_a_tree_raises_the_index_of_longer_prefixes(harness: StoreHarne
     harness.set("d/e/x")
     harness.delete("d/e/x")
     harness.set("d/e/y")
-    before = harness.store.kv_list("d/e/").index
+    before = harness.store.kv.list_under("d/e/").index
     harness.delete_tree("d/")
-    assert harness.store.kv_list("d/e/").index > before
+    assert harness.store.kv.list_under("d/e/").index > before
 
 
 def test_delete_tree_deletes_only_keys_with_the_prefix(harness: StoreHarness) -> None:
     for key in ("a", "a/1", "a/2", "b"):
         harness.set(key)
     harness.delete_tree("a/")
-    assert harness.store.kv_keys("", "").value == ["a", "b"]
+    assert harness.store.kv.keys("", "").value == ["a", "b"]
     harness.delete_tree("")
-    assert harness.store.kv_keys("", "").value == []
+    assert harness.store.kv.keys("", "").value == []
 
 
 def test_deleting_a_missing_key_does_not_change_indexes(harness: StoreHarness) -> None:
     harness.set("a")
     harness.delete("b")
     harness.delete_tree("b")
-    assert harness.store.kv_list("").index == 1
-    assert harness.store.kv_get("b").index == MIN_INDEX
+    assert harness.store.kv.list_under("").index == 1
+    assert harness.store.kv.get("b").index == MIN_INDEX
     assert not harness.store.has_tombstones(harness.store.index)
 
 
@@ -187,8 +187,8 @@ def test_tombstones_are_reaped_up_to_an_index(harness: StoreHarness) -> None:
     assert harness.store.has_tombstones(4)
     assert harness.apply(c.ReapTombstones(4)) is None
     assert harness.store.has_tombstones(5)
-    assert harness.store.kv_list("d/").index == 5
+    assert harness.store.kv.list_under("d/").index == 5
     assert harness.apply(c.ReapTombstones(6)) is None
     assert not harness.store.has_tombstones(harness.store.index)
-    assert harness.store.kv_list("d/").index == harness.store.kv_get("d/a").index == MIN_INDEX
-    assert harness.store.kv_list("").index == 6
+    assert harness.store.kv.list_under("d/").index == harness.store.kv.get("d/a").index == MIN_INDEX
+    assert harness.store.kv.list_under("").index == 6

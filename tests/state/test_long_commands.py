@@ -35,7 +35,7 @@ def encode(store: StateStore) -> Sequence[bytes]:
 
 def test_restore_loads_and_releases_rows_in_steps() -> None:
     source, store = create_store(), create_store()
-    old_keys = store.kv_list_in_chunks("").value
+    old_keys = store.kv.list_in_chunks("").value
     first = next(old_keys)
     source.apply([c.KV("set", "new", b"v")])
     command = c.RestoreChunk("id", b"".join(encode(source)), last=True)
@@ -64,5 +64,5 @@ def test_large_transaction_releases_its_journal() -> None:
     store = create_store()
     operation = r.TxnOp(kv=r.TxnKVOp(verb="delete-tree", dir_ent=DirEntry(key="key/")))
     apply(store, c.Txn(r.TxnRequest(ops=[operation])))
-    assert store.kv_list("").value == []
+    assert store.kv.list_under("").value == []
     assert not store._changes.journal

@@ -17,7 +17,7 @@ from discovery.model import records as m
 from discovery.model import requests as r
 from discovery.model.errors import RequestFailed
 from discovery.model.query import QueryResult
-from discovery.state.chunks import Chunks, join_chunks
+from discovery.state.chunks import Chunks, join_chunks, join_result
 from discovery.state.store import StateStore
 from discovery.state.watches import Watch
 
@@ -229,20 +229,23 @@ class ReadCase(msgspec.Struct):
 
 def global_reads() -> dict[str, ReadCase]:
     return {
-        "nodes": ReadCase(lambda store: store.nodes(), lambda model: [model.nodes[name] for name in sorted(model.nodes)]),
-        "services": ReadCase(lambda store: store.services(), lambda model: model.tags()),
+        "nodes": ReadCase(
+            lambda store: join_result(store.catalog_reads.nodes()),
+            lambda model: [model.nodes[name] for name in sorted(model.nodes)],
+        ),
+        "services": ReadCase(lambda store: store.catalog_reads.services(), lambda model: model.tags()),
         "instances": ReadCase(
-            lambda store: store.service_dump(),
+            lambda store: join_result(store.catalog_reads.service_dump()),
             lambda model: model.health(sorted(model.services)),
             lambda model: (model.nodes, model.checks),
         ),
         "summaries": ReadCase(
-            lambda store: store.service_summaries(),
+            lambda store: join_result(store.catalog_reads.service_summaries()),
             lambda model: summarize(model.health(sorted(model.services))),
             lambda model: (model.nodes, model.services, model.checks),
         ),
         "node infos": ReadCase(
-            lambda store: store.node_dump(),
+            lambda store: join_result(store.catalog_reads.node_dump()),
             lambda model: [model.node_info(name) for name in sorted(model.nodes)],
             lambda model: (model.nodes, model.services, model.checks),
         ),
@@ -251,7 +254,8 @@ def global_reads() -> dict[str, ReadCase]:
             lambda model: model.health(model.keys_named("web")),
         ),
         "sessions": ReadCase(
-            lambda store: store.session_list(), lambda model: [model.sessions[key] for key in sorted(model.sessions)]
+            lambda store: join_result(store.sessions.list_all()),
+            lambda model: [model.sessions[key] for key in sorted(model.sessions)],
         ),
     }
 
@@ -260,14 +264,15 @@ def node_reads(name: str) -> dict[str, ReadCase]:
     key = name.lower()
     return {
         f"node {name}": ReadCase(
-            lambda store: store.node_service_list(name),
+            lambda store: store.catalog_reads.node_service_list(name),
             lambda model: r.NodeServiceList(model.nodes.get(key), model.services_on(key) or None),
         ),
         f"node checks {name}": ReadCase(
-            lambda store: store.node_checks(name), lambda model: model.checks_where(lambda check_key, _: check_key[0] == key)
+            lambda store: store.catalog_reads.node_checks(name),
+            lambda model: model.checks_where(lambda check_key, _: check_key[0] == key),
         ),
         f"node sessions {name}": ReadCase(
-            lambda store: store.node_sessions(name),
+            lambda store: store.sessions.list_for_node(name),
             lambda model: [found for _, found in sorted(model.sessions.items()) if found.node.lower() == key],
         ),
     }
@@ -276,11 +281,13 @@ def node_reads(name: str) -> dict[str, ReadCase]:
 def service_reads(name: str) -> dict[str, ReadCase]:
     return {
         f"health {name}": ReadCase(
-            lambda store: store.check_service_nodes(name), lambda model: model.health(model.keys_named(name))
+            lambda store: store.catalog_reads.check_service_nodes(name), lambda model: model.health(model.keys_named(name))
         ),
-        f"checks {name}": ReadCase(lambda store: store.service_checks(name), lambda model: model.service_checks(name)),
+        f"checks {name}": ReadCase(
+            lambda store: store.catalog_reads.service_checks(name), lambda model: model.service_checks(name)
+        ),
         f"connect {name}": ReadCase(
-            lambda store: store.check_service_nodes(name, connect=True),
+            lambda store: store.catalog_reads.check_service_nodes(name, connect=True),
             lambda model: model.health(model.keys_connected(name)),
         ),
     }
@@ -288,7 +295,7 @@ def service_reads(name: str) -> dict[str, ReadCase]:
 
 def state_read(state: str) -> ReadCase:
     return ReadCase(
-        lambda store: store.checks_in_state(state),
+        lambda store: join_result(store.catalog_reads.checks_in_state(state)),
         lambda model: model.checks_where(lambda _, check: state in ("any", check.status)),
     )
 
@@ -299,7 +306,7 @@ def node_id_read(node_id: str) -> ReadCase:
             return r.NodeServices(node, {service.id: service for service in model.services_on(node.node.lower())})
         return None
 
-    return ReadCase(lambda store: store.node_services(node_id), expected)
+    return ReadCase(lambda store: store.catalog_reads.node_services(node_id), expected)
 
 
 READS: dict[str, ReadCase] = global_reads()

@@ -15,6 +15,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from discovery.model import commands as c
 from discovery.model import records as m
 from discovery.model.query import QueryResult
+from discovery.state.chunks import join_result
 from discovery.state.tables import MIN_INDEX
 from discovery.state.watches import Watch
 
@@ -239,10 +240,10 @@ class KVModel(RuleBasedStateMachine):
     def watch(self, key: str, prefix: str) -> None:
         store = self.harness.store
         reads = (
-            lambda: store.kv_get(key),
-            lambda: store.kv_list(prefix),
-            lambda: store.kv_keys(prefix, "/"),
-            lambda: store.session_list(),
+            lambda: store.kv.get(key),
+            lambda: store.kv.list_under(prefix),
+            lambda: store.kv.keys(prefix, "/"),
+            lambda: join_result(store.sessions.list_all()),
         )
         for read in reads:
             result: QueryResult[Any] = read()
@@ -260,7 +261,7 @@ class KVModel(RuleBasedStateMachine):
     @invariant()
     def entries_equal_the_model(self) -> None:
         for key in KEYS:
-            found, entry = self.harness.store.kv_get(key), self.entries.get(key)
+            found, entry = self.harness.store.kv.get(key), self.entries.get(key)
             if entry is None:
                 assert found.value is None
             else:
@@ -272,9 +273,9 @@ class KVModel(RuleBasedStateMachine):
     @invariant()
     def lists_equal_the_model(self) -> None:
         for prefix in PREFIXES:
-            found = self.harness.store.kv_list(prefix)
+            found = self.harness.store.kv.list_under(prefix)
             assert [entry.key for entry in found.value] == sorted(key for key in self.entries if key.startswith(prefix))
-            assert found.index == self.harness.store.kv_keys(prefix, "").index == self.index_under(prefix), prefix
+            assert found.index == self.harness.store.kv.keys(prefix, "").index == self.index_under(prefix), prefix
 
     @invariant()
     def sessions_equal_the_model(self) -> None:

@@ -29,7 +29,7 @@ def template(
 
 
 def resolve(harness: StoreHarness, name: str, segment: str = "") -> m.PreparedQuery:
-    found = harness.store.query_resolve(name, segment).value
+    found = harness.store.queries.resolve(name, segment).value
     assert found is not None
     return found
 
@@ -38,27 +38,27 @@ def test_prepared_query_can_be_created_updated_and_deleted(harness: StoreHarness
     assert harness.apply(query(1, "Q")) == uuid(1)
     assert resolve(harness, "q").id == resolve(harness, uuid(1)).id == uuid(1)
     assert harness.apply(query(1, "other", op="update")) == uuid(1)
-    found = harness.store.query_get(uuid(1)).value
+    found = harness.store.queries.get(uuid(1)).value
     assert found is not None
     assert (found.name, found.create_index, found.modify_index) == ("other", 2, 3)
-    assert harness.store.query_resolve("q").value is None
+    assert harness.store.queries.resolve("q").value is None
     assert harness.apply(query(1, "", op="delete")) == uuid(1)
-    assert harness.store.query_list().value == []
-    assert harness.store.query_resolve("").value is None
+    assert harness.store.queries.list_all().value == []
+    assert harness.store.queries.resolve("").value is None
 
 
 def test_query_id_ignores_case(harness: StoreHarness) -> None:
     letters = "abcdef00-0000-0000-0000-000000000001"
     given = m.PreparedQuery(id=letters, name="q")
     harness.apply(c.PreparedQueryChange(r.PreparedQueryRequest(op="create", query=given)))
-    assert harness.store.query_get(letters.upper()).value is not None
+    assert harness.store.queries.get(letters.upper()).value is not None
     assert resolve(harness, letters.upper()).id == letters
 
 
 def test_queries_are_listed_by_id(harness: StoreHarness) -> None:
     for number in (3, 1, 2):
         harness.apply(query(number, f"q{number}"))
-    assert [found.id for found in harness.store.query_list().value] == [uuid(1), uuid(2), uuid(3)]
+    assert [found.id for found in harness.store.queries.list_all().value] == [uuid(1), uuid(2), uuid(3)]
 
 
 @pytest.mark.parametrize(
@@ -81,7 +81,7 @@ def test_queries_are_listed_by_id(harness: StoreHarness) -> None:
 def test_invalid_query_is_refused(harness: StoreHarness, command: c.Command, text: str) -> None:
     harness.apply(query(1, "q1"))
     assert harness.expect_error(command) == text
-    assert [found.id for found in harness.store.query_list().value] == [uuid(1)]
+    assert [found.id for found in harness.store.queries.list_all().value] == [uuid(1)]
 
 
 def test_template_with_invalid_regexp_is_refused(harness: StoreHarness) -> None:
@@ -112,7 +112,7 @@ def test_destroying_a_session_deletes_only_its_queries(harness: StoreHarness) ->
     harness.apply(query(1, "bound", session=uuid(1)))
     harness.apply(query(2, "free"))
     harness.destroy_session(uuid(1))
-    assert [found.name for found in harness.store.query_list().value] == ["free"]
+    assert [found.name for found in harness.store.queries.list_all().value] == ["free"]
 
 
 # --- Templates --------------------------------------------------------------------------------------------------------
@@ -130,7 +130,7 @@ def test_lookup_prefers_exact_name_then_longest_prefix(harness: StoreHarness) ->
 def test_template_lookup_by_id_is_refused(harness: StoreHarness) -> None:
     harness.apply(template(1, "geo-"))
     with pytest.raises(RequestFailed, match="prepared query templates can only be resolved up by name, not by ID"):
-        harness.store.query_resolve(uuid(1))
+        harness.store.queries.resolve(uuid(1))
 
 
 def test_template_variables_are_replaced_in_all_text_fields(harness: StoreHarness) -> None:

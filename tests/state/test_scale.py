@@ -87,7 +87,7 @@ def test_capture_does_not_copy_keys() -> None:
 def test_listing_folders_does_not_read_their_keys(monkeypatch: pytest.MonkeyPatch) -> None:
     store = StateStore()
     store.apply([c.KV("set", f"d/{folder}/{number}", b"v") for folder in range(10) for number in range(500)])
-    store.kv_keys("d/", "/")
+    store.kv.keys("d/", "/")
     lookup_count = 0
 
     def counting(
@@ -99,7 +99,7 @@ def test_listing_folders_does_not_read_their_keys(monkeypatch: pytest.MonkeyPatc
 
     monkeypatch.setattr(OrderedMap, "first_key_from", counting)
     monkeypatch.setattr(kv.KVStore, "entries", lambda *_: pytest.fail("the index was computed from all entries"))
-    assert store.kv_keys("d/", "/").value == [f"d/{folder}/" for folder in range(10)]
+    assert store.kv.keys("d/", "/").value == [f"d/{folder}/" for folder in range(10)]
     assert lookup_count == 11
 
 
@@ -109,20 +109,22 @@ def test_lookup_of_a_very_long_key_needs_little_memory() -> None:
     store.apply([c.KV("set", f"big/{number}", b"v") for number in range(10_001)])
     store.apply([c.KV("delete-tree", "big/")])
     long_key = "big/" + "x" * 500_000
-    assert measure_memory(lambda: store.kv_get(long_key)) < 10_000
-    assert store.kv_get(long_key).index == store.index
+    assert measure_memory(lambda: store.kv.get(long_key)) < 10_000
+    assert store.kv.get(long_key).index == store.index
 
 
 def test_deleting_a_very_large_tree_leaves_one_tombstone() -> None:
     store = StateStore()
     store.apply([c.KV("set", f"big/{number}", b"v") for number in range(10_001)])
     store.apply([c.KV("set", "small/1", b"v"), c.KV("delete-tree", "small/")])
-    assert store.kv_list("big/none/").index == 1
+    assert store.kv.list_under("big/none/").index == 1
     store.apply([c.KV("delete-tree", "big/")])
-    assert store.kv_list("big/").index == store.kv_get("big/7").index == store.kv_list("big/none/").index == store.index
-    assert store.kv_get("small/2").index == 1
+    assert (
+        store.kv.list_under("big/").index == store.kv.get("big/7").index == store.kv.list_under("big/none/").index == store.index
+    )
+    assert store.kv.get("small/2").index == 1
     copy = restore_store(encode_snapshot(store))
-    assert copy.kv_list("big/").index == copy.kv_get("big/7").index == store.index
+    assert copy.kv.list_under("big/").index == copy.kv.get("big/7").index == store.index
     assert copy.has_tombstones(store.index)
     copy.apply([c.ReapTombstones(store.index)])
-    assert copy.kv_list("big/").index == 1
+    assert copy.kv.list_under("big/").index == 1

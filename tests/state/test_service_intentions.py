@@ -25,7 +25,7 @@ def entry(*sources: Any, **fields: Any) -> ConfigEntryChange:
 
 
 def read_entry(harness: StoreHarness) -> Any:
-    return harness.store.config_entry_get(KIND, "db").value
+    return harness.store.config_entries.get(KIND, "db").value
 
 
 def allows(harness: StoreHarness, source: str) -> bool | None:

@@ -6,6 +6,7 @@ from hypothesis import strategies as st
 
 from discovery.model import commands as c
 from discovery.model import records as m
+from discovery.state.chunks import join_result
 from discovery.state.store import StateStore
 
 from .commands import commands
@@ -28,31 +29,33 @@ def test_summaries_equal_a_computation_from_all_instances(log: list[c.Command]) 
     store = StateStore()
     for command in log:
         store.apply([command])
-        assert store.service_summaries().value == summarize(store.service_dump().value)
+        assert join_result(store.catalog_reads.service_summaries()).value == summarize(
+            join_result(store.catalog_reads.service_dump()).value
+        )
     copy = restored(store)
-    assert copy.service_summaries().value == store.service_summaries().value
-    assert copy.node_dump().value == store.node_dump().value
+    assert join_result(copy.catalog_reads.service_summaries()).value == join_result(store.catalog_reads.service_summaries()).value
+    assert join_result(copy.catalog_reads.node_dump()).value == join_result(store.catalog_reads.node_dump()).value
 
 
 def test_checks_of_a_node_count_for_each_of_its_instances(harness: StoreHarness) -> None:
     harness.register("n1", service=service("web"), checks=[serf(), check("alive", m.WARNING, service_id="web")])
     harness.register("n1", service=service("web", id="web-2"))
-    (summary,) = harness.store.service_summaries().value
+    (summary,) = join_result(harness.store.catalog_reads.service_summaries()).value
     assert (summary.instance_count, summary.nodes) == (2, ["n1", "n1"])
     assert (summary.checks_passing, summary.checks_warning, summary.checks_critical) == (2, 1, 0)
     harness.register("n1", checks=[serf(m.CRITICAL)])
-    (summary,) = harness.store.service_summaries().value
+    (summary,) = join_result(harness.store.catalog_reads.service_summaries()).value
     assert (summary.checks_passing, summary.checks_warning, summary.checks_critical) == (0, 1, 2)
 
 
 def test_read_after_a_change_builds_only_the_changed_summary(harness: StoreHarness) -> None:
     for number in range(20):
         harness.register(f"n{number}", service=service(f"s{number}"))
-    assert sum(1 for _ in harness.store.prepare_service_summaries()) == 20
-    before = harness.store.service_summaries().value
+    assert sum(1 for _ in harness.store.catalog.summaries.build_outdated()) == 20
+    before = join_result(harness.store.catalog_reads.service_summaries()).value
     harness.register("n3", service=service("s3", tags=["new"]))
-    assert sum(1 for _ in harness.store.prepare_service_summaries()) == 1
-    after = harness.store.service_summaries().value
+    assert sum(1 for _ in harness.store.catalog.summaries.build_outdated()) == 1
+    after = join_result(harness.store.catalog_reads.service_summaries()).value
     assert [old is new for old, new in zip(before, after, strict=True)].count(False) == 1
 
 

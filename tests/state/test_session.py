@@ -8,6 +8,7 @@ from discovery.model import commands as c
 from discovery.model import records as m
 from discovery.model import requests as r
 from discovery.model.errors import RequestFailed
+from discovery.state.chunks import join_result
 
 from .store_helpers import StoreHarness, check, node_op, registration, serf, service, session, uuid
 
@@ -86,7 +87,7 @@ def test_destroying_a_session_releases_its_locks_with_lock_delay(harness: StoreH
     assert (entry.session, entry.value, entry.lock_index, entry.modify_index) == ("", b"kept", 1, harness.store.index)
     assert harness.store.take_released_locks() == [("a", 15), ("b", 15)]
     assert harness.store.take_released_locks() == []
-    assert harness.store.kv_list("").index == harness.store.index
+    assert harness.store.kv.list_under("").index == harness.store.index
 
 
 def test_destroying_a_session_with_delete_behavior_deletes_its_keys(harness: StoreHarness) -> None:
@@ -94,8 +95,8 @@ def test_destroying_a_session_with_delete_behavior_deletes_its_keys(harness: Sto
     harness.lock("a", session_id)
     harness.set("b")
     harness.destroy_session(session_id)
-    assert harness.store.kv_keys("", "").value == ["b"]
-    assert harness.store.kv_get("a").index == harness.store.index
+    assert harness.store.kv.keys("", "").value == ["b"]
+    assert harness.store.kv.get("a").index == harness.store.index
     assert harness.store.take_released_locks() == [("a", 1)]
 
 
@@ -107,9 +108,9 @@ def test_session_without_lock_delay_reports_no_released_locks(harness: StoreHarn
 
 
 def test_destroying_a_missing_session_does_not_change_indexes(harness: StoreHarness) -> None:
-    before = harness.store.session_list().index
+    before = join_result(harness.store.sessions.list_all()).index
     harness.destroy_session(uuid(9))
-    assert harness.store.session_list().index == before
+    assert join_result(harness.store.sessions.list_all()).index == before
 
 
 @pytest.mark.parametrize(
@@ -188,22 +189,22 @@ def test_prepared_queries_are_deleted_with_their_session(harness: StoreHarness) 
     query = m.PreparedQuery(id=uuid(50), session=session_id, service=m.QueryService(service="web"))
     assert harness.apply(c.PreparedQueryChange(r.PreparedQueryRequest(op="create", query=query))) == uuid(50)
     harness.destroy_session(session_id)
-    assert harness.store.query_get(uuid(50)).value is None
-    assert harness.store.query_list().index == harness.store.index
+    assert harness.store.queries.get(uuid(50)).value is None
+    assert harness.store.queries.list_all().index == harness.store.index
 
 
 def test_sessions_can_be_read_by_id_node_and_ttl(harness: StoreHarness) -> None:
     first, second = harness.create_session(2, ttl="10s"), harness.create_session(1, "n2")
     assert harness.session_ids() == [second, first]
-    assert [found.id for found in harness.store.node_sessions("N1").value] == [first]
-    assert harness.store.node_sessions("missing").value == []
-    assert [found.id for found in harness.store.sessions_with_ttl()] == [first]
-    found = harness.store.session_get(first)
+    assert [found.id for found in harness.store.sessions.list_for_node("N1").value] == [first]
+    assert harness.store.sessions.list_for_node("missing").value == []
+    assert [found.id for found in harness.store.sessions.list_with_ttl()] == [first]
+    found = harness.store.sessions.get(first)
     assert found.value is not None
     assert (found.value.ttl, found.value.create_index, found.index) == ("10s", 3, 3)
-    assert harness.store.session_get(uuid(9)).value is None
+    assert harness.store.sessions.get(uuid(9)).value is None
     with pytest.raises(RequestFailed, match="UUID must be 36 characters"):
-        harness.store.session_get("short")
+        harness.store.sessions.get("short")
 
 
 def test_failed_registration_does_not_destroy_sessions(harness: StoreHarness) -> None:

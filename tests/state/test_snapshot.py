@@ -105,7 +105,7 @@ def test_restored_store_equals_the_original() -> None:
     assert copy.index == store.index
     assert read_all(copy) == read_all(store)
     assert encode_snapshot(copy) == encode_snapshot(store)
-    assert copy.sessions_with_ttl() == store.sessions_with_ttl()
+    assert copy.sessions.list_with_ttl() == store.sessions.list_with_ttl()
 
 
 def test_restored_store_executes_commands_like_the_original() -> None:
@@ -327,7 +327,7 @@ def test_verified_snapshot_can_be_loaded(data: st.DataObject) -> None:
 
 def test_unknown_fields_in_rows_are_ignored() -> None:
     rows = frame(2, [{**KEY, "NewField": {"a": 1}}])
-    assert restore_store([HEADER + rows + ONE_ROW]).kv_get("k").value is not None
+    assert restore_store([HEADER + rows + ONE_ROW]).kv.get("k").value is not None
 
 
 # --- Restores through the log -----------------------------------------------------------------------------------------
@@ -343,7 +343,7 @@ def test_last_restore_command_replaces_the_state() -> None:
     harness.set("old")
     watch = harness.watch(("kv", "old"))
     for command in restore_commands(encode_snapshot(source.store), 700):
-        assert harness.store.kv_get("old").value is not None
+        assert harness.store.kv.get("old").value is not None
         assert not watch.fired
         assert harness.apply(command) is None
     assert watch.fired
@@ -369,8 +369,8 @@ def test_restore_discards_writes_between_its_chunks() -> None:
     first, *rest = restore_commands(data, len(data) // 2 + 1)
     harness = StoreHarness()
     harness.store.apply([first, c.KV("set", "between", b"1"), *rest, c.KV("set", "after", b"1")])
-    assert harness.store.kv_get("between").value is None
-    assert harness.store.kv_get("after").value is not None
+    assert harness.store.kv.get("between").value is None
+    assert harness.store.kv.get("after").value is not None
 
 
 def test_new_restore_discards_an_unfinished_one() -> None:
@@ -391,7 +391,7 @@ def test_invalid_restore_is_refused_without_changes() -> None:
     assert "failed to restore snapshot" in harness.expect_error(c.RestoreChunk("r1", b"\xff" * 100_000))
     assert "the header is missing" in harness.expect_error(second)
     assert "the data ends within a frame" in harness.expect_error(c.RestoreChunk("r3", data[:1000], last=True))
-    assert harness.store.kv_keys("", "").value == ["old"]
+    assert harness.store.kv.keys("", "").value == ["old"]
     for command in restore_commands(data, 1000, "r4"):
         assert harness.apply(command) is None
 

@@ -6,6 +6,7 @@ import pytest
 from discovery.model import commands as c
 from discovery.model import records as m
 from discovery.model import requests as r
+from discovery.state.chunks import join_result
 from discovery.state.store import StateStore
 from tests.schema import decode_block
 
@@ -44,7 +45,12 @@ def test_time_is_in_snapshots_but_not_in_reads_of_consul(harness: StoreHarness) 
     assert times(copy) == [ONE]
     for store in (harness.store, copy):
         assert b"StatusChangedAt" not in msgspec.json.encode(
-            [store.check_service_nodes("web"), store.service_dump(), store.node_dump(), store.checks_in_state("any")]
+            [
+                store.catalog_reads.check_service_nodes("web"),
+                join_result(store.catalog_reads.service_dump()),
+                join_result(store.catalog_reads.node_dump()),
+                join_result(store.catalog_reads.checks_in_state("any")),
+            ]
         )
 
 

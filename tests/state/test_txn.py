@@ -7,6 +7,7 @@ import pytest
 from discovery.model import records as m
 from discovery.model import requests as r
 from discovery.model.requests import TxnOp
+from discovery.state.chunks import join_result
 
 from .store_helpers import (
     StoreHarness,
@@ -129,7 +130,7 @@ def test_node_verbs_return_the_node(harness: StoreHarness, op: TxnOp, address: s
 
 def test_node_gets_the_datacenter_of_the_transaction(harness: StoreHarness) -> None:
     harness.txn(node_op("set", "n2"))
-    assert [node.datacenter for node in harness.store.nodes().value] == ["dc1", "dc1"]
+    assert [node.datacenter for node in join_result(harness.store.catalog_reads.nodes()).value] == ["dc1", "dc1"]
 
 
 @pytest.mark.parametrize(
@@ -242,7 +243,7 @@ def test_failed_check_verbs_return_errors(harness: StoreHarness, op: TxnOp, text
 )
 def test_delete_verbs_remove_only_their_target(harness: StoreHarness, ops: list[TxnOp], left: tuple[list[str], ...]) -> None:
     assert harness.txn(*ops) == r.TxnResponse(results=[])
-    nodes = [node.node for node in harness.store.nodes().value]
+    nodes = [node.node for node in join_result(harness.store.catalog_reads.nodes()).value]
     assert (nodes, [service for _, service in harness.instances("web")], list(harness.statuses("n1"))) == left
 
 
@@ -317,7 +318,7 @@ def test_failed_transaction_is_undone_completely(harness: StoreHarness) -> None:
     assert encode_snapshot(harness.store) == before
     harness.store.index = index + 1
     assert harness.instances("web") == [("n1", "web")]
-    assert harness.store.kv_list("d/").index == 6
+    assert harness.store.kv.list_under("d/").index == 6
     harness.destroy_session(S1)
     assert harness.entry("locked").session == ""
 
@@ -337,11 +338,10 @@ def test_failed_deletion_of_an_empty_node_is_undone(harness: StoreHarness) -> No
 
 
 def test_read_only_transaction_returns_results_or_errors(harness: StoreHarness) -> None:
-    read = harness.store.txn_read([kv_op("get", "k"), node_op("get", "n1"), kv_op("get-tree", "d/")])
-    assert read.value.errors is None
-    assert len(read.value.results or ()) == 4
-    assert read.index == harness.store.index
-    errors = harness.store.txn_read([kv_op("get", "none"), node_op("get", "n9")]).value.errors
+    read = harness.store.txn_read_in_chunks([kv_op("get", "k"), node_op("get", "n1"), kv_op("get-tree", "d/")]).to_response()
+    assert read.errors is None
+    assert len(read.results or ()) == 4
+    errors = harness.store.txn_read_in_chunks([kv_op("get", "none"), node_op("get", "n9")]).to_response().errors
     assert [(error.op_index, error.what) for error in errors or ()] == [
         (0, 'key "none" doesn\'t exist'),
         (1, 'node "n9" doesn\'t exist'),
@@ -360,6 +360,6 @@ def test_read_only_transaction_returns_results_or_errors(harness: StoreHarness) 
 )
 def test_read_only_transaction_refuses_writes(harness: StoreHarness, op: TxnOp, text: str) -> None:
     before = encode_snapshot(harness.store)
-    errors = harness.store.txn_read([op]).value.errors
+    errors = harness.store.txn_read_in_chunks([op]).to_response().errors
     assert [error.what for error in errors or ()] == [text]
     assert encode_snapshot(harness.store) == before

@@ -51,7 +51,7 @@ def test_key_watch_fires_only_for_matching_keys(
 def test_watch_fires_once_after_the_whole_block(harness: StoreHarness) -> None:
     seen: list[tuple[int, list[str]]] = []
     watch = harness.watch(("kv-prefix", ""))
-    watch.on_fire(lambda: seen.append((harness.store.index, harness.store.kv_keys("", "").value)))
+    watch.on_fire(lambda: seen.append((harness.store.index, harness.store.kv.keys("", "").value)))
     harness.store.apply([c.KV("set", "a", b"1"), c.KV("set", "b", b"1")])
     harness.set("c")
     assert seen == [(2, ["a", "b"])]
@@ -154,7 +154,7 @@ def test_only_watches_on_changed_topics_fire(harness: StoreHarness) -> None:
     harness.register(service=service("web"))
     fired: Counter[str] = Counter()
     for number in range(1000):
-        harness.watch(*harness.store.check_service_nodes("web").topics).on_fire(lambda: fired.update(["web"]))
+        harness.watch(*harness.store.catalog_reads.check_service_nodes("web").topics).on_fire(lambda: fired.update(["web"]))
         topics: list[Topic] = [
             ("kv", f"k/{number}"),
             ("kv-prefix", f"p/{number}/"),

@@ -85,7 +85,7 @@ def test_later_fields_and_disposable_sections_are_skipped() -> None:
     chunks = [HEADER, frame(254, [{"Later": 1}]), frame(2, [{"Key": "a", "Later": 1}]), frame(255, {"rows": 2})]
     store = StateStore()
     store.restore(chunks)
-    assert store.kv_get("a").value
+    assert store.kv.get("a").value
 
 
 def test_log_with_later_command_is_refused_at_every_start(tmp_path: Path) -> None:

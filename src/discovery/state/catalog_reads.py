@@ -1,6 +1,7 @@
 """Reads of the catalog and of health checks. Each result has its index and the topics to watch.
 
-Lists whose length grows with the whole catalog are returned in chunks (`chunks`).
+Lists whose length grows with the whole catalog are returned in chunks (`chunks`). They are correct at any time,
+but fast only after `build_outdated` of `Catalog.node_rows`, or that of `Catalog.summaries` for the summaries.
 
 The health of each service is cached until the service changes, because DNS and load balancers read it all the time.
 """
@@ -69,7 +70,7 @@ class CatalogReads:
 
     # --- Nodes --------------------------------------------------------------------------------------------------------
 
-    def nodes(self, meta_filters: MetaFilters, suffix: str = "") -> QueryResult[Chunks[Node]]:
+    def nodes(self, meta_filters: MetaFilters = None, suffix: str = "") -> QueryResult[Chunks[Node]]:
         """Return the nodes that have the metadata, and whose names end with the lowercase `suffix`."""
 
         def matches(node: Node) -> bool:
@@ -149,11 +150,11 @@ class CatalogReads:
         self,
         name: str,
         *,
-        tags: Sequence[str],
-        address: str,
-        connect: bool,
-        ingress: bool,
-        meta_filters: MetaFilters,
+        tags: Sequence[str] = (),
+        address: str = "",
+        connect: bool = False,
+        ingress: bool = False,
+        meta_filters: MetaFilters = None,
     ) -> QueryResult[list[ServiceNode]]:
         """Return the instances of a service. `connect` ignores `tags`, because a proxy need not have the tags of its service."""
         keys, topics = self._select_instances(name, connect=connect, ingress=ingress)
@@ -167,7 +168,7 @@ class CatalogReads:
         return self._topics.read(found, *topics)
 
     def check_service_nodes(
-        self, name: str, *, tags: Sequence[str], connect: bool, ingress: bool, meta: MetaFilters
+        self, name: str, *, tags: Sequence[str] = (), connect: bool = False, ingress: bool = False, meta: MetaFilters = None
     ) -> QueryResult[list[CheckServiceNode]]:
         keys, topics = self._select_instances(name, connect=connect, ingress=ingress)
         found = self._build_health(keys) if connect or ingress else self._cached_health(fold(name), keys)
@@ -236,7 +237,7 @@ class CatalogReads:
         )
         return self._topics.read(chunks, service_topic(folded))
 
-    def service_dump(self, kind: str | None, *, with_times: bool = False) -> QueryResult[Chunks[CheckServiceNode]]:
+    def service_dump(self, kind: str | None = None, *, with_times: bool = False) -> QueryResult[Chunks[CheckServiceNode]]:
         """Return all instances with their health. `kind` selects one kind of service; None selects all.
 
         `with_times` sets the field `status_changed_at` of the checks.
@@ -261,13 +262,15 @@ class CatalogReads:
     def node_checks(self, node: str) -> QueryResult[list[HealthCheck]]:
         return self._topics.read(self._list_checks(self._checks.by_node[fold(node)]), node_checks_topic(fold(node)))
 
-    def service_checks(self, name: str, meta: MetaFilters) -> QueryResult[list[HealthCheck]]:
+    def service_checks(self, name: str, meta: MetaFilters = None) -> QueryResult[list[HealthCheck]]:
         """Return the checks of a service's instances, without node-level checks."""
         keys = self._checks.by_service[fold(name)]
         found = self._list_checks(self._filter_by_node_meta(keys, meta) if meta else keys)
         return self._topics.read(found, service_checks_topic(fold(name)), *((NODES,) if meta else ()))
 
-    def checks_in_state(self, state: str, meta: MetaFilters, *, with_times: bool = False) -> QueryResult[Chunks[HealthCheck]]:
+    def checks_in_state(
+        self, state: str, meta: MetaFilters = None, *, with_times: bool = False
+    ) -> QueryResult[Chunks[HealthCheck]]:
         topics = (CHECKS if state == ANY else state_topic(state), *((NODES,) if meta else ()))
         if state not in (ANY, PASSING) and not with_times:
             keys = self._checks.not_passing_by_status[state]

@@ -8,6 +8,8 @@ from heapq import merge
 from itertools import islice
 from typing import Any, Final, TypeVar
 
+from discovery.model.query import QueryResult
+
 T = TypeVar("T")
 
 Chunks = Iterator[list[T]]
@@ -19,6 +21,11 @@ _CHUNK_SIZE: Final = 256
 def join_chunks(chunks: Chunks[T]) -> list[T]:
     """Return the whole list."""
     return [item for chunk in chunks for item in chunk]
+
+
+def join_result(result: QueryResult[Chunks[T]]) -> QueryResult[list[T]]:
+    """Return the result with the whole list, without pauses."""
+    return QueryResult(result.index, join_chunks(result.value), result.topics)
 
 
 def sort_in_chunks(rows: Mapping[Any, T], matches: Callable[[T], bool] = lambda row: True) -> Chunks[T]:

@@ -1,6 +1,6 @@
 """Config entries. They are stored as received; proxies and gateways interpret them."""
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 import msgspec
@@ -65,6 +65,8 @@ class ConfigEntries:
         self.table: Table[tuple[str, str], ConfigEntry] = Table(changes)
         self._changes = changes
         self._topics = topics
+        self.views: dict[str, Callable[[str], QueryResult[ConfigEntry | None]]] = {}
+        """Functions that return an entry by its name, for the kinds whose entries also show rows of other tables."""
 
     def apply(self, request: ConfigEntryRequest) -> bool:
         """Execute an operation. Return False if the index of a `cas` operation does not match."""
@@ -152,6 +154,10 @@ class ConfigEntries:
         return self.table.rows.get((kind, fold(name)))
 
     def get(self, kind: str, name: str) -> QueryResult[ConfigEntry | None]:
+        """Return an entry as clients see it."""
+        return self.views[kind](name) if kind in self.views else self.get_stored(kind, name)
+
+    def get_stored(self, kind: str, name: str) -> QueryResult[ConfigEntry | None]:
         entry = self._find(kind, name)
         return self._topics.read(entry and _hide_private_key(entry), entry_topic(kind, fold(name)))
 

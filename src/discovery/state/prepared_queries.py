@@ -104,7 +104,7 @@ class PreparedQueries:
         found = [self.table.rows[query_id] for query_id in sorted(self.table.rows)]
         return self._topics.read(found, QUERIES)
 
-    def resolve(self, id_or_name: str, segment: str) -> QueryResult[PreparedQuery | None]:
+    def resolve(self, id_or_name: str, segment: str = "") -> QueryResult[PreparedQuery | None]:
         """Find a query by id, by name, or by the longest matching template prefix. Render it if it is a template."""
         return self._topics.read(self._resolve(id_or_name, segment), QUERIES)
 

@@ -13,7 +13,7 @@ change and the topics to watch for the next one. The store is not thread-safe, e
 """
 
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -34,27 +34,11 @@ from discovery.features.mesh.state.connect_ca import ConnectCa
 from discovery.features.mesh.state.intentions import ServiceName
 from discovery.model import commands as c
 from discovery.model.config_entries import SERVICE_INTENTIONS
-from discovery.model.discovery_chain import Chain, ChainOverrides
 from discovery.model.errors import RequestFailed
 from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult, Topic
-from discovery.model.records import (
-    AutopilotConfig,
-    CheckServiceNode,
-    DirEntry,
-    HealthCheck,
-    Node,
-    NodeCoordinate,
-    PreparedQuery,
-    ServiceNode,
-    ServiceSummary,
-    Session,
-)
 from discovery.model.requests import (
     ChangesRequest,
-    NodeInfo,
-    NodeServiceList,
-    NodeServices,
     RegisterManyResponse,
     RegisterRequest,
     TxnError,
@@ -62,13 +46,11 @@ from discovery.model.requests import (
     TxnResponse,
 )
 
-from .acl import AccessControl, AclRow
-from .catalog import CHECKS, NODES, SERVICES, Catalog
-from .catalog_reads import CatalogReads, MetaFilters
+from .acl import AclRow
+from .catalog import CHECKS, NODES, SERVICES
 from .change_feed import ChangeBatch, ChangeFeed, to_change, watched_topics
-from .chunks import Chunks, join_chunks
 from .database import ALL_KEYS, Database, SnapshotLoader, SnapshotVerifier
-from .discovery_chain import ChainFormat, ConfigEntry
+from .discovery_chain import ConfigEntry
 from .partial_restore import restore_scope
 from .snapshot import InvalidSnapshot, RestoreRow, Snapshot
 from .tables import Changes, Steps
@@ -78,7 +60,6 @@ from .watches import Watches
 if TYPE_CHECKING:
     from discovery.features.etcd.state.store import EtcdStore
 
-T = TypeVar("T")
 
 Result = (
     None | bool | int | str | TxnResponse | TxnOutcome | RegisterManyResponse | tuple[AclRow, ...] | RequestFailed | c.EtcdRecord
@@ -112,7 +93,11 @@ class Usage(msgspec.Struct, frozen=True):
 
 
 class StateStore:
-    """All replicated data, its watches, and its snapshots."""
+    """All replicated data, its watches, and its snapshots.
+
+    Read the tables through `kv`, `sessions`, `catalog_reads`, `acl` and the like, and write only through `apply`. Do not keep a
+    table or one of its methods: a restore replaces it.
+    """
 
     def __init__(self) -> None:
         self.index = 0
@@ -133,6 +118,9 @@ class StateStore:
 
     def _set_database(self, database: Database) -> None:
         self._database = database
+        self.kv, self.sessions, self.acl = database.kv, database.sessions, database.acl
+        self.catalog, self.catalog_reads, self.coordinates = database.catalog, database.reads, database.coordinates
+        self.queries, self.config_entries, self.autopilot = database.queries, database.config_entries, database.autopilot
         self._apply_kv = database.kv.apply
         self._handlers: Mapping[type, Callable[[Any], Result | Steps[Result]]] = {
             c.Register: lambda command: self._apply_register(command.request),
@@ -211,10 +199,10 @@ class StateStore:
                     if isinstance(result, Generator):
                         result = yield from result
                     if changes.ended_sessions:
-                        yield from self._database.catalog.destroy_ended_sessions()
+                        yield from self.catalog.destroy_ended_sessions()
                     results.append(result)
-                    self._database.catalog.finish_command()
-                    yield from self.feed.add_rows(self.index, changes.time, changes.journal, self._database.catalog)
+                    self.catalog.finish_command()
+                    yield from self.feed.add_rows(self.index, changes.time, changes.journal, self.catalog)
                     if len(changes.journal) > LONG_LIST:
                         yield from changes.release_journal()
                     yield
@@ -252,15 +240,15 @@ class StateStore:
 
     def _apply_txn(self, command: c.Txn) -> Steps[TxnOutcome]:
         request = command.request
-        outcome = yield from Txn(self._database.kv, self._database.catalog, request.datacenter).write(request.ops)
+        outcome = yield from Txn(self.kv, self.catalog, request.datacenter).write(request.ops)
         if outcome.errors:
             yield from self._changes.undo_in_steps()
         return outcome
 
     def _apply_register(self, request: RegisterRequest) -> Steps[None] | None:
         if len(request.checks or ()) > _MAX_CHECKS:
-            return self._database.catalog.register_in_steps(request)
-        self._database.catalog.register(request)
+            return self.catalog.register_in_steps(request)
+        self.catalog.register(request)
         return None
 
     def _apply_register_many(self, command: c.RegisterMany) -> Steps[RegisterManyResponse]:
@@ -268,8 +256,8 @@ class StateStore:
         errors: list[TxnError] = []
         for number, request in enumerate(command.requests):
             try:
-                self._database.catalog.register(c.decode_registration(request))
-                yield from self._database.catalog.destroy_ended_sessions()
+                self.catalog.register(c.decode_registration(request))
+                yield from self.catalog.destroy_ended_sessions()
             except RequestFailed as error:
                 errors.append(TxnError(op_index=number, what=error.text))
             yield
@@ -290,7 +278,7 @@ class StateStore:
         if not complete and not found:
             return QueryResult(min_index + 1, ChangeBatch([], self.index, complete=False), _NO_TOPICS)
         last_index = found[-1].index if found else min_index or self.index
-        changes = [to_change(record, self._database.kv, self._database.catalog) for record in found]
+        changes = [to_change(record, self.kv, self.catalog) for record in found]
         return QueryResult(last_index, ChangeBatch(changes, last_index, complete=complete), watched_topics(request))
 
     def read_last_change(self, *, with_keys: bool) -> QueryResult[None]:
@@ -298,7 +286,7 @@ class StateStore:
         topics = (NODES, SERVICES, CHECKS)
         index = max(self.feed.started_at, self._database.topics.latest_index(*topics))
         if with_keys:
-            return QueryResult(max(index, self._database.kv.latest_index), None, (*topics, ALL_KEYS))
+            return QueryResult(max(index, self.kv.latest_index), None, (*topics, ALL_KEYS))
         return QueryResult(index, None, topics)
 
     def is_unchanged(self, topics: Iterable[Topic], index: int) -> bool:
@@ -313,7 +301,7 @@ class StateStore:
         changes = self._changes
         changes.begin(self.index + 1)
         try:
-            self._database.catalog.register(request)
+            self.catalog.register(request)
             return not changes.journal and not changes.ended_sessions
         except RequestFailed:
             return False
@@ -325,7 +313,7 @@ class StateStore:
 
         Saves `is_registered` a trial registration.
         """
-        catalog, node, service = self._database.catalog, request.node, request.service
+        catalog, node, service = self.catalog, request.node, request.service
         if catalog.find_node(node) is None or len(request.checks or ()) > _MAX_CHECKS:
             return False
         if service is not None and catalog.find_service(node, service.id or service.service) is None:
@@ -337,194 +325,26 @@ class StateStore:
         released, self._changes.released_locks = self._changes.released_locks, []
         return released
 
-    # --- Keys and sessions --------------------------------------------------------------------------------------------
-
-    def kv_get(self, key: str) -> QueryResult[DirEntry | None]:
-        return self._database.kv.get(key)
-
-    def kv_get_all(self, keys: Sequence[str]) -> list[DirEntry | None]:
-        return self._database.kv.rows.get_all(keys)
-
-    def kv_list(self, prefix: str) -> QueryResult[list[DirEntry]]:
-        return self._database.kv.list_under(prefix)
-
-    def iterate_kv(self, prefix: str) -> Iterator[DirEntry]:
-        """Iterate over the present entries under `prefix`. The store may change meanwhile."""
-        return self._database.kv.ordered.view(prefix).rows()
-
-    def iterate_locks(self) -> Iterator[tuple[str, str]]:
-        return self._database.kv.iterate_locks()
+    # --- Reads --------------------------------------------------------------------------------------------------------
 
     def kv_is_large(self, prefix: str) -> bool:
-        """Return whether `kv_list` and `kv_keys` would block the event loop for long. If so, read them in chunks."""
-        return self._database.kv.ordered.is_large(prefix, LONG_LIST)
-
-    def prepare_kv_reads(self, prefix: str) -> Steps[None]:
-        """Compute the index of the two reads in chunks below. Yields so that the caller can pause."""
-        return self._database.kv.compute_index(prefix)
-
-    def kv_list_in_chunks(self, prefix: str) -> QueryResult[Chunks[DirEntry]]:
-        return self._database.kv.list_in_chunks(prefix)
-
-    def kv_keys_in_chunks(self, prefix: str, separator: str) -> QueryResult[Chunks[str]]:
-        return self._database.kv.keys_in_chunks(prefix, separator)
-
-    def kv_keys(self, prefix: str, separator: str) -> QueryResult[list[str]]:
-        return self._database.kv.keys(prefix, separator)
+        """Return whether `kv.list_under` and `kv.keys` would block the event loop for long. If so, read them in chunks."""
+        return self.kv.ordered.is_large(prefix, LONG_LIST)
 
     def usage(self) -> Usage:
-        catalog = self._database.catalog
-        return Usage(
-            len(catalog.nodes.rows), len(catalog.services.tag_counts), len(catalog.services.rows), len(self._database.kv.rows)
-        )
+        catalog = self.catalog
+        return Usage(len(catalog.nodes.rows), len(catalog.services.tag_counts), len(catalog.services.rows), len(self.kv.rows))
 
     def has_tombstones(self, index: int) -> bool:
         """Return whether the command `ReapTombstones(index)` would remove anything."""
         return self._database.has_tombstones(index)
 
-    def session_get(self, session_id: str) -> QueryResult[Session | None]:
-        return self._database.sessions.get(session_id)
-
-    def session_list(self) -> QueryResult[list[Session]]:
-        return _join(self.session_list_in_chunks())
-
-    def session_list_in_chunks(self) -> QueryResult[Chunks[Session]]:
-        return self._database.sessions.list_all()
-
-    def node_sessions(self, node: str) -> QueryResult[list[Session]]:
-        return self._database.sessions.list_for_node(node)
-
-    def sessions_with_ttl(self) -> list[Session]:
-        return self._database.sessions.list_with_ttl()
-
-    def txn_read(self, ops: Sequence[TxnOp]) -> QueryResult[TxnResponse]:
-        return QueryResult(self.index, self.txn_read_in_chunks(ops).to_response(), _NO_TOPICS)
-
     def txn_read_in_chunks(self, ops: Sequence[TxnOp]) -> TxnOutcome:
-        return Txn(self._database.kv, self._database.catalog).read(ops)
-
-    # --- Catalog and health -------------------------------------------------------------------------------------------
-
-    @property
-    def catalog(self) -> Catalog:
-        """Rows of the catalog by name and id, for decisions about who owns them. Do not write to it."""
-        return self._database.catalog
-
-    @property
-    def catalog_reads(self) -> CatalogReads:
-        """Reads that return long lists in chunks. The methods below return the same lists at once."""
-        return self._database.reads
-
-    def prepare_catalog_reads(self) -> Steps[None]:
-        """Build the outdated records that `catalog_reads` uses. Yields so that the caller can pause.
-
-        Without this call the reads are correct, but may take long.
-        """
-        return self._database.catalog.node_rows.build_outdated()
-
-    def prepare_service_summaries(self) -> Steps[None]:
-        """Build the outdated summaries of `service_summaries`, like `prepare_catalog_reads`."""
-        return self._database.catalog.summaries.build_outdated()
-
-    def prepare_service_names(self) -> Steps[None]:
-        """Sort the tags that `services` returns, like `prepare_catalog_reads`."""
-        return self._database.catalog.summaries.build_tags()
+        return Txn(self.kv, self.catalog).read(ops)
 
     def service_is_large(self, name: str, *, with_times: bool = False) -> bool:
         """Return whether a service has so many instances that they should be read in chunks."""
-        return len(self._database.catalog.services.by_name[fold(name)]) >= (_LONG_LIST_WITH_TIMES if with_times else LONG_LIST)
-
-    def nodes(self, meta_filters: MetaFilters = None) -> QueryResult[list[Node]]:
-        return _join(self._database.reads.nodes(meta_filters))
-
-    def services(self, meta_filters: MetaFilters = None) -> QueryResult[dict[str, list[str]]]:
-        if not meta_filters:
-            return self._database.reads.services()
-        result = _join(self._database.reads.services_on_nodes(meta_filters))
-        return QueryResult(result.index, result.value[0], result.topics)
-
-    def service_summaries(self) -> QueryResult[list[ServiceSummary]]:
-        return _join(self._database.reads.service_summaries())
-
-    def service_nodes(
-        self,
-        name: str,
-        *,
-        tags: Sequence[str] = (),
-        tag_filter: bool = False,
-        address: str = "",
-        connect: bool = False,
-        ingress: bool = False,
-        meta_filters: MetaFilters = None,
-    ) -> QueryResult[list[ServiceNode]]:
-        return self._database.reads.service_nodes(
-            name, tags=tags if tag_filter else (), address=address, connect=connect, ingress=ingress, meta_filters=meta_filters
-        )
-
-    def check_service_nodes(
-        self,
-        name: str,
-        *,
-        tags: Sequence[str] = (),
-        connect: bool = False,
-        ingress: bool = False,
-        meta: MetaFilters = None,
-    ) -> QueryResult[list[CheckServiceNode]]:
-        return self._database.reads.check_service_nodes(name, tags=tags, connect=connect, ingress=ingress, meta=meta)
-
-    def node_services(self, node_name_or_id: str) -> QueryResult[NodeServices | None]:
-        return self._database.reads.node_services(node_name_or_id)
-
-    def node_service_list(self, node_name_or_id: str) -> QueryResult[NodeServiceList]:
-        return self._database.reads.node_service_list(node_name_or_id)
-
-    def node_checks(self, node: str) -> QueryResult[list[HealthCheck]]:
-        return self._database.reads.node_checks(node)
-
-    def service_checks(self, name: str, meta: MetaFilters = None) -> QueryResult[list[HealthCheck]]:
-        return self._database.reads.service_checks(name, meta)
-
-    def checks_in_state(self, state: str, meta: MetaFilters = None) -> QueryResult[list[HealthCheck]]:
-        return _join(self._database.reads.checks_in_state(state, meta))
-
-    def node_info(self, node: str) -> QueryResult[list[NodeInfo]]:
-        return self._database.reads.node_info(node)
-
-    def node_dump(self) -> QueryResult[list[NodeInfo]]:
-        return _join(self._database.reads.node_dump())
-
-    def service_dump(self, kind: str | None = None) -> QueryResult[list[CheckServiceNode]]:
-        return _join(self._database.reads.service_dump(kind))
-
-    def coordinates(self) -> QueryResult[list[NodeCoordinate]]:
-        return _join(self.coordinates_in_chunks())
-
-    def coordinates_in_chunks(self) -> QueryResult[Chunks[NodeCoordinate]]:
-        return self._database.coordinates.list_all()
-
-    def coordinate(self, node: str) -> QueryResult[list[NodeCoordinate]]:
-        return self._database.coordinates.list_for_node(node)
-
-    # --- Prepared queries, config entries, intentions, autopilot ------------------------------------------------------
-
-    def query_get(self, query_id: str) -> QueryResult[PreparedQuery | None]:
-        return self._database.queries.get(query_id)
-
-    def query_list(self) -> QueryResult[list[PreparedQuery]]:
-        return self._database.queries.list_all()
-
-    def query_resolve(self, id_or_name: str, segment: str = "") -> QueryResult[PreparedQuery | None]:
-        return self._database.queries.resolve(id_or_name, segment)
-
-    def config_entry_get(self, kind: str, name: str) -> QueryResult[ConfigEntry | None]:
-        if kind == SERVICE_INTENTIONS:
-            return self._database.service_intentions.get(name)
-        return self._database.config_entries.get(kind, name)
-
-    def discovery_chain(
-        self, service: str, datacenter: str, overrides: ChainOverrides, chain_format: ChainFormat
-    ) -> QueryResult[Chain]:
-        return self._database.config_entries.chain(service, datacenter, overrides, chain_format)
+        return len(self.catalog.services.by_name[fold(name)]) >= (_LONG_LIST_WITH_TIMES if with_times else LONG_LIST)
 
     def config_entry_list(self, kind: str) -> QueryResult[list[ConfigEntry]]:
         if kind == SERVICE_INTENTIONS:
@@ -558,14 +378,6 @@ class StateStore:
     def intention_allows(self, source: ServiceName, destination: ServiceName) -> bool | None:
         return self._database.intentions.allows(source, destination)
 
-    def autopilot_config(self) -> QueryResult[AutopilotConfig | None]:
-        return self._database.autopilot.get()
-
-    @property
-    def acl(self) -> AccessControl:
-        """Tokens, policies and roles. Do not keep the object: a restore replaces it."""
-        return self._database.acl
-
     @property
     def connect_ca(self) -> ConnectCa:
         """Certificate authority. Do not keep the object: a restore replaces it."""
@@ -589,7 +401,7 @@ class StateStore:
         return self._restore is not None
 
     def capture(self) -> Snapshot:
-        """Return a snapshot of the current state. This is fast after `prepare_catalog_reads`. A thread may encode it.
+        """Return a snapshot of the current state. It is fast after `catalog.node_rows.build_outdated`. A thread may encode it.
 
         It lacks the chunks of an unfinished restore, so it must not replace the log while `is_restoring` holds.
         """
@@ -695,10 +507,6 @@ def _notify_and_release(notifications: Iterator[None], replaced: Database) -> St
 def _run_all(steps: Iterator[object]) -> None:
     for _ in steps:
         pass
-
-
-def _join(result: QueryResult[Chunks[T]]) -> QueryResult[list[T]]:
-    return QueryResult(result.index, join_chunks(result.value), result.topics)
 
 
 class _PendingRestore(msgspec.Struct, frozen=True):

@@ -13,6 +13,7 @@ from discovery.model.methods import Method
 from discovery.model.records import HealthCheck, NodeService, PreparedQuery, Proxy, QueryService
 from discovery.model.records import Node as CatalogNode
 from discovery.model.requests import TxnCheckOp, TxnNodeOp, TxnOp, TxnServiceOp
+from discovery.state.chunks import join_result
 from tests.server.rig import Cluster
 
 from .tokens import ROOT, start_protected_cluster
@@ -44,9 +45,14 @@ class Attacker:
 
     def catalog(self) -> tuple[Any, ...]:
         store = self.cluster.nodes[0].server.store
-        nodes = sorted((node.node, node.id) for node in store.nodes().value if node.node != "server1")
-        services = sorted((row.node.node, row.service.id, row.service.service) for row in store.service_dump().value)
-        checks = sorted((check.node, check.check_id, check.service_name) for check in store.checks_in_state("any").value)
+        nodes = sorted((node.node, node.id) for node in join_result(store.catalog_reads.nodes()).value if node.node != "server1")
+        services = sorted(
+            (row.node.node, row.service.id, row.service.service) for row in join_result(store.catalog_reads.service_dump()).value
+        )
+        checks = sorted(
+            (check.node, check.check_id, check.service_name)
+            for check in join_result(store.catalog_reads.checks_in_state("any")).value
+        )
         return nodes, services, checks
 
 

@@ -46,7 +46,7 @@ async def start_waiting(query: Awaitable[Any]) -> "asyncio.Task[Any]":
 async def test_older_index_returns_at_once(store: StateStore) -> None:
     blocking_queries = queries(store)
     for index in (0, store.index - 1):
-        assert (await asyncio.wait_for(blocking_queries.run(lambda: store.kv_get("b"), index, 60), 1)).index == 2
+        assert (await asyncio.wait_for(blocking_queries.run(lambda: store.kv.get("b"), index, 60), 1)).index == 2
 
 
 async def test_only_changes_of_the_result_repeat_the_query(store: StateStore) -> None:
@@ -54,7 +54,7 @@ async def test_only_changes_of_the_result_repeat_the_query(store: StateStore) ->
 
     def query() -> QueryResult[DirEntry | None]:
         runs.append(1)
-        return store.kv_get("a")
+        return store.kv.get("a")
 
     task = await start_waiting(blocking_queries.run(query, 1, 60))
     assert (len(runs), blocking_queries.waiting) == (1, 1)
@@ -70,11 +70,11 @@ async def test_only_changes_of_the_result_repeat_the_query(store: StateStore) ->
 
 async def test_deletion_and_creation_end_the_query(store: StateStore) -> None:
     blocking_queries = queries(store)
-    task = await start_waiting(blocking_queries.run(lambda: store.kv_get("a"), store.kv_get("a").index, 60))
+    task = await start_waiting(blocking_queries.run(lambda: store.kv.get("a"), store.kv.get("a").index, 60))
     store.apply([c.KV("delete", "a")])
     read = await asyncio.wait_for(task, 1)
     assert read.value is None
-    task = await start_waiting(blocking_queries.run(lambda: store.kv_get("a"), read.index, 60))
+    task = await start_waiting(blocking_queries.run(lambda: store.kv.get("a"), read.index, 60))
     put(store, "a")
     assert (await asyncio.wait_for(task, 1)).value is not None
 
@@ -84,9 +84,9 @@ async def test_block_with_several_changes_repeats_the_query_once(store: StateSto
 
     def query() -> QueryResult[list[DirEntry]]:
         runs.append(1)
-        return store.kv_list("")
+        return store.kv.list_under("")
 
-    task = await start_waiting(blocking_queries.run(query, store.kv_list("").index, 60))
+    task = await start_waiting(blocking_queries.run(query, store.kv.list_under("").index, 60))
     put(store, "x", "y", "z")
     read = await asyncio.wait_for(task, 1)
     assert read.index == store.index
@@ -96,7 +96,7 @@ async def test_block_with_several_changes_repeats_the_query_once(store: StateSto
 async def test_unchanged_result_is_returned_after_the_wait(store: StateStore) -> None:
     loop = asyncio.get_running_loop()
     started = loop.time()
-    read = await queries(store).run(lambda: store.kv_get("b"), 2, 0.2)
+    read = await queries(store).run(lambda: store.kv.get("b"), 2, 0.2)
     assert read.index == 2
     assert loop.time() - started >= 0.2
 
@@ -106,7 +106,7 @@ async def test_restore_ends_all_queries(store: StateStore) -> None:
     snapshot = list(store.capture().chunks())
     put(store, *"cdefgh")
     tasks = [
-        await start_waiting(queries(store).run(partial(store.kv_get, key), index, 60))
+        await start_waiting(queries(store).run(partial(lambda key: store.kv.get(key), key), index, 60))
         for key, index in (("a", 8), ("z", 1), ("b", 99))
     ]
     store.restore(snapshot)
@@ -133,7 +133,7 @@ async def test_cancelled_query_is_not_repeated(store: StateStore) -> None:
 
     def query() -> QueryResult[DirEntry | None]:
         runs.append(1)
-        return store.kv_get("a")
+        return store.kv.get("a")
 
     task = await start_waiting(blocking_queries.run(query, 5, 60))
     task.cancel()
@@ -151,7 +151,7 @@ async def test_leadership_is_confirmed_before_each_repetition(store: StateStore)
 
     def query() -> QueryResult[DirEntry | None]:
         order.append("query")
-        return store.kv_get("a")
+        return store.kv.get("a")
 
     task = await start_waiting(queries(store).run(query, 1, 60, confirm))
     put(store, "a")

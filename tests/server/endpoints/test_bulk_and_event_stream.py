@@ -31,9 +31,9 @@ async def test_bulk_registration_is_one_log_entry(tmp_path: Path) -> None:
         follower = next(node for node in cluster.nodes if node is not leader)
         assert await bulk(follower, [registration(number) for number in range(500)]) == r.RegisterManyResponse(changed=500)
         assert (leader.server.replica.last_index, leader.server.store.index) == (before[0] + 1, before[1] + 1)
-        assert len(leader.server.store.service_nodes("web").value) == 500
+        assert len(leader.server.store.catalog_reads.service_nodes("web").value) == 500
         await cluster.wait_for_replication()
-        assert len(follower.server.store.service_nodes("web").value) == 500
+        assert len(follower.server.store.catalog_reads.service_nodes("web").value) == 500
 
 
 async def test_bulk_registration_writes_only_changes(tmp_path: Path) -> None:
@@ -48,7 +48,7 @@ async def test_bulk_registration_writes_only_changes(tmp_path: Path) -> None:
         reply = await bulk(leader, many)
         # Later registrations of the changed node are written too.
         assert reply.changed == len([number for number in range(7, 50) if number % 10 == 7])
-        ports = {row.service_id: row.service_port for row in leader.server.store.service_nodes("web").value}
+        ports = {row.service_id: row.service_port for row in leader.server.store.catalog_reads.service_nodes("web").value}
         assert (ports["s7"], ports["s17"]) == (81, 80)
 
 
@@ -60,7 +60,7 @@ async def test_bulk_registration_with_error_changes_nothing(tmp_path: Path) -> N
         reply = await bulk(leader, [registration(1), orphan, registration(2), orphan])
         missing = 'failed inserting check: Missing service registration on node "n1"'
         assert [(error.op_index, error.what) for error in reply.errors or ()] == [(1, missing), (3, missing)]
-        assert leader.server.store.service_nodes("web").value == []
+        assert leader.server.store.catalog_reads.service_nodes("web").value == []
         reply = await bulk(leader, [registration(1), r.RegisterRequest(address="1")])
         assert [(error.op_index, error.what) for error in reply.errors or ()] == [(1, "Must provide node")]
         assert leader.server.store.index == index + 1
@@ -72,7 +72,7 @@ async def test_last_registration_of_a_service_takes_precedence(tmp_path: Path) -
         leader = await cluster.wait_for_reconciliation()
         await bulk(leader, [registration(1, port=80)])
         await bulk(leader, [registration(1, port=81), registration(1, port=80)])
-        (row,) = leader.server.store.service_nodes("web").value
+        (row,) = leader.server.store.catalog_reads.service_nodes("web").value
         assert row.service_port == 80
 
 

@@ -37,7 +37,7 @@ async def test_direct_writes_continue_at_the_next_leader(tmp_path: Path) -> None
         old.server.replica._raft.transfer_leadership(None, time.monotonic())
         writes = [write(node, f"{node.name}/{number}") for node in cluster.nodes for number in range(5)]
         assert await asyncio.gather(*writes) == [True] * 15
-        assert len((await cluster.leader(other_than=old)).server.store.kv_list("").value) == 15
+        assert len((await cluster.leader(other_than=old)).server.store.kv.list_under("").value) == 15
 
 
 async def test_each_write_of_a_batch_needs_its_own_permission(tmp_path: Path) -> None:
@@ -50,7 +50,7 @@ async def test_each_write_of_a_batch_needs_its_own_permission(tmp_path: Path) ->
         assert allowed is True
         assert "Permission denied" in str(denied)
         assert "ACL not found" in str(unknown)
-        assert [entry.key for entry in leader.server.store.kv_list("").value] == ["a"]
+        assert [entry.key for entry in leader.server.store.kv.list_under("").value] == ["a"]
 
         keys = leader.server.direct_keys
         assert any(keys.read_keys(["a"], "writer", needs_lease=True))
@@ -76,4 +76,4 @@ async def test_writes_of_a_group_have_their_own_outcomes(tmp_path: Path) -> None
         assert list(map(str, mixed)) == ["True", "Must provide key", "True", "False"]
         assert "can't be stored" in str(unencodable[0])
         assert [unencodable[1], *plain] == [True, False, True]
-        assert [entry.key for entry in server.store.kv_list("").value] == ["a", "b", "d", "e"]
+        assert [entry.key for entry in server.store.kv.list_under("").value] == ["a", "b", "d", "e"]

@@ -75,7 +75,7 @@ async def test_leader_that_is_behind_a_follower_returns_no_older_value(tmp_path:
         leader, follower = await cluster.wait_for_reconciliation(), (await cluster.followers())[0]
         with mock.patch.object(leader.server.replica, "_apply"):
             writing = asyncio.create_task(leader.put("a", b"new"))
-            await wait_until(lambda: follower.server.store.kv_get("a").value, "the follower to apply the write")
+            await wait_until(lambda: follower.server.store.kv.get("a").value, "the follower to apply the write")
             rounds = leader.metrics.raft_verify_leader.count
             reading = asyncio.create_task(leader.get("a"))
             await wait_until(lambda: reading.done() or leader.metrics.raft_verify_leader.count > rounds, "the read")

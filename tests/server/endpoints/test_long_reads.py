@@ -46,9 +46,9 @@ def pause_after_each_chunk(monkeypatch: pytest.MonkeyPatch) -> None:
 async def test_list_contains_state_at_time_of_call(prefix: str) -> None:
     store = filled(3000)
     delete(store, "a/00100")
-    expected, expected_keys = store.kv_list(prefix), store.kv_keys(prefix, "0")
-    listing = asyncio.create_task(join(store.kv_list_in_chunks(prefix)))
-    keys = asyncio.create_task(join(store.kv_keys_in_chunks(prefix, "0")))
+    expected, expected_keys = store.kv.list_under(prefix), store.kv.keys(prefix, "0")
+    listing = asyncio.create_task(join(store.kv.list_in_chunks(prefix)))
+    keys = asyncio.create_task(join(store.kv.keys_in_chunks(prefix, "0")))
     for number in range(0, 3000, 7):
         await asyncio.sleep(0)
         store.apply([c.KV("set", f"a/{number:05d}", b"new")])
@@ -61,11 +61,11 @@ async def test_list_contains_state_at_time_of_call(prefix: str) -> None:
 @pytest.mark.parametrize("command", [c.KV("set", "a/new", b""), c.KV("delete", "a/00100"), c.KV("delete-tree", "a/0000")])
 async def test_index_is_right_after_a_write_during_its_computation(command: c.KV) -> None:
     store = filled(3000)
-    computation = asyncio.create_task(run_in_steps(store.prepare_kv_reads("a/")))
+    computation = asyncio.create_task(run_in_steps(store.kv.compute_index("a/")))
     await asyncio.sleep(0)
     store.apply([command, c.KV("set", "b/new", b"")])
     await computation
-    assert store.kv_list_in_chunks("a/").index == store.kv_list("a/").index == store.index - 1
+    assert store.kv.list_in_chunks("a/").index == store.kv.list_under("a/").index == store.index - 1
 
 
 async def test_write_during_long_list_fires_its_watch(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -82,7 +82,7 @@ async def test_write_during_long_list_fires_its_watch(tmp_path: Path, monkeypatc
             await asyncio.gather(*(leader.put(f"many/{number}") for number in range(start, start + 100)))
         assert leader.server.store.kv_is_large("many/")
         assert not leader.server.store.kv_is_large("few/")
-        expected = leader.server.store.kv_list("many/")
+        expected = leader.server.store.kv.list_under("many/")
         monkeypatch.setattr(Pauses, "pause_if_due", wait_for_write)
         listing = asyncio.create_task(leader.server.call_watched(methods.KVS_LIST, r.KeyRequest(key="many/")))
         await asyncio.sleep(0)
@@ -97,7 +97,7 @@ async def test_write_during_long_list_fires_its_watch(tmp_path: Path, monkeypatc
         await asyncio.wait_for(fired.wait(), 10)
         follower = (await cluster.followers())[0]
         reply = await follower.call(methods.KVS_LIST, r.KeyRequest(key="many/"))
-        assert reply.entries == leader.server.store.kv_list("many/").value
+        assert reply.entries == leader.server.store.kv.list_under("many/").value
         assert DirEntry(key="many/new", value=b"v", create_index=reply.index, modify_index=reply.index) in reply.entries
 
 
@@ -124,4 +124,4 @@ async def test_blocking_query_for_a_long_list_returns_the_next_change(tmp_path: 
             after = await asyncio.wait_for(waiting, 10)
             assert after.index > before.index
             assert after == await leader.call(method, request)
-        assert after.service_nodes == leader.server.store.service_nodes("web").value
+        assert after.service_nodes == leader.server.store.catalog_reads.service_nodes("web").value

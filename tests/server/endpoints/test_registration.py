@@ -89,4 +89,4 @@ async def test_isolated_leader_does_not_confirm_registration(tmp_path: Path) -> 
                 await old.call(methods.CATALOG_REGISTER, registration())
         await cluster.wait_for_replication()
         await register(old, registration())
-        assert (await cluster.leader()).server.store.service_nodes("web").value
+        assert (await cluster.leader()).server.store.catalog_reads.service_nodes("web").value

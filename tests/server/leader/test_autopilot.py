@@ -256,7 +256,7 @@ async def test_lagging_follower_is_unhealthy(tmp_path: Path) -> None:
 async def test_stored_settings_take_precedence_over_options(tmp_path: Path) -> None:
     async with start_cluster(tmp_path, 1, autopilot=settings(max_trailing_logs=99)) as cluster:
         (only,) = cluster.nodes
-        await wait_until(lambda: only.server.store.autopilot_config().value is not None, "the first settings")
+        await wait_until(lambda: only.server.store.autopilot.get().value is not None, "the first settings")
         stored: AutopilotConfig = await only.call(methods.OPERATOR_AUTOPILOT_GET_CONFIGURATION, r.DCSpecificRequest())
         assert stored.max_trailing_logs == 99
         cluster.options["autopilot"] = settings(max_trailing_logs=1)
@@ -390,10 +390,10 @@ async def test_concurrent_membership_changes_run_in_sequence(tmp_path: Path) -> 
 async def test_configuration_request_waits_for_first_settings(tmp_path: Path) -> None:
     async with start_cluster(tmp_path) as cluster:
         node = await cluster.add_node(expect=1).start()
-        assert node.server.store.autopilot_config().value is None
+        assert node.server.store.autopilot.get().value is None
         configuration = await node.call(methods.OPERATOR_AUTOPILOT_GET_CONFIGURATION, r.DCSpecificRequest())
         assert configuration is not None
-        assert configuration == node.server.store.autopilot_config().value
+        assert configuration == node.server.store.autopilot.get().value
 
 
 async def test_entries_in_flight_do_not_make_a_distant_server_unhealthy(tmp_path: Path) -> None:

@@ -11,15 +11,16 @@ from discovery.model import requests as r
 from discovery.model.identifiers import ServerId
 from discovery.model.records import HealthCheck
 from discovery.server.leader import reconcile
+from discovery.state.chunks import join_result
 from tests.server.rig import ALIVE, FAILED, LEFT, Cluster, Node, client_member, node_id, start_cluster, unused_host, wait_until
 
 
 def node_names(node: Node) -> set[str]:
-    return {each.node for each in node.server.store.nodes().value}
+    return {each.node for each in join_result(node.server.store.catalog_reads.nodes()).value}
 
 
 def registered_id(node: Node, name: str) -> str | None:
-    return next((each.id for each in node.server.store.nodes().value if each.node == name), None)
+    return next((each.id for each in join_result(node.server.store.catalog_reads.nodes()).value if each.node == name), None)
 
 
 async def wait_for_status(node: Node, name: str, status: str | None) -> None:
@@ -31,7 +32,7 @@ async def test_catalog_follows_status_of_member(tmp_path: Path) -> None:
         leader = await cluster.leader()
         cluster.pool.put(client_member("client", node_id=node_id(77)))
         await wait_for_status(leader, "client", "passing")
-        (check,) = leader.server.store.node_checks("client").value
+        (check,) = leader.server.store.catalog_reads.node_checks("client").value
         assert (check.name, check.output) == ("Serf Health Status", "Agent alive and reachable")
         assert registered_id(leader, "client") == node_id(77)
         cluster.pool.set_status("client", FAILED)
@@ -64,17 +65,19 @@ async def test_reaped_member_is_deregistered_with_its_services(tmp_path: Path) -
         await only.register("client", "web")
         cluster.pool.set_status("client", FAILED)
         await wait_for_status(only, "client", "critical")
-        assert only.server.store.service_nodes("web").value
+        assert only.server.store.catalog_reads.service_nodes("web").value
         cluster.pool.reap("client")
         await wait_until(lambda: "client" not in node_names(only), "the node to be deregistered")
-        assert not only.server.store.service_nodes("web").value
+        assert not only.server.store.catalog_reads.service_nodes("web").value
 
 
 async def test_servers_are_registered_as_service_consul(tmp_path: Path) -> None:
     async with start_cluster(tmp_path, 3) as cluster:
         leader = await cluster.leader()
-        await wait_until(lambda: len(leader.server.store.service_nodes("consul").value) == 3, "three instances of consul")
-        row = leader.server.store.service_nodes("consul").value[0]
+        await wait_until(
+            lambda: len(leader.server.store.catalog_reads.service_nodes("consul").value) == 3, "three instances of consul"
+        )
+        row = leader.server.store.catalog_reads.service_nodes("consul").value[0]
         assert row.service_port == 8300
         assert row.service_meta == {
             "non_voter": "false",
@@ -127,7 +130,7 @@ async def test_reconciliation_preserves_metadata_of_node(tmp_path: Path) -> None
         )
         cluster.pool.put(member)
         await wait_for_status(only, "client", "passing")
-        (node,) = (each for each in only.server.store.nodes().value if each.node == "client")
+        (node,) = (each for each in join_result(only.server.store.catalog_reads.nodes()).value if each.node == "client")
         assert (node.address, node.meta, node.tagged_addresses) == ("10.9.9.1", {"zone": "a"}, {"wan": "1.2.3.4"})
 
 
@@ -151,7 +154,7 @@ async def test_rebuilt_node_replaces_old_node_with_same_name(tmp_path: Path) -> 
         cluster.pool.put(client_member("box", node_id=node_id(51)))
         await wait_until(lambda: registered_id(only, "box") == node_id(51), "the new id")
         await wait_for_status(only, "box", "passing")
-        assert not only.server.store.service_nodes("old-service").value
+        assert not only.server.store.catalog_reads.service_nodes("old-service").value
 
 
 async def test_node_name_of_live_member_is_not_replaced(tmp_path: Path) -> None:
@@ -292,7 +295,7 @@ async def fail_with_passing_check(cluster: Cluster) -> int:
     await only.register("client", id=node_id(77), check=HealthCheck(check_id="c", name="c", status="passing"))
     cluster.pool.set_status("client", FAILED)
     await wait_for_status(only, "client", "critical")
-    return max(check.modify_index for check in only.server.store.node_checks("client").value)
+    return max(check.modify_index for check in only.server.store.catalog_reads.node_checks("client").value)
 
 
 async def wait_for_earlier_members(cluster: Cluster) -> None:

@@ -57,7 +57,7 @@ async def write(node: Node, kind: str, op: str = "upsert", **fields: Any) -> Non
 
 
 def read(node: Node, kind: str) -> dict[str, Any]:
-    return dict(node.server.store.config_entry_get(kind, "db").value or {})
+    return dict(node.server.store.config_entries.get(kind, "db").value or {})
 
 
 async def test_pitfall_silent_expiry_of_the_intermediate(link: Link, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -43,7 +43,7 @@ async def renew(node: Node, session: str, **options: Any) -> list[Session]:
 
 
 def exists(node: Node, session: str) -> bool:
-    return node.server.store.session_get(session).value is not None
+    return node.server.store.sessions.get(session).value is not None
 
 
 def count_timers(node: Node) -> int:

@@ -134,7 +134,7 @@ async def test_follower_with_full_disk_continues_and_recovers(tmp_path: Path) ->
         ballast.unlink()
         await cluster.wait_for_replication()
         assert not is_full(full)
-        assert len(full.server.store.kv_list("k").value) == written
+        assert len(full.server.store.kv.list_under("k").value) == written
         await full.restart()
         await cluster.wait_for_replication()
         assert await full.get("new", allow_stale=True) == b"1"
@@ -145,7 +145,7 @@ async def test_full_disk_notifies_the_watches_of_a_follower(tmp_path: Path) -> N
     async with start_on_small_disks(tmp_path, 3) as cluster:
         leader, full = await cluster.leader(), (await cluster.followers())[0]
         store, notified = full.server.store, asyncio.Event()
-        store.watches.watch(store.kv_get("watched").topics).on_fire(notified.set)
+        store.watches.watch(store.kv.get("watched").topics).on_fire(notified.set)
         fill_disk(full.directory.parent)
         await write_until(leader, lambda: is_full(full))
         assert notified.is_set()
@@ -164,7 +164,7 @@ async def test_leader_with_full_disk_transfers_leadership(tmp_path: Path) -> Non
             assert await new.get(f"k{number}") == b"x" * 20_000
         ballast.unlink()
         await cluster.wait_for_replication()
-        assert old.server.store.kv_get("after").value is not None
+        assert old.server.store.kv.get("after").value is not None
 
 
 async def test_single_server_with_full_disk_refuses_writes_until_there_is_space(tmp_path: Path) -> None:

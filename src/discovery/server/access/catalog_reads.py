@@ -178,7 +178,7 @@ async def filter_summaries(call: Call, reply: r.IndexedServiceSummaries) -> r.In
 
 async def _add_instances(call: Call, summaries: dict[str, SummaryBuilder]) -> None:
     """Add the visible instances to the summaries of their services."""
-    await run_in_steps(call.store.prepare_catalog_reads())
+    await run_in_steps(call.store.catalog.node_rows.build_outdated())
     await call.finish_entry()
     pauses = Pauses()
     for chunk in call.store.catalog_reads.service_dump(None).value:

@@ -42,7 +42,7 @@ class _Catalog:
 
     def list_defaults(self, service: str) -> list[Mapping[str, Any]]:
         names = (("proxy-defaults", "global"), ("service-defaults", service))
-        return [entry for kind, name in names if (entry := self._store.config_entry_get(kind, name).value) is not None]
+        return [entry for kind, name in names if (entry := self._store.config_entries.get(kind, name).value) is not None]
 
 
 def create_rules(call: Call) -> RegistrationRules:

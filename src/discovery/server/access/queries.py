@@ -23,7 +23,7 @@ def check_apply(call: Call) -> None:
     request: r.PreparedQueryRequest = call.request
     if request.query is None:
         return
-    present = call.store.query_get(request.query.id).value if request.query.id else None
+    present = call.store.queries.get(request.query.id).value if request.query.id else None
     for query in (request.query, present):
         if query is not None and _is_named(query):
             call.require_stored(QUERY, Access.WRITE, query.name, request.query.name)

@@ -80,7 +80,7 @@ def _check_session_renewal(call: Call) -> None:
 
 def _require_session(call: Call, session_id: str) -> None:
     """Require write access to the sessions of the node. A session that does not exist needs no permission."""
-    session = call.store.session_get(session_id).value
+    session = call.store.sessions.get(session_id).value
     if session is not None:
         call.require_stored(SESSION, WRITE, session.node)
 

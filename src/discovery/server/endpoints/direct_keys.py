@@ -55,7 +55,7 @@ class ServerKeys:
         # The lease is checked after the requests have arrived, and the store cannot change before it is read.
         if replica.is_applying or replica.stopped or (needs_lease and not replica.has_valid_lease()):
             return ()
-        entries = self._store.kv_get_all(keys)
+        entries = self._store.kv.rows.get_all(keys)
         if self._guard is not None:
             entries = self._guard.hide_entries(entries, token)
         self._metrics.rpc_query.inc_many(1.0, sum(map(bool, entries)))

@@ -106,10 +106,10 @@ class OperatorEndpoints:
     # --- Autopilot ---
 
     async def _get_autopilot_configuration(self, _request: r.DCSpecificRequest) -> AutopilotConfig:
-        result = self._store.autopilot_config()
+        result = self._store.autopilot.get()
         if result.value is None:
             # A new cluster has no configuration until its first leader writes one.
-            result = await self._blocking_queries.run(self._store.autopilot_config, result.index or 1, self._hold_time)
+            result = await self._blocking_queries.run(lambda: self._store.autopilot.get(), result.index or 1, self._hold_time)
         if result.value is None:
             raise RequestFailed("autopilot config not initialized yet")
         return result.value

@@ -22,6 +22,7 @@ from discovery.model.identifiers import fold
 from discovery.model.panic_threshold import Selection, apply_panic_threshold
 from discovery.model.records import CheckServiceNode, PreparedQuery, QueryService
 from discovery.server.replication.replica import Replica
+from discovery.state.chunks import join_result
 from discovery.state.lookup import require_uuid
 from discovery.state.store import StateStore
 from discovery.telemetry import fields
@@ -59,7 +60,7 @@ class PreparedQueryEndpoints:
 
     async def _get(self, request: r.PreparedQuerySpecificRequest) -> r.IndexedPreparedQueries:
         require_uuid(request.query_id, "prepared query")
-        result = await self._blocking_queries.run_request(request, lambda: self._store.query_get(request.query_id))
+        result = await self._blocking_queries.run_request(request, lambda: self._store.queries.get(request.query_id))
         if result.value is None:
             raise NotFound("Query not found")
         return build_reply(self._replica, r.IndexedPreparedQueries, request, result.index or 1, queries=[result.value])
@@ -77,7 +78,7 @@ class PreparedQueryEndpoints:
 
     def _resolve(self, request: r.PreparedQueryExecuteRequest) -> PreparedQuery:
         """Find a query by id or name, and fill in its template."""
-        query = self._store.query_resolve(request.query_id_or_name).value
+        query = self._store.queries.resolve(request.query_id_or_name).value
         if query is None:
             raise NotFound("Query not found")
         return query
@@ -143,7 +144,7 @@ class PreparedQueryExecutor:
         if not wanted.service:
             # The template of the query has produced an empty name.
             return []
-        nodes = self._store.check_service_nodes(
+        nodes = self._store.catalog_reads.check_service_nodes(
             wanted.service, tags=[], connect=wanted.connect or request.connect, ingress=False, meta=wanted.node_meta
         ).value
         matching = [node for node in nodes if _matches(node, wanted)]
@@ -160,7 +161,9 @@ class PreparedQueryExecutor:
         origin = self._find_origin(source.node or near, request)
         if not origin or not nodes:
             return nodes
-        nodes = sort_by_distance(nodes, lambda item: item.node.node, origin, self._store.coordinates().value)
+        nodes = sort_by_distance(
+            nodes, lambda item: item.node.node, origin, join_result(self._store.coordinates.list_all()).value
+        )
         for position, item in enumerate(nodes[:_MAX_SEARCHED]):
             if item.node.node == origin:
                 return [item, *nodes[:position], *nodes[position + 1 :]]
@@ -172,7 +175,9 @@ class PreparedQueryExecutor:
         If no node has that address, the agent that received the request is the origin.
         """
         if name == _NEAR_ADDRESS:
-            matching = (node.node for node in self._store.nodes().value if node.address == request.source.ip)
+            matching = (
+                node.node for node in join_result(self._store.catalog_reads.nodes()).value if node.address == request.source.ip
+            )
             return next(matching, request.agent.node)
         return request.agent.node if name == _NEAR_AGENT else name
 

@@ -23,7 +23,7 @@ class SessionEndpoint:
         """Return the renewed session, or no session if it does not exist."""
         session_id = request.session_id or request.session
         require_uuid(session_id, "session")
-        result = self._store.session_get(session_id)
+        result = self._store.sessions.get(session_id)
         if result.value is not None:
             self._timers.renew(result.value)
         return IndexedSessions(

@@ -76,10 +76,9 @@ def _service_tags(request: r.ServiceSpecificRequest) -> list[str]:
 
 def _service_nodes(store: StateStore, q: r.ServiceSpecificRequest) -> QueryResult[Any]:
     _require(q.service_name or q.service_address, "Must provide service name")
-    return store.service_nodes(
+    return store.catalog_reads.service_nodes(
         q.service_name,
         tags=_service_tags(q),
-        tag_filter=q.tag_filter,
         address=q.service_address,
         connect=q.connect,
         ingress=q.ingress,
@@ -89,7 +88,7 @@ def _service_nodes(store: StateStore, q: r.ServiceSpecificRequest) -> QueryResul
 
 def _check_service_nodes(store: StateStore, q: r.ServiceSpecificRequest) -> QueryResult[Any]:
     _require(q.service_name, "Must provide service name")
-    result = store.check_service_nodes(
+    result = store.catalog_reads.check_service_nodes(
         q.service_name, tags=_service_tags(q), connect=q.connect, ingress=q.ingress, meta=q.node_meta_filters
     )
     if not q.with_times:
@@ -100,7 +99,7 @@ def _check_service_nodes(store: StateStore, q: r.ServiceSpecificRequest) -> Quer
 
 
 def _node_checks(store: StateStore, q: r.NodeSpecificRequest) -> QueryResult[Any]:
-    result = store.node_checks(q.node)
+    result = store.catalog_reads.node_checks(q.node)
     if not q.with_times:
         return result
     return QueryResult(result.index, store.catalog_reads.add_status_times(result.value), result.topics)
@@ -128,19 +127,19 @@ def _require(value: object, text: str) -> None:
 
 def _node_services(store: StateStore, q: r.NodeSpecificRequest) -> QueryResult[Any]:
     _require(q.node, "Must provide node")
-    return store.node_services(q.node)
+    return store.catalog_reads.node_services(q.node)
 
 
 def _node_service_list(store: StateStore, q: r.NodeSpecificRequest) -> QueryResult[Any]:
     _require(q.node, "Must provide node")
-    return store.node_service_list(q.node)
+    return store.catalog_reads.node_service_list(q.node)
 
 
 def _read_chain(store: StateStore, q: DiscoveryChainRequest) -> QueryResult[Chain]:
     authority = store.connect_ca.authority()
     domain = NO_TRUST_DOMAIN if authority.value is None else trust_domain(authority.value.cluster_id)
     chain_format = ChainFormat(domain, q.has_newer_format)
-    chain = store.discovery_chain(q.name, q.evaluate_in_datacenter or q.datacenter, _overrides(q), chain_format)
+    chain = store.config_entries.chain(q.name, q.evaluate_in_datacenter or q.datacenter, _overrides(q), chain_format)
     return QueryResult(max(chain.index, authority.index), chain.value, (*chain.topics, *authority.topics))
 
 
@@ -158,19 +157,19 @@ def _catalog_read(
     convert: Callable[[list[Any]], Any] = lambda items: items,
 ) -> LongRead:
     """Return a read of the rows of all nodes."""
-    return LongRead(lambda s, q: query(s.catalog_reads, q), lambda s, q: s.prepare_catalog_reads(), is_long, convert)
+    return LongRead(lambda s, q: query(s.catalog_reads, q), lambda s, q: s.catalog.node_rows.build_outdated(), is_long, convert)
 
 
 def _services(store: StateStore, q: r.DCSpecificRequest) -> QueryResult[Chunks[dict[str, list[str]]]]:
     """Return the names of the services with their tags. The result is the only item of the list."""
     if q.node_meta_filters:
         return store.catalog_reads.services_on_nodes(q.node_meta_filters)
-    result = store.services()
+    result = store.catalog_reads.services()
     return QueryResult(result.index, iter(([result.value],)), result.topics)
 
 
 def _prepare_services(store: StateStore, q: r.DCSpecificRequest) -> Steps[None]:
-    return store.prepare_catalog_reads() if q.node_meta_filters else store.prepare_service_names()
+    return store.catalog.node_rows.build_outdated() if q.node_meta_filters else store.catalog.summaries.build_tags()
 
 
 def _is_large_service(store: StateStore, q: r.ServiceSpecificRequest) -> bool:
@@ -200,7 +199,7 @@ STORE_READS: Final[dict[str, StoreRead]] = {
     ),
     methods.HEALTH_NODE_CHECKS: StoreRead(r.IndexedHealthChecks, "health_checks", _node_checks),
     methods.HEALTH_SERVICE_CHECKS: StoreRead(
-        r.IndexedHealthChecks, "health_checks", lambda s, q: s.service_checks(q.service_name, q.node_meta_filters)
+        r.IndexedHealthChecks, "health_checks", lambda s, q: s.catalog_reads.service_checks(q.service_name, q.node_meta_filters)
     ),
     methods.HEALTH_SERVICE_NODES: StoreRead(
         r.IndexedCheckServiceNodes,
@@ -208,7 +207,7 @@ STORE_READS: Final[dict[str, StoreRead]] = {
         _check_service_nodes,
         _catalog_read(lambda reads, q: reads.large_service(q.service_name, with_times=q.with_times), _is_large_service),
     ),
-    methods.INTERNAL_NODE_INFO: StoreRead(r.IndexedNodeDump, "dump", lambda s, q: s.node_info(q.node)),
+    methods.INTERNAL_NODE_INFO: StoreRead(r.IndexedNodeDump, "dump", lambda s, q: s.catalog_reads.node_info(q.node)),
     methods.INTERNAL_NODE_DUMP: StoreRead(r.IndexedNodeDump, "dump", long=_catalog_read(lambda reads, q: reads.node_dump())),
     methods.INTERNAL_SERVICE_DUMP: StoreRead(
         r.IndexedCheckServiceNodes,
@@ -220,19 +219,19 @@ STORE_READS: Final[dict[str, StoreRead]] = {
     methods.INTERNAL_SERVICE_SUMMARIES: StoreRead(
         r.IndexedServiceSummaries,
         "services",
-        long=LongRead(lambda s, q: s.catalog_reads.service_summaries(), lambda s, q: s.prepare_service_summaries()),
+        long=LongRead(lambda s, q: s.catalog_reads.service_summaries(), lambda s, q: s.catalog.summaries.build_outdated()),
     ),
     methods.INTERNAL_USAGE: StoreRead(
         IndexedUsage, "usage", long=_catalog_read(lambda reads, q: read_usage(reads), convert=lambda items: items[0])
     ),
-    methods.KVS_GET: StoreRead(r.IndexedDirEntries, "entries", lambda s, q: _as_list_or_none(s.kv_get(q.key))),
+    methods.KVS_GET: StoreRead(r.IndexedDirEntries, "entries", lambda s, q: _as_list_or_none(s.kv.get(q.key))),
     methods.KVS_LIST: StoreRead(
         r.IndexedDirEntries,
         "entries",
-        lambda s, q: _empty_as_none(s.kv_list(q.key)),
+        lambda s, q: _empty_as_none(s.kv.list_under(q.key)),
         LongRead(
-            lambda s, q: s.kv_list_in_chunks(q.key),
-            lambda s, q: s.prepare_kv_reads(q.key),
+            lambda s, q: s.kv.list_in_chunks(q.key),
+            lambda s, q: s.kv.compute_index(q.key),
             lambda s, q: s.kv_is_large(q.key),
             lambda items: items or None,
         ),
@@ -240,26 +239,26 @@ STORE_READS: Final[dict[str, StoreRead]] = {
     methods.KVS_LIST_KEYS: StoreRead(
         r.IndexedKeyList,
         "keys",
-        lambda s, q: _empty_as_none(s.kv_keys(q.prefix, q.seperator)),
+        lambda s, q: _empty_as_none(s.kv.keys(q.prefix, q.seperator)),
         LongRead(
-            lambda s, q: s.kv_keys_in_chunks(q.prefix, q.seperator),
-            lambda s, q: s.prepare_kv_reads(q.prefix),
+            lambda s, q: s.kv.keys_in_chunks(q.prefix, q.seperator),
+            lambda s, q: s.kv.compute_index(q.prefix),
             lambda s, q: s.kv_is_large(q.prefix),
             lambda items: items or None,
         ),
     ),
     methods.SESSION_GET: StoreRead(
-        r.IndexedSessions, "sessions", lambda s, q: _as_list(s.session_get(q.session_id or q.session))
+        r.IndexedSessions, "sessions", lambda s, q: _as_list(s.sessions.get(q.session_id or q.session))
     ),
-    methods.SESSION_LIST: StoreRead(r.IndexedSessions, "sessions", long=LongRead(lambda s, q: s.session_list_in_chunks())),
-    methods.SESSION_NODE_SESSIONS: StoreRead(r.IndexedSessions, "sessions", lambda s, q: s.node_sessions(q.node)),
+    methods.SESSION_LIST: StoreRead(r.IndexedSessions, "sessions", long=LongRead(lambda s, q: s.sessions.list_all())),
+    methods.SESSION_NODE_SESSIONS: StoreRead(r.IndexedSessions, "sessions", lambda s, q: s.sessions.list_for_node(q.node)),
     methods.COORDINATE_LIST_NODES: StoreRead(
-        r.IndexedCoordinates, "coordinates", long=LongRead(lambda s, q: s.coordinates_in_chunks())
+        r.IndexedCoordinates, "coordinates", long=LongRead(lambda s, q: s.coordinates.list_all())
     ),
-    methods.COORDINATE_NODE: StoreRead(r.IndexedCoordinates, "coordinates", lambda s, q: s.coordinate(q.node)),
-    methods.PREPARED_QUERY_LIST: StoreRead(r.IndexedPreparedQueries, "queries", lambda s, q: s.query_list()),
+    methods.COORDINATE_NODE: StoreRead(r.IndexedCoordinates, "coordinates", lambda s, q: s.coordinates.list_for_node(q.node)),
+    methods.PREPARED_QUERY_LIST: StoreRead(r.IndexedPreparedQueries, "queries", lambda s, q: s.queries.list_all()),
     methods.CONFIG_ENTRY_GET: StoreRead(
-        r.IndexedConfigEntries, "entries", lambda s, q: _as_list(s.config_entry_get(q.kind, q.name))
+        r.IndexedConfigEntries, "entries", lambda s, q: _as_list(s.config_entries.get(q.kind, q.name))
     ),
     CONFIG_ENTRY_LIST: StoreRead(r.IndexedConfigEntries, "entries", lambda s, q: s.config_entry_list(q.kind)),
     DISCOVERY_CHAIN_GET: StoreRead(DiscoveryChainResponse, "chain", _read_chain),

@@ -122,7 +122,7 @@ class WriteValidator:
             require_uuid(query_id, "prepared query")
         except RequestFailed as error:
             raise InvalidRequest(f"Prepared Query lookup failed: {error.text}") from None
-        if self._store.query_get(query_id).value is None:
+        if self._store.queries.get(query_id).value is None:
             raise InvalidRequest(f"Cannot modify non-existent prepared query: '{query_id}'")
 
     def validate_config_entry(self, request: r.ConfigEntryRequest) -> ConfigEntryChange:

@@ -111,14 +111,14 @@ class Autopilot:
     @property
     def settings(self) -> AutopilotConfig:
         """Configuration in effect."""
-        return self._store.autopilot_config().value or self._options.settings
+        return self._store.autopilot.get().value or self._options.settings
 
     # --- Changes ---
 
     async def run(self) -> None:
         """Run until cancelled. The stable time of all servers starts again."""
         self._health.clear()
-        if self._store.autopilot_config().value is None:
+        if self._store.autopilot.get().value is None:
             await self._replica.propose(c.AutopilotChange(self._options.settings))
         clock = asyncio.get_running_loop().time
         next_pass = clock() + self._options.interval
@@ -230,7 +230,7 @@ class Autopilot:
 
     def _node_meta(self, server_id: ServerId) -> dict[str, str]:
         """Return the metadata of a server's node in the catalog. The node id is the server id."""
-        stored = self._store.node_services(server_id).value
+        stored = self._store.catalog_reads.node_services(server_id).value
         return stored.node.meta or {} if stored is not None and stored.node is not None else {}
 
     # --- Replies of the API ---

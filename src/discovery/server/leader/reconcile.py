@@ -197,7 +197,7 @@ class Reconciler:
 
     def _awaits_sync(self, member: Member) -> bool:
         """Return whether a member that has failed must stay critical, because its checks have results from before that."""
-        checks = self._store.node_checks(member.name).value
+        checks = self._store.catalog_reads.node_checks(member.name).value
         failed_at = next((each.modify_index for each in checks if each.check_id == SERF_CHECK_ID and each.status == CRITICAL), 0)
         is_stale = any(check.status != CRITICAL and check.modify_index < failed_at for check in checks)
         if not is_stale or member.tags.get(SYNCED_TAG) == str(failed_at):
@@ -214,7 +214,7 @@ class Reconciler:
         member_id = _id_of(member)
         if not member_id or self._find_node(member.name) is not None:
             return None
-        stored = self._store.node_services(member_id).value
+        stored = self._store.catalog_reads.node_services(member_id).value
         if stored is None or stored.node is None:
             return None
         name, address = fold(stored.node.node), (member.address, member.port)
@@ -261,7 +261,7 @@ class Reconciler:
         )
 
     def _is_registered(self, request: r.RegisterRequest) -> bool:
-        stored = self._store.node_services(request.node).value
+        stored = self._store.catalog_reads.node_services(request.node).value
         if stored is None or stored.node is None or (stored.node.id, stored.node.address) != (request.id, request.address):
             return False
         if request.service is not None:
@@ -306,7 +306,7 @@ class Reconciler:
         await self._propose(c.Deregister(r.DeregisterRequest(datacenter=self._datacenter, node=name)))
 
     def _find_node(self, name: str) -> Node | None:
-        stored = self._store.node_services(name).value
+        stored = self._store.catalog_reads.node_services(name).value
         node = stored.node if stored is not None else None
         return node if node is not None and fold(node.node) == fold(name) else None
 
@@ -329,7 +329,7 @@ class Reconciler:
         return any(member.status == ALIVE and _id_of(member) == node_id.lower() for member in self._members())
 
     def _serf_status(self, node: str) -> str | None:
-        for check in self._store.node_checks(node).value:
+        for check in self._store.catalog_reads.node_checks(node).value:
             if check.check_id == SERF_CHECK_ID:
                 return str(check.status)
         return None

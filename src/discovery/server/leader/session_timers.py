@@ -34,7 +34,7 @@ class SessionTimers:
 
     def start(self) -> None:
         """Start the timers of all sessions."""
-        for session in self._store.sessions_with_ttl():
+        for session in self._store.sessions.list_with_ttl():
             self.renew(session)
 
     def stop(self) -> None:
@@ -44,7 +44,7 @@ class SessionTimers:
 
     def update(self) -> None:
         """Start timers for new sessions, and cancel those of deleted sessions."""
-        current = {session.id: session for session in self._store.sessions_with_ttl()}
+        current = {session.id: session for session in self._store.sessions.list_with_ttl()}
         for deleted in self._timers.keys() - current.keys():
             self._timers.pop(deleted).cancel()
         for session_id, session in current.items():
@@ -72,6 +72,6 @@ class SessionTimers:
             self._log.info("session expired", extra=fields(session=session_id))
         except Exception as error:
             self._log.warning("failed to destroy expired session, will retry", extra=fields(session=session_id, error=error))
-            session = self._store.session_get(session_id).value
+            session = self._store.sessions.get(session_id).value
             if session is not None:
                 self.renew(session)

@@ -152,7 +152,7 @@ class Snapshots:
         """Do the slow part of a capture in steps. The caller must then capture the state without another `await`."""
         if not self._replica.installing:
             await self._replica.finish_entry()
-            await run_in_steps(self._store.prepare_catalog_reads())
+            await run_in_steps(self._store.catalog.node_rows.build_outdated())
             await self._replica.finish_entry()
 
     async def _take(self) -> None:

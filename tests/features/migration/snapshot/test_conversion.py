@@ -12,6 +12,7 @@ from discovery.features.migration.snapshot.records import RecordType, split_reco
 from discovery.model import commands as c
 from discovery.model.requests import SessionRequest
 from discovery.model.timestamp import Timestamp
+from discovery.state.chunks import join_result
 from discovery.state.snapshot import InvalidSnapshot, SnapshotReader
 from discovery.state.store import StateStore
 
@@ -108,7 +109,9 @@ def test_external_certificate_authority_is_named() -> None:
 def test_failed_node_does_not_become_healthy() -> None:
     conversion = Conversion(build_archive(record.replace(pack("passing"), pack("critical")) for record in read_records()))
     assert conversion.failed_nodes == ["old-1"]
-    assert "serfHealth" in [check.check_id for check in restore(StateStore(), conversion.encode()).node_checks("old-1").value]
+    assert "serfHealth" in [
+        check.check_id for check in restore(StateStore(), conversion.encode()).catalog_reads.node_checks("old-1").value
+    ]
 
 
 @pytest.mark.parametrize("removed", [b"nothing at all", b"db-ext", b"old-1", b"app/", b"disk", b"deployer"])
@@ -118,12 +121,14 @@ def test_difference_gives_same_state_as_whole_snapshot(removed: bytes, is_revers
     first, second = (changed, read_records()) if is_reversed else (read_records(), changed)
     old = Conversion(build_archive(first), holds_keys=True)
     store = restore(StateStore(), old.encode())
-    store.apply([c.SessionChange(SessionRequest(op="destroy", session=each)) for each in store.session_list().value])
+    store.apply(
+        [c.SessionChange(SessionRequest(op="destroy", session=each)) for each in join_result(store.sessions.list_all()).value]
+    )
     restore(store, encode_difference(old, Conversion(build_archive(second), old, holds_keys=True)))
     expected = restore(StateStore(), Conversion(build_archive(second)).encode())
     assert list_rows(store) == list_rows(expected)
     assert store.usage() == expected.usage()
-    assert min(store.kv_list("app/").index, store.node_checks("printer").index) > old.meta.index
+    assert min(store.kv.list_under("app/").index, store.catalog_reads.node_checks("printer").index) > old.meta.index
 
 
 def test_difference_restores_check_of_session_that_expired_in_the_copy() -> None:
@@ -135,10 +140,10 @@ def test_difference_restores_check_of_session_that_expired_in_the_copy() -> None
     ]
     conversion = Conversion(build_archive(records))
     store = restore(StateStore(), conversion.encode())
-    store.apply([c.SessionChange(SessionRequest(op="destroy", session=store.session_list().value[0]))])
-    assert store.node_checks("a").value[0].status == "critical"
+    store.apply([c.SessionChange(SessionRequest(op="destroy", session=join_result(store.sessions.list_all()).value[0]))])
+    assert store.catalog_reads.node_checks("a").value[0].status == "critical"
     restore(store, encode_difference(conversion, conversion))
-    assert store.node_checks("a").value[0].status == "passing"
+    assert store.catalog_reads.node_checks("a").value[0].status == "passing"
 
 
 @pytest.mark.parametrize("field", ["Namespace", "Partition"])

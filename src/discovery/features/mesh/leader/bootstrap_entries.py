@@ -60,7 +60,7 @@ class EntryBootstrap:
 
     async def _create(self, request: ConfigEntryRequest) -> DiscoveryError | None:
         await self._replica.finish_entry()
-        if self._store.config_entry_get(request.kind, request.name).value is not None:
+        if self._store.config_entries.get(request.kind, request.name).value is not None:
             return None
         result = await self._replica.propose(ConfigEntryChange(request))
         return result if isinstance(result, DiscoveryError) else None

@@ -45,7 +45,7 @@ def check_entry_change(call: Call) -> None:
         create_rules(call).require_service_name(request.name)
         if any(find_raw_settings(request.entry)):
             call.require(MESH, WRITE)
-        stored = call.store.config_entry_get(request.kind, request.name).value
+        stored = call.store.config_entries.get(request.kind, request.name).value
         if stored is not None and stored["Name"] != request.name:
             call.require_stored(SERVICE, WRITE, stored["Name"])
         if request.kind in CHAIN_KINDS:
@@ -95,7 +95,7 @@ async def filter_entry(call: Call, reply: r.IndexedConfigEntries) -> r.IndexedCo
 async def filter_chain(call: Call, reply: DiscoveryChainResponse) -> DiscoveryChainResponse:
     """Require read access to the stored names of the service's entries, which may have been written while the query blocked."""
     for kind in sorted(_SERVICE_KINDS):
-        stored = call.store.config_entry_get(kind, call.request.name).value
+        stored = call.store.config_entries.get(kind, call.request.name).value
         if stored is not None and stored["Name"] != call.request.name:
             call.require_stored(SERVICE, READ, stored["Name"])
     return reply

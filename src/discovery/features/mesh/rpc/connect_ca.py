@@ -151,7 +151,7 @@ class ConnectCaEndpoints:
 
     def _select_gateway_names(self, service: str, names: Iterable[str]) -> tuple[str, ...]:
         """Return the requested DNS names that the service has as an ingress gateway."""
-        entry = self._store.config_entry_get("ingress-gateway", service).value
+        entry = self._store.config_entries.get("ingress-gateway", service).value
         if entry is None or entry["Name"] != service:
             return ()
         services = [item for listener in entry.get("Listeners") or () for item in listener.get("Services") or ()]

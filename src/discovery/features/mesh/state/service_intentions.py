@@ -4,7 +4,9 @@ An intention with an ID is a row of `Intentions.table`. An intention without an 
 both. As in Consul, writing or deleting an entry replaces all intentions of its destination.
 """
 
+import weakref
 from collections.abc import Iterable
+from functools import partial
 from typing import Any, Final
 
 from msgspec.structs import replace
@@ -32,6 +34,8 @@ class ServiceIntentions:
         self._topics = topics
         self._entries = entries
         self._intentions = intentions
+        # A reference cycle would keep replaced tables in memory.
+        entries.views[SERVICE_INTENTIONS] = partial(ServiceIntentions.get, weakref.proxy(self))
 
     def get(self, name: str) -> QueryResult[ConfigEntry | None]:
         return self._topics.read(self._build_entry(name), entry_topic(SERVICE_INTENTIONS, fold(name)))
@@ -41,7 +45,7 @@ class ServiceIntentions:
         return self._topics.read([entry for entry in entries if entry is not None], kind_topic(SERVICE_INTENTIONS))
 
     def _build_entry(self, name: str) -> ConfigEntry | None:
-        stored, rows = self._entries.get(SERVICE_INTENTIONS, name), self._intentions.with_id(name)
+        stored, rows = self._entries.get_stored(SERVICE_INTENTIONS, name), self._intentions.with_id(name)
         if stored.value is None and not rows:
             return None
         intentions = [*rows, *self._intentions.without_id(name)]
@@ -83,7 +87,7 @@ class ServiceIntentions:
         if row is not None:
             self._intentions.remove(row)
         name = intention.destination_name
-        entry = self._entries.get(SERVICE_INTENTIONS, name).value or {"Name": name}
+        entry = self._entries.get_stored(SERVICE_INTENTIONS, name).value or {"Name": name}
         sources = {pair_key(other): other for other in self._intentions.without_id(name)}
         if request.op == "upsert":
             _validate_source(intention, entry)
@@ -96,10 +100,10 @@ class ServiceIntentions:
     def _store(self, entry: ConfigEntry, intentions: list[Intention]) -> None:
         """Store `entry` with these sources, or delete it if there are none."""
         name, content = entry["Name"], {**entry, "Sources": _to_sources(intentions)}
-        before = self._entries.get(SERVICE_INTENTIONS, name).value
+        before = self._entries.get_stored(SERVICE_INTENTIONS, name).value
         operation = "upsert" if intentions else "delete"
         self._entries.apply(ConfigEntryRequest(op=operation, kind=SERVICE_INTENTIONS, name=name, entry=content))
-        if self._entries.get(SERVICE_INTENTIONS, name).value is not before:
+        if self._entries.get_stored(SERVICE_INTENTIONS, name).value is not before:
             self._topics.touch(INTENTIONS)
             self._intentions.touch_entry(name)
 

@@ -14,7 +14,7 @@ _CONTEXT_CHARACTERS: Final = 40
 
 def list_locks(store: StateStore, may_read: Callable[[str], bool]) -> Steps[HeldLocks]:
     index, locks = store.index, []
-    for key, session in store.iterate_locks():
+    for key, session in store.kv.iterate_locks():
         if may_read(key):
             locks.append(HeldLock(key, session))
         yield
@@ -25,7 +25,7 @@ def search_keys(store: StateStore, request: KeySearchRequest, may_read: Callable
     """Return the first matches in the order of the keys. Hidden values are not searched, so the time reveals nothing."""
     index, text, limit = store.index, _to_lower(request.text), min(request.limit, MAX_RESULTS)
     matches: list[KeyMatch] = []
-    for entry in store.iterate_kv(request.prefix):
+    for entry in store.kv.ordered.view(request.prefix).rows():
         if may_read(entry.key) and (match := _find_match(entry, text)) is not None:
             if len(matches) >= limit:
                 return KeyMatches(index=index, matches=matches, truncated=True)

@@ -49,7 +49,7 @@ def _select_keys(
             break
         seen.add(key)
         if may_read(permissions.KEY, key):
-            (entry,) = store.kv_get_all([key])
+            (entry,) = store.kv.rows.get_all([key])
             action = _name_action(is_new=entry is not None and entry.create_index == index, exists=entry is not None)
             changes.append(RecentChange(index=index, time=store.feed.find_key_time(index), kind=KEY, action=action, key=key))
         yield
