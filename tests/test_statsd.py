@@ -9,6 +9,7 @@ import pytest
 
 from discovery.config.load import Sources, load
 from discovery.config.tree import ConfigError
+from discovery.features import FEATURES
 from discovery.telemetry import Metrics
 from discovery.telemetry.statsd import LineEncoder, join_lines
 from tests.cluster.agents import TIMEOUT_SECONDS, Agent, until
@@ -61,7 +62,7 @@ def test_packets_contain_whole_lines() -> None:
 @pytest.mark.parametrize("address", ["host", "host:x", "host:70000", "udp://host:1", "[::1:1"])
 def test_invalid_collector_address_is_refused(address: str) -> None:
     with pytest.raises(ConfigError, match="expected a host and a port"):
-        load(Sources(dev=True, fragments=(f'telemetry {{ statsd_address = "{address}" }}',)))
+        load(FEATURES, Sources(dev=True, fragments=(f'telemetry {{ statsd_address = "{address}" }}',)))
 
 
 def receive_until(connection: socket.socket, text: str) -> None:

@@ -10,6 +10,7 @@ from discovery.config.interfaces import InterfaceAddress
 from discovery.config.load import LoadedConfig, Sources, load
 from discovery.config.options import Options, Section
 from discovery.config.tree import ConfigError
+from discovery.features import FEATURES
 
 BASE = 'data_dir = "/var/lib/discovery"\nbind_addr = "127.0.0.1"\nnode_name = "n"\n'
 """Minimal configuration that loads without warnings."""
@@ -35,7 +36,7 @@ def load_fragments(
     interfaces: list[InterfaceAddress] = MACHINE,
 ) -> LoadedConfig:
     sources = Sources(dev=dev, paths=tuple(paths), format=format, fragments=fragments, flags=flags or {})
-    return load(sources, lambda: interfaces)
+    return load(FEATURES, sources, lambda: interfaces)
 
 
 def load_options(text: str = "", *, dev: bool = False, interfaces: list[InterfaceAddress] = MACHINE) -> Options:

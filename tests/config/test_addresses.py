@@ -5,6 +5,7 @@ import pytest
 from discovery.config.interfaces import InterfaceAddress, list_interfaces
 from discovery.config.load import Sources, load
 from discovery.config.tree import ConfigError
+from discovery.features import FEATURES
 
 from .helpers import LOOPBACK, MACHINE, interface, load_fragments, load_options, read_error
 
@@ -72,16 +73,16 @@ def test_unreadable_interfaces_are_reported() -> None:
         raise OSError(1, "Operation not permitted")
 
     with pytest.raises(ConfigError, match="Error detecting private IPv4 address: Operation not permitted"):
-        load(Sources(fragments=(DATA,)), broken)
+        load(FEATURES, Sources(fragments=(DATA,)), broken)
     with pytest.raises(ConfigError, match=r'retry_join: error parsing "{{ GetPrivateIP }}": .*Operation not permitted'):
-        load(Sources(fragments=(DATA, 'bind_addr = "127.0.0.1" retry_join = ["{{ GetPrivateIP }}"]')), broken)
+        load(FEATURES, Sources(fragments=(DATA, 'bind_addr = "127.0.0.1" retry_join = ["{{ GetPrivateIP }}"]')), broken)
 
 
 def test_interfaces_are_read_only_if_needed() -> None:
     def untouchable() -> list[InterfaceAddress]:
         raise AssertionError
 
-    assert load(Sources(fragments=(DATA, 'bind_addr = "127.0.0.1"')), untouchable).options.advertise_addr == "127.0.0.1"
+    assert load(FEATURES, Sources(fragments=(DATA, 'bind_addr = "127.0.0.1"')), untouchable).options.advertise_addr == "127.0.0.1"
 
 
 @pytest.mark.parametrize(

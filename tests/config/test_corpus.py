@@ -13,6 +13,7 @@ import pytest
 
 from discovery.config.load import LoadedConfig, Sources, load
 from discovery.config.tree import ConfigError
+from discovery.features import FEATURES
 
 from .helpers import by_key
 
@@ -22,7 +23,7 @@ INVALID_FILES = sorted(path for path in (CORPUS / "broken").iterdir() if path.su
 
 
 def load_file(path: Path) -> LoadedConfig:
-    return load(Sources(paths=(path,)))
+    return load(FEATURES, Sources(paths=(path,)))
 
 
 @pytest.mark.parametrize("path", VALID_FILES, ids=lambda path: path.name)

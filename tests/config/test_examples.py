@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 
 from discovery.config.load import Sources, load
+from discovery.features import FEATURES
 
 from .helpers import MACHINE
 
@@ -29,13 +30,15 @@ def test_examples_start_with_four_comment_lines(path: Path) -> None:
 
 
 def test_dev_example_loads_without_warnings() -> None:
-    loaded = load(Sources(dev=True, paths=(EXAMPLES / "dev.hcl",)), lambda: MACHINE)
+    loaded = load(FEATURES, Sources(dev=True, paths=(EXAMPLES / "dev.hcl",)), lambda: MACHINE)
     assert loaded.options.services == ({"Name": "demo", "Port": 8080, "Tags": ["v1"]},)
     assert loaded.warnings == ()
 
 
 def test_server_example_configures_three_servers() -> None:
-    loaded = load(Sources(paths=(EXAMPLES / "server.hcl",), flags={"node_name": ("server-1",), "encrypt": KEY}), lambda: MACHINE)
+    loaded = load(
+        FEATURES, Sources(paths=(EXAMPLES / "server.hcl",), flags={"node_name": ("server-1",), "encrypt": KEY}), lambda: MACHINE
+    )
     options = loaded.options
     assert (options.server, options.bootstrap_expect, len(options.retry_join)) == (True, 3, 3)
     assert (options.bind_addr, options.advertise_addr) == ("10.0.0.7", "10.0.0.7")
@@ -44,7 +47,7 @@ def test_server_example_configures_three_servers() -> None:
 
 def test_client_and_web_examples_load_without_warnings() -> None:
     paths = (EXAMPLES / "client.hcl", EXAMPLES / "web.hcl")
-    loaded = load(Sources(paths=paths, flags={"node_name": ("client-1",), "encrypt": KEY}), lambda: MACHINE)
+    loaded = load(FEATURES, Sources(paths=paths, flags={"node_name": ("client-1",), "encrypt": KEY}), lambda: MACHINE)
     options = loaded.options
     assert (options.server, options.leave_on_terminate, len(options.retry_join)) == (False, False, 3)
     assert options.dns_config.serve_stale_for == 3600.0
@@ -56,5 +59,5 @@ def test_client_and_web_examples_load_without_warnings() -> None:
 
 
 def test_etcd_example_advertises_the_address_of_the_server() -> None:
-    loaded = load(Sources(paths=(EXAMPLES / "server.hcl", EXAMPLES / "etcd.hcl")), lambda: MACHINE)
+    loaded = load(FEATURES, Sources(paths=(EXAMPLES / "server.hcl", EXAMPLES / "etcd.hcl")), lambda: MACHINE)
     assert loaded.options.etcd.advertise_client_urls == ("https://10.0.0.7:2379",)

@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 from discovery.config.load import LoadedConfig, Sources, find_keys_requiring_restart, load, read_services
 from discovery.config.schema import Effect, known_keys
 from discovery.config.tree import ConfigError
+from discovery.features import FEATURES
 
 from .helpers import BASE, MACHINE, by_key, load_fragments, load_options
 
@@ -78,7 +79,7 @@ def test_dead_servers_are_removed_only_after_replacement_by_default(text: str, e
 
 def test_derived_addresses_are_not_reported_separately() -> None:
     base = BASE.replace("127.0.0.1", "127.0.0.2")
-    other = load(Sources(fragments=(base,)), lambda: MACHINE).options
+    other = load(FEATURES, Sources(fragments=(base,)), lambda: MACHINE).options
     assert find_keys_requiring_restart(load_options(), other) == ["bind_addr"]
 
 
@@ -133,7 +134,7 @@ def test_read_services_refuses_invalid_files(tmp_path: Path, text: str | None, m
 def load_or_error(sources: Sources) -> LoadedConfig | str:
     """Return the loaded configuration or the error message."""
     try:
-        return load(sources, lambda: MACHINE)
+        return load(FEATURES, sources, lambda: MACHINE)
     except ConfigError as error:
         return str(error)
 
@@ -187,7 +188,7 @@ def test_damaged_file_is_loaded_or_refused(tmp_path: Path, seed: int) -> None:
 
 
 def test_production_file_loads_unchanged() -> None:
-    loaded = load(Sources(paths=(PRODUCTION_FILE,)), lambda: MACHINE)
+    loaded = load(FEATURES, Sources(paths=(PRODUCTION_FILE,)), lambda: MACHINE)
     found = loaded.options
     assert (found.server, found.bootstrap_expect, found.retry_join) == (True, 3, ("10.0.1.11", "10.0.1.12"))
     assert (found.bind_addr, found.advertise_addr, found.client_addr) == ("10.0.1.10", "10.0.1.10", ("0.0.0.0",))

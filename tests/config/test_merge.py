@@ -6,6 +6,7 @@ import pytest
 
 from discovery.config.load import LoadedConfig, Sources, load
 from discovery.config.tree import ConfigError
+from discovery.features import FEATURES
 
 from .helpers import BASE, MACHINE, by_key, load_fragments
 
@@ -107,7 +108,9 @@ def test_dev_client_does_not_bootstrap() -> None:
     ],
 )
 def test_flag_texts_are_parsed_by_the_type_of_their_key(key: str, text: str, value: object) -> None:
-    options = load(Sources(flags={"data_dir": ("/d",), "bind_addr": ("127.0.0.1",), key: (text,)}), lambda: MACHINE).options
+    options = load(
+        FEATURES, Sources(flags={"data_dir": ("/d",), "bind_addr": ("127.0.0.1",), key: (text,)}), lambda: MACHINE
+    ).options
     assert by_key(options)[key] == value
 
 
@@ -144,6 +147,6 @@ def test_successor_overrides_a_deprecated_key() -> None:
 
 def test_repeated_loading_returns_the_same_result(folder: Path) -> None:
     sources = Sources(paths=(folder,), fragments=('node_meta { h = "1" }',), flags={"retry_join": ("flag",)})
-    first, second = (load(sources, lambda: MACHINE) for _ in range(2))
+    first, second = (load(FEATURES, sources, lambda: MACHINE) for _ in range(2))
     assert isinstance(first, LoadedConfig)
     assert first == second

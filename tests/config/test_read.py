@@ -8,6 +8,7 @@ import pytest
 from discovery.config import read
 from discovery.config.load import Sources, load
 from discovery.config.tree import ConfigError
+from discovery.features import FEATURES
 
 from .helpers import BASE, load_fragments
 
@@ -21,7 +22,7 @@ def list_files(*paths: Path, format: str = "") -> tuple[list[str], list[str]]:
 
 def read_error(*paths: Path, format: str = "") -> str:
     with pytest.raises(ConfigError) as caught:
-        load(Sources(paths=paths, format=format))
+        load(FEATURES, Sources(paths=paths, format=format))
     return str(caught.value)
 
 

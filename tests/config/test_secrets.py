@@ -9,6 +9,7 @@ from discovery.config.definitions import SHAPES
 from discovery.config.load import Sources, load
 from discovery.config.tree import ConfigError
 from discovery.config.value_types import ValueType
+from discovery.features import FEATURES
 
 from .helpers import BASE, MACHINE, load_fragments
 
@@ -43,7 +44,7 @@ def test_every_option_that_is_named_like_a_secret_is_one() -> None:
 def test_messages_about_mistakes_quote_no_secret(text: str) -> None:
     base = () if text.startswith("{") else (BASE,)
     with pytest.raises(ConfigError) as caught:
-        load(Sources(fragments=(*base, text)), lambda: MACHINE)
+        load(FEATURES, Sources(fragments=(*base, text)), lambda: MACHINE)
     assert MARK not in str(caught.value)
 
 

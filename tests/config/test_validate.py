@@ -6,6 +6,7 @@ import pytest
 
 from discovery.config.load import Sources, load
 from discovery.config.tree import ConfigError
+from discovery.features import FEATURES
 
 from .helpers import BASE, MACHINE, load_fragments, load_options, read_error
 
@@ -177,7 +178,7 @@ def test_ui_and_ui_dir_are_mutually_exclusive() -> None:
 
 def test_configuration_without_data_dir_is_refused() -> None:
     with pytest.raises(ConfigError, match=r"^data_dir cannot be empty$"):
-        load(Sources(), lambda: MACHINE)
+        load(FEATURES, Sources(), lambda: MACHINE)
 
 
 def test_data_dir_must_be_a_directory_or_missing(tmp_path: Path) -> None:

@@ -4,6 +4,7 @@ import pytest
 
 from discovery.config.load import Sources, load
 from discovery.config.tree import ConfigError
+from discovery.features import FEATURES
 
 HTTP = 'type = "nodes" handler_type = "http" '
 
@@ -26,4 +27,4 @@ HTTP = 'type = "nodes" handler_type = "http" '
 )
 def test_invalid_watch_is_refused(block: str, message: str) -> None:
     with pytest.raises(ConfigError, match=rf"watches\[0\]: .*{message}"):
-        load(Sources(dev=True, fragments=(f"watches {{ {block} }}",)))
+        load(FEATURES, Sources(dev=True, fragments=(f"watches {{ {block} }}",)))

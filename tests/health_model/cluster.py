@@ -13,6 +13,7 @@ from dnslib import RCODE, DNSRecord
 from discovery.__main__ import load_schema
 from discovery.config.load import Sources, load
 from discovery.daemon.agent import Agent
+from discovery.features import FEATURES
 from discovery.model.records import HealthCheck
 from discovery.telemetry import Logs
 from tests.cluster.agents import DNS_PORT, HTTP_PORT, fresh_address
@@ -61,7 +62,7 @@ class Node:
     async def start(self) -> None:
         self.write_config()
         sources = Sources(paths=(self._file,))
-        agent = Agent(load_schema(), sources, load(sources), self._logs)
+        agent = Agent(load_schema(), sources, load(FEATURES, sources), self._logs)
         await agent.start()
         self.agent = agent
 
@@ -74,7 +75,7 @@ class Node:
     def list_checks(self) -> list[HealthCheck]:
         """Return the checks of the agent. Its API would need a server for the token."""
         assert self.agent is not None
-        return list(self.agent._local.checks().values())
+        return list(self.agent.local.checks().values())
 
     def list_check_ids(self) -> list[tuple[str, str]]:
         return [(check.check_id, check.service_id) for check in self.list_checks()]

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from discovery.config.load import Sources, load
+from discovery.features import FEATURES
 from discovery.features.external_checks.local_addresses import LocalAddresses
 from tests.cluster.agents import Agent, fresh_address, until
 from tests.cluster.network import can_create_namespaces, network
@@ -41,7 +42,7 @@ def redirector() -> Iterator[tuple[str, int]]:
 @pytest.mark.parametrize("dev", [False, True])
 def test_servers_run_no_external_checks_by_default(dev: bool, tmp_path: Path) -> None:
     fragment = f'server = true bind_addr = "127.0.0.1" data_dir = "{tmp_path}"'
-    assert not load(Sources(dev=dev, fragments=(fragment,))).options.enable_external_checks
+    assert not load(FEATURES, Sources(dev=dev, fragments=(fragment,))).options.enable_external_checks
 
 
 def test_checks_do_not_reach_local_addresses(

@@ -3,17 +3,20 @@
 Source: Consul documentation (agent configuration: sources and their order).
 """
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
 import msgspec
+
+from discovery.model.feature import Feature
 
 from .addresses import AddressResolver
 from .cloud_join import JOIN_KEYS, is_cloud_join, is_usable
 from .decode import Decoded, decode
 from .defaults import apply_defaults
 from .error_collector import ErrorCollector
+from .features import check_missing_features, validate_features
 from .interfaces import InterfaceAddress, list_interfaces
 from .merge import create_dev_settings, decode_flags, merge, replace_deprecated_keys
 from .options import Options, Section
@@ -58,8 +61,10 @@ class LoadedConfig(msgspec.Struct, frozen=True):
         return next((f" ({self.locations[key]})" for key in keys if key in self.locations), "")
 
 
-def load(sources: Sources, interfaces: Callable[[], list[InterfaceAddress]] = list_interfaces) -> LoadedConfig:
-    """Load the configuration.
+def load(
+    features: Sequence[Feature], sources: Sources, interfaces: Callable[[], list[InterfaceAddress]] = list_interfaces
+) -> LoadedConfig:
+    """Load the configuration of a program that has `features`.
 
     Raise a `ConfigError` with a complete message for the operator. `interfaces` is called for address templates.
     """
@@ -90,8 +95,10 @@ def load(sources: Sources, interfaces: Callable[[], list[InterfaceAddress]] = li
     options = apply_defaults(settings, errors, AddressResolver(settings, errors, interfaces), dev=sources.dev)
     errors.raise_if_any()
     validate(options, settings, errors)
+    validate_features(features, options, settings, errors)
     errors.raise_if_any()
     refuse_missing_protection(settings, errors)
+    warnings += check_missing_features(features, options, settings, errors)
     errors.raise_if_any()
     warnings += [*find_deprecation_warnings(merged), *find_warnings(options, settings)]
     locations = {key: setting.location for key, setting in settings.items()}

@@ -10,7 +10,6 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from discovery.features.mesh.ca.settings import PROVIDER, InvalidSettings, parse_settings, refuse_misplaced_key, to_api_names
 from discovery.model import base64_text
 from discovery.model.dns_name import MAX_LABEL_BYTES, parse_name
 from discovery.model.identifiers import join_host_port
@@ -21,7 +20,7 @@ from .addresses import UNIX_PREFIX, is_ip, is_unspecified
 from .audit import read_audit_sinks
 from .decode import Settings
 from .error_collector import ErrorCollector
-from .options import Acl, AutoEncrypt, Connect, Limits, Options
+from .options import Acl, AutoEncrypt, Limits, Options
 from .schema import known_keys
 from .statsd import COLLECTOR_KEYS, read_collector
 from .tls import validate_tls
@@ -77,7 +76,6 @@ def validate(options: Options, settings: Settings, errors: ErrorCollector) -> No
     _validate_acl(options.acl, settings, errors)
     validate_tls(options, errors)
     _validate_ui(options, errors)
-    _validate_connect(options.connect, errors)
     _validate_names_of_certificate(options.auto_encrypt, errors)
     _validate_limits(options.limits, errors)
     try:
@@ -87,7 +85,6 @@ def validate(options: Options, settings: Settings, errors: ErrorCollector) -> No
     _validate_addresses(options, errors)
     _validate_ports(options, errors)
     _validate_collectors(options, errors)
-    _validate_watches(options, errors)
     _validate_gossip_key(options.encrypt, errors)
     _validate_weights(options, errors)
 
@@ -98,18 +95,6 @@ def _validate_collectors(options: Options, errors: ErrorCollector) -> None:
             read_collector(options.telemetry, protocol)
         except ValueError as error:
             errors.add(str(error), f"telemetry.{key}")
-
-
-def _validate_watches(options: Options, errors: ErrorCollector) -> None:
-    if not options.watches:
-        return
-    # Imported here, because most agents have no watches.
-    from .watches import read_watches
-
-    try:
-        read_watches(options)
-    except ValueError as error:
-        errors.add(str(error), "watches")
 
 
 # --- Identity -------------------------------------------------------------------------------------------------------
@@ -269,20 +254,6 @@ def _validate_acl(acl: Acl, settings: Settings, errors: ErrorCollector) -> None:
         errors.add(f"Unsupported down ACL policy: {acl.down_policy}; expected one of {expected}", "acl.down_policy")
     if acl.mode not in _ACL_MODES:
         errors.add(f"acl.mode cannot be {acl.mode}. Must be enforce or report", "acl.mode")
-
-
-def _validate_connect(connect: Connect, errors: ErrorCollector) -> None:
-    if not connect.enabled:
-        return
-    if connect.ca_provider != PROVIDER:
-        errors.add(f'connect.ca_provider "{connect.ca_provider}" is not supported, expected "{PROVIDER}"', "connect.ca_provider")
-        return
-    try:
-        config = to_api_names(connect.ca_config)
-        refuse_misplaced_key(connect.ca_provider, config)
-        parse_settings(config)
-    except InvalidSettings as error:
-        errors.add(f"connect.ca_config: {error.text}", "connect.ca_config")
 
 
 def _validate_names_of_certificate(auto_encrypt: AutoEncrypt, errors: ErrorCollector) -> None:

@@ -1,11 +1,7 @@
 """Control of the whole agent by its HTTP API (`model.agent.AgentControl`)."""
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 
-import msgspec
-
-from discovery.config.options import Options
-from discovery.local.services import LocalState
 from discovery.membership.pool import UnknownMember
 from discovery.model import methods
 from discovery.model.agent import MemberInfo, UserEvent
@@ -13,40 +9,22 @@ from discovery.model.errors import InvalidRequest
 from discovery.model.identifiers import fold, join_host_port
 from discovery.model.records import Coordinate
 from discovery.model.requests import EventFireRequest
-from discovery.telemetry import Logs
 
 from . import info
-from .events import UserEvents, create_event, encode_event
-from .gossip import GossipPools
-from .mode import AgentMode
+from .events import create_event, encode_event
+from .features import AgentContext
 from .pools import member_to_api
 from .settings import node_identity
-
-
-class AgentParts(msgspec.Struct):
-    """Parts of the running agent that its control uses. A reload replaces `options`."""
-
-    options: Options
-    node_id: str
-    logs: Logs
-    gossip: GossipPools
-    mode: AgentMode
-    local: LocalState
-    events: UserEvents
-    set_token: Callable[[str, str], None]
-    leave: Callable[[], Awaitable[None]]
-    wait_for_sync: Callable[[], Awaitable[None]]
-    reload: Callable[[], Awaitable[None]]
 
 
 class Control:
     """Implementation of `model.agent.AgentControl`."""
 
-    def __init__(self, parts: AgentParts) -> None:
-        self._parts = parts
-        options = parts.options
+    def __init__(self, agent: AgentContext) -> None:
+        self._agent = agent
+        options = agent.options
         self.node_name = options.node_name
-        self.node_id = parts.node_id
+        self.node_id = agent.node_id
         self.datacenter = options.datacenter
         self.advertise_address = options.advertise_addr
         self.server = options.server
@@ -55,7 +33,7 @@ class Control:
     # --- Configuration and state -------------------------------------------------------------------------------------
 
     def self_config(self) -> Mapping[str, object]:
-        options = self._parts.options
+        options = self._agent.options
         return {
             "Datacenter": self.datacenter,
             **({"PrimaryDatacenter": options.primary_datacenter} if options.http_config.has_newer_api else {}),
@@ -67,23 +45,23 @@ class Control:
         }
 
     def debug_config(self) -> Mapping[str, object]:
-        pools = {"SerfAdvertiseAddrLAN": self._parts.gossip.lan, "SerfAdvertiseAddrWAN": self._parts.gossip.wan}
+        pools = {"SerfAdvertiseAddrLAN": self._agent.gossip.lan, "SerfAdvertiseAddrWAN": self._agent.gossip.wan}
         members = {name: member_to_api(pool.local_member()) for name, pool in pools.items() if pool is not None}
         addresses = {name: f"tcp://{join_host_port(member.addr, member.port)}" for name, member in members.items()}
-        return {**info.debug_config(self._parts.options), **addresses}
+        return {**info.debug_config(self._agent.options), **addresses}
 
     def node_meta(self) -> Mapping[str, str]:
-        return node_identity(self._parts.options, self.node_id).meta
+        return node_identity(self._agent.options, self.node_id).meta
 
     def coordinate(self) -> Coordinate:
-        return self._parts.gossip.lan.coordinate()
+        return self._agent.gossip.lan.coordinate()
 
     def stats(self) -> Mapping[str, Mapping[str, str]]:
-        parts, gossip = self._parts, self._parts.gossip
+        agent, gossip = self._agent, self._agent.gossip
         sections: dict[str, Mapping[str, str]] = {
-            "agent": info.agent_section(parts.local),
+            "agent": info.agent_section(agent.local),
             "build": info.build_section(),
-            **parts.mode.stats(),
+            **agent.mode.stats(),
             "runtime": info.runtime_section(),
             "serf_lan": gossip.lan.stats(),
         }
@@ -92,34 +70,34 @@ class Control:
         return sections
 
     def set_token(self, slot: str, secret: str) -> None:
-        self._parts.set_token(slot, secret)
+        self._agent.set_token(slot, secret)
 
     async def wait_for_sync(self) -> None:
-        await self._parts.wait_for_sync()
+        await self._agent.syncer.wait_for_sync()
 
     async def reload(self) -> None:
-        await self._parts.reload()
+        await self._agent.reload()
 
     # --- Membership --------------------------------------------------------------------------------------------------
 
     def members(self, *, wan: bool) -> Sequence[MemberInfo] | None:
-        pool = self._parts.gossip.wan if wan else self._parts.gossip.lan
+        pool = self._agent.gossip.wan if wan else self._agent.gossip.lan
         return None if pool is None else [member_to_api(member) for member in pool.members()]
 
     def local_member(self) -> MemberInfo:
-        return member_to_api(self._parts.gossip.lan.local_member())
+        return member_to_api(self._agent.gossip.lan.local_member())
 
     async def join(self, address: str, *, wan: bool) -> None:
-        pool = self._parts.gossip.wan if wan else self._parts.gossip.lan
+        pool = self._agent.gossip.wan if wan else self._agent.gossip.lan
         if pool is None:
             raise InvalidRequest("Must be a server to join WAN cluster")
         await pool.join([address])
 
     async def leave(self) -> None:
-        await self._parts.leave()
+        await self._agent.leave()
 
     async def force_leave(self, node: str, *, prune: bool, wan: bool) -> None:
-        pool = self._parts.gossip.wan if wan else self._parts.gossip.lan
+        pool = self._agent.gossip.wan if wan else self._agent.gossip.lan
         if pool is None:
             raise InvalidRequest("This agent is not in the WAN pool. Send the request to a server.")
         # Gossip lists an agent that has changed the letter case of its name twice. Then the given spelling selects one.
@@ -135,16 +113,16 @@ class Control:
     async def fire_event(self, event: UserEvent, *, datacenter: str, token: str) -> UserEvent:
         created = create_event(event)
         request = EventFireRequest(datacenter=datacenter, token=token, name=created.name, payload=encode_event(created))
-        await self._parts.mode.delegate.call(methods.INTERNAL_EVENT_FIRE, request)
+        await self._agent.mode.delegate.call(methods.INTERNAL_EVENT_FIRE, request)
         return created
 
     def events(self) -> Sequence[UserEvent]:
-        return self._parts.events.events()
+        return self._agent.events.events()
 
     async def wait_for_event(self) -> None:
-        await self._parts.events.wait_for_event()
+        await self._agent.events.wait_for_event()
 
     # --- Logs --------------------------------------------------------------------------------------------------------
 
     def stream_logs(self, level: str, *, as_json: bool) -> AsyncIterator[str]:
-        return self._parts.logs.lines(level, as_json=as_json)
+        return self._agent.logs.lines(level, as_json=as_json)

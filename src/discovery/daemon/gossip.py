@@ -47,7 +47,7 @@ from .errors import opening
 from .events import EVENT_PREFIX, UserEvents
 from .mode import AgentMode
 from .pools import create_lan_pool, create_wan_pool, keyring_file
-from .retry_join import Goal, RetriesExhausted, stay_joined
+from .retry_join import FindAddresses, Goal, RetriesExhausted, resolve_cloud_entries, stay_joined
 
 _log = logging.getLogger(__name__)
 _limited_log = RateLimitedLog(_log)
@@ -87,6 +87,8 @@ class GossipPools:
         finish: Callable[[int], None],
     ) -> None:
         self._options = options
+        self.cloud_providers: dict[str, FindAddresses] = {}
+        """Lookups for the cloud entries of `retry_join`, by the name of the provider. A feature adds them."""
         self._data_dir = data_dir
         self._metrics = metrics
         self._rng = rng
@@ -203,7 +205,8 @@ class GossipPools:
     async def _stay_joined(
         self, cluster: str, pool: GossipPool, goal: Goal, addresses: Sequence[str], interval: float, max_attempts: int
     ) -> None:
-        async def join(addresses: Sequence[str]) -> int:
+        async def join(entries: Sequence[str]) -> int:
+            addresses = await resolve_cloud_entries(entries, self.cloud_providers, cluster)
             try:
                 return await pool.join(addresses)
             finally:

@@ -6,19 +6,20 @@ responds: that may be the agent itself, or another one that has no server either
 
 import asyncio
 import logging
-import os
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import NamedTuple
 
 from discovery.config.cloud_join import describe_entry, is_cloud_join, read_parameters
 from discovery.model.errors import DiscoveryError, RequestFailed
-from discovery.tasks import load_module
 from discovery.telemetry import fields
 
 _log = logging.getLogger(__name__)
 
 Join = Callable[[Sequence[str]], Awaitable[int]]
 """Function that joins addresses and returns how many were contacted. Raises `DiscoveryError` if none was."""
+
+FindAddresses = Callable[[Mapping[str, str]], Awaitable[list[str]]]
+"""Function that returns the addresses for the parameters of a cloud entry. Raises `DiscoveryError`."""
 
 _FIRST_PAUSE_SECONDS = 0.25
 
@@ -52,8 +53,7 @@ async def stay_joined(
 
     `cluster` is the name of the pool, LAN or WAN. `interval` is the longest pause between attempts, in seconds. `jitter` returns
     a factor around 1. `max_attempts` limits the failures in a row, 0 means no limit. It applies only until the goal is reached
-    for the first time: an outage of the servers must not stop their clients. Names and cloud entries among `addresses` are
-    looked up again for each attempt.
+    for the first time: an outage of the servers must not stop their clients.
     """
     while True:
         await _join_until_reached(join, addresses, goal, cluster, interval, max_attempts, jitter)
@@ -81,7 +81,7 @@ async def _join_until_reached(
     pause = min(interval, _FIRST_PAUSE_SECONDS)
     while True:
         try:
-            contacted = await join(await _resolve_cloud_entries(addresses, cluster))
+            contacted = await join(addresses)
             if goal.missing() and goal.is_alone():
                 raise RequestFailed(f"no other agent responded, {goal.missing()}")
         except DiscoveryError as error:
@@ -110,25 +110,23 @@ async def _join_until_reached(
             max_attempts = 0
 
 
-async def _resolve_cloud_entries(entries: Sequence[str], cluster: str) -> list[str]:
-    """Return the entries with each cloud entry replaced by its addresses. Raises `RequestFailed` if no address remains."""
+async def resolve_cloud_entries(entries: Sequence[str], providers: Mapping[str, FindAddresses], cluster: str) -> list[str]:
+    """Return the entries with each cloud entry replaced by its addresses. Raises `RequestFailed` if no address remains.
+
+    A failed lookup is only logged, because the other entries may work.
+    """
     addresses: list[str] = []
     for entry in entries:
-        addresses += await _look_up(entry, cluster) if is_cloud_join(entry) else [entry]
+        if not is_cloud_join(entry):
+            addresses.append(entry)
+        elif (parameters := read_parameters(entry))["provider"] in providers:
+            try:
+                found = await providers[parameters["provider"]](parameters)
+            except (DiscoveryError, ImportError, OSError) as error:
+                _log.warning("Cannot discover address", extra=fields(cluster=cluster, address=describe_entry(entry), error=error))
+            else:
+                _log.info("Discovered servers", extra=fields(cluster=cluster, servers=" ".join(found)))
+                addresses += found
     if not addresses:
         raise RequestFailed("No servers to join")
     return list(dict.fromkeys(addresses))
-
-
-async def _look_up(entry: str, cluster: str) -> list[str]:
-    """Return the addresses of a cloud entry. A failure is only logged, because the other entries may work."""
-    try:
-        await load_module("discovery.features.cloud_join.lookup")
-        from discovery.features.cloud_join.lookup import find_addresses
-
-        addresses = await find_addresses(read_parameters(entry), os.environ)
-    except (DiscoveryError, ImportError, OSError) as error:
-        _log.warning("Cannot discover address", extra=fields(cluster=cluster, address=describe_entry(entry), error=error))
-        return []
-    _log.info("Discovered servers", extra=fields(cluster=cluster, servers=" ".join(addresses)))
-    return addresses

@@ -5,12 +5,11 @@ import logging
 import random
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from discovery.acl.resolver import Identities
 from discovery.acl.settings import AccessOptions
 from discovery.config.options import Options
-from discovery.features.mesh.agent.bootstrap_entries import read_bootstrap_entries
+from discovery.features.mesh.configured_entries import read_bootstrap_entries
 from discovery.model.delegate import Delegate, DirectKeys, WatchedReply
 from discovery.model.feature import Schema
 from discovery.model.identifiers import join_host_port
@@ -20,7 +19,6 @@ from discovery.server.endpoints.datacenters import WanPool
 from discovery.server.replication.raft_node import Storage
 from discovery.server.request_limits import LimitedDelegate
 from discovery.server.server import Gossip, Server
-from discovery.tasks import BackgroundTasks, keep_running, load_module
 from discovery.telemetry import Metrics
 from discovery.transport.tls import Tls
 
@@ -28,9 +26,6 @@ from . import settings
 from .consul_servers import ConsulServerDetector
 from .errors import opening
 from .gossip import GossipPools
-
-if TYPE_CHECKING:
-    from discovery.features.etcd.state.backend import Backend
 
 
 class ServerMode:
@@ -58,8 +53,6 @@ class ServerMode:
     ) -> None:
         self._options = options
         self._gossip = gossip
-        self._metrics = metrics
-        self._tasks = BackgroundTasks()
         self._server = Server(
             schema,
             settings.server_options(options, node_id, directory, access),
@@ -94,6 +87,10 @@ class ServerMode:
         metrics.state_kv_entries.read = lambda: store.usage().keys
         metrics.members_servers.read = lambda: gossip.count_alive(servers=True)
         metrics.members_clients.read = lambda: gossip.count_alive(servers=False)
+
+    @property
+    def server(self) -> Server:
+        return self._server
 
     @property
     def delegate(self) -> Delegate:
@@ -137,12 +134,6 @@ class ServerMode:
         }
         return {"consul": consul, "raft": replica.stats()}
 
-    async def load_etcd(self, start_leaving: Callable[[], object]) -> "Backend":
-        """Return the backend of etcd's API. It calls `start_leaving` when a client removes this server."""
-        backend = await self._server.load_etcd()
-        backend.membership.start_leaving = start_leaving
-        return backend
-
     def reconfigure(self, options: Options) -> None:
         self._server.set_snapshot_policy(settings.snapshot_policy(options))
         self._server.duties.entry_bootstrap.reconfigure(read_bootstrap_entries(options))
@@ -155,21 +146,8 @@ class ServerMode:
         options = self._options
         with opening(f"RPC on {join_host_port(options.bind_addr, options.ports.server)}"):
             await self._server.start()
-        if options.backup.directory:
-            self._tasks.spawn(keep_running(self._run_backups))
-
-    async def _run_backups(self) -> None:
-        await load_module("discovery.features.backups.schedule")
-        from discovery.features.backups.schedule import BackupSchedule
-
-        options, server = self._options, self._server
-        owner = f"{options.datacenter}-{options.node_name}"
-        await BackupSchedule(
-            options.backup, owner, self._metrics, is_current=server.confirm_consistency, save=server.save_backup
-        ).run()
 
     async def stop(self) -> None:
-        await self._tasks.cancel_all()
         await self._consul_servers.stop()
         await self._server.finish_calls()
         await self._server.stop()

@@ -16,11 +16,12 @@ from discovery.config.log_subsystems import find_logger_name
 from discovery.config.options import Etcd, Options
 from discovery.dns.options import DnsOptions, SoaOptions
 from discovery.features.interim import encode_known
-from discovery.features.mesh.agent.bootstrap_entries import read_bootstrap_entries
 from discovery.features.mesh.ca.settings import to_api_names
+from discovery.features.mesh.configured_entries import read_bootstrap_entries
 from discovery.features.mesh.leader.connect_ca import AuthorityOptions
 from discovery.gossip.timing import LAN, LOCAL, WAN, Timing
 from discovery.http.options import HttpOptions
+from discovery.http.routes import is_blocked
 from discovery.local.checks.tls import TlsContexts as CheckContexts
 from discovery.local.diff import NodeIdentity
 from discovery.local.settings import Settings as LocalSettings
@@ -360,6 +361,18 @@ def local_settings(options: Options, check_tls: CheckContexts, tokens: TokenSlot
         sidecar_min_port=options.ports.sidecar_min_port,
         sidecar_max_port=options.ports.sidecar_max_port,
     )
+
+
+def find_remote_refusal(options: Options, route_path: str, subpath: str = "") -> str | None:
+    """Return the setting that forbids other agents what a request to this path does, or None.
+
+    An agent does not know where their requests came from, so they get only what every client of its own HTTP API gets.
+    """
+    if is_blocked(route_path, subpath, options.http_config.block_endpoints):
+        return "http_config.block_endpoints"
+    if options.http_config.allow_write_http_from:
+        return "http_config.allow_write_http_from"
+    return None if options.acl.is_denying_by_default() or options.has_open_http() else "ports.http or addresses.http"
 
 
 def service_specs(options: Options) -> list[ServiceSpec]:

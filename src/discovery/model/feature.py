@@ -10,6 +10,7 @@ A feature is a folder in `features/`. Its modules have the same names in every f
 | `rpc.py`      | `install(server)`: endpoints with rules, leader tasks     | by servers, if enabled, or with the first request |
 | `http.py`     | `ROUTES`, each with its access rule                       | with the first request below one of `paths`       |
 | `agent.py`    | `run(agent)`, an asynchronous context manager             | if enabled                                        |
+| `validation.py` | `validate(options, errors)`: checks of its configuration | if one of `validated_keys` is set                |
 | `commands.py` | commands of the program                                   | when called                                       |
 """
 
@@ -49,8 +50,10 @@ class Feature(NamedTuple):
 
     is_enabled: Callable[[Any], bool] | None = None
     """Tells from the agent's `Options` whether to run `agent.py`. It never affects the replicated state."""
-    validate: Callable[[Any], None] | None = None
-    """Checks the agent's `Options`. Raises `ConfigError`."""
+    starts_on_reload: bool = False
+    """Whether a reload can enable it. Its keys must be reloadable then."""
+    validated_keys: tuple[str, ...] = ()
+    """Prefixes of the configuration keys that its `validation.py` checks."""
 
     cli: Mapping[str, str] = {}
     """Synopsis of each command of the program, by name."""
@@ -63,6 +66,11 @@ class Feature(NamedTuple):
     @property
     def name(self) -> str:
         return self.package.rpartition(".")[2]
+
+    def describe_missing_library(self, error: ModuleNotFoundError) -> str:
+        """Return a message for the operator that says what to install."""
+        package = f"discovery[{self.extra}]" if self.extra else "discovery"
+        return f"the feature {self.name} lacks the module {error.name}, install it with: pip install '{package}'"
 
 
 class Schema:

@@ -12,18 +12,19 @@ from discovery.config.options import Etcd
 from discovery.config.tree import ConfigError
 from discovery.daemon.errors import StartFailed
 from discovery.daemon.settings import raft_options
-from discovery.features.etcd.directories import link_raft_directory
+from discovery.features import FEATURES
+from discovery.features.etcd.agent import link_raft_directory
 
 PRODUCTION = (Path(__file__).parent / "etcd.conf.yml").read_text()
 
 
 def load_block(settings: str, others: str = "") -> LoadedConfig:
-    return load(Sources(dev=True, fragments=(f"etcd {{ enabled = true\n{settings}\n}}", others)))
+    return load(FEATURES, Sources(dev=True, fragments=(f"etcd {{ enabled = true\n{settings}\n}}", others)))
 
 
 def load_file(folder: Path, text: str, *fragments: str) -> LoadedConfig:
     (folder / "etcd.conf").write_text(text)
-    return load(Sources(etcd_file=str(folder / "etcd.conf"), fragments=fragments))
+    return load(FEATURES, Sources(etcd_file=str(folder / "etcd.conf"), fragments=fragments))
 
 
 def test_default_urls_follow_client_addr_and_certificate() -> None:
@@ -67,7 +68,7 @@ def test_api_needs_a_server_with_the_extra(monkeypatch: pytest.MonkeyPatch) -> N
 
 
 def test_block_without_enabled_has_no_effect() -> None:
-    loaded = load(Sources(dev=True, fragments=('etcd { election_timeout = "3s" }',)))
+    loaded = load(FEATURES, Sources(dev=True, fragments=('etcd { election_timeout = "3s" }',)))
     assert (loaded.options.etcd, loaded.warnings) == (Etcd(), ("the etcd block has no effect without etcd.enabled = true",))
 
 

@@ -155,7 +155,7 @@ def _run(parsed: Arguments) -> int:
     """Run the agent and return its exit code."""
     try:
         sources = create_sources(parsed)
-        loaded = load(sources)
+        loaded = load(parsed.load_schema().features, sources)
     except ConfigError as error:
         return _print_error(str(error))
     # Importing the agent takes long, so configuration errors are reported first.

@@ -9,7 +9,6 @@ from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.config.load import Sources, load
 from discovery.config.tree import ConfigError
 from discovery.daemon.certificates import read_certificates
-from discovery.features.mesh.agent.bootstrap_entries import read_bootstrap_entries
 
 _FLAGS: Final = (
     Flag("config-format", FlagType.TEXT, "Format of all files, `hcl` or `json`, regardless of their extensions."),
@@ -24,9 +23,10 @@ def _run(parsed: Arguments) -> int:
     if not all(parsed.positional) or not (paths or etcd_file):
         return _print_error("Must specify at least one config file or directory")
     try:
-        loaded = load(Sources(paths=paths, etcd_file=etcd_file, format=parsed.text("config-format")))
+        loaded = load(
+            parsed.load_schema().features, Sources(paths=paths, etcd_file=etcd_file, format=parsed.text("config-format"))
+        )
         read_certificates(loaded)
-        read_bootstrap_entries(loaded.options)
     except ConfigError as error:
         return _print_error(f"Config validation failed: {error}")
     if not parsed.flag("quiet"):

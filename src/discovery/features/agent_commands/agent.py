@@ -3,20 +3,18 @@
 import asyncio
 import logging
 import time
-from collections.abc import Awaitable, Callable, Iterable
-from typing import Any, Final
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Final
 
 from discovery.acl.identity import is_refusal
-from discovery.acl.settings import TokenSlots
-from discovery.config.options import Options
+from discovery.daemon.features import AgentContext
+from discovery.daemon.settings import find_remote_refusal
 from discovery.features.agent_commands.schema import AGENT_COMMAND_REPORT, AGENT_COMMAND_TAKE, AGENT_COMMAND_WAIT, AGENT_COMMANDS
-from discovery.http.routes import is_blocked
-from discovery.model import methods
-from discovery.model.agent import CheckRun, LocalServices
+from discovery.model.agent import CheckRun
 from discovery.model.errors import DiscoveryError
 from discovery.model.requests import NodeSpecificRequest
-from discovery.model.server_members import ALIVE, Member, find_servers
-from discovery.tasks import BackgroundTasks
+from discovery.model.server_members import ALIVE, find_servers
 from discovery.telemetry import fields
 
 from . import schema as a
@@ -28,16 +26,11 @@ _MIN_PAUSE_SECONDS: Final = 0.05
 _MAX_PAUSE_SECONDS: Final = 3.0
 
 
-def find_remote_refusal(options: Options, route_path: str, subpath: str = "") -> str | None:
-    """Return the setting that forbids other agents what a request to this path does, or None.
-
-    An agent does not know where their requests came from, so they get only what every client of its own HTTP API gets.
-    """
-    if is_blocked(route_path, subpath, options.http_config.block_endpoints):
-        return "http_config.block_endpoints"
-    if options.http_config.allow_write_http_from:
-        return "http_config.allow_write_http_from"
-    return None if options.acl.is_denying_by_default() or options.has_open_http() else "ports.http or addresses.http"
+@asynccontextmanager
+async def run(agent: AgentContext) -> AsyncIterator[None]:
+    if not agent.is_standby:
+        agent.start_task(lambda: CommandReceiver(agent).run())
+    yield
 
 
 def _find_path(command: a.AgentCommand) -> tuple[str, str]:
@@ -50,29 +43,14 @@ def _find_path(command: a.AgentCommand) -> tuple[str, str]:
 
 
 class CommandReceiver:
-    """Waits for commands and executes them. `call` executes an RPC method, `members` returns the members of the LAN pool."""
+    """Waits for commands and executes them."""
 
-    def __init__(
-        self,
-        services: LocalServices,
-        call: Callable[[methods.Method[Any, Any], Any], Awaitable[Any]],
-        *,
-        options: Callable[[], Options],
-        tokens: TokenSlots,
-        members: Callable[[], Iterable[Member]],
-        wait_for_sync: Callable[[], Awaitable[None]],
-        tasks: BackgroundTasks,
-    ) -> None:
-        self._services = services
-        self._call = call
-        self._options = options
-        """Returns the current options, which a reload replaces."""
-        self._node = options().node_name
-        self._datacenter = options().datacenter
-        self._tokens = tokens
-        self._members = members
-        self._wait_for_sync = wait_for_sync
-        self._tasks = tasks
+    def __init__(self, agent: AgentContext) -> None:
+        self._agent = agent
+        self._services = agent.local
+        self._call = agent.mode.call_unmetered
+        self._node = agent.options.node_name
+        self._datacenter = agent.options.datacenter
         self._refused_index = a.NO_COMMANDS_INDEX
         """Index of the commands that the agent token was not allowed to take. They are not requested again."""
 
@@ -90,7 +68,7 @@ class CommandReceiver:
                 _log.debug("waiting for commands failed, will retry", extra=fields(retry_seconds=pause, error=error))
 
     def _has_capable_servers(self) -> bool:
-        servers = [server for server in find_servers(self._members(), self._datacenter) if server.status == ALIVE]
+        servers = [server for server in find_servers(self._agent.gossip.members(), self._datacenter) if server.status == ALIVE]
         return bool(servers) and all(AGENT_COMMANDS.name in server.features for server in servers)
 
     async def _receive(self) -> None:
@@ -113,25 +91,25 @@ class CommandReceiver:
     async def _take(self) -> None:
         # The time of the call counts towards the age, because the reply may have been delayed.
         started = time.monotonic()
-        reply = await self._call(AGENT_COMMAND_TAKE, a.TakeRequest(node=self._node, token=self._tokens.node_token))
+        reply = await self._call(AGENT_COMMAND_TAKE, a.TakeRequest(node=self._node, token=self._agent.tokens.node_token))
         for taken in reply.commands:
-            self._tasks.spawn(self._execute_and_report(taken.stored, started + taken.remaining_seconds))
+            self._agent.tasks.spawn(self._execute_and_report(taken.stored, started + taken.remaining_seconds))
 
     async def _execute_and_report(self, stored: a.StoredCommand, deadline: float) -> None:
         try:
             if time.monotonic() >= deadline:
                 raise DiscoveryError("The command reached its agent too late and was not executed. Try again.", status=504)
             a.validate_command(stored.command)
-            if setting := find_remote_refusal(self._options(), *_find_path(stored.command)):
+            if setting := find_remote_refusal(self._agent.options, *_find_path(stored.command)):
                 raise DiscoveryError(f"The agent takes no such command from others, because of its {setting}.", status=403)
             self._require_owner(stored)
             result = a.CommandResult(check=await self._execute(stored.command))
-            await self._wait_for_sync()
+            await self._agent.syncer.wait_for_sync()
         except DiscoveryError as error:
             result = a.CommandResult(error=error.text, status=error.status)
         except OSError as error:
             result = a.CommandResult(error=f"The agent cannot store the change: {error}", status=500)
-        report = a.ReportRequest(node=self._node, token=self._tokens.node_token, id=stored.id, result=result)
+        report = a.ReportRequest(node=self._node, token=self._agent.tokens.node_token, id=stored.id, result=result)
         try:
             await self._call(AGENT_COMMAND_REPORT, report)
         except DiscoveryError as error:

@@ -6,4 +6,6 @@ from discovery.model.feature import Feature
 
 FEATURE: Final = Feature(
     package=__name__,
+    is_enabled=lambda options: any("=" in entry for entry in (*options.retry_join, *options.retry_join_wan)),
+    extra="cloud",
 )

@@ -8,6 +8,8 @@ from . import schema
 
 FEATURE: Final = Feature(
     package=__name__,
+    is_enabled=lambda options: options.server and options.etcd.enabled,
+    extra="etcd",
     commands=(schema.Etcd,),
     methods=(schema.ETCD_WRITE, schema.ETCD_LEASES, schema.ETCD_MEMBER),
     capabilities=(schema.ETCD,),

@@ -1,34 +1,82 @@
-"""Start of etcd's API. Imported only if it is enabled."""
+"""Start of etcd's API, and the directories of a server that was configured like a member of etcd."""
 
 import logging
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
+from pathlib import Path
 
 from discovery.config.options import Options
 from discovery.daemon import open_files, settings
 from discovery.daemon.certificates import rpc_options
-from discovery.daemon.errors import opening
+from discovery.daemon.errors import StartFailed, opening
+from discovery.daemon.features import AgentContext
 from discovery.model.identifiers import expand_wildcard
 from discovery.model.urls import Url, parse_url
-from discovery.telemetry import Metrics, fields
+from discovery.storage.files import LOG_FILE, fsync_dir
+from discovery.storage.log import LogStore
+from discovery.telemetry import fields
 from discovery.transport.listeners.options import Listener
 
+from .api.monitoring.raft import RaftMeasurements
 from .api.options import EtcdOptions
 from .api.server import EtcdServer
-from .state.backend import Backend
 
 _log = logging.getLogger(__name__)
 
 
+def check_directories(options: Options) -> None:
+    """Raise `StartFailed` if etcd itself has written to the directories. A start would look like the loss of all keys."""
+    for directory, pattern in (
+        (options.data_dir, "member/snap"),
+        (options.data_dir, "member/wal"),
+        (options.etcd.wal_dir, "*.wal"),
+    ):
+        with opening(directory):
+            found = next(Path(directory).glob(pattern), None) if directory else None
+        if found:
+            raise StartFailed(
+                f"{directory} belongs to an etcd server (it contains {found}) and was left unchanged. Use an empty directory, "
+                'and copy the keys from the running etcd with "etcdctl make-mirror" (see docs/etcd.md)'
+            )
+
+
+def link_raft_directory(link: Path, wal_dir: Path) -> None:
+    """Make `link` point to `wal_dir`, so that tools find the log through the data directory. Raises `StartFailed`."""
+    with opening(f"etcd.wal_dir {wal_dir}"):
+        if link.resolve() == wal_dir.resolve():
+            if link.is_symlink() and not (wal_dir / LOG_FILE).exists():
+                raise StartFailed(
+                    f"the log is missing in {wal_dir}. Mount its disk, or empty {link.parent} to start without data"
+                )
+        elif link.is_symlink() or link.exists():
+            raise StartFailed(f"etcd.wal_dir is {wal_dir}, but the log is in {link.resolve()}. Move its files, and remove {link}")
+        else:
+            # Create the log first. If this start fails, the next one would take a link without a log for a missing disk.
+            LogStore(wal_dir / LOG_FILE).close()
+            link.symlink_to(wal_dir.resolve())
+            fsync_dir(link.parent)
+
+
+def prepare(agent: AgentContext) -> None:
+    options = agent.options
+    agent.metrics.raft_observer = RaftMeasurements(settings.raft_options(options).timings().heartbeat_interval)
+    if options.etcd.wal_dir and not options.dev_mode:
+        link_raft_directory(Path(options.data_dir) / "raft", Path(options.etcd.wal_dir))
+
+
 @asynccontextmanager
-async def serve_etcd(options: Options, backend: Backend, tls: settings.GetTlsContext, metrics: Metrics) -> AsyncIterator[None]:
-    """Serve the API on all configured URLs. `tls` returns the context of each new connection. Raises `StartFailed`."""
-    server = EtcdServer(backend, _etcd_options(options), metrics)
+async def run(agent: AgentContext) -> AsyncIterator[None]:
+    """Serve the API on all configured URLs. Raises `StartFailed`."""
+    assert agent.server is not None
+    options = agent.options
+    backend = await agent.server.load_etcd()
+    backend.membership.start_leaving = agent.start_leaving
+    server = EtcdServer(backend, _etcd_options(options), agent.metrics)
     etcd, timeout = options.etcd, options.limits.https_handshake_timeout
     try:
         for texts, listen in ((etcd.listen_client_urls, server.listen), (etcd.listen_metrics_urls, server.listen_for_monitoring)):
             for url in _list_bound_urls(texts):
-                context = tls if url.has_tls else None
+                context = agent.certificates.etcd if url.has_tls else None
                 with opening(f"etcd's API on {url}"):
                     await listen(Listener(host=url.host, port=url.port, tls_context=context, handshake_timeout=timeout))
         _log.info("serving etcd's API", extra=fields(urls=",".join(options.etcd.listen_client_urls)))

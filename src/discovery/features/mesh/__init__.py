@@ -8,6 +8,9 @@ from . import schema
 
 FEATURE: Final = Feature(
     package=__name__,
+    is_enabled=lambda o: o.ports.grpc > 0 or o.ports.grpc_tls > 0 or o.auto_encrypt.tls or o.auto_encrypt.allow_tls,
+    validated_keys=("connect.ca_", "config_entries.bootstrap"),
+    extra="mesh",
     commands=(schema.ConfigEntryChange, schema.IntentionChange, schema.CaChange, schema.CaSerial, schema.ReplicationStart),
     methods=(
         schema.CONFIG_ENTRY_APPLY,

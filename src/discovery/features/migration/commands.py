@@ -39,7 +39,7 @@ def _migrate_consul(args: Arguments) -> None:
 
 def _check_and_run(args: Arguments) -> None:
     print_step(1, "Check the configuration and Consul's data")
-    loaded = load(agent.create_sources(args))
+    loaded = load(args.load_schema().features, agent.create_sources(args))
     for warning in loaded.warnings:
         print_detail(f"Warning: {warning}")
     with error_context("cannot read from Consul. Check -http-addr, and with ACLs pass a management token"):

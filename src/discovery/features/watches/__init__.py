@@ -6,4 +6,7 @@ from discovery.model.feature import Feature
 
 FEATURE: Final = Feature(
     package=__name__,
+    is_enabled=lambda options: bool(options.watches),
+    starts_on_reload=True,
+    validated_keys=("watches",),
 )

@@ -5,7 +5,6 @@ import os
 from collections.abc import Sequence
 from typing import Final
 
-from discovery.config.watches import HttpHandler
 from discovery.local.checks.http import SESSION_MODULE, HttpClient, HttpProbe
 from discovery.local.checks.program import run_program
 from discovery.local.checks.tls import TlsContexts
@@ -13,6 +12,8 @@ from discovery.model.definitions import CheckSpec
 from discovery.model.records import PASSING
 from discovery.model.watches import INDEX_VARIABLE
 from discovery.tasks import load_module
+
+from .validation import HttpHandler
 
 _OUTPUT_BYTES: Final = 4096
 

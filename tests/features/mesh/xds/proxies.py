@@ -15,7 +15,7 @@ from typing import Any
 import grpc
 from envoy.service.discovery.v3.discovery_pb2 import DeltaDiscoveryRequest, DeltaDiscoveryResponse
 
-from discovery.features.mesh.agent.xds import XDS_PATH
+from discovery.features.mesh.agent import XDS_PATH
 from tests.cluster.agents import HTTP_PORT, TIMEOUT_SECONDS, Agent, until
 from tests.transport.peers import find
 

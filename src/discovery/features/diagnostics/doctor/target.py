@@ -14,7 +14,6 @@ from discovery.config.addresses import UNIX_PREFIX, is_unspecified
 from discovery.config.load import LoadedConfig, load
 from discovery.config.options import Options
 from discovery.config.tree import ConfigError
-from discovery.features.mesh.agent.bootstrap_entries import read_bootstrap_entries
 from discovery.model.duration import Duration
 from discovery.model.identifiers import join_host_port
 from discovery.model.redaction import Redactor
@@ -54,8 +53,7 @@ class Target:
 
     def _load_config(self, args: Arguments) -> None:
         try:
-            self.config = load(agent.create_sources(args))
-            read_bootstrap_entries(self.config.options)
+            self.config = load(args.load_schema().features, agent.create_sources(args))
         except ConfigError as error:
             self.config_error = error
 

@@ -1,1 +1,61 @@
-"""Parts of the mesh that run on every agent."""
+"""Parts of the mesh that run on every agent: the entry point of xDS, and `auto_encrypt`."""
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from discovery.daemon.features import AgentContext
+from discovery.features.mesh import FEATURE
+from discovery.features.mesh.http.leaf_certificates import create_leaf_certificates
+from discovery.model.server_members import ALIVE, find_servers
+from discovery.tasks import load_module
+from discovery.transport.grpc.streams import GrpcError, Status, Stream
+
+from .auto_encrypt import CertificateRequester, trust_issued_certificates
+
+if TYPE_CHECKING:
+    from discovery.features.mesh.xds.queries import SharedQueries
+
+XDS_PATH: Final = "/envoy.service.discovery.v3.AggregatedDiscoveryService/DeltaAggregatedResources"
+
+
+@asynccontextmanager
+async def run(agent: AgentContext) -> AsyncIterator[None]:
+    options = agent.options
+    leaves = agent.http.api.share(create_leaf_certificates)
+    queries: SharedQueries = {}
+
+    async def serve_xds(stream: Stream) -> None:
+        try:
+            xds = await load_module(f"{FEATURE.package}.xds.server")
+        except ModuleNotFoundError as error:
+            raise GrpcError(Status.UNIMPLEMENTED, FEATURE.describe_missing_library(error)) from None
+        await xds.XdsServer(
+            caller=xds.Caller(agent.delegate, leaves, options.datacenter, options.node_name),
+            local=agent.local,
+            identities=agent.mode.identities,
+            access=agent.access,
+            dns_domain=options.domain.strip("."),
+            queries=queries,
+        ).serve(stream)
+
+    agent.add_grpc_handler(XDS_PATH, serve_xds)
+    if options.auto_encrypt.allow_tls:
+        agent.start_task(partial(trust_issued_certificates, agent.delegate, agent.certificates))
+    if options.auto_encrypt.tls and not options.tls.internal_rpc.cert_file:
+        requester = CertificateRequester(
+            options,
+            agent.certificates,
+            agent.delegate,
+            list_servers=lambda: [
+                server.rpc_address
+                for server in find_servers(agent.gossip.members(), options.datacenter)
+                if server.status == ALIVE
+            ],
+            token=lambda: agent.tokens.agent or agent.tokens.default,
+            on_issued=lambda: agent.syncer.request_full_sync(stagger=False),
+            rng=agent.rng,
+        )
+        agent.start_task(requester.run)
+    yield

@@ -21,6 +21,7 @@ from discovery.features.mesh.schema import AUTO_ENCRYPT_SIGN, CONNECT_CA_ROOTS, 
 from discovery.model.delegate import Delegate
 from discovery.model.errors import DiscoveryError, NoServers
 from discovery.model.requests import DCSpecificRequest
+from discovery.tasks import load_module
 from discovery.telemetry import fields
 from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.client import NoReply, RpcError
@@ -36,11 +37,6 @@ _SEARCH_SECONDS: Final = 0.1
 _RETRY_SECONDS: Final = (1.0, 5.0)
 """Range of the random time between two attempts."""
 _MAX_WAIT_SECONDS: Final = 600.0
-
-
-def needs_certificate(options: Options) -> bool:
-    """Return whether a client agent requests its certificate from a server."""
-    return options.auto_encrypt.tls and not options.tls.internal_rpc.cert_file
 
 
 class CertificateRequester:
@@ -100,7 +96,8 @@ class CertificateRequester:
         uri = agent_uri(_UNKNOWN_TRUST_DOMAIN, options.datacenter, options.node_name)
         names = ("localhost", *options.auto_encrypt.dns_san)
         addresses = ("127.0.0.1", "::1", *options.auto_encrypt.ip_san)
-        csr, key = await asyncio.to_thread(_create_signing_request, uri, names, addresses)
+        x509 = await load_module("discovery.features.mesh.ca.certificates")
+        csr, key = await asyncio.to_thread(x509.create_signing_request, uri, names, addresses)
         request = CaSignRequest(datacenter=options.datacenter, token=self._token(), csr=csr)
         reply = await call_without_certificate(
             self._dialer, self._rng.choice(servers), AUTO_ENCRYPT_SIGN, request, timeout=_CALL_TIMEOUT_SECONDS
@@ -140,9 +137,3 @@ async def trust_issued_certificates(delegate: Delegate, certificates: Certificat
             continue
         certificates.trust("".join(root.root_cert for root in reply.roots or ()))
         index = reply.index
-
-
-def _create_signing_request(uri: str, names: tuple[str, ...], addresses: tuple[str, ...]) -> tuple[str, str]:
-    from discovery.features.mesh.ca import certificates
-
-    return certificates.create_signing_request(uri, names, addresses)

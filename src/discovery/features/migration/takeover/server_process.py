@@ -73,7 +73,7 @@ def main(arguments: Sequence[str]) -> int:
     from discovery.daemon.run import run_agent
 
     sources = create_sources(parse(CommandHelp("agent [options]"), FLAGS, arguments))
-    loaded = load(sources)
+    loaded = load(load_schema().features, sources)
     print(LOADED_LINE, flush=True)
     message = sys.stdin.buffer.read()
     if not message:

@@ -2,46 +2,55 @@
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from urllib.parse import urlencode
 
-from discovery.config.options import Options
-from discovery.config.watches import HttpHandler, Watch, read_watches
+from discovery.daemon.features import AgentContext
 from discovery.model.errors import DiscoveryError, RequestFailed
 from discovery.model.watches import WatchProgress, WatchQuery
 from discovery.tasks import BackgroundTasks, keep_running
 from discovery.telemetry import fields
 
 from .handlers import HandlerFailed, HttpSender, run_script
+from .validation import HttpHandler, Watch, read_watches
 
 _log = logging.getLogger(__name__)
 
-ReadApi = Callable[[str, str], Awaitable[tuple[int, int, bytes]]]
-"""Function that returns status, index and body of the response to a path and a query string."""
+
+@asynccontextmanager
+async def run(agent: AgentContext) -> AsyncIterator[None]:
+    runner = WatchRunner(agent)
+    agent.on_reload(runner.reloaded.set)
+    agent.start_task(runner.run)
+    yield
 
 
 class WatchRunner:
     """All watches of an agent."""
 
-    def __init__(self, read_api: ReadApi) -> None:
-        self._read_api = read_api
+    def __init__(self, agent: AgentContext) -> None:
+        self._agent = agent
         self._http = HttpSender()
         self._watches = BackgroundTasks()
         self._handlers = BackgroundTasks()
         self._handled: dict[asyncio.Task[None], Watch] = {}
         """Watch of each running handler."""
+        self.reloaded = asyncio.Event()
 
-    async def configure(self, options: Options) -> None:
-        """Replace all watches by those in the validated `options`. Running handlers continue."""
-        await self._watches.cancel_all()
-        for watch in read_watches(options):
-            self._watches.spawn(keep_running(self._run, watch))
-
-    async def stop(self) -> None:
-        """End all watches, and kill the running handlers."""
-        await self._watches.cancel_all()
-        await self._handlers.cancel_all()
-        await self._http.close()
+    async def run(self) -> None:
+        """Run the configured watches. A reload replaces all of them, and their handlers continue. Cancellation kills those."""
+        try:
+            while True:
+                self.reloaded.clear()
+                for watch in read_watches(self._agent.options):
+                    self._watches.spawn(keep_running(self._run, watch))
+                await self.reloaded.wait()
+                await self._watches.cancel_all()
+        finally:
+            await self._watches.cancel_all()
+            await self._handlers.cancel_all()
+            await self._http.close()
 
     async def _run(self, watch: Watch) -> None:
         # A handler from before a reload must not overwrite the work of a later one.
@@ -64,7 +73,7 @@ class WatchRunner:
 
     async def _query(self, query: WatchQuery, progress: WatchProgress) -> tuple[int, str | None]:
         """Wait for the next response. Return its index, and its result if that has changed."""
-        status, index, body = await self._read_api(query.path, urlencode(progress.params, doseq=True))
+        status, index, body = await self._agent.http.read(query.path, urlencode(progress.params, doseq=True))
         if status not in query.statuses:
             raise RequestFailed(f"status {status}: {body.decode(errors='replace')}")
         return index, await asyncio.to_thread(progress.record_response, status, index, body)

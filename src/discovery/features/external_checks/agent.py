@@ -3,25 +3,20 @@
 import asyncio
 import logging
 import math
-import random
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import AsyncIterator, Iterable
+from contextlib import asynccontextmanager
 from typing import Any, Final
 
-from discovery.acl.settings import TokenSlots
-from discovery.config.options import Options
+from discovery.daemon.features import AgentContext
 from discovery.local.checks.open_connection import address_rule
-from discovery.local.checks.result import Probe
 from discovery.model import methods
 from discovery.model import requests as r
-from discovery.model.definitions import CheckSpec
-from discovery.model.delegate import Delegate
 from discovery.model.duration import Duration
 from discovery.model.errors import DiscoveryError
 from discovery.model.records import ANY, EXTERNAL_NODE_META, PASSING
-from discovery.model.server_members import Member
 from discovery.tasks import BackgroundTasks, Pauses, keep_running
-from discovery.telemetry import Metrics, fields
+from discovery.telemetry import fields
 
 from .assignment import CheckKey, choose_agent, find_agents
 from .local_addresses import LocalAddresses
@@ -41,31 +36,26 @@ _ESM_SERVICE: Final = "consul-esm"
 _CONFLICT: Final = "index is stale"
 
 
+@asynccontextmanager
+async def run(agent: AgentContext) -> AsyncIterator[None]:
+    if not agent.is_standby:
+        agent.start_task(lambda: ExternalMonitor(agent).run())
+    yield
+
+
 class ExternalMonitor:
     """Watches the external nodes, runs the checks that belong to this agent, and writes their results to the catalog."""
 
-    def __init__(
-        self,
-        options: Callable[[], Options],
-        delegate: Delegate,
-        *,
-        tokens: TokenSlots,
-        allowed_networks: Iterable[str],
-        members: Callable[[], Iterable[Member]],
-        create_probe: Callable[[CheckSpec], Probe],
-        metrics: Metrics,
-        rng: random.Random,
-    ) -> None:
-        self._options = options
-        """Returns the current options, which a reload replaces."""
-        self._node_name = options().node_name
-        self._datacenter = options().datacenter
-        self._delegate = delegate
-        self._tokens = tokens
-        self._local_addresses = LocalAddresses((options().advertise_addr, options().advertise_addr_wan), allowed_networks)
-        self._members = members
-        self._create_probe = create_probe
-        self._rng = rng
+    def __init__(self, agent: AgentContext) -> None:
+        options = agent.options
+        self._agent = agent
+        self._node_name = options.node_name
+        self._datacenter = options.datacenter
+        self._delegate = agent.delegate
+        self._tokens = agent.tokens
+        self._local_addresses = LocalAddresses(
+            (options.advertise_addr, options.advertise_addr_wan), options.external_checks_allow_local
+        )
         self._tasks = BackgroundTasks()
         self._agents: frozenset[str] = frozenset()
         self._targets: dict[CheckKey, Target] = {}
@@ -74,7 +64,7 @@ class ExternalMonitor:
         self._running: dict[CheckKey, RunningCheck] = {}
         self._has_esm = False
         self._warned_at: dict[str, float] = {}
-        metrics.external_checks_running.read = lambda: float(len(self._running))
+        agent.metrics.external_checks_running.read = lambda: float(len(self._running))
 
     async def run(self) -> None:
         """Run until the task is cancelled."""
@@ -119,7 +109,7 @@ class ExternalMonitor:
         if await self._detect_esm():
             return checks.index, {}
         nodes = await self._delegate.call(methods.CATALOG_LIST_NODES, r.DCSpecificRequest(**options))
-        is_anonymous = self._options().acl.enabled and not self._tokens.node_token
+        is_anonymous = self._agent.options.acl.enabled and not self._tokens.node_token
         if checks.results_filtered_by_acls or nodes.results_filtered_by_acls or (is_anonymous and not nodes.nodes):
             self._warn(
                 "external checks may be hidden from this agent, give acl.tokens.agent write access to their nodes and services"
@@ -143,7 +133,7 @@ class ExternalMonitor:
     async def _assign_forever(self) -> None:
         assigned = None
         while True:
-            agents = find_agents(self._members())
+            agents = find_agents(self._agent.gossip.members())
             if agents != self._agents:
                 self._agents, self._owners, assigned = agents, {}, None
             if assigned is not self._targets:
@@ -172,13 +162,13 @@ class ExternalMonitor:
                 return
             self._running.pop(key).stop()
         try:
-            probe = PingProbe(target.ping_host) if target.ping_host else self._create_probe(target.spec)
+            probe = PingProbe(target.ping_host) if target.ping_host else self._agent.local.create_probe(target.spec)
         except PermissionError:
             self._warn("external nodes cannot be pinged, add the group of the agent to net.ipv4.ping_group_range")
         except (DiscoveryError, OSError, ValueError) as error:
             self._warn("external check cannot start, will retry", node=key[0], check=key[1], error=error)
         else:
-            self._running[key] = RunningCheck(target, probe, self._rng, self._tasks.spawn)
+            self._running[key] = RunningCheck(target, probe, self._agent.rng, self._tasks.spawn)
 
     # --- Catalog writes ----------------------------------------------------------------------------------------------
 
@@ -199,7 +189,7 @@ class ExternalMonitor:
                     self._warn("result of an external check not stored, will retry", node=key[0], check=key[1], error=error)
 
     async def _write(self, running: RunningCheck) -> None:
-        options, check = self._options(), running.target.check
+        options, check = self._agent.options, running.target.check
         ops = running.build_transaction(
             output_interval_seconds=options.check_update_interval, discard_output=options.discard_check_output
         )

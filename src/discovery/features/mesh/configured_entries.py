@@ -12,9 +12,10 @@ def read_bootstrap_entries(options: Options) -> tuple[ConfigEntryRequest, ...]:
     """Return a request for each entry, which creates it unless it exists. Raises `ConfigError`."""
     if not options.config_entries.bootstrap:
         return ()
-    from discovery.features.mesh.entries.rules import normalize_config_entry
-    from discovery.features.mesh.http.entry_body import decode_entry
     from discovery.http.request.json_body import DecodeError
+
+    from .entries.rules import normalize_config_entry
+    from .http.entry_body import decode_entry
 
     requests = []
     for number, document in enumerate(options.config_entries.bootstrap):

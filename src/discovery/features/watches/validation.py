@@ -10,10 +10,10 @@ from urllib.parse import urlsplit
 
 import msgspec
 
+from discovery.config.error_collector import ErrorCollector
+from discovery.config.options import Options
 from discovery.model.duration import Duration, InvalidDuration
 from discovery.model.watches import WatchQuery, build_query
-
-from .options import Options
 
 _COMMON_KEYS: Final = frozenset({"type", "datacenter", "token", "handler_type", "handler", "args", "http_handler_config"})
 
@@ -58,6 +58,13 @@ class _Block(msgspec.Struct, frozen=True):
     tag: str | tuple[str, ...] = ()
     passingonly: bool = False
     stale: bool = False
+
+
+def validate(options: Options, errors: ErrorCollector) -> None:
+    try:
+        read_watches(options)
+    except ValueError as error:
+        errors.add(str(error), "watches")
 
 
 def read_watches(options: Options) -> list[Watch]:

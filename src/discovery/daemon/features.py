@@ -1,0 +1,134 @@
+"""What the agent offers to its features, and the loop that starts them.
+
+If a feature `is_enabled`, the agent imports its module `agent.py` and calls these functions of it, in this order:
+
+| function                     | required | called                                                                       |
+|------------------------------|----------|------------------------------------------------------------------------------|
+| `check_directories(options)` | no       | before anything is written to the data directory, never in development mode  |
+| `prepare(agent)`             | no       | before the Raft log is opened; only `options` and `metrics` exist            |
+| `run(agent)`                 | yes      | before the gRPC and HTTP listeners open; an asynchronous context manager     |
+
+Each may raise `StartFailed`.
+"""
+
+import random
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from contextlib import AsyncExitStack, contextmanager
+from types import ModuleType
+from typing import Protocol
+
+from discovery.acl.settings import AccessOptions, TokenSlots
+from discovery.config.options import Options
+from discovery.http.server import HttpServer
+from discovery.local.services import LocalState
+from discovery.local.sync import Syncer
+from discovery.model.delegate import Delegate
+from discovery.model.feature import Feature
+from discovery.server.server import Server
+from discovery.tasks import BackgroundTasks, load_module
+from discovery.telemetry import Logs, Metrics
+from discovery.transport.grpc.streams import StreamHandler
+
+from .certificates import Certificates
+from .errors import StartFailed
+from .events import UserEvents
+from .gossip import GossipPools
+from .mode import AgentMode
+
+
+class AgentContext(Protocol):
+    """Parts of the running agent that its features and its HTTP API may use."""
+
+    options: Options
+    """A reload replaces them, also the values that take effect only after a restart."""
+    node_id: str
+    is_standby: bool
+    """Whether a Consul agent still owns the node. Then this one must neither run checks nor change services."""
+    delegate: Delegate
+    """Executes RPC methods for the agent itself."""
+    server: Server | None
+    """None on a client agent."""
+    mode: AgentMode
+    gossip: GossipPools
+    local: LocalState
+    syncer: Syncer
+    events: UserEvents
+    http: HttpServer
+    certificates: Certificates
+    tokens: TokenSlots
+    access: AccessOptions
+    logs: Logs
+    metrics: Metrics
+    rng: random.Random
+    tasks: BackgroundTasks
+    """Tasks that are cancelled before any part of the agent stops."""
+
+    def start_task(self, work: Callable[[], Awaitable[object]]) -> None:
+        """Add a task to `tasks` that runs `work` once the listeners are open, and again if it fails."""
+
+    def on_reload(self, callback: Callable[[], object]) -> None:
+        """Call `callback` whenever a reload has replaced `options`."""
+
+    def add_grpc_handler(self, path: str, handler: StreamHandler) -> None:
+        """Serve a method on the gRPC ports."""
+
+    def set_token(self, slot: str, secret: str) -> None:
+        """Replace a token of this agent. Raises `DiscoveryError`."""
+
+    async def reload(self) -> None:
+        """Read the configuration again. Raises `RequestFailed`."""
+
+    async def leave(self) -> None:
+        """Leave the cluster gracefully, and end the process."""
+
+    def start_leaving(self) -> None:
+        """Call `leave` in a task."""
+
+
+class EnabledFeatures:
+    """The features that run in an agent. All methods raise `StartFailed`."""
+
+    def __init__(self, features: Iterable[Feature]) -> None:
+        self._disabled = list(features)
+        self._loaded: list[tuple[Feature, ModuleType]] = []
+        """Features that are enabled, but do not run yet."""
+        self._running = AsyncExitStack()
+
+    async def load(self, options: Options, *, is_reload: bool = False) -> None:
+        """Import the features that `options` enable."""
+        for feature in list(self._disabled):
+            if feature.is_enabled and feature.is_enabled(options) and (feature.starts_on_reload or not is_reload):
+                with _explaining_missing_library(feature):
+                    module = await load_module(f"{feature.package}.agent")
+                # Another reload may have enabled it meanwhile.
+                if feature in self._disabled:
+                    self._disabled.remove(feature)
+                    self._loaded.append((feature, module))
+
+    def check_directories(self, options: Options) -> None:
+        for _, module in self._loaded:
+            if hasattr(module, "check_directories"):
+                module.check_directories(options)
+
+    def prepare(self, agent: AgentContext) -> None:
+        for _, module in self._loaded:
+            if hasattr(module, "prepare"):
+                module.prepare(agent)
+
+    async def start(self, agent: AgentContext) -> None:
+        """Run the loaded features, until `stop`."""
+        while self._loaded:
+            feature, module = self._loaded.pop(0)
+            with _explaining_missing_library(feature):
+                await self._running.enter_async_context(module.run(agent))
+
+    async def stop(self) -> None:
+        await self._running.aclose()
+
+
+@contextmanager
+def _explaining_missing_library(feature: Feature) -> Iterator[None]:
+    try:
+        yield
+    except ModuleNotFoundError as error:
+        raise StartFailed(feature.describe_missing_library(error)) from None
