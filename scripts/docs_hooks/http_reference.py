@@ -6,8 +6,9 @@ from collections import defaultdict
 from collections.abc import Iterator
 from typing import Any
 
+from discovery.__main__ import load_schema
 from discovery.http.openapi.document import build_document
-from discovery.http.routes import documented_routes
+from discovery.http.router import list_routes
 
 JsonObject = dict[str, Any]
 
@@ -18,7 +19,7 @@ _MARKUP_OR_CODE = re.compile(r"(`+.*?`+)|[<|*]")
 def on_page_markdown(markdown: str, **_context: object) -> str:
     if _PLACEHOLDER not in markdown:
         return markdown
-    return markdown.replace(_PLACEHOLDER, "\n".join(_format_document(build_document(documented_routes()))))
+    return markdown.replace(_PLACEHOLDER, "\n".join(_format_document(build_document(list_routes(load_schema())))))
 
 
 def _format_document(document: JsonObject) -> Iterator[str]:

@@ -15,8 +15,9 @@ from hypothesis import strategies as st
 from schemathesis import GenerationMode
 from schemathesis.core.result import Ok
 
+from discovery.__main__ import load_schema
 from discovery.http.openapi.document import build_document
-from discovery.http.routes import documented_routes
+from discovery.http.router import list_routes
 from tests.cluster.agents import Agent
 
 EXAMPLES: Final = 20
@@ -35,7 +36,7 @@ NETWORK_FIELDS: Final = ("HTTP", "TCP", "UDP", "GRPC", "H2PING", "OSService", "A
 CLUSTER_ERRORS: Final = ("No path to datacenter", "Failed to reload: ")
 """Starts of the errors whose cause may be the state of the cluster or of the agent."""
 
-DOCUMENT: Final[Any] = build_document(documented_routes())
+DOCUMENT: Final[Any] = build_document(list_routes(load_schema()))
 
 
 def operations() -> list[Any]:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from discovery.http.routes import ROUTES
+from tests.http.conftest import ROUTES
 
 from .agents import Agent, until
 

@@ -8,9 +8,10 @@ from pathlib import Path
 
 import pytest
 
+from discovery.__main__ import load_schema
 from discovery.config import schema
 from discovery.http.openapi.document import build_document
-from discovery.http.routes import documented_routes
+from discovery.http.router import list_routes
 
 from .pages import DOCS, ROOT
 
@@ -52,7 +53,7 @@ def test_configuration_reference_shows_type_default_and_reload(site: Path) -> No
 
 def test_http_reference_lists_every_operation(site: Path) -> None:
     headings = set(re.findall(r"<h3[^>]*><code>(.*?)</code>", (site / "http-reference.html").read_text()))
-    paths = build_document(documented_routes())["paths"]
+    paths = build_document(list_routes(load_schema()))["paths"]
     assert {f"{method.upper()} {path}" for path, methods in paths.items() for method in methods} - headings == set()
 
 

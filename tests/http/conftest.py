@@ -10,12 +10,17 @@ import msgspec
 import pytest
 import uvloop
 
+from discovery.__main__ import load_schema
 from discovery.acl.resolver import UNRESTRICTED, Identities
 from discovery.acl.settings import AccessOptions
 from discovery.http.options import HttpOptions
+from discovery.http.router import list_routes
 from discovery.http.server import HttpServer
 from discovery.transport.listeners.options import Listener
 from tests.http.fakes import FakeAgent, FakeDelegate, FakeMetrics, FakeServices
+
+SCHEMA = load_schema()
+ROUTES = list_routes(SCHEMA)
 
 
 class Response(msgspec.Struct):
@@ -86,6 +91,7 @@ class ApiHarness:
         self.metrics = FakeMetrics()
         self.access = AccessOptions(enabled=identities.enabled, allow_by_default=not identities.enabled)
         self.server = HttpServer(
+            SCHEMA,
             self.delegate,
             self.services,
             self.agent,

@@ -1,20 +1,22 @@
 """Permissions for the agent's own endpoints, and the rule that each route has."""
 
 from collections.abc import AsyncIterator
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from discovery.features.mesh.schema import CONNECT_CA_ROOTS, INTENTION_MATCH, IndexedIntentionMatches
-from discovery.http.endpoints.access import management, server_decides
+from discovery.http.endpoints import access
+from discovery.http.endpoints.access import server_decides
 from discovery.http.options import HttpOptions
-from discovery.http.routes import ROUTES, Route
+from discovery.http.routes import Route
 from discovery.model import methods
 from discovery.model.agent import AgentService, UserEvent
 from discovery.model.errors import RemoteError
 from discovery.model.records import HealthCheck
 from discovery.model.requests import ChangesReply, IndexedConfigEntries
-from tests.http.conftest import ApiHarness, encode_request
+from tests.http.conftest import ROUTES, ApiHarness, encode_request
 from tests.http.fakes import META
 from tests.http.identities import FakeIdentities
 
@@ -61,8 +63,12 @@ async def api() -> AsyncIterator[ApiHarness]:
     await api.stop()
 
 
-def test_every_route_has_a_rule() -> None:
-    assert [route.path for route in ROUTES if route.rule is management] == []
+def test_routes_have_the_listed_rules() -> None:
+    names = {rule: name for name, rule in vars(access).items() if callable(rule)}
+    lines = sorted(
+        f"{route.path}{route.suffix and '*'}{route.suffix} {','.join(route.methods)} {names[route.rule]}" for route in ROUTES
+    )
+    assert lines == Path(__file__).with_name("routes.txt").read_text().splitlines()
 
 
 @pytest.mark.parametrize("route", [route for route in ROUTES if route.rule is not server_decides], ids=lambda route: route.path)

@@ -3,8 +3,9 @@
 import pytest
 
 from discovery.http.options import HttpOptions
-from discovery.http.routes import ROUTES, Router, clean_path
-from tests.http.conftest import ApiHarness
+from discovery.http.router import Router
+from discovery.http.routes import clean_path
+from tests.http.conftest import ROUTES, ApiHarness
 
 
 @pytest.mark.parametrize(
@@ -48,6 +49,8 @@ async def test_unknown_path_returns_404(api: ApiHarness, target: str) -> None:
     ("target", "location"),
     [
         ("/v1/kv", "/v1/kv/"),
+        ("/v1/discovery-chain", "/v1/discovery-chain/"),
+        ("//debug/pprof", "/debug/pprof/"),
         ("/v1/kv?recurse&x=1", "/v1/kv/?recurse&x=1"),
         ("//v1/status/leader", "/v1/status/leader"),
         ("/v1/status/../status/leader", "/v1/status/leader"),
@@ -119,6 +122,17 @@ async def test_root_path_returns_agent_name(api: ApiHarness) -> None:
 
 async def test_request_target_may_be_complete_url(api: ApiHarness) -> None:
     assert (await api.get("http://test/v1/status/leader")).json() == "127.0.0.1:8300"
+
+
+async def test_failed_import_of_a_feature_is_repeated(api: ApiHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def fail(name: str) -> None:
+        raise OSError(f"too many open files for {name}")
+
+    with monkeypatch.context() as patch:
+        patch.setattr("discovery.http.router.load_module", fail)
+        assert (await api.get("/v1/config")).status == 500
+        assert (await api.get("/v1/status/leader")).status == 200
+    assert (await api.get("/v1/config")).status == 405
 
 
 def test_route_paths_are_unique() -> None:

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from discovery.http.routes import ORIGINALS, ROUTES, is_blocked
 from tests.cluster.agents import Agent, run_agent, until
+from tests.http.conftest import ROUTES
 
 CONSUL_PATHS = {
     f"{prefix}{rest}"
@@ -37,9 +37,9 @@ BLOCKED = '["/v1/kv/secret/", "/v1/agent/maintenance", "/v1/health/service/", "/
 
 
 def test_each_added_route_names_its_originals() -> None:
-    assert set(ORIGINALS) == {route.path for route in ROUTES} - CONSUL_PATHS
-    assert {path for paths in ORIGINALS.values() for path in paths} <= CONSUL_PATHS
-    assert [path for path, originals in ORIGINALS.items() if not originals] == ["/v1/openapi.json"]
+    added = {route.path for route in ROUTES} - CONSUL_PATHS
+    assert {route.path for route in ROUTES if route.originals} == added - {"/v1/openapi.json"}
+    assert {path for route in ROUTES for path in route.originals} <= CONSUL_PATHS
 
 
 @pytest.mark.parametrize(
@@ -47,7 +47,8 @@ def test_each_added_route_names_its_originals() -> None:
     [("/v1/k", True), ("/v1/kv", True), ("/v1/kv/a", True), ("/v1/internal", True), ("/v1/kvx", False), ("/v1/txn", False)],
 )
 def test_search_is_blocked_with_any_key(prefix: str, expected: bool) -> None:
-    assert is_blocked("/v1/internal/ui/kv-search", "", (prefix,)) is expected
+    route = next(each for each in ROUTES if each.path == "/v1/internal/ui/kv-search")
+    assert route.is_blocked("", (prefix,)) is expected
 
 
 @pytest.fixture(scope="module")

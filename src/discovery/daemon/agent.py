@@ -144,6 +144,7 @@ class Agent:
         self.syncer = self._create_syncer()
         self._slow_requests = SlowRequestLog(self.delegate, self.metrics.loop_delays, self.tasks)
         self.http = HttpServer(
+            self._schema,
             self.mode.client_delegate,
             self.local,
             Control(self),

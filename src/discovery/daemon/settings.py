@@ -21,7 +21,7 @@ from discovery.features.mesh.configured_entries import read_bootstrap_entries
 from discovery.features.mesh.leader.connect_ca import AuthorityOptions
 from discovery.gossip.timing import LAN, LOCAL, WAN, Timing
 from discovery.http.options import HttpOptions
-from discovery.http.routes import is_blocked
+from discovery.http.router import CORE_ROUTES
 from discovery.local.checks.tls import TlsContexts as CheckContexts
 from discovery.local.diff import NodeIdentity
 from discovery.local.settings import Settings as LocalSettings
@@ -368,7 +368,8 @@ def find_remote_refusal(options: Options, route_path: str, subpath: str = "") ->
 
     An agent does not know where their requests came from, so they get only what every client of its own HTTP API gets.
     """
-    if is_blocked(route_path, subpath, options.http_config.block_endpoints):
+    route = next(each for each in CORE_ROUTES if each.path == route_path)
+    if route.is_blocked(subpath, options.http_config.block_endpoints):
         return "http_config.block_endpoints"
     if options.http_config.allow_write_http_from:
         return "http_config.allow_write_http_from"

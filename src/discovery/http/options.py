@@ -1,6 +1,8 @@
 """Options of the HTTP API that an operator can configure."""
 
+import ipaddress
 import random
+from functools import cached_property
 
 import msgspec
 
@@ -8,7 +10,7 @@ KIB = 1024
 DEFAULT_BODY_SIZE = 512 * KIB
 
 
-class HttpOptions(msgspec.Struct, frozen=True, kw_only=True):
+class HttpOptions(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     """Options that `HttpServer.reconfigure` can replace. Sizes are in bytes, durations in nanoseconds."""
 
     response_headers: dict[str, str] = {}
@@ -60,6 +62,22 @@ class HttpOptions(msgspec.Struct, frozen=True, kw_only=True):
     def body_budget(self) -> int:
         """Limit for the bodies of all requests in progress."""
         return max(128 * KIB * KIB, 4 * self.max_body_size, 4 * self.kv_max_value_size)
+
+    @cached_property
+    def _write_networks(self) -> list[ipaddress.IPv4Network | ipaddress.IPv6Network]:
+        return [ipaddress.ip_network(network, strict=False) for network in self.allow_write_http_from]
+
+    def can_write(self, client_address: str | None) -> bool:
+        """Return whether `allow_write_http_from` lets this client write.
+
+        Clients of a Unix socket have no address. The permissions of the socket file apply to them.
+        """
+        if not client_address or not self.allow_write_http_from:
+            return True
+        address = ipaddress.ip_address(client_address.partition("%")[0])
+        if isinstance(address, ipaddress.IPv6Address) and address.ipv4_mapped:
+            address = address.ipv4_mapped
+        return any(address in network for network in self._write_networks)
 
     def wait_seconds(self, requested_ns: int) -> float:
         """Return the time in seconds after which a blocking query returns without a change.

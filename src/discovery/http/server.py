@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import ipaddress
 import re
 import time
 from collections.abc import Awaitable, Callable, Sequence
@@ -15,7 +14,6 @@ from discovery.acl.resolver import UNRESTRICTED, Identities
 from discovery.acl.settings import AccessOptions
 from discovery.http.connection.connection import ConnectionFactory, ConnectionLimits, EncodedResponse, Response
 from discovery.http.connection.parser import create_get_request
-from discovery.http.endpoints.access import anyone
 from discovery.http.fastpath.cached_queries import FastPath
 from discovery.http.fastpath.permissions import RequestPermissions
 from discovery.http.fastpath.response_cache import CachedResponse, ResponseCache
@@ -28,8 +26,9 @@ from discovery.http.response.reply import Reply, compress_in_thread, date_header
 from discovery.model.agent import AgentControl, LocalServices
 from discovery.model.delegate import Delegate, DirectKeys
 from discovery.model.errors import DiscoveryError, InvalidRequest
+from discovery.model.feature import Schema
 from discovery.model.rate_limit import ClientRateLimit
-from discovery.tasks import interrupted_by, load_module, release_in_steps
+from discovery.tasks import interrupted_by, release_in_steps
 from discovery.telemetry.delays import SLOW_SECONDS, ReportSlowRequest, RequestKind
 from discovery.transport.listeners.listener_set import ListenerSet
 from discovery.transport.listeners.options import Listener
@@ -40,7 +39,8 @@ from .fastpath.key_requests import KeyRequests
 from .options import HttpOptions
 from .request_log import FAILURES, RequestLog
 from .request_metrics import Metrics, RequestMetrics
-from .routes import Route, Router, clean_path, decode_path, is_blocked, load_handler, split_target
+from .router import NotLoaded, Router
+from .routes import Route, clean_path, decode_path, split_target
 
 if TYPE_CHECKING:
     from aiohttp.web import StreamResponse
@@ -56,7 +56,6 @@ _UNQUOTED: Final = "/$&+,:;=@!*'()~"
 
 FoundRoute = tuple[Route, str, str, str]
 """Route, path, its part after the path of the route, and query string."""
-Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 
 
 class HttpServer:
@@ -64,6 +63,7 @@ class HttpServer:
 
     def __init__(
         self,
+        schema: Schema,
         delegate: Delegate,
         services: LocalServices,
         agent: AgentControl,
@@ -77,8 +77,8 @@ class HttpServer:
         report_slow: ReportSlowRequest | None = None,
     ) -> None:
         """Create the server. With `write_audit_event`, each request causes a call of it, and no response is cached."""
-        self.api = ApiServices(delegate, services, agent, metrics, options, identities=identities, access=access)
-        self._router = Router()
+        self.api = ApiServices(schema, delegate, services, agent, metrics, options, identities=identities, access=access)
+        self._router = Router(schema.features)
         self._audit = AuditLog(self.api, write_audit_event) if write_audit_event else None
         self._direct_keys = direct_keys if self._audit is None else None
         self._request_metrics = RequestMetrics(metrics)
@@ -90,9 +90,7 @@ class HttpServer:
             confirm_consistency=delegate.confirm_consistency,
             leader_contact=delegate.leader_contact,
             wait_seconds=lambda requested_ns: self.api.options.wait_seconds(requested_ns),
-            permissions=RequestPermissions(self.api.identities, self.api.access.tokens)
-            if self.api.identities.enabled
-            else None,
+            permissions=RequestPermissions(self.api.identities, self.api.access.tokens) if self.api.identities.enabled else None,
         )
         self._connections: ConnectionFactory | None = None
         self._listeners = ListenerSet("HTTPS")
@@ -160,9 +158,7 @@ class HttpServer:
         self._limits.budget.max_bytes = options.body_budget
         # Cached responses contain the configured headers, so a new configuration needs a new cache.
         self._fast_path.cache = self._new_cache(options)
-        self._write_networks: list[Network] = [ipaddress.ip_network(net, strict=False) for net in options.allow_write_http_from]
-        self._blocked_prefixes = options.block_endpoints
-        self._restricts_access = bool(self._write_networks or self._blocked_prefixes)
+        self._home = self._router.find_home(options)
         self._browser_requests = BrowserRequests(
             options.allowed_origins,
             options.response_headers,
@@ -182,7 +178,7 @@ class HttpServer:
         self._renew_key_requests()
 
     def _renew_key_requests(self) -> None:
-        """Replace the short path for keys, whose templates depend on the configuration."""
+        """Replace the fast path for keys, whose templates depend on the configuration."""
         if self._connections is None:
             return
         self._connections.key_requests = None
@@ -208,35 +204,26 @@ class HttpServer:
         The request needs no listener, but its token needs the usual permissions. Its route must not stream.
         """
         request = create_get_request(f"{quote(path)}?{query}")
-        pending = self._process(request, self._find_route(request))
-        reply = pending if isinstance(pending, Reply) else await pending
+        reply = await self._process(request, None)
         assert isinstance(reply, Reply)
         index = _INDEX_HEADER.search(reply.headers)
         body = await asyncio.to_thread(b"".join, reply.parts) if reply.parts else reply.body
         return reply.status, int(index[1]) if index else 0, body
 
-    def _respond(self, request: HttpRequest) -> EncodedResponse | Awaitable[Response] | None:
-        """Answer `request` at once if its handler can. Otherwise return the future response.
-
-        Return None if the handler needs aiohttp, which `request` lacks.
-        """
-        found = self._find_route(request)
+    def _respond(self, request: HttpRequest) -> Awaitable[Response] | None:
+        """Return the future response to `request`, or None if its handler needs aiohttp, which `request` lacks."""
+        try:
+            found = self._find_route(request)
+        except NotLoaded:
+            return self._answer(request, None)
         if not isinstance(found, Reply) and found[0].streams and request.aiohttp is None:
             return None
-        if self._audit is not None:
-            return self._respond_audited(self._audit, request, found)
-        reply = self._process(request, found)
-        if not isinstance(reply, Reply):
-            return self._respond_later(request, reply)
-        if request.head.accepts_gzip and is_compressed_in_thread(reply):
-            return self._finish(request, reply)
-        return self._encode(request, reply)
+        return self._answer(request, found)
 
-    async def _respond_later(self, request: HttpRequest, pending: Awaitable[Reply | StreamResponse]) -> Response:
-        return await self._finish(request, await pending)
-
-    async def _finish(self, request: HttpRequest, reply: Reply | StreamResponse) -> Response:
-        """Encode the response, and compress a long body in a thread."""
+    async def _answer(self, request: HttpRequest, found: FoundRoute | Reply | None) -> Response:
+        """Process `request`, and encode the response. A long body is compressed in a thread."""
+        audit = self._audit
+        reply = await (self._process(request, found) if audit is None else self._process_audited(audit, request, found))
         if not isinstance(reply, Reply):
             return reply
         if request.head.accepts_gzip and is_compressed_in_thread(reply):
@@ -267,71 +254,63 @@ class HttpServer:
         data = status_line + date_header() + reply.leader_headers + rest
         return EncodedResponse(data, keep_alive, reply.parts if with_body else (), cached)
 
-    async def _respond_audited(self, audit: AuditLog, request: HttpRequest, found: FoundRoute | Reply) -> Response:
-        """Answer `request`, and write an event to the audit log."""
+    async def _process_audited(
+        self, audit: AuditLog, request: HttpRequest, found: FoundRoute | Reply | None
+    ) -> Reply | StreamResponse:
+        """Process `request`, and write an event to the audit log."""
         auth, status = await audit.identify(request), 0
         try:
-            pending = self._process(request, found)
-            reply = pending if isinstance(pending, Reply) else await pending
+            reply = await self._process(request, found)
             status = reply.status
             if status < 400 and not auth.get("accessor_id"):
                 # The leader may have accepted a new token that this agent did not know yet.
                 auth = await audit.identify(request)
         finally:
             audit.record(request, auth, status)
-        return await self._finish(request, reply)
+        return reply
 
-    def _process(self, request: HttpRequest, found: FoundRoute | Reply) -> Reply | Awaitable[Reply | StreamResponse]:
-        """Check the access rules, and call the handler of `request`. Return its reply, or the future one."""
+    async def _process(self, request: HttpRequest, found: FoundRoute | Reply | None) -> Reply | StreamResponse:
+        """Check the access rules, call the handler of `request`, and return its reply. `found` is None if not known yet."""
+        while found is None:
+            try:
+                found = self._find_route(request)
+            except NotLoaded as missing:
+                try:
+                    await self._router.load(missing.feature)
+                except Exception as error:
+                    found = internal_error_reply(error, request.method, split_target(request.target)[0])
         if isinstance(found, Reply):
             self._log_reply(request, found, None)
             return found
         route, path, subpath, query = found
         started = time.perf_counter()
-        context = None
+        handler, context = route.methods.get(request.method), None
+        if handler is None:
+            return self._record(_reply_without_handler(route, request.method), request, route, None, started)
         try:
-            handler = route.methods.get(request.method)
-            if isinstance(handler, str):
-                handler = load_handler(handler)
-            if handler is None:
-                reply: Reply | Awaitable[Reply | StreamResponse] = _reply_without_handler(route, request.method)
-            else:
-                context = RequestContext(self.api, request, path, subpath, query)
-                if route.refuses_namespace and (query or request.head.namespace):
-                    context.refuse_namespace()
-                if query and request.method not in _SAFE_METHODS:
-                    _refuse_unknown_conditions(context, handler)
-                reply = _check_and_handle(route, handler, context) if self.api.identities.enabled else handler(context)
-        except Exception as error:
-            reply = _failure_reply(error, request, route, context)
-        if context is not None and not isinstance(reply, Reply):
-            return self._await_reply(reply, route, context, started)
-        assert isinstance(reply, Reply)
-        return self._record(reply, request, route, context, started)
-
-    async def _await_reply(
-        self, pending: Awaitable[Reply | StreamResponse], route: Route, context: RequestContext, started: float
-    ) -> Reply | StreamResponse:
-        """Wait for the reply of a handler."""
-        try:
-            reply = await pending
+            context = RequestContext(self.api, request, path, subpath, query)
+            if route.refuses_namespace and (query or request.head.namespace):
+                context.refuse_namespace()
+            if query and request.method not in _SAFE_METHODS:
+                _refuse_unknown_conditions(context, handler)
+            reply = await (_check_and_handle(route, handler, context) if self.api.identities.enabled else handler(context))
             for long_reply in context.long_replies:
                 assert self._connections is not None
                 self._connections.tasks.spawn(release_in_steps(long_reply))
         except (ConnectionError, asyncio.CancelledError):
             # A client often disconnects because its request is slow.
-            if (seconds := time.perf_counter() - started) > SLOW_SECONDS:
+            if context is not None and (seconds := time.perf_counter() - started) > SLOW_SECONDS:
                 self._log_slow(route, context, seconds)
             raise
         except Exception as error:
-            reply = _failure_reply(error, context.request, route, context)
+            reply = _failure_reply(error, request, route, context)
         if not isinstance(reply, Reply):
-            self._log_reply(context.request, Reply(reply.status), time.perf_counter() - started)
+            self._log_reply(request, Reply(reply.status), time.perf_counter() - started)
             return reply
-        if context.streaming:
+        if context is not None and context.streaming:
             # The status was sent already. Only a closed connection tells the client that the response is incomplete.
-            raise ConnectionAbortedError(f"{context.path} failed after the start of its response")
-        return self._record(reply, context.request, route, context, started)
+            raise ConnectionAbortedError(f"{path} failed after the start of its response")
+        return self._record(reply, request, route, context, started)
 
     def _record(self, reply: Reply, request: HttpRequest, route: Route, context: RequestContext | None, started: float) -> Reply:
         """Update the metrics and the log for a finished request."""
@@ -364,7 +343,7 @@ class HttpServer:
             )
 
     def _find_route(self, request: HttpRequest) -> FoundRoute | Reply:
-        """Return the route, the path, its part after the path of the route, and the query string, or the reply of a refusal."""
+        """Return the route of `request`, or the reply of a refusal or redirect. Raises `NotLoaded`."""
         if request.head.is_from_browser and request.method not in _SAFE_METHODS:
             text = self._browser_requests.find_refusal(request.headers)
             if text is not None:
@@ -385,17 +364,19 @@ class HttpServer:
                 return Reply(400)
             if path.startswith("/") and (cleaned := clean_path(path)) != path:
                 return _redirect(cleaned + "/" if self._router.lacks_slash(cleaned) else cleaned, query, request.method)
-            found = self._find_ui_route(path)
+            found = self._router.find_page(path, self._home)
         elif request.method not in _SAFE_METHODS and not raw_path.startswith(found[0].path):
             # The slash of `/v1/kv%2F?recurse` belongs to a name, so this is not the root of all keys.
             return _redirect(path, query, request.method)
         if found is None:
             return self._reply_without_route(path, query, request.method)
         route, subpath = found
-        if self._restricts_access:
-            refusal = self._check_access(request.method, request.remote, route, path)
-            if refusal is not None:
-                return refusal
+        options = self.api.options
+        if options.block_endpoints and route.is_blocked(path.removeprefix(route.path), options.block_endpoints):
+            return text_reply(403, "Endpoint is blocked by agent configuration")
+        # Without a handler for the method the reply is 405, from any client address.
+        if request.method not in _SAFE_METHODS and request.method in route.methods and not options.can_write(request.remote):
+            return text_reply(403, "Access is restricted")
         return route, path, subpath, query
 
     def _find_api_route(self, path: str, method: str) -> tuple[Route, str] | None:
@@ -407,51 +388,9 @@ class HttpServer:
                 return reading[0], service_id
         return found
 
-    def _find_ui_route(self, path: str) -> tuple[Route, str] | None:
-        """Return the route of the web interface and the rest of `path`. Its files contain no data, so they need no token."""
-        ui_path = self.api.options.ui_path
-        if not ui_path or not path.startswith(ui_path) or path.startswith("/v1/"):
-            return None
-        return Route(ui_path, {"GET": self._serve_ui, "HEAD": self._serve_ui}, rule=anyone), path.removeprefix(ui_path)
-
-    async def _serve_ui(self, context: RequestContext) -> Reply:
-        await load_module("discovery.features.ui.serving")
-        from discovery.features.ui import serving as ui
-
-        return await ui.serve(context, can_write=not self._write_networks or self._can_write(context.request.remote))
-
-    def _check_access(self, method: str, client_address: str | None, route: Route, path: str) -> Reply | None:
-        """Return the 403 reply if the configuration forbids the request, else None.
-
-        Without a handler for `method` the reply is 405, from any client address.
-        """
-        if self._blocked_prefixes and is_blocked(route.path, path.removeprefix(route.path), self._blocked_prefixes):
-            return text_reply(403, "Endpoint is blocked by agent configuration")
-        if (
-            self._write_networks
-            and method in route.methods
-            and method not in _SAFE_METHODS
-            and not self._can_write(client_address)
-        ):
-            return text_reply(403, "Access is restricted")
-        return None
-
-    def _can_write(self, client_address: str | None) -> bool:
-        """Return whether the configuration lets this client write.
-
-        Clients of a Unix socket have no address. The permissions of the socket file apply to them.
-        """
-        if not client_address:
-            return True
-        address = ipaddress.ip_address(client_address.partition("%")[0])
-        if isinstance(address, ipaddress.IPv6Address) and address.ipv4_mapped:
-            address = address.ipv4_mapped
-        return any(address in network for network in self._write_networks)
-
     def _reply_without_route(self, path: str, query: str, method: str) -> Reply:
-        ui_path = self.api.options.ui_path
-        if ui_path and path in ("/", ui_path.rstrip("/")):
-            return _redirect(ui_path, query, method)
+        if self._home and path in ("/", self._home.rstrip("/")):
+            return _redirect(self._home, query, method)
         if path == "/":
             return Reply(200, b"Consul Agent", b"Content-Type: text/plain; charset=utf-8\r\n")
         if self._router.lacks_slash(path):
@@ -481,15 +420,10 @@ async def _check_and_handle(route: Route, handler: Handler, context: RequestCont
     if not route.streams and context.method == "GET" and (params.get("index") or params.get("hash")):
         # Some blocking queries wait in this agent, where the server does not end them.
         async with interrupted_by(partial(context.api.identities.on_change, context.token)):
-            return await _handle(handler, context)
+            return await handler(context)
         params["wait"] = ["1ns"]
         await route.rule(context)
-    return await _handle(handler, context)
-
-
-async def _handle(handler: Handler, context: RequestContext) -> Reply | StreamResponse:
-    reply = handler(context)
-    return reply if isinstance(reply, Reply) else await reply
+    return await handler(context)
 
 
 def _failure_reply(error: Exception, request: HttpRequest, route: Route, context: RequestContext | None) -> Reply:

@@ -47,6 +47,8 @@ class Feature(NamedTuple):
 
     paths: tuple[str, ...] = ()
     """Prefixes of the HTTP paths of its routes."""
+    home: Callable[[Any], str] | None = None
+    """Tells from the `HttpOptions` at which path to serve the route `PAGES` of `http.py`, if at any. `/` redirects there."""
 
     is_enabled: Callable[[Any], bool] | None = None
     """Tells from the agent's `Options` whether to run `agent.py`. It never affects the replicated state."""

@@ -280,6 +280,8 @@ class Metrics:
         self.mesh_signer_expiry = self._gauge("mesh.active-signing-ca.expiry", "Seconds until the signing certificate expires")
         self.mesh_leaf_expiry = self._gauge("mesh.leaf.expiry", "Seconds until the first certificate of a service expires")
         self.mesh_leaf_overdue = self._gauge("mesh.leaf.overdue_seconds", "Longest time since the renewal of a leaf became due")
+        self.mesh_leaf_expiry.set(0)
+        self.mesh_leaf_overdue.set(0)
         self.mesh_intermediate_overdue = self._gauge(
             "mesh.intermediate.overdue_seconds", "Time since the renewal of the intermediate became due"
         )

@@ -15,6 +15,7 @@ from aiohttp.base_protocol import BaseProtocol
 from aiohttp.http_exceptions import HttpProcessingError
 from aiohttp.http_parser import HttpRequestParser
 
+from discovery.__main__ import load_schema
 from discovery.http.connection.connection import ConnectionFactory
 from discovery.http.options import HttpOptions
 from discovery.http.server import HttpServer
@@ -54,7 +55,9 @@ class Server:
         self._delegate = delegate
         # The shortest possible wait, so that blocking queries respond at once.
         self._options = HttpOptions(max_connections_per_client=0, default_query_time=1, max_query_time=1)
-        self._server = HttpServer(delegate, FakeServices(), FakeAgent(), FakeMetrics(), self._options, direct_keys=direct_keys)
+        self._server = HttpServer(
+            load_schema(), delegate, FakeServices(), FakeAgent(), FakeMetrics(), self._options, direct_keys=direct_keys
+        )
         self.loop.run_until_complete(self._server.start([Listener(host="127.0.0.1", port=8500)]))
         # An exchange ends after some loop iterations, and would not wait for the thread that loads aiohttp.
         assert isinstance(self.loop.make_connection, ConnectionFactory)

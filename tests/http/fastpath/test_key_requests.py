@@ -10,6 +10,7 @@ from unittest import mock
 
 import pytest
 
+from discovery.__main__ import load_schema
 from discovery.http.options import HttpOptions
 from discovery.http.server import HttpServer
 from discovery.transport.listeners.options import Listener
@@ -47,7 +48,7 @@ class Paths:
         self.node = node
         self.keys = mock.Mock(wraps=node.server.direct_keys)
         self.short, self.normal = (
-            HttpServer(node.server, FakeServices(), FakeAgent(), FakeMetrics(), HttpOptions(), direct_keys=keys)
+            HttpServer(load_schema(), node.server, FakeServices(), FakeAgent(), FakeMetrics(), HttpOptions(), direct_keys=keys)
             for keys in (self.keys, None)
         )
 

@@ -10,10 +10,9 @@ from schemathesis.core.result import Ok
 
 from discovery.http.openapi.document import build_document
 from discovery.http.openapi.parameters import PARAMETERS
-from discovery.http.routes import ROUTES, documented_routes
-from tests.http.conftest import ApiHarness
+from tests.http.conftest import ROUTES, ApiHarness
 
-DOCUMENT: Any = build_document(documented_routes())
+DOCUMENT: Any = build_document(ROUTES)
 OPERATIONS = [(path, method) for path, methods in DOCUMENT["paths"].items() for method in methods]
 
 

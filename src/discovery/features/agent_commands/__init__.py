@@ -8,6 +8,7 @@ from . import schema
 
 FEATURE: Final = Feature(
     package=__name__,
+    paths=("/v1/agent-command/",),
     is_enabled=lambda _: True,
     commands=(schema.AgentCommandChange,),
     methods=(schema.AGENT_COMMAND_SEND, schema.AGENT_COMMAND_WAIT, schema.AGENT_COMMAND_TAKE, schema.AGENT_COMMAND_REPORT),

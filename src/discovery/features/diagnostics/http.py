@@ -2,13 +2,16 @@
 
 from typing import Final
 
+from discovery.http.endpoints.access import OPERATOR_READ
 from discovery.http.openapi.operation import documented
 from discovery.http.request.context import RequestContext
 from discovery.http.request.query_string import parse_uint
 from discovery.http.response.errors import text_reply
 from discovery.http.response.reply import Reply, header
+from discovery.http.routes import Route
 from discovery.model.errors import InvalidRequest
-from discovery.tasks import load_module
+
+from .profiling.profiles import describe_profiles, record_profile
 
 _MAX_SECONDS: Final = 600
 _BINARY: Final = "application/octet-stream"
@@ -21,9 +24,6 @@ async def read_profile(context: RequestContext) -> Reply:
         if context.api.options.has_newer_api or context.api.identities.enabled:
             return text_reply(404, _DISABLED)
         return text_reply(401, "ACL support disabled", headers=header("X-Consul-Reason", _DISABLED))
-    await load_module("discovery.features.diagnostics.profiling.profiles")
-    from .profiling.profiles import describe_profiles, record_profile
-
     if not context.subpath:
         return text_reply(200, describe_profiles())
     as_text = parse_uint(context.params.get("debug") or "0") > 0
@@ -36,3 +36,6 @@ def _parse_seconds(context: RequestContext) -> int:
     if not text.isdecimal() or float(text) > _MAX_SECONDS:
         raise InvalidRequest(f'Invalid value for seconds: "{text}", expected a whole number up to {_MAX_SECONDS}')
     return int(float(text))
+
+
+ROUTES: Final = (Route("/debug/pprof/", {"GET": read_profile}, OPERATOR_READ),)

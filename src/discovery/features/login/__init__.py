@@ -8,6 +8,7 @@ from . import schema
 
 FEATURE: Final = Feature(
     package=__name__,
+    paths=("/v1/acl/login", "/v1/acl/logout", "/v1/acl/auth-method", "/v1/acl/binding-rule"),
     methods=(
         schema.ACL_AUTH_METHOD_READ,
         schema.ACL_AUTH_METHOD_SET,

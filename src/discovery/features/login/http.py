@@ -28,11 +28,13 @@ from discovery.features.login.schema import (
     LoginRequest,
     LogoutRequest,
 )
+from discovery.http.endpoints.access import server_decides
 from discovery.http.endpoints.acl import match_id, require_name, requires_acl
 from discovery.http.openapi.operation import COMMON, READ, documented
 from discovery.http.request.context import RequestContext
 from discovery.http.request.json_body import Decoder
 from discovery.http.response.reply import JSON, Reply
+from discovery.http.routes import Route
 from discovery.model import acl as a
 
 _method_body: Final = Decoder(a.AuthMethod)
@@ -159,3 +161,22 @@ async def log_in(context: RequestContext) -> Reply:
 async def log_out(context: RequestContext) -> Reply:
     await context.call(ACL_LOGOUT, LogoutRequest(**context.request_fields()))
     return Reply(200, b"", JSON)
+
+
+ROUTES: Final = (
+    Route("/v1/acl/login", {"POST": log_in}, server_decides),
+    Route("/v1/acl/logout", {"POST": log_out}, server_decides),
+    Route("/v1/acl/auth-method", {"PUT": create_method}, server_decides),
+    Route(
+        "/v1/acl/auth-method/",
+        {"GET": read_method, "PUT": update_method, "DELETE": delete_method},
+        server_decides,
+        meta_on_error=True,
+    ),
+    Route("/v1/acl/auth-methods", {"GET": list_methods}, server_decides, meta_on_error=True),
+    Route("/v1/acl/binding-rule", {"PUT": create_rule}, server_decides),
+    Route(
+        "/v1/acl/binding-rule/", {"GET": read_rule, "PUT": update_rule, "DELETE": delete_rule}, server_decides, meta_on_error=True
+    ),
+    Route("/v1/acl/binding-rules", {"GET": list_rules}, server_decides, meta_on_error=True),
+)

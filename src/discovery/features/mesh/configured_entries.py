@@ -14,8 +14,8 @@ def read_bootstrap_entries(options: Options) -> tuple[ConfigEntryRequest, ...]:
         return ()
     from discovery.http.request.json_body import DecodeError
 
+    from .entries.body import decode_entry
     from .entries.rules import normalize_config_entry
-    from .http.entry_body import decode_entry
 
     requests = []
     for number, document in enumerate(options.config_entries.bootstrap):

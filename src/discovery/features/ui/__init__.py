@@ -8,6 +8,15 @@ from . import schema
 
 FEATURE: Final = Feature(
     package=__name__,
+    paths=(
+        "/v1/internal/ui/service-health",
+        "/v1/internal/ui/node-health",
+        "/v1/internal/ui/changes",
+        "/v1/internal/ui/kv-search",
+        "/v1/internal/ui/locks",
+        "/v1/internal/ui/permissions",
+    ),
+    home=lambda options: options.ui_path,
     methods=(
         schema.INTERNAL_SERVICE_HEALTH,
         schema.INTERNAL_NODE_HEALTH,

@@ -10,16 +10,19 @@ from discovery.features.ui.schema import (
     KVS_LOCKS,
     KVS_SEARCH,
 )
+from discovery.http.endpoints.access import anyone, server_decides
 from discovery.http.endpoints.event_stream import parse_change_filters
 from discovery.http.openapi.operation import COMMON, CONSISTENCY, READ, documented
 from discovery.http.request.context import RequestContext
 from discovery.http.request.query_string import parse_uint
 from discovery.http.response.reply import Reply
+from discovery.http.routes import CATALOG_READS, Route, without_namespaces
 from discovery.model.errors import InvalidRequest
 from discovery.model.records import Record
 from discovery.model.requests import QueryOptions
 
 from . import schema as ui
+from .serving import serve
 
 _DEFAULT_LIMIT: Final = 100
 _MAX_SEARCH_CHARACTERS: Final = 1024
@@ -139,3 +142,27 @@ def _parse_number(context: RequestContext, name: str, default: int) -> int:
         return parse_uint(text) if text else default
     except InvalidRequest:
         raise InvalidRequest(f'Invalid {name}: "{text}" is not an unsigned integer') from None
+
+
+ROUTES: Final = without_namespaces(
+    Route("/v1/internal/ui/service-health", {"GET": list_service_health}, server_decides, originals=CATALOG_READS),
+    Route("/v1/internal/ui/node-health", {"GET": list_node_health}, server_decides, originals=CATALOG_READS),
+    Route("/v1/internal/ui/changes", {"GET": list_changes}, server_decides, originals=("/v1/kv/", *CATALOG_READS)),
+    Route("/v1/internal/ui/kv-search", {"GET": search_keys}, server_decides, originals=("/v1/kv/",)),
+    Route(
+        "/v1/internal/ui/locks",
+        {"GET": list_locks},
+        server_decides,
+        originals=("/v1/kv/", "/v1/session/info/", "/v1/session/node/", "/v1/session/list"),
+    ),
+    Route(
+        "/v1/internal/ui/permissions",
+        {"GET": read_permissions},
+        server_decides,
+        originals=("/v1/acl/token/self", "/v1/internal/acl/authorize"),
+    ),
+)
+
+
+PAGES: Final = Route("/ui/", {"GET": serve, "HEAD": serve}, anyone)
+"""The files contain no data, so they need no token. `Feature.home` replaces the path."""

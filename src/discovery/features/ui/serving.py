@@ -1,4 +1,4 @@
-"""Serving of the web interface: the files in `static/`, or those of `ui_dir`. Loaded with the first request for them."""
+"""Serving of the web interface: the files in `static/`, or those of `ui_dir`."""
 
 import asyncio
 import gzip
@@ -19,14 +19,13 @@ from discovery.http.request.context import RequestContext
 from discovery.http.response.errors import text_reply
 from discovery.http.response.reply import GZIP_ENCODING, Reply, header
 
-from .modules import COMBINED, combine_first_modules, list_libraries
-
 FOLDER: Final = Path(__file__).parent / "static"
 _PAGE: Final = "index.html"
 _FIRST_ROWS: Final = 100
 """`limit` of the first request of the page Services, enough for a tall screen."""
 _COMMENT_LINES: Final = re.compile(rb"^ *(?://.*|/\*(?:[^*]|\*(?!/))*\*/)$", re.MULTILINE)
 _INDENTATION: Final = re.compile(rb"\n +")
+_IMPORT: Final = re.compile(rb'^import [^;"]+ from "(\.[^"]+)";', re.MULTILINE)
 _SERVICES_PAGE: Final = re.compile(r"(?:([a-z0-9][\w-]*)/services)?", re.ASCII)
 _CONTENT_TYPES: Final = {
     ".css": "text/css; charset=utf-8",
@@ -55,10 +54,14 @@ class _Files:
 
     def __init__(self) -> None:
         paths = sorted(path for path in FOLDER.rglob("*") if path.suffix in _CONTENT_TYPES)
-        contents = combine_first_modules({path.relative_to(FOLDER).as_posix(): _read_asset(path) for path in paths})
+        contents = {path.relative_to(FOLDER).as_posix(): _read_asset(path) for path in paths}
         self.page = Template(contents.pop(_PAGE).decode())
         self.prefix = f"assets/{hashlib.sha256(msgspec.msgpack.encode(contents)).hexdigest()[:12]}/"
-        self.libraries = list_libraries(contents)
+        self.first_modules = ["main.js"]
+        """The main module and all that it imports, even indirectly. The page lets the browser request them at once."""
+        for module in self.first_modules:
+            found = (posixpath.normpath(f"{module}/../{path.decode()}") for path in _IMPORT.findall(contents[module]))
+            self.first_modules += sorted(set(found).difference(self.first_modules))
         self.plain = {self.prefix + name: data for name, data in contents.items()}
         self.compressed = {name: gzip.compress(data, mtime=0) for name, data in self.plain.items() if not name.endswith(".woff2")}
 
@@ -75,13 +78,13 @@ _FILES: Final = _Files()
 """Read during the import, which runs once and in a thread."""
 
 
-async def serve(context: RequestContext, *, can_write: bool) -> Reply:
-    """Return the requested file, or the page for any other name. `can_write`: the address of the client may write."""
+async def serve(context: RequestContext) -> Reply:
+    """Return the requested file, or the page for any other name."""
     name = context.subpath
     if context.api.options.ui_dir:
         return await _serve_folder(context)
     if name not in _FILES.plain:
-        return _build_reply(context, _PAGE, _render_page(context, can_write), _PAGE_HEADERS)
+        return _build_reply(context, _PAGE, _render_page(context), _PAGE_HEADERS)
     reply = _build_reply(context, name, _FILES.plain[name], _ASSET_HEADERS)
     reply.compressible = False
     if context.request.head.accepts_gzip and name in _FILES.compressed:
@@ -90,7 +93,7 @@ async def serve(context: RequestContext, *, can_write: bool) -> Reply:
     return reply
 
 
-def _render_page(context: RequestContext, can_write: bool) -> bytes:
+def _render_page(context: RequestContext) -> bytes:
     api, options = context.api, context.api.options
     parameters = {
         "contentPath": options.ui_path,
@@ -100,16 +103,15 @@ def _render_page(context: RequestContext, can_write: bool) -> bytes:
         "domain": options.dns_domain.rstrip("."),
         "hasAcls": api.identities.enabled,
         "firstRows": _FIRST_ROWS,
-        "canWrite": can_write,
+        "canWrite": options.can_write(context.request.remote),
         "serviceDashboard": options.ui_service_dashboard,
     }
     assets = options.ui_path + _FILES.prefix
     return _FILES.page.substitute(
         assets=assets,
-        main=COMBINED,
         parameters=html.escape(msgspec.json.encode(parameters).decode()),
         data_preload=_render_data_preload(context),
-        preloads="".join(f'<link rel="modulepreload" href="{assets}{name}">' for name in _FILES.libraries),
+        preloads="".join(f'<link rel="modulepreload" href="{assets}{name}">' for name in _FILES.first_modules),
     ).encode()
 
 

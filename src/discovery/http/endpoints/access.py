@@ -1,15 +1,17 @@
-"""Permissions that requests need. The route table names one of these rules for each path.
+"""Permissions that requests need. Each route names one of these rules.
 
 Servers decide about everything that they execute. The agent itself decides about its own endpoints, and looks up which service
 currently owns an ID: the name in a request proves nothing. A rule is called before the handler, and only if ACLs are enabled.
 """
 
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sized
+from collections.abc import Callable, Iterable, Mapping, Sized
 from typing import Final, TypeVar
 
 from discovery.acl.permissions import ACL, AGENT, NODE, OPERATOR, SERVICE, Access
+from discovery.acl.registrations import RegistrationRules
 from discovery.http.request.context import RequestContext
 from discovery.http.response.cache_policy import RESULTS_FILTERED
+from discovery.http.routes import Rule
 from discovery.model.agent import LocalServices, Permit, permit_all
 from discovery.model.definitions import CheckSpec
 from discovery.model.errors import NotFound
@@ -18,7 +20,6 @@ from discovery.model.identifiers import fold
 from discovery.model.records import HealthCheck, NodeService
 
 T = TypeVar("T")
-Rule = Callable[[RequestContext], Awaitable[None]]
 
 
 async def anyone(_context: RequestContext) -> None:
@@ -32,11 +33,6 @@ async def server_decides(_context: RequestContext) -> None:
 async def handler_decides(context: RequestContext) -> None:
     """Require a valid token. The handler decides about the objects that the request or its body names, or filters a list."""
     await context.identify()
-
-
-async def management(context: RequestContext) -> None:
-    """Require a management token. This is the rule of paths without another one."""
-    (await context.identify()).require(ACL, Access.WRITE)
 
 
 def on_agent(resource: str, access: Access) -> Rule:
@@ -140,8 +136,6 @@ async def create_permit(context: RequestContext) -> Permit:
     """Return a function that applies the rules of the servers to a registration with this agent."""
     if not context.api.identities.enabled:
         return permit_all
-    from discovery.acl.registrations import RegistrationRules
-
     rules = RegistrationRules(await context.identify(), _LocalCatalog(context.api.services))
     node = context.api.agent.node_name
 
@@ -183,58 +177,7 @@ ACL_READ: Final = on_resource(ACL, Access.READ)
 AGENT_READ: Final = on_agent(AGENT, Access.READ)
 AGENT_WRITE: Final = on_agent(AGENT, Access.WRITE)
 NODE_WRITE: Final = on_agent(NODE, Access.WRITE)
+OPERATOR_READ: Final = on_resource(OPERATOR, Access.READ)
+OPERATOR_WRITE: Final = on_resource(OPERATOR, Access.WRITE)
 READ_SERVICE: Final = on_service_id(Access.READ)
 WRITE_SERVICE: Final = on_service_id(Access.WRITE)
-
-_BY_SERVERS: Final = (
-    "/v1/kv/", "/v1/txn", "/v1/session/", "/v1/catalog/", "/v1/health/", "/v1/events/stream", "/v1/event/fire/",
-    "/v1/coordinate/", "/v1/operator/", "/v1/snapshot", "/v1/query", "/v1/config", "/v1/connect/", "/v1/discovery-chain/",
-    "/v1/internal/", "/v1/acl/", "/v1/status/", "/v1/agent-command/",
-)  # fmt: skip
-"""Paths whose handlers only pass the request to servers. The table of RPC methods names the permissions."""
-
-_BY_AGENT: Final[Mapping[str, Rule]] = {
-    "/v1/agent/self": AGENT_READ,
-    "/v1/agent/host": on_resource(OPERATOR, Access.READ),
-    "/v1/agent/version": AGENT_READ,
-    "/v1/agent/metrics": AGENT_READ,
-    "/v1/agent/metrics/stream": AGENT_READ,
-    "/v1/agent/monitor": AGENT_READ,
-    "/v1/agent/members": handler_decides,
-    "/v1/agent/join/": AGENT_WRITE,
-    "/v1/agent/leave": AGENT_WRITE,
-    "/v1/agent/force-leave/": on_resource(OPERATOR, Access.WRITE),
-    "/v1/agent/reload": AGENT_WRITE,
-    "/v1/agent/maintenance": NODE_WRITE,
-    "/v1/agent/token/": AGENT_WRITE,
-    "/v1/agent/services": handler_decides,
-    "/v1/agent/service/": READ_SERVICE,
-    "/v1/agent/service/register": handler_decides,
-    "/v1/agent/service/deregister/": on_removed_service,
-    "/v1/agent/service/maintenance/": WRITE_SERVICE,
-    "/v1/agent/service/drain/": on_service_and_sidecars,
-    "/v1/agent/health/service/id/": READ_SERVICE,
-    "/v1/agent/health/service/name/": on_service_name,
-    "/v1/agent/checks": handler_decides,
-    "/v1/agent/check/register": handler_decides,
-    "/v1/agent/check/deregister/": on_removed_check,
-    "/v1/agent/check/pass/": on_check_id,
-    "/v1/agent/check/warn/": on_check_id,
-    "/v1/agent/check/fail/": on_check_id,
-    "/v1/agent/check/update/": on_check_id,
-    "/v1/agent/check/run/": on_check_id,
-    "/v1/agent/connect/authorize": handler_decides,
-    "/v1/agent/connect/ca/roots": anyone,
-    "/v1/agent/connect/ca/leaf/": handler_decides,
-    "/v1/acl/templated-policies": ACL_READ,
-    "/v1/acl/templated-policy/name/": ACL_READ,
-    "/v1/acl/templated-policy/preview/": ACL_READ,
-    "/v1/event/list": handler_decides,
-    "/v1/openapi.json": anyone,
-    "/debug/pprof/": on_resource(OPERATOR, Access.READ),
-}
-
-
-def find_rule(path: str) -> Rule:
-    """Return the rule for the path of a route."""
-    return _BY_AGENT.get(path) or (server_decides if path.startswith(_BY_SERVERS) else management)

@@ -10,12 +10,14 @@ from discovery.http.request.context import RequestContext, raw_query_reply
 from discovery.http.request.json_body import Decoder
 from discovery.http.response.errors import bad_request
 from discovery.http.response.reply import ERROR_TEXT, Reply
+from discovery.http.routes import Route
 from discovery.model import acl as a
 from discovery.model import methods
 from discovery.model.errors import InvalidRequest, RequestFailed
 from discovery.model.naming import always
 from discovery.model.records import Record
 
+from .access import ACL_READ, server_decides
 from .acl import match_id, require_name, requires_acl, unknown_reply
 
 _policy_body: Final = Decoder(a.AclPolicy)
@@ -198,3 +200,20 @@ async def preview_template(context: RequestContext) -> Reply:
         raise bad_request(error.text) from None
     policy = create_synthetic_policy(f"templated policy: {template}", TEMPLATES[template].write_rules(variables.name))
     return context.json_reply(policy)
+
+
+ROUTES: Final = (
+    Route("/v1/acl/policy", {"PUT": create_policy}, server_decides),
+    Route(
+        "/v1/acl/policy/", {"GET": read_policy, "PUT": update_policy, "DELETE": delete_policy}, server_decides, meta_on_error=True
+    ),
+    Route("/v1/acl/policy/name/", {"GET": read_policy_by_name}, server_decides, meta_on_error=True),
+    Route("/v1/acl/policies", {"GET": list_policies}, server_decides, meta_on_error=True),
+    Route("/v1/acl/role", {"PUT": create_role}, server_decides),
+    Route("/v1/acl/role/", {"GET": read_role, "PUT": update_role, "DELETE": delete_role}, server_decides, meta_on_error=True),
+    Route("/v1/acl/role/name/", {"GET": read_role_by_name}, server_decides, meta_on_error=True),
+    Route("/v1/acl/roles", {"GET": list_roles}, server_decides, meta_on_error=True),
+    Route("/v1/acl/templated-policies", {"GET": list_templates}, ACL_READ, originals=("/v1/acl/policies",)),
+    Route("/v1/acl/templated-policy/name/", {"GET": read_template}, ACL_READ, originals=("/v1/acl/policy/name/",)),
+    Route("/v1/acl/templated-policy/preview/", {"POST": preview_template}, ACL_READ, originals=("/v1/acl/policy/name/",)),
+)

@@ -14,6 +14,7 @@ from discovery.http.request.context import RequestContext
 from discovery.http.request.json_body import DecodeError, Decoder
 from discovery.http.response.errors import bad_request
 from discovery.http.response.reply import NO_TYPE, Reply
+from discovery.http.routes import Route
 from discovery.model import acl as a
 from discovery.model import methods
 from discovery.model.access_decisions import AccessDecisions, AccessDecisionsRequest
@@ -22,6 +23,7 @@ from discovery.model.naming import always
 from discovery.model.records import Record
 from discovery.model.token_use import TokenUse, TokenUseRequest
 
+from .access import server_decides
 from .acl import require_name, requires_acl, unknown_reply
 
 T = TypeVar("T")
@@ -218,3 +220,22 @@ async def clone_legacy(context: RequestContext) -> Reply:
 async def list_legacy(context: RequestContext) -> Reply:
     reply = await context.call(methods.ACL_LEGACY_LIST, a.LegacyReadRequest(**context.query_options()))
     return await context.query_reply(reply.acls or [], reply)
+
+
+ROUTES: Final = (
+    Route("/v1/acl/bootstrap", {"PUT": bootstrap}, server_decides),
+    Route("/v1/acl/replication", {"GET": read_replication}, server_decides),
+    Route("/v1/acl/rules/translate", {"POST": translate_rules}, server_decides),
+    Route("/v1/acl/rules/translate/", {"GET": translate_token}, server_decides, meta_on_error=True),
+    Route("/v1/acl/create", {"PUT": create_legacy}, server_decides),
+    Route("/v1/acl/update", {"PUT": update_legacy}, server_decides),
+    Route("/v1/acl/destroy/", {"PUT": delete_legacy}, server_decides),
+    Route("/v1/acl/clone/", {"PUT": clone_legacy}, server_decides),
+    Route("/v1/acl/info/", {"GET": read_legacy}, server_decides, meta_on_error=True),
+    Route("/v1/acl/list", {"GET": list_legacy}, server_decides, meta_on_error=True),
+    Route("/v1/internal/acl/authorize", {"POST": authorize}, server_decides),
+    Route(
+        "/v1/internal/acl/decisions", {"GET": list_decisions}, server_decides, originals=("/v1/acl/tokens", "/v1/agent/monitor")
+    ),
+    Route("/v1/internal/acl/token-use", {"GET": list_uses}, server_decides, originals=("/v1/acl/tokens",)),
+)

@@ -10,10 +10,12 @@ from discovery.http.openapi.operation import COMMON, READ, documented
 from discovery.http.request.context import RequestContext
 from discovery.http.request.json_body import Decoder
 from discovery.http.response.reply import Reply
+from discovery.http.routes import Route
 from discovery.model import acl as a
 from discovery.model import methods
 from discovery.model.naming import always, new_list
 
+from .access import server_decides
 from .acl import match_id, require_name, requires_acl, unknown_reply
 
 
@@ -136,3 +138,12 @@ async def delete(context: RequestContext) -> Reply:
     request = a.TokenDeleteRequest(token_id=require_name(context, "token ID"), **context.request_fields())
     await context.call(methods.ACL_TOKEN_DELETE, request)
     return context.boolean_reply(True)
+
+
+ROUTES: Final = (
+    Route("/v1/acl/token", {"PUT": create}, server_decides),
+    Route("/v1/acl/token/", {"GET": read, "PUT": update, "DELETE": delete}, server_decides, meta_on_error=True),
+    Route("/v1/acl/token/", {"PUT": clone}, server_decides, suffix="/clone"),
+    Route("/v1/acl/token/self", {"GET": read_own}, server_decides, meta_on_error=True),
+    Route("/v1/acl/tokens", {"GET": list_all}, server_decides, meta_on_error=True),
+)

@@ -13,6 +13,9 @@ import msgspec
 
 from discovery import __version__
 from discovery.acl.permissions import NODE, SERVICE
+from discovery.features.agent_commands.schema import (
+    parse_drain_seconds,
+)
 from discovery.http.filters.evaluation import compile_filter
 from discovery.http.filters.syntax import load_parser
 from discovery.http.openapi.operation import documented
@@ -21,9 +24,10 @@ from discovery.http.request.json_body import PROXY_RULES, Decoder, FieldRules
 from discovery.http.request.query_string import blocking_options, parse_wait
 from discovery.http.response.errors import bad_request, text_reply
 from discovery.http.response.reply import Reply, header, to_json
-from discovery.model.agent import AgentService, MemberInfo
+from discovery.http.routes import Route, without_namespaces
+from discovery.model.agent import AgentService, CheckRun, MemberInfo
 from discovery.model.definitions import CheckSpec, ServiceSpec
-from discovery.model.errors import InvalidRequest, NotFound
+from discovery.model.errors import DiscoveryError, InvalidRequest, NotFound
 from discovery.model.go_text import parse_bool
 from discovery.model.naming import always
 from discovery.model.records import CRITICAL, PASSING, WARNING, Coordinate, HealthCheck, Record
@@ -31,7 +35,24 @@ from discovery.tasks import load_module
 from discovery.telemetry import parse_level
 from discovery.telemetry.metrics import PROMETHEUS_MODULE
 
-from .access import AGENT_READ, READ_SERVICE, create_permit, filtered_header, readable, readable_checks
+from .access import (
+    AGENT_READ,
+    AGENT_WRITE,
+    NODE_WRITE,
+    OPERATOR_READ,
+    OPERATOR_WRITE,
+    READ_SERVICE,
+    WRITE_SERVICE,
+    create_permit,
+    filtered_header,
+    handler_decides,
+    on_check_id,
+    on_removed_check,
+    on_removed_service,
+    on_service_and_sidecars,
+    readable,
+    readable_checks,
+)
 
 if TYPE_CHECKING:
     from aiohttp.web import StreamResponse
@@ -385,3 +406,72 @@ async def update_check(context: RequestContext) -> Reply:
 async def _update_ttl_check(context: RequestContext, status: str, output: str) -> Reply:
     context.api.services.update_ttl(context.subpath, status, output)
     return await _reply_when_synced(context)
+
+
+class AgentToken(Record, frozen=True, kw_only=True):
+    """Secret of a token. An empty one clears the slot."""
+
+    token: str = always(str)
+
+
+_token_body: Final = Decoder(AgentToken)
+
+
+@documented("Sets a token that the agent uses.", subpath="{slot}", params=("token",), body=AgentToken)
+async def set_token(context: RequestContext) -> Reply:
+    if not context.api.identities.enabled:
+        raise DiscoveryError("ACL support disabled", status=401)
+    body = await context.decode_body(_token_body)
+    context.api.agent.set_token(context.subpath, body.token)
+    return DONE
+
+
+@documented("Runs a check immediately and returns its result.", subpath="{check}", reply=CheckRun)
+async def run_check(context: RequestContext) -> Reply:
+    return context.json_reply(await context.api.services.run_check(context.require_subpath("Missing check ID")))
+
+
+@documented(
+    "Removes a service from health results and DNS, and deregisters it after a wait time.",
+    subpath="{service}",
+    params=("wait", "reason"),
+)
+async def drain_service(context: RequestContext) -> Reply:
+    service_id = context.require_subpath("Missing service ID")
+    context.api.services.drain_service(service_id, parse_drain_seconds(context.params.get("wait")), context.params.get("reason"))
+    return DONE
+
+
+CHECK_RUN_ORIGINALS: Final = ("/v1/agent/checks", "/v1/agent/check/register", "/v1/agent/check/update/")
+DRAIN_ORIGINALS: Final = ("/v1/agent/service/maintenance/", "/v1/agent/service/deregister/")
+ROUTES: Final = (
+    Route("/v1/agent/self", {"GET": read_self}, AGENT_READ),
+    Route("/v1/agent/host", {"GET": read_host}, OPERATOR_READ),
+    Route("/v1/agent/version", {"GET": read_version}, AGENT_READ, originals=("/v1/agent/self",)),
+    Route("/v1/agent/metrics", {"GET": read_metrics}, AGENT_READ),
+    Route("/v1/agent/metrics/stream", {"GET": stream_metrics}, AGENT_READ, streams=True, originals=("/v1/agent/metrics",)),
+    Route("/v1/agent/monitor", {"GET": stream_logs}, AGENT_READ, streams=True),
+    Route("/v1/agent/members", {"GET": list_members}, handler_decides),
+    Route("/v1/agent/join/", {"PUT": join}, AGENT_WRITE),
+    Route("/v1/agent/leave", {"PUT": leave}, AGENT_WRITE),
+    Route("/v1/agent/force-leave/", {"PUT": force_leave}, OPERATOR_WRITE),
+    Route("/v1/agent/reload", {"PUT": reload}, AGENT_WRITE),
+    Route("/v1/agent/maintenance", {"PUT": set_node_maintenance}, NODE_WRITE),
+    Route("/v1/agent/token/", {"PUT": set_token}, AGENT_WRITE),
+    *without_namespaces(
+        Route("/v1/agent/services", {"GET": list_services}, handler_decides),
+        Route("/v1/agent/service/", {"GET": read_service}, READ_SERVICE),
+        Route("/v1/agent/service/register", {"PUT": register_service}, handler_decides),
+        Route("/v1/agent/service/deregister/", {"PUT": deregister_service}, on_removed_service),
+        Route("/v1/agent/service/maintenance/", {"PUT": set_service_maintenance}, WRITE_SERVICE),
+        Route("/v1/agent/service/drain/", {"PUT": drain_service}, on_service_and_sidecars, originals=DRAIN_ORIGINALS),
+        Route("/v1/agent/checks", {"GET": list_checks}, handler_decides),
+        Route("/v1/agent/check/register", {"PUT": register_check}, handler_decides),
+        Route("/v1/agent/check/deregister/", {"PUT": deregister_check}, on_removed_check),
+        Route("/v1/agent/check/pass/", {"PUT": set_check_passing}, on_check_id),
+        Route("/v1/agent/check/warn/", {"PUT": set_check_warning}, on_check_id),
+        Route("/v1/agent/check/fail/", {"PUT": set_check_critical}, on_check_id),
+        Route("/v1/agent/check/update/", {"PUT": update_check}, on_check_id),
+        Route("/v1/agent/check/run/", {"PUT": run_check}, on_check_id, originals=CHECK_RUN_ORIGINALS),
+    ),
+)

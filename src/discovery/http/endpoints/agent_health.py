@@ -6,6 +6,7 @@ from typing import Final
 from discovery.http.openapi.operation import documented
 from discovery.http.request.context import RequestContext
 from discovery.http.response.reply import JSON, Reply, header, to_json
+from discovery.http.routes import Route
 from discovery.model.agent import AgentService
 from discovery.model.errors import InvalidRequest
 from discovery.model.identifiers import fold
@@ -22,6 +23,8 @@ from discovery.model.records import (
     Record,
 )
 from discovery.tasks import in_batches
+
+from .access import READ_SERVICE, on_service_name
 
 _HTTP_STATUSES: Final = {PASSING: 200, WARNING: 429, CRITICAL: 503, MAINTENANCE: 503}
 _SEVERITY: Final = (PASSING, WARNING, CRITICAL, MAINTENANCE)
@@ -171,3 +174,9 @@ def _to_full_definition(definition: CheckDefinition) -> FullCheckDefinition:
         tls_skip_verify=definition.tls_skip_verify,
         tcp=definition.tcp,
     )
+
+
+ROUTES: Final = (
+    Route("/v1/agent/health/service/id/", {"GET": read_by_id}, READ_SERVICE, refuses_namespace=True),
+    Route("/v1/agent/health/service/name/", {"GET": read_by_name}, on_service_name, refuses_namespace=True),
+)

@@ -1,5 +1,6 @@
 """`/v1/catalog/`: queries for nodes and services, and their registration without an agent."""
 
+import time
 from typing import Final
 
 import msgspec
@@ -12,8 +13,12 @@ from discovery.http.request.context import RequestContext
 from discovery.http.request.json_body import CATALOG_RULES, Decoder
 from discovery.http.request.query_string import parse_key_value_pairs
 from discovery.http.response.reply import Reply
+from discovery.http.routes import Route, without_namespaces
 from discovery.model import methods
-from discovery.model.records import Node, NodeService, ServiceNode, build_service_node
+from discovery.model.deregister_everywhere import build_marker
+from discovery.model.errors import InvalidRequest
+from discovery.model.naming import always
+from discovery.model.records import Node, NodeService, Record, ServiceNode, build_service_node
 from discovery.model.requests import (
     DCSpecificRequest,
     DeregisterRequest,
@@ -22,6 +27,7 @@ from discovery.model.requests import (
     IndexedNodeServiceList,
     IndexedNodeServices,
     IndexedServiceNodes,
+    KVSRequest,
     NodeServiceList,
     NodeServices,
     NodeSpecificRequest,
@@ -32,6 +38,7 @@ from discovery.model.requests import (
 )
 from discovery.tasks import in_batches
 
+from .access import server_decides
 from .gateway_services import GatewayService, read_gateway_services
 from .sort_by_distance import sort_by_distance
 
@@ -197,3 +204,54 @@ def build_service_request(context: RequestContext, *, connect: bool = False, ing
         node_meta_filters=parse_key_value_pairs(context.params.get_all("node-meta")),
         **context.query_options(),
     )
+
+
+class DeregisterEverywhereBody(Record, frozen=True, kw_only=True):
+    """Service to deregister."""
+
+    datacenter: str = always(str)
+    node: str = always(str)
+    service_id: str = always(str)
+
+
+_everywhere_body: Final = Decoder(DeregisterEverywhereBody)
+
+
+@documented(
+    "Deregisters a service from the catalog and from its agent.", params=COMMON, body=DeregisterEverywhereBody, reply=bool
+)
+async def deregister_everywhere(context: RequestContext) -> Reply:
+    """Write a marker to the KV store (`model.deregister_everywhere`), and then deregister the service.
+
+    Otherwise its agent would register it again. The agent finds the marker later, so it need not run now.
+    """
+    body = await context.decode_body(_everywhere_body)
+    if not body.node or not body.service_id:
+        raise InvalidRequest("Must provide Node and ServiceID")
+    common = {"datacenter": body.datacenter or context.datacenter, "token": context.token}
+    marker = build_marker(body.node, body.service_id, time.time())
+    await context.call(methods.KVS_APPLY, KVSRequest(op="set", dir_ent=marker, **common))
+    await context.call(methods.CATALOG_DEREGISTER, DeregisterRequest(node=body.node, service_id=body.service_id, **common))
+    return context.boolean_reply(True)
+
+
+ROUTES: Final = (
+    Route("/v1/catalog/datacenters", {"GET": list_datacenters}, server_decides),
+    Route("/v1/catalog/nodes", {"GET": list_nodes}, server_decides, meta_on_error=True),
+    *without_namespaces(
+        Route("/v1/catalog/register", {"PUT": register}, server_decides),
+        Route("/v1/catalog/deregister", {"PUT": deregister}, server_decides),
+        Route(
+            "/v1/catalog/deregister-everywhere",
+            {"PUT": deregister_everywhere},
+            server_decides,
+            originals=("/v1/catalog/deregister", "/v1/agent/service/deregister/"),
+        ),
+        Route("/v1/catalog/services", {"GET": list_services}, server_decides, meta_on_error=True),
+        Route("/v1/catalog/service/", {"GET": list_instances}, server_decides, meta_on_error=True),
+        Route("/v1/catalog/connect/", {"GET": list_connect_instances}, server_decides, meta_on_error=True),
+        Route("/v1/catalog/node/", {"GET": read_node}, server_decides, meta_on_error=True),
+        Route("/v1/catalog/node-services/", {"GET": read_node_services}, server_decides, meta_on_error=True),
+        Route("/v1/catalog/gateway-services/", {"GET": list_gateway_services}, server_decides, meta_on_error=True),
+    ),
+)

@@ -7,6 +7,7 @@ from discovery.http.openapi.operation import COMMON, READ, documented
 from discovery.http.request.context import DONE, RequestContext
 from discovery.http.request.json_body import Decoder
 from discovery.http.response.reply import Reply
+from discovery.http.routes import Route
 from discovery.model import methods
 from discovery.model.errors import DiscoveryError, InvalidRequest
 from discovery.model.records import NodeCoordinate
@@ -18,6 +19,8 @@ from discovery.model.requests import (
     IndexedCoordinates,
     NodeSpecificRequest,
 )
+
+from .access import server_decides
 
 DIMENSIONS: Final = 8
 """Length of the vector in Consul's network coordinates."""
@@ -75,3 +78,11 @@ async def update_node(context: RequestContext) -> Reply:
     request = CoordinateUpdateRequest(node=body.node, segment=body.segment, coord=coord, **context.request_fields())
     await context.call(methods.COORDINATE_UPDATE, request)
     return DONE
+
+
+ROUTES: Final = (
+    Route("/v1/coordinate/datacenters", {"GET": list_datacenters}, server_decides),
+    Route("/v1/coordinate/nodes", {"GET": list_nodes}, server_decides, meta_on_error=True),
+    Route("/v1/coordinate/node/", {"GET": read_node}, server_decides, meta_on_error=True),
+    Route("/v1/coordinate/update", {"PUT": update_node}, server_decides),
+)

@@ -8,12 +8,13 @@ from discovery.http.openapi.operation import BLOCKING, COMMON, documented
 from discovery.http.request.context import RequestContext
 from discovery.http.request.query_string import blocking_options
 from discovery.http.response.reply import Reply
+from discovery.http.routes import Route
 from discovery.model.agent import UserEvent
 from discovery.model.errors import InvalidRequest
 from discovery.model.identifiers import compute_event_index
 from discovery.model.patterns import InvalidPattern, compile_pattern
 
-from .access import readable
+from .access import handler_decides, readable, server_decides
 from .agent import wait_seconds
 
 _MAX_PAYLOAD: Final = 65536
@@ -75,3 +76,9 @@ async def _find_events(context: RequestContext) -> tuple[list[UserEvent], int]:
     events = await readable(context, EVENT, context.api.agent.events(), lambda event: event.name)
     events = [event for event in events if not name or event.name == name]
     return events, compute_event_index(events[-1].id) if events else 1
+
+
+ROUTES: Final = (
+    Route("/v1/event/fire/", {"PUT": fire}, server_decides),
+    Route("/v1/event/list", {"GET": list_all}, handler_decides),
+)

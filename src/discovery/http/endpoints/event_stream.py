@@ -22,9 +22,12 @@ from discovery.http.openapi.operation import COMMON, CONSISTENCY, documented
 from discovery.http.request.context import RequestContext
 from discovery.http.request.query_string import consistency_options, parse_uint
 from discovery.http.response.reply import to_json
+from discovery.http.routes import CATALOG_READS, Route
 from discovery.model import methods
 from discovery.model.errors import DiscoveryError, InvalidRequest
 from discovery.model.requests import Change, ChangesReply, ChangesRequest
+
+from .access import server_decides
 
 if TYPE_CHECKING:
     from aiohttp.web import StreamResponse
@@ -120,3 +123,8 @@ def _encode_changes(reply: ChangesReply, last_index: int) -> Iterator[bytes]:
 def _encode_event(name: str, data: Change | dict[str, int], index: int | None) -> bytes:
     event_id = b"" if index is None else b"id: %d\n" % index
     return b"event: %s\n%sdata: %s\n\n" % (name.encode(), event_id, to_json(data))
+
+
+ROUTES: Final = (
+    Route("/v1/events/stream", {"GET": stream}, server_decides, streams=True, originals=("/v1/kv/", *CATALOG_READS)),
+)

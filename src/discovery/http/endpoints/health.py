@@ -1,6 +1,7 @@
 """`/v1/health/`: health checks, and services with their health checks."""
 
 from collections.abc import Sequence
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -12,6 +13,7 @@ from discovery.http.request.context import QueryT, RequestContext
 from discovery.http.request.query_string import parse_key_value_pairs
 from discovery.http.response.errors import bad_request
 from discovery.http.response.reply import Reply
+from discovery.http.routes import Route, without_namespaces
 from discovery.model import methods
 from discovery.model.panic_threshold import Selection, apply_panic_threshold
 from discovery.model.records import PASSING, CheckServiceNode, HealthCheck
@@ -24,6 +26,7 @@ from discovery.model.requests import (
 )
 from discovery.tasks import Pauses, in_batches
 
+from .access import server_decides
 from .catalog import build_service_request
 from .sort_by_distance import sort_by_distance
 
@@ -155,3 +158,20 @@ def _matches(item: CheckServiceNode, tags: list[str], node_meta: dict[str, str])
     present = {tag.lower() for tag in item.service.tags} if tags else set()
     meta = item.node.meta or {}
     return all(tag.lower() in present for tag in tags) and all(meta.get(key) == value for key, value in node_meta.items())
+
+
+ROUTES: Final = without_namespaces(
+    Route("/v1/health/node/", {"GET": list_node_checks}, server_decides, meta_on_error=True),
+    Route("/v1/health/checks/", {"GET": list_service_checks}, server_decides, meta_on_error=True),
+    Route("/v1/health/state/", {"GET": list_checks_in_state}, server_decides, meta_on_error=True),
+    Route("/v1/health/service/", {"GET": list_instances}, server_decides, meta_on_error=True),
+    Route(
+        "/v1/health/services",
+        {"GET": list_services},
+        server_decides,
+        meta_on_error=True,
+        originals=("/v1/catalog/services", "/v1/health/service/"),
+    ),
+    Route("/v1/health/connect/", {"GET": list_connect_instances}, server_decides, meta_on_error=True),
+    Route("/v1/health/ingress/", {"GET": list_ingress_instances}, server_decides, meta_on_error=True),
+)

@@ -1,7 +1,7 @@
 """`/v1/internal/ui/`: queries of Consul's web UI. This API is not public, but other clients use it as well."""
 
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, Final
 
 from msgspec.structs import replace
 
@@ -10,6 +10,7 @@ from discovery.http.openapi.operation import READ, documented
 from discovery.http.request.context import RequestContext
 from discovery.http.response.cache_policy import CachePolicy
 from discovery.http.response.reply import Reply
+from discovery.http.routes import Route, without_namespaces
 from discovery.model import methods
 from discovery.model.errors import RemoteError, is_unknown_method
 from discovery.model.records import CheckServiceNode, GatewayConfig, ServiceSummary
@@ -26,6 +27,7 @@ from discovery.model.requests import (
 from discovery.model.service_summaries import SummaryBuilder
 from discovery.tasks import in_batches, join_in_steps
 
+from .access import server_decides
 from .gateway_services import INGRESS, GatewayService, read_gateway_services
 from .null_lists import nullify_check_lists, nullify_service_lists
 
@@ -116,3 +118,11 @@ async def summarize_services(instances: Sequence[CheckServiceNode]) -> list[Serv
                 summaries[name] = SummaryBuilder(name)
             summaries[name].add(instance)
     return [summaries[name].build() async for batch in in_batches(sorted(summaries)) for name in batch]
+
+
+ROUTES: Final = without_namespaces(
+    Route("/v1/internal/ui/nodes", {"GET": list_nodes}, server_decides, meta_on_error=True),
+    Route("/v1/internal/ui/node/", {"GET": read_node}, server_decides, meta_on_error=True),
+    Route("/v1/internal/ui/services", {"GET": list_services}, server_decides, meta_on_error=True),
+    Route("/v1/internal/ui/gateway-services-nodes/", {"GET": list_gateway_services}, server_decides, meta_on_error=True),
+)

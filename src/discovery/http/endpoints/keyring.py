@@ -8,12 +8,15 @@ from discovery.http.request.context import DONE, RequestContext
 from discovery.http.request.json_body import Decoder
 from discovery.http.response.errors import bad_request
 from discovery.http.response.reply import Reply
+from discovery.http.routes import Route
 from discovery.model import methods
 from discovery.model.errors import RequestFailed
 from discovery.model.naming import always
 from discovery.model.records import Record
 from discovery.model.requests import KeyringRequest, KeyringResponse
 from discovery.model.service_rules import format_errors
+
+from .access import server_decides
 
 _KEY_SIZES: Final = (16, 24, 32)
 _MAX_RELAY_FACTOR: Final = 5
@@ -91,3 +94,6 @@ def _list_errors(response: KeyringResponse) -> list[str]:
         return []
     pool = "WAN" if response.wan else f"{response.datacenter} (LAN)"
     return [f"{pool} error: {response.error}", *(f"{node}: {message}" for node, message in (response.messages or {}).items())]
+
+
+ROUTES: Final = (Route("/v1/operator/keyring", {"GET": list_all, "POST": install, "PUT": use, "DELETE": remove}, server_decides),)

@@ -1,19 +1,20 @@
 """`/v1/kv/`: key-value store."""
 
 import re
-from collections.abc import Awaitable
 from typing import Any, Final
 
 from discovery.http.openapi.operation import COMMON, READ, documented
 from discovery.http.request.context import RequestContext, raw_query_reply
 from discovery.http.request.query_string import parse_uint
-from discovery.http.response.cache_policy import CachePolicy
 from discovery.http.response.reply import JSON, NO_TYPE, Reply, to_json
+from discovery.http.routes import Route
 from discovery.model import methods
 from discovery.model.errors import InvalidRequest
 from discovery.model.go_text import go_quote
 from discovery.model.records import DirEntry
 from discovery.model.requests import IndexedDirEntries, IndexedKeyList, KeyListRequest, KeyRequest, KVSRequest
+
+from .access import server_decides
 
 RAW_TYPE: Final = b"Content-Type: text/plain\r\n"
 RAW_HEADERS: Final = b"X-Content-Type-Options: nosniff\r\nContent-Security-Policy: sandbox\r\n"
@@ -34,24 +35,16 @@ _CONDITIONAL_OPERATIONS: Final = {"cas": "cas", "acquire": "lock", "release": "u
     params=(*READ, "recurse", "keys", "separator", "raw"),
     reply=list[DirEntry],
 )
-def read(context: RequestContext) -> Reply | Awaitable[Reply]:
+async def read(context: RequestContext) -> Reply:
     params = context.params
     if "keys" in params:
-        return _list_keys(context)
+        return await _list_keys(context)
     request = KeyRequest(key=context.subpath, **context.query_options())
     if "recurse" in params:
-        return _list_entries(context, request)
+        return await _list_entries(context, request)
     if not context.subpath:
         raise InvalidRequest(_MISSING_KEY)
-    found = context.read_now(methods.KVS_GET, request)
-    return _read_entry(context, request) if found is None else _entry_reply(context, *found)
-
-
-async def _read_entry(context: RequestContext, request: KeyRequest) -> Reply:
-    return _entry_reply(context, *await context.read(methods.KVS_GET, request))
-
-
-def _entry_reply(context: RequestContext, reply: IndexedDirEntries, cache_policy: CachePolicy | None) -> Reply:
+    reply, cache_policy = await context.read(methods.KVS_GET, request)
     if not reply.entries:
         return raw_query_reply(b"", NO_TYPE, reply, status=404, cache_policy=cache_policy)
     if "raw" in context.params:
@@ -144,3 +137,6 @@ async def delete(context: RequestContext) -> Reply:
         operation = "delete-cas"
         entry = DirEntry(key=context.subpath, modify_index=parse_uint(params.get("cas")))
     return await _apply(context, KVSRequest(op=operation, dir_ent=entry, **context.request_fields()))
+
+
+ROUTES: Final = (Route("/v1/kv/", {"GET": read, "PUT": write, "DELETE": delete}, server_decides, refuses_namespace=True),)

@@ -1,4 +1,4 @@
-"""`/v1/operator/`: Raft configuration, autopilot, and usage of the catalog."""
+"""`/v1/operator/` and `/v1/status/`: Raft configuration, autopilot, and usage of the catalog."""
 
 from typing import Final
 
@@ -10,6 +10,7 @@ from discovery.http.request.json_body import Decoder
 from discovery.http.request.query_string import parse_uint
 from discovery.http.response.errors import bad_request
 from discovery.http.response.reply import Reply
+from discovery.http.routes import Route
 from discovery.model import methods
 from discovery.model.errors import InvalidRequest
 from discovery.model.naming import always
@@ -26,6 +27,8 @@ from discovery.model.requests import (
     TransferLeaderResponse,
 )
 from discovery.model.usage import ServiceUsage
+
+from .access import server_decides
 
 _autopilot_body: Final = Decoder(AutopilotConfig)
 
@@ -122,3 +125,41 @@ async def read_usage(context: RequestContext) -> Reply:
 async def read_autopilot_health(context: RequestContext) -> Reply:
     reply = await context.call(methods.OPERATOR_SERVER_HEALTH, _build_request(context))
     return context.json_reply(reply, status=200 if reply.healthy else 429)
+
+
+@documented("Reads the address of the leader.", params=(*COMMON, *CONSISTENCY), reply=str)
+async def read_leader(context: RequestContext) -> Reply:
+    return context.json_reply(await context.call(methods.STATUS_LEADER, DCSpecificRequest(**context.query_options())))
+
+
+@documented("Lists the addresses of the servers.", params=(*COMMON, *CONSISTENCY), reply=list[str])
+async def list_peers(context: RequestContext) -> Reply:
+    return context.json_reply(await context.call(methods.STATUS_PEERS, DCSpecificRequest(**context.query_options())))
+
+
+ROUTES: Final = (
+    Route("/v1/status/leader", {"GET": read_leader}, server_decides),
+    Route("/v1/status/peers", {"GET": list_peers}, server_decides),
+    Route("/v1/operator/raft/configuration", {"GET": read_raft_configuration}, server_decides),
+    Route("/v1/operator/raft/peer", {"DELETE": remove_raft_peer}, server_decides),
+    Route("/v1/operator/raft/transfer-leader", {"POST": transfer_leader}, server_decides, originals=("/v1/operator/raft/peer",)),
+    Route(
+        "/v1/operator/autopilot/configuration",
+        {"GET": read_autopilot_configuration, "PUT": update_autopilot_configuration},
+        server_decides,
+    ),
+    Route("/v1/operator/autopilot/health", {"GET": read_autopilot_health}, server_decides),
+    Route(
+        "/v1/operator/autopilot/state",
+        {"GET": read_autopilot_state},
+        server_decides,
+        originals=("/v1/operator/autopilot/health", "/v1/operator/raft/configuration"),
+    ),
+    Route(
+        "/v1/operator/usage",
+        {"GET": read_usage},
+        server_decides,
+        meta_on_error=True,
+        originals=("/v1/catalog/nodes", "/v1/catalog/services"),
+    ),
+)

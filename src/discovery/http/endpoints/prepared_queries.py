@@ -9,6 +9,7 @@ from discovery.http.request.context import DONE, RequestContext
 from discovery.http.request.json_body import DecodeError, Decoder
 from discovery.http.response.cache_policy import PANIC, meta_headers
 from discovery.http.response.reply import JSON, Reply
+from discovery.http.routes import Route
 from discovery.model import methods
 from discovery.model.errors import InvalidRequest
 from discovery.model.naming import always
@@ -22,6 +23,7 @@ from discovery.model.requests import (
     QuerySource,
 )
 
+from .access import server_decides
 from .null_lists import InstanceWithNullLists, nullify_instance_lists
 
 
@@ -176,3 +178,13 @@ async def explain(context: RequestContext) -> Reply:
         consistency_level=reply.consistency_level,
     )
     return context.json_reply(body, headers=meta_headers(reply, consistency=True))
+
+
+ROUTES: Final = (
+    Route("/v1/query", {"GET": list_all, "POST": create}, server_decides, meta_on_error=True),
+    Route(
+        "/v1/query/", {"GET": read, "PUT": update, "DELETE": delete, "OPTIONS": list_methods}, server_decides, meta_on_error=True
+    ),
+    Route("/v1/query/", {"GET": execute, "OPTIONS": list_read_methods}, server_decides, suffix="/execute", meta_on_error=True),
+    Route("/v1/query/", {"GET": explain, "OPTIONS": list_read_methods}, server_decides, suffix="/explain", meta_on_error=True),
+)

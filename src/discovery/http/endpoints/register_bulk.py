@@ -9,6 +9,7 @@ from discovery.http.openapi.operation import COMMON, documented
 from discovery.http.request.context import RequestContext
 from discovery.http.request.json_body import CATALOG_RULES, DecodeError, Decoder, parse_json
 from discovery.http.response.reply import Reply
+from discovery.http.routes import Route
 from discovery.model import methods
 from discovery.model.errors import InvalidRequest, TooLarge
 from discovery.model.limits import MAX_ELEMENTS
@@ -16,6 +17,8 @@ from discovery.model.naming import always
 from discovery.model.records import Record
 from discovery.model.requests import RegisterManyRequest, RegisterRequest, TxnError
 from discovery.tasks import Pauses, in_batches
+
+from .access import server_decides
 
 MAX_BODY: Final = 16 * 1024 * 1024
 """Maximum size of the body in bytes."""
@@ -80,3 +83,14 @@ async def _decode(body: bytes) -> list[RegisterRequest]:
         if checks > _MAX_CHECKS:
             raise TooLarge(f"Request contains more than {_MAX_CHECKS} checks, send several requests")
     return registrations
+
+
+ROUTES: Final = (
+    Route(
+        "/v1/catalog/register/bulk",
+        {"PUT": register},
+        server_decides,
+        originals=("/v1/catalog/register",),
+        refuses_namespace=True,
+    ),
+)

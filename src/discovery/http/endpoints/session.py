@@ -8,6 +8,7 @@ from discovery.http.openapi.operation import COMMON, READ, documented
 from discovery.http.request.context import QueryT, RequestContext
 from discovery.http.request.json_body import DecodeError, Decoder, FieldRules, decode_duration
 from discovery.http.response.reply import Reply
+from discovery.http.routes import Route, without_namespaces
 from discovery.model import methods
 from discovery.model.duration import Duration
 from discovery.model.errors import InvalidRequest, NotFound
@@ -20,6 +21,8 @@ from discovery.model.requests import (
     SessionRequest,
     SessionSpecificRequest,
 )
+
+from .access import server_decides
 
 _DEFAULT_LOCK_DELAY: Final = Duration.from_seconds(15)
 _MIN_NANOSECONDS: Final = 1000
@@ -148,3 +151,13 @@ async def list_all(context: RequestContext) -> Reply:
 async def _query_sessions(context: RequestContext, method: methods.Method[QueryT, IndexedSessions], request: QueryT) -> Reply:
     reply, cache_policy = await context.read(method, request)
     return await context.query_reply(reply.sessions or [], reply, cache_policy=cache_policy)
+
+
+ROUTES: Final = without_namespaces(
+    Route("/v1/session/create", {"PUT": create}, server_decides),
+    Route("/v1/session/destroy/", {"PUT": delete}, server_decides),
+    Route("/v1/session/renew/", {"PUT": renew}, server_decides),
+    Route("/v1/session/info/", {"GET": read}, server_decides, meta_on_error=True),
+    Route("/v1/session/node/", {"GET": list_by_node}, server_decides, meta_on_error=True),
+    Route("/v1/session/list", {"GET": list_all}, server_decides, meta_on_error=True),
+)

@@ -5,15 +5,18 @@ from __future__ import annotations
 import logging
 import socket
 import struct
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from discovery.http.openapi.operation import documented
 from discovery.http.request.context import DONE, RequestContext
 from discovery.http.response.cache_policy import meta_headers
 from discovery.http.response.reply import Reply
+from discovery.http.routes import Route
 from discovery.model.errors import DiscoveryError
 from discovery.model.requests import QueryMeta
 from discovery.telemetry import fields
+
+from .access import server_decides
 
 if TYPE_CHECKING:
     from aiohttp.web import StreamResponse
@@ -77,3 +80,6 @@ async def restore(context: RequestContext) -> Reply:
         archive, datacenter=context.datacenter, token=context.token, via_socket_file=not context.request.remote
     )
     return DONE
+
+
+ROUTES: Final = (Route("/v1/snapshot", {"GET": save, "PUT": restore}, server_decides, streams=True),)

@@ -6,6 +6,7 @@ from discovery.http.openapi.operation import COMMON, CONSISTENCY, documented
 from discovery.http.request.context import RequestContext
 from discovery.http.request.json_body import CATALOG_RULES, DecodeError, Decoder, parse_json, run_decoder
 from discovery.http.response.reply import Reply
+from discovery.http.routes import Route
 from discovery.model import methods
 from discovery.model.errors import InvalidRequest, TooLarge
 from discovery.model.naming import always, null
@@ -25,6 +26,7 @@ from discovery.model.requests import (
 )
 from discovery.tasks import find_long_lists, in_batches
 
+from .access import server_decides
 from .kv import require_addressable_key
 from .null_lists import nullify_check_lists, nullify_service_lists
 
@@ -195,3 +197,6 @@ def _is_write(operation: TxnOp) -> bool:
         return operation.kv.verb in _KV_WRITES
     other = operation.node or operation.service or operation.check
     return other is not None and other.verb != "get"
+
+
+ROUTES: Final = (Route("/v1/txn", {"PUT": apply}, server_decides),)

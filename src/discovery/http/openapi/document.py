@@ -1,31 +1,33 @@
-"""`/v1/openapi.json`: description of the API in OpenAPI 3.1, generated from the route table."""
+"""`/v1/openapi.json`: description of the API in OpenAPI 3.1, generated from the routes."""
 
 import re
 from collections.abc import Iterable, Iterator
-from types import FunctionType
 from typing import Any, Final
 
 import msgspec
 
 from discovery import __version__
+from discovery.http.routes import Route
 from discovery.model.duration import Duration
 from discovery.model.timestamp import Timestamp
 
-from .operation import Handler, Operation, find_operation
+from .operation import Operation, find_operation
 from .parameters import PARAMETERS
-
-RouteTable = Iterable[tuple[str, dict[str, Handler]]]
-"""Path of each route, and its handlers by HTTP method."""
 
 _PATH_PARAMETER: Final = re.compile(r"\{(\w+)\}")
 _REFERENCE: Final = "#/components/schemas/{name}"
 _JSON: Final = "application/json"
 
 
-def build_document(routes: RouteTable) -> dict[str, Any]:
+def build_document(routes: Iterable[Route]) -> dict[str, Any]:
     operations = [*_operations(routes)]
     types = [kind for _, _, operation in operations for kind in (*_body_types(operation.body), operation.reply) if _is_json(kind)]
     schemas, components = msgspec.json.schema_components(types, schema_hook=_schema_of_other_type, ref_template=_REFERENCE)
+    encoded = msgspec.json.encode((schemas, components)).decode()
+    for _, _, operation in operations:
+        for module, former in operation.former_modules.items():
+            encoded = encoded.replace(module, former)
+    schemas, components = msgspec.json.decode(encoded)
     for component in components.values():
         if "properties" in component:
             component["additionalProperties"] = False
@@ -46,10 +48,11 @@ def build_document(routes: RouteTable) -> dict[str, Any]:
     }
 
 
-def _operations(routes: RouteTable) -> Iterator[tuple[str, str, Operation]]:
+def _operations(routes: Iterable[Route]) -> Iterator[tuple[str, str, Operation]]:
     """Yield path template, HTTP method and documentation of each operation."""
-    for path, handlers in routes:
-        for method, handler in handlers.items():
+    for route in routes:
+        path = route.path
+        for method, handler in route.methods.items():
             if method == "OPTIONS":
                 continue
             operation = find_operation(handler)
@@ -60,9 +63,7 @@ def _operations(routes: RouteTable) -> Iterator[tuple[str, str, Operation]]:
 
 
 def _body_types(body: Any) -> tuple[Any, ...]:
-    """Return the alternative types of a body. A function returns types that are imported at their first use."""
-    if isinstance(body, FunctionType):
-        body = body()
+    """Return the alternative types of a body."""
     return body if isinstance(body, tuple) else (body,)
 
 

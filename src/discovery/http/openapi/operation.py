@@ -12,8 +12,7 @@ if TYPE_CHECKING:
     from aiohttp.web import StreamResponse
 
 
-Handler = Callable[[RequestContext], Reply | Awaitable["Reply | StreamResponse"]]
-"""Function that processes a request. It returns its reply at once if it need not wait."""
+Handler = Callable[[RequestContext], Awaitable["Reply | StreamResponse"]]
 H = TypeVar("H", bound=Handler)
 
 # Names of query parameters that several operations share.
@@ -31,7 +30,8 @@ class Operation(msgspec.Struct, frozen=True):
 
     `subpath` is the OpenAPI path template of the part that follows the path of the route. `body` and `reply` are the Python types
     of the JSON values; `bytes` stands for arbitrary data, and a string for a media type other than JSON. `variants` are further
-    operations of the same handler, by their `subpath`.
+    operations of the same handler, by their `subpath`. The description names a type with its module if another type has the
+    same name. `former_modules` keeps these names for generated clients: it maps prefixes of modules to the published ones.
     """
 
     summary: str
@@ -40,6 +40,7 @@ class Operation(msgspec.Struct, frozen=True):
     body: Any = None
     reply: Any = None
     variants: Mapping[str, "Operation"] = {}
+    former_modules: Mapping[str, str] = {}
 
 
 _operations: Final[dict[Handler, Operation]] = {}
@@ -53,11 +54,12 @@ def documented(
     body: Any = None,
     reply: Any = None,
     variants: Mapping[str, Operation] | None = None,
+    former_modules: Mapping[str, str] | None = None,
 ) -> Callable[[H], H]:
     """Document the decorated handler. See `Operation` for the arguments."""
 
     def register(handler: H) -> H:
-        _operations[handler] = Operation(summary, subpath, params, body, reply, variants or {})
+        _operations[handler] = Operation(summary, subpath, params, body, reply, variants or {}, former_modules or {})
         return handler
 
     return register

@@ -24,6 +24,7 @@ from discovery.http.response.reply import JSON, NO_TYPE, Reply, to_json
 from discovery.model.agent import AgentControl, LocalServices
 from discovery.model.delegate import Delegate, WatchedReply
 from discovery.model.errors import InvalidRequest, TooLarge
+from discovery.model.feature import Schema
 from discovery.model.go_text import clean_text, go_quote
 from discovery.model.methods import Method, Request
 from discovery.model.methods import Reply as ReplyT
@@ -31,13 +32,12 @@ from discovery.model.requests import QueryMeta, QueryOptions, QuerySource
 from discovery.tasks import find_long_lists
 
 from .http_request import HttpRequest
+from .json_body import DecodeError, Decoder, UnknownField, run_decoder
 from .query_string import NO_PARAMS, Params, blocking_options, consistency_options
 from .read_cache import ReadCache
 
 if TYPE_CHECKING:
     from aiohttp.web import StreamResponse
-
-    from .json_body import Decoder
 
 
 T = TypeVar("T")
@@ -65,6 +65,7 @@ class ApiServices:
 
     def __init__(
         self,
+        schema: Schema,
         delegate: Delegate,
         services: LocalServices,
         agent: AgentControl,
@@ -74,6 +75,7 @@ class ApiServices:
         identities: Identities = UNRESTRICTED,
         access: AccessOptions | None = None,
     ) -> None:
+        self.schema = schema
         self.delegate = delegate
         self.services = services
         self.agent = agent
@@ -284,8 +286,6 @@ class RequestContext:
 
     async def decode_body(self, decoder: Decoder[T], prefix: str = "Request decode failed: ") -> T:
         """Read and decode the JSON body. Raises `InvalidRequest` with `prefix` and Go's error text if it is not valid."""
-        from .json_body import DecodeError, UnknownField, run_decoder
-
         try:
             return await run_decoder(decoder.decode, await self.read_body())
         except UnknownField as error:
@@ -317,16 +317,7 @@ class RequestContext:
 
         Responses sorted by distance are not cached: no watch covers the network coordinates.
         """
-        return self._with_cache_policy(request, await self._call(method, request))
-
-    def read_now(self, method: Method[QueryT, ReplyT], request: QueryT) -> tuple[ReplyT, CachePolicy | None] | None:
-        """Call a read method like `read`, but return None if the reply needs any waiting. It must not contain long lists."""
-        watched = self.api.delegate.read_now(method, request, watched=self.request.cache_key is not None)
-        if watched is None or (isinstance(watched.reply, QueryMeta) and is_too_old(request, watched.reply)):
-            return None
-        return self._with_cache_policy(request, watched)
-
-    def _with_cache_policy(self, request: QueryOptions, watched: WatchedReply[ReplyT]) -> tuple[ReplyT, CachePolicy | None]:
+        watched = await self._call(method, request)
         reply, watch = self.apply_peer_filter(watched.reply) if self.params else watched.reply, watched.watch
         if watch is None or "near" in self.params:
             return reply, None

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from discovery.daemon.features import AgentContext
 from discovery.features.mesh import FEATURE
-from discovery.features.mesh.http.leaf_certificates import create_leaf_certificates
+from discovery.features.mesh.leaf_certificates import create_leaf_certificates
 from discovery.model.server_members import ALIVE, find_servers
 from discovery.tasks import load_module
 from discovery.transport.grpc.streams import GrpcError, Status, Stream

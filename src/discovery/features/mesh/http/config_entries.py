@@ -1,41 +1,29 @@
 """`/v1/config`: central configuration entries."""
 
 import asyncio
-from collections.abc import Mapping
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
+from discovery.features.mesh.entries import body as entry_body
+from discovery.features.mesh.entries.kinds import KINDS
 from discovery.features.mesh.schema import CONFIG_ENTRY_APPLY, CONFIG_ENTRY_LIST
+from discovery.http.endpoints.access import server_decides
 from discovery.http.filters.evaluation import apply_filter
 from discovery.http.openapi.operation import READ, Operation, documented
 from discovery.http.request.context import RequestContext, raw_query_reply
 from discovery.http.request.json_body import DecodeError
 from discovery.http.request.query_string import parse_uint
 from discovery.http.response.reply import ERROR_TEXT, Reply
+from discovery.http.routes import Route
 from discovery.model import methods
 from discovery.model.duration import decode_duration
 from discovery.model.errors import InvalidRequest, NotFound
 from discovery.model.requests import ConfigEntryQuery, ConfigEntryRequest, IndexedConfigEntries
-from discovery.tasks import load_module
-
-
-def _import_kinds() -> Mapping[str, type]:
-    from discovery.features.mesh.entries.kinds import KINDS
-
-    return KINDS
-
-
-async def _load_kinds() -> Mapping[str, type]:
-    await load_module("discovery.features.mesh.entries.kinds")
-    return _import_kinds()
 
 
 async def decode_entry(body: bytes) -> dict[str, Any]:
     """Return an entry with the field names and types of the API. Raises `InvalidRequest`."""
-    await load_module("discovery.features.mesh.http.entry_body")
-    from . import entry_body
-
     try:
         return await asyncio.to_thread(entry_body.decode_entry, body)
     except DecodeError as error:
@@ -45,8 +33,9 @@ async def decode_entry(body: bytes) -> dict[str, Any]:
 @documented(
     "Creates or updates a configuration entry.",
     params=("token", "pretty", "cas"),
-    body=lambda: tuple(_import_kinds().values()),
+    body=tuple(KINDS.values()),
     reply=bool,
+    former_modules={"discovery.features.mesh.entries.": "discovery.config_entries."},
 )
 async def write(context: RequestContext) -> Reply:
     entry = await decode_entry(await context.read_body())
@@ -64,9 +53,9 @@ async def write(context: RequestContext) -> Reply:
     return context.boolean_reply(await context.call(CONFIG_ENTRY_APPLY, request))
 
 
-def _to_record(entry: dict[str, Any], kinds: Mapping[str, type]) -> Any:
+def _to_record(entry: dict[str, Any]) -> Any:
     """Convert an entry to its record type, which sorts the fields like Consul. Return entries of unknown kinds unchanged."""
-    record_type = kinds.get(entry.get("Kind", ""))
+    record_type = KINDS.get(entry.get("Kind", ""))
     return entry if record_type is None else msgspec.convert(entry, record_type, dec_hook=decode_duration)
 
 
@@ -81,21 +70,20 @@ def _to_record(entry: dict[str, Any], kinds: Mapping[str, type]) -> Any:
 )
 async def read(context: RequestContext) -> Reply:
     kind, slash, name = context.subpath.partition("/")
-    kinds = await _load_kinds()
-    if kind and kind not in kinds:
+    if kind and kind not in KINDS:
         raise InvalidRequest(f"invalid config entry kind: {kind}")
     request = ConfigEntryQuery(kind=kind, name=name, **context.query_options())
     reply: IndexedConfigEntries
     reply, cache_policy = await context.read(methods.CONFIG_ENTRY_GET if slash else CONFIG_ENTRY_LIST, request)
     if not slash:
-        records = [_to_record(entry, kinds) for entry in reply.entries or ()]
+        records = [_to_record(entry) for entry in reply.entries or ()]
         if kind and context.api.options.has_newer_api:
-            records = await apply_filter(context.params.get("filter"), kinds[kind], records)
+            records = await apply_filter(context.params.get("filter"), KINDS[kind], records)
         return await context.query_reply(records, reply, cache_policy=cache_policy)
     if not reply.entries:
         text = f'Config entry not found for "{kind}" / "{name}"'
         return raw_query_reply(text.encode(), ERROR_TEXT, reply, status=404, cache_policy=cache_policy)
-    return await context.query_reply(_to_record(reply.entries[0], kinds), reply, cache_policy=cache_policy)
+    return await context.query_reply(_to_record(reply.entries[0]), reply, cache_policy=cache_policy)
 
 
 @documented(
@@ -105,7 +93,7 @@ async def delete(context: RequestContext) -> Reply:
     kind, slash, name = context.subpath.partition("/")
     if not kind or not slash:
         raise NotFound("Must provide both a kind and name to delete")
-    if kind not in await _load_kinds():
+    if kind not in KINDS:
         raise InvalidRequest(f"invalid config entry kind: {kind}")
     request = ConfigEntryRequest(op="delete", kind=kind, name=name, datacenter=context.api.agent.datacenter, token=context.token)
     if "cas" not in context.params:
@@ -113,3 +101,9 @@ async def delete(context: RequestContext) -> Reply:
         return context.json_reply({})
     request = msgspec.structs.replace(request, op="delete-cas", cas=parse_uint(context.params.get("cas")))
     return context.boolean_reply(await context.call(CONFIG_ENTRY_APPLY, request))
+
+
+ROUTES: Final = (
+    Route("/v1/config", {"PUT": write}, server_decides, refuses_namespace=True),
+    Route("/v1/config/", {"GET": read, "DELETE": delete}, server_decides, refuses_namespace=True),
+)

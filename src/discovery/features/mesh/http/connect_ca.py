@@ -5,7 +5,7 @@ from typing import Any, Final
 import msgspec
 
 from discovery.acl.permissions import SERVICE, Access
-from discovery.features.mesh.http.leaf_certificates import create_leaf_certificates
+from discovery.features.mesh.leaf_certificates import create_leaf_certificates
 from discovery.features.mesh.schema import (
     CONNECT_CA_CONFIGURATION_GET,
     CONNECT_CA_CONFIGURATION_SET,
@@ -16,11 +16,13 @@ from discovery.features.mesh.schema import (
     CaRoots,
     IssuedCertificate,
 )
+from discovery.http.endpoints.access import anyone, handler_decides, server_decides
 from discovery.http.openapi.operation import COMMON, READ, documented
 from discovery.http.request.context import RequestContext
 from discovery.http.request.json_body import Decoder
 from discovery.http.response.errors import bad_request
 from discovery.http.response.reply import Reply
+from discovery.http.routes import Route
 from discovery.model.errors import InvalidRequest
 from discovery.model.naming import always, null
 from discovery.model.records import Record
@@ -116,3 +118,11 @@ async def read_leaf(context: RequestContext) -> Reply:
     certificate: IssuedCertificate = cached.reply
     headers = b"X-Consul-Index: %d\r\n" % certificate.modify_index + cached.headers()
     return context.json_reply(certificate, headers=headers)
+
+
+ROUTES: Final = (
+    Route("/v1/connect/ca/roots", {"GET": list_roots}, server_decides, meta_on_error=True),
+    Route("/v1/connect/ca/configuration", {"GET": read_configuration, "PUT": update_configuration}, server_decides),
+    Route("/v1/agent/connect/ca/roots", {"GET": list_cached_roots}, anyone),
+    Route("/v1/agent/connect/ca/leaf/", {"GET": read_leaf}, handler_decides),
+)

@@ -3,12 +3,14 @@
 from typing import Final
 
 from discovery.features.mesh.schema import DISCOVERY_CHAIN_GET, DiscoveryChainRequest, DiscoveryChainResponse
+from discovery.http.endpoints.access import server_decides
 from discovery.http.openapi.operation import READ, documented
 from discovery.http.request.cached_reads import read_cached
 from discovery.http.request.context import RequestContext
 from discovery.http.request.json_body import DecodeError, Decoder, FieldRules, run_decoder
 from discovery.http.response.errors import bad_request
 from discovery.http.response.reply import Reply
+from discovery.http.routes import Route
 from discovery.model.discovery_chain import Chain, ChainOverrides
 from discovery.model.errors import InvalidRequest
 from discovery.model.records import MeshGateway, Record
@@ -81,3 +83,14 @@ async def _read_chain(context: RequestContext, overrides: ChainOverrides) -> Rep
     result = await read_cached(context, DISCOVERY_CHAIN_GET, request)
     reply: DiscoveryChainResponse = result.reply
     return await result.to_reply(DiscoveryChainReply(reply.chain))
+
+
+ROUTES: Final = (
+    Route(
+        "/v1/discovery-chain/",
+        {"GET": read, "POST": read_with_overrides},
+        server_decides,
+        meta_on_error=True,
+        refuses_namespace=True,
+    ),
+)

@@ -21,6 +21,7 @@ from discovery.features.mesh.schema import (
     IntentionQueryRequest,
     IntentionRequest,
 )
+from discovery.http.endpoints.access import handler_decides, server_decides
 from discovery.http.filters.evaluation import apply_filter
 from discovery.http.openapi.operation import COMMON, READ, documented
 from discovery.http.request.cached_reads import read_cached
@@ -28,6 +29,7 @@ from discovery.http.request.context import RequestContext
 from discovery.http.request.json_body import DecodeError, Decoder, run_decoder
 from discovery.http.response.errors import bad_request
 from discovery.http.response.reply import Reply
+from discovery.http.routes import Route
 from discovery.model.config_entries import SERVICE_INTENTIONS
 from discovery.model.errors import InvalidRequest, NotFound, RequestFailed
 from discovery.model.go_text import go_quote
@@ -285,3 +287,18 @@ def _format_reason(intention: Intention, *, is_newer: bool) -> str:
     if is_newer or not intention.id:
         return f"Matched L4 intention: {source} => {destination} ({details}, Action: {intention.action.upper()})"
     return f"Matched intention: {intention.action.upper()} {source} => {destination} ({details})"
+
+
+ROUTES: Final = (
+    Route("/v1/connect/intentions", {"GET": list_all, "POST": create}, server_decides, meta_on_error=True),
+    Route("/v1/connect/intentions/match", {"GET": list_matches}, server_decides),
+    Route("/v1/connect/intentions/check", {"GET": check}, server_decides),
+    Route(
+        "/v1/connect/intentions/exact",
+        {"GET": read_exact, "PUT": write_exact, "DELETE": delete_exact},
+        server_decides,
+        originals=("/v1/connect/intentions",),
+    ),
+    Route("/v1/connect/intentions/", {"GET": read, "PUT": update, "DELETE": delete}, server_decides),
+    Route("/v1/agent/connect/authorize", {"POST": authorize}, handler_decides, refuses_namespace=True),
+)

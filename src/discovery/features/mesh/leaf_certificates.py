@@ -13,16 +13,17 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from discovery.features.mesh.ca.identity import service_uri
-from discovery.features.mesh.ca.renewal import ROTATION_SECONDS, choose_renewal_time
-from discovery.features.mesh.schema import CONNECT_CA_ROOTS, CONNECT_CA_SIGN, CaRoots, CaSignRequest, IssuedCertificate
 from discovery.http.request.context import ApiServices
 from discovery.http.request.read_cache import CachedReply, ReadCache
 from discovery.model.delegate import Delegate
 from discovery.model.errors import DiscoveryError
 from discovery.model.requests import DCSpecificRequest
-from discovery.tasks import cancel_task, keep_running, report_failure, start_task
+from discovery.tasks import cancel_task, keep_running, load_module, report_failure, start_task
 from discovery.telemetry import fields
+
+from .ca.identity import service_uri
+from .ca.renewal import ROTATION_SECONDS, choose_renewal_time
+from .schema import CONNECT_CA_ROOTS, CONNECT_CA_SIGN, CaRoots, CaSignRequest, IssuedCertificate
 
 _log = logging.getLogger(__name__)
 
@@ -127,7 +128,8 @@ class LeafCertificates:
         """Return a new certificate with its key, and the id of the root that was active before."""
         roots = await self._read_roots()
         uri = service_uri(roots.trust_domain, self._datacenter, subject.service)
-        csr, private_key = await asyncio.to_thread(_create_signing_request, uri, subject.dns_names)
+        certificates = await load_module("discovery.features.mesh.ca.certificates")
+        csr, private_key = await asyncio.to_thread(certificates.create_signing_request, uri, subject.dns_names)
         request = CaSignRequest(datacenter=self._datacenter, token=token, csr=csr)
         certificate = await self._delegate.call(CONNECT_CA_SIGN, request)
         return msgspec.structs.replace(certificate, private_key_pem=private_key), roots.active_root_id
@@ -178,12 +180,6 @@ class LeafCertificates:
         if entry.renew_at > self._clock():
             await asyncio.sleep(self._rng.uniform(0, ROTATION_SECONDS))
             entry.renew_at = self._clock()
-
-
-def _create_signing_request(uri: str, dns_names: tuple[str, ...]) -> tuple[str, str]:
-    from discovery.features.mesh.ca import certificates
-
-    return certificates.create_signing_request(uri, dns_names)
 
 
 def create_leaf_certificates(api: ApiServices) -> LeafCertificates:

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from discovery.features.mesh.ca import certificates
-from discovery.features.mesh.http.leaf_certificates import LeafCertificates
 from discovery.features.mesh.leader.connect_ca import AuthorityOptions
+from discovery.features.mesh.leaf_certificates import LeafCertificates
 from discovery.features.mesh.schema import (
     CONNECT_CA_CONFIGURATION_SET,
     CONNECT_CA_ROOTS,
@@ -120,7 +120,7 @@ async def test_pitfall_silent_expiry_is_reported_and_renewal_recovers(
     rig: Rig, error: Exception, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The clock jumps past the expiry, as after a suspension, and servers do not sign at first."""
-    monkeypatch.setattr("discovery.features.mesh.http.leaf_certificates._MAX_SLEEP_SECONDS", 0.05)
+    monkeypatch.setattr("discovery.features.mesh.leaf_certificates._MAX_SLEEP_SECONDS", 0.05)
     before = await rig.get()
     assert rig.certificates.seconds_left() > rig.certificates.seconds_overdue() == 0
     rig.error, rig.now = error, before.valid_before / 1e9 + 1

@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from discovery.features.ui.modules import COMBINED, combine_first_modules
 from discovery.features.ui.serving import FOLDER
 from tests.cluster.agents import HTTP_PORT, Agent, run_agent
 
@@ -56,6 +55,7 @@ def test_configured_header_replaces_that_of_interface(agent: Agent) -> None:
 def test_files_of_page_are_compressed_and_immutable(agent: Agent) -> None:
     paths = re.findall(r'href="([^"]+)"', get(agent, "/tools/ui/")[2].decode())
     assert any(path.endswith("/vendor/preact.js") for path in paths)
+    assert any(path.endswith("/components/page.js") for path in paths)
     for path in paths:
         _, headers, body = get(agent, path, "gzip")
         assert headers["Cache-Control"] == "max-age=31536000, immutable"
@@ -65,9 +65,9 @@ def test_files_of_page_are_compressed_and_immutable(agent: Agent) -> None:
 def read_assets(agent: Agent, encoding: str) -> dict[str, bytes]:
     """Return the page, and all code, styles and fonts by name."""
     page = get(agent, "/tools/ui/")[2]
-    prefix = re.findall(rf'src="([^"]+){COMBINED}"', page.decode())[0]
+    prefix = re.findall(r'src="([^"]+)main.js"', page.decode())[0]
     paths = [path for path in FOLDER.rglob("*") if path.suffix in {".js", ".css", ".svg", ".woff2"}]
-    names = combine_first_modules({str(path.relative_to(FOLDER)): path.read_bytes() for path in paths})
+    names = [str(path.relative_to(FOLDER)) for path in paths]
     return {"index.html": page} | {name: get(agent, prefix + name, encoding)[2] for name in names}
 
 
@@ -75,14 +75,11 @@ def test_all_code_styles_and_fonts_have_less_than_100_kb(agent: Agent) -> None:
     assert 0 < sum(map(len, read_assets(agent, "gzip").values())) < 100_000
 
 
-def test_code_loses_only_comments_indentation_and_imports_and_keeps_its_lines(agent: Agent) -> None:
+def test_code_loses_only_comments_and_indentation_and_keeps_its_lines(agent: Agent) -> None:
     assets = read_assets(agent, "identity")
-    _, *parts = re.split(rb"(?m)^// (\S+\.js)\n", assets.pop(COMBINED))
-    assets |= {name.decode(): body for name, body in zip(parts[::2], parts[1::2], strict=True)}
     for path in (*FOLDER.rglob("*.js"), *FOLDER.rglob("*.css")):
         for source, sent in zip(path.read_bytes().splitlines(), assets[str(path.relative_to(FOLDER))].splitlines(), strict=True):
-            is_import = re.match(rb'import .* from "', source) and (not sent or COMBINED.encode() in sent)
-            assert sent == source.lstrip() or is_import or (not sent and source.lstrip().startswith((b"//", b"/*", b"*"))), path
+            assert sent == source.lstrip() or (not sent and source.lstrip().startswith((b"//", b"/*", b"*"))), path
 
 
 def test_interface_is_off_by_default(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""`/v1/agent/` and `/v1/agent-command/`: actions on services and checks that Consul's API does not have."""
+"""`/v1/agent-command/`: commands for the agent of any node."""
 
 from typing import Final
 
@@ -6,34 +6,20 @@ from discovery.features.agent_commands.schema import (
     AGENT_COMMAND_SEND,
     AgentCommand,
     SendRequest,
-    parse_drain_seconds,
     validate_command,
 )
+from discovery.http.endpoints.access import server_decides
+from discovery.http.endpoints.agent import CHECK_RUN_ORIGINALS, DRAIN_ORIGINALS
 from discovery.http.openapi.operation import COMMON, documented
-from discovery.http.request.context import DONE, RequestContext
+from discovery.http.request.context import RequestContext
 from discovery.http.request.json_body import Decoder
 from discovery.http.response.reply import Reply
+from discovery.http.routes import Route
 from discovery.model.agent import CheckRun
 from discovery.model.errors import DiscoveryError, RemoteError, RequestFailed
 
 _ERROR_STATUSES: Final = (400, 403, 404, 409, 429, 503, 504)
 _command_body: Final = Decoder(AgentCommand)
-
-
-@documented("Runs a check immediately and returns its result.", subpath="{check}", reply=CheckRun)
-async def run_check(context: RequestContext) -> Reply:
-    return context.json_reply(await context.api.services.run_check(context.require_subpath("Missing check ID")))
-
-
-@documented(
-    "Removes a service from health results and DNS, and deregisters it after a wait time.",
-    subpath="{service}",
-    params=("wait", "reason"),
-)
-async def drain_service(context: RequestContext) -> Reply:
-    service_id = context.require_subpath("Missing service ID")
-    context.api.services.drain_service(service_id, parse_drain_seconds(context.params.get("wait")), context.params.get("reason"))
-    return DONE
 
 
 @documented(
@@ -58,3 +44,13 @@ async def send_command(context: RequestContext) -> Reply:
     if result.error:
         raise DiscoveryError(result.error, status=result.status if result.status in _ERROR_STATUSES else 500)
     return context.json_reply({"Check": result.check} if result.check is not None else {})
+
+
+ROUTES: Final = (
+    Route(
+        "/v1/agent-command/",
+        {"PUT": send_command},
+        server_decides,
+        originals=("/v1/agent/maintenance", *DRAIN_ORIGINALS, *CHECK_RUN_ORIGINALS),
+    ),
+)

@@ -5,11 +5,11 @@ from typing import Any, Final, get_args
 
 import msgspec
 
-from discovery.features.mesh.entries.kinds import KINDS
 from discovery.http.request.json_body import DecodeError, Decoder, FieldRules, find_unknown_fields, parse_json
 from discovery.model.go_text import go_quote
 from discovery.model.service_rules import format_errors
 
+from .kinds import KINDS
 from .loose_types import coerce
 
 
