@@ -1,7 +1,6 @@
 """An agent starts with few libraries, and loads the others outside its event loop."""
 
 import re
-import socket
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -97,12 +96,6 @@ def test_first_long_body_waits_for_aiohttp(agent: Agent) -> None:
 def test_first_scrape_loads_prometheus_in_a_thread(agent: Agent) -> None:
     assert b"raft_leader_elections_total" in agent.http("GET", "/v1/agent/metrics?format=prometheus")
     assert_loaded_in_thread(agent, "prometheus_client")
-
-
-def test_first_grpc_connection_waits_for_http2(agent: Agent) -> None:
-    with socket.create_connection((agent.address, GRPC_PORT), TIMEOUT_SECONDS) as connection:
-        assert connection.recv(1)
-    assert_loaded_in_thread(agent, "h2")
 
 
 def test_first_xds_stream_loads_its_messages_in_a_thread(agent: Agent) -> None:

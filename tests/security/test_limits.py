@@ -15,8 +15,10 @@ from h2.connection import H2Connection
 
 from discovery.model.limits import ClientQuota
 from discovery.transport.grpc import server as grpc_server
-from discovery.transport.grpc.streams import MESSAGE_PREFIX, Stream
+from discovery.transport.grpc.calls import Call
+from discovery.transport.grpc.options import GrpcOptions
 from discovery.transport.listeners.options import Listener
+from discovery.wire.grpc import MESSAGE_PREFIX
 from tests.cluster.activity import HTTPS_PORT
 from tests.cluster.agents import DNS_PORT, HTTP_PORT, SERVER_PORT, TIMEOUT_SECONDS, Agent, Cluster, fresh_address, running, until
 from tests.transport.certificates import Authority
@@ -143,14 +145,14 @@ def test_body_with_countless_values_is_refused(agent: Agent, body: object, statu
 
 
 async def test_unfinished_grpc_requests_share_one_budget(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def receive(stream: Stream) -> None:
+    async def receive(stream: Call) -> None:
         try:
             await stream.receive()
         finally:
-            ended.put_nowait(stream.metadata["size"])
+            ended.put_nowait(stream.metadata.token)
 
     ended: asyncio.Queue[str] = asyncio.Queue()
-    monkeypatch.setattr(grpc_server, "_MAX_REQUEST_BYTES", 20_000)
+    monkeypatch.setattr(grpc_server, "_OPTIONS", GrpcOptions(budget_bytes=20_000))
     server, address = grpc_server.GrpcServer(ClientQuota(), {"/a": receive}), fresh_address()
     await server.start([Listener(host=address, port=GRPC_PORT)])
     with contextlib.ExitStack() as stack:
@@ -158,9 +160,8 @@ async def test_unfinished_grpc_requests_share_one_budget(monkeypatch: pytest.Mon
         for size in (15_000, 3000, 3000):
             http2 = H2Connection()
             http2.initiate_connection()
-            http2.send_headers(
-                1, [(":method", "POST"), (":scheme", "http"), (":authority", "a"), (":path", "/a"), ("size", str(size))]
-            )
+            headers = [(":method", "POST"), (":scheme", "http"), (":authority", "a"), (":path", "/a")]
+            http2.send_headers(1, [*headers, ("content-type", "application/grpc"), ("x-consul-token", str(size))])
             http2.send_data(1, MESSAGE_PREFIX.pack(False, MIB) + bytes(size))
             stack.enter_context(socket.create_connection((address, GRPC_PORT))).sendall(http2.data_to_send())
         assert await asyncio.wait_for(ended.get(), TIMEOUT_SECONDS) == "15000"

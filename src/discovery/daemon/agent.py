@@ -37,8 +37,8 @@ from discovery.server.replication.raft_node import open_storage
 from discovery.tasks import BackgroundTasks, keep_running, stop_agent_on_failure, supervise
 from discovery.telemetry import Logs, Metrics, fields
 from discovery.telemetry.statsd import export_metrics
+from discovery.transport.grpc.calls import StreamHandler
 from discovery.transport.grpc.server import GrpcServer
-from discovery.transport.grpc.streams import StreamHandler
 from discovery.transport.listeners.options import Listener
 
 from . import open_files, settings

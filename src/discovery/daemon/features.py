@@ -27,7 +27,7 @@ from discovery.model.feature import Feature
 from discovery.server.server import Server
 from discovery.tasks import BackgroundTasks, load_module
 from discovery.telemetry import Logs, Metrics
-from discovery.transport.grpc.streams import StreamHandler
+from discovery.transport.grpc.calls import StreamHandler
 
 from .certificates import Certificates
 from .errors import StartFailed

@@ -2,9 +2,9 @@
 
 import asyncio
 
-from discovery.features.etcd.api.calls import Call, Router
-from discovery.features.etcd.api.grpc.health import add_health_service
-from discovery.transport.grpc.streams import GrpcError, Status
+from discovery.transport.grpc.calls import Call, Router
+from discovery.transport.grpc.health import add_health_service
+from discovery.wire.grpc import GrpcError, Status
 
 
 class EchoService:

@@ -10,7 +10,6 @@ from discovery.features.etcd.api import messages as m
 from discovery.features.etcd.api.access import passwords
 from discovery.features.etcd.api.access.guard import Guard
 from discovery.features.etcd.api.access.tokens import Tokens
-from discovery.features.etcd.api.calls import Call, Metadata, Router
 from discovery.features.etcd.api.options import EtcdOptions
 from discovery.features.etcd.api.services.context import Context
 from discovery.features.etcd.api.services.watch import WatchService, WatchStream
@@ -21,6 +20,7 @@ from discovery.features.etcd.state.auth import AuthState
 from discovery.features.etcd.state.backend import Backend
 from discovery.features.etcd.state.errors import EtcdError
 from discovery.features.etcd.state.store import EtcdStore
+from discovery.transport.grpc.calls import Call, Metadata, Router
 from tests.features.etcd.state.helpers import finish
 
 SNAPSHOT = "/etcdserverpb.Maintenance/Snapshot"

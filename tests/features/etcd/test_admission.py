@@ -6,11 +6,11 @@ from unittest.mock import Mock
 
 import pytest
 
-from discovery.features.etcd.api.calls import Call, Metadata
 from discovery.features.etcd.api.options import EtcdOptions
 from discovery.features.etcd.api.services.context import Context
 from discovery.features.etcd.state.backend import Backend
 from discovery.features.etcd.state.errors import EtcdError
+from discovery.transport.grpc.calls import Call, Metadata
 
 
 @pytest.mark.parametrize(

@@ -10,11 +10,11 @@ from http.client import HTTPResponse
 
 import pytest
 
-from discovery.features.etcd.api.calls import Router
 from discovery.features.etcd.api.gateway import connection
 from discovery.features.etcd.api.gateway.routing import Gateway
 from discovery.features.etcd.api.options import EtcdOptions
 from discovery.model.limits import MemoryBudget
+from discovery.transport.grpc.calls import Router
 from tests.cluster.agents import TIMEOUT_SECONDS
 
 from .helpers import ETCD_PORT, run_etcd_agent

@@ -11,12 +11,13 @@ from unittest.mock import Mock
 import grpc
 import pytest
 
-from discovery.features.etcd.api.calls import Call, Metadata
-from discovery.features.etcd.api.connections import Connections
-from discovery.features.etcd.api.grpc.connection import GrpcConnection
 from discovery.features.etcd.api.options import EtcdOptions
 from discovery.model.limits import MemoryBudget
-from discovery.transport.grpc.streams import MESSAGE_PREFIX
+from discovery.transport.grpc.calls import Call, Metadata
+from discovery.transport.grpc.connection import GrpcConnection
+from discovery.transport.grpc.options import GrpcOptions
+from discovery.transport.grpc.server import Connections
+from discovery.wire.grpc import MESSAGE_PREFIX
 from discovery.wire.http2 import frames
 from discovery.wire.http2.frames import encode_frame
 from discovery.wire.http2.headers import encode_header
@@ -54,7 +55,7 @@ class RawClient:
 class Server(EchoService):
     async def start(self, stack: AsyncExitStack, options: EtcdOptions) -> "Server":
         self._stack = stack
-        self.connections = Connections(self.router, options, lambda _: EchoProtocol())
+        self.connections = Connections(self.router, options.for_grpc(), options.create_quota(), lambda _: EchoProtocol())
         listener = await asyncio.get_running_loop().create_server(self.connections.accept, "127.0.0.1", 0)
         stack.callback(listener.close)
         stack.push_async_callback(self.connections.close)
@@ -146,7 +147,7 @@ async def test_stream_that_is_not_read_waits_and_blocks_no_other(server: Server)
 
 
 async def test_many_cancelled_calls_do_not_end_the_connection(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("discovery.features.etcd.api.grpc.connection.MAX_OVERHEAD_FRAMES", 600)
+    monkeypatch.setattr("discovery.transport.grpc.connection.MAX_OVERHEAD_FRAMES", 600)
     started: list[Call] = []
     server.router.add_direct("/test/Hold", lambda _, call: started.append(call))
     calls = (encode_call(number, b"Hold") + encode_frame(frames.RST_STREAM, 0, number, bytes(4)) for number in range(1, 2000, 2))
@@ -197,7 +198,7 @@ async def test_invalid_gzip_requests_are_processed_one_per_iteration(message: by
         data += encode_frame(frames.HEADERS, frames.END_HEADERS, number, block)
         data += encode_frame(frames.DATA, frames.END_STREAM, number, MESSAGE_PREFIX.pack(True, len(message)) + message)
     transport = Mock(asyncio.Transport, is_closing=lambda: False)
-    connection = GrpcConnection(EchoService().router, EtcdOptions(), MemoryBudget())
+    connection = GrpcConnection(EchoService().router, EtcdOptions().for_grpc(), MemoryBudget())
     connection.connection_made(transport)
     connection.data_received(data)
     connection.connection_lost(None)
@@ -205,7 +206,7 @@ async def test_invalid_gzip_requests_are_processed_one_per_iteration(message: by
 
 
 async def test_pings_are_limited_only_without_calls(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("discovery.features.etcd.api.grpc.connection._PING_DELAY_SECONDS", 0.02)
+    monkeypatch.setattr("discovery.transport.grpc.connection._PING_DELAY_SECONDS", 0.02)
     client = await server.connect(HANDSHAKE)
     for number in range(1, 40, 2):
         client.write(encode_call(number, b"Echo") + PING)
@@ -215,7 +216,7 @@ async def test_pings_are_limited_only_without_calls(server: Server, monkeypatch:
 
 
 async def test_only_one_of_the_frequent_pings_is_delayed(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("discovery.features.etcd.api.grpc.connection._PING_DELAY_SECONDS", 600)
+    monkeypatch.setattr("discovery.transport.grpc.connection._PING_DELAY_SECONDS", 600)
     client = await server.connect(HANDSHAKE)
     for number in (1, 3, 5):
         client.write(encode_call(number, b"Echo") + encode_frame(frames.PING, 0, 0, number.to_bytes(8)))
@@ -232,8 +233,8 @@ async def test_client_that_ignores_a_ping_is_disconnected(start: Start) -> None:
 
 @pytest.mark.parametrize("data", [b"", b"PR", frames.PREFACE])
 async def test_unfinished_handshake_times_out(server: Server, monkeypatch: pytest.MonkeyPatch, data: bytes) -> None:
-    for module in ("connections", "grpc.connection"):
-        monkeypatch.setattr(f"discovery.features.etcd.api.{module}.HANDSHAKE_SECONDS", 0.05)
+    for module in ("server", "connection"):
+        monkeypatch.setattr(f"discovery.transport.grpc.{module}.HANDSHAKE_SECONDS", 0.05)
     await (await server.connect(data)).wait_for_close()
 
 
@@ -247,7 +248,7 @@ async def test_http1_shares_the_port_and_its_limits(start: Start, limit: str) ->
 
 
 async def test_shutdown_ends_streams_and_completes_unary_calls(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("discovery.features.etcd.api.connections._SHUTDOWN_SECONDS", 60)
+    monkeypatch.setattr("discovery.transport.grpc.server._SHUTDOWN_SECONDS", 60)
     unary, stream = server.call("Wait"), server.channel.unary_stream("/grpc.health.v1.Health/Watch")(b"")
     await stream.read()
     waiting = await server.waiting.get()
@@ -256,3 +257,30 @@ async def test_shutdown_ends_streams_and_completes_unary_calls(server: Server, m
     waiting.respond(b"done")
     assert await unary == b"done"
     await closing
+
+
+async def test_idle_connection_is_closed_and_one_with_a_stream_is_not() -> None:
+    closed: asyncio.Queue[bytes] = asyncio.Queue()
+    connections = []
+    for method in (b"Repeat", b"Echo"):
+        connections.append(GrpcConnection(EchoService().router, GrpcOptions(idle_timeout=0.01), MemoryBudget()))
+        close = Mock(side_effect=lambda method=method: closed.put_nowait(method))
+        connections[-1].connection_made(Mock(asyncio.Transport, is_closing=lambda: False, close=close))
+        connections[-1].data_received(HANDSHAKE + encode_call(1, method))
+    assert await closed.get() == b"Echo"
+    assert closed.empty()
+    for connection in connections:
+        connection.connection_lost(None)
+
+
+async def test_long_tokens_count_in_the_memory_budget() -> None:
+    headers = {b":method": b"POST", b":path": b"/test/Wait", b"content-type": b"application/grpc", b"x-consul-token": b"t" * 5000}
+    block = b"".join(encode_header(*header) for header in headers.items())
+    budget = MemoryBudget()
+    connection = GrpcConnection(EchoService().router, GrpcOptions(), budget)
+    connection.connection_made(Mock(asyncio.Transport, is_closing=lambda: False))
+    connection.data_received(HANDSHAKE + encode_frame(frames.HEADERS, frames.END_HEADERS, 1, block))
+    assert budget.used_bytes > 5000
+    connection.data_received(encode_frame(frames.RST_STREAM, 0, 1, bytes(4)))
+    assert budget.used_bytes == 0
+    connection.connection_lost(None)

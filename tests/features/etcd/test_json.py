@@ -12,7 +12,7 @@ from discovery.features.etcd.api import messages
 from discovery.features.etcd.api.gateway import to_json
 from discovery.features.etcd.api.gateway.from_json import ObjectSplitter, decode_request
 from discovery.features.etcd.api.methods import METHODS
-from discovery.transport.grpc.streams import GrpcError, Status
+from discovery.wire.grpc import GrpcError, Status
 
 
 def example(descriptor, choice: int, depth: int = 0) -> dict:

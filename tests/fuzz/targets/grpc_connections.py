@@ -1,4 +1,4 @@
-"""HTTP/2 and gRPC on etcd's port. The second implementations are `hpack` and `hyperframe`.
+"""HTTP/2 and gRPC with the options of etcd's port. The second implementations are `hpack` and `hyperframe`.
 
 `SEPARATOR` divides the frames. Each has one byte for type, flags and stream, and then its payload. Type 255 stands for raw bytes.
 
@@ -15,11 +15,11 @@ from typing import Final
 import hpack
 from hyperframe.frame import DataFrame, Frame, GoAwayFrame, HeadersFrame, RstStreamFrame
 
-from discovery.features.etcd.api.calls import Call, Metadata
-from discovery.features.etcd.api.grpc.connection import GrpcConnection
 from discovery.features.etcd.api.options import EtcdOptions
 from discovery.model.limits import MemoryBudget
-from discovery.transport.grpc.streams import MESSAGE_PREFIX
+from discovery.transport.grpc.calls import Call, Metadata
+from discovery.transport.grpc.connection import GrpcConnection
+from discovery.wire.grpc import MESSAGE_PREFIX
 from discovery.wire.http2 import frames
 from discovery.wire.http2.frames import DATA, END_HEADERS, END_STREAM, HEAD_BYTES, HEADERS, Http2Error, encode_frame
 from discovery.wire.http2.headers import DISABLE_TABLE, HeaderDecoder, decode_string, encode_header
@@ -61,7 +61,7 @@ def _exchange(packets: list[bytes]) -> list[tuple[Metadata, bytes]] | None:
     # The first needs UTF-8, and the second fills every window that the client opens.
     del router.routes["/test/Fail"], router.routes["/test/Repeat"]
     router.add_direct("/test/Long", lambda _, call: call.respond(bytes(70_000)))
-    _loop.make_connection = lambda: GrpcConnection(router, EtcdOptions(max_request_bytes=0), budget)
+    _loop.make_connection = lambda: GrpcConnection(router, EtcdOptions(max_request_bytes=0).for_grpc(), budget)
     error_code = _check_output(_loop.exchange(packets, wait_seconds=1))
     assert not budget.used_bytes
     assert not asyncio.all_tasks(_loop)

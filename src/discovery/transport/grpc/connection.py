@@ -1,215 +1,283 @@
-"""HTTP/2 connection that answers `grpc.health.v1.Health/Check` for the agent as a whole, and carries streaming calls.
+"""Connection of one gRPC client: I/O, timers, and the limits against floods."""
 
-Sources: the gRPC documents "gRPC over HTTP2" and "Health Checking Protocol".
-"""
+from __future__ import annotations
 
 import asyncio
-import logging
-from collections.abc import Mapping
-from contextlib import suppress
+import math
+from collections.abc import Callable
+from functools import partial
+from itertools import islice
 from typing import Final, cast
 
-from h2.config import H2Configuration
-from h2.connection import H2Connection
-from h2.events import DataReceived, Event, RequestReceived, StreamEnded, StreamReset
-from h2.exceptions import ProtocolError, StreamClosedError
+from discovery.model.limits import MemoryBudget
+from discovery.wire.grpc import GrpcError, Status
+from discovery.wire.http2.frames import ACK, PING, ErrorCode, Http2Error
+from discovery.wire.http2.headers import HeaderDecoder
+from discovery.wire.http2.receiver import Receiver
+from discovery.wire.http2.sender import Sender, Stream
 
-from discovery.model.limits import ClientQuota, MemoryBudget
-from discovery.tasks import start_task
-from discovery.telemetry.rate_limited_log import RateLimitedLog
+from .calls import Router
+from .encoding import RequestHead, interpret_headers
+from .http2_call import Channel, GrpcCall
+from .options import GrpcOptions
 
-from .streams import GrpcError, Status, Stream, StreamHandler, escape_status_text
-
-_log = RateLimitedLog(logging.getLogger(__name__))
-# Its debug lines contain all headers, and so the tokens of proxies.
-logging.getLogger("hpack").setLevel(logging.INFO)
-
-IDLE_TIMEOUT_SECONDS: Final = 60.0
-"""Time after which a connection without a complete call or an open stream is closed."""
-_PORTION_BYTES: Final = 1024
-"""Size of the data that is processed without a pause. It may consist of tiny frames."""
-_HEALTH_CHECK: Final = "/grpc.health.v1.Health/Check"
-_EMPTY_MESSAGE_BYTES: Final = 5
-"""Size of a request that names no service: only the flag for compression and the length."""
-_SERVING: Final = b"\x00\x00\x00\x00\x02\x08\x01"
-"""`HealthCheckResponse` with the status SERVING."""
-_HEADERS: Final = ((":status", "200"), ("content-type", "application/grpc"))
-_MAX_UNREAD_BYTES: Final = 2 * 2**20
-"""Limit for the incomplete messages of all streams of a connection."""
-_MAX_UNSENT_BYTES: Final = 32 * 2**20
+HANDSHAKE_SECONDS: Final = 20.0
+MAX_OVERHEAD_FRAMES: Final = 10_000
+"""Resets, settings and the like per second. Further input is only delayed, because an honest client may cancel many calls."""
+_MAX_EARLY_PINGS: Final = 2
+_PING_DELAY_SECONDS: Final = 0.25
+"""Go's client pings after every response unless a ping is outstanding. A prompt reply would double the packets of small calls."""
+_MAX_SOCKET_BUFFER_BYTES: Final = 16 * 2**20
+"""Only frames without flow control can reach this limit, because DATA waits while the socket is full."""
+_STREAM_BYTES: Final = 4096
+"""Estimated memory of an open call."""
+_TIMER_DELAY_SECONDS: Final = 0.05
+"""Most calls end within this time, so their timeouts are never decoded and need no timer."""
+_CLOSING_SECONDS: Final = 1.0
+_STREAMS_PER_STEP: Final = 500
 
 
 class GrpcConnection(asyncio.Protocol):
-    """Connection of one client. `transports` contains those of all open connections."""
-
-    def __init__(
-        self, transports: set[asyncio.Transport], quota: ClientQuota, budget: MemoryBudget, handlers: Mapping[str, StreamHandler]
-    ) -> None:
-        self._handlers = handlers
-        self._streams: dict[int, Stream] = {}
-        self._tasks: dict[int, asyncio.Task[None]] = {}
-        self._transports = transports
-        self._quota = quota
+    def __init__(self, router: Router, options: GrpcOptions, budget: MemoryBudget) -> None:
+        self._router = router
+        self._options = options
         self._budget = budget
         self._loop = asyncio.get_running_loop()
-        self._http2 = H2Connection(H2Configuration(client_side=False))
-        self._unread = bytearray()
-        self._request_bytes: dict[int, int] = {}
-        """Received size of each incomplete health check, by stream."""
+        self._sender = Sender()
+        self._is_closed = False
+        self._is_stopping = False
+        self._is_flush_due = False
+        self._counted_bytes = 0
+        self._are_timers_due = False
+        self._held_input: list[bytes] | None = None
+        """Data that arrives although reading is paused, as it can with TLS. None while reading."""
+        self._received_at = self._called_at = self._overhead_since = self._loop.time()
+        self._pinged_at = -math.inf
+        self._progress_at_ping = 0
+        self._early_pings = 0
+        self._is_ping_delayed = False
+        self._awaits_reply = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
-        self._idle_timer = self._loop.call_later(IDLE_TIMEOUT_SECONDS, self._close_if_idle)
-        peer = transport.get_extra_info("peername")
-        self._client: str = peer[0] if isinstance(peer, tuple) else ""
-        if not self._quota.acquire(self._client):
-            self.abort(self._quota.describe_refusal("limits.grpc_max_conns_per_client"))
-            return
-        self._transports.add(self._transport)
-        self._http2.initiate_connection()
-        self._transport.write(self._http2.data_to_send())
+        decoder = HeaderDecoder(partial(interpret_headers, self._router, self._options, self._read_common_name()))
+        self._receiver = Receiver(self._sender, decoder, self._options.max_calls)
+        self._channel = Channel(self._sender, self._receiver, self._schedule_flush, self._options)
+        first_check = min(HANDSHAKE_SECONDS, self._options.idle_timeout or self._options.keepalive_interval or math.inf)
+        self._timer = self._loop.call_later(first_check, self._keep_alive)
+        self._schedule_flush()
+
+    def _read_common_name(self) -> str:
+        """Return the user that the client's verified certificate names. As in Go, the last of several names counts."""
+        certificate = self._transport.get_extra_info("peercert") if self._options.reads_common_name else None
+        subject = certificate.get("subject", ()) if certificate else ()
+        return str({name: value for part in subject for name, value in part}.get("commonName", ""))
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._idle_timer.cancel()
-        if self._transport in self._transports:
-            self._transports.remove(self._transport)
-            self._quota.release(self._client)
+        self._is_closed = True
+        self._timer.cancel()
         self._budget.update(self, 0)
-        for stream_id in list(self._streams):
-            self._cancel_stream(stream_id)
-        # The object refers to its own methods, which is a reference cycle.
-        vars(self._http2).clear()
+        # This breaks a reference cycle.
+        self._channel.schedule_flush = lambda: None
+        self._cancel_calls()
 
-    def pause_writing(self) -> None:
-        self.abort("the client does not read its responses")
+    # --- Reading ------------------------------------------------------------------------------------------------------
 
     def data_received(self, data: bytes) -> None:
-        if not self._unread:
-            self._transport.pause_reading()
-            self._loop.call_soon(self._process_portion)
-        self._unread += data
-
-    def _process_portion(self) -> None:
-        if self._transport not in self._transports or self._transport.is_closing():
+        if self._is_closed:
             return
+        if self._held_input is not None:
+            self._held_input.append(data)
+            return
+        self._received_at = now = self._loop.time()
+        self._awaits_reply = False
+        if self._receiver.receive_single_request(data, self):
+            return
+        if now - self._overhead_since >= 1:
+            self._overhead_since, self._receiver.overhead_frames = now, 0
+        self._is_flush_due = True
         try:
-            for event in self._http2.receive_data(bytes(self._unread[:_PORTION_BYTES])):
-                # A later frame in the same data may have cancelled the call.
-                with suppress(StreamClosedError):
-                    self._handle(event)
-        except ProtocolError as error:
-            self.abort(f"invalid HTTP/2 ({type(error).__name__})")
+            has_more = self._receiver.receive(data, self)
+        except Http2Error as error:
+            self._log_closing(str(error))
+            self._receiver.go_away(error.code, str(error))
+            self._close()
             return
-        del self._unread[:_PORTION_BYTES]
-        if self._unread:
-            self._loop.call_soon(self._process_portion)
-        else:
-            self._transport.resume_reading()
+        if self._receiver.overhead_frames > MAX_OVERHEAD_FRAMES:
+            self._pause_reading(self._overhead_since + 1 - now)
+        elif has_more:
+            self._pause_reading(0)
         self._flush()
 
-    def _handle(self, event: Event) -> None:
-        if isinstance(event, RequestReceived):
-            self._start_call(event.stream_id, {name.decode("latin-1"): value.decode("latin-1") for name, value in event.headers})
-        elif isinstance(event, DataReceived):
-            self._http2.acknowledge_received_data(event.flow_controlled_length, event.stream_id)
-            if event.stream_id in self._request_bytes:
-                self._request_bytes[event.stream_id] += len(event.data)
-            elif event.stream_id in self._streams:
-                self._streams[event.stream_id].feed(event.data)
-                if sum(len(stream.unread) for stream in self._streams.values()) > _MAX_UNREAD_BYTES:
-                    self.abort(f"its requests are larger than {_MAX_UNREAD_BYTES} bytes")
-        elif isinstance(event, StreamEnded) and event.stream_id in self._request_bytes:
-            self._respond(event.stream_id, self._request_bytes.pop(event.stream_id))
-        elif isinstance(event, StreamEnded) and event.stream_id in self._streams:
-            self._streams[event.stream_id].feed(b"", is_last=True)
-        elif isinstance(event, StreamReset):
-            self._request_bytes.pop(event.stream_id, None)
-            self._cancel_stream(event.stream_id)
+    def _pause_reading(self, seconds: float) -> None:
+        self._held_input = []
+        self._transport.pause_reading()
+        self._loop.call_later(seconds, self._resume_reading)
 
-    def _start_call(self, stream_id: int, metadata: Mapping[str, str]) -> None:
-        path = metadata.get(":path", "")
-        if path == _HEALTH_CHECK:
-            self._request_bytes[stream_id] = 0
-        elif path in self._handlers:
-            self._http2.send_headers(stream_id, _HEADERS)
-            self._streams[stream_id] = Stream(metadata, self._flush)
-            self._tasks[stream_id] = start_task(self._serve_stream(stream_id, self._handlers[path]))
-        else:
-            served = " and ".join([_HEALTH_CHECK, *self._handlers])
-            self._fail(stream_id, Status.UNIMPLEMENTED, f"unknown method, this agent serves {served}")
-
-    def _respond(self, stream_id: int, request_bytes: int) -> None:
-        self._restart_idle_timer()
-        if request_bytes != _EMPTY_MESSAGE_BYTES:
-            self._fail(stream_id, Status.NOT_FOUND, "unknown service, leave its name empty to check the agent")
+    def _resume_reading(self) -> None:
+        if self._transport.is_closing():
             return
-        self._http2.send_headers(stream_id, _HEADERS)
-        self._http2.send_data(stream_id, _SERVING)
-        self._http2.send_headers(stream_id, _build_trailers(Status.OK), end_stream=True)
+        data, self._held_input = b"".join(self._held_input or ()), None
+        self.data_received(data)
+        if self._held_input is None and not self._is_closed:
+            self._transport.resume_reading()
 
-    def _fail(self, stream_id: int, status: Status, text: str) -> None:
-        self._http2.send_headers(stream_id, [*_HEADERS, *_build_trailers(status, text)], end_stream=True)
+    def stream_opened(self, stream: Stream, request: RequestHead | bytes, timeout: bytes) -> None:
+        if isinstance(request, bytes):
+            self._sender.send_trailers(stream, request)
+            self._schedule_flush()
+            return
+        self._called_at = self._received_at
+        stream.listener = call = GrpcCall(self._channel, stream, request)
+        if timeout:
+            self._channel.new_timeouts[call] = (self._received_at, timeout)
+            if not self._are_timers_due:
+                self._are_timers_due = True
+                self._loop.call_later(_TIMER_DELAY_SECONDS, self._start_timers)
 
-    # --- Streams ------------------------------------------------------------------------------------------------------
+    def _start_timers(self) -> None:
+        timeouts = self._channel.new_timeouts
+        delay, now = 0.0, self._loop.time()
+        for call, (started_at, timeout) in list(islice(timeouts.items(), _STREAMS_PER_STEP)):
+            if (delay := started_at + _TIMER_DELAY_SECONDS - now) > 0:
+                break
+            del timeouts[call]
+            call.start_timer(started_at, timeout)
+        self._are_timers_due = bool(timeouts)
+        if timeouts:
+            self._loop.call_later(delay, self._start_timers)
 
-    async def _serve_stream(self, stream_id: int, handler: StreamHandler) -> None:
-        trailers = _build_trailers(Status.OK)
-        try:
-            await handler(self._streams[stream_id])
-        except GrpcError as error:
-            trailers = _build_trailers(error.status, str(error))
-        except Exception:
-            logging.getLogger(__name__).exception("gRPC call failed")
-            trailers = _build_trailers(Status.INTERNAL, "internal error, see the log of the agent")
-        if self._streams.pop(stream_id, None) is not None:
-            del self._tasks[stream_id]
-            # The client may have closed its side of the stream or of the connection already.
-            with suppress(ProtocolError):
-                self._http2.send_headers(stream_id, trailers, end_stream=True)
-                self._http2.reset_stream(stream_id)
+    # --- Writing ------------------------------------------------------------------------------------------------------
+
+    def pause_writing(self) -> None:
+        self._sender.is_paused = True
+
+    def resume_writing(self) -> None:
+        self._sender.is_paused = False
+        self._schedule_flush()
+
+    def _schedule_flush(self) -> None:
+        """Write the output after this iteration, or at once if no open call can add to it."""
+        if self._is_flush_due:
+            return
+        self._is_flush_due = True
+        if self._sender.streams:
+            self._loop.call_soon(self._flush)
+        else:
             self._flush()
 
-    def _cancel_stream(self, stream_id: int) -> None:
-        if self._streams.pop(stream_id, None) is not None:
-            self._tasks.pop(stream_id).cancel()
-
     def _flush(self) -> None:
-        """Send the data of all streams as far as flow control allows, and all other frames."""
-        if self._transport not in self._transports or self._transport.is_closing():
+        if self._is_closed or self._transport.is_closing():
             return
-        for stream_id, stream in list(self._streams.items()):
-            try:
-                self._send_data(stream_id, stream.unsent)
-            except ProtocolError:
-                self._cancel_stream(stream_id)
-        self._transport.write(self._http2.data_to_send())
-        if sum(len(stream.unsent) for stream in self._streams.values()) > _MAX_UNSENT_BYTES:
-            self.pause_writing()
-        self._budget.update(self, len(self._unread) + sum(stream.request_bytes for stream in self._streams.values()))
+        sender = self._sender
+        if output := sender.take_output():
+            self._transport.write(output)
+        self._is_flush_due = False
+        if sender.streams or sender.is_paused or self._counted_bytes or self._is_stopping:
+            self._check_buffers()
 
-    def _send_data(self, stream_id: int, data: bytearray) -> None:
-        while data and (size := min(self._http2.local_flow_control_window(stream_id), self._http2.max_outbound_frame_size)) > 0:
-            # Only clients for which a handler has a response may occupy a large buffer.
-            self._transport.set_write_buffer_limits(_MAX_UNSENT_BYTES)
-            self._http2.send_data(stream_id, bytes(data[:size]))
-            del data[:size]
+    def _check_buffers(self) -> None:
+        """Continue to send what is left, and count it in the memory budget."""
+        sender = self._sender
+        if sender.unsent_bytes and sender.can_send_more:
+            self._schedule_flush()
+        buffered = self._transport.get_write_buffer_size() if sender.is_paused else 0
+        if buffered > _MAX_SOCKET_BUFFER_BYTES:
+            self.abort("the client does not read its responses")
+        elif self._is_stopping and not sender.streams:
+            self._close()
+        else:
+            buffered += self._channel.unread_bytes + self._channel.running_bytes
+            buffered += sender.unsent_bytes if self._options.counts_responses else 0
+            self._counted_bytes = buffered + len(sender.streams) * _STREAM_BYTES
+            self._budget.update(self, self._counted_bytes)
+
+    # --- Keepalive ----------------------------------------------------------------------------------------------------
+
+    def ping_received(self, payload: bytes) -> None:
+        """Acknowledge a ping. Limit those of an idle connection; on a busy one, clients use them to estimate the bandwidth."""
+        progress = self._sender.data_frames + self._receiver.last_stream_id
+        is_idle = progress == self._progress_at_ping
+        interval = self._received_at - self._pinged_at
+        is_early = is_idle and interval < self._options.keepalive_min_time
+        self._receiver.overhead_frames += is_idle
+        self._early_pings = self._early_pings + 1 if is_early else 0
+        self._pinged_at, self._progress_at_ping = self._received_at, progress
+        if self._early_pings > _MAX_EARLY_PINGS:
+            # Clients recognize this text, and double their interval.
+            raise Http2Error("too_many_pings", ErrorCode.ENHANCE_YOUR_CALM)
+        # Keepalive pings are seconds apart, and a large response needs the window that the client derives from the reply.
+        if is_idle or interval > 2 * _PING_DELAY_SECONDS or self._is_ping_delayed or self._sender.unsent_bytes:
+            self._sender.send_frame(PING, ACK, 0, payload)
+        else:
+            self._is_ping_delayed = True
+            self._loop.call_later(_PING_DELAY_SECONDS, self._acknowledge_delayed_ping, payload)
+
+    def _acknowledge_delayed_ping(self, payload: bytes) -> None:
+        self._is_ping_delayed = False
+        self._sender.send_frame(PING, ACK, 0, payload)
+        self._schedule_flush()
+
+    def _keep_alive(self) -> None:
+        interval, timeout = self._options.keepalive_interval, self._options.keepalive_timeout
+        if not self._receiver.has_settings:
+            self.abort("the client has not completed the handshake of HTTP/2")
+        elif self._awaits_reply:
+            self.abort("the client has not answered a ping within grpc_keepalive_timeout")
+        elif self._options.idle_timeout:
+            self._close_if_idle()
+        elif interval and timeout:
+            remaining = self._received_at + interval - self._loop.time()
+            if remaining <= 0:
+                self._awaits_reply = True
+                self._sender.send_frame(PING, 0, 0, bytes(8))
+                self._schedule_flush()
+            self._set_timer(timeout if self._awaits_reply else remaining, self._keep_alive)
+
+    def _close_if_idle(self) -> None:
+        if self._list_streaming_calls():
+            self._called_at = self._loop.time()
+        if (remaining := self._called_at + self._options.idle_timeout - self._loop.time()) > 0:
+            self._set_timer(remaining, self._close_if_idle)
+        else:
+            self._receiver.go_away()
+            self._close()
+
+    def _list_streaming_calls(self) -> list[GrpcCall]:
+        calls = (stream.listener for stream in self._sender.streams.values())
+        return [call for call in calls if isinstance(call, GrpcCall) and call.route.kind != "unary"]
+
+    def _set_timer(self, seconds: float, action: Callable[[], None]) -> None:
+        self._timer.cancel()
+        self._timer = self._loop.call_later(seconds, action)
 
     # --- Closing ------------------------------------------------------------------------------------------------------
 
-    def _restart_idle_timer(self) -> None:
-        self._idle_timer.cancel()
-        self._idle_timer = self._loop.call_later(IDLE_TIMEOUT_SECONDS, self._close_if_idle)
-
-    def _close_if_idle(self) -> None:
-        if self._streams:
-            self._restart_idle_timer()
-        else:
-            self._transport.abort()
+    def shut_down(self) -> None:
+        """Send GOAWAY and end the streaming calls. The connection closes when the unary calls have ended too."""
+        self._is_stopping = True
+        self._receiver.go_away()
+        for call in self._list_streaming_calls():
+            call.fail(GrpcError(Status.UNAVAILABLE, self._options.stop_text))
+        self._flush()
 
     def abort(self, reason: str) -> None:
-        _log.warning("closing gRPC connection", client=self._transport.get_extra_info("peername"), reason=reason)
+        self._log_closing(reason)
+        self._is_closed = True
         self._transport.abort()
 
+    def _close(self) -> None:
+        self._is_closed = True
+        self._transport.write(self._sender.take_output())
+        self._transport.close()
+        self._set_timer(_CLOSING_SECONDS, self._transport.abort)
 
-def _build_trailers(status: Status, text: str = "") -> list[tuple[str, str]]:
-    return [("grpc-status", str(status)), ("grpc-message", escape_status_text(text))]
+    def _cancel_calls(self) -> None:
+        for stream in list(islice(self._sender.streams.values(), _STREAMS_PER_STEP)):
+            self._sender.close_stream(stream)
+        if self._sender.streams:
+            self._loop.call_soon(self._cancel_calls)
+
+    def _log_closing(self, reason: str) -> None:
+        client = self._transport.get_extra_info("peername")
+        self._options.log.warning(f"closing {self._options.name} connection", client=client, reason=reason)

@@ -1,81 +1,177 @@
-"""Listeners of the gRPC interface, and the limit for their connections."""
+"""Listeners and connections of a port. The first bytes of a connection select gRPC or, if the port has it, HTTP/1.1."""
+
+from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
-from typing import Final
+from contextlib import suppress
+from typing import Final, Protocol, cast, runtime_checkable
 
 from discovery.model.limits import ClientQuota, MemoryBudget
-from discovery.tasks import BackgroundTasks, is_loaded, load_module
 from discovery.transport.listeners.listener_set import ListenerSet
 from discovery.transport.listeners.options import Listener
-from discovery.transport.listeners.waiting_protocol import WaitingProtocol
+from discovery.wire.http2.frames import PREFACE
 
-from .streams import StreamHandler
+from .calls import Router, StreamHandler
+from .connection import HANDSHAKE_SECONDS, GrpcConnection
+from .health import add_health_service
+from .options import GrpcOptions
 
-_CONNECTION_MODULE: Final = f"{__package__}.connection"
-_MAX_REQUEST_BYTES: Final = 64 * 2**20
-"""Limit for the headers and incomplete messages of all connections."""
-
-
-class _EarlyConnection(WaitingProtocol):
-    """Connection that arrives before HTTP/2 is loaded. It continues with the protocol that `create` returns."""
-
-    def __init__(
-        self, create: Callable[[], asyncio.Protocol], transports: set[asyncio.Transport], tasks: BackgroundTasks
-    ) -> None:
-        super().__init__()
-        self._create = create
-        self._transports = transports
-        self._tasks = tasks
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        super().connection_made(transport)
-        self._transports.add(self._transport)
-        self._tasks.spawn(self._hand_over())
-
-    def connection_lost(self, exc: Exception | None) -> None:
-        self._transports.discard(self._transport)
-
-    async def _hand_over(self) -> None:
-        try:
-            await load_module(_CONNECTION_MODULE)
-        except BaseException:
-            self._transport.abort()
-            raise
-        if self._transport in self._transports and not self._transport.is_closing():
-            self._transports.remove(self._transport)
-            protocol = self._create()
-            self._transport.set_protocol(protocol)
-            protocol.connection_made(self._transport)
-            self.replay(protocol)
+_HTTP2_START: Final = PREFACE[:4]
+_SHUTDOWN_SECONDS: Final = 1.0
+_OPTIONS: Final = GrpcOptions()
 
 
 class GrpcServer:
-    """Serves gRPC on any number of listeners, with as many connections as `quota` allows. `handlers` are by path."""
+    """The agent's gRPC ports, with the health service and as many connections as `quota` allows. `handlers` are by path."""
 
     def __init__(self, quota: ClientQuota, handlers: Mapping[str, StreamHandler]) -> None:
-        self._handlers = handlers
-        self._quota = quota
-        self._budget = MemoryBudget(_MAX_REQUEST_BYTES)
+        router = Router()
+        add_health_service(router)
+        for path, handler in handlers.items():
+            router.add_bidi_stream(path, handler)
+        self._connections = Connections(router, _OPTIONS, quota)
         self._listeners = ListenerSet("gRPC TLS")
-        self._transports: set[asyncio.Transport] = set()
-        self._early_transports: set[asyncio.Transport] = set()
-        self._tasks = BackgroundTasks()
 
     async def start(self, listeners: Sequence[Listener]) -> None:
         """Open the listeners. Raises `OSError`."""
-        await self._listeners.open(listeners, self._accept, self._quota)
+        await self._listeners.open(listeners, self._connections.accept, self._connections.quota)
 
     def stop(self) -> None:
         """Close the listeners and all connections."""
         self._listeners.close()
-        for transport in self._transports | self._early_transports:
-            transport.abort()
+        self._connections.abort()
 
-    def _accept(self) -> asyncio.Protocol:
-        # HTTP/2 is loaded with the first connection, so that an open port does not delay the start.
-        if not is_loaded(_CONNECTION_MODULE):
-            return _EarlyConnection(self._accept, self._early_transports, self._tasks)
-        from .connection import GrpcConnection
 
-        return GrpcConnection(self._transports, self._quota, self._budget, self._handlers)
+@runtime_checkable
+class _Graceful(Protocol):
+    def shut_down(self) -> None:
+        """End the streams, and close the connection after the other calls."""
+
+
+class Connections:
+    """All open connections, and the limits for their number. `accept` is the protocol factory for the listeners.
+
+    `create_http` returns the protocol for HTTP/1.1. `find_refusal` returns why a client may not connect, or None if it may.
+    """
+
+    def __init__(
+        self,
+        router: Router,
+        options: GrpcOptions,
+        quota: ClientQuota,
+        create_http: Callable[[MemoryBudget], asyncio.Protocol] | None = None,
+        find_refusal: Callable[[asyncio.Transport], str | None] = lambda _: None,
+    ) -> None:
+        self.budget = MemoryBudget(options.budget_bytes)
+        self.quota = quota
+        self._router = router
+        self._options = options
+        self._create_http = create_http
+        self._find_refusal = find_refusal
+        self._open: set[_Connection] = set()
+        self._one_closed = asyncio.Event()
+
+    def accept(self) -> asyncio.Protocol:
+        return _Connection(self)
+
+    def close_refused(self) -> None:
+        """Close the connections that `find_refusal` no longer allows."""
+        for connection in list(self._open):
+            if reason := self._find_refusal(connection.transport):
+                connection.refuse(reason)
+
+    async def close(self) -> None:
+        """Close all connections. Streams end at once, and unary calls get a moment to finish."""
+        for connection in list(self._open):
+            connection.shut_down()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_SHUTDOWN_SECONDS):
+                while self._open:
+                    self._one_closed.clear()
+                    await self._one_closed.wait()
+        self.abort()
+
+    def abort(self) -> None:
+        """Close all connections at once."""
+        for connection in list(self._open):
+            connection.transport.abort()
+
+    def _add(self, connection: _Connection) -> None:
+        if reason := self._find_refusal(connection.transport):
+            connection.refuse(reason)
+        elif self.quota.acquire(connection.host):
+            self._open.add(connection)
+        else:
+            connection.refuse(self.quota.describe_refusal(self._options.quota_setting))
+
+    def _remove(self, connection: _Connection) -> None:
+        if connection in self._open:
+            self._open.remove(connection)
+            self.quota.release(connection.host)
+            self._one_closed.set()
+
+
+class _Connection(asyncio.Protocol):
+    """Protocol that waits for the first bytes, and then forwards all events to the protocol that they select."""
+
+    def __init__(self, owner: Connections) -> None:
+        self._owner = owner
+        self._first_bytes = b""
+        self._protocol: asyncio.Protocol | None = None
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = cast(asyncio.Transport, transport)
+        address = transport.get_extra_info("peername")
+        self.host: str = address[0] if isinstance(address, tuple) else ""
+        self._timer = asyncio.get_running_loop().call_later(HANDSHAKE_SECONDS, self.transport.abort)
+        self._owner._add(self)
+
+    def data_received(self, data: bytes) -> None:
+        if self._protocol is None:
+            data, self._first_bytes = self._first_bytes + data, b""
+            if self not in self._owner._open:
+                return
+            if _HTTP2_START.startswith(data):
+                self._first_bytes = data
+                return
+            self._timer.cancel()
+            owner = self._owner
+            if data.startswith(_HTTP2_START):
+                self._protocol = GrpcConnection(owner._router, owner._options, owner.budget)
+            elif owner._create_http is not None:
+                self._protocol = owner._create_http(owner.budget)
+            else:
+                self.refuse("expected the preface of HTTP/2")
+                return
+            self._protocol.connection_made(self.transport)
+        self._protocol.data_received(data)
+
+    def eof_received(self) -> bool | None:
+        return None if self._protocol is None else self._protocol.eof_received()
+
+    def pause_writing(self) -> None:
+        if self._protocol is not None:
+            self._protocol.pause_writing()
+
+    def resume_writing(self) -> None:
+        if self._protocol is not None:
+            self._protocol.resume_writing()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._timer.cancel()
+        self._owner._remove(self)
+        protocol, self._protocol = self._protocol, None
+        if protocol is not None:
+            protocol.connection_lost(exc)
+
+    def shut_down(self) -> None:
+        if isinstance(self._protocol, _Graceful):
+            self._protocol.shut_down()
+        else:
+            self.transport.close()
+
+    def refuse(self, reason: str) -> None:
+        options = self._owner._options
+        options.log.warning(f"refused {options.name} connection", client=self.host, reason=reason)
+        self.transport.abort()

@@ -8,11 +8,7 @@ from .headers import MAX_HEADER_BYTES, HeaderDecoder, Request
 from .sender import Sender, Stream
 
 MAX_STREAMS: Final = 65536
-_SETTINGS: Final = {
-    frames.HEADER_TABLE_SIZE: 0,
-    frames.MAX_CONCURRENT_STREAMS: MAX_STREAMS,
-    frames.MAX_HEADER_LIST_SIZE: MAX_HEADER_BYTES,
-}
+_SETTINGS: Final = {frames.HEADER_TABLE_SIZE: 0, frames.MAX_HEADER_LIST_SIZE: MAX_HEADER_BYTES}
 _CONNECTION_WINDOW: Final = 16 * 2**20
 """It is refilled on arrival. Only the windows of streams apply backpressure, so that no stream can block another."""
 _REFILL_BYTES: Final = _CONNECTION_WINDOW // 4
@@ -38,7 +34,8 @@ class ConnectionListener(Protocol[_Request_contra]):
 class Receiver(Generic[Request]):
     """Consumer of the bytes from the client, beginning with its preface."""
 
-    def __init__(self, sender: Sender, decoder: HeaderDecoder[Request]) -> None:
+    def __init__(self, sender: Sender, decoder: HeaderDecoder[Request], max_streams: int = MAX_STREAMS) -> None:
+        self._max_streams = max_streams
         self.has_settings = False
         self.last_stream_id = 0
         self.work = 0
@@ -55,7 +52,8 @@ class Receiver(Generic[Request]):
         self._fragmented = (0, 0)
         """Flags and stream of the HEADERS frame that has begun `_fragments`."""
         self._final_stream_id = MAX_31_BITS
-        sender.send_frame(frames.SETTINGS, 0, 0, b"".join(frames.SETTING.pack(*item) for item in _SETTINGS.items()))
+        settings = _SETTINGS | {frames.MAX_CONCURRENT_STREAMS: max_streams}
+        sender.send_frame(frames.SETTINGS, 0, 0, b"".join(frames.SETTING.pack(*item) for item in settings.items()))
         sender.send_frame(frames.WINDOW_UPDATE, 0, 0, (_CONNECTION_WINDOW - frames.DEFAULT_WINDOW).to_bytes(4))
 
     def receive(self, data: bytes, listener: ConnectionListener[Request]) -> bool:
@@ -167,7 +165,7 @@ class Receiver(Generic[Request]):
             return
         self.last_stream_id = stream_id
         stream = self._streams[stream_id] = Stream(stream_id)
-        if len(self._streams) > MAX_STREAMS or stream_id > self._final_stream_id:
+        if len(self._streams) > self._max_streams or stream_id > self._final_stream_id:
             self.overhead_frames += 1
             self._sender.reset_stream(stream, ErrorCode.REFUSED_STREAM)
             return

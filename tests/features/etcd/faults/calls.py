@@ -7,7 +7,7 @@ from typing import Any
 from h2.connection import H2Connection
 from h2.events import DataReceived, ResponseReceived, StreamEnded, TrailersReceived
 
-from discovery.transport.grpc.streams import MESSAGE_PREFIX, Status
+from discovery.wire.grpc import MESSAGE_PREFIX, Status
 from tests.cluster.agents import Agent
 from tests.features.etcd.helpers import ETCD_PORT, find_method
 

@@ -86,7 +86,7 @@ def test_idle_stream_ends_when_its_token_loses_write_access(mesh: Mesh) -> None:
         ("", "node.id is empty"),
         ("web", "not a proxy"),
         ("exit", "not supported"),
-        pytest.param("x" * 2**22, "UNAVAILABLE", id="large"),
+        pytest.param("x" * 2**22, "RESOURCE_EXHAUSTED", id="large"),
     ],
 )
 def test_stream_of_an_unusable_proxy_is_refused(mesh: Mesh, proxy_id: str, error: str) -> None:

@@ -1,6 +1,19 @@
 """Settings of the etcd API of one server. Durations are in seconds, and sizes in bytes."""
 
+import logging
+from typing import Final
+
 import msgspec
+
+from discovery.model.limits import ClientQuota
+from discovery.telemetry.rate_limited_log import RateLimitedLog
+from discovery.transport.grpc.options import GrpcOptions
+from discovery.wire.http2.receiver import MAX_STREAMS
+
+_log = RateLimitedLog(logging.getLogger(__name__))
+
+_MESSAGE_MARGIN_BYTES: Final = 512 * 1024
+"""Amount by which a message may exceed `max_request_bytes` and still get the error of the service, as in etcd."""
 
 
 class EtcdOptions(msgspec.Struct, frozen=True, kw_only=True):
@@ -37,3 +50,27 @@ class EtcdOptions(msgspec.Struct, frozen=True, kw_only=True):
     allowed_origins: tuple[str, ...] = ()
     """Origins of the web pages that may use the JSON gateway."""
     dns_domain: str = "consul"
+
+    def create_quota(self) -> ClientQuota:
+        return ClientQuota(self.max_connections, self.max_connections_per_client)
+
+    def for_grpc(self) -> GrpcOptions:
+        """Return the settings of the gRPC server."""
+        return GrpcOptions(
+            name="etcd",
+            log=_log,
+            quota_setting="etcd.max_conns_per_client",
+            stop_text="etcdserver: server stopped",
+            token_headers=(b"token", b"authorization"),
+            reads_common_name=self.client_cert_auth,
+            max_calls=MAX_STREAMS,
+            max_message_bytes=self.max_request_bytes + _MESSAGE_MARGIN_BYTES,
+            max_unread_bytes=256 * 2**20,
+            max_unsent_bytes=256 * 2**20,
+            budget_bytes=2**30,
+            counts_responses=True,
+            idle_timeout=0,
+            keepalive_min_time=self.grpc_keepalive_min_time,
+            keepalive_interval=self.grpc_keepalive_interval,
+            keepalive_timeout=self.grpc_keepalive_timeout,
+        )

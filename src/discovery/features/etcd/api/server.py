@@ -8,16 +8,16 @@ from msgspec.structs import replace
 
 from discovery.features.etcd.state.backend import Backend
 from discovery.telemetry import Metrics
+from discovery.transport.grpc.calls import Router
+from discovery.transport.grpc.health import add_health_service
+from discovery.transport.grpc.server import Connections
 from discovery.transport.listeners.listener_set import ListenerSet
 from discovery.transport.listeners.options import Listener
 
 from .access.guard import Guard
-from .calls import Router
-from .connections import Connections
 from .gateway.connection import HttpConnection
 from .gateway.replies import PageHandler
 from .gateway.routing import Gateway
-from .grpc.health import add_health_service
 from .monitoring.health import Health
 from .monitoring.metrics import MetricsPage
 from .options import EtcdOptions
@@ -45,7 +45,9 @@ class EtcdServer:
         guard = Guard(context, on_disabled=lambda: self._clients.close_refused())
         self._listeners = ListenerSet("etcd")
         gateway = Gateway(router if options.has_gateway else Router(), options)
-        self._clients: Connections = Connections(router, options, partial(HttpConnection, gateway), guard.find_refusal)
+        self._clients: Connections = Connections(
+            router, options.for_grpc(), options.create_quota(), partial(HttpConnection, gateway), guard.find_refusal
+        )
         watches, health = WatchService(context), Health(backend)
         self._add_services(context, router, watches)
         guard.protect(router)
@@ -85,4 +87,4 @@ def _create_monitoring_connections(pages: dict[str, PageHandler], options: EtcdO
     router, limits = Router(), replace(options, max_connections=_MAX_MONITORING_CONNECTIONS, max_request_bytes=0)
     gateway = Gateway(router, limits)
     gateway.pages = pages
-    return Connections(router, limits, partial(HttpConnection, gateway))
+    return Connections(router, limits.for_grpc(), limits.create_quota(), partial(HttpConnection, gateway))

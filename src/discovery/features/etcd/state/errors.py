@@ -2,6 +2,8 @@
 
 from typing import Final
 
+from discovery.wire.grpc import GrpcError, Status
+
 from .operations import Failure
 
 _INVALID_ARGUMENT: Final = 3
@@ -15,13 +17,12 @@ _DATA_LOSS: Final = 15
 _UNAUTHENTICATED: Final = 16
 
 
-class EtcdError(Exception):
+class EtcdError(GrpcError):
     """A `Failure` as an exception, such as `EtcdError(COMPACTED)`."""
 
     def __init__(self, failure: Failure) -> None:
-        super().__init__(failure.text)
+        super().__init__(Status(failure.status), failure.text)
         self.failure = failure
-        self.status = failure.status
         self.text = failure.text
 
 

@@ -10,7 +10,8 @@ from discovery.features.mesh import FEATURE
 from discovery.features.mesh.leaf_certificates import create_leaf_certificates
 from discovery.model.server_members import ALIVE, find_servers
 from discovery.tasks import load_module
-from discovery.transport.grpc.streams import GrpcError, Status, Stream
+from discovery.transport.grpc.calls import Call
+from discovery.wire.grpc import GrpcError, Status
 
 from .auto_encrypt import CertificateRequester, trust_issued_certificates
 
@@ -26,7 +27,7 @@ async def run(agent: AgentContext) -> AsyncIterator[None]:
     leaves = agent.http.api.share(create_leaf_certificates)
     queries: SharedQueries = {}
 
-    async def serve_xds(stream: Stream) -> None:
+    async def serve_xds(stream: Call) -> None:
         try:
             xds = await load_module(f"{FEATURE.package}.xds.server")
         except ModuleNotFoundError as error:

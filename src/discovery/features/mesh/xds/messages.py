@@ -26,7 +26,7 @@ from msgspec import json
 from discovery.features.mesh.envoy.inputs import Resources
 from discovery.features.mesh.envoy.routes import build_closed_route_table
 from discovery.features.mesh.envoy.values import Json
-from discovery.transport.grpc.streams import GrpcError, Status
+from discovery.wire.grpc import GrpcError, Status
 
 CLUSTERS: Final = "type.googleapis.com/envoy.config.cluster.v3.Cluster"
 ENDPOINTS: Final = "type.googleapis.com/envoy.config.endpoint.v3.ClusterLoadAssignment"

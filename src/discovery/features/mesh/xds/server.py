@@ -20,7 +20,8 @@ from discovery.model.records import NodeService
 from discovery.tasks import BackgroundTasks, Pauses
 from discovery.telemetry import fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
-from discovery.transport.grpc.streams import GrpcError, Status, Stream
+from discovery.transport.grpc.calls import Call
+from discovery.wire.grpc import GrpcError, Status
 
 from .collector import Collector, get_service_name
 from .messages import LISTENERS, SECRETS, Request, Snapshot, decode_request, encode_resources, encode_response
@@ -53,7 +54,7 @@ class XdsServer(NamedTuple):
     dns_domain: str
     queries: SharedQueries
 
-    async def serve(self, stream: Stream) -> None:
+    async def serve(self, stream: Call) -> None:
         """Serve a call of `DeltaAggregatedResources`. Raises `GrpcError`."""
         try:
             await _Session(self, stream).run()
@@ -65,7 +66,7 @@ class XdsServer(NamedTuple):
 class _Session:
     """Stream of one proxy."""
 
-    def __init__(self, server: XdsServer, stream: Stream) -> None:
+    def __init__(self, server: XdsServer, stream: Call) -> None:
         self._server = server
         self._stream = stream
         self._queries = QuerySet(server.queries)
@@ -76,7 +77,7 @@ class _Session:
 
     @property
     def _token(self) -> str:
-        return self._stream.metadata.get("x-consul-token") or self._server.access.tokens.default
+        return self._stream.metadata.token or self._server.access.tokens.default
 
     async def run(self) -> None:
         await self._identify()

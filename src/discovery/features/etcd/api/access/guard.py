@@ -7,11 +7,11 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
-from discovery.features.etcd.api.calls import Call, DirectHandler, Router
 from discovery.features.etcd.api.services.context import Context
 from discovery.features.etcd.state import errors
 from discovery.features.etcd.state.errors import EtcdError
 from discovery.features.etcd.state.operations import Caller
+from discovery.transport.grpc.calls import Call, DirectHandler, Router
 
 from .rules import RULES, Rule
 from .tokens import read_login_revision

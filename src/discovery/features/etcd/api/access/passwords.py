@@ -13,7 +13,7 @@ import bcrypt
 
 from discovery.features.etcd.state import errors
 from discovery.features.etcd.state.errors import EtcdError
-from discovery.transport.grpc.streams import GrpcError, Status
+from discovery.wire.grpc import GrpcError, Status
 
 T = TypeVar("T")
 

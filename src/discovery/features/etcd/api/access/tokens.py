@@ -11,11 +11,11 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from discovery.features.etcd.api.calls import Metadata
 from discovery.features.etcd.state import errors
 from discovery.features.etcd.state.auth import AuthState, User
 from discovery.features.etcd.state.errors import EtcdError
 from discovery.features.etcd.state.operations import Caller
+from discovery.transport.grpc.calls import Metadata
 
 _FORMAT: Final = re.compile(r"((?:[0-9a-f]{2})+)\.([0-9]{1,18})\.([0-9]{1,18})\.[0-9a-f]{32}")
 

@@ -22,7 +22,7 @@ from discovery.http.response.reply import date_header
 from discovery.model.limits import MemoryBudget
 from discovery.tasks import Pauses, cancel_task, start_task
 from discovery.telemetry.rate_limited_log import RateLimitedLog
-from discovery.transport.grpc.streams import GrpcError
+from discovery.wire.grpc import GrpcError
 
 from .from_json import decode_request
 from .json_calls import JsonCall, StreamCall, check_size

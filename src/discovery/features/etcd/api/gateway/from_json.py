@@ -15,7 +15,7 @@ import msgspec
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 
 from discovery.features.etcd.api.messages import Message
-from discovery.transport.grpc.streams import GrpcError, Status
+from discovery.wire.grpc import GrpcError, Status
 
 _Converter: TypeAlias = Callable[[Any], Any]
 """Function from a JSON value to a field's value. It raises `TypeError` or `ValueError`."""

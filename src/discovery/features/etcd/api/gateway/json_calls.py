@@ -5,9 +5,9 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import Final, Protocol
 
-from discovery.features.etcd.api.calls import Call
 from discovery.tasks import Pauses
-from discovery.transport.grpc.streams import GrpcError, Status
+from discovery.transport.grpc.calls import Call
+from discovery.wire.grpc import GrpcError, Status
 
 from .from_json import ObjectSplitter, decode_request
 from .replies import GRPC_METADATA, JSON, Reply, error_reply, stream_error_reply

@@ -7,7 +7,7 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-from discovery.transport.grpc.streams import Status
+from discovery.wire.grpc import Status
 
 JSON: Final = "application/json"
 GRPC_METADATA: Final = b"Grpc-Metadata-Content-Type: application/grpc\r\n"

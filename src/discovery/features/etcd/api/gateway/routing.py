@@ -7,8 +7,6 @@ from urllib.parse import parse_qs, unquote
 
 import msgspec
 
-from discovery.features.etcd.api.calls import Metadata, Route, Router
-from discovery.features.etcd.api.grpc.encoding import parse_timeout
 from discovery.features.etcd.api.methods import METHODS, Method
 from discovery.features.etcd.api.options import EtcdOptions
 from discovery.features.etcd.api.version import CLUSTER_VERSION, SERVER_VERSION
@@ -17,7 +15,9 @@ from discovery.http.connection.parser import RequestParser
 from discovery.http.request.http_request import Headers, HttpRequest
 from discovery.http.routes import split_target
 from discovery.model.go_text import clean_text
-from discovery.transport.grpc.streams import GrpcError, Status
+from discovery.transport.grpc.calls import Metadata, Route, Router
+from discovery.transport.grpc.encoding import parse_timeout
+from discovery.wire.grpc import GrpcError, Status
 
 from .replies import JSON, PageHandler, Query, Reply, error_reply
 

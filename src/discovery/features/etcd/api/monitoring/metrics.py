@@ -4,7 +4,6 @@ import asyncio
 from collections.abc import Collection, Iterator
 from typing import Final
 
-from discovery.features.etcd.api.calls import Route, Router
 from discovery.features.etcd.api.gateway.replies import Query, Reply
 from discovery.features.etcd.api.services.context import Context
 from discovery.features.etcd.api.services.maintenance import MIN_SIZE
@@ -15,7 +14,8 @@ from discovery.features.etcd.state.store import EtcdStore
 from discovery.tasks import load_module, run_in_steps
 from discovery.telemetry.instruments import Histogram
 from discovery.telemetry.metrics import PROMETHEUS_MODULE, Metrics
-from discovery.transport.grpc.streams import Status
+from discovery.transport.grpc.calls import Route, Router
+from discovery.wire.grpc import Status
 
 from .health import Health
 from .raft import RaftMeasurements

@@ -8,7 +8,6 @@ from typing import Any, Final
 
 from discovery.features.etcd.api import messages as m
 from discovery.features.etcd.api.access.passwords import Passwords, decode_hash
-from discovery.features.etcd.api.calls import Call, Router
 from discovery.features.etcd.api.methods import METHODS
 from discovery.features.etcd.state import errors
 from discovery.features.etcd.state import operations as o
@@ -16,7 +15,8 @@ from discovery.features.etcd.state.auth import AuthState, User
 from discovery.features.etcd.state.errors import EtcdError
 from discovery.telemetry import fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
-from discovery.transport.grpc.streams import GrpcError, Status
+from discovery.transport.grpc.calls import Call, Router
+from discovery.wire.grpc import GrpcError, Status
 
 from .context import Context, parse
 

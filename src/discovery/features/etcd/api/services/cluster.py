@@ -7,13 +7,13 @@ from collections.abc import Sequence
 from typing import Final
 
 from discovery.features.etcd.api import messages as m
-from discovery.features.etcd.api.calls import Call, Router
 from discovery.features.etcd.state import errors
 from discovery.features.etcd.state import operations as o
 from discovery.features.etcd.state.backend import Member
 from discovery.features.etcd.state.errors import EtcdError
 from discovery.model.identifiers import join_host_port
 from discovery.model.urls import parse_url
+from discovery.transport.grpc.calls import Call, Router
 
 from .context import Context, parse
 

@@ -6,7 +6,6 @@ from contextlib import contextmanager
 from typing import Final, TypeVar
 
 from discovery.features.etcd.api.access.tokens import Tokens
-from discovery.features.etcd.api.calls import Call
 from discovery.features.etcd.api.messages import DecodeError, Message
 from discovery.features.etcd.api.options import EtcdOptions
 from discovery.features.etcd.state import errors
@@ -14,7 +13,8 @@ from discovery.features.etcd.state import operations as o
 from discovery.features.etcd.state.backend import Backend, Tracker
 from discovery.features.etcd.state.errors import EtcdError
 from discovery.tasks import BackgroundTasks, keep_running
-from discovery.transport.grpc.streams import GrpcError, Status
+from discovery.transport.grpc.calls import Call
+from discovery.wire.grpc import GrpcError, Status
 
 from .encoding import message_field, number_field
 from .writer import Writer

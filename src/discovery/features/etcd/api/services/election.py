@@ -1,10 +1,10 @@
 """The Election service. "Leader" here means the winner of a client's election, not the leader of the servers."""
 
 from discovery.features.etcd.api import messages as m
-from discovery.features.etcd.api.calls import Call, Router
 from discovery.features.etcd.state import operations as o
 from discovery.tasks import Pauses
-from discovery.transport.grpc.streams import GrpcError, Status
+from discovery.transport.grpc.calls import Call, Router
+from discovery.wire.grpc import GrpcError, Status
 
 from .context import Context, parse
 from .queues import Queues, queue_range

@@ -5,12 +5,12 @@ from functools import lru_cache, partial
 from typing import Any, Final
 
 from discovery.features.etcd.api import messages as m
-from discovery.features.etcd.api.calls import Call, Router
 from discovery.features.etcd.state import operations as o
 from discovery.features.etcd.state.errors import EtcdError
 from discovery.features.etcd.state.validation import is_read_only, validate
 from discovery.tasks import GroupCommit, get_scheduler, run_in_steps
-from discovery.transport.grpc.streams import GrpcError, Status
+from discovery.transport.grpc.calls import Call, Router
+from discovery.wire.grpc import GrpcError, Status
 
 from .context import Context, parse
 from .encoding import field_prefix, message_field, number_field

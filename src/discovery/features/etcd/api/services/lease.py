@@ -6,10 +6,10 @@ import secrets
 from typing import Final
 
 from discovery.features.etcd.api import messages as m
-from discovery.features.etcd.api.calls import Call, Router
 from discovery.features.etcd.state import operations as o
 from discovery.features.etcd.state.steps import Steps
 from discovery.tasks import GroupCommit, cancel_task, in_batches, run_in_steps
+from discovery.transport.grpc.calls import Call, Router
 
 from .context import Context, parse
 from .encoding import message_field, number_field

@@ -1,9 +1,9 @@
 """The Lock service."""
 
 from discovery.features.etcd.api import messages as m
-from discovery.features.etcd.api.calls import Call, Router
 from discovery.features.etcd.state import operations as o
-from discovery.transport.grpc.streams import GrpcError, Status
+from discovery.transport.grpc.calls import Call, Router
+from discovery.wire.grpc import GrpcError, Status
 
 from .context import Context, parse
 from .queues import Queues

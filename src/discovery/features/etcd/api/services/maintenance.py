@@ -4,13 +4,13 @@ import re
 from typing import Final
 
 from discovery.features.etcd.api import messages as m
-from discovery.features.etcd.api.calls import Call, Router
 from discovery.features.etcd.api.version import SERVER_VERSION
 from discovery.features.etcd.state import errors
 from discovery.features.etcd.state import operations as o
 from discovery.features.etcd.state.backend import is_learner
 from discovery.tasks import run_in_steps
-from discovery.transport.grpc.streams import GrpcError, Status
+from discovery.transport.grpc.calls import Call, Router
+from discovery.wire.grpc import GrpcError, Status
 
 from .context import Context, parse
 

@@ -10,7 +10,6 @@ from contextlib import ExitStack
 from typing import Final
 
 from discovery.features.etcd.api import messages as m
-from discovery.features.etcd.api.calls import Call
 from discovery.features.etcd.api.watching.dispatcher import Dispatcher
 from discovery.features.etcd.api.watching.waiting import wait_for_change
 from discovery.features.etcd.state import errors
@@ -18,7 +17,8 @@ from discovery.features.etcd.state import operations as o
 from discovery.features.etcd.state.backend import Tracker
 from discovery.features.etcd.state.errors import EtcdError
 from discovery.tasks import run_in_steps
-from discovery.transport.grpc.streams import GrpcError, Status
+from discovery.transport.grpc.calls import Call
+from discovery.wire.grpc import GrpcError, Status
 
 from .context import Context
 from .lease import grant_lease
@@ -56,7 +56,7 @@ class Queues:
         context = self._context
         context.admit(call)
         context.check_read(call, *queue_range(name))
-        joining = context.tasks.spawn(self._join(call.caller, name, lease, value), expected=(EtcdError, GrpcError))
+        joining = context.tasks.spawn(self._join(call.caller, name, lease, value), expected=(GrpcError,))
         try:
             own: m.KeyValue = await asyncio.shield(joining)
             is_first = await self._wait_until_first(name, own)

@@ -8,13 +8,13 @@ from hashlib import sha256
 from typing import Final
 
 from discovery.features.etcd.api import messages as m
-from discovery.features.etcd.api.calls import Call, Router
 from discovery.features.etcd.api.export import bbolt
 from discovery.features.etcd.api.export.buckets import StoreView, hash_buckets
 from discovery.features.etcd.state.errors import EtcdError
 from discovery.tasks import MinimumRate, Pauses, run_in_steps
 from discovery.telemetry import fields
-from discovery.transport.grpc.streams import GrpcError, Status
+from discovery.transport.grpc.calls import Call, Router
+from discovery.wire.grpc import GrpcError, Status
 
 from .context import Context, parse
 

@@ -8,14 +8,14 @@ from collections.abc import Iterator
 from typing import Final
 
 from discovery.features.etcd.api import messages as m
-from discovery.features.etcd.api.calls import Call, Router
 from discovery.features.etcd.api.watching.dispatcher import Dispatcher, Subscriber, Watcher
 from discovery.features.etcd.api.watching.events import EventOptions, Selection
 from discovery.features.etcd.state import errors
 from discovery.features.etcd.state.errors import EtcdError
 from discovery.features.etcd.state.operations import NO_END
 from discovery.tasks import BackgroundTasks, Pauses, in_batches, stop_agent_on_failure
-from discovery.transport.grpc.streams import GrpcError, Status
+from discovery.transport.grpc.calls import Call, Router
+from discovery.wire.grpc import GrpcError, Status
 
 from .context import Context, parse
 from .encoding import number_field

@@ -9,19 +9,20 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import Final
 
-from discovery.features.etcd.api.calls import Call
-from discovery.transport.grpc.streams import MESSAGE_PREFIX, GrpcError, Status
+from discovery.wire.grpc import MESSAGE_PREFIX, GrpcError, Status
 from discovery.wire.http2.frames import DEFAULT_WINDOW, MAX_31_BITS
 from discovery.wire.http2.receiver import Receiver
 from discovery.wire.http2.sender import Sender, Stream
 
+from .calls import Call
 from .encoding import OK_TRAILERS, RESPONSE_HEADERS, RequestHead, decode_timeout, decompress, encode_trailers
+from .options import GrpcOptions
 
-MAX_BUFFERED_BYTES: Final = 256 * 2**20
-"""Limit for each direction of a connection. Beyond it, the calls that add to the buffers fail."""
 _WRITABLE_BYTES: Final = 64 * 1024
 _SMALL_RESPONSE_BYTES: Final = 1024
 """Size up to which a unary response is never refused, so that a client learns of its successful writes."""
+_SMALL_TOKEN_BYTES: Final = 1024
+"""Size up to which a token is covered by the estimate for the memory of a call."""
 _MAX_UPLOADS: Final = 16
 _BYTES_PER_WORK: Final = 2048
 _PREFIX_BYTES: Final = MESSAGE_PREFIX.size
@@ -35,10 +36,10 @@ class Channel:
     sender: Sender
     receiver: Receiver[RequestHead | bytes]
     schedule_flush: Callable[[], None]
-    max_message_bytes: int
+    options: GrpcOptions
     unread_bytes: int = 0
     running_bytes: int = 0
-    """Size of the long or compressed requests of the calls in progress, after decompression."""
+    """Size of the long tokens, and of the long or compressed requests of the calls in progress, after decompression."""
     uploads: OrderedDict[GrpcCall, None] = field(default_factory=OrderedDict)
     """Calls whose current request is larger than a window. Only the first ones may continue, which bounds their memory."""
     new_timeouts: dict[GrpcCall, tuple[float, bytes]] = field(default_factory=dict)
@@ -63,6 +64,9 @@ class GrpcCall(Call):
         self._has_sent_headers = False
         self._partial: bytearray | None = None
         self._timer: asyncio.TimerHandle | None = None
+        if (token_bytes := len(head.metadata.token)) > _SMALL_TOKEN_BYTES:
+            self._partial, self._running_bytes = bytearray(), token_bytes
+            channel.running_bytes += token_bytes
         Call.__init__(self, head.route, head.metadata)
 
     def start_timer(self, started_at: float, timeout: bytes) -> None:
@@ -111,13 +115,13 @@ class GrpcCall(Call):
             if self.route.kind == "bidi_stream":
                 self._queued_bytes += _PREFIX_BYTES + len(message)
             elif not self.has_ended:
-                self._running_bytes = len(message)
+                self._running_bytes += len(message)
                 self._channel.running_bytes += len(message)
             self.feed(message)
         self._count_unread()
         if self._has_all_requests:
             return
-        if self._channel.unread_bytes > MAX_BUFFERED_BYTES:
+        if self._channel.unread_bytes > self._channel.options.max_unread_bytes:
             raise GrpcError(Status.RESOURCE_EXHAUSTED, "too many unfinished requests on this connection, send fewer at a time")
         if not is_last:
             self._update_window()
@@ -130,7 +134,7 @@ class GrpcCall(Call):
         if len(buffer) < _PREFIX_BYTES:
             return None
         is_compressed, size = MESSAGE_PREFIX.unpack_from(buffer)
-        limit = self._channel.max_message_bytes
+        limit = self._channel.options.max_message_bytes
         if size > limit:
             raise GrpcError(Status.RESOURCE_EXHAUSTED, f"grpc: received message larger than max ({size} vs. {limit})")
         if is_compressed and not self._uses_gzip:
@@ -199,7 +203,7 @@ class GrpcCall(Call):
         Call.send(self, message)
 
     def _fail_if_congested(self) -> None:
-        if self._channel.sender.unsent_bytes > MAX_BUFFERED_BYTES:
+        if self._channel.sender.unsent_bytes > self._channel.options.max_unsent_bytes:
             self._finish(Status.RESOURCE_EXHAUSTED, "too many unread responses on this connection, request fewer at a time")
 
     def _write_message(self, message: bytes) -> None:

@@ -1,4 +1,4 @@
-"""Headers, trailers and compression of gRPC. The texts of errors are those that clients know from etcd."""
+"""Headers, trailers and compression of gRPC. The texts of errors are those that clients know from Go's servers."""
 
 import re
 import zlib
@@ -6,9 +6,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from discovery.features.etcd.api.calls import Metadata, Route, Router
-from discovery.transport.grpc.streams import GrpcError, Status, escape_status_text
+from discovery.wire.grpc import GrpcError, Status, escape_status_text
 from discovery.wire.http2.headers import decode_string, encode_header
+
+from .calls import Metadata, Route, Router
+from .options import GrpcOptions
 
 _CONTENT_TYPE: Final = re.compile(rb"application/grpc($|[+;])")
 _TIMEOUT: Final = re.compile(rb"(\d{1,9})([HMSmun])")
@@ -27,7 +29,9 @@ class RequestHead:
     uses_gzip: bool
 
 
-def interpret_headers(router: Router, common_name: str, headers: Mapping[bytes, bytes]) -> RequestHead | bytes:
+def interpret_headers(
+    router: Router, options: GrpcOptions, common_name: str, headers: Mapping[bytes, bytes]
+) -> RequestHead | bytes:
     """Return what the headers ask for, or the header block of the response that refuses it."""
     if not _CONTENT_TYPE.match(headers.get(b"content-type", b"")):
         return _refuse(415, Status.INVALID_ARGUMENT, "expected the content type application/grpc, use HTTP/1.1 for JSON")
@@ -39,7 +43,7 @@ def interpret_headers(router: Router, common_name: str, headers: Mapping[bytes, 
     encoding = headers.get(b"grpc-encoding", b"").decode("latin-1")
     if encoding not in ("", "identity", "gzip"):
         return _refuse(200, Status.UNIMPLEMENTED, f'grpc: Decompressor is not installed for grpc-encoding "{encoding}"')
-    token = (headers.get(b"token") or headers.get(b"authorization", b"")).decode("latin-1")
+    token = next(filter(None, map(headers.get, options.token_headers)), b"").decode("latin-1")
     metadata = Metadata(requires_leader=headers.get(b"hasleader") == b"true", token=token, common_name=common_name)
     return RequestHead(route, metadata, encoding == "gzip")
 

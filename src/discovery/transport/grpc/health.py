@@ -1,10 +1,14 @@
-"""The service `grpc.health.v1.Health`. As in etcd, it reports that the server runs, with or without a leader."""
+"""The service `grpc.health.v1.Health`. It reports that the agent runs, with or without a leader.
+
+Source: the gRPC document "Health Checking Protocol".
+"""
 
 import asyncio
 from typing import Final
 
-from discovery.features.etcd.api.calls import Call, Router
-from discovery.transport.grpc.streams import GrpcError, Status
+from discovery.wire.grpc import GrpcError, Status
+
+from .calls import Call, Router
 
 _WHOLE_SERVER: Final = (b"", b"\x0a\x00")
 """Both encodings of a request whose service name is empty."""

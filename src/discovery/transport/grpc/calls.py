@@ -13,15 +13,13 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
-from typing import Final, Literal, TypeAlias
+from typing import Any, Final, Literal, TypeAlias
 
-from discovery.features.etcd.state.errors import EtcdError
-from discovery.features.etcd.state.operations import Caller
 from discovery.tasks import start_task
 from discovery.telemetry.instruments import Histogram
-from discovery.transport.grpc.streams import GrpcError, Status
+from discovery.wire.grpc import GrpcError, Status
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("discovery.grpc")
 
 _OK: Final = Status.OK
 
@@ -30,7 +28,8 @@ DirectHandler: TypeAlias = Callable[[bytes, "Call"], None]
 """Function that runs without a task. It ends the call now or later, with `respond`, `fail` or `respond_with`."""
 UnaryHandler: TypeAlias = Callable[[bytes, "Call"], Awaitable[bytes]]
 ServerStreamHandler: TypeAlias = Callable[[bytes, "Call"], Awaitable[None]]
-BidiStreamHandler: TypeAlias = Callable[["Call"], Awaitable[None]]
+StreamHandler: TypeAlias = Callable[["Call"], Awaitable[None]]
+"""Function that serves a call in which client and server both send any number of messages."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,7 +40,7 @@ class Metadata:
     """Whether the client has sent `hasleader: true`."""
     token: str = field(default="", repr=False)
     common_name: str = ""
-    """Name in the verified certificate of a gRPC client, if `client_cert_auth` is set."""
+    """Name in the verified certificate of a gRPC client, if the port reads it."""
     is_anonymous: bool = field(init=False)
 
     def __post_init__(self) -> None:
@@ -66,7 +65,7 @@ class CallCounts:
 
 @dataclass(frozen=True, slots=True)
 class Route:
-    """Handler of one method. `path` has the form `/etcdserverpb.KV/Put`."""
+    """Handler of one method. `path` has the form `/grpc.health.v1.Health/Check`."""
 
     path: str
     kind: Kind
@@ -77,7 +76,7 @@ class Route:
 class Router:
     """Methods of all services, by gRPC path.
 
-    Every handler may raise `GrpcError` or `EtcdError`. A coroutine ends its call by returning. It is cancelled when the call
+    Every handler may raise `GrpcError`. A coroutine ends its call by returning. It is cancelled when the call
     ends in another way: the client cancels or disconnects, the deadline passes, or `Call.fail` is used.
     """
 
@@ -93,7 +92,7 @@ class Router:
     def add_server_stream(self, path: str, handler: ServerStreamHandler) -> None:
         self.routes[path] = Route(path, "server_stream", lambda request, call: call.respond_with(lambda: handler(request, call)))
 
-    def add_bidi_stream(self, path: str, handler: BidiStreamHandler) -> None:
+    def add_bidi_stream(self, path: str, handler: StreamHandler) -> None:
         self.routes[path] = Route(path, "bidi_stream", lambda _, call: call.respond_with(lambda: handler(call)))
 
 
@@ -107,8 +106,8 @@ class Call(ABC):
         self.route = route
         self.metadata = metadata
         self.has_ended = False
-        self.caller: Caller | None = None
-        """The user, which `access.guard` sets before the handler starts."""
+        self.caller: Any = None
+        """The user, if the owner of the router identifies one before the handler starts."""
         self._has_all_requests = False
         self._task: asyncio.Task[None] | None = None
         self._writable: asyncio.Event | None = None
@@ -130,11 +129,11 @@ class Call(ABC):
             self._write_response(message)
 
     def fail(self, error: Exception) -> None:
-        """End the call with an error. Anything but `GrpcError` and `EtcdError` is logged, and reported as an internal error."""
-        if not isinstance(error, GrpcError | EtcdError):
-            _log.error("etcd call %s failed", self.route.path, exc_info=error)
+        """End the call with an error. Anything but `GrpcError` is logged, and reported as an internal error."""
+        if not isinstance(error, GrpcError):
+            _log.error("gRPC call %s failed", self.route.path, exc_info=error)
             error = GrpcError(Status.INTERNAL, "internal error, see the log of the agent")
-        self._finish(Status(error.status), str(error))
+        self._finish(error.status, str(error))
 
     def respond_with(self, work: Callable[[], Awaitable[bytes | None]]) -> None:
         """Run `work` in a task, and end the call with its result or error. None ends a stream."""
