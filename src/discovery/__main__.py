@@ -1,10 +1,14 @@
-"""The program `discovery`: the core with all features. No other module of the core imports them."""
+"""The program `discovery`: the core with all features. No other module of the core imports them.
 
+The imports are inside the functions, so that an agent handles signals before them. They take long.
+"""
+
+import atexit
+import gc
+import sys
 from collections.abc import Sequence
 from functools import cache
 from typing import TYPE_CHECKING
-
-from discovery.cli.main import run_program
 
 if TYPE_CHECKING:
     from discovery.model.feature import Schema
@@ -21,6 +25,20 @@ def load_schema() -> "Schema":
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run a command and return the exit code. By default, `arguments` are those of the process."""
+    if sys.platform == "win32":
+        print("discovery does not run on Windows; use WSL 2 or a Linux container instead.", file=sys.stderr)
+        return 1
+    if arguments is None:
+        arguments = sys.argv[1:]
+        # Collections during the imports and at the exit find almost nothing. An agent sets its own thresholds later.
+        gc.set_threshold(200_000)
+        atexit.register(gc.freeze)
+    if arguments and arguments[0] == "agent":
+        from discovery.daemon import startup_signals
+
+        startup_signals.hold()
+    from discovery.cli.main import run_program
+
     return run_program(load_schema, arguments)
 
 

@@ -8,30 +8,20 @@ from pathlib import Path
 import pytest
 
 from discovery import __version__
-from discovery.__main__ import load_schema
-from discovery.cli.action import Action, Group, LazyCommand
-from discovery.cli.registry import COMMANDS
+from discovery.__main__ import load_schema, main
+from discovery.cli.action import Action
+from discovery.cli.main import iterate_commands
 
 from .programs import PROGRAM, TIMEOUT_SECONDS, FakeAgent, environment, run, start
 
-
-def list_paths(name: str, handler: object) -> list[tuple[str, ...]]:
-    """Return the words of a command and of all commands below it."""
-    if isinstance(handler, LazyCommand):
-        return list_paths(name, handler.load())
-    if isinstance(handler, Group):
-        below = [path for member, one in handler.commands.items() for path in list_paths(member, one)]
-        return [(name,), *((name, *path) for path in below)]
-    return [(name,)]
-
-
-COMMAND_PATHS = [path for name, entry in COMMANDS.items() for path in list_paths(name, entry)]
+COMMANDS = {words: definition for words, definition in iterate_commands(load_schema) if words}
+COMMAND_PATHS = list(COMMANDS)
 
 
 def call(path: tuple[str, ...], flag: str) -> int | str | None:
     """Call a command in this process and return the exit code."""
     try:
-        return COMMANDS[path[0]].load()([*path[1:], flag], load_schema)
+        return main([*path, flag])
     except SystemExit as error:
         return error.code
 
@@ -42,7 +32,7 @@ def test_unknown_command_prints_usage_and_exits_with_127(arguments: tuple[str, .
     assert (result.code, result.out) == (127, "")
     assert result.err.startswith("Usage: discovery [--version] [--help] <command> [<args>]\n\nAvailable commands are:\n")
     output = [line.split()[0] for line in result.err.splitlines() if line.startswith("    ")]
-    assert output == sorted(COMMANDS)
+    assert output == sorted({path[0] for path in COMMAND_PATHS})
 
 
 @pytest.mark.parametrize("flag", ["-h", "-help", "--help"])
@@ -66,7 +56,7 @@ def test_every_command_refuses_unknown_flags(path: tuple[str, ...], capsys: pyte
     code = call(path, "-bogus")
     output = capsys.readouterr()
     assert (code, output.out) == (1, "")
-    if isinstance(COMMANDS[path[0]].load(), Action):
+    if isinstance(COMMANDS[path[:1]], Action):
         assert output.err.startswith("flag provided but not defined: -bogus\nUsage:\n")
 
 
@@ -111,6 +101,16 @@ def test_version_does_not_import_aiohttp() -> None:
     script = "import sys; from discovery.__main__ import main; main(['version']); print('aiohttp' in sys.modules)"
     done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=TIMEOUT_SECONDS, check=True)
     assert done.stdout.endswith("False\n")
+
+
+def test_core_command_imports_no_feature(fake_agent: FakeAgent) -> None:
+    fake_agent.set_response("GET /v1/kv/a", [{"Key": "a", "Flags": 0, "Value": "eA=="}])
+    script = "import sys; from discovery.__main__ import main; main(['kv', 'get', 'a']); print(*sys.modules)"
+    value, *modules = subprocess.check_output(
+        [sys.executable, "-c", script], text=True, env=environment(fake_agent.address)
+    ).split()
+    assert value == "x"
+    assert {"discovery.features", "discovery.model.feature", "msgspec"}.isdisjoint(modules)
 
 
 def test_program_called_consul_uses_this_name(tmp_path: Path) -> None:

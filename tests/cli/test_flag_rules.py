@@ -1,26 +1,15 @@
 """Tests that each command applies a flag or refuses it before the first request."""
 
 import shlex
-from collections.abc import Iterator
 
 import pytest
 
-from discovery.__main__ import load_schema
-from discovery.cli.action import Action, Group, LazyCommand
+from discovery.__main__ import load_schema, main
+from discovery.cli.action import Action
 from discovery.cli.flags import ARGUMENTS
-from discovery.cli.registry import COMMANDS
+from discovery.cli.main import iterate_commands
 
 from .programs import FakeAgent, run_in_process
-
-
-def iterate_actions(command: Action | Group | LazyCommand) -> Iterator[Action]:
-    if isinstance(command, LazyCommand):
-        yield from iterate_actions(command.load())
-    elif isinstance(command, Group):
-        for child in command.commands.values():
-            yield from iterate_actions(child)
-    else:
-        yield command
 
 
 @pytest.mark.parametrize(
@@ -57,11 +46,10 @@ def iterate_actions(command: Action | Group | LazyCommand) -> Iterator[Action]:
     ],
 )
 def test_command_is_refused(line: str, error: str, fake_agent: FakeAgent, capsys: pytest.CaptureFixture[str]) -> None:
-    name, *arguments = shlex.split(line)
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("CONSUL_HTTP_ADDR", fake_agent.address)
         try:
-            code: object = COMMANDS[name].load()(arguments, load_schema)
+            code: object = main(shlex.split(line))
         except SystemExit as stopped:
             code = stopped.code
     assert (code, fake_agent.request_lines) == (1, [])
@@ -88,6 +76,6 @@ def test_command_sends_what_was_asked(line: str, first_request: str, fake_agent:
 
 
 def test_rules_name_existing_flags() -> None:
-    for action in (action for command in COMMANDS.values() for action in iterate_actions(command)):
+    for action in (command for _, command in iterate_commands(load_schema) if isinstance(command, Action)):
         names = {ARGUMENTS, *(flag.name for flag in action.flags)}
         assert all(names.issuperset((*flag.needs, *flag.excludes)) for flag in action.flags), action.usage

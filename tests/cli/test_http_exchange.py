@@ -4,7 +4,7 @@ import socket
 
 import pytest
 
-from discovery.cli.http_exchange import ProtocolError, ResponseReader, send_request
+from discovery.cli.client import ProtocolError, ResponseReader, send_request
 
 OK = b"HTTP/1.1 200 OK\r\n"
 CHUNKS = OK + b"Transfer-Encoding: chunked\r\n\r\n1\r\na\r\n1\r\nb\r\n"
@@ -16,8 +16,9 @@ def read(data: bytes) -> tuple[int, bytes]:
     with client:
         with server:
             server.sendall(data)
-        response = ResponseReader(client)
-        return response.status, response.read(1) + response.readall()
+        with ResponseReader(client) as response:
+            response.read_head()
+            return response.status, response.read(1) + response.readall()
 
 
 @pytest.mark.parametrize(

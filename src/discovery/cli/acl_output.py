@@ -1,7 +1,6 @@
-"""Tokens, policies, roles, auth methods and binding rules as text. The format is that of Consul 1.8.7."""
+"""Tokens, policies and roles as text. The format is that of Consul 1.8.7."""
 
 import base64
-import json
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, TypeAlias
 
@@ -13,15 +12,14 @@ Formatter: TypeAlias = Callable[[AclObject, bool], list[str]]
 
 _INDENT: Final = "   "
 _TOKEN_WIDTH: Final = 18
-_METHOD_WIDTH: Final = 15
-_WIDTH: Final = 14
+ROW_WIDTH: Final = 14
 
 
-def _format_rows(width: int, rows: Mapping[str, object]) -> list[str]:
+def format_rows(width: int, rows: Mapping[str, object]) -> list[str]:
     return [f"{label + ':':<{width}}{value}" for label, value in rows.items()]
 
 
-def _metadata(item: AclObject, is_shown: bool) -> dict[str, object]:
+def format_metadata(item: AclObject, is_shown: bool) -> dict[str, object]:
     """Return the rows for `-meta`."""
     if not is_shown:
         return {}
@@ -65,7 +63,7 @@ def format_token(token: AclObject, with_metadata: bool) -> list[str]:
     rows["Create Time"] = _format_time(token["CreateTime"])
     if token.get("ExpirationTime"):
         rows["Expiration Time"] = _format_time(token["ExpirationTime"])
-    return [*_format_rows(_TOKEN_WIDTH, {**rows, **_metadata(token, with_metadata)}), *_format_permissions(token), ""]
+    return [*format_rows(_TOKEN_WIDTH, {**rows, **format_metadata(token, with_metadata)}), *_format_permissions(token), ""]
 
 
 def format_listed_token(token: AclObject, with_metadata: bool) -> list[str]:
@@ -80,27 +78,12 @@ def format_policy(policy: AclObject, with_metadata: bool) -> list[str]:
         "Description": policy["Description"],
         "Datacenters": ", ".join(policy.get("Datacenters") or ()),
     }
-    return [*_format_rows(_WIDTH, {**rows, **_metadata(policy, with_metadata)}), "Rules:", policy["Rules"]]
+    return [*format_rows(ROW_WIDTH, {**rows, **format_metadata(policy, with_metadata)}), "Rules:", policy["Rules"]]
 
 
 def format_role(role: AclObject, with_metadata: bool) -> list[str]:
-    rows = {"ID": role["ID"], "Name": role["Name"], "Description": role["Description"], **_metadata(role, with_metadata)}
-    return [*_format_rows(_WIDTH, rows), *_format_permissions(role), ""]
-
-
-def format_auth_method(method: AclObject, with_metadata: bool) -> list[str]:
-    rows: dict[str, object] = {"Name": method["Name"], "Type": method["Type"]}
-    fields = ("DisplayName", "Description", "TokenLocality", "MaxTokenTTL")
-    # Consul shows the description even if it is empty.
-    rows |= {name: method.get(name, "") for name in fields if name == "Description" or method.get(name) not in (None, "", "0s")}
-    config = json.dumps(method.get("Config"), indent=2, ensure_ascii=False, sort_keys=True)
-    return [*_format_rows(_METHOD_WIDTH, {**rows, **_metadata(method, with_metadata)}), "Config:", config]
-
-
-def format_binding_rule(rule: AclObject, with_metadata: bool) -> list[str]:
-    fields = ("ID", "AuthMethod", "Description", "BindType", "BindName", "Selector")
-    rows = {name: rule.get(name, "") for name in fields}
-    return [*_format_rows(_WIDTH, {**rows, **_metadata(rule, with_metadata)}), ""]
+    rows = {"ID": role["ID"], "Name": role["Name"], "Description": role["Description"], **format_metadata(role, with_metadata)}
+    return [*format_rows(ROW_WIDTH, rows), *_format_permissions(role), ""]
 
 
 def format_named_list(items: Sequence[AclObject], title: str, formatter: Formatter, with_metadata: bool) -> str:
@@ -115,8 +98,3 @@ def format_named_list(items: Sequence[AclObject], title: str, formatter: Formatt
 
 def format_listed_policy(policy: AclObject, with_metadata: bool) -> list[str]:
     return format_policy({**policy, "Rules": ""}, with_metadata)[:-2]
-
-
-def format_listed_auth_method(method: AclObject, with_metadata: bool) -> list[str]:
-    fields = ("Type", "DisplayName", "Description")
-    return _format_rows(_WIDTH, {**{name: method.get(name, "") for name in fields}, **_metadata(method, with_metadata)})

@@ -75,12 +75,16 @@ class LazyCommand(NamedTuple):
     """Command whose module is imported only when it is called."""
 
     location: str
-    """`module:name` of a handler in the package `commands`."""
+    """`module:name` of a handler. The module is in `package`."""
     synopsis: str
+    package: str = f"{__package__}.commands"
 
     def load(self) -> Handler:
         module, _, name = self.location.partition(":")
-        return cast(Handler, getattr(import_module(module if "." in module else f"{__package__}.commands.{module}"), name))
+        package = import_module(self.package)
+        # The commands of a small feature are in one module instead of a package.
+        source = import_module(f"{self.package}.{module}") if hasattr(package, "__path__") else package
+        return cast(Handler, getattr(source, name))
 
 
 class Group(NamedTuple):
@@ -92,27 +96,41 @@ class Group(NamedTuple):
     commands: Mapping[str, "Action | Group | LazyCommand"]
     examples: Sequence[str] = ()
     """Command lines without the program's name."""
+    internal: Mapping[str, Action] = {}
+    """Commands that only the program itself calls. No list shows them."""
 
     def __call__(self, arguments: Sequence[str], load_schema: LoadSchema = lack_schema) -> int:
         first = arguments[0] if arguments else ""
-        if first in HELP_FLAGS:
-            print(self._format_help())
-            return 0
-        command = self.commands.get(first)
-        if command is None:
-            print(self._format_help(), file=sys.stderr)
-            return 1
-        handler = command.load() if isinstance(command, LazyCommand) else command
-        return handler(arguments[1:], load_schema)
-
-    def _format_help(self) -> str:
+        if command := self.find(first, load_schema):
+            return command(arguments[1:], load_schema)
         lines = [f"Usage: {program_name()} {self.name} <subcommand> [options] [args]", "", f"  {self.synopsis}."]
         if self.examples:
             lines += ["", "  For example:", "", *(f"      $ {program_name()} {example}" for example in self.examples)]
-        synopses = {name: command.synopsis for name, command in self.commands.items()}
-        return "\n".join([*lines, "", "Subcommands:", format_command_list(synopses)])
+        lines += ["", "Subcommands:", format_command_list(self.with_features(load_schema))]
+        print(*lines, sep="\n", file=sys.stdout if first in HELP_FLAGS else sys.stderr)
+        return 0 if first in HELP_FLAGS else 1
+
+    def find(self, name: str, load_schema: LoadSchema) -> "Handler | None":
+        """Import and return a command. Only a name that the group itself lacks loads the schema."""
+        command = self.commands.get(name) or self.internal.get(name) or self.with_features(load_schema).commands.get(name)
+        return command.load() if isinstance(command, LazyCommand) else command
+
+    def with_features(self, load_schema: LoadSchema) -> "Group":
+        """Return this group with the commands that features add to it. Raises `ValueError` if a name is declared twice."""
+        commands = dict(self.commands)
+        for feature in load_schema().features:
+            for words, synopsis in feature.cli.items():
+                group, _, name = words.rpartition(" ")
+                if group != self.name:
+                    continue
+                if name in commands:
+                    raise ValueError(f"the command {words!r} of the feature {feature.name} is declared twice")
+                module = name.replace("-", "_")
+                commands[name] = LazyCommand(f"{module}:{module.upper()}", synopsis, f"{feature.package}.commands")
+        # Completion scripts list the commands in this order.
+        return self._replace(commands=dict(sorted(commands.items()))) if commands != self.commands else self
 
 
-def format_command_list(synopses: Mapping[str, str]) -> str:
-    width = max(map(len, synopses))
-    return "\n".join(f"    {name.ljust(width)}    {synopsis}" for name, synopsis in sorted(synopses.items()))
+def format_command_list(group: Group) -> str:
+    width = max(map(len, group.commands))
+    return "\n".join(f"    {name.ljust(width)}    {command.synopsis}" for name, command in sorted(group.commands.items()))

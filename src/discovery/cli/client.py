@@ -1,7 +1,6 @@
 """HTTP client for the agent's API, over TCP, TLS or a Unix socket, with one connection per request.
 
-Commands must start quickly, so TLS and the wording of errors are imported when they are needed. Errors are worded like those of
-Go's client, because scripts match them.
+Errors are worded like those of Go's client, because scripts match them.
 """
 
 import base64
@@ -10,17 +9,23 @@ import io
 import json
 import os
 import socket
-from collections.abc import Callable, Iterator, Mapping, Sequence
+import ssl
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from http.client import BadStatusLine, HTTPConnection, HTTPException, HTTPResponse, IncompleteRead
+from pathlib import Path
 from types import MappingProxyType
-from typing import IO, Any, Final, NamedTuple, TypeAlias, cast
+from typing import IO, TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, cast
 from urllib.parse import quote, urlencode
 
 from discovery.model.identifiers import join_host_port
+from discovery.model.redaction import hide_credentials
 
-from .endpoint import Endpoint, resolve_endpoint
+from .endpoint import Endpoint, TlsFiles, resolve_endpoint
 from .errors import CommandError
 from .flags import Arguments
-from .http_exchange import ProtocolError, ResponseReader, send_request
+
+if TYPE_CHECKING:
+    from _typeshed import WriteableBuffer
 
 Params: TypeAlias = Mapping[str, str | bool | int | Sequence[str] | None]
 """Query parameters. True becomes a name without a value. False, None and empty text are omitted."""
@@ -40,6 +45,10 @@ class StatusError(RequestError):
         self.status = status
         self.text = body.decode(errors="replace")
         super().__init__(f"Unexpected response code: {status} ({self.text})")
+
+
+class ProtocolError(OSError):
+    """Failure above TCP. The text is complete."""
 
 
 class Response:
@@ -65,13 +74,12 @@ class Client(NamedTuple):
     """Parameters of every request: datacenter, namespace and partition."""
     stale: bool = False
     count_bytes: Callable[[int], None] | None = None
+    timeout_seconds: float | None = None
+    """Time to wait for the connection, and for each part of the response."""
 
     def with_progress(self, count_bytes: Callable[[int], None]) -> "Client":
         """Return a client that reports the size of each chunk of the files that it sends and the responses that it receives."""
         return self._replace(count_bytes=count_bytes)
-
-    timeout_seconds: float | None = None
-    """Time to wait for the connection, and for each part of the response."""
 
     def with_token(self, token: str) -> "Client":
         return self._replace(endpoint=self.endpoint._replace(token=token))
@@ -130,7 +138,7 @@ class Client(NamedTuple):
         return quote(path, safe=_PATH_SAFE, errors="surrogateescape") + (f"?{query}" if query else "")
 
     @contextlib.contextmanager
-    def _send(self, method: str, target: str, body: object) -> Iterator[ResponseReader]:
+    def _send(self, method: str, target: str, body: object) -> Iterator["ResponseReader"]:
         """Send a request over a new connection, and yield the response. Raise `OSError`."""
         encoded = _encode_body(body)
         length = len(encoded) if isinstance(encoded, bytes) else os.fstat(encoded.fileno()).st_size
@@ -141,25 +149,22 @@ class Client(NamedTuple):
         with _connect(self.endpoint, self.timeout_seconds or _CONNECT_SECONDS) as connection:
             # By default, only connecting has a timeout, because the agent decides how long a blocking query takes.
             connection.settimeout(self.timeout_seconds)
-            yield ResponseReader(connection, send_request(connection, method, target, headers, chunks if length else ()))
+            with send_request(connection, method, target, headers, chunks if length else ()) as response:
+                yield response
 
     @contextlib.contextmanager
     def _translate_errors(self, method: str, target: str) -> Iterator[None]:
         try:
             yield
         except OSError as error:
-            from discovery.model.redaction import hide_credentials
-
             url = hide_credentials(f"{self.endpoint.url}{target}")
             raise RequestError(f'{method.capitalize()} "{url}": {self._describe_error(error)}') from None
 
     def _describe_error(self, error: OSError) -> str:
-        from .client_tls import describe_tls_error
-
         if isinstance(error, ProtocolError):
             return str(error)
-        if text := describe_tls_error(error):
-            return text
+        if isinstance(error, ssl.SSLError):
+            return f"tls: {getattr(error, 'verify_message', '') or (error.reason or str(error)).lower().replace('_', ' ')}"
         if self.endpoint.socket_path:
             address = f"unix {self.endpoint.socket_path}"
         else:
@@ -172,7 +177,7 @@ class Client(NamedTuple):
         return f"dial {address}: connect: {reason[0].lower()}{reason[1:]}"
 
     def _headers(self) -> dict[str, str]:
-        headers = {"Host": _format_host(self.endpoint), "Accept-Encoding": "identity", "User-Agent": "discovery"}
+        headers = {"Host": _format_host(self.endpoint), "User-Agent": "discovery"}
         if self.endpoint.token:
             headers["X-Consul-Token"] = self.endpoint.token
         if self.endpoint.user is not None:
@@ -218,32 +223,130 @@ def _encode_body(body: object) -> bytes | IO[bytes]:
 # --- Connections ----------------------------------------------------------------------------------------------------
 
 
+class _LineReader(io.BufferedReader):
+    def readline(self, size: int | None = -1, /) -> bytes:
+        """Read a line. `http.client` alone would take the end of the connection for the end of the headers."""
+        if line := super().readline(size):
+            return line
+        raise ProtocolError("EOF")
+
+
+class ResponseReader(io.RawIOBase):
+    """Response whose body is read like a file, as it arrives. Reads raise `OSError`, also if the body is incomplete."""
+
+    def __init__(self, connection: socket.socket) -> None:
+        self._connection = connection
+        self._response = HTTPResponse(connection)
+        self._response.fp = _LineReader(self._response.fp.detach())
+
+    def has_started(self) -> bool:
+        """Return whether the first bytes have arrived, without waiting."""
+        timeout = self._connection.gettimeout()
+        self._connection.setblocking(False)
+        try:
+            return bool(self._response.fp.peek())
+        except OSError:
+            # Usually nothing has arrived. The next write reports a broken connection.
+            return False
+        finally:
+            self._connection.settimeout(timeout)
+
+    def read_head(self) -> None:
+        """Wait for `status` and `headers`. Raises `OSError`."""
+        try:
+            self._response.begin()
+        except HTTPException as error:
+            reason = ascii(error.args[0][:100].strip()) if isinstance(error, BadStatusLine) else error
+            raise ProtocolError(f"malformed HTTP response: {reason}") from None
+        self.status, self.headers = self._response.status, self._response.headers
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: "WriteableBuffer") -> int:
+        view = memoryview(buffer)
+        try:
+            data = self._response.read1(len(view))
+        except HTTPException as error:
+            raise ProtocolError("EOF" if isinstance(error, IncompleteRead) else f"malformed HTTP response: {error}") from None
+        if not data and self._response.length:
+            raise ProtocolError("EOF")
+        view[: len(data)] = data
+        return len(data)
+
+    def close(self) -> None:
+        self._response.close()
+        super().close()
+
+
+def send_request(
+    connection: socket.socket, method: str, target: str, headers: Mapping[str, str], body: Iterable[bytes]
+) -> ResponseReader:
+    """Send a request, and wait for the head of the response. Stop sending if the agent responds early. Raises `OSError`.
+
+    `target` must be escaped, and `headers` must contain the host and the length of a body.
+    """
+    request = HTTPConnection("")
+    request.sock = connection
+    request.putrequest(method, target, skip_host=True)
+    for name, value in headers.items():
+        # The error of `http.client` would show the value, which may be a secret.
+        if any(character in value for character in "\r\n\0"):
+            raise ProtocolError(f'invalid header field value for "{name}"')
+        request.putheader(name, value.encode(errors="surrogateescape"))
+    request.endheaders()
+    with contextlib.ExitStack() as on_error:
+        response = on_error.enter_context(ResponseReader(connection))
+        for number, chunk in enumerate(body):
+            if number and response.has_started():
+                break
+            request.send(chunk)
+        response.read_head()
+        on_error.pop_all()
+    return response
+
+
 def _connect(endpoint: Endpoint, timeout_seconds: float) -> socket.socket:
     if endpoint.socket_path:
-        return _connect_unix(endpoint.socket_path)
-    if endpoint.tls is None:
-        return _connect_tcp(endpoint, timeout_seconds)
-    from .client_tls import create_tls_context
-
-    context = create_tls_context(endpoint.tls)
-    return context.wrap_socket(_connect_tcp(endpoint, timeout_seconds), server_hostname=endpoint.tls.server_name or endpoint.host)
-
-
-def _connect_tcp(endpoint: Endpoint, timeout_seconds: float) -> socket.socket:
+        connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+        connection.settimeout(_CONNECT_SECONDS)
+        try:
+            connection.connect(endpoint.socket_path)
+        except OSError:
+            connection.close()
+            raise
+        return connection
+    context = endpoint.tls and _create_tls_context(endpoint.tls)
     connection = socket.create_connection((endpoint.host, endpoint.port), timeout_seconds)
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    return connection
+    if not endpoint.tls or not context:
+        return connection
+    return context.wrap_socket(connection, server_hostname=endpoint.tls.server_name or endpoint.host)
 
 
-def _connect_unix(path: str) -> socket.socket:
-    connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-    connection.settimeout(_CONNECT_SECONDS)
+def _create_tls_context(files: TlsFiles) -> ssl.SSLContext:
     try:
-        connection.connect(path)
-    except OSError:
-        connection.close()
-        raise
-    return connection
+        if files.ca_file or files.ca_path:
+            context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+            for certificates in (*([files.ca_file] if files.ca_file else ()), *list_certificates(files.ca_path)):
+                context.load_verify_locations(certificates)
+        else:
+            context = ssl.create_default_context()
+        if files.cert:
+            context.load_cert_chain(files.cert, files.key or None)
+    except (OSError, ssl.SSLError) as error:
+        raise CommandError(f"Error connecting to Consul agent: TLS files cannot be used: {error}") from None
+    if not files.verify:
+        context.check_hostname = False
+        context.verify_mode = ssl.CERT_NONE
+    return context
+
+
+def list_certificates(directory: str) -> list[str]:
+    """Return all files of a CA directory. OpenSSL alone reads only those whose names are hashes."""
+    if not directory:
+        return []
+    return [str(path) for path in sorted(Path(directory).iterdir()) if path.is_file()]
 
 
 def _format_host(endpoint: Endpoint) -> str:

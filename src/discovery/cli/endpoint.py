@@ -9,6 +9,8 @@ from pathlib import Path
 from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
+from discovery.model.go_text import parse_bool
+
 from .errors import CommandError, format_file_error
 from .flags import HTTP_OPTIONS, Arguments, Flag, FlagType
 
@@ -127,9 +129,6 @@ class _Settings:
         text = self._environment.get(variable, "")
         if not text:
             return default
-        # Imported here, because `go_text` needs msgspec, which would slow down the start of every command.
-        from discovery.model.go_text import parse_bool
-
         try:
             return parse_bool(text)
         except ValueError:

@@ -13,6 +13,7 @@ from pathlib import PurePath
 from typing import TYPE_CHECKING, Final, NamedTuple, NoReturn, TypeAlias
 
 from discovery.model.duration import Duration, InvalidDuration
+from discovery.model.go_text import parse_bool
 
 from .errors import CommandError
 
@@ -318,11 +319,6 @@ def _invalid_value(flag: Flag, text: str, reason: str) -> _FlagError:
 
 
 def _parse_bool(flag: Flag, text: str) -> bool:
-    if text == "true":
-        return True
-    # Imported here, because `go_text` needs msgspec, which would slow down the start of every command.
-    from discovery.model.go_text import parse_bool
-
     try:
         return parse_bool(text)
     except ValueError:

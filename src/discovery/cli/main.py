@@ -1,50 +1,57 @@
-"""Entry point of the program `discovery`: runs one command and returns its exit code.
+"""The commands of the core, and the selection of the one that the first argument names."""
 
-This module imports only what the interpreter has already loaded. An agent can thus handle signals before the other imports, which
-take long.
-"""
-
-import atexit
-import gc
 import io
 import os
 import signal
 import sys
-from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Final, NamedTuple
 
-if TYPE_CHECKING:
-    from discovery.model.feature import Schema
+from .action import Action, Group, LazyCommand, format_command_list
+from .flags import HELP_FLAGS, LoadSchema, program_name
+
+_COMMANDS: Final[Mapping[str, LazyCommand]] = {
+    "acl": LazyCommand("acl:ACL", "Manages ACL tokens, policies, roles and auth methods"),
+    "agent": LazyCommand("agent:AGENT", "Runs an agent"),
+    "catalog": LazyCommand("catalog:CATALOG", "Lists the datacenters, nodes and services of the catalog"),
+    "check": LazyCommand("check:CHECK", "Runs health checks of the agent"),
+    "completion": LazyCommand("completion:COMPLETION", "Prints a completion script for bash, zsh or fish"),
+    "event": LazyCommand("event:EVENT", "Fires a user event"),
+    "force-leave": LazyCommand("members:FORCE_LEAVE", "Forces a failed member into the left state"),
+    "info": LazyCommand("info:INFO", "Shows runtime information about the agent"),
+    "join": LazyCommand("members:JOIN", "Joins the agent to a cluster"),
+    "keygen": LazyCommand("keyring:KEYGEN", "Generates a gossip encryption key"),
+    "keyring": LazyCommand("keyring:KEYRING", "Manages gossip encryption keys"),
+    "kv": LazyCommand("kv:KV", "Reads and writes the key-value store"),
+    "leave": LazyCommand("members:LEAVE", "Makes the agent leave the cluster and stop"),
+    "lock": LazyCommand("lock:LOCK", "Runs a program while holding a lock"),
+    "maint": LazyCommand("maint:MAINT", "Enables and disables maintenance mode"),
+    "man": LazyCommand("man:MAN", "Prints the manual page"),
+    "members": LazyCommand("members:MEMBERS", "Lists the members of the gossip pool"),
+    "monitor": LazyCommand("monitor:MONITOR", "Streams the log of the agent"),
+    "operator": LazyCommand("operator:OPERATOR", "Manages the servers: Raft peers and autopilot"),
+    "reload": LazyCommand("info:RELOAD", "Reloads the configuration of the agent"),
+    "rtt": LazyCommand("rtt:RTT", "Estimates the round-trip time between two nodes"),
+    "services": LazyCommand("services:SERVICES", "Registers, drains and deregisters services of the agent"),
+    "snapshot": LazyCommand("snapshot:SNAPSHOT", "Saves, restores and inspects snapshots of the server state"),
+    "tls": LazyCommand("tls:TLS", "Creates certificate authorities and certificates"),
+    "validate": LazyCommand("validate:VALIDATE", "Validates configuration files and directories"),
+    "version": LazyCommand("version:VERSION", "Shows the version"),
+    "watch": LazyCommand("watch:WATCH", "Shows selected data, or runs a program whenever it changes"),
+}
+PROGRAM: Final = Group("", "", _COMMANDS)
+_VERSION_FLAGS: Final = frozenset({"-v", "-version", "--version"})
+_UNKNOWN_COMMAND: Final = 127
 
 
-def _avoid_collections() -> None:
-    """Spare the process the garbage collections during its imports and at its exit, which find almost nothing."""
-    # An agent creates fewer objects than this before it sets its own thresholds.
-    gc.set_threshold(200_000)
-    atexit.register(gc.freeze)
-
-
-def run_program(load_schema: Callable[[], "Schema"], arguments: Sequence[str] | None = None) -> int:
-    """Run a command and return the exit code. By default, `arguments` are those of the process."""
-    if sys.platform == "win32":
-        print("discovery does not run on Windows; use WSL 2 or a Linux container instead.", file=sys.stderr)
-        return 1
-    if arguments is None:
-        _avoid_collections()
-    arguments = list(sys.argv[1:] if arguments is None else arguments)
-    if arguments[:1] == ["agent"]:
-        # Imported here, because it uses signals that Windows lacks.
-        from discovery.daemon import startup_signals
-
-        startup_signals.hold()
+def run_program(load_schema: LoadSchema, arguments: Sequence[str]) -> int:
+    """Run a command and return the exit code. Raises `SystemExit` after a help page or an invalid flag."""
     for stream in (sys.stdout, sys.stderr):
         # Like Consul, use UTF-8 for every locale. Invalid bytes in names and values are passed through unchanged.
         if isinstance(stream, io.TextIOWrapper):
             stream.reconfigure(encoding="utf-8", errors="surrogateescape")
     try:
-        from .dispatch import run_command
-
-        code = run_command(arguments, load_schema)
+        code = _run_command(load_schema, arguments)
         sys.stdout.flush()
         return code
     except KeyboardInterrupt:
@@ -53,3 +60,34 @@ def run_program(load_schema: Callable[[], "Schema"], arguments: Sequence[str] | 
         # The reader closed the pipe. Replace stdout, so that the interpreter does not fail when it flushes the rest at exit.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return 128 + signal.SIGPIPE
+
+
+def _run_command(load_schema: LoadSchema, arguments: Sequence[str]) -> int:
+    first = arguments[0] if arguments else ""
+    if first in _VERSION_FLAGS:
+        first, arguments = "version", ["version"]
+    if command := PROGRAM.find(first, load_schema):
+        return command(arguments[1:], load_schema)
+    commands = format_command_list(PROGRAM.with_features(load_schema))
+    usage = f"Usage: {program_name()} [--version] [--help] <command> [<args>]\n\nAvailable commands are:\n{commands}\n"
+    print(usage, file=sys.stdout if first in HELP_FLAGS else sys.stderr)
+    return 0 if first in HELP_FLAGS else _UNKNOWN_COMMAND
+
+
+class Command(NamedTuple):
+    words: tuple[str, ...]
+    """Words after the program's name, such as `("kv", "get")`. Empty for the program itself."""
+    definition: Action | Group
+
+
+def iterate_commands(
+    load_schema: LoadSchema, words: tuple[str, ...] = (), definition: Action | Group = PROGRAM
+) -> Iterator[Command]:
+    """Yield a command, by default the program, and then all commands below it in alphabetical order. This imports them all."""
+    if isinstance(definition, Action):
+        yield Command(words, definition)
+        return
+    group = definition.with_features(load_schema)
+    yield Command(words, group)
+    for name, member in sorted(group.commands.items()):
+        yield from iterate_commands(load_schema, (*words, name), member.load() if isinstance(member, LazyCommand) else member)

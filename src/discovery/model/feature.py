@@ -58,7 +58,10 @@ class Feature(NamedTuple):
     """Prefixes of the configuration keys that its `validation.py` checks."""
 
     cli: Mapping[str, str] = {}
-    """Synopsis of each command of the program, by name."""
+    """Synopsis of each command of the program, by its words. `acl auth-method` adds `auth-method` to the group `acl`.
+
+    That command is `AUTH_METHOD` in `commands.py`, or in `commands/auth_method.py`.
+    """
 
     requires: tuple[str, ...] = ()
     """Names of the features that this one imports."""

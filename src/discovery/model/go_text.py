@@ -1,9 +1,8 @@
 """Text as Go's standard library reads and writes it, where Consul's clients can see the difference."""
 
+import json
 import re
 from typing import Final
-
-import msgspec
 
 _TRUE: Final = frozenset({"1", "t", "T", "true", "TRUE", "True"})
 _FALSE: Final = frozenset({"0", "f", "F", "false", "FALSE", "False"})
@@ -26,4 +25,4 @@ def clean_text(text: str) -> str:
 
 def go_quote(text: str) -> str:
     """Return `text` in double quotes with escapes, as the `%q` verb prints it."""
-    return msgspec.json.encode(clean_text(text)).decode()
+    return json.dumps(clean_text(text), ensure_ascii=False)

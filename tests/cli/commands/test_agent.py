@@ -5,10 +5,12 @@ from pathlib import Path
 
 import pytest
 
+from discovery.__main__ import load_schema
 from discovery.cli.commands import agent
 from discovery.cli.flags import FlagType
 from discovery.config.load import LoadedConfig, Sources
 from discovery.config.schema import known_keys
+from discovery.model.feature import Schema
 
 _CONSUL_FLAGS = """
     advertise advertise-wan allow-write-http-from alt-domain bind bootstrap bootstrap-expect check_output_max_size client
@@ -30,7 +32,7 @@ class StartRecorder:
     def __init__(self) -> None:
         self.calls: list[tuple[Sources, LoadedConfig]] = []
 
-    def __call__(self, sources: Sources, loaded: LoadedConfig) -> int:
+    def __call__(self, schema: Schema, sources: Sources, loaded: LoadedConfig) -> int:
         self.calls.append((sources, loaded))
         return 7
 
@@ -38,12 +40,12 @@ class StartRecorder:
 @pytest.fixture
 def started(monkeypatch: pytest.MonkeyPatch) -> StartRecorder:
     started = StartRecorder()
-    monkeypatch.setattr("discovery.daemon.run.run_agent", started)
+    monkeypatch.setattr("discovery.cli.commands.agent.run_agent", started)
     return started
 
 
 def start(started: StartRecorder, *arguments: str) -> tuple[Sources, LoadedConfig]:
-    assert agent.AGENT(arguments) == 7
+    assert agent.AGENT(arguments, load_schema) == 7
     return started.calls[-1]
 
 

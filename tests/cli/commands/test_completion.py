@@ -9,8 +9,9 @@ from pathlib import Path
 
 import pytest
 
+from discovery.__main__ import load_schema
 from discovery.cli.action import Action
-from discovery.cli.command_tree import iterate_commands
+from discovery.cli.main import iterate_commands
 from tests.cli.programs import run_in_process
 
 COMPLETIONS = {
@@ -76,7 +77,7 @@ def test_manual_page_shows_every_command_and_flag() -> None:
     done = subprocess.run(command, input=generate("man", "man"), capture_output=True, text=True, check=True)
     assert done.stderr == ""
     page = " ".join(done.stdout.split())
-    for _, definition in iterate_commands():
+    for _, definition in iterate_commands(load_schema):
         if isinstance(definition, Action):
             for text in (definition.usage, *(flag.help for flag in definition.flags)):
                 assert " ".join(text.split()) in page

@@ -8,8 +8,6 @@ ACL: Final = Group(
     "acl",
     "Manages ACL tokens, policies, roles and auth methods",
     {
-        "auth-method": LazyCommand("acl_objects:AUTH_METHOD", "Manages ACL auth methods"),
-        "binding-rule": LazyCommand("acl_objects:BINDING_RULE", "Manages ACL binding rules"),
         "bootstrap": LazyCommand("acl_setup:BOOTSTRAP", "Creates the first management token"),
         "denials": LazyCommand("acl_decisions:DENIALS", "Lists the latest refused requests by missing permission"),
         "init": LazyCommand("acl_setup:INIT", "Creates the first management token and the tokens that all agents need"),

@@ -5,6 +5,8 @@ import sys
 from datetime import UTC, datetime
 from typing import Any, Final
 
+from discovery.acl.permissions import Access, Permission
+from discovery.acl.suggest import suggest
 from discovery.cli.action import Action
 from discovery.cli.client import Params, create_client, error_context
 from discovery.cli.endpoint import SERVER_FLAGS
@@ -72,9 +74,6 @@ def _suggest(args: Arguments) -> None:
     _warn_about_missing(decisions)
     if not decisions["Needed"]:
         raise CommandError('No requests are recorded for this token. Servers record them if acl.mode is "report".')
-    from discovery.acl.permissions import Access, Permission
-    from discovery.acl.suggest import suggest
-
     rules = suggest(
         Permission(item["Resource"], Access[item["Access"].upper()], item["Name"], item.get("IsPrefix", False))
         for item in decisions["Needed"]

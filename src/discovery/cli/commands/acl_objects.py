@@ -1,16 +1,14 @@
-"""`acl token`, `policy`, `role`, `auth-method` and `binding-rule`: objects of the access control lists."""
+"""`acl token`, `policy` and `role`: objects of the access control lists."""
 
-import json
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, TypeAlias
 
+from discovery.acl.lint import find_warnings
+from discovery.acl.rules import InvalidRules
 from discovery.cli.acl_output import (
     Formatter,
-    format_auth_method,
-    format_binding_rule,
-    format_listed_auth_method,
     format_listed_policy,
     format_listed_token,
     format_named_list,
@@ -34,7 +32,7 @@ _FieldReader: TypeAlias = Callable[[Arguments, str, Client], object]
 """Function that returns the value of a field from a flag, or None if the flag is not set."""
 
 
-def _read_flag(args: Arguments, flag: str, _: Client) -> object:
+def read_flag(args: Arguments, flag: str, _: Client) -> object:
     value = args.values[flag]
     if flag not in args.explicit:
         return None
@@ -71,17 +69,14 @@ def _read_node_identities(args: Arguments, flag: str, _client: Client) -> object
     return found or None
 
 
-def _read_content(args: Arguments, flag: str, _: Client) -> object:
+def read_content(args: Arguments, flag: str, _: Client) -> object:
     return read_value(args.text(flag)).decode(errors="replace") if args.text(flag) else None
 
 
 def _read_rules(args: Arguments, flag: str, client: Client) -> object:
     """Return the rules of a policy. Print warnings about rules that probably do not have the intended effect."""
-    rules = _read_content(args, flag, client) if args.text(flag) else _read_flag(args, flag, client)
+    rules = read_content(args, flag, client) if args.text(flag) else read_flag(args, flag, client)
     if rules is not None:
-        from discovery.acl.lint import find_warnings
-        from discovery.acl.rules import InvalidRules
-
         try:
             warnings = find_warnings(str(rules))
         except InvalidRules:
@@ -90,29 +85,6 @@ def _read_rules(args: Arguments, flag: str, client: Client) -> object:
         for warning in warnings:
             print(f"Warning: {warning}", file=sys.stderr)
     return rules
-
-
-def _read_lifetime(args: Arguments, flag: str, client: Client) -> object:
-    """Return the lifetime of login tokens. Warn if a new auth method has none."""
-    if flag not in args.explicit and "type" in args.values:
-        print(f"Warning: without -{flag}, the tokens of this auth method never expire.", file=sys.stderr)
-    return _read_flag(args, flag, client)
-
-
-def _read_config(args: Arguments, flag: str, client: Client) -> object:
-    """Return the settings of an auth method, from JSON or from the flags for Kubernetes."""
-    kubernetes = {
-        "Host": args.text("kubernetes-host") or None,
-        "CACert": _read_content(args, "kubernetes-ca-cert", client),
-        "ServiceAccountJWT": args.text("kubernetes-service-account-jwt") or None,
-    }
-    given = {name: value for name, value in kubernetes.items() if value is not None}
-    text = _read_content(args, flag, client)
-    try:
-        document = {} if text is None else json.loads(str(text))
-    except ValueError as error:
-        raise CommandError(f"Error parsing JSON for '-{flag}': {error}") from None
-    return {**document, **given} if text is not None or given else None
 
 
 def find_id(client: Client, noun: str, objects: str, text: str, field: str = "ID") -> str:
@@ -128,7 +100,7 @@ def find_id(client: Client, noun: str, objects: str, text: str, field: str = "ID
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class _Resource:
+class Resource:
     """Type of ACL object with its commands.
 
     `fields` contains the flag and the reader of each field, `key` the flag that selects an object.
@@ -308,7 +280,7 @@ _MERGING: Final = tuple(
     Flag(flag, FlagType.BOOL, f"Whether to add the given {flag.removeprefix('merge-').replace('-', ' ')} to the existing ones.")
     for flag in _MERGE_FLAGS.values()
 )
-_DESCRIPTION: Final = Flag("description", help="Description for people.")
+DESCRIPTION: Final = Flag("description", help="Description for people.")
 _LINKS: Final = (
     Flag("policy-id", FlagType.LIST, "ID of a policy. May be repeated."),
     Flag("policy-name", FlagType.LIST, "Name of a policy. May be repeated."),
@@ -321,11 +293,11 @@ _LINK_FIELDS: Final[Mapping[str, tuple[str, _FieldReader]]] = {
     "NodeIdentities": ("node-identity", _read_node_identities),
 }
 
-_TOKEN: Final = _Resource(
+_TOKEN: Final = Resource(
     name="token",
     plural="tokens",
     flags=(
-        _DESCRIPTION,
+        DESCRIPTION,
         *_LINKS,
         Flag("role-id", FlagType.LIST, "ID of a role. May be repeated."),
         Flag("role-name", FlagType.LIST, "Name of a role. May be repeated."),
@@ -338,11 +310,11 @@ _TOKEN: Final = _Resource(
     ),
     list_flags=(Flag("unused", FlagType.DURATION, "Lists only tokens that no request has used for this time, such as 720h."),),
     fields={
-        "AccessorID": ("accessor", _read_flag),
-        "SecretID": ("secret", _read_flag),
-        "Description": ("description", _read_flag),
-        "Local": ("local", _read_flag),
-        "ExpirationTTL": ("expires-ttl", _read_flag),
+        "AccessorID": ("accessor", read_flag),
+        "SecretID": ("secret", read_flag),
+        "Description": ("description", read_flag),
+        "Local": ("local", read_flag),
+        "ExpirationTTL": ("expires-ttl", read_flag),
         "Roles": ("role", _link_reader("roles")),
         **_LINK_FIELDS,
     },
@@ -351,20 +323,20 @@ _TOKEN: Final = _Resource(
     id_field="AccessorID",
 )
 
-_POLICY: Final = _Resource(
+_POLICY: Final = Resource(
     name="policy",
     plural="policies",
     flags=(
         Flag("name", help="Name of the policy."),
-        _DESCRIPTION,
+        DESCRIPTION,
         Flag("rules", help="Rules as text, @FILE, or - for stdin."),
         Flag("valid-datacenter", FlagType.LIST, "Datacenter in which the policy is valid. Default: all. May be repeated."),
     ),
     fields={
-        "Name": ("name", _read_flag),
-        "Description": ("description", _read_flag),
+        "Name": ("name", read_flag),
+        "Description": ("description", read_flag),
         "Rules": ("rules", _read_rules),
-        "Datacenters": ("valid-datacenter", _read_flag),
+        "Datacenters": ("valid-datacenter", read_flag),
     },
     format_object=format_policy,
     format_list=lambda policies, meta: format_named_list(policies, "Name", format_listed_policy, meta),
@@ -372,69 +344,15 @@ _POLICY: Final = _Resource(
     accepts_name=True,
 )
 
-_ROLE: Final = _Resource(
+_ROLE: Final = Resource(
     name="role",
     plural="roles",
-    flags=(Flag("name", help="Name of the role."), _DESCRIPTION, *_LINKS),
-    fields={"Name": ("name", _read_flag), "Description": ("description", _read_flag), **_LINK_FIELDS},
+    flags=(Flag("name", help="Name of the role."), DESCRIPTION, *_LINKS),
+    fields={"Name": ("name", read_flag), "Description": ("description", read_flag), **_LINK_FIELDS},
     format_object=format_role,
     format_list=lambda roles, meta: format_named_list(roles, "Name", format_role, meta),
     required=("name",),
     accepts_name=True,
-)
-
-_AUTH_METHOD: Final = _Resource(
-    name="auth-method",
-    plural="auth-methods",
-    flags=(
-        Flag("name", help="Name of the auth method."),
-        _DESCRIPTION,
-        Flag("display-name", help="Name for user interfaces."),
-        Flag("max-token-ttl", FlagType.DURATION, "Lifetime of the tokens that the auth method creates."),
-        Flag("config", help="Settings in JSON as text, @FILE, or - for stdin."),
-        Flag("kubernetes-host", help="Address of the Kubernetes API server."),
-        Flag("kubernetes-ca-cert", help="CA certificate of the Kubernetes API in PEM, as text, @FILE, or - for stdin."),
-        Flag("kubernetes-service-account-jwt", help="Token for requests to the Kubernetes API."),
-    ),
-    create_flags=(
-        Flag("type", help="Type of the auth method: jwt or kubernetes."),
-        Flag("token-locality", help="Where the created tokens are valid: local for this datacenter, or global."),
-    ),
-    fields={
-        "Name": ("name", _read_flag),
-        "Type": ("type", _read_flag),
-        "Description": ("description", _read_flag),
-        "DisplayName": ("display-name", _read_flag),
-        "MaxTokenTTL": ("max-token-ttl", _read_lifetime),
-        "TokenLocality": ("token-locality", _read_flag),
-        "Config": ("config", _read_config),
-    },
-    format_object=format_auth_method,
-    format_list=lambda methods, meta: format_named_list(methods, "Name", format_listed_auth_method, meta),
-    key="name",
-    required=("name", "type"),
-)
-
-_BINDING_RULE: Final = _Resource(
-    name="binding-rule",
-    plural="binding-rules",
-    flags=(
-        _DESCRIPTION,
-        Flag("selector", help="Expression that selects logins by their attributes. Default: all."),
-        Flag("bind-type", help="Type of the permission: service, node, role, policy or templated-policy."),
-        Flag("bind-name", help="Name of the permission. It may contain attributes, such as ${serviceaccount.name}."),
-    ),
-    create_flags=(Flag("method", help="Name of the auth method."),),
-    fields={
-        "AuthMethod": ("method", _read_flag),
-        "Description": ("description", _read_flag),
-        "Selector": ("selector", _read_flag),
-        "BindType": ("bind-type", _read_flag),
-        "BindName": ("bind-name", _read_flag),
-    },
-    format_object=format_binding_rule,
-    format_list=lambda rules, meta: format_named_list(rules, "ID", format_binding_rule, meta),
-    required=("method", "bind-type", "bind-name"),
 )
 
 TOKEN: Final = _TOKEN.create_group(
@@ -443,12 +361,10 @@ TOKEN: Final = _TOKEN.create_group(
             "acl token clone [options]",
             "Creates a copy of a token",
             _TOKEN.clone,
-            (*SERVER_FLAGS, FORMAT, _METADATA, _DESCRIPTION, Flag("id", help=_ID_HELP)),
+            (*SERVER_FLAGS, FORMAT, _METADATA, DESCRIPTION, Flag("id", help=_ID_HELP)),
         )
     },
     read_flags=(Flag("self", FlagType.BOOL, "Whether to show the token that authorizes the request.", excludes=("id",)),),
 )
 POLICY: Final = _POLICY.create_group()
 ROLE: Final = _ROLE.create_group()
-AUTH_METHOD: Final = _AUTH_METHOD.create_group()
-BINDING_RULE: Final = _BINDING_RULE.create_group()

@@ -11,6 +11,7 @@ from discovery.config.load import Sources, load
 from discovery.config.schema import known_keys
 from discovery.config.tree import ConfigError
 from discovery.config.value_types import LISTS, MAPS, ValueType
+from discovery.daemon.run import run_agent
 
 
 class _ConfigFlag(NamedTuple):
@@ -158,9 +159,6 @@ def _run(parsed: Arguments) -> int:
         loaded = load(parsed.load_schema().features, sources)
     except ConfigError as error:
         return _print_error(str(error))
-    # Importing the agent takes long, so configuration errors are reported first.
-    from discovery.daemon.run import run_agent
-
     return run_agent(parsed.load_schema(), sources, loaded)
 
 

@@ -3,10 +3,10 @@
 from typing import Final
 
 from discovery.cli.action import Action, Group
-from discovery.cli.agent_commands import NODE_FLAGS, create_node_client, send_command
 from discovery.cli.client import error_context
 from discovery.cli.endpoint import AGENT_FLAGS
 from discovery.cli.flags import Arguments
+from discovery.cli.other_node import NODE_FLAGS, create_node_client, send_command
 from discovery.cli.output import FORMAT, print_result
 from discovery.cli.values import require_arguments
 

@@ -9,8 +9,8 @@ from shlex import quote
 from typing import Final
 
 from discovery.cli.action import Action, Group
-from discovery.cli.command_tree import Command, iterate_commands
 from discovery.cli.flags import Arguments, program_name
+from discovery.cli.main import Command, iterate_commands
 
 _BASH: Final = """\
 _%(program)s() {
@@ -101,7 +101,7 @@ def _format_fish_case(command: Command) -> str:
 
 def _create_action(shell: str, template: str, format_case: Callable[[Command], str]) -> Action:
     def print_script(args: Arguments) -> None:
-        print(template % {"program": program_name(), "cases": "\n".join(map(format_case, iterate_commands()))})
+        print(template % {"program": program_name(), "cases": "\n".join(map(format_case, iterate_commands(args.load_schema)))})
 
     return Action(f"completion {shell}", f"Prints the completion script for {shell}", print_script)
 

@@ -3,11 +3,11 @@
 from typing import Any, Final
 
 from discovery.cli.action import Action
-from discovery.cli.agent_commands import NODE_FLAGS, create_node_client, read_node, send_command
 from discovery.cli.client import Client, error_context
 from discovery.cli.endpoint import AGENT_FLAGS
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType
+from discovery.cli.other_node import NODE_FLAGS, create_node_client, read_node, send_command
 from discovery.cli.output import FORMAT, is_json, print_json, print_result
 
 _NODE_CHECK: Final = "_node_maintenance"

@@ -9,8 +9,8 @@ from typing import Final
 
 from discovery import __version__
 from discovery.cli.action import Action, Group
-from discovery.cli.command_tree import Command, iterate_commands
 from discovery.cli.flags import HTTP_OPTIONS, Arguments, Flag
+from discovery.cli.main import Command, iterate_commands
 
 _ESCAPES: Final = {"\\": r"\e", "-": r"\-", "'": r"\(aq", '"': r"\(dq", "`": r"\(ga", "~": r"\(ti", "^": r"\(ha", "\n": " "}
 _HEAD: Final = rf""".TH DISCOVERY 1 "" "discovery {__version__}" "User Commands"
@@ -69,7 +69,7 @@ def _find_shared_flags(commands: list[Command]) -> list[Flag]:
 
 
 def _print_page(args: Arguments) -> None:
-    commands = [command for command in iterate_commands() if command.words]
+    commands = [command for command in iterate_commands(args.load_schema) if command.words]
     shared_flags = _find_shared_flags(commands)
     lines = [line for command in commands for line in _format_command(command, shared_flags)]
     print(_HEAD, *lines, f".SH {HTTP_OPTIONS.upper()}", *_format_flags(shared_flags), _TAIL, sep="\n")

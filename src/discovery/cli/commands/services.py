@@ -5,11 +5,11 @@ from pathlib import Path
 from typing import Any, Final
 
 from discovery.cli.action import Action, Group
-from discovery.cli.agent_commands import create_node_client
 from discovery.cli.client import create_client, error_context
 from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import ARGUMENTS, Arguments, Flag, FlagType
+from discovery.cli.other_node import create_node_client
 from discovery.cli.output import FORMAT, is_json, print_json
 from discovery.config.load import read_services
 from discovery.config.read import FORMATS

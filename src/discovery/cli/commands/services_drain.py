@@ -5,11 +5,11 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from discovery.cli.action import Action
-from discovery.cli.agent_commands import NODE_FLAGS, create_node_client, read_node, send_command
 from discovery.cli.client import Client, error_context
 from discovery.cli.endpoint import AGENT_FLAGS
 from discovery.cli.errors import CommandError
-from discovery.cli.flags import Arguments, Flag, FlagType
+from discovery.cli.flags import Arguments, Flag, FlagType, LoadSchema, lack_schema
+from discovery.cli.other_node import NODE_FLAGS, create_node_client, read_node, send_command
 from discovery.cli.output import FORMAT, is_json, print_json
 from discovery.cli.values import require_arguments
 from discovery.model.duration import Duration
@@ -69,10 +69,10 @@ def _wait_until_deregistered(client: Client, node: str, ids: Sequence[str]) -> N
 class _DrainAction(Action):
     """Action that also accepts its argument before the flags."""
 
-    def __call__(self, arguments: Sequence[str]) -> int:
+    def __call__(self, arguments: Sequence[str], load_schema: LoadSchema = lack_schema) -> int:
         if arguments and not arguments[0].startswith("-"):
             arguments = [*arguments[1:], arguments[0]]
-        return Action.__call__(self, arguments)
+        return Action.__call__(self, arguments, load_schema)
 
 
 DRAIN: Final = _DrainAction(

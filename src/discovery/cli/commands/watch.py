@@ -16,6 +16,7 @@ from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError, UsageError
 from discovery.cli.flags import ARGUMENTS, Arguments, Flag, FlagType
 from discovery.cli.output import JSON_FORMAT, print_json
+from discovery.model.go_text import parse_bool
 from discovery.model.watches import INDEX_VARIABLE, WATCH_TYPES, WatchProgress, WatchQuery, build_query
 
 _TEXT_FLAGS: Final = ("filter", "key", "name", "prefix", "service", "service-id", "state")
@@ -34,9 +35,6 @@ def _build_query(args: Arguments) -> WatchQuery:
 
 
 def _parse_passing_only(text: str) -> bool:
-    # Imported here, because `go_text` needs msgspec, which would slow down the start of every watch.
-    from discovery.model.go_text import parse_bool
-
     try:
         return parse_bool(text)
     except ValueError as error:

@@ -7,5 +7,10 @@ from discovery.model.feature import Feature
 FEATURE: Final = Feature(
     package=__name__,
     paths=("/debug/pprof/",),
+    cli={
+        "debug": "Collects a bundle for a bug report, without secrets",
+        "doctor": "Finds problems of an agent and its cluster",
+        "troubleshoot": "Diagnoses network problems",
+    },
     requires=("mesh",),
 )

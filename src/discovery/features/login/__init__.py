@@ -9,6 +9,12 @@ from . import schema
 FEATURE: Final = Feature(
     package=__name__,
     paths=("/v1/acl/login", "/v1/acl/logout", "/v1/acl/auth-method", "/v1/acl/binding-rule"),
+    cli={
+        "acl auth-method": "Manages ACL auth methods",
+        "acl binding-rule": "Manages ACL binding rules",
+        "login": "Creates a token for credentials of a different system",
+        "logout": "Deletes a token that `login` created",
+    },
     methods=(
         schema.ACL_AUTH_METHOD_READ,
         schema.ACL_AUTH_METHOD_SET,

@@ -1,11 +1,14 @@
-"""`login` and `logout`: tokens for credentials of other systems."""
+"""`login`, `logout`, `acl auth-method` and `acl binding-rule`: tokens for credentials of other systems."""
 
+import json
 import sys
 from pathlib import Path
 from typing import Final
 
+from discovery.cli.acl_output import ROW_WIDTH, AclObject, format_metadata, format_named_list, format_rows
 from discovery.cli.action import Action
-from discovery.cli.client import create_client, error_context
+from discovery.cli.client import Client, create_client, error_context
+from discovery.cli.commands.acl_objects import DESCRIPTION, Resource, read_content, read_flag
 from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError, format_file_error
 from discovery.cli.flags import Arguments, Flag, FlagType
@@ -63,3 +66,101 @@ LOGIN: Final = Action(
 LOGOUT: Final = Action(
     "logout [options]", "Deletes a token that `login` created", _logout, (*SERVER_FLAGS, FORMAT), "Select it with -token-file."
 )
+
+
+def _format_auth_method(method: AclObject, with_metadata: bool) -> list[str]:
+    rows: dict[str, object] = {"Name": method["Name"], "Type": method["Type"]}
+    fields = ("DisplayName", "Description", "TokenLocality", "MaxTokenTTL")
+    # Consul shows the description even if it is empty.
+    rows |= {name: method.get(name, "") for name in fields if name == "Description" or method.get(name) not in (None, "", "0s")}
+    config = json.dumps(method.get("Config"), indent=2, ensure_ascii=False, sort_keys=True)
+    return [*format_rows(ROW_WIDTH + 1, {**rows, **format_metadata(method, with_metadata)}), "Config:", config]
+
+
+def _format_binding_rule(rule: AclObject, with_metadata: bool) -> list[str]:
+    fields = ("ID", "AuthMethod", "Description", "BindType", "BindName", "Selector")
+    rows = {name: rule.get(name, "") for name in fields}
+    return [*format_rows(ROW_WIDTH, {**rows, **format_metadata(rule, with_metadata)}), ""]
+
+
+def _format_listed_auth_method(method: AclObject, with_metadata: bool) -> list[str]:
+    fields = ("Type", "DisplayName", "Description")
+    return format_rows(ROW_WIDTH, {**{name: method.get(name, "") for name in fields}, **format_metadata(method, with_metadata)})
+
+
+def _read_lifetime(args: Arguments, flag: str, client: Client) -> object:
+    """Return the lifetime of login tokens. Warn if a new auth method has none."""
+    if flag not in args.explicit and "type" in args.values:
+        print(f"Warning: without -{flag}, the tokens of this auth method never expire.", file=sys.stderr)
+    return read_flag(args, flag, client)
+
+
+def _read_config(args: Arguments, flag: str, client: Client) -> object:
+    """Return the settings of an auth method, from JSON or from the flags for Kubernetes."""
+    kubernetes = {
+        "Host": args.text("kubernetes-host") or None,
+        "CACert": read_content(args, "kubernetes-ca-cert", client),
+        "ServiceAccountJWT": args.text("kubernetes-service-account-jwt") or None,
+    }
+    given = {name: value for name, value in kubernetes.items() if value is not None}
+    text = read_content(args, flag, client)
+    try:
+        document = {} if text is None else json.loads(str(text))
+    except ValueError as error:
+        raise CommandError(f"Error parsing JSON for '-{flag}': {error}") from None
+    return {**document, **given} if text is not None or given else None
+
+
+AUTH_METHOD: Final = Resource(
+    name="auth-method",
+    plural="auth-methods",
+    flags=(
+        Flag("name", help="Name of the auth method."),
+        DESCRIPTION,
+        Flag("display-name", help="Name for user interfaces."),
+        Flag("max-token-ttl", FlagType.DURATION, "Lifetime of the tokens that the auth method creates."),
+        Flag("config", help="Settings in JSON as text, @FILE, or - for stdin."),
+        Flag("kubernetes-host", help="Address of the Kubernetes API server."),
+        Flag("kubernetes-ca-cert", help="CA certificate of the Kubernetes API in PEM, as text, @FILE, or - for stdin."),
+        Flag("kubernetes-service-account-jwt", help="Token for requests to the Kubernetes API."),
+    ),
+    create_flags=(
+        Flag("type", help="Type of the auth method: jwt or kubernetes."),
+        Flag("token-locality", help="Where the created tokens are valid: local for this datacenter, or global."),
+    ),
+    fields={
+        "Name": ("name", read_flag),
+        "Type": ("type", read_flag),
+        "Description": ("description", read_flag),
+        "DisplayName": ("display-name", read_flag),
+        "MaxTokenTTL": ("max-token-ttl", _read_lifetime),
+        "TokenLocality": ("token-locality", read_flag),
+        "Config": ("config", _read_config),
+    },
+    format_object=_format_auth_method,
+    format_list=lambda methods, meta: format_named_list(methods, "Name", _format_listed_auth_method, meta),
+    key="name",
+    required=("name", "type"),
+).create_group()
+
+BINDING_RULE: Final = Resource(
+    name="binding-rule",
+    plural="binding-rules",
+    flags=(
+        DESCRIPTION,
+        Flag("selector", help="Expression that selects logins by their attributes. Default: all."),
+        Flag("bind-type", help="Type of the permission: service, node, role, policy or templated-policy."),
+        Flag("bind-name", help="Name of the permission. It may contain attributes, such as ${serviceaccount.name}."),
+    ),
+    create_flags=(Flag("method", help="Name of the auth method."),),
+    fields={
+        "AuthMethod": ("method", read_flag),
+        "Description": ("description", read_flag),
+        "Selector": ("selector", read_flag),
+        "BindType": ("bind-type", read_flag),
+        "BindName": ("bind-name", read_flag),
+    },
+    format_object=_format_binding_rule,
+    format_list=lambda rules, meta: format_named_list(rules, "ID", _format_binding_rule, meta),
+    required=("method", "bind-type", "bind-name"),
+).create_group()

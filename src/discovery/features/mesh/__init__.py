@@ -12,6 +12,11 @@ FEATURE: Final = Feature(
     is_enabled=lambda o: o.ports.grpc > 0 or o.ports.grpc_tls > 0 or o.auto_encrypt.tls or o.auto_encrypt.allow_tls,
     validated_keys=("connect.ca_", "config_entries.bootstrap"),
     extra="mesh",
+    cli={
+        "config": "Manages central configuration entries",
+        "connect": "Runs proxies of the service mesh and manages its certificate authority",
+        "intention": "Manages intentions, which allow or deny connections between services",
+    },
     commands=(schema.ConfigEntryChange, schema.IntentionChange, schema.CaChange, schema.CaSerial, schema.ReplicationStart),
     methods=(
         schema.CONFIG_ENTRY_APPLY,

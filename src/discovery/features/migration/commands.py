@@ -22,6 +22,7 @@ from .takeover.new_server import NewServer
 from .takeover.plan import Plan, create_plan
 from .takeover.polling import TIMEOUT_SECONDS
 from .takeover.report import format_conversion, print_detail, print_step
+from .takeover.server_process import RUN_SERVER
 from .takeover.steps import FAILURES, Choices, Migration
 from .takeover.takeover import ConsulCommands
 
@@ -124,4 +125,5 @@ MIGRATE: Final = Group(
         )
     },
     examples=("migrate consul -config-dir=/etc/consul.d -data-dir=/var/lib/discovery",),
+    internal={"run-server": RUN_SERVER},
 )

@@ -6,4 +6,5 @@ from discovery.model.feature import Feature
 
 FEATURE: Final = Feature(
     package=__name__,
+    cli={"sql": "Queries the catalog, keys, sessions and members with SQL"},
 )

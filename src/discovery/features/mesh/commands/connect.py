@@ -4,20 +4,15 @@ from typing import Final
 
 from discovery.cli.action import Group, LazyCommand
 
+_PACKAGE: Final = __name__.rpartition(".")[0]
+
 CONNECT: Final = Group(
     "connect",
     "Runs proxies of the service mesh and manages its certificate authority",
     {
-        "ca": LazyCommand(
-            "discovery.features.mesh.commands.connect_ca:CA", "Manages the certificate authority of the service mesh"
-        ),
-        "proxy": LazyCommand(
-            "discovery.features.mesh.commands.connect_proxy:PROXY",
-            "Runs the built-in proxy, which connects services with mutual TLS",
-        ),
-        "envoy": LazyCommand(
-            "discovery.features.mesh.commands.connect_envoy:ENVOY", "Runs Envoy as a sidecar or an ingress gateway"
-        ),
+        "ca": LazyCommand("connect_ca:CA", "Manages the certificate authority of the service mesh", _PACKAGE),
+        "proxy": LazyCommand("connect_proxy:PROXY", "Runs the built-in proxy, which connects services with mutual TLS", _PACKAGE),
+        "envoy": LazyCommand("connect_envoy:ENVOY", "Runs Envoy as a sidecar or an ingress gateway", _PACKAGE),
     },
     examples=(
         "connect proxy -sidecar-for web",

@@ -14,8 +14,7 @@ from typing import Final, NoReturn
 import msgspec
 
 from discovery.cli.action import Action
-from discovery.cli.client import Client, StatusError, create_client, error_context
-from discovery.cli.client_tls import list_certificates
+from discovery.cli.client import Client, StatusError, create_client, error_context, list_certificates
 from discovery.cli.endpoint import AGENT_FLAGS, resolve_tls_files
 from discovery.cli.errors import CommandError, format_file_error
 from discovery.cli.flags import ARGUMENTS, Arguments, Flag, FlagType

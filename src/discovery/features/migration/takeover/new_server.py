@@ -21,7 +21,6 @@ from discovery.model.identifiers import join_host_port
 from discovery.model.records import HealthCheck
 from discovery.storage.files import restrict_to_owner
 
-from . import server_process
 from .consul import find_host, format_gossip_address
 from .plan import Plan
 from .polling import TIMEOUT_SECONDS, wait_until
@@ -126,7 +125,7 @@ class NewServer:
                 _delete(path)
 
     def _spawn(self) -> None:
-        command = [sys.executable, "-P", "-m", server_process.__name__, *self._arguments]
+        command = [sys.executable, "-P", "-m", "discovery", "migrate", "run-server", *self._arguments]
         with self.log_file.open("ab") as log:
             self._processes.append(
                 subprocess.Popen(command, stdin=subprocess.PIPE, stdout=log, stderr=log, start_new_session=True)

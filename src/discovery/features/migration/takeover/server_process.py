@@ -1,20 +1,21 @@
-"""Program of a server that a migration starts: an agent with some replaced options.
+"""`migrate run-server`, the server that a migration starts: an agent with some replaced options.
 
 It has the flags of `agent`. It imports its modules, prints a line, and waits for its `Overrides` on stdin. So the time of the
 imports is not part of the interruption.
 """
 
 import sys
-from collections.abc import Sequence
+from typing import Final
 
 import msgspec
 from msgspec.structs import replace
 
-from discovery.__main__ import load_schema
+from discovery.cli.action import Action
 from discovery.cli.commands.agent import FLAGS, create_sources
-from discovery.cli.flags import CommandHelp, parse
+from discovery.cli.flags import Arguments
 from discovery.config.load import load
 from discovery.config.options import Backup, ListenAddresses, Options, Ports
+from discovery.daemon.run import run_agent
 
 LOADED_LINE = "==> Waiting for the migration to start this server"
 
@@ -69,19 +70,16 @@ def apply_overrides(options: Options, overrides: Overrides) -> Options:
     return options
 
 
-def main(arguments: Sequence[str]) -> int:
-    from discovery.daemon.run import run_agent
-
-    sources = create_sources(parse(CommandHelp("agent [options]"), FLAGS, arguments))
-    loaded = load(load_schema().features, sources)
+def _run(args: Arguments) -> int:
+    schema, sources = args.load_schema(), create_sources(args)
+    loaded = load(schema.features, sources)
     print(LOADED_LINE, flush=True)
     message = sys.stdin.buffer.read()
     if not message:
         return 1
     overrides = msgspec.json.decode(message, type=Overrides)
     loaded = replace(loaded, options=apply_overrides(loaded.options, overrides))
-    return run_agent(load_schema(), sources, loaded, is_standby=bool(overrides.temporary_port))
+    return run_agent(schema, sources, loaded, is_standby=bool(overrides.temporary_port))
 
 
-if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
+RUN_SERVER: Final = Action("migrate run-server [options]", "Runs a server for a migration", _run, FLAGS)
