@@ -10,7 +10,7 @@ from mkdocs.exceptions import PluginError
 
 from discovery.config import schema
 from discovery.config.schema import Effect, Key
-from discovery.config.value_types import ValueType
+from discovery.model.value_types import ValueType
 
 _DESCRIPTIONS = Path(__file__).parents[2] / "docs/configuration-keys.yml"
 _PLACEHOLDER = re.compile(r"<!-- configuration keys: (\w+) -->")

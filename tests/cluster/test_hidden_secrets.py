@@ -14,7 +14,7 @@ from discovery.config import schema
 from discovery.config.cloud_join import JOIN_KEYS
 from discovery.config.definitions import SHAPES
 from discovery.config.schema import Effect
-from discovery.config.value_types import ValueType
+from discovery.model.value_types import ValueType
 from tests.http.conftest import ROUTES
 
 from .agents import HTTP_PORT, Agent, until

@@ -6,7 +6,6 @@ import msgspec
 import pytest
 
 from discovery.config.definitions import API_NAMES, NO_EFFECT_YET, SHAPES, Nested, Repetition
-from discovery.config.value_types import ValueType
 from discovery.daemon.settings import check_specs, service_specs
 from discovery.local.settings import Settings
 from discovery.local.sidecar import create_sidecar
@@ -14,6 +13,7 @@ from discovery.model.definitions import CheckSpec, ServiceSpec
 from discovery.model.duration import Duration
 from discovery.model.naming import go_name
 from discovery.model.records import Connect, Proxy, ServiceAddress, Weights
+from discovery.model.value_types import ValueType
 
 from .helpers import load_options, read_error
 

@@ -1,6 +1,7 @@
 """Tests of the tables of keys: they match each other, the options, and their use in the agent."""
 
 import re
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -8,11 +9,11 @@ import pytest
 from discovery.config import schema
 from discovery.config.options import Options
 from discovery.config.schema import Effect
-from discovery.config.value_types import ValueType
+from discovery.model.value_types import ValueType
 
 from .helpers import BASE, by_key, load_fragments, read_error
 
-DAEMON = Path(__file__).parents[2] / "src" / "discovery" / "daemon"
+PACKAGE = Path(__file__).parents[2] / "src" / "discovery"
 
 COMPUTED_KEYS = {
     "advertise_addr_ipv4", "advertise_addr_ipv6", "advertise_addr_wan_ipv4", "advertise_addr_wan_ipv6", "bootstrap",
@@ -20,6 +21,11 @@ COMPUTED_KEYS = {
     "verify_incoming_rpc",
 }  # fmt: skip
 """Keys that are used only while the configuration is loaded, to compute other options."""
+
+
+@cache
+def read_sources(*patterns: str) -> str:
+    return "\n".join(file.read_text() for pattern in patterns for file in PACKAGE.glob(pattern))
 
 
 def test_every_option_has_a_key_with_its_type() -> None:
@@ -68,7 +74,7 @@ def test_agent_reads_every_option_with_an_effect(path: str) -> None:
     """Search for the name of the option, or of the section that contains it."""
     if path in COMPUTED_KEYS | schema.DEPRECATED_KEYS.keys():
         return
-    source = "\n".join(file.read_text() for file in DAEMON.glob("*.py"))
+    source = read_sources("daemon/*.py", "features/*/*.py", "features/*/agent/*.py", "dns/*.py")
     section, _, name = path.rpartition(".")
     whole = section and re.search(rf"\.{section.rpartition('.')[2]}\b(?!\.\w)", source)
     assert re.search(rf"\.{name}\b", source) or whole
@@ -76,7 +82,7 @@ def test_agent_reads_every_option_with_an_effect(path: str) -> None:
 
 @pytest.mark.parametrize("path", sorted(schema._OPTIONS_WITHOUT_EFFECT_YET))
 def test_agent_reads_no_option_without_effect(path: str) -> None:
-    source = "\n".join(file.read_text() for file in DAEMON.glob("*.py"))
+    source = read_sources("daemon/*.py", "features/*/*.py", "features/*/agent/*.py")
     assert not re.search(rf"\boptions\.{re.escape(path)}\b", source), f"{path} has an effect: take it out of the table"
 
 

@@ -6,21 +6,11 @@ import msgspec
 import pytest
 
 from discovery.acl.settings import AccessOptions, TokenSlots
-from discovery.config.options import (
-    Autopilot,
-    DnsConfig,
-    HttpConfig,
-    InternalRpcTls,
-    ListenAddresses,
-    Options,
-    Performance,
-    Ports,
-    Tls,
-    UnixSockets,
-)
+from discovery.config.options import Autopilot, InternalRpcTls, ListenAddresses, Options, Performance, Ports, Tls, UnixSockets
 from discovery.daemon import certificates, settings
 from discovery.features.interim import encode_known
 from discovery.model.duration import Duration
+from discovery.model.sections import DnsConfig, HttpConfig
 
 NODE_ID = "11111111-1111-1111-1111-111111111111"
 
@@ -91,12 +81,11 @@ def test_port_minus_one_disables_listener() -> None:
     assert settings.dns_addresses(disabled) == []
 
 
-def test_durations_are_nanoseconds_for_dns_and_http() -> None:
+def test_durations_stay_seconds_for_dns_and_http() -> None:
     dns = settings.dns_options(options(dns_config=DnsConfig(node_ttl=1.5, service_ttl={"*": 2.0})), TokenSlots())
-    assert (dns.node_ttl, dns.service_ttl) == (1_500_000_000, {"*": 2_000_000_000})
+    assert (dns.node_ttl, dns.service_ttl) == (1.5, {"*": 2.0})
     http = settings.http_options(options(http_config=HttpConfig(use_cache=False), default_query_time=2.0))
-    assert (http.default_query_time, http.use_cache) == (2_000_000_000, False)
-    assert type(dns.max_stale) is type(http.default_query_time) is int, "requests that carry them are encoded"
+    assert (http.default_query_time, http.use_cache) == (2.0, False)
 
 
 def test_service_definitions_become_specs() -> None:

@@ -23,7 +23,6 @@ from tests.dns.catalog import FakeCatalog, reference_catalog
 
 HOST = "127.0.0.1"
 TIMEOUT_SECONDS = 5.0
-SECOND_NS = 10**9
 
 
 class Response(msgspec.Struct):

@@ -248,7 +248,7 @@ async def test_repeated_lookups_on_remote_server_are_cached() -> None:
 async def test_reconfiguration_clears_cache() -> None:
     async with running_server() as client:
         assert (await client.query("web.service.consul")).message.answer[0].ttl == 0
-        client.server.reconfigure(DnsOptions(service_ttl={"*": 3 * 10**9}))
+        client.server.reconfigure(DnsOptions(service_ttl={"*": 3}))
         assert (await client.query("web.service.consul")).message.answer[0].ttl == 3
 
 
@@ -266,7 +266,7 @@ async def test_consistent_responses_are_cached_only_on_leader() -> None:
 async def test_reply_older_than_max_stale_is_read_from_leader() -> None:
     catalog = reference_catalog()
     catalog.last_contact = 11 * 10**9
-    async with running_server(catalog, DnsOptions(max_stale=10 * 10**9)) as client:
+    async with running_server(catalog, DnsOptions(max_stale=10)) as client:
         await client.query("web.service.consul")
         assert [request.allow_stale for _, request in catalog.calls] == [True, False]
 

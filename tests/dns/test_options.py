@@ -4,15 +4,16 @@ import dns.edns
 import dns.message
 import pytest
 
-from discovery.dns.options import DnsOptions, SoaOptions, parse_recursor
+from discovery.dns.options import DnsOptions, parse_recursor
 from discovery.dns.wire import MalformedMessage, parse_query
+from discovery.model.sections import Soa
 from tests.dns.catalog import FakeCatalog
 from tests.dns.helpers import Client, running_server
 
 
 async def test_ttl_options_apply_to_records() -> None:
-    ttls = {"*": 5 * 10**9, "we*": 6 * 10**9, "web": 90 * 10**9, "w*": 7 * 10**9}
-    async with running_server(options=DnsOptions(service_ttl=ttls, node_ttl=11 * 10**9)) as client:
+    ttls = {"*": 5, "we*": 6, "web": 90, "w*": 7}
+    async with running_server(options=DnsOptions(service_ttl=ttls, node_ttl=11)) as client:
         assert await get_ttls(client, "web.service.consul", "SRV") == {90}
         assert await get_ttls(client, "WEB6.service.consul", "AAAA") == {6}
         assert await get_ttls(client, "dup.service.consul", "A") == {5}
@@ -33,7 +34,7 @@ async def get_ttls(client: Client, name: str, record_type: str) -> set[int]:
 
 
 async def test_soa_options_apply_to_soa_record() -> None:
-    soa = SoaOptions(refresh=1, retry=2, expire=3, min_ttl=4)
+    soa = Soa(refresh=1, retry=2, expire=3, min_ttl=4)
     async with running_server(options=DnsOptions(soa=soa)) as client:
         response = await client.query("nope.service.consul")
         assert response.authority == ["consul. 4 SOA ns.consul. hostmaster.consul. <now> 1 2 3 4"]
@@ -135,5 +136,6 @@ async def test_catalog_reads_use_token_and_consistency_options() -> None:
     async with running_server(catalog, DnsOptions(token="secret", use_cache=True, cache_max_age=9, allow_stale=False)) as client:
         await client.query("web.service.dc1.consul")
     request = catalog.calls[0][1]
-    assert (request.token, request.allow_stale, request.use_cache, request.max_age) == ("secret", True, True, 9)
+    assert (request.token, request.allow_stale, request.use_cache, request.max_age) == ("secret", True, True, 9 * 10**9)
+    assert type(request.max_age) is int, "requests are encoded"
     assert (request.datacenter, request.service_name, request.tag_filter) == ("dc1", "web", False)

@@ -8,8 +8,6 @@ from tests.dns.catalog import reference_catalog
 from tests.dns.helpers import running_server
 from tests.http.identities import FakeIdentities
 
-SECOND_NS = 10**9
-
 
 async def test_changed_permissions_clear_cached_responses() -> None:
     catalog, identities = reference_catalog(), FakeIdentities(dns='service_prefix "" { policy = "read" }')
@@ -25,7 +23,7 @@ async def test_changed_permissions_clear_cached_responses() -> None:
 @pytest.mark.parametrize("error", ["ACL not found", "rpc error making call: Permission denied"])
 async def test_refused_lookup_gets_no_stale_data(error: str) -> None:
     catalog = reference_catalog()
-    async with running_server(catalog, DnsOptions(serve_stale_for=60 * SECOND_NS)) as client:
+    async with running_server(catalog, DnsOptions(serve_stale_for=60)) as client:
         assert (await client.query("web.service.consul")).rcode == "NOERROR"
         catalog.failure = RemoteError(error)
         catalog.notify_change()

@@ -21,8 +21,7 @@ from discovery.telemetry import Counter
 from tests.dns.catalog import reference_catalog
 from tests.dns.helpers import HOST, Client, running_server, wait_until
 
-SECOND_NS = 10**9
-TTL5 = {"*": 5 * SECOND_NS}
+TTL5 = {"*": 5}
 CreateResponses = Callable[[dns.message.Message], list[bytes]]
 
 
@@ -112,7 +111,7 @@ async def running_upstream(create_responses: CreateResponses) -> AsyncIterator[U
 
 @asynccontextmanager
 async def server_with_recursors(*upstreams: Upstream, **options: Any) -> AsyncIterator[Client]:
-    settings: dict[str, Any] = {"service_ttl": TTL5, "recursor_timeout": SECOND_NS // 5, **options}
+    settings: dict[str, Any] = {"service_ttl": TTL5, "recursor_timeout": 0.2, **options}
     addresses = tuple(server.address for server in upstreams)
     async with running_server(options=DnsOptions(recursors=addresses, **settings)) as client:
         yield client
@@ -311,7 +310,7 @@ async def test_forwarding_loop_between_agents_ends() -> None:
     async with running_server(reference_catalog()) as first, running_server(reference_catalog()) as second:
         for client, other in ((first, second), (second, first)):
             address = f"{HOST}:{other.address[1]}"
-            client.server.reconfigure(DnsOptions(recursors=(address,), recursor_timeout=SECOND_NS // 5))
+            client.server.reconfigure(DnsOptions(recursors=(address,), recursor_timeout=0.2))
         assert (await first.query("www.example.org")).rcode == "SERVFAIL"
         assert len(first.server._tasks) <= 1
         assert first.server.dropped == second.server.dropped == 0
@@ -365,7 +364,7 @@ async def test_client_over_its_limit_does_not_affect_other_clients() -> None:
 async def test_queries_that_share_an_attempt_do_not_block_lookups(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server_module, "MAX_IN_FLIGHT", 40)
     monkeypatch.setattr(recursor_module, "MAX_WAITING", 20)
-    async with running_upstream(ignore_query) as server, server_with_recursors(server, recursor_timeout=60 * SECOND_NS) as client:
+    async with running_upstream(ignore_query) as server, server_with_recursors(server, recursor_timeout=60) as client:
         responses: list[bytes] = []
         for number in range(100):
             client.server.handle_query(encode_query(name), f"10.0.0.{number}", responses.append, tcp=False)

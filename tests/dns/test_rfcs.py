@@ -12,7 +12,7 @@ from discovery.dns.options import DnsOptions
 from discovery.model.errors import RequestFailed
 from discovery.model.records import QueryTemplate
 from tests.dns.catalog import FakeCatalog, StoredQuery, reference_catalog
-from tests.dns.helpers import SECOND_NS, Client, Response, running_server
+from tests.dns.helpers import Client, Response, running_server
 from tests.dns.test_recursors import make_response, respond_servfail, running_upstream
 
 DOMAINS = [("consul", "alt.example"), ("consul", "a.b.consul"), ("a.b.example", "example")]
@@ -259,7 +259,7 @@ async def test_truncated_response_of_recursor_is_repeated_over_tcp() -> None:
 
 async def test_failure_of_recursors_is_not_an_empty_response() -> None:
     async with running_upstream(respond_servfail) as upstream:
-        options = DnsOptions(recursors=(upstream.address,), recursor_timeout=5 * SECOND_NS)
+        options = DnsOptions(recursors=(upstream.address,), recursor_timeout=5)
         async with running_server(create_catalog(), options) as client:
             assert (await client.query("four.service.consul")).rcode == "SERVFAIL"
             assert list_data(await client.query("four.service.consul", "SRV")) == ["1 1 1 four.example.com."]

@@ -8,10 +8,10 @@ from discovery.model import methods
 from discovery.model.errors import NoLeader, NoServers
 from discovery.model.requests import ServiceSpecificRequest
 from tests.dns.catalog import FakeCatalog, reference_catalog
-from tests.dns.helpers import SECOND_NS, running_server
+from tests.dns.helpers import running_server
 from tests.local.helpers import now, simulate
 
-SERVE_STALE = DnsOptions(serve_stale_for=3600 * SECOND_NS, serve_stale_ttl=7 * SECOND_NS, service_ttl={"*": 60 * SECOND_NS})
+SERVE_STALE = DnsOptions(serve_stale_for=3600, serve_stale_ttl=7, service_ttl={"*": 60})
 
 
 def fail_catalog_reads(catalog: FakeCatalog) -> None:
@@ -102,7 +102,7 @@ async def test_stale_data_survives_reconfiguration() -> None:
     async with running_server(catalog, SERVE_STALE) as client:
         await client.query("web.service.consul")
         fail_catalog_reads(catalog)
-        client.server.reconfigure(DnsOptions(serve_stale_for=SECOND_NS * 60, serve_stale_ttl=SECOND_NS))
+        client.server.reconfigure(DnsOptions(serve_stale_for=60, serve_stale_ttl=1))
         assert (await client.query("web.service.consul")).message.answer[0].ttl == 1
         client.server.reconfigure(DnsOptions())
         assert (await client.query("web.service.consul")).rcode == "SERVFAIL"

@@ -83,7 +83,7 @@ async def test_response_of_recursor_over_udp_is_limited() -> None:
         name = str(request.question[0].name)
         return [make_response(request, *(f"{name} 60 IN A 192.0.{n // 250}.{n % 250}" for n in range(400))).to_wire()]
 
-    options: dict[str, Any] = {"recursor_timeout": 10**10}
+    options: dict[str, Any] = {"recursor_timeout": 10}
     async with running_upstream(respond) as server, server_with_recursors(server, **options) as client:
         truncated = await query(client.server, PRIVATE, "www.example.org", "A")
         assert truncated.flags & dns.flags.TC

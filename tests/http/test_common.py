@@ -19,6 +19,7 @@ from discovery.model import methods
 from discovery.model.errors import NoLeader, NoPathToDatacenter, NoServers, OutcomeUnknown, RemoteError, RequestFailed
 from discovery.model.records import DirEntry, Node
 from discovery.model.requests import IndexedDirEntries, IndexedNodes
+from discovery.model.sections import Limits
 from discovery.transport.listeners.options import Listener
 from tests.http.conftest import ApiHarness, Client, Response, encode_request
 from tests.http.fakes import META
@@ -106,7 +107,7 @@ async def test_max_stale_allows_stale_read(api: ApiHarness) -> None:
 
 
 async def test_discovery_max_stale_applies_to_catalog_queries_without_mode(api: ApiHarness) -> None:
-    api.server.reconfigure(HttpOptions(discovery_max_stale=10**9))
+    api.server.reconfigure(HttpOptions(discovery_max_stale=1))
     api.delegate.replies[methods.CATALOG_LIST_NODES] = IndexedNodes(**META)
     stale = []
     for target in ("/v1/catalog/nodes", "/v1/catalog/nodes?leader", "/v1/catalog/nodes?consistent", "/v1/kv/a"):
@@ -232,7 +233,7 @@ async def test_expect_continue_is_acknowledged(api: ApiHarness) -> None:
 
 
 async def test_excess_connection_returns_429(api: ApiHarness) -> None:
-    api.server.reconfigure(HttpOptions(max_connections_per_client=1))
+    api.server.reconfigure(HttpOptions(limits=Limits(http_max_conns_per_client=1)))
     first = await api.connect()
     assert (await first.request("GET", "/v1/status/leader")).status == 200
     second = await api.connect()

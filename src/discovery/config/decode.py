@@ -13,12 +13,12 @@ from discovery.model import service_rules
 from discovery.model.duration import Duration, InvalidDuration
 from discovery.model.go_text import parse_bool
 from discovery.model.naming import go_name
+from discovery.model.value_types import LISTS, ValueType
 
 from . import definitions, schema
 from .definitions import SHAPES, Nested, Repetition
 from .suggestions import suggest_key
 from .tree import Array, ConfigError, Document, Entry, Node, Scalar, Table, to_python
-from .value_types import LISTS, ValueType
 
 
 class Setting(msgspec.Struct, frozen=True):

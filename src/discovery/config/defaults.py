@@ -10,13 +10,14 @@ from typing import Any, Final, TypeVar
 import msgspec
 
 from discovery.model.limits import MAX_PORT
+from discovery.model.sections import Section
 
 from .addresses import UNIX_PREFIX, AddressResolver, is_ip, is_unspecified, strip_brackets
 from .decode import Settings
 from .error_collector import ErrorCollector
 from .interfaces import InterfaceAddress
 from .newer_keys import is_newer_key
-from .options import Etcd, ListenAddresses, Options, Ports, Section
+from .options import Etcd, ListenAddresses, Options, Ports
 from .schema import known_keys
 from .tls import complete_tls, protect_grpc_port
 

@@ -10,6 +10,7 @@ from typing import Final
 import msgspec
 
 from discovery.model.feature import Feature
+from discovery.model.sections import Section
 
 from .addresses import AddressResolver
 from .cloud_join import JOIN_KEYS, is_cloud_join, is_usable
@@ -19,7 +20,7 @@ from .error_collector import ErrorCollector
 from .features import check_missing_features, validate_features
 from .interfaces import InterfaceAddress, list_interfaces
 from .merge import create_dev_settings, decode_flags, merge, replace_deprecated_keys
-from .options import Options, Section
+from .options import Options
 from .protection import refuse_missing_protection
 from .read import FORMATS, FileVersions, SourceText, parse, read_config_versions, read_files, read_fragments
 from .schema import known_keys

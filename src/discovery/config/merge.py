@@ -7,11 +7,11 @@ from collections.abc import Iterable, Mapping
 from typing import Final
 
 from discovery.model.duration import InvalidDuration
+from discovery.model.value_types import LISTS, MAPS
 
 from .decode import Setting, Settings, parse_value
 from .schema import DEPRECATED_KEYS, known_keys
 from .tree import ConfigError
-from .value_types import LISTS, MAPS
 
 COMMAND_LINE: Final = "command line"
 _ENABLES_ACL: Final = "acl_datacenter"

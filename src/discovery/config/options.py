@@ -1,20 +1,20 @@
 """Options of the agent, with one struct for each section of Consul's configuration language.
 
 Each field has the name of its key: `options.dns_config.max_stale` is `dns_config { max_stale }`. Durations are in seconds.
-Defaults are defined only here; `schema` derives the known keys, their types and defaults from these structs. When a key gets an
+Defaults are defined only here and in `model/sections.py`;
+`schema` derives the known keys, their types and defaults from these structs. When a key gets an
 effect, add a field here, remove the key from the tables in `schema`, and describe it in docs/configuration-keys.yml.
 
 Source: Consul documentation (agent configuration reference).
 """
 
+# ruff: noqa: RUF012  msgspec copies empty defaults, but ruff does not see that an imported `Section` is a Struct.
+
 from typing import Annotated, TypeAlias
 
-import msgspec
+from discovery.model.sections import DnsConfig, HttpConfig, Limits, Seconds, Section
+from discovery.model.value_types import ValueType
 
-from .value_types import ValueType
-
-Seconds: TypeAlias = Annotated[float, ValueType.DURATION]
-"""A duration, configured as text such as `1h30m`."""
 Secret: TypeAlias = Annotated[str, ValueType.SECRET]
 """Text that is never shown or logged."""
 Address: TypeAlias = Annotated[str, ValueType.ADDRESS]
@@ -23,13 +23,8 @@ Addresses: TypeAlias = Annotated[tuple[str, ...], ValueType.ADDRESSES]
 """IP addresses, configured as one text with spaces between them. It may contain templates."""
 Hosts: TypeAlias = Annotated[tuple[str, ...], ValueType.HOSTS]
 """A list of hosts, each with an optional port. It may contain templates."""
-SecondsByName: TypeAlias = Annotated[dict[str, float], ValueType.DURATIONS]
 Definitions: TypeAlias = tuple[dict[str, object], ...]
 """Services or checks as bodies of the HTTP API. Durations remain text."""
-
-
-class Section(msgspec.Struct, frozen=True, kw_only=True):
-    """A section of the configuration."""
 
 
 class NodeLocality(Section, frozen=True, kw_only=True):
@@ -105,46 +100,6 @@ class Tls(Section, frozen=True, kw_only=True):
     grpc: GrpcTls = GrpcTls()
 
 
-class Soa(Section, frozen=True, kw_only=True):
-    """Fields of the SOA record, in whole seconds."""
-
-    refresh: int = 3600
-    retry: int = 600
-    expire: int = 86400
-    min_ttl: int = 0
-
-
-class DnsConfig(Section, frozen=True, kw_only=True):
-    allow_stale: bool = True
-    max_stale: Seconds = 87600 * 3600.0
-    node_ttl: Seconds = 0.0
-    service_ttl: SecondsByName = {}
-    enable_truncate: bool = False
-    only_passing: bool = False
-    disable_compression: bool = False
-    udp_answer_limit: int = 3
-    udp_size_limit: int = 1232
-    """Size in bytes of the largest response over UDP to a client with a public address.
-
-    Consul does not have this option and the next one: its responses are as large as the client allows.
-    """
-    udp_size_limit_private: int = 4096
-    """The same for clients with a loopback or private address."""
-    a_record_limit: int = 0
-    recursor_timeout: Seconds = 2.0
-    recursor_strategy: str = "sequential"
-    enable_additional_node_meta_txt: bool = True
-    use_cache: bool = False
-    cache_max_age: Seconds = 0.0
-    serve_stale_for: Seconds = 0.0
-    """Maximum age of a cached response while no server is reachable. 0 disables such responses.
-
-    Consul does not have this option.
-    """
-    serve_stale_ttl: Seconds = 5.0
-    soa: Soa = Soa()
-
-
 class Performance(Section, frozen=True, kw_only=True):
     raft_multiplier: int = 5
     """Factor for the heartbeat and election timeouts of 1 s and the leader lease of 500 ms; 1 to 10."""
@@ -164,34 +119,6 @@ class Telemetry(Section, frozen=True, kw_only=True):
     statsite_address: str = ""
     dogstatsd_addr: str = ""
     dogstatsd_tags: tuple[str, ...] = ()
-
-
-class RequestLimits(Section, frozen=True, kw_only=True):
-    """Limits for the requests that this server executes, per second. A negative value means no limit."""
-
-    mode: str = "disabled"
-    """`enforcing` refuses requests above the limits, `permissive` only logs them."""
-    read_rate: float = -1.0
-    write_rate: float = -1.0
-
-
-class Limits(Section, frozen=True, kw_only=True):
-    """Limits for clients. Sizes are in bytes."""
-
-    grpc_max_conns_per_client: int = 100
-    http_max_conns_per_client: int = 200
-    https_handshake_timeout: Seconds = 5.0
-    rpc_handshake_timeout: Seconds = 5.0
-    rpc_max_conns_per_client: int = 100
-    rpc_client_timeout: Seconds = 60.0
-    rpc_rate: float = -1.0
-    """Requests to servers per second. A negative value means no limit."""
-    rpc_max_burst: int = 1000
-    request_limits: RequestLimits = RequestLimits()
-    client_request_rate: float = -1.0
-    """Requests per second from one address. Others wait. A negative value means no limit. Consul has no such option."""
-    kv_max_value_size: int = 512 * 1024
-    txn_max_req_len: int = 512 * 1024
 
 
 class GossipWan(Section, frozen=True, kw_only=True):
@@ -215,23 +142,6 @@ class GossipLan(Section, frozen=True, kw_only=True):
 class UiConfig(Section, frozen=True, kw_only=True):
     dashboard_url_templates: dict[str, str] = {}
     """The entry `service` is the address of a dashboard, with the placeholders `{{Service.Name}}` and `{{Datacenter}}`."""
-
-
-class HttpConfig(Section, frozen=True, kw_only=True):
-    block_endpoints: tuple[str, ...] = ()
-    """Path prefixes that get status 403."""
-    response_headers: dict[str, str] = {}
-    allow_write_http_from: tuple[str, ...] = ()
-    """Networks in CIDR notation."""
-    use_cache: bool = True
-    api_version: str = "1.8"
-    """Release of Consul whose responses apply where releases contradict each other: 1.8 or 2.1. Consul lacks this option."""
-    allowed_origins: tuple[str, ...] = ()
-    """Origins whose web pages may write. Consul has no such option."""
-
-    @property
-    def has_newer_api(self) -> bool:
-        return self.api_version != "1.8"
 
 
 class AclTokens(Section, frozen=True, kw_only=True):

@@ -14,8 +14,10 @@ from typing import Annotated, Any, Final, get_args, get_origin, get_type_hints
 import msgspec
 from msgspec import structs
 
-from .options import Options, Section
-from .value_types import ValueType
+from discovery.model.sections import Section
+from discovery.model.value_types import ValueType
+
+from .options import Options
 
 
 class Effect(StrEnum):

@@ -7,13 +7,14 @@ from typing import Any, Final
 
 from discovery.model.naming import go_name
 from discovery.model.redaction import HIDDEN, hide_credentials
+from discovery.model.sections import Section
+from discovery.model.value_types import ValueType
 
 from .cloud_join import is_cloud_join, replace_credentials
 from .decode import Settings
 from .definitions import API_NAMES, SHAPES, FieldType, Nested, Repetition
-from .options import Options, Section
+from .options import Options
 from .schema import known_keys
-from .value_types import ValueType
 
 _SECRET_NAME: Final = re.compile(
     r"token|secret|passw|encrypt|credential|authorization|cookie|header|api_?key|access_?key|private_?key$", re.IGNORECASE

@@ -14,17 +14,18 @@ from discovery.model import base64_text
 from discovery.model.dns_name import MAX_LABEL_BYTES, parse_name
 from discovery.model.identifiers import join_host_port
 from discovery.model.records import Weights
+from discovery.model.sections import Limits
 from discovery.model.service_rules import validate_metadata, validate_weights
+from discovery.model.value_types import ValueType
 
 from .addresses import UNIX_PREFIX, is_ip, is_unspecified
 from .audit import read_audit_sinks
 from .decode import Settings
 from .error_collector import ErrorCollector
-from .options import Acl, AutoEncrypt, Limits, Options
+from .options import Acl, AutoEncrypt, Options
 from .schema import known_keys
 from .statsd import COLLECTOR_KEYS, read_collector
 from .tls import validate_tls
-from .value_types import ValueType
 
 _DATACENTER: Final = re.compile(r"[a-z0-9_-]+")
 _UI_PATH: Final = re.compile(r"[A-Za-z0-9/_-]+")

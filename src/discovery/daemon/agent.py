@@ -479,7 +479,7 @@ class Agent:
         self.logs.set_sublevels(settings.log_options(options).sublevels)
         self.metrics.set_filter(options.telemetry.prefix_filter, default=options.telemetry.filter_default)
         # A key of a newer Consul release changes the default of `api_version`, which must not affect running clients.
-        self.http.reconfigure(replace(settings.http_options(options), has_newer_api=self.http.has_newer_api))
+        self.http.reconfigure(replace(settings.http_options(options), api_version=self.http.api.options.api_version))
         self._tokens.configure(settings.token_slots(options))
         self._dns.reconfigure(settings.dns_options(options, self.tokens))
         self.syncer.set_identity(settings.node_identity(options, self.node_id))

@@ -14,7 +14,7 @@ from discovery import __version__
 from discovery.acl.settings import AccessOptions, TokenSlots
 from discovery.config.log_subsystems import find_logger_name
 from discovery.config.options import Etcd, Options
-from discovery.dns.options import DnsOptions, SoaOptions
+from discovery.dns.options import DnsOptions
 from discovery.features.interim import encode_known
 from discovery.features.mesh.ca.settings import to_api_names
 from discovery.features.mesh.configured_entries import read_bootstrap_entries
@@ -48,10 +48,6 @@ _UNIX: Final = "unix://"
 _MAX_DNS_SOCKETS: Final = 1024
 
 GetTlsContext = Callable[[], ssl.SSLContext | None]
-
-
-def _nanoseconds(seconds: float) -> int:
-    return int(Duration.from_seconds(seconds))
 
 
 # --- Node ------------------------------------------------------------------------------------------------------------
@@ -247,19 +243,11 @@ def snapshot_policy(options: Options) -> SnapshotPolicy:
 
 def http_options(options: Options) -> HttpOptions:
     return HttpOptions(
-        response_headers=options.http_config.response_headers,
-        allow_write_http_from=options.http_config.allow_write_http_from,
-        has_newer_api=options.http_config.has_newer_api,
-        allowed_origins=options.http_config.allowed_origins,
-        block_endpoints=options.http_config.block_endpoints,
-        max_connections_per_client=options.limits.http_max_conns_per_client,
-        client_request_rate=options.limits.client_request_rate,
-        kv_max_value_size=options.limits.kv_max_value_size,
-        txn_max_request_size=options.limits.txn_max_req_len,
-        use_cache=options.http_config.use_cache,
-        discovery_max_stale=_nanoseconds(options.discovery_max_stale),
-        default_query_time=_nanoseconds(options.default_query_time),
-        max_query_time=_nanoseconds(options.max_query_time),
+        **msgspec.structs.asdict(options.http_config),
+        limits=options.limits,
+        discovery_max_stale=options.discovery_max_stale,
+        default_query_time=options.default_query_time,
+        max_query_time=options.max_query_time,
         translate_wan_addrs=options.translate_wan_addrs,
         enable_debug=options.enable_debug,
         prometheus=options.telemetry.prometheus_retention_time > 0,
@@ -304,32 +292,13 @@ def _listeners(options: Options, addresses: Sequence[str], port: int, context: G
 
 
 def dns_options(options: Options, tokens: TokenSlots) -> DnsOptions:
-    dns = options.dns_config
     # Recursors and TCP clients may each use a quarter of the descriptors. The rest is for HTTP, RPC, Raft and gossip.
     max_sockets = min(_MAX_DNS_SOCKETS, open_files.get_limit() // 4)
     return DnsOptions(
+        **msgspec.structs.asdict(options.dns_config),
         domain=options.domain,
         alt_domain=options.alt_domain,
         recursors=options.recursors,
-        recursor_timeout=_nanoseconds(dns.recursor_timeout),
-        recursor_strategy=dns.recursor_strategy,
-        allow_stale=dns.allow_stale,
-        max_stale=_nanoseconds(dns.max_stale),
-        node_ttl=_nanoseconds(dns.node_ttl),
-        service_ttl={name: _nanoseconds(ttl) for name, ttl in dns.service_ttl.items()},
-        enable_truncate=dns.enable_truncate,
-        only_passing=dns.only_passing,
-        disable_compression=dns.disable_compression,
-        udp_answer_limit=dns.udp_answer_limit,
-        udp_size_limit=dns.udp_size_limit,
-        udp_size_limit_private=dns.udp_size_limit_private,
-        a_record_limit=dns.a_record_limit,
-        enable_additional_node_meta_txt=dns.enable_additional_node_meta_txt,
-        use_cache=dns.use_cache,
-        cache_max_age=_nanoseconds(dns.cache_max_age),
-        serve_stale_for=_nanoseconds(dns.serve_stale_for),
-        serve_stale_ttl=_nanoseconds(dns.serve_stale_ttl),
-        soa=SoaOptions(**msgspec.structs.asdict(dns.soa)),
         translate_wan_addrs=options.translate_wan_addrs,
         token=tokens.dns_token,
         max_recursor_sockets=max_sockets,

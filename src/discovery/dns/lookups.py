@@ -21,7 +21,7 @@ from discovery.acl.identity import is_refusal
 from discovery.model import methods
 from discovery.model.delegate import Watch
 from discovery.model.dns_name import Name
-from discovery.model.duration import InvalidDuration
+from discovery.model.duration import Duration, InvalidDuration
 from discovery.model.errors import DiscoveryError, NoPathToDatacenter, NotFound
 from discovery.model.identifiers import fold
 from discovery.model.methods import Method
@@ -231,12 +231,12 @@ class Resolver:
         """Call `method`. Return the reply, its watch, and the number of seconds for which `max_stale` allows its use."""
         result = await self._catalog.call_watched(method, request)
         last_contact = result.reply.last_contact
-        if self._options.allows_stale_reads and last_contact > self._options.max_stale:
+        if self._options.allows_stale_reads and last_contact / 1e9 > self._options.max_stale:
             result = await self._catalog.call_watched(method, replace(request, allow_stale=False))
             last_contact = 0
         elif last_contact > STALE_AFTER_NS:
             self._metrics.dns_stale_queries.inc()
-        return result.reply, result.watch, max(0, self._options.max_stale - last_contact) / 1e9
+        return result.reply, result.watch, max(0, self._options.max_stale - last_contact / 1e9)
 
     def _query_options(self, datacenter: str) -> dict[str, Any]:
         options = self._options
@@ -245,7 +245,7 @@ class Resolver:
             "token": options.token,
             "allow_stale": options.allows_stale_reads,
             "use_cache": options.use_cache,
-            "max_age": options.cache_max_age,
+            "max_age": int(Duration.from_seconds(options.cache_max_age)),
         }
 
     def _view(self, query: Query, datacenter: str) -> DatacenterView:

@@ -2,54 +2,20 @@
 
 import ipaddress
 
-import msgspec
-
 from discovery.model.dns_name import Name, parse_name
 from discovery.model.duration import Duration
+from discovery.model.sections import DnsConfig
 
-_SECOND = 10**9
 _DNS_PORT = 53
 
 
-class SoaOptions(msgspec.Struct, frozen=True, kw_only=True):
-    """Fields of the SOA record, in seconds."""
-
-    refresh: int = 3600
-    retry: int = 600
-    expire: int = 86400
-    min_ttl: int = 0
-
-
-class DnsOptions(msgspec.Struct, frozen=True, kw_only=True):
-    """Options that apply until the next `reconfigure`. Durations are in nanoseconds."""
+class DnsOptions(DnsConfig, frozen=True, kw_only=True):
+    """The section `dns_config` with the other options that apply until the next `reconfigure`. Durations are in seconds."""
 
     domain: str = "consul."
     alt_domain: str = ""
     recursors: tuple[str, ...] = ()
     """Addresses in the form `ip[:port]`."""
-    recursor_timeout: int = 2 * _SECOND
-    recursor_strategy: str = "sequential"
-    allow_stale: bool = True
-    max_stale: int = 87600 * 3600 * _SECOND
-    node_ttl: int = 0
-    service_ttl: dict[str, int] = {}
-    enable_truncate: bool = False
-    only_passing: bool = False
-    disable_compression: bool = False
-    udp_answer_limit: int = 3
-    udp_size_limit: int = 1232
-    """Size in bytes of the largest response over UDP to a client with a public address."""
-    udp_size_limit_private: int = 4096
-    """The same for all other clients."""
-    a_record_limit: int = 0
-    enable_additional_node_meta_txt: bool = True
-    use_cache: bool = False
-    cache_max_age: int = 0
-    serve_stale_for: int = 0
-    """Maximum age of catalog data that responses may contain while the catalog cannot be read. 0: respond SERVFAIL instead."""
-    serve_stale_ttl: int = 5 * _SECOND
-    """TTL of the records in such responses."""
-    soa: SoaOptions = SoaOptions()
     translate_wan_addrs: bool = False
     token: str = ""
     """ACL token for catalog reads."""
@@ -86,14 +52,14 @@ class DnsOptions(msgspec.Struct, frozen=True, kw_only=True):
         return ttl
 
 
-def to_ttl(duration: int) -> int:
-    """Convert nanoseconds to a TTL: whole seconds within the range of the record field."""
-    return max(0, min(duration // _SECOND, 2**31 - 1))
+def to_ttl(seconds: float) -> int:
+    """Convert a duration to a TTL: whole seconds within the range of the record field."""
+    return max(0, min(int(seconds), 2**31 - 1))
 
 
 def parse_ttl(text: str) -> int:
     """Parse the TTL of a prepared query, and return it in seconds. Raises `InvalidDuration`."""
-    return to_ttl(Duration.parse(text))
+    return to_ttl(Duration.parse(text) // 10**9)
 
 
 def parse_recursor(text: str) -> tuple[str, int]:

@@ -62,7 +62,7 @@ class Recursors:
 
     def __init__(self, options: DnsOptions, rng: random.Random, exceeded: Counter) -> None:
         self._servers: list[Address] = list(dict.fromkeys(map(parse_recursor, options.recursors)))
-        self._timeout = options.recursor_timeout / 1e9
+        self._timeout = options.recursor_timeout
         self._shuffled = options.recursor_strategy == RANDOM
         self._rng = rng
         self._exceeded = exceeded

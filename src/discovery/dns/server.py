@@ -161,7 +161,7 @@ class DnsServer:
     def _configure(self, options: DnsOptions) -> _Configuration:
         zones = Zones(options.zone(), options.alt_zone())
         recursors = Recursors(options, self._rng, self._metrics.dns_recursor_exceeded)
-        self._stale_cache.set_max_age(options.serve_stale_for / 1e9)
+        self._stale_cache.set_max_age(options.serve_stale_for)
         catalog_resolver = self._create_resolver(self._stale_cache, options, zones, recursors)
         resolver: Resolver | ServeStaleResolver = catalog_resolver
         if options.serve_stale_for:

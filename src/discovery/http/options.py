@@ -4,36 +4,21 @@ import ipaddress
 import random
 from functools import cached_property
 
-import msgspec
+from discovery.model.sections import HttpConfig, Limits
 
 KIB = 1024
 DEFAULT_BODY_SIZE = 512 * KIB
 
 
-class HttpOptions(msgspec.Struct, frozen=True, kw_only=True, dict=True):
-    """Options that `HttpServer.reconfigure` can replace. Sizes are in bytes, durations in nanoseconds."""
+class HttpOptions(HttpConfig, frozen=True, kw_only=True, dict=True):
+    """The section `http_config` with the other options that `HttpServer.reconfigure` replaces. Durations are in seconds."""
 
-    response_headers: dict[str, str] = {}
-    allow_write_http_from: tuple[str, ...] = ()
-    """Networks (CIDR) whose clients may write, that is, use methods other than GET, HEAD and OPTIONS. Empty: all clients."""
-    allowed_origins: tuple[str, ...] = ()
-    """Origins whose web pages may write, such as `https://ui.example.com`, or `*`. Pages of this agent always may."""
-    has_newer_api: bool = False
-    """Whether the responses are those of Consul 2.1 where they contradict those of 1.8."""
-    block_endpoints: tuple[str, ...] = ()
-    """Path prefixes for which the API returns 403."""
-    max_connections_per_client: int = 200
-    """Maximum number of open connections from one address. 0: no limit."""
-    client_request_rate: float = -1.0
-    """Requests per second from one address, beyond which they wait. A negative value means no limit. Read at the start."""
-    kv_max_value_size: int = 512 * KIB
-    txn_max_request_size: int = 512 * KIB
-    use_cache: bool = True
-    """If false, `?cached` is ignored."""
-    discovery_max_stale: int = 0
+    limits: Limits = Limits()
+    """`client_request_rate` is read only at the start."""
+    discovery_max_stale: float = 0.0
     """If above 0, catalog and health queries without a consistency mode accept stale replies of at most this age."""
-    default_query_time: int = 300 * 10**9
-    max_query_time: int = 600 * 10**9
+    default_query_time: float = 300.0
+    max_query_time: float = 600.0
     translate_wan_addrs: bool = False
     """Adds the header `X-Consul-Translate-Addresses`. The servers translate the addresses."""
     prometheus: bool = False
@@ -55,13 +40,13 @@ class HttpOptions(msgspec.Struct, frozen=True, kw_only=True, dict=True):
 
     @property
     def max_body_size(self) -> int:
-        """Limit for a body whose endpoint has no limit of its own."""
-        return max(DEFAULT_BODY_SIZE, self.txn_max_request_size)
+        """Limit in bytes for a body whose endpoint has no limit of its own."""
+        return max(DEFAULT_BODY_SIZE, self.limits.txn_max_req_len)
 
     @property
     def body_budget(self) -> int:
-        """Limit for the bodies of all requests in progress."""
-        return max(128 * KIB * KIB, 4 * self.max_body_size, 4 * self.kv_max_value_size)
+        """Limit in bytes for the bodies of all requests in progress."""
+        return max(128 * KIB * KIB, 4 * self.max_body_size, 4 * self.limits.kv_max_value_size)
 
     @cached_property
     def _write_networks(self) -> list[ipaddress.IPv4Network | ipaddress.IPv6Network]:
@@ -85,5 +70,5 @@ class HttpOptions(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         This is the requested time (0: the default), limited to `max_query_time`, plus a random part of at most a sixteenth. The
         random part prevents that many clients repeat their queries at the same moment.
         """
-        wait_ns = min(requested_ns, self.max_query_time) if requested_ns > 0 else self.default_query_time
-        return (wait_ns + random.uniform(0, wait_ns / 16)) / 1e9
+        seconds = min(requested_ns / 1e9, self.max_query_time) if requested_ns > 0 else self.default_query_time
+        return seconds + random.uniform(0, seconds / 16)

@@ -24,7 +24,7 @@ class Metrics(Protocol):
     client_api: dict[str, ClientApi]
     """Counters of Consul's catalog endpoints, by name."""
     client_http_exceeded: Counter
-    """Number of connections refused because of `max_connections_per_client`."""
+    """Number of connections refused because of `http_max_conns_per_client`."""
     health_service_panic: Family[Counter]
     """Lookups that returned unhealthy instances because of the panic threshold, by service."""
     mesh_leaf_expiry: Gauge

@@ -112,7 +112,7 @@ class HttpServer:
             raise
 
     def _create_rate_limit(self) -> ClientRateLimit | None:
-        rate = self.api.options.client_request_rate
+        rate = self.api.options.limits.client_request_rate
         return ClientRateLimit(rate) if rate > 0 else None
 
     async def stop(self) -> None:
@@ -134,10 +134,6 @@ class HttpServer:
         self._renew_key_requests()
 
     @property
-    def has_newer_api(self) -> bool:
-        return self.api.options.has_newer_api
-
-    @property
     def addresses(self) -> list[tuple[str, int]]:
         """IP address and port of each TCP listener."""
         return self._listeners.addresses
@@ -154,7 +150,7 @@ class HttpServer:
 
     def _configure(self, options: HttpOptions) -> None:
         self.api.options = options
-        self._limits.quota.per_client = options.max_connections_per_client
+        self._limits.quota.per_client = options.limits.http_max_conns_per_client
         self._limits.budget.max_bytes = options.body_budget
         # Cached responses contain the configured headers, so a new configuration needs a new cache.
         self._fast_path.cache = self._new_cache(options)

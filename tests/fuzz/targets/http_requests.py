@@ -23,6 +23,7 @@ from discovery.model import methods
 from discovery.model.delegate import DirectKeys
 from discovery.model.errors import RequestFailed
 from discovery.model.requests import KVSRequest
+from discovery.model.sections import Limits
 from discovery.transport.listeners.options import Listener
 from tests.fuzz.connections import Loop
 from tests.fuzz.target import Target
@@ -54,7 +55,7 @@ class Server:
         self.loop = Loop(_LONGEST_QUERY_SECONDS)
         self._delegate = delegate
         # The shortest possible wait, so that blocking queries respond at once.
-        self._options = HttpOptions(max_connections_per_client=0, default_query_time=1, max_query_time=1)
+        self._options = HttpOptions(limits=Limits(http_max_conns_per_client=0), default_query_time=1e-9, max_query_time=1e-9)
         self._server = HttpServer(
             load_schema(), delegate, FakeServices(), FakeAgent(), FakeMetrics(), self._options, direct_keys=direct_keys
         )

@@ -9,6 +9,7 @@ from discovery.http.options import HttpOptions
 from discovery.model import methods
 from discovery.model.errors import NoLeader, OutcomeUnknown
 from discovery.model.records import DirEntry
+from discovery.model.sections import Limits
 from tests.http.conftest import ApiHarness, encode_request
 
 
@@ -54,7 +55,7 @@ async def test_write_error_is_returned(api: ApiHarness, error: Exception, status
     ],
 )
 async def test_oversized_value_returns_413_and_closes_connection(request_data: bytes) -> None:
-    api = ApiHarness(HttpOptions(kv_max_value_size=4))
+    api = ApiHarness(HttpOptions(limits=Limits(kv_max_value_size=4)))
     await api.start()
     client = await api.connect()
     client.send(request_data)

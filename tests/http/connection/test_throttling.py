@@ -5,6 +5,7 @@ from collections.abc import AsyncIterator
 import pytest
 
 from discovery.http.options import HttpOptions
+from discovery.model.sections import Limits
 from tests.http.conftest import ApiHarness
 
 from .test_connection import GET, LEADER, encode_request
@@ -12,7 +13,7 @@ from .test_connection import GET, LEADER, encode_request
 
 @pytest.fixture
 async def throttled_api() -> AsyncIterator[ApiHarness]:
-    api = ApiHarness(HttpOptions(client_request_rate=100))
+    api = ApiHarness(HttpOptions(limits=Limits(client_request_rate=100)))
     await api.start()
     yield api
     await api.stop()
@@ -28,7 +29,7 @@ async def test_requests_above_the_limit_are_answered_later(throttled_api: ApiHar
 
 
 async def test_client_with_too_many_requests_is_refused() -> None:
-    api = ApiHarness(HttpOptions(client_request_rate=0.01))
+    api = ApiHarness(HttpOptions(limits=Limits(client_request_rate=0.01)))
     await api.start()
     try:
         assert (await api.get("/v1/status/leader")).status == 200

@@ -13,6 +13,7 @@ import pytest
 from discovery.__main__ import load_schema
 from discovery.http.options import HttpOptions
 from discovery.http.server import HttpServer
+from discovery.model.sections import Limits
 from discovery.transport.listeners.options import Listener
 from tests.http.conftest import Client, Response, encode_request
 from tests.http.fakes import FakeAgent, FakeMetrics, FakeServices
@@ -122,7 +123,7 @@ async def test_both_paths_agree_on_any_byte_in_a_key(paths: Paths) -> None:
     [
         (HttpOptions(block_endpoints=("/v1/kv/a",)), [403, 403]),
         (HttpOptions(allow_write_http_from=("10.0.0.0/8",)), [403, 200]),
-        (HttpOptions(kv_max_value_size=1), [413, 200]),
+        (HttpOptions(limits=Limits(kv_max_value_size=1)), [413, 200]),
         (HttpOptions(response_headers={"X-Share": "100%d"}), [200, 200]),
     ],
 )

@@ -10,8 +10,8 @@ from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.config.load import Sources, load
 from discovery.config.schema import known_keys
 from discovery.config.tree import ConfigError
-from discovery.config.value_types import LISTS, MAPS, ValueType
 from discovery.daemon.run import run_agent
+from discovery.model.value_types import LISTS, MAPS, ValueType
 
 
 class _ConfigFlag(NamedTuple):

@@ -15,21 +15,15 @@ from discovery.features.login.schema import (
     ACL_BINDING_RULE_SET,
     ACL_LOGIN,
     ACL_LOGOUT,
-    AuthMethodDeleteRequest,
     AuthMethodListRequest,
-    AuthMethodReadRequest,
-    AuthMethodSetRequest,
     AuthMethodStub,
-    BindingRuleDeleteRequest,
     BindingRuleListRequest,
-    BindingRuleReadRequest,
-    BindingRuleSetRequest,
     LoginParams,
     LoginRequest,
     LogoutRequest,
 )
 from discovery.http.endpoints.access import server_decides
-from discovery.http.endpoints.acl import match_id, require_name, requires_acl
+from discovery.http.endpoints.acl import AclObjects, requires_acl
 from discovery.http.openapi.operation import COMMON, READ, documented
 from discovery.http.request.context import RequestContext
 from discovery.http.request.json_body import Decoder
@@ -37,11 +31,7 @@ from discovery.http.response.reply import JSON, Reply
 from discovery.http.routes import Route
 from discovery.model import acl as a
 
-_method_body: Final = Decoder(a.AuthMethod)
-_rule_body: Final = Decoder(a.BindingRule)
 _login_body: Final = Decoder(LoginParams)
-_METHOD_FAILED: Final = "Bad request: AuthMethod decoding failed: "
-_RULE_FAILED: Final = "Bad request: BindingRule decoding failed: "
 
 # --- Auth methods --------------------------------------------------------------------------------------------------
 
@@ -56,43 +46,11 @@ async def list_methods(context: RequestContext) -> Reply:
     return await context.query_reply(stubs, reply)
 
 
-@documented("Reads an auth method.", subpath="{name}", params=READ, reply=a.AuthMethod)
-@requires_acl
-async def read_method(context: RequestContext) -> Reply:
-    name = require_name(context, "auth method name")
-    reply = await context.call(ACL_AUTH_METHOD_READ, AuthMethodReadRequest(auth_method_name=name, **context.query_options()))
-    if reply.auth_method is None:
-        return context.not_found_reply(reply, None)
-    return await context.query_reply(reply.auth_method, reply)
-
-
-@documented("Creates or replaces an auth method.", params=COMMON, body=a.AuthMethod, reply=a.AuthMethod)
-@requires_acl
-async def create_method(context: RequestContext) -> Reply:
-    return await _write_method(context, await context.decode_body(_method_body, _METHOD_FAILED))
-
-
-@documented("Replaces an auth method.", subpath="{name}", params=COMMON, body=a.AuthMethod, reply=a.AuthMethod)
-@requires_acl
-async def update_method(context: RequestContext) -> Reply:
-    require_name(context, "auth method name")
-    method = await context.decode_body(_method_body, _METHOD_FAILED)
-    return await _write_method(context, replace(method, name=match_id(context, method.name, "AuthMethod Name")))
-
-
-async def _write_method(context: RequestContext, method: a.AuthMethod) -> Reply:
-    request = AuthMethodSetRequest(auth_method=method, **context.request_fields())
-    return context.json_reply(await context.call(ACL_AUTH_METHOD_SET, request))
-
-
-@documented("Deletes an auth method with its binding rules and tokens.", subpath="{name}", params=COMMON, reply=bool)
-@requires_acl
-async def delete_method(context: RequestContext) -> Reply:
-    name = require_name(context, "auth method name")
-    request = AuthMethodDeleteRequest(auth_method_name=name, **context.request_fields())
-    await context.call(ACL_AUTH_METHOD_DELETE, request)
-    return context.boolean_reply(True)
-
+_methods: Final = AclObjects(a.AuthMethod, "auth_method", "{name}", key="name")
+read_method = _methods.reader("Reads an auth method.", ACL_AUTH_METHOD_READ)
+create_method = _methods.creator("Creates or replaces an auth method.", ACL_AUTH_METHOD_SET)
+update_method = _methods.updater("Replaces an auth method.", ACL_AUTH_METHOD_SET)
+delete_method = _methods.deleter("Deletes an auth method with its binding rules and tokens.", ACL_AUTH_METHOD_DELETE)
 
 # --- Binding rules -------------------------------------------------------------------------------------------------
 
@@ -105,44 +63,11 @@ async def list_rules(context: RequestContext) -> Reply:
     return await context.query_reply(reply.binding_rules or [], reply)
 
 
-@documented("Reads a binding rule.", subpath="{rule}", params=READ, reply=a.BindingRule)
-@requires_acl
-async def read_rule(context: RequestContext) -> Reply:
-    rule_id = require_name(context, "binding rule ID")
-    reply = await context.call(ACL_BINDING_RULE_READ, BindingRuleReadRequest(binding_rule_id=rule_id, **context.query_options()))
-    if reply.binding_rule is None:
-        return context.not_found_reply(reply, None)
-    return await context.query_reply(reply.binding_rule, reply)
-
-
-@documented("Creates a binding rule.", params=COMMON, body=a.BindingRule, reply=a.BindingRule)
-@requires_acl
-async def create_rule(context: RequestContext) -> Reply:
-    rule = await context.decode_body(_rule_body, _RULE_FAILED)
-    return await _write_rule(context, replace(rule, id=match_id(context, rule.id, "BindingRule ID")))
-
-
-@documented("Replaces a binding rule.", subpath="{rule}", params=COMMON, body=a.BindingRule, reply=a.BindingRule)
-@requires_acl
-async def update_rule(context: RequestContext) -> Reply:
-    require_name(context, "binding rule ID")
-    rule = await context.decode_body(_rule_body, _RULE_FAILED)
-    return await _write_rule(context, replace(rule, id=match_id(context, rule.id, "BindingRule ID")))
-
-
-async def _write_rule(context: RequestContext, rule: a.BindingRule) -> Reply:
-    request = BindingRuleSetRequest(binding_rule=rule, **context.request_fields())
-    return context.json_reply(await context.call(ACL_BINDING_RULE_SET, request))
-
-
-@documented("Deletes a binding rule.", subpath="{rule}", params=COMMON, reply=bool)
-@requires_acl
-async def delete_rule(context: RequestContext) -> Reply:
-    rule_id = require_name(context, "binding rule ID")
-    request = BindingRuleDeleteRequest(binding_rule_id=rule_id, **context.request_fields())
-    await context.call(ACL_BINDING_RULE_DELETE, request)
-    return context.boolean_reply(True)
-
+_rules: Final = AclObjects(a.BindingRule, "binding_rule", "{rule}")
+read_rule = _rules.reader("Reads a binding rule.", ACL_BINDING_RULE_READ)
+create_rule = _rules.creator("Creates a binding rule.", ACL_BINDING_RULE_SET)
+update_rule = _rules.updater("Replaces a binding rule.", ACL_BINDING_RULE_SET)
+delete_rule = _rules.deleter("Deletes a binding rule.", ACL_BINDING_RULE_DELETE)
 
 # --- Login and logout ----------------------------------------------------------------------------------------------
 

@@ -2,24 +2,20 @@
 
 from collections.abc import Awaitable, Callable
 from functools import wraps
+from typing import Any
 
-from discovery.http.openapi.operation import documented
+from msgspec.structs import replace
+
+from discovery.http.openapi.operation import COMMON, READ, documented
 from discovery.http.request.context import RequestContext, raw_query_reply
+from discovery.http.request.json_body import Decoder
 from discovery.http.response.errors import bad_request
 from discovery.http.response.reply import ERROR_TEXT, Reply
 from discovery.model.errors import DiscoveryError
+from discovery.model.methods import Method
 from discovery.model.requests import QueryMeta
 
 AclHandler = Callable[[RequestContext], Awaitable[Reply]]
-
-
-def _disabled() -> DiscoveryError:
-    return DiscoveryError("ACL support disabled", status=401)
-
-
-@documented("Fails, because ACLs are disabled.")
-async def reject(_context: RequestContext) -> Reply:
-    raise _disabled()
 
 
 def requires_acl(handler: AclHandler) -> AclHandler:
@@ -28,7 +24,7 @@ def requires_acl(handler: AclHandler) -> AclHandler:
     @wraps(handler)
     async def guarded(context: RequestContext) -> Reply:
         if not context.api.identities.enabled:
-            raise _disabled()
+            raise DiscoveryError("ACL support disabled", status=401)
         return await handler(context)
 
     return guarded
@@ -40,14 +36,97 @@ def unknown_reply(meta: QueryMeta) -> Reply:
 
 
 def require_name(context: RequestContext, what: str) -> str:
-    """Return the last part of the path. `what` names it in the error if it is missing."""
+    """Return the last part of the path. Raises `InvalidRequest`, which calls it `what`, if it is missing."""
     if not context.subpath:
         raise bad_request(f"Missing {what}")
     return context.subpath
 
 
 def match_id(context: RequestContext, given: str, what: str) -> str:
-    """Return the id in the path, which that in the body must not contradict."""
+    """Return the id in the path, or raise `InvalidRequest` if `given`, that in the body, contradicts it."""
     if given not in ("", context.subpath):
         raise bad_request(f"{what} in URL and payload do not match")
     return context.subpath
+
+
+class AclObjects:
+    """Builds the handlers that read, write and delete one kind of ACL object. Each method takes the handler's summary.
+
+    `field` is the name of the object in requests and replies, such as `binding_rule`. `key` is its identifying attribute, which
+    requests call `<field>_<key>`. `subpath` is the path parameter in the OpenAPI description. The texts of errors are Consul's.
+    """
+
+    def __init__(self, kind: type, field: str, subpath: str, *, key: str = "id") -> None:
+        self._kind = kind
+        self._field = field
+        self._subpath = subpath
+        self._key = key
+        self._decoder: Decoder[Any] = Decoder(kind)
+        self._title = field.title().replace("_", "")
+        self._key_text = f"{field.replace('_', ' ')} {'ID' if key == 'id' else key}"
+
+    def reader(
+        self,
+        summary: str,
+        method: Method[Any, Any],
+        missing: Callable[[RequestContext, QueryMeta], Reply] = lambda context, meta: context.not_found_reply(meta, None),
+        *,
+        by_name: bool = False,
+    ) -> AclHandler:
+        """Return a handler that reads an object. `missing` returns the reply if there is none."""
+        key, text = ("name", f"{self._field} Name") if by_name else (self._key, self._key_text)
+
+        @documented(summary, subpath="{name}" if by_name else self._subpath, params=READ, reply=self._kind)
+        @requires_acl
+        async def read(context: RequestContext) -> Reply:
+            request = method.request_type(**{f"{self._field}_{key}": require_name(context, text)}, **context.query_options())
+            reply = await context.call(method, request)
+            found = getattr(reply, self._field)
+            return missing(context, reply) if found is None else await context.query_reply(found, reply)
+
+        return read
+
+    def creator(self, summary: str, method: Method[Any, Any], refusal: str = "") -> AclHandler:
+        """Return a handler that creates an object. Servers choose IDs; `refusal` is the error for a body with one."""
+
+        @documented(summary, params=COMMON, body=self._kind, reply=self._kind)
+        @requires_acl
+        async def create(context: RequestContext) -> Reply:
+            value = await self._decode(context)
+            if self._key == "id" and value.id:
+                raise bad_request(refusal or f"{self._title} ID in URL and payload do not match")
+            return await self._write(context, method, value)
+
+        return create
+
+    def updater(self, summary: str, method: Method[Any, Any]) -> AclHandler:
+        """Return a handler that replaces the object in the path."""
+
+        @documented(summary, subpath=self._subpath, params=COMMON, body=self._kind, reply=self._kind)
+        @requires_acl
+        async def update(context: RequestContext) -> Reply:
+            require_name(context, self._key_text)
+            value = await self._decode(context)
+            key = match_id(context, getattr(value, self._key), f"{self._title} {'ID' if self._key == 'id' else 'Name'}")
+            return await self._write(context, method, replace(value, **{self._key: key}))
+
+        return update
+
+    def deleter(self, summary: str, method: Method[Any, Any]) -> AclHandler:
+        """Return a handler that deletes the object in the path."""
+
+        @documented(summary, subpath=self._subpath, params=COMMON, reply=bool)
+        @requires_acl
+        async def delete(context: RequestContext) -> Reply:
+            fields = {f"{self._field}_{self._key}": require_name(context, self._key_text)}
+            await context.call(method, method.request_type(**fields, **context.request_fields()))
+            return context.boolean_reply(True)
+
+        return delete
+
+    async def _decode(self, context: RequestContext) -> Any:
+        return await context.decode_body(self._decoder, f"Bad request: {self._title} decoding failed: ")
+
+    async def _write(self, context: RequestContext, method: Method[Any, Any], value: Any) -> Reply:
+        request = method.request_type(**{self._field: value}, **context.request_fields())
+        return context.json_reply(await context.call(method, request))

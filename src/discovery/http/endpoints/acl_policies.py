@@ -2,8 +2,6 @@
 
 from typing import Final
 
-from msgspec.structs import replace
-
 from discovery.acl.identities import TEMPLATES, check_templated_policy, create_synthetic_policy
 from discovery.http.openapi.operation import COMMON, READ, documented
 from discovery.http.request.context import RequestContext, raw_query_reply
@@ -16,15 +14,12 @@ from discovery.model import methods
 from discovery.model.errors import InvalidRequest, RequestFailed
 from discovery.model.naming import always
 from discovery.model.records import Record
+from discovery.model.requests import QueryMeta
 
 from .access import ACL_READ, server_decides
-from .acl import match_id, require_name, requires_acl, unknown_reply
+from .acl import AclObjects, require_name, requires_acl, unknown_reply
 
-_policy_body: Final = Decoder(a.AclPolicy)
-_role_body: Final = Decoder(a.AclRole)
 _variables_body: Final = Decoder(a.TemplateVariables)
-_POLICY_FAILED: Final = "Bad request: Policy decoding failed: "
-_ROLE_FAILED: Final = "Bad request: Role decoding failed: "
 _NAME_SCHEMA: Final = '{"type": "object", "properties": {"name": {"type": "string", "minLength": 1}}, "required": ["name"]}'
 
 # --- Policies ------------------------------------------------------------------------------------------------------
@@ -37,58 +32,20 @@ async def list_policies(context: RequestContext) -> Reply:
     return await context.query_reply(reply.policies or [], reply)
 
 
-@documented("Reads a policy.", subpath="{policy}", params=READ, reply=a.AclPolicy)
-@requires_acl
-async def read_policy(context: RequestContext) -> Reply:
-    policy_id = require_name(context, "policy ID")
-    return await _read_policy(context, a.PolicyReadRequest(policy_id=policy_id, **context.query_options()))
-
-
-@documented("Reads a policy by its name.", subpath="{name}", params=READ, reply=a.AclPolicy)
-@requires_acl
-async def read_policy_by_name(context: RequestContext) -> Reply:
-    name = require_name(context, "policy Name")
-    return await _read_policy(context, a.PolicyReadRequest(policy_name=name, **context.query_options()))
-
-
-async def _read_policy(context: RequestContext, request: a.PolicyReadRequest) -> Reply:
-    reply = await context.call(methods.ACL_POLICY_READ, request)
-    if reply.policy is not None:
-        return await context.query_reply(reply.policy, reply)
+def _unknown_policy_reply(context: RequestContext, meta: QueryMeta) -> Reply:
     if context.api.options.has_newer_api:
-        return raw_query_reply(b"Requested policy does not exist: ACL not found", ERROR_TEXT, reply, status=404)
-    return unknown_reply(reply)
+        return raw_query_reply(b"Requested policy does not exist: ACL not found", ERROR_TEXT, meta, status=404)
+    return unknown_reply(meta)
 
 
-@documented("Creates a policy.", params=COMMON, body=a.AclPolicy, reply=a.AclPolicy)
-@requires_acl
-async def create_policy(context: RequestContext) -> Reply:
-    policy = await context.decode_body(_policy_body, _POLICY_FAILED)
-    if policy.id:
-        raise bad_request("Cannot specify the ID when creating a new policy")
-    return await _write_policy(context, policy)
-
-
-@documented("Replaces a policy.", subpath="{policy}", params=COMMON, body=a.AclPolicy, reply=a.AclPolicy)
-@requires_acl
-async def update_policy(context: RequestContext) -> Reply:
-    require_name(context, "policy ID")
-    policy = await context.decode_body(_policy_body, _POLICY_FAILED)
-    return await _write_policy(context, replace(policy, id=match_id(context, policy.id, "Policy ID")))
-
-
-async def _write_policy(context: RequestContext, policy: a.AclPolicy) -> Reply:
-    request = a.PolicySetRequest(policy=policy, **context.request_fields())
-    return context.json_reply(await context.call(methods.ACL_POLICY_SET, request))
-
-
-@documented("Deletes a policy.", subpath="{policy}", params=COMMON, reply=bool)
-@requires_acl
-async def delete_policy(context: RequestContext) -> Reply:
-    request = a.PolicyDeleteRequest(policy_id=require_name(context, "policy ID"), **context.request_fields())
-    await context.call(methods.ACL_POLICY_DELETE, request)
-    return context.boolean_reply(True)
-
+_policies: Final = AclObjects(a.AclPolicy, "policy", "{policy}")
+read_policy = _policies.reader("Reads a policy.", methods.ACL_POLICY_READ, _unknown_policy_reply)
+read_policy_by_name = _policies.reader(
+    "Reads a policy by its name.", methods.ACL_POLICY_READ, _unknown_policy_reply, by_name=True
+)
+create_policy = _policies.creator("Creates a policy.", methods.ACL_POLICY_SET, "Cannot specify the ID when creating a new policy")
+update_policy = _policies.updater("Replaces a policy.", methods.ACL_POLICY_SET)
+delete_policy = _policies.deleter("Deletes a policy.", methods.ACL_POLICY_DELETE)
 
 # --- Roles ---------------------------------------------------------------------------------------------------------
 
@@ -101,50 +58,12 @@ async def list_roles(context: RequestContext) -> Reply:
     return await context.query_reply(reply.roles or [], reply)
 
 
-@documented("Reads a role.", subpath="{role}", params=READ, reply=a.AclRole)
-@requires_acl
-async def read_role(context: RequestContext) -> Reply:
-    return await _read_role(context, a.RoleReadRequest(role_id=require_name(context, "role ID"), **context.query_options()))
-
-
-@documented("Reads a role by its name.", subpath="{name}", params=READ, reply=a.AclRole)
-@requires_acl
-async def read_role_by_name(context: RequestContext) -> Reply:
-    return await _read_role(context, a.RoleReadRequest(role_name=require_name(context, "role Name"), **context.query_options()))
-
-
-async def _read_role(context: RequestContext, request: a.RoleReadRequest) -> Reply:
-    reply = await context.call(methods.ACL_ROLE_READ, request)
-    return context.not_found_reply(reply, None) if reply.role is None else await context.query_reply(reply.role, reply)
-
-
-@documented("Creates a role.", params=COMMON, body=a.AclRole, reply=a.AclRole)
-@requires_acl
-async def create_role(context: RequestContext) -> Reply:
-    role = await context.decode_body(_role_body, _ROLE_FAILED)
-    return await _write_role(context, replace(role, id=match_id(context, role.id, "Role ID")))
-
-
-@documented("Replaces a role.", subpath="{role}", params=COMMON, body=a.AclRole, reply=a.AclRole)
-@requires_acl
-async def update_role(context: RequestContext) -> Reply:
-    require_name(context, "role ID")
-    role = await context.decode_body(_role_body, _ROLE_FAILED)
-    return await _write_role(context, replace(role, id=match_id(context, role.id, "Role ID")))
-
-
-async def _write_role(context: RequestContext, role: a.AclRole) -> Reply:
-    request = a.RoleSetRequest(role=role, **context.request_fields())
-    return context.json_reply(await context.call(methods.ACL_ROLE_SET, request))
-
-
-@documented("Deletes a role.", subpath="{role}", params=COMMON, reply=bool)
-@requires_acl
-async def delete_role(context: RequestContext) -> Reply:
-    request = a.RoleDeleteRequest(role_id=require_name(context, "role ID"), **context.request_fields())
-    await context.call(methods.ACL_ROLE_DELETE, request)
-    return context.boolean_reply(True)
-
+_roles: Final = AclObjects(a.AclRole, "role", "{role}")
+read_role = _roles.reader("Reads a role.", methods.ACL_ROLE_READ)
+read_role_by_name = _roles.reader("Reads a role by its name.", methods.ACL_ROLE_READ, by_name=True)
+create_role = _roles.creator("Creates a role.", methods.ACL_ROLE_SET)
+update_role = _roles.updater("Replaces a role.", methods.ACL_ROLE_SET)
+delete_role = _roles.deleter("Deletes a role.", methods.ACL_ROLE_DELETE)
 
 # --- Templated policies --------------------------------------------------------------------------------------------
 

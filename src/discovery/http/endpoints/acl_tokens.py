@@ -16,7 +16,7 @@ from discovery.model import methods
 from discovery.model.naming import always, new_list
 
 from .access import server_decides
-from .acl import match_id, require_name, requires_acl, unknown_reply
+from .acl import AclObjects, match_id, require_name, requires_acl, unknown_reply
 
 
 class ExpandedToken(a.AclToken, frozen=True, kw_only=True):
@@ -132,13 +132,7 @@ async def clone(context: RequestContext) -> Reply:
     return context.json_reply(await context.call(methods.ACL_TOKEN_CLONE, request))
 
 
-@documented("Deletes a token.", subpath="{accessor}", params=COMMON, reply=bool)
-@requires_acl
-async def delete(context: RequestContext) -> Reply:
-    request = a.TokenDeleteRequest(token_id=require_name(context, "token ID"), **context.request_fields())
-    await context.call(methods.ACL_TOKEN_DELETE, request)
-    return context.boolean_reply(True)
-
+delete = AclObjects(a.AclToken, "token", "{accessor}").deleter("Deletes a token.", methods.ACL_TOKEN_DELETE)
 
 ROUTES: Final = (
     Route("/v1/acl/token", {"PUT": create}, server_decides),

@@ -83,7 +83,7 @@ async def write(context: RequestContext) -> Reply:
     if context.api.options.filter_unprintable_paths and _CONTROL_CHARACTER.search(key):
         raise InvalidRequest(f"Invalid key {go_quote(key)}: it contains a control character")
     operation, fields = _parse_operation(context) if context.params else ("set", {})
-    body = await context.read_body(context.api.options.kv_max_value_size, _TOO_LARGE)
+    body = await context.read_body(context.api.options.limits.kv_max_value_size, _TOO_LARGE)
     entry = DirEntry(key=key, value=body or None, **fields)
     return await _apply(context, KVSRequest(datacenter=context.datacenter, token=context.token, op=operation, dir_ent=entry))
 

@@ -97,12 +97,12 @@ _operation: Final = Decoder(Operation, CATALOG_RULES)
 )
 async def apply(context: RequestContext) -> Reply:
     options = context.api.options
-    limit = max(options.txn_max_request_size, options.kv_max_value_size)
+    limit = max(options.limits.txn_max_req_len, options.limits.kv_max_value_size)
     decoded = await run_decoder(_decode, await context.read_body(limit, _TOO_LARGE))
     max_operations = MAX_OPERATIONS_NEWER_API if options.has_newer_api else MAX_OPERATIONS
     if len(decoded) > max_operations:
         raise TooLarge(f"Transaction contains too many operations ({len(decoded)} > {max_operations})")
-    operations = [converted for item in decoded if (converted := _convert(item, options.kv_max_value_size)) is not None]
+    operations = [converted for item in decoded if (converted := _convert(item, options.limits.kv_max_value_size)) is not None]
     if any(_is_write(operation) for operation in operations):
         for operation in operations:
             _require_addressable(context, operation)

@@ -285,7 +285,7 @@ class KeyRequests:
             return False
         if options.block_endpoints or (options.allow_write_http_from and request.method != "GET"):
             return False
-        return head.content_length <= (options.kv_max_value_size if request.method == "PUT" else 0)
+        return head.content_length <= (options.limits.kv_max_value_size if request.method == "PUT" else 0)
 
     def _create_format(self, request: HttpRequest, *, raw: bool) -> bytes:
         before = (RAW_TYPE if raw else JSON) + self._common_headers.replace(b"%", b"%%")

@@ -159,7 +159,7 @@ class RequestContext:
         return {"datacenter": self.datacenter, "token": self.token}
 
     def query_options(self) -> dict[str, Any]:
-        """Return the fields of `QueryOptions`."""
+        """Return the fields of `QueryOptions`. Raises `InvalidRequest` for an invalid parameter."""
         if not (self.params or self.api.options.discovery_max_stale or "Cache-Control" in self.request.headers):
             return self.request_fields()
         return self.consistency_options() | blocking_options(self.params) | self.request_fields()
@@ -167,12 +167,12 @@ class RequestContext:
     def consistency_options(self) -> dict[str, Any]:
         """Return the fields of `QueryOptions` that set the consistency mode and the use of the agent's cache."""
         options = self.api.options
-        max_stale = options.discovery_max_stale if self.path.startswith(("/v1/catalog", "/v1/health")) else 0
+        max_stale = round(options.discovery_max_stale * 1e9) if self.path.startswith(_CATALOG_PATHS) else 0
         cache_control = self.request.headers.get("Cache-Control", "")
         return consistency_options(self.params, cache_control, use_cache=options.use_cache, max_stale=max_stale)
 
     def refuse_namespace(self) -> None:
-        """Refuse a request that names a namespace or a partition.
+        """Raise `InvalidRequest` if the request names a namespace or a partition.
 
         The open-source edition has neither, and the reply must not contain data from outside the requested one.
         """
@@ -203,7 +203,7 @@ class RequestContext:
         return self.subpath
 
     def require_addressable(self, *names: str) -> None:
-        """Refuse to create an object under a name with which clients would later reach another object, or none.
+        """Raise `InvalidRequest` for a name of a new object with which clients would later reach another object, or none.
 
         HTTP libraries and browsers remove dot segments from paths, and the arguments of a command cannot contain a NUL.
         """
