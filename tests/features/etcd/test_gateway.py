@@ -13,6 +13,7 @@ import pytest
 from discovery.features.etcd.api.gateway import connection
 from discovery.features.etcd.api.gateway.routing import Gateway
 from discovery.features.etcd.api.options import EtcdOptions
+from discovery.http.connection import base
 from discovery.model.limits import MemoryBudget
 from discovery.transport.grpc.calls import Router
 from tests.cluster.agents import TIMEOUT_SECONDS
@@ -184,7 +185,7 @@ def test_only_allowed_web_pages_may_call(ours, origin, status):
 )
 async def test_silent_client_is_disconnected(monkeypatch, timeout, rest):
     for name in ("IDLE", "HEAD", "BODY"):
-        monkeypatch.setattr(connection, f"{name}_TIMEOUT_SECONDS", 0.05 if name == timeout else 3600)
+        monkeypatch.setattr(base, f"{name}_TIMEOUT_SECONDS", 0.05 if name == timeout else 3600)
     near, far = socket.socketpair()
     reader, writer = await asyncio.open_connection(sock=near)
     writer.write(b"GET /version HTTP/1.1\r\nHost: a\r\n\r\n" + rest)

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from discovery.http.connection import base
 from discovery.http.connection import connection as connection_module
 from discovery.http.connection.parser import ChunkedBody
 from discovery.http.endpoints import kv
@@ -144,7 +145,7 @@ async def test_refused_client_can_finish_its_request(api: ApiHarness) -> None:
 
 @pytest.mark.parametrize("data", [b"G", GET[:-2], LEADER + GET[:20], encode_request("PUT", "/v1/kv/a", b"x") + b"PUT "])
 async def test_head_must_arrive_in_time(api: ApiHarness, monkeypatch: pytest.MonkeyPatch, data: bytes) -> None:
-    monkeypatch.setattr(connection_module, "HEAD_TIMEOUT_SECONDS", 0.1)
+    monkeypatch.setattr(base, "HEAD_TIMEOUT_SECONDS", 0.1)
     client = await api.connect()
     client.send(data)
     statuses = [(await client.receive()).status for _ in range(data.count(b"\r\n\r\n") + 1)]
@@ -153,7 +154,7 @@ async def test_head_must_arrive_in_time(api: ApiHarness, monkeypatch: pytest.Mon
 
 
 async def test_slow_bytes_do_not_extend_the_deadline_for_the_head(api: ApiHarness, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(connection_module, "HEAD_TIMEOUT_SECONDS", 0.1)
+    monkeypatch.setattr(base, "HEAD_TIMEOUT_SECONDS", 0.1)
     client = await api.connect()
     response = asyncio.create_task(client.receive())
     client.send(b"GET /v1/kv/")
@@ -165,7 +166,7 @@ async def test_slow_bytes_do_not_extend_the_deadline_for_the_head(api: ApiHarnes
 
 @pytest.mark.parametrize("size", [10, 400_000])
 async def test_body_must_keep_arriving(api: ApiHarness, monkeypatch: pytest.MonkeyPatch, size: int) -> None:
-    monkeypatch.setattr(connection_module, "BODY_TIMEOUT_SECONDS", 0.1)
+    monkeypatch.setattr(base, "BODY_TIMEOUT_SECONDS", 0.1)
     client = await api.connect()
     client.send(encode_request("PUT", "/v1/txn", b"", {"Content-Length": str(size)}) + b"[")
     assert (await client.receive()).status == 408
@@ -175,8 +176,8 @@ async def test_body_must_keep_arriving(api: ApiHarness, monkeypatch: pytest.Monk
 
 @pytest.mark.parametrize("requests", [0, 1])
 async def test_idle_connection_is_closed(api: ApiHarness, monkeypatch: pytest.MonkeyPatch, requests: int) -> None:
-    monkeypatch.setattr(connection_module, "FIRST_REQUEST_TIMEOUT_SECONDS", 0.1)
-    monkeypatch.setattr(connection_module, "IDLE_TIMEOUT_SECONDS", 0.1)
+    monkeypatch.setattr(base, "FIRST_REQUEST_TIMEOUT_SECONDS", 0.1)
+    monkeypatch.setattr(base, "IDLE_TIMEOUT_SECONDS", 0.1)
     client = await api.connect()
     for _ in range(requests):
         assert (await client.request("GET", "/v1/status/leader")).status == 200
@@ -254,7 +255,7 @@ async def test_client_that_does_not_read_is_disconnected(
 ) -> None:
     api.delegate.archive = bytes(64 << 20)
     monkeypatch.setattr(kv, "raw_query_reply", lambda *_args, **_options: Reply(parts=(api.delegate.archive,)))
-    monkeypatch.setattr(connection_module, "WRITE_TIMEOUT_SECONDS", 0.1)
+    monkeypatch.setattr(base, "WRITE_TIMEOUT_SECONDS", 0.1)
     caplog.set_level(logging.INFO)
     client = await api.connect()
     client.send(encode_request("GET", path))

@@ -1,10 +1,9 @@
 """HTTP connection: receives requests, and answers them from the cache, with a handler, or with the help of aiohttp.
 
-All requests pass through this module, which enforces the limits and deadlines and refuses malformed requests. It processes one
-request at a time; what arrives meanwhile is buffered. There are four ways to a response:
+All requests pass through this module, which enforces the limits and the deadlines of `base.py`, and refuses malformed requests.
+It processes one request at a time; what arrives meanwhile is buffered. There are three ways to a response:
 
-- The fast path sends cached responses to repeated queries (`fastpath/cached_queries.py`).
-- The short path reads and writes single keys (`key_requests.py`).
+- The fast path sends cached responses to repeated queries, and reads and writes single keys (`fastpath/`).
 - All other requests are passed to the handlers as soon as they are complete.
 - Requests with a long body, and those whose route says that it streams, are handed to aiohttp (`aiohttp_bridge.py`), which can
   receive bodies and send responses in parts.
@@ -16,11 +15,10 @@ know its private state to use a connection alternately with it.
 import asyncio
 import logging
 import re
-import socket
 from collections.abc import Awaitable, Callable, Iterable
 from http import HTTPStatus
 from time import perf_counter
-from typing import TYPE_CHECKING, Final, TypeAlias, cast
+from typing import TYPE_CHECKING, Final, TypeAlias
 
 import msgspec
 
@@ -33,12 +31,13 @@ from discovery.http.response.errors import text_reply
 from discovery.http.response.reply import date_header, encode_response
 from discovery.model.limits import ClientQuota, MemoryBudget
 from discovery.model.rate_limit import ClientRateLimit
-from discovery.tasks import BackgroundTasks, Pauses, client_address, start_task
+from discovery.tasks import BackgroundTasks, client_address, start_task
 from discovery.telemetry import Counter, fields
 from discovery.telemetry.delays import SLOW_SECONDS
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
 from .aiohttp_bridge import AiohttpBridge, LazyServer, encode_part, encode_start
+from .base import IDLE_TIMEOUT_SECONDS, BaseConnection
 from .parser import ChunkedBody, MalformedRequest, RequestParser, SizedBody
 
 if TYPE_CHECKING:
@@ -48,25 +47,12 @@ if TYPE_CHECKING:
 _log = logging.getLogger(__name__)
 _limited_log = RateLimitedLog(_log)
 
-HEAD_TIMEOUT_SECONDS: Final = 10.0
-"""Time in which the head of a request must arrive, from its first byte."""
-BODY_TIMEOUT_SECONDS: Final = 60.0
-"""Time after which a connection is closed if no more data of an incomplete body arrives."""
-FIRST_REQUEST_TIMEOUT_SECONDS: Final = 60.0
-"""Time in which a client must begin to send its first request."""
-IDLE_TIMEOUT_SECONDS: Final = 3630.0
-"""Time after which a connection without further requests is closed. It is longer than that of usual proxies."""
-WRITE_TIMEOUT_SECONDS: Final = 60.0
-"""Time after which a connection is closed if its client reads nothing of a response."""
-REFUSAL_TIMEOUT_SECONDS: Final = 5.0
-"""Time that a refused client has to send its request, and then to read the response and to disconnect."""
 _MAX_REFUSED: Final = 100
 """Connections of one address above its limit that wait for their 429. Further ones are closed at once."""
 _MAX_BUFFERED_BYTES: Final = 64 * 1024
 """Maximum size of the data that is buffered during a request, and of a body that is completed before its request is processed."""
 _MAX_BATCH_BYTES: Final = 16 * 1024
 """Size of the requests that are answered at once. Other callbacks run before the following ones."""
-_WRITE_BYTES: Final = 1 << 20
 _END_OF_HEAD: Final = b"\r\n\r\n"
 _CARRIAGE_RETURN: Final = 0x0D
 _EMPTY_LINES: Final = re.compile(rb"(?:\r\n)+")
@@ -141,69 +127,26 @@ class ConnectionFactory:
             connection.close()
 
 
-class Connection(asyncio.Protocol):
+class Connection(BaseConnection):
     """Connection of one client."""
 
     __slots__ = (
-        "_accepts_requests",
-        "_aiohttp",
-        "_aiohttp_busy",
-        "_arrival_timer",
-        "_blocking_query",
-        "_body",
-        "_body_bytes",
-        "_body_paused",
-        "_counted_bytes",
-        "_drain_waiter",
-        "_fast_path",
-        "_idle_timer",
-        "_idle_until",
-        "_is_admitted",
-        "_is_answered",
-        "_loop",
-        "_quota",
-        "_reading_paused",
-        "_refreshing_for",
-        "_remote",
-        "_request",
-        "_response_started",
-        "_shared",
-        "_task",
-        "_transport",
-        "_unread",
-        "_write_timer",
-        "_writing_paused",
-    )
-
-    _transport: asyncio.Transport
+        "_aiohttp", "_aiohttp_busy", "_blocking_query", "_body", "_body_bytes", "_body_paused", "_fast_path", "_is_admitted",
+        "_is_answered", "_quota", "_refreshing_for", "_request", "_response_started", "_shared", "_task",
+    )  # fmt: skip
 
     def __init__(self, shared: ConnectionFactory) -> None:
+        super().__init__(shared.limits.budget)
         self._shared = shared
         self._fast_path = shared.fast_path
-        self._loop = asyncio.get_running_loop()
-        self._remote = ""
         self._is_admitted = True
         """Whether the connection is within the limit for its client."""
         self._quota: ClientQuota | None = None
         """Quota in which the connection is counted."""
-        self._accepts_requests = True
-        """False after a refusal. What the client still sends is discarded."""
-        self._idle_until = self._loop.time() + FIRST_REQUEST_TIMEOUT_SECONDS
-        self._idle_timer: asyncio.TimerHandle | None = None
-        self._arrival_timer: asyncio.TimerHandle | None = None
-        """Deadline for the rest of an incomplete request."""
-
-        self._unread = b""
-        """Received data that was not processed yet."""
         self._body_bytes = 0
         """Received size of the body of the request in progress, unless it was short and arrived at once."""
-        self._counted_bytes = 0
-        self._reading_paused = False
         self._body_paused = False
         """Whether aiohttp cannot take more of the body."""
-        self._writing_paused = False
-        self._write_timer: asyncio.TimerHandle | None = None
-        self._drain_waiter: asyncio.Future[None] | None = None
 
         self._request: HttpRequest | None = None
         """Request in progress."""
@@ -221,64 +164,44 @@ class Connection(asyncio.Protocol):
         self._aiohttp_busy = False
         """Whether aiohttp processes the request in progress."""
 
-    @property
-    def remote(self) -> str:
-        return self._remote
-
     # --- Opening and closing -----------------------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # uvloop's transports implement the interface, but do not inherit from the class.
-        self._transport = cast(asyncio.Transport, transport)
+        super().connection_made(transport)
         self._shared.connections.add(self)
-        peer = transport.get_extra_info("peername")
-        if isinstance(peer, tuple):
-            self._remote = str(peer[0])
-            transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        elif isinstance(transport.get_extra_info("sockname"), tuple):
+        if not self.remote and isinstance(transport.get_extra_info("sockname"), tuple):
             # A TCP connection that was reset has no address. Its requests would get the rights of a socket file's client.
             self._is_admitted = self._accepts_requests = False
             self._transport.abort()
             return
         limits = self._shared.limits
-        if limits.quota.acquire(self._remote):
+        if limits.quota.acquire(self.remote):
             self._quota = limits.quota
-            self._idle_timer = self._loop.call_at(self._idle_until, self._on_idle_timeout)
             return
         limits.exceeded.inc()
         self._is_admitted = self._accepts_requests = False
-        if limits.refused.acquire(self._remote):
+        if limits.refused.acquire(self.remote):
             self._quota = limits.refused
-            self._arrival_timer = self._loop.call_later(REFUSAL_TIMEOUT_SECONDS, self.close)
+            self._await_disconnection()
         else:
             self._transport.abort()
 
     def connection_lost(self, exc: BaseException | None) -> None:
         self._shared.connections.discard(self)
         if self._quota is not None:
-            self._quota.release(self._remote)
-        for timer in (self._idle_timer, self._arrival_timer, self._write_timer):
-            if timer is not None:
-                timer.cancel()
-        self._accepts_requests = False
-        self._unread = b""
-        self._release_body()
+            self._quota.release(self.remote)
+        super().connection_lost(exc)
         if self._blocking_query is not None:
             self._blocking_query.end()
             self._blocking_query = None
         if (subscribers := self._take_subscribers()) is not None:
             subscribers.refresh()
-        if self._drain_waiter is not None and not self._drain_waiter.done():
-            self._drain_waiter.set_exception(ConnectionResetError("the client has disconnected"))
         self._release_aiohttp()
         if self._task is not None and self._request is not None and self._request.method in _SAFE_METHODS:
             self._task.cancel()
         self.hand_over_task()
         # A cancelled task refers to its frames, and thereby to this connection. Together they would remain in memory.
         self._task = None
-
-    def close(self) -> None:
-        self._transport.close()
 
     def close_if_idle(self) -> None:
         if self._request is None or self._blocking_query is not None:
@@ -289,38 +212,35 @@ class Connection(asyncio.Protocol):
         if self._task is not None and not self._task.done():
             self._shared.tasks.add(self._task)
 
-    def _on_idle_timeout(self) -> None:
-        if self._request is not None:
-            self._idle_until = self._loop.time() + IDLE_TIMEOUT_SECONDS
-        if self._loop.time() < self._idle_until:
-            self._idle_timer = self._loop.call_at(self._idle_until, self._on_idle_timeout)
-        else:
+    def _on_deadline(self) -> None:
+        is_incomplete = self._body is not None or (self._request is None and bool(self._unread))
+        if self._accepts_requests and is_incomplete:
+            if self._reading_paused:
+                self._await_body()
+            else:
+                self._refuse_malformed(MalformedRequest("the rest of the request did not arrive in time", 408))
+        elif self._request is None:
             self.close()
+        else:
+            self._await_request()
 
     def _refuse(self, status: int, text: str) -> None:
-        """Send an error response and end the connection.
-
-        The rest of the request is received and discarded. If the connection were closed with unread data, it would be reset, and
-        the client would not receive the response.
-        """
+        """Send an error response and end the connection."""
         self._accepts_requests = False
         self._request = None
         self._unread = b""
         self._release_body()
-        self._stop_arrival_timer()
         self._release_aiohttp()
         if self._response_started:
             self.close()
             return
         status_line, rest = encode_response(text_reply(status, text), b"", b"Connection: close\r\n", compress=False)
         self.write(status_line + date_header() + rest)
-        if self._transport.can_write_eof():
-            self._transport.write_eof()
-        self._arrival_timer = self._loop.call_later(REFUSAL_TIMEOUT_SECONDS, self.close)
+        self._close_after_request()
 
     def abort(self, reason: str) -> None:
         """End the connection because all requests together need too much memory."""
-        _limited_log.warning("closing HTTP connection", client=self._remote, reason=reason)
+        _limited_log.warning("closing HTTP connection", client=self.remote, reason=reason)
         if self._body is not None and self._request is not None and not self._request.streams_body:
             self._refuse(429, f"Too many large requests, try again later: {reason}")
             self._control_reading()
@@ -329,17 +249,12 @@ class Connection(asyncio.Protocol):
             self._accepts_requests = False
             self._transport.abort()
 
-    def _count_memory(self) -> None:
-        """Report the size of the body and the buffered data to the budget, which may abort this connection."""
-        self._counted_bytes = self._body_bytes + len(self._unread) if self._accepts_requests else 0
-        self._shared.limits.budget.update(self, self._counted_bytes)
-
     def _release_body(self) -> None:
         self._body_bytes = 0
-        self._count_memory()
+        self._count_memory(len(self._unread) if self._accepts_requests else 0)
 
     def _refuse_malformed(self, error: MalformedRequest) -> None:
-        _log.info("invalid HTTP request", extra=fields(client=self._remote, error=error))
+        _log.info("invalid HTTP request", extra=fields(client=self.remote, error=error))
         self._refuse(error.status, f"{error.status} {HTTPStatus(error.status).phrase}: {error}")
 
     # --- Receiving ---------------------------------------------------------------------------------------------------
@@ -349,13 +264,13 @@ class Connection(asyncio.Protocol):
             if not self._is_admitted and not self._response_started:
                 self._refuse(
                     429,
-                    f"Too many connections from {self._remote}: {self._shared.limits.quota.client_limit} are open, which is the "
+                    f"Too many connections from {self.remote}: {self._shared.limits.quota.client_limit} are open, which is the "
                     "limit. Use fewer connections, or raise limits.http_max_conns_per_client on this agent.",
                 )
             return
         if self._unread:
             data = self._unread + data
-        elif self._request is None and not self._writing_paused:
+        elif self._request is None and self.is_writable:
             key_requests = self._shared.key_requests
             if data.startswith(b"GET "):
                 fast_path = self._fast_path
@@ -382,7 +297,7 @@ class Connection(asyncio.Protocol):
                     position += consumed
                     self._loop.call_soon(self._process_unread)
                     break
-            elif self._request is None and not self._writing_paused:
+            elif self._request is None and self.is_writable:
                 if position > _MAX_BATCH_BYTES:
                     self._loop.call_soon(self._process_unread)
                     break
@@ -397,7 +312,7 @@ class Connection(asyncio.Protocol):
         if self._unread or self._reading_paused:
             self._control_reading()
         if self._unread or self._body_bytes or self._counted_bytes:
-            self._count_memory()
+            self._count_memory(self._body_bytes + len(self._unread) if self._accepts_requests else 0)
 
     def _process_unread(self) -> None:
         """Continue with the buffered data, after a pause for other connections."""
@@ -406,14 +321,8 @@ class Connection(asyncio.Protocol):
 
     def _control_reading(self) -> None:
         """Pause reading while aiohttp cannot take more of the body, or too much data waits for the end of a request."""
-        is_busy = self._request is not None or self._writing_paused
-        pause = self._body_paused or (is_busy and len(self._unread) > _MAX_BUFFERED_BYTES)
-        if pause != self._reading_paused and not self._transport.is_closing():
-            self._reading_paused = pause
-            if pause:
-                self._transport.pause_reading()
-            else:
-                self._transport.resume_reading()
+        is_busy = self._request is not None or not self.is_writable
+        self._pause_reading(self._body_paused or (is_busy and len(self._unread) > _MAX_BUFFERED_BYTES))
 
     def _receive_request(self, data: bytes, position: int) -> int:
         """Start the request at `position`. Return its size, without an incomplete body, or 0 if the head is incomplete."""
@@ -422,9 +331,9 @@ class Connection(asyncio.Protocol):
         head_end = data.find(_END_OF_HEAD, position)
         try:
             if head_end < 0:
-                self._await_head(data, position)
+                self._await_head(data[position:])
                 return 0
-            request = self._shared.parser.parse(data[position:head_end], self._remote)
+            request = self._shared.parser.parse(data[position:head_end], self.remote)
         except MalformedRequest as error:
             self._refuse_malformed(error)
             return 0
@@ -433,24 +342,17 @@ class Connection(asyncio.Protocol):
         start = head_end + len(_END_OF_HEAD)
         end = start + head.content_length
         if head.is_chunked or end > len(data):
-            self._start_arrival_timer(BODY_TIMEOUT_SECONDS)
+            self._await_body()
             self._body = ChunkedBody() if head.is_chunked else SizedBody(head.content_length)
             if head.expects_continue or head.content_length > _MAX_BUFFERED_BYTES:
                 self._pass_to_aiohttp(request)
             return start - position
-        self._stop_arrival_timer()
         request.body = data[start:end]
         if end - start > _MAX_BUFFERED_BYTES:
             self._body_bytes = end - start
         if request.method != "GET" or not self._maybe_serve_cached(request, data if end - position == len(data) else None):
             self.read(request)
         return end - position
-
-    def _await_head(self, data: bytes, position: int) -> None:
-        """Limit the time and the size of an incomplete head. Raises `MalformedRequest`."""
-        self._shared.parser.check_start(data[position:])
-        if self._arrival_timer is None:
-            self._start_arrival_timer(HEAD_TIMEOUT_SECONDS)
 
     def _receive_body(self, request: HttpRequest, body: SizedBody | ChunkedBody, data: bytes) -> int:
         """Complete the body of `request`, or pass it to aiohttp if it is long. Return the number of bytes that belong to it."""
@@ -463,9 +365,8 @@ class Connection(asyncio.Protocol):
             self._body_bytes += len(part)
         if body.is_complete:
             self._body = None
-            self._stop_arrival_timer()
         else:
-            self._start_arrival_timer(BODY_TIMEOUT_SECONDS)
+            self._await_body()
         if self._aiohttp is not None and self._aiohttp_busy:
             self._aiohttp.feed(encode_part(request, part, is_last=body.is_complete))
             if self._is_answered and body.is_complete:
@@ -477,21 +378,6 @@ class Connection(asyncio.Protocol):
         elif len(request.body) > _MAX_BUFFERED_BYTES:
             self._pass_to_aiohttp(request)
         return consumed
-
-    def _start_arrival_timer(self, seconds: float) -> None:
-        self._stop_arrival_timer()
-        self._arrival_timer = self._loop.call_later(seconds, self._on_arrival_timeout)
-
-    def _stop_arrival_timer(self) -> None:
-        if self._arrival_timer is not None:
-            self._arrival_timer.cancel()
-            self._arrival_timer = None
-
-    def _on_arrival_timeout(self) -> None:
-        if self._reading_paused:
-            self._start_arrival_timer(BODY_TIMEOUT_SECONDS)
-        else:
-            self._refuse_malformed(MalformedRequest("the rest of the request did not arrive in time", 408))
 
     # --- Requests ----------------------------------------------------------------------------------------------------
 
@@ -517,7 +403,7 @@ class Connection(asyncio.Protocol):
 
     async def _respond(self, request: HttpRequest, pending: EncodedResponse | Awaitable[Response] | None) -> bool:
         """Wait for the response to `request`, and send it. Return whether the connection remains open."""
-        client_address.set(self._remote)
+        client_address.set(self.remote)
         try:
             assert pending is not None, "aiohttp processes the request already"
             response = pending if isinstance(pending, EncodedResponse) else await pending
@@ -526,13 +412,13 @@ class Connection(asyncio.Protocol):
             else:
                 self._send(request, response)
                 if response.parts:
-                    await self._write_parts(response.parts)
+                    await self.write_parts(response.parts)
         except BaseException as error:
             if self._request is request:
                 self.close()
             if not isinstance(error, ConnectionError):
                 raise
-            _log.debug("client closed the connection", extra=fields(client=self._remote, error=error))
+            _log.debug("client closed the connection", extra=fields(client=self.remote, error=error))
             return False
         finally:
             if self._refreshing_for is not None and (subscribers := self._take_subscribers()) is not None:
@@ -567,7 +453,8 @@ class Connection(asyncio.Protocol):
         """Continue with the next request."""
         self._request = None
         self._response_started = self._is_answered = self._aiohttp_busy = False
-        self._idle_until = self._loop.time() + IDLE_TIMEOUT_SECONDS
+        if self._accepts_requests:
+            self._await_request()
         if self._body_bytes:
             self._release_body()
         if self._shared.is_stopping:
@@ -580,7 +467,7 @@ class Connection(asyncio.Protocol):
     def _pass_to_aiohttp(self, request: HttpRequest) -> None:
         if self._aiohttp is None:
             self._aiohttp = AiohttpBridge(self._shared.aiohttp, self, self._transport)
-            if self._writing_paused:
+            if not self.is_writable:
                 self._aiohttp.pause_writing()
         self._aiohttp_busy = True
         self._aiohttp.feed(encode_start(request, has_complete_body=self._body is None))
@@ -657,7 +544,7 @@ class Connection(asyncio.Protocol):
             raise
         finally:
             if (seconds := perf_counter() - started) > SLOW_SECONDS:
-                self._shared.log.slow("GET", request.target, self._remote, "read", seconds, seconds)
+                self._shared.log.slow("GET", request.target, self.remote, "read", seconds, seconds)
         cached = self._fast_path.cache.get(cache_key) if confirmed and self._fast_path.is_current(request) else None
         response = None if cached is None else self._fast_path.encode(cached)
         if cached is not None and response is not None:
@@ -672,7 +559,7 @@ class Connection(asyncio.Protocol):
             target = (
                 self._request.target if self._request else unparsed.removeprefix(b"GET ").partition(b" ")[0].decode("latin-1")
             )
-            log.finished("GET", target, self._remote, read_status(response))
+            log.finished("GET", target, self.remote, read_status(response))
         self._blocking_query = None
         self._fast_path.count_hit(cached)
         self.send_response(response)
@@ -693,52 +580,15 @@ class Connection(asyncio.Protocol):
 
     def write(self, data: bytes | memoryview) -> None:
         self._response_started = True
-        if not self._transport.is_closing():
-            self._transport.write(data)
-
-    async def _write_parts(self, parts: Iterable[bytes]) -> None:
-        """Write a long body as fast as the client reads it, with pauses for other requests."""
-        pauses = Pauses()
-        for data in parts:
-            part = memoryview(data)
-            for start in range(0, len(part), _WRITE_BYTES):
-                if self._writing_paused:
-                    await self._wait_until_writable()
-                self.write(part[start : start + _WRITE_BYTES])
-                await pauses.pause_if_due()
-            await pauses.pause_if_due()
-
-    async def _wait_until_writable(self) -> None:
-        """Wait until the client has read enough. Raises `ConnectionResetError` if it disconnects."""
-        self._drain_waiter = self._loop.create_future()
-        try:
-            await self._drain_waiter
-        finally:
-            # The error refers to the frames that use the connection, and thereby to the response. With a reference back to the
-            # error, all of them would remain in memory until the next collection of old objects.
-            self._drain_waiter = None
-
-    def _check_write_progress(self, previous_bytes: int | None) -> None:
-        """Abort the connection if the client has read nothing since `previous_bytes` were unsent. None: the first check."""
-        unsent_bytes = self._transport.get_write_buffer_size()
-        if unsent_bytes == previous_bytes:
-            _log.info("closing HTTP connection, the client does not read its response", extra=fields(client=self._remote))
-            self._transport.abort()
-        else:
-            self._write_timer = self._loop.call_later(WRITE_TIMEOUT_SECONDS, self._check_write_progress, unsent_bytes)
+        super().write(data)
 
     def pause_writing(self) -> None:
-        self._writing_paused = True
-        self._check_write_progress(None)
+        super().pause_writing()
         if self._aiohttp is not None:
             self._aiohttp.pause_writing()
 
     def resume_writing(self) -> None:
-        self._writing_paused = False
-        if self._write_timer is not None:
-            self._write_timer.cancel()
-        if self._drain_waiter is not None and not self._drain_waiter.done():
-            self._drain_waiter.set_result(None)
+        super().resume_writing()
         if self._aiohttp is not None:
             self._aiohttp.resume_writing()
         if self._request is None:
@@ -766,11 +616,11 @@ class ThrottledConnection(Connection):
     def _receive_request(self, data: bytes, position: int) -> int:
         if self._is_waiting:
             return 0
-        if self._remote and not self._has_reservation:
-            wait = self._rate_limit.reserve(self._remote, self._loop.time())
+        if self.remote and not self._has_reservation:
+            wait = self._rate_limit.reserve(self.remote, self._loop.time())
             if wait is None:
                 self._refuse(
-                    429, f"Too many requests from {self._remote}: limits.client_request_rate is {self._rate_limit.rate:g}"
+                    429, f"Too many requests from {self.remote}: limits.client_request_rate is {self._rate_limit.rate:g}"
                 )
                 return 0
             self._has_reservation = True
@@ -783,10 +633,9 @@ class ThrottledConnection(Connection):
         return size
 
     def _control_reading(self) -> None:
-        if self._is_waiting and not self._reading_paused and not self._transport.is_closing():
-            self._reading_paused = True
-            self._transport.pause_reading()
-        elif not self._is_waiting:
+        if self._is_waiting:
+            self._pause_reading(True)
+        else:
             super()._control_reading()
 
     def _continue(self) -> None:

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from typing import Final, Protocol
 
 from discovery.tasks import Pauses
@@ -26,7 +26,7 @@ class Responder(Protocol):
     def start_response(self, status: int, size: int | None) -> None: ...
     def write_chunk(self, data: bytes) -> None: ...
     async def write_long_chunk(self, parts: deque[bytes]) -> None: ...
-    async def write_parts(self, parts: deque[bytes]) -> None: ...
+    async def write_parts(self, parts: Iterable[bytes]) -> None: ...
     def end_response(self) -> None: ...
     def run(self, work: Callable[[], Awaitable[None]]) -> None: ...
     def continue_soon(self) -> None: ...
@@ -86,7 +86,7 @@ class JsonCall(Call):
     async def _reply_in_steps(self, message: bytes) -> None:
         parts = await self._encode_in_steps(message)
         self._connection.start_response(200, sum(map(len, parts)))
-        await self._connection.write_parts(parts)
+        await self._connection.write_parts(parts.popleft() for _ in range(len(parts)))
         self._connection.end_response()
 
     async def _encode_in_steps(self, message: bytes) -> deque[bytes]:

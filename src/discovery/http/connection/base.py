@@ -1,0 +1,207 @@
+"""What all HTTP/1 connections share: deadlines, flow control in both directions, and the way they close."""
+
+import asyncio
+import logging
+import math
+import socket
+from abc import ABC, abstractmethod
+from collections.abc import Iterable
+from typing import Final, cast
+
+from discovery.model.limits import MemoryBudget
+from discovery.tasks import Pauses
+from discovery.telemetry import fields
+
+from .parser import RequestParser
+
+_log = logging.getLogger(__name__)
+
+HEAD_TIMEOUT_SECONDS: Final = 10.0
+"""Time in which the head of a request must arrive, from its first byte."""
+BODY_TIMEOUT_SECONDS: Final = 60.0
+"""Time after which a connection is closed if no more data of an incomplete body arrives."""
+FIRST_REQUEST_TIMEOUT_SECONDS: Final = 60.0
+"""Time in which a client must begin to send its first request."""
+IDLE_TIMEOUT_SECONDS: Final = 3630.0
+"""Time after which a connection without further requests is closed. It is longer than that of usual proxies."""
+WRITE_TIMEOUT_SECONDS: Final = 60.0
+"""Time after which a connection is closed if its client reads nothing of a response."""
+REFUSAL_TIMEOUT_SECONDS: Final = 5.0
+"""Time that a refused client has to send its request, and then to read the response and to disconnect."""
+_WRITE_BYTES: Final = 1 << 20
+
+
+class BaseConnection(asyncio.Protocol, ABC):
+    """Connection of one client, with one request at a time. A subclass parses `_unread`, and responds.
+
+    There is one deadline at a time. The subclass says what it waits for with `_await_head`, `_await_body` and `_await_request`.
+    """
+
+    __slots__ = (
+        "_accepts_requests", "_budget", "_counted_bytes", "_deadline", "_drain_waiter", "_loop", "_reading_paused", "_timer",
+        "_timer_due", "_transport", "_unread", "_write_timer", "is_writable", "remote",
+    )  # fmt: skip
+
+    _transport: asyncio.Transport
+
+    def __init__(self, budget: MemoryBudget) -> None:
+        self.remote = ""
+        """IP address of the client. Empty for a socket file."""
+        self.is_writable = True
+        """Whether the client has read enough of what was written."""
+        self._loop = asyncio.get_running_loop()
+        self._budget = budget
+        self._counted_bytes = 0
+        self._accepts_requests = True
+        """False after the last response. What the client still sends is discarded."""
+        self._unread = b""
+        """Received data that was not processed yet."""
+        self._reading_paused = False
+        self._deadline = self._timer_due = math.inf
+        self._timer: asyncio.TimerHandle | None = None
+        self._write_timer: asyncio.TimerHandle | None = None
+        self._drain_waiter: asyncio.Future[None] | None = None
+
+    # --- Opening and closing -----------------------------------------------------------------------------------------
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        # uvloop's transports implement the interface, but do not inherit from the class.
+        self._transport = cast(asyncio.Transport, transport)
+        if isinstance(peer := transport.get_extra_info("peername"), tuple):
+            self.remote = str(peer[0])
+            # Nothing else would end the quiet watch of a host that has disappeared.
+            transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        self._set_deadline(FIRST_REQUEST_TIMEOUT_SECONDS)
+
+    def connection_lost(self, exc: BaseException | None) -> None:
+        self._accepts_requests = False
+        self._unread = b""
+        self._count_memory(0)
+        # No timer is started later, because no deadline is earlier than this.
+        self._timer_due = -math.inf
+        for timer in (self._timer, self._write_timer):
+            if timer is not None:
+                timer.cancel()
+        if self._drain_waiter is not None and not self._drain_waiter.done():
+            self._drain_waiter.set_exception(ConnectionResetError("the client has disconnected"))
+
+    @abstractmethod
+    def abort(self, reason: str) -> None:
+        """End the connection because all connections together need too much memory."""
+
+    def close(self) -> None:
+        """Close the connection when the client has read what was written."""
+        if self._transport.is_closing():
+            return
+        if self.is_writable and self._transport.get_write_buffer_size():
+            self._check_write_progress(None)  # The transport would wait forever for a client that does not read.
+        self._transport.close()
+
+    def _close_after_request(self) -> None:
+        """Discard the rest of the request, and then close.
+
+        If the connection were closed with unread data, it would be reset, and the client would not receive the response.
+        """
+        self._accepts_requests = False
+        self._unread = b""
+        self._pause_reading(False)
+        if not self._transport.is_closing() and self._transport.can_write_eof():
+            self._transport.write_eof()
+        self._await_disconnection()
+
+    # --- Deadlines ---------------------------------------------------------------------------------------------------
+
+    def _await_request(self) -> None:
+        self._set_deadline(IDLE_TIMEOUT_SECONDS)
+
+    def _await_head(self, start: bytes) -> None:
+        """Limit the time and the size of a head that begins with `start`. Raises `MalformedRequest`."""
+        RequestParser.check_start(start)
+        self._set_deadline(min(HEAD_TIMEOUT_SECONDS, self._deadline - self._loop.time()))
+
+    def _await_body(self) -> None:
+        self._set_deadline(BODY_TIMEOUT_SECONDS)
+
+    def _await_disconnection(self) -> None:
+        self._set_deadline(REFUSAL_TIMEOUT_SECONDS)
+
+    def _set_deadline(self, seconds: float) -> None:
+        """Call `_on_deadline` in `seconds`. To be cheap, a later deadline does not replace the timer."""
+        self._deadline = deadline = self._loop.time() + seconds
+        if deadline < self._timer_due:
+            if self._timer is not None:
+                self._timer.cancel()
+            self._timer_due = deadline
+            self._timer = self._loop.call_later(seconds, self._check_deadline)
+
+    def _check_deadline(self) -> None:
+        self._timer_due = math.inf
+        if (remaining := self._deadline - self._loop.time()) > 0:
+            self._set_deadline(remaining)
+        else:
+            self._on_deadline()
+
+    @abstractmethod
+    def _on_deadline(self) -> None:
+        """Refuse the request, close the connection, or set another deadline."""
+
+    # --- Flow control ------------------------------------------------------------------------------------------------
+
+    def _count_memory(self, size: int) -> None:
+        """Report `size` bytes of buffers to the budget, which may abort this connection."""
+        self._counted_bytes = size
+        self._budget.update(self, size)
+
+    def _pause_reading(self, pause: bool) -> None:
+        if pause != self._reading_paused and not self._transport.is_closing():
+            self._reading_paused = pause
+            if pause:
+                self._transport.pause_reading()
+            else:
+                self._transport.resume_reading()
+
+    def write(self, data: bytes | memoryview) -> None:
+        if not self._transport.is_closing():
+            self._transport.write(data)
+
+    async def write_parts(self, parts: Iterable[bytes]) -> None:
+        """Write a long body as fast as the client reads it, with pauses for other requests. Raises `ConnectionResetError`."""
+        pauses = Pauses()
+        for data in parts:
+            part = memoryview(data)
+            for start in range(0, len(part), _WRITE_BYTES):
+                if not self.is_writable:
+                    await self._wait_until_writable()
+                self.write(part[start : start + _WRITE_BYTES])
+                await pauses.pause_if_due()
+            await pauses.pause_if_due()
+
+    async def _wait_until_writable(self) -> None:
+        """Wait until the client has read enough. Raises `ConnectionResetError` if it disconnects."""
+        self._drain_waiter = self._loop.create_future()
+        try:
+            await self._drain_waiter
+        finally:
+            # The error refers to the frames that use the connection, and thereby to the response. With a reference back to the
+            # error, all of them would remain in memory until the next collection of old objects.
+            self._drain_waiter = None
+
+    def _check_write_progress(self, previous_bytes: int | None) -> None:
+        """Abort the connection if the client has read nothing since `previous_bytes` were unsent. None: the first check."""
+        unsent_bytes = self._transport.get_write_buffer_size()
+        if unsent_bytes == previous_bytes:
+            _log.info("closing HTTP connection, the client does not read its response", extra=fields(client=self.remote))
+            self._transport.abort()
+        else:
+            self._write_timer = self._loop.call_later(WRITE_TIMEOUT_SECONDS, self._check_write_progress, unsent_bytes)
+
+    def pause_writing(self) -> None:
+        self.is_writable = False
+        self._check_write_progress(None)
+
+    def resume_writing(self) -> None:
+        self.is_writable = True
+        if self._write_timer is not None and not self._transport.is_closing():
+            self._write_timer.cancel()
+        if self._drain_waiter is not None and not self._drain_waiter.done():
+            self._drain_waiter.set_result(None)
