@@ -46,6 +46,12 @@ APP_WRITE = Rule(KEY, "app/", Access.WRITE, Match.PREFIX)
         ('key_prefix "app/" { policy = "deny" policy = "write" }', {APP_WRITE}),
         ('service_match "*-db" { policy = "read" }', {Rule(SERVICE, "*-db", Access.READ, Match.PATTERN)}),
         ("{}", set()),
+        # Stored policies keep their meaning where it differs from that in a configuration file.
+        ('key "${a\\/" { policy = "read" }', {Rule(KEY, "${a/", Access.READ)}),
+        ('node\u00a010.0.0.1 = { policy = "read" }', {Rule(NODE, "10.0.0.1", Access.READ)}),
+        ('key_prefix = [{} {"app/" { policy = "write" }}]', {APP_WRITE}),
+        ('key "\\x41" { policy = "read" }', None),
+        ('/**/ { operator = "read" }', None),
     ],
 )
 def test_valid_policy_is_read(text: str, expected: set[Rule] | None) -> None:

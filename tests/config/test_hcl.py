@@ -7,25 +7,26 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from discovery.config import hcl
-from discovery.config.tree import Array, ConfigError, Entry, Scalar, Table, to_python
+from discovery.config.read import parse_hcl
+from discovery.config.tree import ConfigError, to_python
+from discovery.model.hcl import Array, Entry, Scalar, Table
 
 
 def parse_value(text: str) -> object:
-    return to_python(hcl.parse("f", text))
+    return to_python(parse_hcl("f", text))
 
 
 def parse_or_error(text: str) -> Table | str:
     """Return the parsed table or the error message."""
     try:
-        return hcl.parse("f", text)
+        return parse_hcl("f", text)
     except ConfigError as error:
         return str(error)
 
 
 def read_error(text: str) -> str:
     with pytest.raises(ConfigError) as caught:
-        hcl.parse("f", text)
+        parse_hcl("f", text)
     return str(caught.value)
 
 
@@ -129,7 +130,7 @@ def test_parsing_continues_after_a_heredoc() -> None:
 
 def test_hcl_nodes_have_correct_offsets() -> None:
     text = '# é\na = "x"\nb {\n  c = [1,\n 2]\n}\n'
-    root = hcl.parse("f", text)
+    root = parse_hcl("f", text)
     a, b = root.entries
     assert (a.key, text[a.offset], text[a.node.offset]) == ("a", "a", '"')
     assert isinstance(b.node, Table)
@@ -309,4 +310,4 @@ def test_any_text_is_parsed_or_refused_with_a_location(text: str) -> None:
 
 def test_deep_nesting_is_parsed_or_refused() -> None:
     with pytest.raises((ConfigError, RecursionError)):
-        to_python(hcl.parse("f", "a {" * 50_000 + "}" * 50_000))
+        to_python(parse_hcl("f", "a {" * 50_000 + "}" * 50_000))

@@ -8,7 +8,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from discovery.config import json_text
-from discovery.config.tree import Array, ConfigError, Scalar, Table, to_python
+from discovery.config.tree import ConfigError, to_python
+from discovery.model.hcl import Array, Scalar, Table
 
 
 def parse_or_error(text: str) -> Table | str:

@@ -2,9 +2,11 @@
 
 from collections.abc import Iterator
 
+from discovery.model.hcl import Entry, Scalar, SyntaxFault, Table
+
 from .permissions import UNNAMED
 from .rules import InvalidRules, parse, quote
-from .syntax import Entry, Scalar, SyntaxFault, Table, read
+from .syntax import read
 
 _PREFIX = "_prefix"
 
@@ -22,11 +24,11 @@ def translate(text: str) -> str:
 
 def _translate(entry: Entry) -> Iterator[str]:
     word = entry.key.lower()
-    if isinstance(entry.value, Scalar):
-        yield f"{word} = {quote(entry.value.text)}"
+    if isinstance(entry.node, Scalar):
+        yield f"{word} = {quote(str(entry.node.value))}"
         return
     resource = word if word in UNNAMED or word.endswith(_PREFIX) else word + _PREFIX
-    for named in entry.value.entries:
-        fields = named.value.entries if isinstance(named.value, Table) else ()
-        lines = [f"  {field.key} = {quote(field.value.text)}\n" for field in fields if isinstance(field.value, Scalar)]
+    for named in entry.node.entries:
+        fields = named.node.entries if isinstance(named.node, Table) else ()
+        lines = [f"  {field.key} = {quote(str(field.node.value))}\n" for field in fields if isinstance(field.node, Scalar)]
         yield f"{resource} {quote(named.key)} {{\n{''.join(lines)}}}"

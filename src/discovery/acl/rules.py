@@ -14,6 +14,7 @@ import msgspec
 
 from discovery.model.errors import InvalidRequest
 from discovery.model.go_text import clean_text
+from discovery.model.hcl import Entry, Node, Scalar, SyntaxFault, Table
 
 from .permissions import (
     ACL,
@@ -33,7 +34,7 @@ from .permissions import (
     Access,
     Permission,
 )
-from .syntax import Entry, Node, Scalar, SyntaxFault, Table, read
+from .syntax import read
 
 _NAMED: Final = (AGENT, EVENT, KEY, NODE, QUERY, SERVICE, SESSION)
 
@@ -58,7 +59,7 @@ _WITHOUT_EFFECT: Final = frozenset(
 )
 """Resources of other editions and later releases of Consul, which protect nothing here."""
 MAX_LENGTH: Final = 65_536
-"""Characters of the rules of a policy. They are parsed on the event loop, which takes up to 50 ms."""
+"""Characters of the rules of a policy. They are parsed on the event loop, which takes about 100 ms at this length."""
 _POLICY, _INTENTIONS, _SENTINEL = "policy", "intentions", "sentinel"
 _FIELDS: Final = {KEY: (_POLICY, _SENTINEL), SERVICE: (_POLICY, _INTENTIONS, _SENTINEL)}
 
@@ -171,22 +172,22 @@ class _Parser:
         if resource in UNNAMED:
             self._add_unnamed(resource, entry)
             return
-        if not isinstance(entry.value, Table):
+        if not isinstance(entry.node, Table):
             self._refuse(entry.offset, f'{word} needs a name; write {word} "<name>" {{ policy = "read" }}')
-        for named in entry.value.entries:
+        for named in entry.node.entries:
             self._add_named(resource, named, word, match)
 
     def _add_unnamed(self, resource: str, entry: Entry) -> None:
-        if not isinstance(entry.value, Scalar):
+        if not isinstance(entry.node, Scalar):
             self._refuse(entry.offset, f'{resource} has no name and no block; write {resource} = "read"')
-        if entry.value.text:
-            self._add(Rule(resource, "", self._access(entry.value, resource, resource), Match.PREFIX), entry.offset)
+        if entry.node.value:
+            self._add(Rule(resource, "", self._access(entry.node, resource, resource), Match.PREFIX), entry.offset)
 
     def _add_named(self, resource: str, entry: Entry, word: str, match: Match) -> None:
         header = f"{word} {quote(entry.key)}"
-        if not isinstance(entry.value, Table):
+        if not isinstance(entry.node, Table):
             self._refuse(entry.offset, f'{header} needs a block; write {header} {{ policy = "read" }}')
-        fields = self._fields(entry.value, header, _FIELDS.get(resource, (_POLICY,)))
+        fields = self._fields(entry.node, header, _FIELDS.get(resource, (_POLICY,)))
         if _POLICY not in fields:
             place = self._locate(entry.offset)
             raise InvalidRules(f"Invalid {word} policy: {place}: {header} has no policy; add policy = {_levels(resource)}")
@@ -212,12 +213,12 @@ class _Parser:
                 self._warn(entry.offset, f"{header} sets {name} twice; only the last one counts")
             if name == _SENTINEL:
                 self._warn(entry.offset, f"{name} has no effect: this program does not support Sentinel")
-            fields[name] = entry.value
+            fields[name] = entry.node
         return fields
 
     def _access(self, node: Node, word: str, resource: str) -> Access:
         """Return the level of access that a policy states. Only keys have the level `list`."""
-        text = node.text if isinstance(node, Scalar) else "{}"
+        text = str(node.value) if isinstance(node, Scalar) else "{}"
         level = text.upper()
         if level not in Access.__members__ or (level == Access.LIST.name and resource != KEY):
             place = self._locate(node.offset)

@@ -12,13 +12,14 @@ import msgspec
 from discovery.model import service_rules
 from discovery.model.duration import Duration, InvalidDuration
 from discovery.model.go_text import parse_bool
+from discovery.model.hcl import Array, Entry, Node, Scalar, Table
 from discovery.model.naming import go_name
 from discovery.model.value_types import LISTS, ValueType
 
 from . import definitions, schema
 from .definitions import SHAPES, Nested, Repetition
 from .suggestions import suggest_key
-from .tree import Array, ConfigError, Document, Entry, Node, Scalar, Table, to_python
+from .tree import ConfigError, Document, to_python
 
 
 class Setting(msgspec.Struct, frozen=True):

@@ -9,9 +9,10 @@ import re
 from typing import Final
 
 from discovery.model.go_text import clean_text
+from discovery.model.hcl import Array, Entry, Node, Scalar, Table
 
 from .secrets import hide_in_syntax_error
-from .tree import Array, ConfigError, Entry, Node, Scalar, Table, format_location
+from .tree import ConfigError, format_location
 
 _WHITESPACE: Final = re.compile(r"[ \t\r\n]*")
 _DECODER: Final = json.JSONDecoder()

@@ -10,6 +10,10 @@ from typing import Final, TypeAlias
 
 import msgspec
 
+from discovery.model import hcl
+
+from . import json_text
+from .secrets import hide_in_syntax_error
 from .tree import ConfigError, Document, format_location
 
 HCL: Final = "hcl"
@@ -81,16 +85,21 @@ def _is_utf8(argument: str) -> bool:
     return True
 
 
+def parse_hcl(name: str, text: str) -> hcl.Table:
+    """Parse an HCL source. Raises `ConfigError`."""
+    try:
+        return hcl.parse(text)
+    except hcl.SyntaxFault as error:
+        message = hide_in_syntax_error(str(error), text, error.offset)
+        raise ConfigError(f"failed to parse {name}: {message} ({format_location(name, text, error.offset)})") from None
+
+
 def parse(source: SourceText) -> Document:
     """Parse a source. Raise `ConfigError`. HCL includes JSON, so a source in HCL may contain either syntax."""
     if not source.text.strip():
         return Document.empty(source.name)
     if source.format == HCL and not source.text.lstrip().startswith("{"):
-        from . import hcl
-
-        return Document(source.name, source.text, hcl.parse(source.name, source.text))
-    from . import json_text
-
+        return Document(source.name, source.text, parse_hcl(source.name, source.text))
     try:
         return Document(source.name, source.text, json_text.parse(source.name, source.text))
     except ConfigError as error:

@@ -1,40 +1,12 @@
-"""Syntax tree of HCL and JSON sources: values with their positions.
-
-A table contains all entries in order, including repeated keys. `decode` decides what a repetition means, because this depends
-on the key. Positions are offsets into the text; only messages contain lines and columns.
-"""
-
-from typing import TypeAlias
+"""Parsed HCL and JSON sources. `decode` decides what a repeated key means, because this depends on the key."""
 
 import msgspec
+
+from discovery.model.hcl import Array, Node, Scalar, Table
 
 
 class ConfigError(Exception):
     """Invalid configuration. The text is complete for the operator: location, key and expected value."""
-
-
-class Scalar(msgspec.Struct, frozen=True):
-    value: str | int | float | bool | None
-    offset: int
-
-
-class Array(msgspec.Struct, frozen=True):
-    nodes: list["Node"]
-    offset: int
-
-
-class Entry(msgspec.Struct, frozen=True):
-    key: str
-    offset: int
-    node: "Node"
-
-
-class Table(msgspec.Struct, frozen=True):
-    entries: list[Entry]
-    offset: int
-
-
-Node: TypeAlias = Scalar | Array | Table
 
 
 class Document(msgspec.Struct, frozen=True):

@@ -6,8 +6,9 @@
 
 import math
 
-from discovery.config import hcl
-from discovery.config.tree import Array, ConfigError, Node, Scalar, Table, to_python
+from discovery.config.read import parse_hcl
+from discovery.config.tree import ConfigError, to_python
+from discovery.model.hcl import Array, Node, Scalar, Table
 from tests.fuzz.target import Target
 
 _ESCAPES = {ord(character): f"\\U{ord(character):08x}" for character in '"\\${}'} | {
@@ -18,11 +19,11 @@ _ESCAPES = {ord(character): f"\\U{ord(character):08x}" for character in '"\\${}'
 def _check(data: bytes) -> None:
     text = data.decode(errors="replace")
     try:
-        table = hcl.parse("test.hcl", text)
+        table = parse_hcl("test.hcl", text)
     except ConfigError:
         return
     written = _format_entries(table)
-    assert to_python(hcl.parse("written.hcl", written)) == to_python(table)
+    assert to_python(parse_hcl("written.hcl", written)) == to_python(table)
 
 
 def _format_entries(table: Table) -> str:

@@ -8,8 +8,9 @@
 import json
 
 from discovery.config import json_text
-from discovery.config.tree import Array, ConfigError, Node, Table, to_python
+from discovery.config.tree import ConfigError, to_python
 from discovery.model.go_text import clean_text
+from discovery.model.hcl import Array, Node, Table
 from tests.fuzz.target import Target
 
 
