@@ -8,9 +8,9 @@ import pytest
 from discovery.acl.settings import AccessOptions, TokenSlots
 from discovery.config.options import Autopilot, InternalRpcTls, ListenAddresses, Options, Performance, Ports, Tls, UnixSockets
 from discovery.daemon import certificates, settings
-from discovery.features.interim import encode_known
 from discovery.model.duration import Duration
 from discovery.model.sections import DnsConfig, HttpConfig
+from tests.schema import SCHEMA
 
 NODE_ID = "11111111-1111-1111-1111-111111111111"
 
@@ -21,7 +21,7 @@ def options(**changed: object) -> Options:
 
 
 def test_client_gossip_tags_are_those_of_consul_and_features() -> None:
-    assert settings.gossip_tags(options(), NODE_ID) == {
+    assert settings.gossip_tags(SCHEMA, options(), NODE_ID) == {
         "role": "node",
         "dc": "dc1",
         "segment": "",
@@ -31,13 +31,13 @@ def test_client_gossip_tags_are_those_of_consul_and_features() -> None:
         "vsn_max": "3",
         "build": "1.8.7:",
         "acls": "0",
-        "features": encode_known(),
+        "features": SCHEMA.encode_capabilities(),
     }
 
 
 @pytest.mark.parametrize(("expect", "tags"), [(0, {}), (1, {"bootstrap": "1"}), (3, {"expect": "3"})])
 def test_server_gossip_tags_contain_ports_and_bootstrap_mode(expect: int, tags: dict[str, str]) -> None:
-    found = settings.gossip_tags(options(server=True, bootstrap_expect=expect), NODE_ID)
+    found = settings.gossip_tags(SCHEMA, options(server=True, bootstrap_expect=expect), NODE_ID)
     assert found["role"] == "consul"
     assert found["port"] == "8300"
     assert found["wan_join_port"] == "8302"
@@ -45,12 +45,12 @@ def test_server_gossip_tags_contain_ports_and_bootstrap_mode(expect: int, tags: 
 
 
 def test_development_server_has_no_bootstrap_tag() -> None:
-    assert "bootstrap" not in settings.gossip_tags(options(server=True, bootstrap_expect=1, dev_mode=True), NODE_ID)
+    assert "bootstrap" not in settings.gossip_tags(SCHEMA, options(server=True, bootstrap_expect=1, dev_mode=True), NODE_ID)
 
 
 def test_server_without_wan_pool_has_no_wan_tag() -> None:
-    assert "wan_join_port" not in settings.gossip_tags(options(server=True), NODE_ID, wan=True)
-    assert "wan_join_port" not in settings.gossip_tags(options(server=True, ports=Ports(serf_wan=-1)), NODE_ID)
+    assert "wan_join_port" not in settings.gossip_tags(SCHEMA, options(server=True), NODE_ID, wan=True)
+    assert "wan_join_port" not in settings.gossip_tags(SCHEMA, options(server=True, ports=Ports(serf_wan=-1)), NODE_ID)
 
 
 def test_raft_multiplier_and_directory_reach_server(tmp_path: Path) -> None:

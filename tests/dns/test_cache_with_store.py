@@ -19,6 +19,7 @@ from discovery.model.requests import DeregisterRequest, RegisterRequest
 from discovery.server.endpoints.store_reads import STORE_READS
 from discovery.state.store import StateStore
 from tests.dns.helpers import make_server
+from tests.schema import SCHEMA
 
 NODES = ["n1", "n2", "N3"]
 SERVICES = ["web", "API"]
@@ -113,7 +114,7 @@ async def get_response(server: DnsServer, name: str, record_type: str) -> tuple[
 
 
 async def compare_after_each_change(changes: list[Command]) -> None:
-    store = StateStore()
+    store = StateStore(SCHEMA)
     delegate = StoreDelegate(store)
     cached_server = make_server(delegate, DnsOptions())
     uncached_server = make_server(delegate, DnsOptions(max_cached_responses=0))
@@ -133,7 +134,7 @@ def test_cached_responses_match_store_after_every_change(changes: list[Command])
 
 
 async def test_unrelated_change_does_not_invalidate_cached_response() -> None:
-    store = StateStore()
+    store = StateStore(SCHEMA)
     server = make_server(StoreDelegate(store), DnsOptions())
     service = NodeService(id="web", service="web", port=80)
     store.apply([Register(RegisterRequest(node="n1", address="10.0.0.1", service=service))])

@@ -14,13 +14,12 @@ from unittest import mock
 
 import msgspec
 
-from discovery.features.interim import encode_known
 from discovery.model import methods
 from discovery.model import requests as r
 from discovery.model.identifiers import ServerId
 from discovery.model.methods import Method, Reply, Request
 from discovery.model.records import DirEntry, HealthCheck, NodeService
-from discovery.model.server_members import ALIVE, FAILED, FEATURES_TAG, LEFT
+from discovery.model.server_members import ALIVE, CAPABILITIES_TAG, FAILED, LEFT
 from discovery.raft.core import Options
 from discovery.server.replication.raft_node import open_storage
 from discovery.server.replication.snapshots import SnapshotPolicy
@@ -132,7 +131,7 @@ class Node:
         self.server = Server(
             SCHEMA,
             options,
-            open_storage(options.directory, options.node_id, log),
+            open_storage(SCHEMA, options.directory, options.node_id, log),
             gossip=self.cluster.pool.gossip(),
             metrics=self.metrics,
             tls=None,
@@ -157,7 +156,7 @@ class Node:
             "raft_vsn": "3",
             "build": "1.8.7:x",
             "ca": "1",
-            FEATURES_TAG: encode_known(),
+            CAPABILITIES_TAG: SCHEMA.encode_capabilities(),
         }
         acls = {"acls": "1"} if "access" in self.cluster.options else {}
         return FakeMember(name=self.name, address=self.host, tags=tags | expect | acls | self.tags)

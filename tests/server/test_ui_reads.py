@@ -14,6 +14,7 @@ from discovery.model.records import HealthCheck, NodeService
 from discovery.model.requests import DeregisterRequest, RegisterRequest
 from discovery.state.change_feed import CAPACITY
 from discovery.state.store import StateStore
+from tests.schema import SCHEMA
 
 
 def finish(steps: Any, pause: Any = lambda: None) -> Any:
@@ -45,7 +46,7 @@ def draw_command(rng: random.Random) -> c.Command:
 
 @pytest.mark.parametrize("kind", [ServiceRowCache, NodeRowCache])
 def test_changed_rows_add_up_to_all_rows(kind: type[RowCache]) -> None:
-    store, rng = StateStore(), random.Random(1)
+    store, rng = StateStore(SCHEMA), random.Random(1)
     cache, index = kind(store, None), 0
     rows: dict[str, HealthRow] = {}
     for _ in range(1000):
@@ -61,7 +62,7 @@ def test_changed_rows_add_up_to_all_rows(kind: type[RowCache]) -> None:
 @pytest.mark.parametrize("kind", [ServiceRowCache, NodeRowCache])
 def test_cached_rows_are_current_after_overflows_and_restores(kind: type[RowCache], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("discovery.state.change_feed.CAPACITY", 1)
-    store, rng = StateStore(), random.Random(2)
+    store, rng = StateStore(SCHEMA), random.Random(2)
     store.apply([draw_command(rng) for _ in range(20)])
     cache, restore = kind(store, None), c.RestoreChunk("1", b"".join(store.capture().chunks()), last=True)
     for _ in range(500):
@@ -71,7 +72,7 @@ def test_cached_rows_are_current_after_overflows_and_restores(kind: type[RowCach
 
 
 def test_each_instance_counts_for_one_state() -> None:
-    store = StateStore()
+    store = StateStore(SCHEMA)
     store.apply([register("n1", "web"), register("n2", "web", a="warning", b="warning")])
     store.apply([register("n3", "web", a="critical"), register("n3", _node_maintenance="critical")])
     store.apply([register("n4", "web", a="critical"), register("n4", time="T", disk="critical", serfHealth="critical")])
@@ -83,7 +84,7 @@ def test_each_instance_counts_for_one_state() -> None:
 
 
 def test_all_rows_are_returned_if_changes_are_unknown() -> None:
-    store = StateStore()
+    store = StateStore(SCHEMA)
     cache = ServiceRowCache(store, None)
     store.apply([register("n1", "web")])
     index = finish(cache.read(0)).index
@@ -94,7 +95,7 @@ def test_all_rows_are_returned_if_changes_are_unknown() -> None:
 
 
 def test_recent_changes_have_times_and_former_states() -> None:
-    store = StateStore()
+    store = StateStore(SCHEMA)
     store.apply([c.KV("set", "old"), register("Db", "web", time="1", a="passing"), register("Db", "web", time="2", a="critical")])
     store.feed.time = "3"
     store.apply([c.KV("set", "k"), c.KV("set", "k", b"v"), c.Deregister(DeregisterRequest(node="db"))])
@@ -115,7 +116,7 @@ def test_recent_changes_have_times_and_former_states() -> None:
 
 
 def test_search_ignores_case_and_hidden_keys() -> None:
-    store = StateStore()
+    store = StateStore(SCHEMA)
     values = {"a": b"\xff" + ("İ" * 99 + "ÄRGER").encode(), "b/Ärger": None, "c": b"other", "hidden": "ärger".encode()}
     store.apply([c.KV("set", key, value) for key, value in values.items()])
     reply = finish(search_keys(store, KeySearchRequest(text="ärGer", limit=2), lambda key: key != "hidden"))

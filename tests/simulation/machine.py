@@ -8,7 +8,7 @@ import msgspec
 
 from discovery.raft.messages import Entry, EntryKind
 from discovery.state.store import Result, StateStore
-from tests.schema import decode_block
+from tests.schema import SCHEMA, decode_block
 
 ReadValue = tuple[str, int] | None
 """Value and ModifyIndex of a key. None if the key does not exist."""
@@ -29,7 +29,7 @@ class Machine:
     def __init__(self) -> None:
         self.applied = 0
         self.digest = 0
-        self.store = StateStore()
+        self.store = StateStore(SCHEMA)
 
     def apply(self, entry: Entry) -> list[Result]:
         """Apply an entry and return one result per command."""

@@ -36,7 +36,7 @@ from discovery.server.replication.received_blocks import ReceivedBlocks
 from discovery.server.replication.server_addresses import ServerAddresses
 from discovery.storage.recovery import recover
 from discovery.transport.raft.hello import FORMAT, Hello, PeerRefused
-from tests.schema import decode_block
+from tests.schema import SCHEMA, decode_block
 from tests.simulation.client import REFUSED
 from tests.simulation.disk import Disk
 from tests.simulation.machine import Machine
@@ -107,7 +107,7 @@ class Node:
             rng=self.rng,
             now=self.now(),
         )
-        self._blocks = ReceivedBlocks()
+        self._blocks = ReceivedBlocks(SCHEMA)
         self.access = self._create_access()
         self.cluster.invariants.on_start(self)
         self.process_ready()

@@ -12,6 +12,7 @@ from discovery.model.query import Topic
 from discovery.state.chunks import join_result
 from discovery.state.store import Result, StateStore
 from discovery.state.watches import Watch
+from tests.schema import SCHEMA
 
 
 def uuid(number: int) -> str:
@@ -22,7 +23,7 @@ class StoreHarness:
     """State store with short methods that apply one command each and check its result."""
 
     def __init__(self, store: StateStore | None = None) -> None:
-        self.store = store or StateStore()
+        self.store = store or StateStore(SCHEMA)
 
     def apply(self, command: c.Command) -> Result:
         return self.store.apply([command])[0]

@@ -15,7 +15,7 @@ from discovery.model.acl import AclLink, AclPolicy, AclRole, AuthMethod, Binding
 from discovery.model.errors import RequestFailed
 from discovery.state.chunks import join_chunks
 from discovery.state.store import StateStore
-from tests.schema import decode_block
+from tests.schema import SCHEMA, decode_block
 
 from .commands import acl_commands
 
@@ -39,7 +39,7 @@ def make_token(number: int = 1, **fields: Any) -> TokenRow:
 
 @pytest.fixture
 def store() -> StateStore:
-    store = StateStore()
+    store = StateStore(SCHEMA)
     apply(store, c.AclSet(policies=[POLICY], roles=[ROLE], auth_methods=[METHOD]))
     return store
 
@@ -135,7 +135,7 @@ def test_snapshot_contains_everything(store: StateStore) -> None:
     token = make_token(policies=(POLICY.id,), expires=7, service_identities=(ServiceIdentity("web"),))
     apply(store, c.AclSet(tokens=[token], binding_rules=[BindingRule(id="1", auth_method="minikube")]))
     apply(store, c.AclBootstrap(make_token(2)))
-    restored = StateStore()
+    restored = StateStore(SCHEMA)
     restored.restore(store.capture().chunks())
     assert b"".join(restored.capture().chunks()) == b"".join(store.capture().chunks())
     assert restored.acl.find_token(token.secret) == store.acl.find_token(token.secret)
@@ -146,7 +146,7 @@ def test_snapshot_contains_everything(store: StateStore) -> None:
 
 def test_snapshot_without_these_lists_has_no_new_sections() -> None:
     """Servers of older versions can then read it."""
-    store = StateStore()
+    store = StateStore(SCHEMA)
     apply(store, c.KV("set", "a", b"1"))
     data, sections = b"".join(store.capture().chunks()), set()
     while data:
@@ -177,7 +177,7 @@ def test_token_needs_at_most_one_kilobyte(store: StateStore) -> None:
 @given(st.lists(acl_commands, max_size=12))
 def test_indexes_match_the_rows_after_any_commands(history: list[c.Command]) -> None:
     """Failed commands are undone, also in the indexes by secret and by name."""
-    store = StateStore()
+    store = StateStore(SCHEMA)
     store.apply(history)
     acl = store.acl
     assert {row.secret: row.accessor for row in acl.tokens.rows.values()} == acl._accessors

@@ -12,6 +12,7 @@ from discovery.model.records import HealthCheck, NodeService
 from discovery.state import change_feed
 from discovery.state.chunks import join_result
 from discovery.state.store import StateStore
+from tests.schema import SCHEMA
 
 from .store_helpers import StoreHarness, check, service
 
@@ -96,7 +97,7 @@ def test_feed_without_an_index_returns_the_current_index(harness: StoreHarness) 
 
 def test_feed_reports_missing_changes(harness: StoreHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(change_feed, "CAPACITY", 4)
-    store = StateStore()
+    store = StateStore(SCHEMA)
     store.apply([c.KV("set", f"k{number}", b"") for number in range(6)])
     found = store.changes(r.ChangesRequest(min_query_index=1))
     assert not found.value.complete
@@ -109,7 +110,7 @@ def test_feed_reports_missing_changes(harness: StoreHarness, monkeypatch: pytest
 def test_feed_is_empty_after_a_restore(harness: StoreHarness) -> None:
     harness.set("a")
     harness.set("b")
-    other = StateStore()
+    other = StateStore(SCHEMA)
     other.restore(list(harness.store.capture().chunks()))
     assert not other.changes(r.ChangesRequest(min_query_index=1)).value.complete
     assert changes_after(other, 2) == []
@@ -129,7 +130,7 @@ def test_feed_is_empty_after_a_restore_through_the_log(harness: StoreHarness) ->
 
 def test_feed_batches_never_split_a_command(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(change_feed, "BATCH_SIZE", 3)
-    store = StateStore()
+    store = StateStore(SCHEMA)
     requests = [r.RegisterRequest(node=f"n{number}", address="1") for number in range(5)]
     many = c.RegisterMany(list(map(c.encode_registration, requests)))
     store.apply([c.KV("set", "a", b""), many, c.KV("set", "b", b"")])
@@ -193,7 +194,7 @@ def read_all_items(store: StateStore) -> dict[tuple[str, str, str], object]:
 @settings(deadline=None)
 @given(st.lists(st.lists(COMMANDS, max_size=4), max_size=12))
 def test_subscriber_reconstructs_the_whole_state(blocks: list[list[c.Command]]) -> None:
-    store, subscriber = StateStore(), Subscriber()
+    store, subscriber = StateStore(SCHEMA), Subscriber()
     store.apply([c.KV("set", "first", b"")])
     subscriber.items = read_all_items(store)
     for block in blocks:

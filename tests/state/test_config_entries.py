@@ -7,6 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from discovery.features.mesh.schema import ConfigEntryChange
+from discovery.features.mesh.state import State as MeshState
 from discovery.model import commands as c
 from discovery.model.errors import RequestFailed
 
@@ -19,7 +20,7 @@ def harness() -> StoreHarness:
 
 
 def list_names(harness: StoreHarness, kind: str = "") -> list[tuple[str, str]]:
-    return [(entry["Kind"], entry["Name"]) for entry in harness.store.config_entry_list(kind).value]
+    return [(entry["Kind"], entry["Name"]) for entry in harness.store.feature(MeshState).list_entries(kind).value]
 
 
 def defaults(name: str, protocol: str) -> ConfigEntryChange:
@@ -154,10 +155,10 @@ def test_contradictory_config_entries_are_refused(
 ) -> None:
     for earlier_command in before:
         assert harness.apply(earlier_command) is True
-    entries = harness.store.config_entry_list("")
+    entries = harness.store.feature(MeshState).list_entries("")
     watch = harness.watch(*entries.topics)
     assert harness.expect_error(command) == text
-    assert harness.store.config_entry_list("") == entries
+    assert harness.store.feature(MeshState).list_entries("") == entries
     assert not watch.fired
 
 
@@ -258,11 +259,11 @@ KINDS = [
 def test_malformed_config_entries_never_crash_the_store(entries: list[tuple[str, str, dict[str, Any]]]) -> None:
     harness = StoreHarness()
     for kind, name, fields in entries:
-        before = harness.store.config_entry_list("")
+        before = harness.store.feature(MeshState).list_entries("")
         result = harness.apply(config_entry(kind, name, **fields))
         if result is not True:
             assert isinstance(result, RequestFailed)
-            assert harness.store.config_entry_list("") == before
+            assert harness.store.feature(MeshState).list_entries("") == before
         harness.store.catalog_reads.check_service_nodes("a", ingress=True)
 
 

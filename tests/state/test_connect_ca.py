@@ -3,63 +3,65 @@
 import pytest
 
 from discovery.features.mesh.schema import CaAuthority, CaChange, CaRoot, CaSerial
+from discovery.features.mesh.state import State as MeshState
 from discovery.model.errors import RequestFailed
 from discovery.model.timestamp import Timestamp
 from discovery.state.store import StateStore
+from tests.schema import SCHEMA
 
 AUTHORITY = CaAuthority(cluster_id="c", provider="consul", config={"LeafCertTTL": "72h"}, private_key="secret key")
 FIRST, SECOND = CaRoot(id="b", active=True), CaRoot(id="a", active=True)
 
 
 def test_change_applies_only_to_the_expected_version() -> None:
-    store = StateStore()
+    store = StateStore(SCHEMA)
     assert store.apply([CaChange(AUTHORITY, [FIRST], 0)]) == [None]
     (refusal,) = store.apply([CaChange(AUTHORITY, [SECOND], 0)])
     assert isinstance(refusal, RequestFailed)
     assert refusal.text == "could not atomically update roots and config"
-    assert [root.id for root in store.connect_ca.roots().value] == ["b"]
+    assert [root.id for root in store.feature(MeshState).connect_ca.roots().value] == ["b"]
 
 
 def test_index_of_the_roots_rises_only_if_they_change() -> None:
-    store = StateStore()
+    store = StateStore(SCHEMA)
     store.apply([CaChange(AUTHORITY, [FIRST], 0)])
-    watch = store.watches.watch(store.connect_ca.roots().topics)
+    watch = store.watches.watch(store.feature(MeshState).connect_ca.roots().topics)
     store.apply([CaChange(AUTHORITY, [FIRST], 1)])
-    assert (store.connect_ca.roots().index, watch.fired) == (1, False)
+    assert (store.feature(MeshState).connect_ca.roots().index, watch.fired) == (1, False)
     retired = CaRoot(id="b", active=False, rotated_out_at=Timestamp(5))
     store.apply([CaChange(AUTHORITY, [retired, SECOND], 2)])
-    roots = store.connect_ca.roots()
+    roots = store.feature(MeshState).connect_ca.roots()
     assert (roots.index, watch.fired) == (3, True)
     assert [(root.id, root.create_index, root.modify_index) for root in roots.value] == [("a", 3, 3), ("b", 1, 3)]
     store.apply([CaChange(AUTHORITY, [SECOND], 3)])
-    assert [root.id for root in store.connect_ca.roots().value] == ["a"]
+    assert [root.id for root in store.feature(MeshState).connect_ca.roots().value] == ["a"]
 
 
 def test_index_of_the_settings_rises_only_if_they_change() -> None:
-    store = StateStore()
+    store = StateStore(SCHEMA)
     store.apply([CaChange(CaAuthority(cluster_id="c", provider="consul", config={}), [], 0)])
     store.apply([CaChange(CaAuthority(cluster_id="c", provider="consul", config={}, private_key="secret"), [FIRST], 1)])
-    authority = store.connect_ca.authority().value
+    authority = store.feature(MeshState).connect_ca.authority().value
     assert authority is not None
     assert (authority.create_index, authority.modify_index, authority.version) == (1, 1, 2)
     store.apply([CaChange(AUTHORITY, [FIRST], 2)])
-    changed = store.connect_ca.authority().value
+    changed = store.feature(MeshState).connect_ca.authority().value
     assert changed is not None
     assert (changed.create_index, changed.modify_index, changed.version) == (1, 3, 3)
 
 
 def test_serial_numbers_are_unique_and_change_nothing() -> None:
-    store = StateStore()
+    store = StateStore(SCHEMA)
     assert store.apply([CaSerial(), CaSerial()]) == [1, 2]
-    assert store.connect_ca.authority().value is None
+    assert store.feature(MeshState).connect_ca.authority().value is None
 
 
 def test_snapshot_contains_the_authority() -> None:
-    store, restored = StateStore(), StateStore()
+    store, restored = StateStore(SCHEMA), StateStore(SCHEMA)
     store.apply([CaChange(AUTHORITY, [FIRST], 0)])
     restored.restore(store.capture().chunks())
-    assert restored.connect_ca.authority() == store.connect_ca.authority()
-    assert restored.connect_ca.roots() == store.connect_ca.roots()
+    assert restored.feature(MeshState).connect_ca.authority() == store.feature(MeshState).connect_ca.authority()
+    assert restored.feature(MeshState).connect_ca.roots() == store.feature(MeshState).connect_ca.roots()
 
 
 @pytest.mark.parametrize("text", [repr(AUTHORITY), str(AUTHORITY), repr(CaChange(AUTHORITY, [], 0))])

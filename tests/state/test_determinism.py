@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from discovery.model import commands as c
 from discovery.model.errors import RequestFailed
 from discovery.state.store import StateStore
-from tests.schema import decode_block
+from tests.schema import SCHEMA, decode_block
 
 from .commands import commands
 from .store_helpers import check, coordinates, deregistration, encode_snapshot, query, registration, service, session, uuid
@@ -23,14 +23,14 @@ logs = st.lists(commands, min_size=1, max_size=40)
 
 
 def apply_log(log: Sequence[c.Command], store: StateStore | None = None) -> StateStore:
-    store = store or StateStore()
+    store = store or StateStore(SCHEMA)
     store.apply(log)
     return store
 
 
 @given(logs, st.integers(1, 10))
 def test_block_boundaries_do_not_affect_the_state(log: list[c.Command], size: int) -> None:
-    whole, parts = StateStore(), StateStore()
+    whole, parts = StateStore(SCHEMA), StateStore(SCHEMA)
     results = whole.apply(log)
     by_parts = [result for start in range(0, len(log), size) for result in parts.apply(log[start : start + size])]
     assert [repr(result) for result in results] == [repr(result) for result in by_parts]
@@ -45,7 +45,7 @@ def test_encoding_a_block_does_not_affect_the_state(log: list[c.Command]) -> Non
 @given(logs, logs)
 def test_snapshot_plus_remaining_log_equals_the_whole_log(before: list[c.Command], after: list[c.Command]) -> None:
     continued = apply_log(before)
-    restored = StateStore()
+    restored = StateStore(SCHEMA)
     restored.restore(continued.capture().chunks())
     assert [repr(result) for result in restored.apply(after)] == [repr(result) for result in continued.apply(after)]
     assert encode_snapshot(restored) == encode_snapshot(continued)
@@ -53,7 +53,7 @@ def test_snapshot_plus_remaining_log_equals_the_whole_log(before: list[c.Command
 
 @given(logs)
 def test_every_command_has_a_result_and_an_index(log: list[c.Command]) -> None:
-    store = StateStore()
+    store = StateStore(SCHEMA)
     results = store.apply(log)
     assert len(results) == len(log) == store.index
     assert all(
@@ -65,7 +65,7 @@ def test_every_command_has_a_result_and_an_index(log: list[c.Command]) -> None:
 
 @given(logs)
 def test_failed_command_does_not_change_the_snapshot(log: list[c.Command]) -> None:
-    store = StateStore()
+    store = StateStore(SCHEMA)
     for command in log:
         before, index = encode_snapshot(store), store.index
         result = store.apply([command])[0]
@@ -86,7 +86,7 @@ print(digest_of_random_log())
 def digest_of_random_log() -> str:
     """Return the digest of the state after a pseudo-random log with a fixed seed."""
     rng = random.Random(20)
-    store = StateStore()
+    store = StateStore(SCHEMA)
     for _ in range(60):
         store.apply([random_command(rng) for _ in range(20)])
     return hashlib.sha256(encode_snapshot(store)).hexdigest()

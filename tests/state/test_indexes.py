@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from discovery.features.mesh.state import State as MeshState
 from discovery.model import commands as c
 from discovery.model import records as m
 from discovery.model import requests as r
@@ -16,6 +17,7 @@ from discovery.model.query import QueryResult
 from discovery.state.chunks import join_result
 from discovery.state.store import StateStore
 from discovery.state.tables import MIN_INDEX
+from tests.schema import SCHEMA
 
 from .store_helpers import (
     StoreHarness,
@@ -78,13 +80,13 @@ READS: dict[str, Callable[[StateStore], QueryResult[Any]]] = {
     "query": lambda s: s.queries.get(uuid(51)),
     "missing query": lambda s: s.queries.get(uuid(59)),
     "resolve": lambda s: s.queries.resolve("q"),
-    "entries": lambda s: s.config_entry_list(""),
-    "entries of kind": lambda s: s.config_entry_list("service-defaults"),
+    "entries": lambda s: s.feature(MeshState).list_entries(""),
+    "entries of kind": lambda s: s.feature(MeshState).list_entries("service-defaults"),
     "entry": lambda s: s.config_entries.get("service-defaults", "web"),
     "missing entry": lambda s: s.config_entries.get("service-defaults", "nope"),
-    "intentions": lambda s: s.intention_list(),
-    "intention": lambda s: s.intention_get(uuid(61)),
-    "match": lambda s: s.intention_match("source", [("default", "a")]),
+    "intentions": lambda s: s.feature(MeshState).intentions.list_all(),
+    "intention": lambda s: s.feature(MeshState).intentions.get(uuid(61)),
+    "match": lambda s: s.feature(MeshState).intentions.match("source", [("default", "a")]),
     "autopilot": lambda s: s.autopilot.get(),
 }
 
@@ -320,7 +322,7 @@ def test_write_affects_only_the_reads_it_changes(command: c.Command, expected: s
 
 
 def test_no_read_has_index_zero() -> None:
-    store = StateStore()
+    store = StateStore(SCHEMA)
     assert {name: read(store).index for name, read in READS.items()} == dict.fromkeys(READS, MIN_INDEX)
 
 

@@ -3,6 +3,7 @@
 import pytest
 
 from discovery.features.mesh.schema import Intention, IntentionChange, IntentionRequest
+from discovery.features.mesh.state import State as MeshState
 from discovery.model import commands as c
 
 from .store_helpers import StoreHarness, intention, uuid
@@ -26,7 +27,7 @@ def create_intentions(harness: StoreHarness, *given: str, **fields: str) -> None
 
 def test_intention_gets_default_values(harness: StoreHarness) -> None:
     harness.apply(intention(1, "a", "b", created_at="t1", updated_at="t1"))
-    found = harness.store.intention_get(uuid(1)).value
+    found = harness.store.feature(MeshState).intentions.get(uuid(1)).value
     assert found is not None
     assert (found.source_ns, found.destination_ns, found.source_type, found.precedence) == ("default", "default", "consul", 9)
     assert (found.create_index, found.modify_index, len(found.hash)) == (1, 1, 32)
@@ -35,7 +36,7 @@ def test_intention_gets_default_values(harness: StoreHarness) -> None:
 def test_intention_update_keeps_the_creation_time(harness: StoreHarness) -> None:
     harness.apply(intention(1, "a", "b", created_at="t1", updated_at="t1"))
     harness.apply(intention(1, "a", "c", op="update", created_at="t2", updated_at="t2", action="deny"))
-    found = harness.store.intention_get(uuid(1)).value
+    found = harness.store.feature(MeshState).intentions.get(uuid(1)).value
     assert found is not None
     assert (found.destination_name, found.action, found.created_at, found.updated_at) == ("c", "deny", "t1", "t2")
     assert (found.create_index, found.modify_index) == (1, 2)
@@ -44,10 +45,10 @@ def test_intention_update_keeps_the_creation_time(harness: StoreHarness) -> None
 def test_intention_hash_depends_only_on_the_content(harness: StoreHarness) -> None:
     create_intentions(harness, "a>b", "a>c")
     harness.apply(intention(1, "a", "b", op="update", created_at="later", updated_at="later"))
-    hashes = [found.hash for found in harness.store.intention_list().value]
+    hashes = [found.hash for found in harness.store.feature(MeshState).intentions.list_all().value]
     assert len(set(hashes)) == 2
     harness.apply(intention(1, "a", "b", op="update", description="x"))
-    assert harness.store.intention_list().value[0].hash not in hashes
+    assert harness.store.feature(MeshState).intentions.list_all().value[0].hash not in hashes
 
 
 @pytest.mark.parametrize(
@@ -68,13 +69,13 @@ def test_intention_precedence_depends_on_wildcards(
     harness: StoreHarness, source: tuple[str, str], destination: tuple[str, str], precedence: int
 ) -> None:
     harness.apply(intention(1, source[1], destination[1], source_ns=source[0], destination_ns=destination[0]))
-    assert harness.store.intention_list().value[0].precedence == precedence
+    assert harness.store.feature(MeshState).intentions.list_all().value[0].precedence == precedence
 
 
 def test_intentions_are_listed_by_precedence(harness: StoreHarness) -> None:
     create_intentions(harness, "*>*", "a>*", "*>b", "b>a", "a>b", "a>a")
     expected = ["a>a", "a>b", "b>a", "*>b", "a>*", "*>*"]
-    assert pairs(harness.store.intention_list().value) == expected
+    assert pairs(harness.store.feature(MeshState).intentions.list_all().value) == expected
 
 
 def service(name: str) -> tuple[str, str]:
@@ -82,14 +83,14 @@ def service(name: str) -> tuple[str, str]:
 
 
 def allowed(harness: StoreHarness, source: str, destination: str) -> bool | None:
-    return harness.store.intention_allows(service(source), service(destination))
+    return harness.store.feature(MeshState).intentions.allows(service(source), service(destination))
 
 
 def test_match_returns_matching_intentions_for_each_service(harness: StoreHarness) -> None:
     create_intentions(harness, "*>*", "a>*", "*>b", "a>b", "c>d")
-    by_source = harness.store.intention_match("source", [service("a"), service("x")]).value
+    by_source = harness.store.feature(MeshState).intentions.match("source", [service("a"), service("x")]).value
     assert [pairs(found) for found in by_source] == [["a>b", "*>b", "a>*", "*>*"], ["*>b", "*>*"]]
-    by_destination = harness.store.intention_match("destination", [service(name) for name in "bdx"]).value
+    by_destination = harness.store.feature(MeshState).intentions.match("destination", [service(name) for name in "bdx"]).value
     assert [pairs(found) for found in by_destination] == [["a>b", "*>b", "a>*", "*>*"], ["c>d", "a>*", "*>*"], ["a>*", "*>*"]]
 
 
@@ -106,7 +107,7 @@ def test_intention_with_highest_precedence_decides(harness: StoreHarness) -> Non
 
 def test_intention_check_is_case_sensitive_only_for_sources(harness: StoreHarness) -> None:
     harness.apply(intention(1, "Cap", "Dest", action="deny"))
-    (found,) = harness.store.intention_match("destination", [service("dest")]).value
+    (found,) = harness.store.feature(MeshState).intentions.match("destination", [service("dest")]).value
     assert pairs(found) == ["Cap>Dest"]
     assert allowed(harness, "Cap", "dest") is False
     assert allowed(harness, "cap", "Dest") is None
@@ -116,8 +117,8 @@ def test_intentions_distinguish_namespaces(harness: StoreHarness) -> None:
     harness.apply(intention(1, "a", "b", action="deny", source_ns="other"))
     harness.apply(intention(2, "*", "b", action="allow"))
     assert allowed(harness, "a", "b") is True
-    assert harness.store.intention_allows(("other", "a"), service("b")) is False
-    (found,) = harness.store.intention_match("source", [("other", "a")]).value
+    assert harness.store.feature(MeshState).intentions.allows(("other", "a"), service("b")) is False
+    (found,) = harness.store.feature(MeshState).intentions.match("source", [("other", "a")]).value
     assert [each.source_ns for each in found] == ["other"]
 
 
@@ -168,6 +169,6 @@ def test_intentions_distinguish_namespaces(harness: StoreHarness) -> None:
 )
 def test_invalid_intention_is_refused(harness: StoreHarness, command: c.Command, text: str) -> None:
     create_intentions(harness, "a>b")
-    before = harness.store.intention_list()
+    before = harness.store.feature(MeshState).intentions.list_all()
     assert harness.expect_error(command) == text
-    assert harness.store.intention_list() == before
+    assert harness.store.feature(MeshState).intentions.list_all() == before

@@ -6,13 +6,14 @@ from discovery.model import commands as c
 from discovery.model import requests as r
 from discovery.model.records import DirEntry, HealthCheck, NodeService
 from discovery.state.store import Result, StateStore
+from tests.schema import SCHEMA
 
 KEYS = 5000
 INSTANCES = 500
 
 
 def create_store() -> StateStore:
-    store = StateStore()
+    store = StateStore(SCHEMA)
     store.apply([c.KV("set", f"key/{number}", b"v") for number in range(KEYS)])
     for number in range(INSTANCES):
         service = NodeService(id=f"web-{number}", service="web")
@@ -46,10 +47,10 @@ def test_restore_loads_and_releases_rows_in_steps() -> None:
 
 
 def test_installed_snapshot_releases_the_replaced_rows_in_steps() -> None:
-    source, store = create_store(), StateStore()
+    source, store = create_store(), StateStore(SCHEMA)
     assert len(list(store.install_snapshot(encode(source)))) > (KEYS + 2 * INSTANCES) / 128
     assert encode(store) == encode(source)
-    assert len(list(store.install_snapshot(encode(StateStore())))) > KEYS / 256
+    assert len(list(store.install_snapshot(encode(StateStore(SCHEMA))))) > KEYS / 256
 
 
 def test_tombstones_are_reaped_in_steps() -> None:

@@ -20,6 +20,7 @@ from discovery.model.query import QueryResult
 from discovery.state.chunks import Chunks, join_chunks, join_result
 from discovery.state.store import StateStore
 from discovery.state.watches import Watch
+from tests.schema import SCHEMA
 
 from .commands import NODES, SESSIONS, deregistrations, new_sessions, registrations
 from .store_helpers import summarize, uuid
@@ -332,7 +333,7 @@ class CatalogComparison(RuleBasedStateMachine):
 
     def __init__(self) -> None:
         super().__init__()
-        self.store = StateStore()
+        self.store = StateStore(SCHEMA)
         self.model = CatalogModel({}, {}, {}, {})
         self.used_session_ids: set[str] = set()
 
@@ -391,7 +392,7 @@ class CatalogComparison(RuleBasedStateMachine):
     @rule()
     def restart_from_a_snapshot(self) -> None:
         chunks = list(self.store.capture().chunks())
-        self.store = StateStore()
+        self.store = StateStore(SCHEMA)
         self.store.restore(chunks)
 
     @invariant()

@@ -12,7 +12,7 @@ from discovery.model import requests as r
 from discovery.state import kv
 from discovery.state.ordered_map import OrderedMap
 from discovery.state.store import StateStore
-from tests.schema import decode_block
+from tests.schema import SCHEMA, decode_block
 
 from .store_helpers import encode_snapshot
 
@@ -36,7 +36,7 @@ def measure_memory(work: Callable[[], object]) -> int:
 
 
 def fill_with_keys(count: int = KEYS) -> StateStore:
-    store = StateStore()
+    store = StateStore(SCHEMA)
     for start in range(0, count, 1000):
         block = [c.KV("set", f"service/app-{number:07}/config", b"some-%d" % number) for number in range(start, start + 1000)]
         store.apply(decode_block(c.encode_block(block)))
@@ -54,7 +54,7 @@ def registration(number: int) -> c.Register:
 
 
 def fill_with_services(count: int = INSTANCES) -> StateStore:
-    store = StateStore()
+    store = StateStore(SCHEMA)
     for start in range(0, count, 100):
         block = c.encode_block([registration(number) for number in range(start, start + 100)])
         assert set(store.apply(decode_block(block))) == {None}
@@ -62,7 +62,7 @@ def fill_with_services(count: int = INSTANCES) -> StateStore:
 
 
 def restore_store(data: bytes) -> StateStore:
-    store = StateStore()
+    store = StateStore(SCHEMA)
     store.restore([data])
     return store
 
@@ -85,7 +85,7 @@ def test_capture_does_not_copy_keys() -> None:
 
 
 def test_listing_folders_does_not_read_their_keys(monkeypatch: pytest.MonkeyPatch) -> None:
-    store = StateStore()
+    store = StateStore(SCHEMA)
     store.apply([c.KV("set", f"d/{folder}/{number}", b"v") for folder in range(10) for number in range(500)])
     store.kv.keys("d/", "/")
     lookup_count = 0
@@ -105,7 +105,7 @@ def test_listing_folders_does_not_read_their_keys(monkeypatch: pytest.MonkeyPatc
 
 def test_lookup_of_a_very_long_key_needs_little_memory() -> None:
     """Check that the search for tombstones of trees does not try every prefix of the key."""
-    store = StateStore()
+    store = StateStore(SCHEMA)
     store.apply([c.KV("set", f"big/{number}", b"v") for number in range(10_001)])
     store.apply([c.KV("delete-tree", "big/")])
     long_key = "big/" + "x" * 500_000
@@ -114,7 +114,7 @@ def test_lookup_of_a_very_long_key_needs_little_memory() -> None:
 
 
 def test_deleting_a_very_large_tree_leaves_one_tombstone() -> None:
-    store = StateStore()
+    store = StateStore(SCHEMA)
     store.apply([c.KV("set", f"big/{number}", b"v") for number in range(10_001)])
     store.apply([c.KV("set", "small/1", b"v"), c.KV("delete-tree", "small/")])
     assert store.kv.list_under("big/none/").index == 1

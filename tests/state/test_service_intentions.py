@@ -5,7 +5,9 @@ from typing import Any
 import pytest
 
 from discovery.features.mesh.schema import ConfigEntryChange
+from discovery.features.mesh.state import State as MeshState
 from discovery.state.store import StateStore
+from tests.schema import SCHEMA
 
 from .store_helpers import StoreHarness, config_entry, intention, uuid
 
@@ -29,20 +31,20 @@ def read_entry(harness: StoreHarness) -> Any:
 
 
 def allows(harness: StoreHarness, source: str) -> bool | None:
-    return harness.store.intention_allows(("default", source), ("default", "db"))
+    return harness.store.feature(MeshState).intentions.allows(("default", source), ("default", "db"))
 
 
 def test_entry_decides_connections_by_precedence(harness: StoreHarness) -> None:
     harness.apply(entry(ALLOW_ALL, DENY_WEB))
     assert [(source["Name"], source["Precedence"]) for source in read_entry(harness)["Sources"]] == [("web", 9), ("*", 8)]
     assert (allows(harness, "web"), allows(harness, "api")) == (False, True)
-    assert harness.store.intention_list().index == harness.store.index
+    assert harness.store.feature(MeshState).intentions.list_all().index == harness.store.index
 
 
 def test_source_of_a_peer_does_not_match_local_services(harness: StoreHarness) -> None:
     assert harness.apply(entry({**ALLOW_ALL, "Peer": "other"})) is True
     assert allows(harness, "web") is None
-    assert harness.store.intention_match("source", [("default", "web")]).value == [[]]
+    assert harness.store.feature(MeshState).intentions.match("source", [("default", "web")]).value == [[]]
 
 
 def test_entry_shows_and_replaces_intentions_with_ids(harness: StoreHarness) -> None:
@@ -50,7 +52,7 @@ def test_entry_shows_and_replaces_intentions_with_ids(harness: StoreHarness) -> 
     assert read_entry(harness)["Sources"][0]["LegacyID"] == uuid(1)
     assert harness.apply(entry(DENY_WEB, op="upsert-cas", cas=0)) is False
     assert harness.apply(entry(DENY_WEB, op="upsert-cas", cas=read_entry(harness)["ModifyIndex"])) is True
-    assert [found.source_name for found in harness.store.intention_list().value] == ["web"]
+    assert [found.source_name for found in harness.store.feature(MeshState).intentions.list_all().value] == ["web"]
     assert "duplicate intention" in harness.expect_error(intention(2, "web", "db"))
 
 
@@ -101,8 +103,8 @@ def test_malformed_source_is_refused(harness: StoreHarness, source: object) -> N
 def test_snapshot_restores_both_views_of_intentions(harness: StoreHarness) -> None:
     harness.apply(entry(DENY_WEB))
     harness.apply(intention(1, "api", "db"))
-    copy = StateStore()
+    copy = StateStore(SCHEMA)
     copy.restore(harness.store.capture().chunks())
-    assert len(copy.intention_list().value) == 2
-    assert copy.intention_list() == harness.store.intention_list()
-    assert copy.config_entry_list(KIND) == harness.store.config_entry_list(KIND)
+    assert len(copy.feature(MeshState).intentions.list_all().value) == 2
+    assert copy.feature(MeshState).intentions.list_all() == harness.store.feature(MeshState).intentions.list_all()
+    assert copy.feature(MeshState).list_entries(KIND) == harness.store.feature(MeshState).list_entries(KIND)

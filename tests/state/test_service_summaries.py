@@ -8,6 +8,7 @@ from discovery.model import commands as c
 from discovery.model import records as m
 from discovery.state.chunks import join_result
 from discovery.state.store import StateStore
+from tests.schema import SCHEMA
 
 from .commands import commands
 from .store_helpers import StoreHarness, check, serf, service, summarize
@@ -19,14 +20,14 @@ def harness() -> StoreHarness:
 
 
 def restored(store: StateStore) -> StateStore:
-    copy = StateStore()
+    copy = StateStore(SCHEMA)
     copy.restore(store.capture().chunks())
     return copy
 
 
 @given(st.lists(commands, min_size=1, max_size=30))
 def test_summaries_equal_a_computation_from_all_instances(log: list[c.Command]) -> None:
-    store = StateStore()
+    store = StateStore(SCHEMA)
     for command in log:
         store.apply([command])
         assert join_result(store.catalog_reads.service_summaries()).value == summarize(

@@ -11,6 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from discovery.features.etcd.schema import Etcd
+from discovery.features.etcd.state import State as EtcdState
 from discovery.features.etcd.state import operations as o
 from discovery.features.etcd.state.errors import EtcdError
 from discovery.model import commands as c
@@ -18,6 +19,7 @@ from discovery.model import records as m
 from discovery.model.duration import Duration
 from discovery.state.snapshot import FORMAT, InvalidSnapshot
 from discovery.state.store import StateStore, verify_snapshot
+from tests.schema import SCHEMA
 
 from .store_helpers import (
     StoreHarness,
@@ -90,7 +92,7 @@ def create_full_store() -> StoreHarness:
 
 
 def restore_store(chunks: Iterable[bytes]) -> StateStore:
-    store = StateStore()
+    store = StateStore(SCHEMA)
     store.restore(chunks)
     return store
 
@@ -128,7 +130,7 @@ def test_restored_store_executes_commands_like_the_original() -> None:
 
 
 def test_empty_store_can_be_restored() -> None:
-    assert encode_snapshot(restore_store(StateStore().capture().chunks())) == encode_snapshot(StateStore())
+    assert encode_snapshot(restore_store(StateStore(SCHEMA).capture().chunks())) == encode_snapshot(StateStore(SCHEMA))
 
 
 @given(st.integers(1, 5000), st.integers(0, 2**32))
@@ -283,7 +285,7 @@ def test_invalid_snapshot_is_refused_without_changes(data: bytes, reason: str) -
     assert error.value.text.startswith("failed to restore snapshot: ")
     assert reason in error.value.text
     with pytest.raises(InvalidSnapshot) as verification:
-        verify_snapshot([data])
+        verify_snapshot(SCHEMA, [data])
     assert verification.value.text == error.value.text
     assert encode_snapshot(store) == before
     assert not watch.fired
@@ -300,11 +302,11 @@ def test_damaged_snapshot_never_crashes_the_store(data: st.DataObject) -> None:
     for _ in range(data.draw(st.integers(1, 3))):
         at = data.draw(st.integers(0, len(whole) - 1))
         whole[at] = data.draw(st.integers(0, 255))
-    store = StateStore()
+    store = StateStore(SCHEMA)
     try:
         store.restore([bytes(whole[: data.draw(st.integers(0, len(whole)))])])
     except InvalidSnapshot:
-        assert encode_snapshot(store) == encode_snapshot(StateStore())
+        assert encode_snapshot(store) == encode_snapshot(StateStore(SCHEMA))
 
 
 @given(st.data())
@@ -317,7 +319,7 @@ def test_verified_snapshot_can_be_loaded(data: st.DataObject) -> None:
     for _ in range(data.draw(st.integers(0, 2))):
         whole[data.draw(st.integers(0, len(whole) - 1))] = data.draw(st.integers(0, 127))
     try:
-        verify_snapshot([bytes(whole)])
+        verify_snapshot(SCHEMA, [bytes(whole)])
     except InvalidSnapshot:
         with pytest.raises(InvalidSnapshot):
             restore_store([bytes(whole)])
@@ -423,7 +425,7 @@ def fill_large_tables(store: StateStore, kind: str) -> None:
 @pytest.mark.parametrize("kind", ["large keys", "small keys", "instances", "etcd"])
 @pytest.mark.parametrize("through_log", [False, True], ids=["snapshot", "restore"])
 def test_replacement_never_holds_two_states(kind: str, through_log: bool) -> None:
-    source = StateStore()
+    source = StateStore(SCHEMA)
     fill_large_tables(source, kind)
     data = encode_snapshot(source)
     commands = restore_commands(data, 20_000)
@@ -436,7 +438,7 @@ def test_replacement_never_holds_two_states(kind: str, through_log: bool) -> Non
         if through_log:
             assert set(store.apply(commands)) == {None}
         else:
-            verify_snapshot(chunks)
+            verify_snapshot(SCHEMA, chunks)
             list(store.install_snapshot(chunks))
         _, peak = tracemalloc.get_traced_memory()
     finally:
@@ -448,11 +450,11 @@ def test_access_rules_and_etcd_users_remain_during_replacement() -> None:
     """Requests are decided between the steps too. Without the users, etcd's API would be open."""
     store = create_full_store().store
     fill_large_tables(store, "etcd")
-    acl, etcd, chunks = store.acl, store.etcd, list(store.capture().chunks())
+    acl, etcd, chunks = store.acl, store.feature(EtcdState).store, list(store.capture().chunks())
     assert etcd is not None
     refused = 0
     for _ in store.install_snapshot(chunks):
-        if store.etcd is etcd:
+        if store.feature(EtcdState).store is etcd:
             assert store.acl is acl
             try:
                 assert etcd.read_key(o.Range(b"key/999")).count == 1

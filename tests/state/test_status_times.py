@@ -8,7 +8,7 @@ from discovery.model import records as m
 from discovery.model import requests as r
 from discovery.state.chunks import join_result
 from discovery.state.store import StateStore
-from tests.schema import decode_block
+from tests.schema import SCHEMA, decode_block
 
 from .store_helpers import StoreHarness, check, check_op, deregistration, kv_op, registration, service
 
@@ -40,7 +40,7 @@ def test_time_changes_only_with_the_status(harness: StoreHarness) -> None:
 
 def test_time_is_in_snapshots_but_not_in_reads_of_consul(harness: StoreHarness) -> None:
     put(harness.store, ONE, m.PASSING)
-    copy = StateStore()
+    copy = StateStore(SCHEMA)
     copy.restore(harness.store.capture().chunks())
     assert times(copy) == [ONE]
     for store in (harness.store, copy):

@@ -1,26 +1,37 @@
 """Description of the commands, snapshot sections and messages of the imported release. As a program, it prints it as JSON."""
 
 import json
+from importlib import import_module
+from importlib.util import find_spec
 from typing import Any, get_args
 
 import msgspec
 
-from discovery.model.commands import Command
 from discovery.raft.messages import Message
-from discovery.state.snapshot import SECTIONS
-from tests.schema import METHODS
+
+
+def _read_tables() -> tuple[Any, Any, Any]:
+    """Return the commands, the methods by name, and the sections by number. Release 0.2.0 has them as constants."""
+    if find_spec("discovery.model.feature"):
+        schema = import_module("discovery.__main__").load_schema()
+        return schema.commands.values(), schema.methods, schema.sections
+    commands, methods, snapshot = (
+        import_module(f"discovery.{name}") for name in ("model.commands", "model.methods", "state.snapshot")
+    )
+    return get_args(commands.Command), methods.METHODS, snapshot.SECTIONS
 
 
 def describe() -> dict[str, Any]:
-    roots = [Command, Message, *(kind for _, kind in SECTIONS.values())]
-    roots += [kind for method in METHODS.values() for kind in (method.request_type, method.reply_type)]
+    commands, methods, sections = _read_tables()
+    roots = [*commands, Message, *(kind for _, kind in sections.values())]
+    roots += [kind for method in methods.values() for kind in (method.request_type, method.reply_type)]
     structs: dict[str, Any] = {}
     for root in roots:
         _add_structs(root, structs)
     return {
-        "commands": {kind.__name__: kind.__struct_config__.tag for kind in get_args(Command)},
-        "sections": {name: number for number, (name, _) in SECTIONS.items()},
-        "methods": {str(name): method.write for name, method in METHODS.items()},
+        "commands": {kind.__name__: kind.__struct_config__.tag for kind in commands},
+        "sections": {name: number for number, (name, _) in sections.items()},
+        "methods": {str(name): method.write for name, method in methods.items()},
         "structs": structs,
     }
 

@@ -1,13 +1,11 @@
-"""Agent of an imagined later release, in which prepared queries are a new feature."""
+"""Agent of an imagined later release, in which prepared queries are a new capability."""
 
-import runpy
-
-from discovery.features.interim import BY_COMMAND, BY_METHOD, BY_NAME
-from discovery.model import capabilities as features
+from discovery.__main__ import load_schema, main
 from discovery.model import commands, methods
+from discovery.model.capabilities import Capability
 
 if __name__ == "__main__":
-    feature = BY_NAME["trial"] = features.Capability("trial")
-    BY_COMMAND[commands.PreparedQueryChange] = feature
-    BY_METHOD[methods.PREPARED_QUERY_LIST] = feature
-    runpy.run_module("discovery", run_name="__main__")
+    schema = load_schema()
+    trial = schema.capabilities["trial"] = Capability("trial")
+    schema.capability_of |= {commands.PreparedQueryChange: trial, methods.PREPARED_QUERY_LIST: trial}
+    raise SystemExit(main())

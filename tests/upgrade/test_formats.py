@@ -10,18 +10,17 @@ from typing import Any
 import pytest
 from msgspec.msgpack import encode
 
-from discovery.features.interim import FEATURES, encode_known
-from discovery.model import capabilities as features
+from discovery.model import capabilities
 from discovery.model import commands as c
 from discovery.model.identifiers import ServerId
 from discovery.raft.messages import Entry, EntryKind, HardState
-from discovery.server.replication.feature_gate import FeatureGate
+from discovery.server.replication.capability_gate import CapabilityGate
 from discovery.server.replication.raft_node import open_storage
 from discovery.state.store import StateStore
 from discovery.storage.errors import UnsupportedFormat
 from discovery.storage.files import LOG_FILE
 from discovery.storage.log import LogStore
-from tests.schema import decode_block
+from tests.schema import SCHEMA, decode_block
 from tests.state.test_snapshot import HEADER, frame
 
 from . import formats
@@ -39,10 +38,12 @@ def new() -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("kind", ["commands", "sections", "methods"])
-def test_additions_belong_to_a_feature(kind: str, old: dict[str, Any], new: dict[str, Any]) -> None:
+def test_additions_belong_to_a_capability(kind: str, old: dict[str, Any], new: dict[str, Any]) -> None:
     assert old[kind].items() <= new[kind].items(), f"{kind} of the previous release were changed or removed"
-    declared = {getattr(each, "__name__", each) for feature in FEATURES for each in getattr(feature, kind)}
-    assert not new[kind].keys() - old[kind].keys() - declared, f"add these {kind} to FEATURES in model/features.py"
+    declared = {
+        getattr(each, "__name__", each) for capability in SCHEMA.capabilities.values() for each in getattr(capability, kind)
+    }
+    assert not new[kind].keys() - old[kind].keys() - declared, f"add these {kind} to a Capability"
 
 
 def test_fields_are_only_added_and_have_defaults(old: dict[str, Any], new: dict[str, Any]) -> None:
@@ -52,29 +53,29 @@ def test_fields_are_only_added_and_have_defaults(old: dict[str, Any], new: dict[
         assert not [field for field in after if after[field] and not before.get(field)], f"fields of {name} need a default"
 
 
-def test_only_disposable_features_have_high_numbers(new: dict[str, Any]) -> None:
-    for feature in FEATURES:
-        numbers = [new["commands"][each.__name__] for each in feature.commands]
-        numbers += [new["sections"][name] for name in feature.sections]
-        assert all((c.FIRST_DISPOSABLE <= number < 255) == feature.disposable for number in numbers), feature.name
+def test_only_disposable_capabilities_have_high_numbers(new: dict[str, Any]) -> None:
+    for capability in SCHEMA.capabilities.values():
+        numbers = [new["commands"][each.__name__] for each in capability.commands]
+        numbers += [new["sections"][name] for name in capability.sections]
+        assert all((c.FIRST_DISPOSABLE <= number < 255) == capability.disposable for number in numbers), capability.name
 
 
-def test_feature_names_fit_into_gossip_tags() -> None:
-    assert len(encode_known().split()) == len(FEATURES)
-    assert len(encode_known()) <= 200
+def test_capability_names_fit_into_gossip_tags() -> None:
+    assert len(SCHEMA.encode_capabilities().split()) == len(SCHEMA.capabilities.values())
+    assert len(SCHEMA.encode_capabilities()) <= 200
 
 
-def test_unseen_peer_prevents_only_first_use_of_feature() -> None:
-    store, feature = StateStore(), features.Capability("trial")
-    gate = FeatureGate(store, peers=lambda: [ServerId("unseen")], servers=list)
-    with pytest.raises(features.FeatureUnavailable, match="unseen"):
-        gate.require(feature)
-    store.used_features.add(feature.name)
-    gate.require(feature)
+def test_unseen_peer_prevents_only_first_use_of_capability() -> None:
+    store, capability = StateStore(SCHEMA), capabilities.Capability("trial")
+    gate = CapabilityGate(store, peers=lambda: [ServerId("unseen")], servers=list)
+    with pytest.raises(capabilities.CapabilityUnavailable, match="unseen"):
+        gate.require(capability)
+    store.used_capabilities.add(capability.name)
+    gate.require(capability)
 
 
 def test_later_fields_and_disposable_commands_are_skipped() -> None:
-    store = StateStore()
+    store = StateStore(SCHEMA)
     block = decode_block(encode([[254, {"Later": 1}], [11, 5, "later"], [3, {"Node": "a", "Later": 1}]]))
     assert block[:2] == [c.Skipped(), c.ReapTombstones(5)]
     store.apply(block)
@@ -83,7 +84,7 @@ def test_later_fields_and_disposable_commands_are_skipped() -> None:
 
 def test_later_fields_and_disposable_sections_are_skipped() -> None:
     chunks = [HEADER, frame(254, [{"Later": 1}]), frame(2, [{"Key": "a", "Later": 1}]), frame(255, {"rows": 2})]
-    store = StateStore()
+    store = StateStore(SCHEMA)
     store.restore(chunks)
     assert store.kv.get("a").value
 
@@ -95,4 +96,4 @@ def test_log_with_later_command_is_refused_at_every_start(tmp_path: Path) -> Non
     log.close()
     for _ in range(2):
         with pytest.raises(UnsupportedFormat, match="trial: command 127 is unknown; use the release that wrote it"):
-            open_storage(tmp_path, ServerId("a"), logging.getLogger(__name__))
+            open_storage(SCHEMA, tmp_path, ServerId("a"), logging.getLogger(__name__))

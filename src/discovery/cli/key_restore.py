@@ -8,6 +8,7 @@ from typing import Any, BinaryIO
 
 from discovery.features.migration.snapshot.conversion import Conversion
 from discovery.model.errors import RequestFailed
+from discovery.model.feature import Schema
 from discovery.model.records import DirEntry
 from discovery.state.snapshot import read_rows
 from discovery.wire import archive
@@ -29,7 +30,7 @@ def restore_keys(args: Arguments, path: str) -> None:
     comparing = Progress("Comparing keys with the snapshot", "bytes read")
     with open_archive(path, comparing) as file:
         with comparing:
-            read_entries, saved = _read_saved_keys(file, prefixes)
+            read_entries, saved = _read_saved_keys(args.load_schema(), file, prefixes)
             current = _read_current_keys(client.with_progress(comparing.advance), prefixes)
         written = [key for key, digest in saved.items() if current.get(key) != digest]
         deleted = sorted(current.keys() - saved.keys())
@@ -46,13 +47,15 @@ def _parse_prefix(part: str) -> str:
     return prefix
 
 
-def _read_saved_keys(file: BinaryIO, prefixes: tuple[str, ...]) -> tuple[Callable[[], Iterator[DirEntry]], dict[str, bytes]]:
+def _read_saved_keys(
+    schema: Schema, file: BinaryIO, prefixes: tuple[str, ...]
+) -> tuple[Callable[[], Iterator[DirEntry]], dict[str, bytes]]:
     """Verify the archive. Return a function that reads all its keys again, and the digests of the selected ones."""
     if not file.seekable():
         raise CommandError("Error opening snapshot file: -only cannot read from a pipe. Save the snapshot to a file first.")
     try:
         archive.verify(file)
-        read_entries = partial(_read_entries, file, Conversion(file) if archive.is_from_consul(file) else None)
+        read_entries = partial(_read_entries, schema, file, Conversion(file) if archive.is_from_consul(file) else None)
         saved = {each.key: _digest(each.flags, each.value or b"") for each in read_entries() if each.key.startswith(prefixes)}
     except RequestFailed as error:
         raise CommandError(f"Error verifying snapshot: {error}") from None
@@ -62,10 +65,10 @@ def _read_saved_keys(file: BinaryIO, prefixes: tuple[str, ...]) -> tuple[Callabl
     return read_entries, saved
 
 
-def _read_entries(file: BinaryIO, conversion: Conversion | None) -> Iterator[DirEntry]:
+def _read_entries(schema: Schema, file: BinaryIO, conversion: Conversion | None) -> Iterator[DirEntry]:
     file.seek(0)
     state = conversion.encode() if conversion else archive.read_state(file)
-    return (row for section, rows in read_rows(state) if section == "kv" for row in rows)
+    return (row for section, rows in read_rows(schema, state) if section == "kv" for row in rows)
 
 
 def _read_current_keys(client: Client, prefixes: tuple[str, ...]) -> dict[str, bytes]:

@@ -128,7 +128,14 @@ class Agent:
         self.metrics = self._start_metrics()
         self._certificate_monitor = CertificateMonitor(self.certificates, self._reload_certificates, self.metrics)
         self.gossip = GossipPools(
-            options, self.node_id, data_dir, metrics=self.metrics, rng=self.rng, tasks=self.tasks, finish=self.finish
+            self._schema,
+            options,
+            self.node_id,
+            data_dir,
+            metrics=self.metrics,
+            rng=self.rng,
+            tasks=self.tasks,
+            finish=self.finish,
         )
         self._features.prepare(self)
         self.mode = await self._create_mode(data_dir)
@@ -220,7 +227,9 @@ class Agent:
                 options,
                 self.node_id,
                 directory,
-                await asyncio.to_thread(open_storage, directory, ServerId(self.node_id), _log, is_temporary=data_dir is None),
+                await asyncio.to_thread(
+                    open_storage, self._schema, directory, ServerId(self.node_id), _log, is_temporary=data_dir is None
+                ),
                 self.gossip,
                 access=self.access,
                 tls=tls,

@@ -34,6 +34,7 @@ from discovery.membership.pool import (
     UserEventTooLarge,
 )
 from discovery.model.errors import DiscoveryError, RequestFailed
+from discovery.model.feature import Schema
 from discovery.model.identifiers import join_host_port
 from discovery.model.records import Coordinate
 from discovery.model.requests import KeyringRequest, KeyringResponse
@@ -77,6 +78,7 @@ class GossipPools:
 
     def __init__(
         self,
+        schema: Schema,
         options: Options,
         node_id: str,
         data_dir: Path | None,
@@ -103,10 +105,10 @@ class GossipPools:
         self._wan_goal = Goal(self._find_missing_datacenter, lambda: False, asyncio.Event())
         self._started: list[GossipPool] = []
         """Pools that have been opened. The others have no members yet."""
-        self.lan = create_lan_pool(options, node_id, data_dir, self._on_lan_event, metrics)
+        self.lan = create_lan_pool(schema, options, node_id, data_dir, self._on_lan_event, metrics)
         self.wan: GossipPool | None = None
         if options.server and options.ports.serf_wan > 0:
-            self.wan = create_wan_pool(options, node_id, data_dir, self._on_wan_event, metrics)
+            self.wan = create_wan_pool(schema, options, node_id, data_dir, self._on_wan_event, metrics)
 
     # --- Start and stop ----------------------------------------------------------------------------------------------
 

@@ -13,6 +13,7 @@ from discovery.config.gossip_encryption import LAN_KEYRING
 from discovery.config.options import Options
 from discovery.membership.pool import Event, GossipPool, Member, MemberStatus, PoolOptions, RefusedMerge
 from discovery.model.agent import MemberInfo
+from discovery.model.feature import Schema
 from discovery.model.identifiers import fold, join_host_port
 from discovery.telemetry import Metrics
 from discovery.telemetry.rate_limited_log import RateLimitedLog
@@ -29,10 +30,10 @@ _limited_log: Final = RateLimitedLog(getLogger(__name__))
 
 
 def create_lan_pool(
-    options: Options, node_id: str, data_dir: Path | None, on_event: OnEvent, metrics: Metrics | None = None
+    schema: Schema, options: Options, node_id: str, data_dir: Path | None, on_event: OnEvent, metrics: Metrics | None = None
 ) -> GossipPool:
     """Create the pool of all agents of this datacenter. Raises `KeyringError`."""
-    tags = gossip_tags(options, node_id)
+    tags = gossip_tags(schema, options, node_id)
     rules = MergeRules(options.datacenter, options.node_name, node_id, tags.get(CLUSTER_NAME_TAG, ""))
     snapshot, key_file = _pool_files(options, data_dir, _LAN_FILES)
     pool = PoolOptions(
@@ -57,7 +58,7 @@ def create_lan_pool(
 
 
 def create_wan_pool(
-    options: Options, node_id: str, data_dir: Path | None, on_event: OnEvent, metrics: Metrics | None = None
+    schema: Schema, options: Options, node_id: str, data_dir: Path | None, on_event: OnEvent, metrics: Metrics | None = None
 ) -> GossipPool:
     """Create the pool of the servers of all datacenters. Member names end with the datacenter. Raises `KeyringError`."""
     snapshot, key_file = _pool_files(options, data_dir, _WAN_FILES)
@@ -67,7 +68,7 @@ def create_wan_pool(
         advertise_address=options.advertise_addr_wan or options.advertise_addr,
         port=options.ports.serf_wan,
         timing=wan_timing(options),
-        tags=gossip_tags(options, node_id, wan=True),
+        tags=gossip_tags(schema, options, node_id, wan=True),
         keyring=keyring.load(key_file, options.encrypt, pool="WAN"),
         verify_incoming=options.encrypt_verify_incoming,
         verify_outgoing=options.encrypt_verify_outgoing,

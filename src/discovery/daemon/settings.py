@@ -15,7 +15,6 @@ from discovery.acl.settings import AccessOptions, TokenSlots
 from discovery.config.log_subsystems import find_logger_name
 from discovery.config.options import Etcd, Options
 from discovery.dns.options import DnsOptions
-from discovery.features.interim import encode_known
 from discovery.features.mesh.ca.settings import to_api_names
 from discovery.features.mesh.configured_entries import read_bootstrap_entries
 from discovery.features.mesh.leader.connect_ca import AuthorityOptions
@@ -27,9 +26,10 @@ from discovery.local.diff import NodeIdentity
 from discovery.local.settings import Settings as LocalSettings
 from discovery.model.definitions import CheckSpec, ServiceSpec
 from discovery.model.duration import Duration, decode_duration
+from discovery.model.feature import Schema
 from discovery.model.identifiers import ServerId, expand_wildcard
 from discovery.model.records import AutopilotConfig, Locality
-from discovery.model.server_members import CONNECT_CA_TAG, EXTERNAL_CHECKS_TAG, FEATURES_TAG, RELEASE_TAG
+from discovery.model.server_members import CAPABILITIES_TAG, CONNECT_CA_TAG, EXTERNAL_CHECKS_TAG, RELEASE_TAG
 from discovery.raft.core import Options as RaftOptions
 from discovery.server.endpoints.operator import COORDINATE_UPDATE_PERIOD
 from discovery.server.options import EtcdSettings
@@ -72,7 +72,7 @@ def is_bootstrap_server(options: Options) -> bool:
     return options.bootstrap_expect == 1 and not options.dev_mode
 
 
-def gossip_tags(options: Options, node_id: str, *, wan: bool = False) -> dict[str, str]:
+def gossip_tags(schema: Schema, options: Options, node_id: str, *, wan: bool = False) -> dict[str, str]:
     """Return the tags of this agent as a member of the LAN or WAN pool. Source: tags that Consul agents send."""
     tags = {
         "role": "consul" if options.server else "node",
@@ -84,7 +84,7 @@ def gossip_tags(options: Options, node_id: str, *, wan: bool = False) -> dict[st
         "vsn_max": "3",
         "build": f"{COMPATIBLE_VERSION}:",
         "acls": str(int(options.acl.enabled)),
-        FEATURES_TAG: encode_known(),
+        CAPABILITIES_TAG: schema.encode_capabilities(),
     }
     if options.enable_external_checks and not wan:
         tags[EXTERNAL_CHECKS_TAG] = "1"

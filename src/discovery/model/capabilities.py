@@ -1,8 +1,8 @@
-"""Features: additions to the log, the snapshot and RPC that a cluster uses only when all its servers know them.
+"""Capabilities: additions to the log, the snapshot and RPC that a cluster uses only when all its servers know them.
 
-To add a command, a snapshot section or an RPC method, name it in an entry of `FEATURES`. Servers then announce the feature in
-gossip, and refuse its commands and methods until all of them do (`server.replication.feature_gate`). `tests/upgrade` fails if an
-addition is missing here. `docs/changing-formats.md` has the rules.
+Each new command, snapshot section or RPC method belongs to a `Capability` of the `Schema`. Servers announce their capabilities in
+gossip, and refuse the commands and methods of one until all of them do (`server.replication.capability_gate`). `tests/upgrade`
+fails if an addition has none. `docs/changing-formats.md` has the rules. Gossip tags, snapshots and messages say "feature".
 """
 
 from collections.abc import Iterable
@@ -29,12 +29,12 @@ DELAYS: Final = Capability("delays", methods=(m.STATUS_DELAYS,), disposable=True
 _UNAVAILABLE: Final = "is not available until all servers support it"
 
 
-class FeatureUnavailable(RequestFailed):
-    """Request that was not executed, because some servers do not know its feature."""
+class CapabilityUnavailable(RequestFailed):
+    """Request that was not executed, because some servers do not know its capability."""
 
-    def __init__(self, feature: Capability, servers: Iterable[str]) -> None:
+    def __init__(self, capability: Capability, servers: Iterable[str]) -> None:
         super().__init__(
-            f'feature "{feature.name}" {_UNAVAILABLE}: upgrade and start these servers, or remove them: {", ".join(servers)}'
+            f'feature "{capability.name}" {_UNAVAILABLE}: upgrade and start these servers, or remove them: {", ".join(servers)}'
         )
 
 

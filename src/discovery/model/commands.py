@@ -4,7 +4,7 @@ Commands that arrive together form one block, which is encoded, written, sent an
 its own state index. Applying a block must give the same result on every server. The leader therefore chooses all values that
 depend on a clock or on randomness (IDs, times, expiries) before it creates the block.
 
-A new command needs an entry in `features.py`. A new field goes to the end of its command, and has a default.
+A new command needs a `Capability`. A new field goes to the end of its command, and has a default.
 """
 
 from collections.abc import Sequence
@@ -133,10 +133,6 @@ class AclBootstrap(msgspec.Struct, array_like=True, tag=16, frozen=True):
 
     token: TokenRow
     reset_index: int = 0
-
-
-class EtcdRecord(msgspec.Struct, frozen=True, gc=False):
-    """Base by which `state` knows the results of `Etcd` without importing them."""
 
 
 class Skipped(msgspec.Struct, array_like=True, tag=0, frozen=True):

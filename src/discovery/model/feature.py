@@ -17,6 +17,7 @@ A feature is a folder in `features/`. Its modules have the same names in every f
 from collections.abc import Callable, Iterable, Mapping
 from functools import reduce
 from operator import or_
+from types import GenericAlias
 from typing import Any, NamedTuple, TypeVar
 
 import msgspec
@@ -25,6 +26,7 @@ from .capabilities import DELAYS, Capability
 from .commands import CORE_COMMANDS, FIRST_DISPOSABLE, Command, Skipped, UnknownCommand, convert_field
 from .errors import NEWER_FORMAT_ADVICE
 from .methods import CORE_METHODS, Method
+from .snapshot_rows import CORE_SECTIONS
 
 _K = TypeVar("_K")
 _V = TypeVar("_V")
@@ -38,6 +40,8 @@ class Feature(NamedTuple):
 
     commands: tuple[type[Command], ...] = ()
     """Log commands."""
+    without_journal: tuple[type[Command], ...] = ()
+    """Those of `commands` that are applied without a journal, for speed. They cannot be undone and do not change core tables."""
     sections: Mapping[int, tuple[str, Any]] = {}
     """Name and row type of each snapshot section, by its number."""
     capabilities: tuple[Capability, ...] = ()
@@ -79,7 +83,11 @@ class Feature(NamedTuple):
 
 
 class Schema:
-    """Commands, RPC methods and snapshot sections of the core and of `features`."""
+    """Commands, RPC methods, snapshot sections and capabilities of the core and of `features`.
+
+    There is no default: a store without some feature would skip its disposable data silently. Raises `ValueError` if a tag, a
+    method, a section, a capability or a path is declared twice.
+    """
 
     def __init__(self, features: Iterable[Feature]) -> None:
         self.features = tuple(features)
@@ -89,9 +97,35 @@ class Schema:
         self.commands = _unique("command tag", ((c.__struct_config__.tag, c) for f in whole for c in f.commands))
         """All log commands by tag."""
         self.capabilities = _unique("capability", ((c.name, c) for f in whole for c in f.capabilities))
+        """All capabilities by name."""
+        self.capability_of: dict[type | str, Capability] = {
+            part: each for each in self.capabilities.values() for part in (*each.commands, *each.methods)
+        }
+        """The capability that a type of command or an RPC method needs. Those of release 0.2.0 need none."""
+        self.sections = dict(sorted(_unique("section number", (pair for f in whole for pair in f.sections.items())).items()))
+        """Name and row type of each snapshot section by its number, in the order of the snapshot."""
+        _unique("section", self.sections.values())
+        self.owners: Mapping[type | str, Feature] = {
+            part: f for f in self.features for part in (*f.commands, *(name for name, _ in f.sections.values()))
+        }
+        """The feature that declares a type of command or the name of a section."""
+        self.without_journal = frozenset(command for f in whole for command in f.without_journal)
+        self.row_decoders = {
+            number: msgspec.msgpack.Decoder(GenericAlias(list, (kind,)), dec_hook=lambda kind, value: kind(value))
+            for number, (_, kind) in self.sections.items()
+        }
+        """Decoder for a list of rows, by the number of their section."""
         _unique("path", ((path, f) for f in whole for path in f.paths))
         union: Any = reduce(or_, self.commands.values())
         self._block_decoder = msgspec.msgpack.Decoder(list[union], dec_hook=convert_field)
+
+    def encode_capabilities(self) -> str:
+        """Return the names of all capabilities as one text, as it stands in gossip tags and in the metadata of the log."""
+        return " ".join(sorted(self.capabilities))
+
+    def find_unknown(self, names: Iterable[str]) -> list[str]:
+        """Return those of `names` that are not capabilities of this release, sorted."""
+        return sorted(name for name in names if name not in self.capabilities)
 
     def decode_block(self, data: bytes) -> list[Command]:
         """Decode a block of the log. Raises `UnknownCommand`, or another `msgspec.DecodeError` if it is malformed."""
@@ -113,7 +147,7 @@ class _AnyCommand(msgspec.Struct, array_like=True):
     tag: int
 
 
-_CORE = Feature("discovery", commands=CORE_COMMANDS, methods=CORE_METHODS, capabilities=(DELAYS,))
+_CORE = Feature("discovery", commands=CORE_COMMANDS, methods=CORE_METHODS, sections=CORE_SECTIONS, capabilities=(DELAYS,))
 
 
 def _unique(kind: str, pairs: Iterable[tuple[_K, _V]]) -> dict[_K, _V]:

@@ -17,8 +17,8 @@ CONNECT_CA_TAG: Final = "ca"
 """Gossip tag of servers whose version has the certificate authority of Connect. Consul has no such tag."""
 
 RELEASE_TAG: Final = "release"
-FEATURES_TAG: Final = "features"
-"""Gossip tags with the release of a server and the names of an agent's features (`features.py`). Consul has no such tags."""
+CAPABILITIES_TAG: Final = "features"
+"""Gossip tags with the release of a server and the names of an agent's capabilities. Consul has no such tags."""
 
 EXTERNAL_CHECKS_TAG: Final = "ext_checks"
 """Gossip tag of agents that offer to run the checks of external nodes. Consul has no such tag."""
@@ -63,15 +63,15 @@ class ServerMember(msgspec.Struct, frozen=True):
     """Whether it uses access control lists, and so can read their commands in the log."""
     connect_ca: bool = False
     """Whether its version can read the commands of the certificate authority in the log."""
-    features: frozenset[str] = frozenset()
+    capabilities: frozenset[str] = frozenset()
 
     @property
     def rpc_address(self) -> Address:
         return join_host_port(self.host, self.port)
 
 
-def parse_features(member: Member) -> frozenset[str]:
-    return frozenset(member.tags.get(FEATURES_TAG, "").split())
+def parse_capabilities(member: Member) -> frozenset[str]:
+    return frozenset(member.tags.get(CAPABILITIES_TAG, "").split())
 
 
 def parse_server(member: Member) -> ServerMember | None:
@@ -97,7 +97,7 @@ def parse_server(member: Member) -> ServerMember | None:
         status=int(member.status),
         access_control=tags.get("acls") == "1",
         connect_ca=tags.get(CONNECT_CA_TAG) == "1",
-        features=parse_features(member),
+        capabilities=parse_capabilities(member),
     )
 
 

@@ -24,6 +24,7 @@ from discovery.features.etcd.schema import (
     EtcdReply,
     EtcdWriteRequest,
 )
+from discovery.features.etcd.state import State as EtcdState
 from discovery.features.mesh.leader.authority_metrics import report_authority
 from discovery.features.mesh.leader.bootstrap_entries import EntryBootstrap
 from discovery.features.mesh.leader.connect_ca import CertificateAuthority
@@ -74,8 +75,8 @@ from .leader.reconcile import Reconciler
 from .leader.restores import Restores
 from .options import Gossip, ServerOptions
 from .replication.bootstrap import Bootstrap
+from .replication.capability_gate import CapabilityGate
 from .replication.catch_up import CatchUpMonitor, StallMonitor
-from .replication.feature_gate import FeatureGate
 from .replication.quorum_monitor import QuorumMonitor
 from .replication.raft_node import RaftNode, Storage
 from .replication.snapshots import SnapshotPolicy
@@ -228,7 +229,7 @@ class Server:
         self.replica.hooks.failed = failed
         self._announced_cluster_id = ""
         self._announce_cluster_id()
-        self.replica.hooks.require_feature = FeatureGate(
+        self.replica.hooks.require_capability = CapabilityGate(
             self.store,
             peers=lambda: self.replica.configuration.ids(),
             servers=lambda: find_servers(gossip.members(), options.datacenter),
@@ -569,14 +570,14 @@ class Server:
         self._announce_cluster_id()
         if self._etcd is not None:
             self._etcd.notify()
-        elif ETCD.name in self.store.used_features:
+        elif ETCD.name in self.store.used_capabilities:
             self._needs_etcd.set()
 
     # --- etcd ---
 
     @property
     def _uses_etcd(self) -> bool:
-        return self._options.etcd is not None or self.store.etcd is not None
+        return self._options.etcd is not None or self.store.feature(EtcdState).store is not None
 
     @cached_property
     def _etcd_protection(self) -> EtcdProtection:

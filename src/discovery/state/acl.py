@@ -27,10 +27,11 @@ from discovery.model.commands import AclBootstrap, AclDelete, AclSet
 from discovery.model.errors import InvalidRequest
 from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult, Topic
+from discovery.model.snapshot_rows import IndexRow
 from discovery.model.timestamp import Timestamp
 
 from .chunks import Chunks, sort_in_chunks
-from .snapshot import IndexRow
+from .features import Section, table_section
 from .tables import Changes, Indexed, Steps, Table, Topics, with_indexes
 
 TOKENS: Final = ("acl-tokens",)
@@ -286,26 +287,17 @@ class AccessControl:
 
     # --- Snapshots ----------------------------------------------------------------------------------------------------
 
-    def tables(self) -> dict[str, Table[str, Any]]:
+    def sections(self) -> dict[str, Section]:
         """Return the tables by the names of their sections in a snapshot."""
         return {
-            "acl_policies": self.policies,
-            "acl_roles": self.roles,
-            "acl_tokens": self.tokens,
-            "acl_auth_methods": self.auth_methods,
-            "acl_binding_rules": self.binding_rules,
-            "acl_bootstrap": self.bootstrap,
-        }
-
-    def loaders(self) -> dict[str, Callable[[list[Any]], None]]:
-        """Return the functions that load the sections of a snapshot."""
-        return {
-            "acl_policies": lambda rows: self.policies.load({row.id: row for row in rows}),
-            "acl_roles": lambda rows: self.roles.load({row.id: row for row in rows}),
-            "acl_tokens": lambda rows: self.tokens.load({row.accessor: self._share_ids(row) for row in rows}),
-            "acl_auth_methods": lambda rows: self.auth_methods.load({fold(row.name): row for row in rows}),
-            "acl_binding_rules": lambda rows: self.binding_rules.load({row.id: row for row in rows}),
-            "acl_bootstrap": lambda rows: self.bootstrap.load({row.name: row for row in rows}),
+            "acl_policies": table_section(self.policies, lambda row: row.id),
+            "acl_roles": table_section(self.roles, lambda row: row.id),
+            "acl_tokens": Section(
+                self.tokens, lambda rows: self.tokens.load({row.accessor: self._share_ids(row) for row in rows})
+            ),
+            "acl_auth_methods": table_section(self.auth_methods, lambda row: fold(row.name)),
+            "acl_binding_rules": table_section(self.binding_rules, lambda row: row.id),
+            "acl_bootstrap": table_section(self.bootstrap, lambda row: row.name),
         }
 
 

@@ -3,16 +3,12 @@
 import copy
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from functools import cached_property, partial
+from functools import partial
 from itertools import chain
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final, TypeVar, cast
 
-from discovery.features.agent_commands.state import AgentCommands
-from discovery.features.etcd.schema import ETCD
-from discovery.features.mesh.state.connect_ca import ConnectCa
-from discovery.features.mesh.state.intentions import Intentions
-from discovery.features.mesh.state.replication_source import ReplicationSource
-from discovery.features.mesh.state.service_intentions import ServiceIntentions
+from discovery.model.feature import Schema
+from discovery.model.snapshot_rows import IndexRow, RestoreRow, ScopeRow, ServiceRow, TopicRow
 
 from .acl import AccessControl
 from .autopilot import Autopilot
@@ -21,29 +17,16 @@ from .catalog_reads import CatalogReads
 from .catalog_tables import with_status_time
 from .config_entries import ConfigEntries
 from .coordinate import Coordinates
+from .features import CoreTables, FeatureState, Section, import_state, table_section
 from .kv import KVStore
 from .ordered_map import OrderedMap
 from .prepared_queries import PreparedQueries
 from .session import Sessions, SessionTable
-from .snapshot import (
-    IndexRow,
-    InvalidSnapshot,
-    Releasable,
-    RestoreRow,
-    Rows,
-    ScopeRow,
-    ServiceRow,
-    Snapshot,
-    SnapshotReader,
-    TopicRow,
-    iterate_sorted,
-)
+from .snapshot import InvalidSnapshot, Releasable, Snapshot, SnapshotReader, iterate_sorted
 from .tables import Changes, Steps, Topics, release_dict
 from .watches import PREFIX
 
-if TYPE_CHECKING:
-    from discovery.features.etcd.state.snapshot import Loader
-    from discovery.features.etcd.state.store import EtcdStore
+S = TypeVar("S", bound=FeatureState)
 
 ALL_KEYS: Final = (PREFIX, "")
 """Topic that stores `KVStore.latest_index` in a snapshot."""
@@ -53,11 +36,13 @@ class Database:
     """All tables of the state.
 
     Each table is a `tables.Table`, except the KV store, whose keys are ordered. `topics` has the index of each topic's last
-    change. `reads` combines several tables for the catalog and health endpoints.
+    change. `reads` combines several tables for the catalog and health endpoints. `features` has the states of the features
+    that have been used so far.
     """
 
-    def __init__(self, changes: Changes) -> None:
-        self.used_features: set[str] = set()
+    def __init__(self, schema: Schema, changes: Changes) -> None:
+        self.schema = schema
+        self.used_capabilities: set[str] = set()
         self.topics = Topics(changes)
         sessions = SessionTable(changes)
         self.kv = KVStore(changes, sessions.rows)
@@ -68,23 +53,32 @@ class Database:
         # A reference cycle would keep a replaced database in memory.
         self.sessions.on_destroy.append(partial(Catalog.fail_session_checks, weakref.proxy(self.catalog)))
         self.config_entries = ConfigEntries(changes, self.topics)
-        self.intentions = Intentions(changes, self.topics, self.config_entries)
-        self.service_intentions = ServiceIntentions(self.topics, self.config_entries, self.intentions)
-        self.replication_source = ReplicationSource(changes)
         self.autopilot = Autopilot(changes, self.topics)
         self.acl = AccessControl(changes, self.topics)
-        self.connect_ca = ConnectCa(changes, self.topics)
-        self.agent_commands = AgentCommands(changes)
         self.reads = CatalogReads(self.catalog, self.topics, self.config_entries)
-        self.etcd: EtcdStore | None = None
-        """Data of the etcd API. Its package is imported only when there is such data."""
+        self.features: dict[type[FeatureState], FeatureState] = {}
+        self._core = CoreTables(changes, self.topics, self.config_entries, self.used_capabilities)
 
-    def create_etcd(self) -> "EtcdStore":
-        from discovery.features.etcd.state.store import EtcdStore
+    def feature(self, kind: type[S]) -> S:
+        """Return the state of a feature. The first call creates it."""
+        if kind not in self.features:
+            self.features[kind] = kind(self._core)
+        return cast(S, self.features[kind])
 
-        self.etcd = EtcdStore()
-        self.used_features.add(ETCD.name)
-        return self.etcd
+    def find_owner(self, part: type | str) -> FeatureState:
+        """Return the state of the feature that declares a type of command or a section. Raises `KeyError` if none does."""
+        return self.feature(import_state(self.schema.owners[part]))
+
+    def sections(self) -> dict[str, Section]:
+        """Return the plain tables of the core by the names of their sections."""
+        return {
+            "nodes": Section(self.catalog.nodes, self.catalog.load_nodes),
+            "sessions": table_section(self.sessions.table, lambda row: row.id),
+            "coordinates": Section(self.coordinates.table, self.coordinates.load),
+            "queries": Section(self.queries.table, self.queries.load),
+            "autopilot": Section(self.autopilot.table, self.autopilot.load),
+            **self.acl.sections(),
+        }
 
     def reap(self, index: int) -> Steps[None]:
         """Remove the tombstones of all deletions up to and including `index`."""
@@ -97,12 +91,12 @@ class Database:
 
     def copy_small_tables(self, changes: Changes) -> "Database":
         """Return a database without keys and catalog that shares all other tables, to stand in while this one is released."""
-        small, empty = copy.copy(self), Database(changes)
+        small, empty = copy.copy(self), Database(self.schema, changes)
         small.kv, small.catalog, small.topics, small.reads = empty.kv, empty.catalog, empty.topics, empty.reads
         return small
 
     def release(self) -> Steps[None]:
-        """Remove the keys, the catalog and etcd's keys from a replaced database. To free a million objects at once takes long.
+        """Remove the keys, the catalog and other large tables from a replaced database. To free them at once takes long.
 
         Views that were taken before remain valid. Tokens, users and leases remain, so that requests are still decided by them.
         """
@@ -117,8 +111,8 @@ class Database:
         yield from self.catalog.summaries.release()
         for entries in (self.catalog.health_cache, self.topics.indexes, self.topics.tombstones):
             yield from release_dict(entries)
-        if self.etcd is not None:
-            yield from self.etcd.keyspace.release()
+        for state in list(self.features.values()):
+            yield from state.release()
 
     def capture(self, index: int) -> Snapshot:
         """Return a snapshot of all tables at state index `index`."""
@@ -127,21 +121,13 @@ class Database:
         topics, topic_tombstones = self.topics.indexes.copy(), self.topics.tombstones.copy()
         topics[ALL_KEYS] = self.kv.latest_index
         node_rows = self.catalog.node_rows.view()
-        tables: dict[str, dict[Any, Any]] = {
-            "nodes": dict(self.catalog.nodes.rows),
-            "sessions": dict(self.sessions.table.rows),
-            "coordinates": dict(self.coordinates.table.rows),
-            "queries": dict(self.queries.table.rows),
-            "config_entries": dict(self.config_entries.table.rows),
-            "intentions": dict(self.intentions.table.rows),
-            "agent_commands": dict(self.agent_commands.table.rows),
-            "replication_source": dict(self.replication_source.table.rows),
-            "autopilot": dict(self.autopilot.table.rows),
-            **{name: dict(table.rows) for name, table in self.acl.tables().items()},
-            **{name: dict(table.rows) for name, table in self.connect_ca.tables().items()},
-        }
-        etcd_sections, etcd_views = self._capture_etcd()
+        tables = {name: section.capture() for name, section in self.sections().items()}
+        views: list[Releasable] = [entries, key_tombstones, tree_tombstones, node_rows]
+        for sections, more_views in (state.capture() for state in self.features.values()):
+            tables.update(sections)
+            views += more_views
         return Snapshot(
+            self.schema,
             index,
             {
                 "topics": lambda: (TopicRow(topic, topics[topic]) for topic in iterate_sorted(topics)),
@@ -155,38 +141,23 @@ class Database:
                 "checks": lambda: chain.from_iterable(
                     map(with_status_time, rows.checks, rows.status_times) for rows in node_rows.rows()
                 ),
-                "restore": tuple,
-                "scope": tuple,
-                **etcd_sections,
-                **{name: _sorted_rows(rows) for name, rows in tables.items()},
+                **tables,
             },
-            views=(entries, key_tombstones, tree_tombstones, node_rows, *etcd_views),
-            features=self.used_features,
+            views,
+            self.used_capabilities,
         )
-
-    def _capture_etcd(self) -> tuple[Mapping[str, Rows], list[Releasable]]:
-        if self.etcd is None:
-            return dict.fromkeys(ETCD.sections, tuple), []
-        from discovery.features.etcd.state.snapshot import capture
-
-        captured = capture(self.etcd)
-        return captured.sections, [captured.history]
-
-
-def _sorted_rows(rows: dict[Any, Any]) -> Any:
-    return lambda: (rows[key] for key in iterate_sorted(rows))
 
 
 class SnapshotLoader:
     """Loader that fills a new database from a snapshot."""
 
-    def __init__(self, changes: Changes) -> None:
-        self.database = Database(changes)
+    def __init__(self, schema: Schema, changes: Changes) -> None:
+        self.database = Database(schema, changes)
         self.restore: list[RestoreRow] = []
         """Chunks of a restore that was unfinished when release 0.2.0 took the snapshot."""
         self.scopes: list[ScopeRow] = []
         """Rows that a partial snapshot replaces. Empty for a whole snapshot."""
-        self._reader = SnapshotReader(self._load_rows)
+        self._reader = SnapshotReader(schema, self._load_rows)
         self._section_loaders: Final = self._make_section_loaders()
 
     def feed(self, chunk: bytes) -> Iterator[None]:
@@ -196,15 +167,21 @@ class SnapshotLoader:
     def finish(self) -> int:
         """Return the state index of the snapshot. Raises `InvalidSnapshot` if the snapshot is incomplete."""
         index = self._reader.finish()
-        self.database.used_features.update(self._reader.features)
+        self.database.used_capabilities.update(self._reader.capabilities)
         self.database.kv.graveyard.finish_load()
         return index
 
     def _load_rows(self, section: str, rows: list[Any]) -> None:
         try:
-            self._section_loaders[section](rows)
+            if section in self._section_loaders:
+                self._section_loaders[section](rows)
+            else:
+                self._load_feature_rows(section, rows)
         except (ArithmeticError, AttributeError, LookupError, TypeError, ValueError) as error:
             raise InvalidSnapshot(f"{section}: {error}") from None
+
+    def _load_feature_rows(self, section: str, rows: list[Any]) -> None:
+        self.database.find_owner(section).load(section, rows)
 
     def _make_section_loaders(self) -> Mapping[str, Callable[[list[Any]], None]]:
         database = self.database
@@ -215,30 +192,12 @@ class SnapshotLoader:
             "kv": database.kv.load,
             "key_tombstones": lambda rows: graveyard.keys.load((row.name, row.index) for row in rows),
             "tree_tombstones": lambda rows: graveyard.trees.load((row.name, row.index) for row in rows),
-            "nodes": catalog.load_nodes,
             "services": lambda rows: catalog.load_services((row.node, row.service) for row in rows),
             "checks": catalog.load_checks,
-            "sessions": lambda rows: database.sessions.table.load({row.id: row for row in rows}),
-            "coordinates": database.coordinates.load,
-            "queries": database.queries.load,
-            "config_entries": database.config_entries.load,
-            "intentions": database.intentions.load,
-            "agent_commands": database.agent_commands.load,
-            "replication_source": database.replication_source.load,
-            "autopilot": database.autopilot.load,
-            **database.acl.loaders(),
-            **database.connect_ca.loaders(),
+            **{name: section.load for name, section in database.sections().items()},
             "restore": self.restore.extend,
             "scope": self.scopes.extend,
-            "etcd": lambda rows: self._etcd_loader.load_rows(rows),
-            "etcd_versions": lambda rows: self._etcd_loader.load_versions(rows),
         }
-
-    @cached_property
-    def _etcd_loader(self) -> "Loader":
-        from discovery.features.etcd.state.snapshot import Loader
-
-        return Loader(self.database.create_etcd())
 
     def _load_topics(self, rows: list[TopicRow]) -> None:
         topics = {row.topic: row.index for row in rows}
@@ -253,8 +212,8 @@ class SnapshotVerifier(SnapshotLoader):
     these sections refuses rows must also be applied here.
     """
 
-    def __init__(self) -> None:
-        super().__init__(Changes())
+    def __init__(self, schema: Schema) -> None:
+        super().__init__(schema, Changes())
         self._last_names: dict[str, list[str]] = {}
         """Name of the last row of each ordered section."""
 
@@ -268,8 +227,10 @@ class SnapshotVerifier(SnapshotLoader):
             "tree_tombstones": lambda rows: self._check_order("tree_tombstones", (row.name for row in rows)),
             "services": self._check_nodes,
             "checks": self._check_nodes,
-            "etcd_versions": lambda rows: self._etcd_loader.check_versions(rows),
         }
+
+    def _load_feature_rows(self, section: str, rows: list[Any]) -> None:
+        self.database.find_owner(section).verify(section, rows)
 
     def _check_order(self, section: str, added: Iterable[str]) -> None:
         names = [*self._last_names.get(section, ()), *added]

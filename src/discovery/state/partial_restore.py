@@ -2,9 +2,10 @@
 
 from typing import Any
 
+from discovery.model.snapshot_rows import ScopeRow
+
 from .catalog import Catalog
 from .database import Database
-from .snapshot import ScopeRow
 from .tables import START, Steps, Table
 
 

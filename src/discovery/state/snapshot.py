@@ -2,7 +2,7 @@
 
 A snapshot consists of frames. Each frame has a length (4 bytes, big-endian), a section number (1 byte) and a MessagePack body:
 
-- The first frame is the header with the format version, the state index, and the features that a reader must know.
+- The first frame is the header with the format version, the state index, and the capabilities that a reader must know.
 - The next frames have rows of one section each, such as `kv` or `nodes`. Rows are maps with field names, so later versions may
   add fields.
 - The last frame is the footer with the number of rows. It detects truncated snapshots.
@@ -13,27 +13,17 @@ Sections and rows have a fixed order, so servers with the same log write identic
 import struct
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from heapq import merge
-from types import GenericAlias
 from typing import Any, Final, Protocol
 
 import msgspec
 
-from discovery.features.agent_commands.schema import StoredCommand
-from discovery.features.interim import find_unknown
-from discovery.features.mesh.schema import CaAuthority, CaRoot, Intention
-from discovery.model.acl import AclPolicy, AclRole, AuthMethod, BindingRule, TokenRow
 from discovery.model.commands import FIRST_DISPOSABLE
 from discovery.model.errors import NEWER_FORMAT_ADVICE, InvalidRequest, NewerFormat
+from discovery.model.feature import Schema
 from discovery.model.records import (
-    AutopilotConfig,
     DirEntry,
-    HealthCheck,
-    Node,
-    NodeCoordinate,
-    NodeService,
-    PreparedQuery,
-    Session,
 )
+from discovery.model.snapshot_rows import RestoreRow
 
 from .tables import Steps
 
@@ -67,94 +57,17 @@ class NewerSnapshot(InvalidSnapshot, NewerFormat):
 class Header(msgspec.Struct, frozen=True, omit_defaults=True):
     format: int
     index: int
-    features: list[str] = []
+    capabilities: list[str] = msgspec.field(name="features", default=[])
 
 
 class Footer(msgspec.Struct, frozen=True):
     rows: int
 
 
-class IndexRow(msgspec.Struct, frozen=True, gc=False):
-    """Tombstone of a KV key or prefix."""
-
-    name: str
-    index: int
-
-
-class TopicRow(msgspec.Struct, frozen=True, gc=False):
-    """Topic and its state index."""
-
-    topic: tuple[str, ...]
-    index: int
-
-
-class ServiceRow(msgspec.Struct, frozen=True, gc=False):
-    node: str
-    service: NodeService
-
-
-class RestoreRow(msgspec.Struct, frozen=True, gc=False):
-    """Chunk of an unfinished restore (`model.commands.RestoreChunk`)."""
-
-    restore_id: str
-    data: bytes
-
-
-class ScopeRow(msgspec.Struct, frozen=True):
-    """Mark of a partial snapshot. It replaces only these keys and nodes (folded), and all sessions, queries and coordinates."""
-
-    keys: list[str]
-    nodes: list[str]
-
-
-SECTIONS: Final[Mapping[int, tuple[str, Any]]] = {
-    1: ("topics", TopicRow),
-    2: ("kv", DirEntry),
-    3: ("key_tombstones", IndexRow),
-    4: ("tree_tombstones", IndexRow),
-    5: ("nodes", Node),
-    6: ("services", ServiceRow),
-    7: ("checks", HealthCheck),
-    8: ("sessions", Session),
-    9: ("coordinates", NodeCoordinate),
-    10: ("queries", PreparedQuery),
-    11: ("config_entries", dict[str, Any]),
-    12: ("intentions", Intention),
-    13: ("autopilot", AutopilotConfig),
-    14: ("restore", RestoreRow),
-    15: ("topic_tombstones", TopicRow),
-    16: ("acl_policies", AclPolicy),
-    17: ("acl_roles", AclRole),
-    18: ("acl_tokens", TokenRow),
-    19: ("acl_auth_methods", AuthMethod),
-    20: ("acl_binding_rules", BindingRule),
-    21: ("acl_bootstrap", IndexRow),
-    22: ("ca_roots", CaRoot),
-    23: ("ca_authority", CaAuthority),
-    24: ("scope", ScopeRow),
-    25: ("etcd", bytes),
-    26: ("etcd_versions", bytes),
-    130: ("agent_commands", StoredCommand),
-    131: ("replication_source", str),
-}
-"""Name and row type of each section by its number. The order is the order in the snapshot.
-
-A section without rows is not written. So older versions can read a snapshot unless it has rows that they do not know.
-They skip unknown sections from `FIRST_DISPOSABLE` on. A new section needs an entry in `model/capabilities.py`.
-"""
-
 _encoder: Final = msgspec.msgpack.Encoder(enc_hook=int)
 _header: Final = msgspec.msgpack.Decoder(Header)
 _footer: Final = msgspec.msgpack.Decoder(Footer)
 
-
-def _convert(kind: type, value: Any) -> Any:
-    return kind(value)
-
-
-_decoders: Final = {
-    number: msgspec.msgpack.Decoder(GenericAlias(list, (kind,)), dec_hook=_convert) for number, (_, kind) in SECTIONS.items()
-}
 
 Rows = Callable[[], Iterable[Any]]
 
@@ -168,14 +81,20 @@ class Releasable(Protocol):
 class Snapshot:
     """Immutable copy of the state. `sections` has a function for each section name that returns the rows in order.
 
-    These functions read from `views`.
+    These functions read from `views`. Sections without a function are empty.
     """
 
     def __init__(
-        self, index: int, sections: Mapping[str, Rows], views: Iterable[Releasable] = (), features: Iterable[str] = ()
+        self,
+        schema: Schema,
+        index: int,
+        sections: Mapping[str, Rows],
+        views: Iterable[Releasable] = (),
+        capabilities: Iterable[str] = (),
     ) -> None:
         self.index = index
-        self._features = sorted(features)
+        self._schema = schema
+        self._capabilities = sorted(capabilities)
         self._sections = sections
         self._views = views
 
@@ -186,10 +105,10 @@ class Snapshot:
 
     def chunks(self) -> Iterator[bytes]:
         """Yield the encoded snapshot. May run in another thread while the store changes."""
-        yield _encode_frame(_HEADER, Header(FORMAT, self.index, self._features))
+        yield _encode_frame(_HEADER, Header(FORMAT, self.index, self._capabilities))
         count = 0
-        for number, (name, _) in SECTIONS.items():
-            for rows in _batches(self._sections[name]()):
+        for number, (name, _) in self._schema.sections.items():
+            for rows in _batches(self._sections.get(name, tuple)()):
                 count += len(rows)
                 yield _encode_frame(number, rows)
         yield _encode_frame(_FOOTER, Footer(count))
@@ -229,10 +148,10 @@ def iterate_sorted(keys: Iterable[Any]) -> Iterator[Any]:
     return iter(batches[0]) if len(batches) == 1 else merge(*batches)
 
 
-def read_rows(chunks: Iterable[bytes]) -> Iterator[tuple[str, list[Any]]]:
+def read_rows(schema: Schema, chunks: Iterable[bytes]) -> Iterator[tuple[str, list[Any]]]:
     """Yield batches of rows with the name of their section, without building a store. Raises `InvalidSnapshot`."""
     batches: list[tuple[str, list[Any]]] = []
-    reader = SnapshotReader(lambda section, rows: batches.append((section, rows)))
+    reader = SnapshotReader(schema, lambda section, rows: batches.append((section, rows)))
     for chunk in chunks:
         for _ in reader.feed(chunk):
             yield from batches
@@ -243,13 +162,14 @@ def read_rows(chunks: Iterable[bytes]) -> Iterator[tuple[str, list[Any]]]:
 class SnapshotReader:
     """Incremental decoder. It calls `load_rows` with a section name and rows, which may raise `InvalidSnapshot`."""
 
-    def __init__(self, load_rows: Callable[[str, list[Any]], None]) -> None:
+    def __init__(self, schema: Schema, load_rows: Callable[[str, list[Any]], None]) -> None:
+        self._schema = schema
         self._load_rows = load_rows
         self._pending = bytearray()
         self._index: int | None = None
         self._count = 0
         self._complete = False
-        self.features: list[str] = []
+        self.capabilities: list[str] = []
 
     def feed(self, chunk: bytes) -> Iterator[None]:
         """Decode the next bytes, which may end anywhere, and yield so that the caller can pause.
@@ -289,16 +209,16 @@ class SnapshotReader:
                 self._read_header(_header.decode(body))
             elif section == _FOOTER:
                 self._read_footer(_footer.decode(body))
-            elif section not in SECTIONS:
+            elif section not in self._schema.sections:
                 if section < FIRST_DISPOSABLE:
                     raise NewerSnapshot(f"section {section} is unknown")
                 self._count += len(msgspec.msgpack.decode(body, type=list[msgspec.Raw]))
                 yield
             else:
-                rows = _decoders[section].decode(body)
+                rows = self._schema.row_decoders[section].decode(body)
                 self._count += len(rows)
                 for start in range(0, len(rows), _ROWS_PER_STEP):
-                    self._load_rows(SECTIONS[section][0], rows[start : start + _ROWS_PER_STEP])
+                    self._load_rows(self._schema.sections[section][0], rows[start : start + _ROWS_PER_STEP])
                     yield
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
             raise InvalidSnapshot(str(error)) from None
@@ -308,9 +228,9 @@ class SnapshotReader:
             raise InvalidSnapshot("there is a second header")
         if header.format != FORMAT:
             raise NewerSnapshot(f"format {header.format} is not supported, expected {FORMAT}")
-        if unknown := find_unknown(header.features):
+        if unknown := self._schema.find_unknown(header.capabilities):
             raise NewerSnapshot(f"it needs unknown features: {', '.join(unknown):.200}")
-        self._index, self.features = header.index, header.features
+        self._index, self.capabilities = header.index, header.capabilities
 
     def _read_footer(self, footer: Footer) -> None:
         if self._count != footer.rows:

@@ -5,6 +5,7 @@ Where to find what:
 - `database.py` creates all tables. `tables.py` has rows, secondary indexes and undo, and `ordered_map.py` the ordered KV keys.
 - `watches.py` notifies readers of changes. `change_feed.py` has the latest changes in order.
 - `snapshot.py` defines the format of a snapshot, `database.py` fills it from the tables and loads it.
+- `features.py` has the base of the states of features, which `StateStore.feature` returns.
 - The other modules have one resource each, such as `kv.py`, `session.py` and `catalog.py`.
 
 `apply` executes a block of commands. Each command gets the next state index, even if it changes nothing, and is atomic: if it
@@ -13,28 +14,14 @@ change and the topics to watch for the next one. The store is not thread-safe, e
 """
 
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from types import GeneratorType
+from typing import Any, Final, TypeVar
 
 import msgspec
 
-from discovery.features.agent_commands.schema import AgentCommandChange
-from discovery.features.agent_commands.state import AgentCommands
-from discovery.features.etcd.schema import Etcd
-from discovery.features.interim import BY_COMMAND
-from discovery.features.mesh.schema import (
-    CaChange,
-    CaSerial,
-    ConfigEntryChange,
-    Intention,
-    IntentionChange,
-    MeshConfiguration,
-    ReplicationStart,
-)
-from discovery.features.mesh.state.connect_ca import ConnectCa
-from discovery.features.mesh.state.intentions import ServiceName
 from discovery.model import commands as c
-from discovery.model.config_entries import SERVICE_INTENTIONS
 from discovery.model.errors import RequestFailed
+from discovery.model.feature import Schema
 from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult, Topic
 from discovery.model.requests import (
@@ -43,27 +30,23 @@ from discovery.model.requests import (
     RegisterRequest,
     TxnError,
     TxnOp,
-    TxnResponse,
 )
+from discovery.model.snapshot_rows import RestoreRow
 
-from .acl import AclRow
 from .catalog import CHECKS, NODES, SERVICES
 from .change_feed import ChangeBatch, ChangeFeed, to_change, watched_topics
 from .database import ALL_KEYS, Database, SnapshotLoader, SnapshotVerifier
-from .discovery_chain import ConfigEntry
+from .features import FeatureState, Handler
 from .partial_restore import restore_scope
-from .snapshot import InvalidSnapshot, RestoreRow, Snapshot
+from .snapshot import InvalidSnapshot, Snapshot
 from .tables import Changes, Steps
 from .txn import Txn, TxnOutcome
 from .watches import Watches
 
-if TYPE_CHECKING:
-    from discovery.features.etcd.state.store import EtcdStore
+S = TypeVar("S", bound=FeatureState)
 
-
-Result = (
-    None | bool | int | str | TxnResponse | TxnOutcome | RegisterManyResponse | tuple[AclRow, ...] | RequestFailed | c.EtcdRecord
-)
+Result = object
+"""What the handler of a command returns, or the `RequestFailed` that it raises."""
 
 ReadChunk = Callable[[], bytes]
 
@@ -72,7 +55,7 @@ LONG_LIST: Final = 4096
 _LONG_LIST_WITH_TIMES: Final = 1024
 """The same for instances whose checks are copied to add their times."""
 _KV_STEP_MASK: Final = 0x7F
-"""A KV or etcd operation ends a step if these bits of its index are zero. All other commands are steps of their own."""
+"""A command without a journal ends a step if these bits of its index are zero. All others are steps of their own."""
 _MAX_CHECKS: Final = 100
 """Number of checks up to which a registration is applied in one step."""
 _NO_TOPICS: Final = ()
@@ -90,6 +73,8 @@ class Usage(msgspec.Struct, frozen=True):
     """Number of distinct service names."""
     instances: int
     keys: int
+    feature_bytes: int = 0
+    """Size of the large data of features."""
 
 
 class StateStore:
@@ -99,7 +84,8 @@ class StateStore:
     table or one of its methods: a restore replaces it.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, schema: Schema) -> None:
+        self.schema = schema
         self.index = 0
         """State index: the number of commands applied so far, or higher after a restore."""
         self.drops = 0
@@ -107,14 +93,14 @@ class StateStore:
         self.watches = Watches()
         self._changes = Changes()
         self.feed = ChangeFeed(0)
-        self.etcd_results: dict[int, list[Any]] = {}
-        """Lists that receive the results of etcd commands, by `tracker_id`. They are not part of the replicated state."""
+        self.tracked_results: dict[int, list[Any]] = {}
+        """Lists that receive the results of commands without a journal, by their `tracker_id`. They are not replicated."""
         self.keep_chunk: Callable[[bytes], ReadChunk] = _keep_in_memory
         """Called while a chunk of a restore is applied. A server returns a function that reads the chunk from its log again."""
         self.read_ahead: Callable[[Iterator[bytes]], Iterator[bytes]] = iter
         """Passes on the chunks that are read again. A server reads them in a thread, and may insert empty ones."""
         self._restore: _PendingRestore | None = None
-        self._set_database(Database(self._changes))
+        self._set_database(Database(schema, self._changes))
 
     def _set_database(self, database: Database) -> None:
         self._database = database
@@ -122,7 +108,11 @@ class StateStore:
         self.catalog, self.catalog_reads, self.coordinates = database.catalog, database.reads, database.coordinates
         self.queries, self.config_entries, self.autopilot = database.queries, database.config_entries, database.autopilot
         self._apply_kv = database.kv.apply
-        self._handlers: Mapping[type, Callable[[Any], Result | Steps[Result]]] = {
+        self.used_capabilities = database.used_capabilities
+        """Names of the capabilities that a server must know to read this state."""
+        self._handlers: dict[type, Handler] = {}
+        """Handlers of the types of commands that this database has seen."""
+        self._core_handlers: Mapping[type, Handler] = {
             c.Register: lambda command: self._apply_register(command.request),
             c.Skipped: lambda _command: None,
             c.RegisterMany: self._apply_register_many,
@@ -130,8 +120,6 @@ class StateStore:
             c.SessionChange: lambda command: database.sessions.apply(command.request, database.catalog),
             c.Txn: self._apply_txn,
             c.PreparedQueryChange: lambda command: database.queries.apply(command.request),
-            ConfigEntryChange: lambda command: database.service_intentions.apply_entry(command.request),
-            IntentionChange: lambda command: database.service_intentions.apply_intention(command.request),
             c.CoordinateBatch: lambda command: database.coordinates.update(command.updates, database.catalog.nodes.rows),
             c.AutopilotChange: lambda command: database.autopilot.set(command.config, cas=command.cas),
             c.ReapTombstones: lambda command: database.reap(command.index),
@@ -139,16 +127,11 @@ class StateStore:
             c.AclSet: database.acl.set,
             c.AclDelete: database.acl.delete,
             c.AclBootstrap: database.acl.create_first_token,
-            ReplicationStart: lambda command: database.replication_source.set(command.datacenter),
-            CaChange: database.connect_ca.apply,
-            CaSerial: database.connect_ca.next_serial,
-            AgentCommandChange: database.agent_commands.apply,
         }
 
-    @property
-    def used_features(self) -> set[str]:
-        """Names of the features that a server must know to read this state."""
-        return self._database.used_features
+    def feature(self, kind: type[S]) -> S:
+        """Return the state of a feature by its class `State`. Do not keep the object: a restore replaces it."""
+        return self._database.feature(kind)
 
     # --- Writes -------------------------------------------------------------------------------------------------------
 
@@ -181,21 +164,19 @@ class StateStore:
                     results.append(success if type(success) is bool else (yield from success))
                     if self.index & _KV_STEP_MASK == 0:
                         yield
-                elif type(command) is Etcd:
-                    changes.recording = False
-                    outcome = (self._database.etcd or self._database.create_etcd()).apply(command.request, self.index)
-                    results.append(outcome if isinstance(outcome, c.EtcdRecord) else (yield from outcome))
-                    if command.tracker_id in self.etcd_results:
-                        self.etcd_results[command.tracker_id].append(results[-1])
+                elif type(command) in self.schema.without_journal:
+                    changes.index, changes.recording = self.index, False
+                    result = (self._handlers.get(type(command)) or self._add_handler(type(command)))(command)
+                    results.append((yield from result) if type(result) is GeneratorType else result)
+                    if self.tracked_results and (tracker := getattr(command, "tracker_id", 0)) in self.tracked_results:
+                        self.tracked_results[tracker].append(results[-1])
                     if self.index & _KV_STEP_MASK == 0:
                         yield
                 else:
                     keys_in_feed = self._add_keys_to_feed(keys_in_feed)
                     changes.begin(self.index)
                     changes.time = getattr(command, "time", "")
-                    if (feature := BY_COMMAND.get(type(command))) and not feature.disposable:
-                        self._database.used_features.add(feature.name)
-                    result = self._handlers[type(command)](command)
+                    result = (self._handlers.get(type(command)) or self._add_handler(type(command)))(command)
                     if isinstance(result, Generator):
                         result = yield from result
                     if changes.ended_sessions:
@@ -219,6 +200,13 @@ class StateStore:
                 raise
         self._add_keys_to_feed(keys_in_feed)
         yield from self._fire_watches()
+
+    def _add_handler(self, kind: type) -> Handler:
+        """Return the handler for the first command of a type, and record that the state now needs its capability."""
+        if (capability := self.schema.capability_of.get(kind)) and not capability.disposable:
+            self.used_capabilities.add(capability.name)
+        self._handlers[kind] = self._core_handlers.get(kind) or self._database.find_owner(kind).handlers()[kind]
+        return self._handlers[kind]
 
     def _fire_watches(self) -> Iterator[None]:
         """Notify the blocking queries that wait for the changes of this block."""
@@ -332,8 +320,8 @@ class StateStore:
         return self.kv.ordered.is_large(prefix, LONG_LIST)
 
     def usage(self) -> Usage:
-        catalog = self.catalog
-        return Usage(len(catalog.nodes.rows), len(catalog.services.tag_counts), len(catalog.services.rows), len(self.kv.rows))
+        services, sizes = self.catalog.services, (state.size for state in self._database.features.values())
+        return Usage(len(self.catalog.nodes.rows), len(services.tag_counts), len(services.rows), len(self.kv.rows), sum(sizes))
 
     def has_tombstones(self, index: int) -> bool:
         """Return whether the command `ReapTombstones(index)` would remove anything."""
@@ -345,53 +333,6 @@ class StateStore:
     def service_is_large(self, name: str, *, with_times: bool = False) -> bool:
         """Return whether a service has so many instances that they should be read in chunks."""
         return len(self.catalog.services.by_name[fold(name)]) >= (_LONG_LIST_WITH_TIMES if with_times else LONG_LIST)
-
-    def config_entry_list(self, kind: str) -> QueryResult[list[ConfigEntry]]:
-        if kind == SERVICE_INTENTIONS:
-            return self._database.service_intentions.list_all()
-        return self._database.config_entries.list_kind(kind)
-
-    def mesh_configuration(self) -> QueryResult[MeshConfiguration]:
-        entries, intentions = self.config_entry_list(""), self.intention_list()
-        both = MeshConfiguration(entries=list(map(dict, entries.value)), intentions=intentions.value)
-        return QueryResult(max(entries.index, intentions.index), both, (*entries.topics, *intentions.topics))
-
-    @property
-    def replication_source(self) -> str:
-        """Datacenter from which the entries and intentions are copied. Empty: there is none."""
-        return self._database.replication_source.get()
-
-    def intention_get(self, intention_id: str) -> QueryResult[Intention | None]:
-        return self._database.intentions.get(intention_id)
-
-    def intention_list(self) -> QueryResult[list[Intention]]:
-        return self._database.intentions.list_all()
-
-    def intentions_to(self, destination: str) -> list[Intention]:
-        """Return the intentions in the entry of `destination`, whose letter case does not matter."""
-        intentions = self._database.intentions
-        return [*intentions.with_id(destination), *intentions.without_id(destination)]
-
-    def intention_match(self, by: str, services: Sequence[ServiceName]) -> QueryResult[list[list[Intention]]]:
-        return self._database.intentions.match(by, services)
-
-    def intention_allows(self, source: ServiceName, destination: ServiceName) -> bool | None:
-        return self._database.intentions.allows(source, destination)
-
-    @property
-    def connect_ca(self) -> ConnectCa:
-        """Certificate authority. Do not keep the object: a restore replaces it."""
-        return self._database.connect_ca
-
-    @property
-    def agent_commands(self) -> AgentCommands:
-        """Commands that wait for their agents. Do not keep the object: a restore replaces it."""
-        return self._database.agent_commands
-
-    @property
-    def etcd(self) -> "EtcdStore | None":
-        """Data of the etcd API, or None before its first command. Do not keep the object: a restore replaces it."""
-        return self._database.etcd
 
     # --- Snapshots ----------------------------------------------------------------------------------------------------
 
@@ -420,9 +361,9 @@ class StateStore:
         yield from self._install(chunks)
 
     def _install(self, chunks: Iterable[bytes]) -> Steps[None]:
-        loader = SnapshotLoader(self._changes)
+        loader = SnapshotLoader(self.schema, self._changes)
         index = yield from _load(loader, chunks)
-        restore = yield from _resume_restore(loader.restore)
+        restore = yield from _resume_restore(self.schema, loader.restore)
         self.index = index
         steps = self._replace_database(loader.database)
         self._restore = restore
@@ -444,7 +385,7 @@ class StateStore:
 
     def _apply_restore(self, command: c.RestoreChunk) -> Steps[None]:
         """Verify a chunk of a restore. The last chunk replaces the state; the state index never becomes lower."""
-        restore = self._restore = _continue_restore(self._restore, command.restore_id)
+        restore = self._restore = _continue_restore(self.schema, self._restore, command.restore_id)
         try:
             yield from restore.add(command.data, self.keep_chunk(command.data))
             if command.last:
@@ -456,7 +397,7 @@ class StateStore:
 
     def _finish_restore(self, restore: "_PendingRestore") -> Steps[None]:
         index = restore.verifier.finish()
-        loader = SnapshotLoader(self._changes)
+        loader = SnapshotLoader(self.schema, self._changes)
         try:
             if not restore.verifier.scopes:
                 yield from self._drop_large_tables()
@@ -467,9 +408,8 @@ class StateStore:
         yield from self._restore_partially(loader) if loader.scopes else self._restore_fully(loader.database)
 
     def _restore_fully(self, database: Database) -> Steps[None]:
-        # Revisions of the etcd API never decrease, even if the backup has no such data.
-        if database.etcd or self.etcd:
-            yield from (database.etcd or database.create_etcd()).take_over(self.etcd, self.index)
+        for kind in {**self._database.features, **database.features}:
+            yield from database.feature(kind).take_over(self.feature(kind), self.index)
         yield from self._replace_database(database)
 
     def _restore_partially(self, loader: SnapshotLoader) -> Steps[None]:
@@ -480,15 +420,15 @@ class StateStore:
         yield from _notify_and_release(self.watches.fire_all(), loader.database)
 
 
-def verify_snapshot(chunks: Iterable[bytes]) -> set[str]:
-    """Check that a snapshot can be loaded, with little memory, and return the names of the features that it uses.
+def verify_snapshot(schema: Schema, chunks: Iterable[bytes]) -> set[str]:
+    """Check that a snapshot can be loaded, with little memory, and return the names of the capabilities that it uses.
 
     May run in another thread. Raises `InvalidSnapshot`.
     """
-    verifier = SnapshotVerifier()
+    verifier = SnapshotVerifier(schema)
     _run_all(_load(verifier, chunks))
-    _run_all(_resume_restore(verifier.restore))
-    return verifier.database.used_features
+    _run_all(_resume_restore(schema, verifier.restore))
+    return verifier.database.used_capabilities
 
 
 def _load(loader: SnapshotLoader, chunks: Iterable[bytes]) -> Steps[int]:
@@ -522,18 +462,18 @@ class _PendingRestore(msgspec.Struct, frozen=True):
         return self.verifier.feed(chunk)
 
 
-def _continue_restore(restore: _PendingRestore | None, restore_id: str) -> _PendingRestore:
+def _continue_restore(schema: Schema, restore: _PendingRestore | None, restore_id: str) -> _PendingRestore:
     """Return `restore`, or a new one if it has a different id."""
     if restore is not None and restore.restore_id == restore_id:
         return restore
-    return _PendingRestore(restore_id, [], SnapshotVerifier())
+    return _PendingRestore(restore_id, [], SnapshotVerifier(schema))
 
 
-def _resume_restore(rows: list[RestoreRow]) -> Steps[_PendingRestore | None]:
+def _resume_restore(schema: Schema, rows: list[RestoreRow]) -> Steps[_PendingRestore | None]:
     """Return the unfinished restore whose chunks a snapshot contains. Raises `InvalidSnapshot`."""
     restore = None
     for row in rows:
-        restore = _continue_restore(restore, row.restore_id)
+        restore = _continue_restore(schema, restore, row.restore_id)
         yield from restore.add(row.data, _keep_in_memory(row.data))
     return restore
 

@@ -9,8 +9,9 @@ from discovery.model.errors import RequestFailed
 from discovery.state.store import StateStore
 from discovery.wire import archive
 from tests.archives import pack
+from tests.schema import SCHEMA
 
-STATE = b"".join(StateStore().capture().chunks())
+STATE = b"".join(StateStore(SCHEMA).capture().chunks())
 META = archive.ArchiveMeta(archive.VERSION, "1-1-1", 1, 1, None, {}, 1, len(STATE))
 VALID = pack(META, STATE)
 
@@ -24,7 +25,7 @@ def add(directory: BackupDirectory, data: bytes) -> Path:
 @pytest.mark.parametrize("data", [VALID[:-1], pack(META, STATE[:-1])], ids=["archive", "state"])
 def test_damaged_backup_leaves_no_file(tmp_path: Path, data: bytes) -> None:
     with pytest.raises(RequestFailed):
-        add(BackupDirectory(tmp_path, "dc1-a"), data)
+        add(BackupDirectory(SCHEMA, tmp_path, "dc1-a"), data)
     assert not list(tmp_path.iterdir())
 
 
@@ -34,7 +35,7 @@ def test_retention_deletes_only_own_old_backups(tmp_path: Path, retain: int, del
     others = ["dc1-a-2-20010101T000000Z.snap", "dc1-a-manual.snap"]
     for name in [*own, *others, ".dc1-a.unverified"]:
         (tmp_path / name).touch()
-    directory = BackupDirectory(tmp_path, "dc1-a")
+    directory = BackupDirectory(SCHEMA, tmp_path, "dc1-a")
     newest = add(directory, VALID)
     directory.delete_old(retain, newest)
     assert {path.name for path in tmp_path.iterdir()} == {newest.name, *own[deleted:], *others}

@@ -130,7 +130,7 @@ async def test_lock_that_timed_out_spares_the_key_of_a_repeated_call(api: Api) -
     delayed = await lock_with_unknown_outcome(api)
     assert "key" in await api.call(LOCK)
     await api.backend.leader.write(*delayed)
-    await wait_until(lambda: not api.backend._state.etcd_results, "the cleanup to end")
+    await wait_until(lambda: not api.backend._state.tracked_results, "the cleanup to end")
     assert api.backend.store.get(LOCK_KEY) is not None
 
 

@@ -17,6 +17,7 @@ from discovery.wire import archive, go_msgpack
 from tests.archives import pack as pack_archive
 from tests.features.migration.snapshot.archives import PROTECTED, encode_record, pack, read_records
 from tests.fuzz.target import Target, divide
+from tests.schema import SCHEMA
 from tests.state.store_helpers import encode_snapshot
 
 _HEADER: Final = pack({"LastIndex": 1})
@@ -37,7 +38,7 @@ def _check(data: bytes) -> None:
     if records is None:
         return
     assert b"".join(records) == stream
-    file, store = io.BytesIO(pack_archive(_META, _HEADER + stream)), StateStore()
+    file, store = io.BytesIO(pack_archive(_META, _HEADER + stream)), StateStore(SCHEMA)
     try:
         conversion = Conversion(file)
         "".join(conversion.describe_losses()).encode()
@@ -52,7 +53,7 @@ def _check(data: bytes) -> None:
         store.restore([converted])
     except InvalidSnapshot:
         return
-    StateStore().restore([encode_snapshot(store)])
+    StateStore(SCHEMA).restore([encode_snapshot(store)])
 
 
 def _examples() -> dict[str, bytes]:

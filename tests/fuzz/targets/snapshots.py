@@ -12,9 +12,10 @@ import msgpack
 import msgspec
 
 from discovery.model import records as m
-from discovery.state.snapshot import SECTIONS, InvalidSnapshot
+from discovery.state.snapshot import InvalidSnapshot
 from discovery.state.store import StateStore
 from tests.fuzz.target import Target, divide
+from tests.schema import SCHEMA
 from tests.state.store_helpers import (
     StoreHarness,
     check,
@@ -30,7 +31,7 @@ _FRAME: Final = struct.Struct(">IB")
 
 
 def _restore(chunks: list[bytes]) -> StateStore | None:
-    store = StateStore()
+    store = StateStore(SCHEMA)
     try:
         store.restore(chunks)
     except InvalidSnapshot:
@@ -39,7 +40,7 @@ def _restore(chunks: list[bytes]) -> StateStore | None:
 
 
 def _check(data: bytes) -> None:
-    if data[:1] and data[0] in SECTIONS:
+    if data[:1] and data[0] in SCHEMA.sections:
         stream = _make_snapshot(data[0], data[1:])
         pieces = [stream]
     else:
@@ -98,8 +99,8 @@ def _examples() -> dict[str, bytes]:
         size, section = _FRAME.unpack_from(snapshot, position)
         start = position + _FRAME.size
         position = start + size
-        if section in SECTIONS:
-            examples[f"section {SECTIONS[section][0]}"] = bytes((section,)) + snapshot[start:position]
+        if section in SCHEMA.sections:
+            examples[f"section {SCHEMA.sections[section][0]}"] = bytes((section,)) + snapshot[start:position]
     return examples
 
 

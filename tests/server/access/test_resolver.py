@@ -17,6 +17,7 @@ from discovery.model import commands as c
 from discovery.model.acl import AclLink, AclPolicy, AclRole, NodeIdentity, ServiceIdentity, TokenRow
 from discovery.server.access.resolver import ServerIdentityResolver
 from discovery.state.store import StateStore
+from tests.schema import SCHEMA
 
 POLICY = AclPolicy(id="p", name="writer", rules='key_prefix "a/" { policy = "write" }')
 ROLE = AclRole(id="r", name="team", policies=[AclLink("p")], service_identities=[ServiceIdentity("db")])
@@ -24,7 +25,7 @@ ROLE = AclRole(id="r", name="team", policies=[AclLink("p")], service_identities=
 
 class Rig:
     def __init__(self, **options: Any) -> None:
-        self.store = StateStore()
+        self.store = StateStore(SCHEMA)
         self.now = 1000.0
         self.resolver = ServerIdentityResolver(
             self.store,
@@ -48,7 +49,7 @@ class Rig:
 
 
 def test_everyone_may_do_everything_while_disabled() -> None:
-    resolver = ServerIdentityResolver(StateStore(), AccessOptions(), datacenter="dc1", log=DecisionLog(lambda: 0))
+    resolver = ServerIdentityResolver(StateStore(SCHEMA), AccessOptions(), datacenter="dc1", log=DecisionLog(lambda: 0))
     assert asyncio.run(resolver.resolve("anything")) is EVERYONE
 
 

@@ -14,9 +14,11 @@ from discovery.features.agent_commands.schema import (
     AGENT_COMMAND_WAIT,
     AgentCommandChange,
 )
+from discovery.features.agent_commands.state import State as CommandState
 from discovery.model.requests import NodeSpecificRequest
 from discovery.model.server_members import FAILED
 from discovery.state.store import StateStore
+from tests.schema import SCHEMA
 from tests.server.rig import Node, client_member, start_cluster
 
 COMMAND = a.AgentCommand(action=a.ENABLE_MAINTENANCE)
@@ -47,7 +49,7 @@ async def test_command_is_delivered_once_and_reported_by_its_node(server: Node) 
         report = a.ReportRequest(node=node, id=taken.stored.id, result=a.CommandResult(error=node))
         await server.call(AGENT_COMMAND_REPORT, report)
     assert (await sending).error == "n1"
-    assert not server.server.store.agent_commands.table.rows
+    assert not server.server.store.feature(CommandState).table.rows
 
 
 async def test_expired_commands_are_removed_and_not_delivered(server: Node, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -56,7 +58,7 @@ async def test_expired_commands_are_removed_and_not_delivered(server: Node, monk
         result = await send(server)
         assert result.status == 504
         assert "will not execute it" in result.error
-    assert len(server.server.store.agent_commands.table.rows) == 1
+    assert len(server.server.store.feature(CommandState).table.rows) == 1
     assert await take(server) == []
 
 
@@ -64,10 +66,10 @@ async def test_command_from_before_a_restart_is_not_delivered(server: Node) -> N
     await server.server.replica.propose(AgentCommandChange([], a.StoredCommand(id="1", node="n1", command=COMMAND)))
     await server.restart()
     await server.cluster.leader()
-    copy = StateStore()
+    copy = StateStore(SCHEMA)
     copy.restore(server.server.store.capture().chunks())
-    assert list(copy.agent_commands.table.rows) == ["1"]
-    assert not copy.used_features
+    assert list(copy.feature(CommandState).table.rows) == ["1"]
+    assert not copy.used_capabilities
     assert await take(server) == []
 
 

@@ -16,6 +16,7 @@ from discovery.model.query import QueryResult
 from discovery.model.records import DirEntry
 from discovery.server.endpoints.blocking_queries import BlockingQueries
 from discovery.state.store import StateStore
+from tests.schema import SCHEMA
 from tests.server.rig import Cluster, Node, start_cluster, wait_until
 
 
@@ -25,7 +26,7 @@ def put(store: StateStore, *keys: str) -> None:
 
 @pytest.fixture
 def store() -> StateStore:
-    store = StateStore()
+    store = StateStore(SCHEMA)
     put(store, "a", "b")
     return store
 
@@ -117,7 +118,7 @@ async def test_wait_is_limited_and_has_jitter() -> None:
     """The wait is 5 minutes by default and at most 10. Up to a sixteenth is added at random."""
     deadlines = []
 
-    store = StateStore()
+    store = StateStore(SCHEMA)
     put(store, "a")
     for wait, low, high in ((0.0, 300, 318.75), (60.0, 60, 63.75), (3600.0, 600, 637.5)):
         for seed in range(50):

@@ -18,11 +18,12 @@ from discovery.state import store as state_store
 from discovery.state.chunks import Chunks
 from discovery.state.store import StateStore
 from discovery.tasks import Pauses, join_in_steps, run_in_steps
+from tests.schema import SCHEMA
 from tests.server.rig import start_cluster
 
 
 def filled(keys: int) -> StateStore:
-    store = StateStore()
+    store = StateStore(SCHEMA)
     for number in range(keys):
         store.apply([c.KV("set", f"{'ab'[number % 2]}/{number:05d}", b"v")])
     return store

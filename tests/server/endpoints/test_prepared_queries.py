@@ -26,6 +26,7 @@ from discovery.model.records import (
 from discovery.model.requests import QuerySource
 from discovery.server.endpoints.prepared_queries import PreparedQueryExecutor
 from discovery.state.store import StateStore
+from tests.schema import SCHEMA
 
 NODES = ("n1", "n2", "n3", "n4")
 
@@ -37,7 +38,7 @@ class Executor:
     """
 
     def __init__(self) -> None:
-        self.store = StateStore()
+        self.store = StateStore(SCHEMA)
         self.calls: list[tuple[str, r.PreparedQueryExecuteRemoteRequest]] = []
         self.replies: dict[str, Any] = {}
         self.executor = PreparedQueryExecutor(

@@ -22,6 +22,7 @@ from discovery.features.mesh.schema import (
     CaSignRequest,
     IssuedCertificate,
 )
+from discovery.features.mesh.state import State as MeshState
 from discovery.model.errors import CertificateRateExceeded, DiscoveryError
 from discovery.model.requests import DCSpecificRequest
 from tests.archives import MemorySink
@@ -136,7 +137,7 @@ async def test_authority_waits_until_all_servers_can_read_its_commands(tmp_path:
         authority = node.server._connect_ca
         assert authority is not None
         await wait_until(authority.find_unprepared, "the old server to be found")
-        assert node.server.store.connect_ca.authority().value is None
+        assert node.server.store.feature(MeshState).connect_ca.authority().value is None
         old.tags["ca"] = "1"
         cluster.pool.put(old.member())
         assert (await read_roots(node)).roots

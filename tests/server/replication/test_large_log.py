@@ -16,6 +16,7 @@ from discovery.server.replication.snapshots import SnapshotPolicy
 from discovery.state.store import StateStore
 from discovery.storage.errors import CorruptLog
 from discovery.storage.log import LogStore
+from tests.schema import SCHEMA
 from tests.server.replication.test_snapshots import snapshot_files
 from tests.server.rig import Node, start_cluster, wait_until
 from tests.storage.rig import small_disk
@@ -49,7 +50,7 @@ async def test_large_log_is_written_and_replayed_with_little_memory(tmp_path: Pa
 
 
 async def test_restore_reads_its_chunks_from_the_log(tmp_path: Path) -> None:
-    source = StateStore()
+    source = StateStore(SCHEMA)
     source.apply([c.KV("set", f"large/{number}", bytes([number]) * VALUE_BYTES) for number in range(80)])
     encoded = b"".join(source.capture().chunks())
     async with start_cluster(tmp_path, 1) as cluster:

@@ -12,5 +12,6 @@ FEATURE: Final = Feature(
     is_enabled=lambda _: True,
     commands=(schema.AgentCommandChange,),
     methods=(schema.AGENT_COMMAND_SEND, schema.AGENT_COMMAND_WAIT, schema.AGENT_COMMAND_TAKE, schema.AGENT_COMMAND_REPORT),
+    sections={130: ("agent_commands", schema.StoredCommand)},
     capabilities=(schema.AGENT_COMMANDS,),
 )

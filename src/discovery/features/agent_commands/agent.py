@@ -69,7 +69,7 @@ class CommandReceiver:
 
     def _has_capable_servers(self) -> bool:
         servers = [server for server in find_servers(self._agent.gossip.members(), self._datacenter) if server.status == ALIVE]
-        return bool(servers) and all(AGENT_COMMANDS.name in server.features for server in servers)
+        return bool(servers) and all(AGENT_COMMANDS.name in server.capabilities for server in servers)
 
     async def _receive(self) -> None:
         query = NodeSpecificRequest(

@@ -15,10 +15,11 @@ from discovery.features.agent_commands.schema import (
     AGENT_COMMANDS,
     AgentCommandChange,
 )
+from discovery.features.agent_commands.state import State as CommandState
 from discovery.model.errors import DiscoveryError, InvalidRequest, NotFound
 from discovery.model.identifiers import fold
 from discovery.model.requests import Empty, NodeSpecificRequest, QueryMeta
-from discovery.model.server_members import ALIVE, STATUS_NAMES, Member, parse_features
+from discovery.model.server_members import ALIVE, STATUS_NAMES, Member, parse_capabilities
 from discovery.server.endpoints.blocking_queries import BlockingQueries
 from discovery.server.endpoints.dispatch import Dispatcher
 from discovery.server.endpoints.replies import build_reply
@@ -76,7 +77,7 @@ class AgentCommandEndpoints:
         if len(self._pending) >= _MAX_PENDING:
             return a.CommandResult(error=f"{_MAX_PENDING} commands are waiting for their agents, try again later", status=429)
         row = a.StoredCommand(id=str(uuid.uuid4()), node=fold(request.node), command=request.command, owner=request.owner)
-        abandoned = [each for each in self._store.agent_commands.table.rows if each not in self._pending]
+        abandoned = [each for each in self._store.feature(CommandState).table.rows if each not in self._pending]
         pending = self._pending[row.id] = _PendingCommand(request.node)
         try:
             await self._replica.propose(AgentCommandChange(abandoned, row))
@@ -99,18 +100,20 @@ class AgentCommandEndpoints:
         if member.status != ALIVE:
             status = STATUS_NAMES.get(member.status, "unknown")
             raise DiscoveryError(f'The agent of node "{node}" has the status "{status}". Start it and try again.', status=503)
-        if AGENT_COMMANDS.name not in parse_features(member):
+        if AGENT_COMMANDS.name not in parse_capabilities(member):
             raise InvalidRequest(
                 f'Node "{node}" runs Consul or an older release, which takes no commands through other agents. '
                 "Run the command on that node, or upgrade its agent."
             )
 
     async def _wait(self, request: NodeSpecificRequest) -> QueryMeta:
-        result = await self._blocking_queries.run_request(request, lambda: self._store.agent_commands.list_for_node(request.node))
+        result = await self._blocking_queries.run_request(
+            request, lambda: self._store.feature(CommandState).list_for_node(request.node)
+        )
         return build_reply(self._replica, QueryMeta, request, result.index)
 
     async def _take(self, request: a.TakeRequest) -> a.TakenCommands:
-        rows = self._store.agent_commands.list_for_node(request.node).value
+        rows = self._store.feature(CommandState).list_for_node(request.node).value
         if rows:
             await self._replica.propose(AgentCommandChange([row.id for row in rows]))
         taken = []

@@ -14,6 +14,13 @@ async def run(agent: AgentContext) -> AsyncIterator[None]:
     assert server is not None
     owner = f"{options.datacenter}-{options.node_name}"
     agent.start_task(
-        BackupSchedule(options.backup, owner, agent.metrics, is_current=server.confirm_consistency, save=server.save_backup).run
+        BackupSchedule(
+            server.store.schema,
+            options.backup,
+            owner,
+            agent.metrics,
+            is_current=server.confirm_consistency,
+            save=server.save_backup,
+        ).run
     )
     yield

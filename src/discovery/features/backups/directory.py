@@ -5,6 +5,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 from urllib.parse import quote
 
+from discovery.model.feature import Schema
 from discovery.state.snapshot import read_rows
 from discovery.storage.archive_file import ArchiveFile
 from discovery.storage.files import fsync_dir, make_directory
@@ -24,7 +25,8 @@ class BackupFile(NamedTuple):
 class BackupDirectory:
     """Directory that may also contain other files, including the backups of other servers. `owner` begins our file names."""
 
-    def __init__(self, path: Path, owner: str) -> None:
+    def __init__(self, schema: Schema, path: Path, owner: str) -> None:
+        self._schema = schema
         self._path = path.absolute()
         self._owner = quote(owner, safe="")
 
@@ -44,7 +46,7 @@ class BackupDirectory:
         path = self._path / f"{self._owner}-{datetime.now(UTC):{_TIME_FORMAT}}.snap"
         try:
             file.finish()
-            _verify(file.path)
+            _verify(self._schema, file.path)
             file.path.replace(path)
         finally:
             file.discard()
@@ -68,10 +70,10 @@ def _describe(path: Path) -> BackupFile:
     return BackupFile(path, status.st_mtime, status.st_size)
 
 
-def _verify(path: Path) -> None:
+def _verify(schema: Schema, path: Path) -> None:
     """Check the checksums and decode all rows. Loading them into a store would double the memory of the server."""
     with path.open("rb") as file:
         archive.verify(file)
         file.seek(0)
-        for _ in read_rows(archive.read_state(file)):
+        for _ in read_rows(schema, archive.read_state(file)):
             pass

@@ -12,6 +12,7 @@ from discovery.config.options import Backup
 from discovery.local.checks.program import ProgramTimeout, run_program
 from discovery.model.delegate import ArchiveSink
 from discovery.model.errors import DiscoveryError
+from discovery.model.feature import Schema
 from discovery.model.requests import QueryMeta
 from discovery.storage.archive_file import ArchiveFile
 from discovery.telemetry import Metrics, fields
@@ -42,6 +43,7 @@ class BackupSchedule:
 
     def __init__(
         self,
+        schema: Schema,
         options: Backup,
         owner: str,
         metrics: Metrics,
@@ -50,7 +52,7 @@ class BackupSchedule:
         save: Callable[[ArchiveSink], Awaitable[None]],
     ) -> None:
         self._options = options
-        self._directory = BackupDirectory(Path(options.directory), owner)
+        self._directory = BackupDirectory(schema, Path(options.directory), owner)
         self._metrics = metrics
         self._is_current = is_current
         self._save = save

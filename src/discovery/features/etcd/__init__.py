@@ -12,5 +12,7 @@ FEATURE: Final = Feature(
     extra="etcd",
     commands=(schema.Etcd,),
     methods=(schema.ETCD_WRITE, schema.ETCD_LEASES, schema.ETCD_MEMBER),
+    without_journal=(schema.Etcd,),
+    sections={25: ("etcd", bytes), 26: ("etcd_versions", bytes)},
     capabilities=(schema.ETCD,),
 )

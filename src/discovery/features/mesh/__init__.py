@@ -1,6 +1,6 @@
 """Service mesh: certificate authority, intentions, configuration entries, built-in proxy, Envoy and xDS."""
 
-from typing import Final
+from typing import Any, Final
 
 from discovery.model.feature import Feature
 
@@ -34,5 +34,12 @@ FEATURE: Final = Feature(
         schema.CONNECT_CA_CONFIGURATION_GET,
         schema.CONNECT_CA_CONFIGURATION_SET,
     ),
+    sections={
+        11: ("config_entries", dict[str, Any]),
+        12: ("intentions", schema.Intention),
+        22: ("ca_roots", schema.CaRoot),
+        23: ("ca_authority", schema.CaAuthority),
+        131: ("replication_source", str),
+    },
     capabilities=(schema.INTERMEDIATES, schema.ENTRY_REPLICATION),
 )

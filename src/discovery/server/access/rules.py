@@ -13,7 +13,7 @@ from discovery.features.agent_commands.schema import (
     AGENT_COMMAND_TAKE,
     AGENT_COMMAND_WAIT,
 )
-from discovery.features.interim import SERVERS_ONLY
+from discovery.features.etcd.schema import ETCD_LEASES, ETCD_MEMBER, ETCD_WRITE
 from discovery.features.login.schema import (
     ACL_AUTH_METHOD_DELETE,
     ACL_AUTH_METHOD_LIST,
@@ -128,7 +128,10 @@ RULES: Final[dict[str, Rule]] = {
     methods.STATUS_PEERS: OPEN,
     methods.STATUS_RAFT_STATS: OPEN,
     methods.STATUS_DELAYS: OPEN,
-    **dict.fromkeys(SERVERS_ONLY, Rule(servers_only=True)),
+    **dict.fromkeys(
+        [methods.STATUS_BOOTSTRAP, methods.STATUS_LEAVE, methods.STATUS_READ_INDEX, ETCD_WRITE, ETCD_LEASES, ETCD_MEMBER],
+        Rule(servers_only=True),
+    ),
     methods.CATALOG_REGISTER: Rule(find_refusals=catalog_writes.check_registration),
     methods.CATALOG_REGISTER_MANY: Rule(find_refusals=catalog_writes.find_refused_registrations),
     methods.CATALOG_DEREGISTER: Rule(check=catalog_writes.check_deregistration),

@@ -26,7 +26,6 @@ from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 
-from discovery.features.interim import BY_METHOD, SERVERS_ONLY
 from discovery.model import methods
 from discovery.model.delegate import LeaderContact, WatchedReply
 from discovery.model.errors import NoLeader, RequestFailed
@@ -163,12 +162,12 @@ class Dispatcher:
     async def call_watched(self, method: Method[Request, Reply], request: Request) -> WatchedReply[Reply]:
         datacenter = getattr(request, "datacenter", "")
         if datacenter and datacenter != self._datacenter:
-            if method in SERVERS_ONLY:
+            if method.servers_only:
                 # The receiver would check the address of this server instead of that of the caller.
                 raise RequestFailed(f"{method} is not forwarded to datacenter {datacenter!r}, expected {self._datacenter!r}")
             return WatchedReply(await self._forward_to_datacenter(datacenter, method, request))
-        if method in BY_METHOD:
-            self._replica.hooks.require_feature(BY_METHOD[method])
+        if capability := self._store.schema.capability_of.get(method):
+            self._replica.hooks.require_capability(capability)
         if method in self._deferred:
             self._add_deferred(self._deferred[method])
         if method in self._local_handlers:

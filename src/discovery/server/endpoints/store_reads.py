@@ -17,6 +17,7 @@ from discovery.features.mesh.schema import (
     DiscoveryChainResponse,
     IndexedIntentions,
 )
+from discovery.features.mesh.state import State as MeshState
 from discovery.model import methods
 from discovery.model import requests as r
 from discovery.model.discovery_chain import Chain, ChainOverrides
@@ -136,7 +137,7 @@ def _node_service_list(store: StateStore, q: r.NodeSpecificRequest) -> QueryResu
 
 
 def _read_chain(store: StateStore, q: DiscoveryChainRequest) -> QueryResult[Chain]:
-    authority = store.connect_ca.authority()
+    authority = store.feature(MeshState).connect_ca.authority()
     domain = NO_TRUST_DOMAIN if authority.value is None else trust_domain(authority.value.cluster_id)
     chain_format = ChainFormat(domain, q.has_newer_format)
     chain = store.config_entries.chain(q.name, q.evaluate_in_datacenter or q.datacenter, _overrides(q), chain_format)
@@ -260,7 +261,7 @@ STORE_READS: Final[dict[str, StoreRead]] = {
     methods.CONFIG_ENTRY_GET: StoreRead(
         r.IndexedConfigEntries, "entries", lambda s, q: _as_list(s.config_entries.get(q.kind, q.name))
     ),
-    CONFIG_ENTRY_LIST: StoreRead(r.IndexedConfigEntries, "entries", lambda s, q: s.config_entry_list(q.kind)),
+    CONFIG_ENTRY_LIST: StoreRead(r.IndexedConfigEntries, "entries", lambda s, q: s.feature(MeshState).list_entries(q.kind)),
     DISCOVERY_CHAIN_GET: StoreRead(DiscoveryChainResponse, "chain", _read_chain),
-    INTENTION_LIST: StoreRead(IndexedIntentions, "intentions", lambda s, q: s.intention_list()),
+    INTENTION_LIST: StoreRead(IndexedIntentions, "intentions", lambda s, q: s.feature(MeshState).intentions.list_all()),
 }

@@ -12,6 +12,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from discovery.features.mesh.schema import ConfigEntryChange, Intention, IntentionChange, IntentionRequest
+from discovery.features.mesh.state import State as MeshState
 from discovery.model import commands as c
 from discovery.model import requests as r
 from discovery.model.config_entries import SERVICE_INTENTIONS
@@ -160,7 +161,7 @@ def require_same_source(store: StateStore, request: IntentionRequest) -> None:
     if intention is None or request.op != "upsert":
         return
     source = intention.source_name
-    for other in store.intentions_to(intention.destination_name):
+    for other in store.feature(MeshState).intentions.list_to(intention.destination_name):
         if other.source_name != source and fold(other.source_name) == fold(source) and other.has_local_source:
             raise InvalidRequest(
                 f'duplicate intention found for the source "{other.source_name}": use this spelling, or delete it'

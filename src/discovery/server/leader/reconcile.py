@@ -35,9 +35,9 @@ from discovery.model.records import (
 )
 from discovery.model.server_members import (
     ALIVE,
+    CAPABILITIES_TAG,
     CONFIRMATION_TIME,
     FAILED,
-    FEATURES_TAG,
     LEFT,
     SYNCED_TAG,
     Member,
@@ -206,7 +206,7 @@ class Reconciler:
         now = time.monotonic()
         if self._returned.get(member.name, (0, now))[0] != failed_at:
             self._returned[member.name] = failed_at, now
-        limit = _MAX_SYNC_WAIT if FEATURES_TAG in member.tags else _SILENT_SYNC_WAIT
+        limit = _MAX_SYNC_WAIT if CAPABILITIES_TAG in member.tags else _SILENT_SYNC_WAIT
         return now - self._returned[member.name][1] < limit
 
     def _find_original(self, member: Member) -> Member | None:

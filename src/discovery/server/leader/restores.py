@@ -10,9 +10,9 @@ from collections import deque
 from collections.abc import Iterator
 from typing import BinaryIO, Final
 
-from discovery.features.interim import BY_NAME
 from discovery.model import commands as c
 from discovery.model.errors import DiscoveryError, NoLeader, OutcomeUnknown, RequestFailed
+from discovery.model.feature import Schema
 from discovery.server.replication.replica import Replica
 from discovery.state.store import Result, StateStore, verify_snapshot
 from discovery.telemetry import fields
@@ -41,9 +41,9 @@ class Restores:
 
         Raises `RequestFailed` if the state is unchanged, and the errors of `Replica.propose` for the last chunk.
         """
-        chunks, used_features = await asyncio.to_thread(_read_valid_state, archive)
-        for name in used_features:
-            self._replica.hooks.require_feature(BY_NAME[name])
+        chunks, used_capabilities = await asyncio.to_thread(_read_valid_state, self._store.schema, archive)
+        for name in used_capabilities:
+            self._replica.hooks.require_capability(self._store.schema.capabilities[name])
         async with self._lock:
             restore_id, term = str(uuid.uuid4()), self._replica.term
             proposed: deque[asyncio.Future[Result]] = deque()
@@ -92,18 +92,18 @@ def _join_chunks(chunks: Iterator[bytes]) -> bytes:
     return bytes(joined)
 
 
-def _read_valid_state(file: BinaryIO) -> tuple[Iterator[bytes], set[str]]:
-    """Check the state of an archive, and return it in our format with its features. Call this in a thread."""
+def _read_valid_state(schema: Schema, file: BinaryIO) -> tuple[Iterator[bytes], set[str]]:
+    """Check the state of an archive, and return it in our format with its capabilities. Call this in a thread."""
     from discovery.wire import archive
 
     if not archive.is_from_consul(file):
-        used_features = verify_snapshot(archive.read_state(file))
+        used_capabilities = verify_snapshot(schema, archive.read_state(file))
         file.seek(0)
-        return archive.read_state(file), used_features
+        return archive.read_state(file), used_capabilities
     from discovery.features.migration.snapshot.conversion import Conversion
 
     conversion = Conversion(file)
-    verify_snapshot(conversion.encode())
+    verify_snapshot(schema, conversion.encode())
     for loss in conversion.describe_losses():
         _log.warning("part of Consul's snapshot is not restored", extra=fields(part=loss))
     return conversion.encode(), set()

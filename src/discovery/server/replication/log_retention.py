@@ -23,10 +23,10 @@ _SHORT_SPACE_DIVISOR: Final = 8
 
 
 class StateSize(msgspec.Struct, frozen=True):
-    """Measures of the state that cost nothing to read: its keys, nodes and instances, and the bytes of etcd's data."""
+    """Measures of the state that cost nothing to read: its keys, nodes and instances, and the bytes of features."""
 
     rows: int
-    etcd_bytes: int
+    feature_bytes: int
 
 
 class LastSnapshot(msgspec.Struct, frozen=True):
@@ -38,10 +38,10 @@ class LastSnapshot(msgspec.Struct, frozen=True):
 
     def estimate_remaining_bytes(self, state: StateSize) -> int:
         """Return how much of this snapshot is still in a later `state`."""
-        etcd_bytes = min(self.state.etcd_bytes, self.bytes)
+        feature_bytes = min(self.state.feature_bytes, self.bytes)
         return int(
-            etcd_bytes * _remaining_share(self.state.etcd_bytes, state.etcd_bytes)
-            + (self.bytes - etcd_bytes) * _remaining_share(self.state.rows, state.rows)
+            feature_bytes * _remaining_share(self.state.feature_bytes, state.feature_bytes)
+            + (self.bytes - feature_bytes) * _remaining_share(self.state.rows, state.rows)
         )
 
     def is_outdated(

@@ -8,8 +8,8 @@ import time
 from pathlib import Path
 from typing import NamedTuple
 
-from discovery.features.interim import decode_block, encode_known, find_unknown
 from discovery.model import commands
+from discovery.model.feature import Schema
 from discovery.model.identifiers import Address, ServerId
 from discovery.raft.core import Options as RaftOptions
 from discovery.raft.core import Raft
@@ -33,8 +33,8 @@ from .server_addresses import ServerAddresses
 from .snapshot_sender import SnapshotSender
 from .snapshots import SnapshotPolicy, Snapshots
 
-_KNOWN_FEATURES = "features"
-"""Key in the metadata of the log: the features of the release that opened it last."""
+_KNOWN_CAPABILITIES = "features"
+"""Key in the metadata of the log: the capabilities of the release that opened it last."""
 
 
 class Storage(NamedTuple):
@@ -150,19 +150,21 @@ class RaftNode:
         self.log_store.close()
 
 
-def open_storage(directory: Path, server_id: ServerId, log: logging.Logger, *, is_temporary: bool = False) -> Storage:
+def open_storage(
+    schema: Schema, directory: Path, server_id: ServerId, log: logging.Logger, *, is_temporary: bool = False
+) -> Storage:
     """Open the log and the snapshots, apply a `peers.json`, and load the newest snapshot.
 
     Call this in a thread: it takes seconds with much data. Raises `StorageError`, `InvalidPeersFile` and `OSError`.
     With `is_temporary`, writes to the log do not wait for the disk, and the caller must delete `directory` afterwards.
     """
-    store = StateStore()
+    store = StateStore(schema)
     log_store = LogStore(directory / LOG_FILE, is_temporary=is_temporary)
     try:
         log_store.claim(server_id)
         snapshot_files = SnapshotStore(directory / SNAPSHOTS)
         recovered = recover(log_store, snapshot_files, store.restore)
-        _refuse_unknown_commands(log_store, recovered)
+        _refuse_unknown_commands(schema, log_store, recovered)
         if recover_from_peers_file(directory, log_store, recovered, server_id=server_id, log=log):
             recovered = recover(log_store, snapshot_files, store.restore)
     except BaseException:
@@ -171,16 +173,16 @@ def open_storage(directory: Path, server_id: ServerId, log: logging.Logger, *, i
     return Storage(log_store, snapshot_files, recovered, store)
 
 
-def _refuse_unknown_commands(log_store: LogStore, recovered: RecoveredState) -> None:
+def _refuse_unknown_commands(schema: Schema, log_store: LogStore, recovered: RecoveredState) -> None:
     """Raise `UnsupportedFormat` if this release could not apply the log. Only the first start after a rollback reads it."""
-    previous, known = (log_store.get_meta(_KNOWN_FEATURES) or b"").decode(), encode_known()
-    if unknown := find_unknown(previous.split()):
+    previous, known = (log_store.get_meta(_KNOWN_CAPABILITIES) or b"").decode(), schema.encode_capabilities()
+    if unknown := schema.find_unknown(previous.split()):
         applied = recovered.snapshot.index if recovered.snapshot else 0
         try:
             for entry in log_store.iterate(applied + 1):
                 if entry.kind is EntryKind.COMMAND:
-                    decode_block(entry.data)
+                    schema.decode_block(entry.data)
         except commands.UnknownCommand as error:
             raise UnsupportedFormat(f"{log_store.path} needs one of the features {', '.join(unknown)}: {error}") from None
     if previous != known:
-        log_store.set_meta(_KNOWN_FEATURES, known.encode())
+        log_store.set_meta(_KNOWN_CAPABILITIES, known.encode())

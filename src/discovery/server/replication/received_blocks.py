@@ -7,8 +7,8 @@ commands are kept until the entry is applied.
 from collections.abc import Sequence
 from typing import Final
 
-from discovery.features.interim import decode_block
 from discovery.model import commands as c
+from discovery.model.feature import Schema
 from discovery.raft.core import Raft
 from discovery.raft.errors import MalformedMessage
 from discovery.raft.messages import AppendEntries, Entry, EntryKind
@@ -20,7 +20,8 @@ _MAX_BYTES: Final = 4 << 20
 class ReceivedBlocks:
     """Decoded blocks that are not applied yet, by index: term, encoded size and commands."""
 
-    def __init__(self) -> None:
+    def __init__(self, schema: Schema) -> None:
+        self._decode = schema.decode_block
         self._blocks: dict[int, tuple[int, int, Sequence[c.Command]]] = {}
         self._bytes = 0
 
@@ -39,7 +40,7 @@ class ReceivedBlocks:
             self._bytes -= found[1]
             if found[0] == entry.term:
                 return found[2]
-        return decode_block(entry.data)
+        return self._decode(entry.data)
 
     def clear(self) -> None:
         self._blocks.clear()
@@ -47,7 +48,7 @@ class ReceivedBlocks:
 
     def _add(self, entry: Entry) -> None:
         try:
-            commands = decode_block(entry.data)
+            commands = self._decode(entry.data)
         except (ValueError, RecursionError) as error:
             raise MalformedMessage(f"entry {entry.index}@{entry.term} is not a block of known commands: {error}") from None
         replaced = self._blocks.pop(entry.index, None)

@@ -21,10 +21,8 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from discovery.features.etcd.schema import Etcd
-from discovery.features.interim import BY_COMMAND, decode_block
-from discovery.model import capabilities as features
 from discovery.model import commands as c
+from discovery.model.capabilities import Capability
 from discovery.model.errors import DiscoveryError, NoLeader, OutcomeUnknown, RequestFailed
 from discovery.model.identifiers import Address, RaftIndex, ServerId
 from discovery.raft.configuration import ChangeKind, ConfigurationChange
@@ -90,8 +88,8 @@ class Hooks(msgspec.Struct):
     """A pass of apply has ended."""
     configuration_changed: Callable[[Configuration], None] = lambda configuration: None
     """A change of the Raft configuration was committed."""
-    require_feature: Callable[[features.Capability], None] = lambda feature: None
-    """A request needs this feature. Raises `FeatureUnavailable` if some servers do not know it."""
+    require_capability: Callable[[Capability], None] = lambda capability: None
+    """A request needs this capability. Raises `CapabilityUnavailable` if some servers do not know it."""
     send_snapshot: Callable[[InstallSnapshot], None] = lambda header: None
     install_snapshot: Callable[[SnapshotMeta], None] = lambda meta: None
     failed: Callable[[BaseException], None] = lambda error: None
@@ -177,7 +175,7 @@ class Replica:
         self._compaction_end = 0
         """Index up to which the stored log is being deleted. 0 if it is not."""
         self._reads = BackgroundTasks()
-        self._received_blocks = ReceivedBlocks()
+        self._received_blocks = ReceivedBlocks(store.schema)
         self.apply_failure = ""
         """Why this server cannot apply the log, and what to do. It then returns only stale data. Empty: it can."""
         self._change_lock = asyncio.Lock()
@@ -371,19 +369,19 @@ class Replica:
         """Append a command to the log, and return a future of its result.
 
         The call or the future raises `NoLeader` if the command was certainly not executed. The future raises `OutcomeUnknown` if
-        the command may still be executed. The call raises `FeatureUnavailable` if some servers do not know the command.
+        the command may still be executed. The call raises `CapabilityUnavailable` if some servers do not know the command.
         """
         if self._raft.role is not Role.LEADER or self._stopped:
             raise NoLeader
         if self.space.is_low or self.space.is_full:
             self._check_space(command)
-        if type(command) in BY_COMMAND:
-            self.hooks.require_feature(BY_COMMAND[type(command)])
+        if capability := self._store.schema.capability_of.get(type(command)):
+            self.hooks.require_capability(capability)
         waiter = self._proposals.add(command)
         self._schedule()
         return waiter
 
-    def propose_keys(self, commands: Sequence[c.KV | Etcd]) -> "asyncio.Future[list[Result]]":
+    def propose_keys(self, commands: Sequence[c.Command]) -> "asyncio.Future[list[Result]]":
         """Propose commands that fit into a block together, at the cost of one. If the call raises, none was proposed."""
         if not self.is_leader:
             raise NoLeader
@@ -846,7 +844,7 @@ class Replica:
 
         def read() -> bytes:
             (entry,) = log_store.read(index, index, READ_BYTES)
-            command = decode_block(entry.data)[position]
+            command = self._store.schema.decode_block(entry.data)[position]
             assert isinstance(command, c.RestoreChunk)
             return command.data
 

@@ -122,8 +122,8 @@ class Snapshots:
         )
 
     def _measure_state(self) -> StateSize:
-        usage, etcd = self._store.usage(), self._store.etcd
-        return StateSize(usage.keys + usage.nodes + usage.instances, etcd.size if etcd else 0)
+        usage = self._store.usage()
+        return StateSize(usage.keys + usage.nodes + usage.instances, usage.feature_bytes)
 
     async def take(self) -> None:
         """Take a snapshot and compact the log. If this fails, log the error and keep the log and the last snapshot."""
@@ -242,7 +242,7 @@ class Snapshots:
             self._installation = None
 
     async def _verify_and_install(self, header: InstallSnapshot, receiver: Receiver) -> None:
-        await asyncio.to_thread(lambda: verify_snapshot(receiver.read_chunks()))
+        await asyncio.to_thread(lambda: verify_snapshot(self._store.schema, receiver.read_chunks()))
         self._replica.check_snapshot(header)
         await asyncio.to_thread(receiver.finish)
         # The replica would otherwise finish the entry without a pause, and it may be a restore of gigabytes.

@@ -5,10 +5,12 @@ from random import Random
 from typing import Any
 
 from discovery.features.etcd.schema import Etcd
+from discovery.features.etcd.state import State as EtcdState
 from discovery.features.etcd.state import operations as o
 from discovery.features.etcd.state.errors import EtcdError
 from discovery.features.etcd.state.store import EtcdStore
 from discovery.state.store import StateStore
+from tests.schema import SCHEMA
 
 KEYS = [b"\0", b"a", b"a\0", b"a/1", b"a/2", b"a\xff", b"b", b"c" * 130, b"d", b"e", b"\xff", b"\xff\xff"]
 VALUES = [b"", b"1", b"\xff", b"x" * 200]
@@ -31,6 +33,9 @@ def finish(steps: Any) -> Any:
 
 
 class Store(StateStore):
+    def __init__(self) -> None:
+        super().__init__(SCHEMA)
+
     def write(self, operation: o.Operation, **fields: Any) -> Any:
         return o.decode_results(o.encode(self.apply([command(operation, **fields)])))[0]
 
@@ -85,8 +90,8 @@ class RandomOperations:
 
 
 def etcd_of(store: StateStore) -> EtcdStore:
-    assert store.etcd is not None
-    return store.etcd
+    assert store.feature(EtcdState).store is not None
+    return store.feature(EtcdState).store
 
 
 def count_keys(store: StateStore) -> int:

@@ -7,11 +7,14 @@ import pytest
 from discovery.features.etcd.api import messages as m
 from discovery.features.etcd.api.services.kv_messages import to_txn
 from discovery.features.etcd.schema import Etcd
+from discovery.features.etcd.state import State as EtcdState
 from discovery.features.etcd.state import errors
 from discovery.features.etcd.state import operations as o
 from discovery.model import commands as c
+from discovery.model.snapshot_rows import ScopeRow
 from discovery.model.varint import encode_varint
-from discovery.state.snapshot import SECTIONS, InvalidSnapshot, ScopeRow, Snapshot
+from discovery.state.snapshot import InvalidSnapshot, Snapshot
+from tests.schema import SCHEMA
 
 from .helpers import Store, command, count_keys, etcd_of, finish
 
@@ -30,7 +33,7 @@ def nest(widths: list[int]) -> o.KeyOperation:
 
 
 def make_snapshot(**sections: list[object]) -> bytes:
-    return b"".join(Snapshot(9, {name: sections.get(name, []).copy for name, _ in SECTIONS.values()}).chunks())
+    return b"".join(Snapshot(SCHEMA, 9, {name: sections.get(name, []).copy for name, _ in SCHEMA.sections.values()}).chunks())
 
 
 def restore(store: Store, data: bytes) -> None:
@@ -128,7 +131,7 @@ def test_restore_compacts_at_higher_revision_and_keeps_members(keys: int) -> Non
     next(paused)
     restore(store, fill(Store(), keys).save())
     assert etcd_of(store).revision == etcd_of(store).compact_revision > before
-    assert (store.write(EVERYTHING).count, etcd_of(store).members, store.used_features) == (keys, {7: member}, {"etcd"})
+    assert (store.write(EVERYTHING).count, etcd_of(store).members, store.used_capabilities) == (keys, {7: member}, {"etcd"})
     assert store.write(o.Range(b"a", revision=before)) == errors.COMPACTED
     assert store.write(PUT).revision > etcd_of(store).compact_revision
     assert finish(paused) == errors.STATE_REPLACED
@@ -143,7 +146,7 @@ def test_partial_restore_keeps_keys_and_history() -> None:
 def test_state_without_etcd_commands_has_no_store() -> None:
     store = Store()
     restore(store, store.save())
-    assert (store.etcd, store.used_features) == (None, set())
+    assert (store.feature(EtcdState).store, store.used_capabilities) == (None, set())
 
 
 @pytest.mark.parametrize("section", ["etcd", "etcd_versions"])

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from discovery.features.mesh.state import State as MeshState
 from discovery.features.migration.snapshot.conversion import Conversion
 from discovery.features.migration.snapshot.difference import encode_difference
 from discovery.features.migration.snapshot.records import RecordType, split_records
@@ -15,6 +16,7 @@ from discovery.model.timestamp import Timestamp
 from discovery.state.chunks import join_result
 from discovery.state.snapshot import InvalidSnapshot, SnapshotReader
 from discovery.state.store import StateStore
+from tests.schema import SCHEMA
 
 from .archives import build_archive, encode_record, pack, read_records
 
@@ -31,7 +33,7 @@ def restore(store: StateStore, chunks: Iterable[bytes]) -> StateStore:
 def list_rows(store: StateStore) -> list[Any]:
     """Return all rows without the indexes of topics and deletions."""
     found: list[Any] = []
-    reader = SnapshotReader(lambda name, rows: found.extend(() if name.endswith(("topics", "tombstones")) else rows))
+    reader = SnapshotReader(SCHEMA, lambda name, rows: found.extend(() if name.endswith(("topics", "tombstones")) else rows))
     list(reader.feed(b"".join(store.capture().chunks())))
     return found
 
@@ -93,9 +95,9 @@ def test_intentions_in_entries_keep_their_effect_and_id() -> None:
     ]
     conversion = Conversion(build_archive(records))
     assert conversion.describe_losses() == []
-    store = StateStore()
+    store = StateStore(SCHEMA)
     store.restore(conversion.encode())
-    intentions = store._database.intentions
+    intentions = store.feature(MeshState).intentions
     assert [intentions.allows(("default", name), ("default", "db")) for name in ("web", "other")] == [True, False]
     assert intentions.table.rows[legacy_id].created_at == str(created)
 
@@ -110,7 +112,7 @@ def test_failed_node_does_not_become_healthy() -> None:
     conversion = Conversion(build_archive(record.replace(pack("passing"), pack("critical")) for record in read_records()))
     assert conversion.failed_nodes == ["old-1"]
     assert "serfHealth" in [
-        check.check_id for check in restore(StateStore(), conversion.encode()).catalog_reads.node_checks("old-1").value
+        check.check_id for check in restore(StateStore(SCHEMA), conversion.encode()).catalog_reads.node_checks("old-1").value
     ]
 
 
@@ -120,12 +122,12 @@ def test_difference_gives_same_state_as_whole_snapshot(removed: bytes, is_revers
     changed = [record.replace(b"81 %", b"99 %") for record in read_records() if removed not in record]
     first, second = (changed, read_records()) if is_reversed else (read_records(), changed)
     old = Conversion(build_archive(first), holds_keys=True)
-    store = restore(StateStore(), old.encode())
+    store = restore(StateStore(SCHEMA), old.encode())
     store.apply(
         [c.SessionChange(SessionRequest(op="destroy", session=each)) for each in join_result(store.sessions.list_all()).value]
     )
     restore(store, encode_difference(old, Conversion(build_archive(second), old, holds_keys=True)))
-    expected = restore(StateStore(), Conversion(build_archive(second)).encode())
+    expected = restore(StateStore(SCHEMA), Conversion(build_archive(second)).encode())
     assert list_rows(store) == list_rows(expected)
     assert store.usage() == expected.usage()
     assert min(store.kv.list_under("app/").index, store.catalog_reads.node_checks("printer").index) > old.meta.index
@@ -139,7 +141,7 @@ def test_difference_restores_check_of_session_that_expired_in_the_copy() -> None
         encode_record(RecordType.SESSION, {"ID": "5561906d-753d-9785-5291-1a8fc212e6cb", "Node": "a", "Name": "lead"}),
     ]
     conversion = Conversion(build_archive(records))
-    store = restore(StateStore(), conversion.encode())
+    store = restore(StateStore(SCHEMA), conversion.encode())
     store.apply([c.SessionChange(SessionRequest(op="destroy", session=join_result(store.sessions.list_all()).value[0]))])
     assert store.catalog_reads.node_checks("a").value[0].status == "critical"
     restore(store, encode_difference(conversion, conversion))
@@ -154,7 +156,12 @@ def test_source_in_other_scope_does_not_allow_local_service(field: str, legacy_i
         {"Name": "*", "Action": "deny", field: "*" if field == "Namespace" else "default"},
     ]
     conversion = Conversion(build_archive([encode_entry("service-intentions", Name="db", Sources=sources)]))
-    assert restore(StateStore(), conversion.encode()).intention_allows(("default", "web"), ("default", "db")) is False
+    assert (
+        restore(StateStore(SCHEMA), conversion.encode())
+        .feature(MeshState)
+        .intentions.allows(("default", "web"), ("default", "db"))
+        is False
+    )
     assert conversion.describe_losses() == ["field ServiceIntentions.Sources of 'db' in another namespace or partition"]
 
 

@@ -20,6 +20,7 @@ from discovery.features.etcd.schema import (
     EtcdReply,
     EtcdWriteRequest,
 )
+from discovery.features.etcd.state import State as EtcdState
 from discovery.features.etcd.state import errors
 from discovery.features.etcd.state import operations as o
 from discovery.features.etcd.state.backend import Member, RaftStatus, Tracker, derive_id
@@ -88,7 +89,7 @@ class ServerBackend:
 
     @property
     def store(self) -> EtcdStore:
-        return self._state.etcd or self._empty_store
+        return self._state.feature(EtcdState).store or self._empty_store
 
     @property
     def cluster_id(self) -> int:
@@ -129,11 +130,11 @@ class ServerBackend:
     @contextmanager
     def track(self) -> Iterator[Tracker]:
         tracker = Tracker(next(self._tracker_ids), [])
-        self._state.etcd_results[tracker.id] = tracker.results
+        self._state.tracked_results[tracker.id] = tracker.results
         try:
             yield tracker
         finally:
-            del self._state.etcd_results[tracker.id]
+            del self._state.tracked_results[tracker.id]
 
     async def write(self, requests: Sequence[bytes], tracker: Tracker | None = None) -> list[o.Result]:
         return await self._retry_until_leader(lambda: self._try_write(requests, tracker))

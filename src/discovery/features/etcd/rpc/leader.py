@@ -38,7 +38,7 @@ class EtcdLeader:
         """Propose encoded requests at once, and return their results. Raises the errors of `Replica.propose`."""
         if not self._replica.leader_ready:
             raise NoLeader
-        self._replica.hooks.require_feature(ETCD)
+        self._replica.hooks.require_capability(ETCD)
         try:
             operations = [o.decode_request(each).operation for each in requests]
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from discovery.acl.identity import PermissionDenied
+from discovery.features.etcd.state import State as EtcdState
 from discovery.features.etcd.state.backend import Backend
 from discovery.features.etcd.state.errors import EtcdError
 from discovery.model.errors import NoLeader
@@ -66,11 +67,13 @@ class EtcdProtection:
         """Return whether the leader may add the server at `address`, which then gets all data."""
         if not self._is_protected():
             return True
-        announcements = self._store.etcd.announcements.values() if self._store.etcd else ()
+        announcements = (
+            self._store.feature(EtcdState).store.announcements.values() if self._store.feature(EtcdState).store else ()
+        )
         return any(address in each.addresses for each in announcements)
 
     def _is_protected(self) -> bool:
-        etcd = self._store.etcd
+        etcd = self._store.feature(EtcdState).store
         return self._options.etcd_requires_certificates or (etcd is not None and etcd.auth.is_enabled)
 
     def _is_cluster_id(self, token: str) -> bool:

@@ -4,14 +4,9 @@ Operations are stored in the log, and results travel between servers. So a new f
 A pair in a result is an encoded `mvccpb.KeyValue`, and `revision` is the one for the header of the response.
 """
 
-# msgspec copies an empty list that is a default.
-# ruff: noqa: RUF012
-
 from typing import Annotated, Final
 
 import msgspec
-
-from discovery.model.commands import EtcdRecord
 
 Int64 = Annotated[int, msgspec.Meta(le=2**63 - 1)]
 MemberId = Annotated[int, msgspec.Meta(ge=0)]
@@ -30,7 +25,7 @@ NOSPACE, CORRUPT = 1, 2
 ALARM_NAMES: Final = {NOSPACE: "NOSPACE", CORRUPT: "CORRUPT"}
 
 
-class Record(EtcdRecord, array_like=True, frozen=True, gc=False, omit_defaults=True):
+class Record(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaults=True):
     """Base of operations and results."""
 
 

@@ -1,4 +1,4 @@
-"""The etcd store, which is `StateStore.etcd`.
+"""The etcd store, which is `State.store`.
 
 `keyspace.py` keeps each version (`pairs.py`) by key (`key_index.py`) and by revision (`history.py`). `ranges.py` and
 `transactions.py` execute operations on it, `validation.py` has the rules that need no state, and `snapshot.py` saves it.

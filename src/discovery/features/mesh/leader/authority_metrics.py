@@ -4,14 +4,19 @@ import time
 
 from discovery.features.mesh.ca.roots import find_signer, is_intermediate, renewal_time, to_public
 from discovery.features.mesh.schema import CaRoot
+from discovery.features.mesh.state import State as MeshState
 from discovery.state.store import StateStore
 from discovery.telemetry import Metrics
 
 
 def report_authority(metrics: Metrics, store: StateStore) -> None:
-    metrics.mesh_root_expiry.read = lambda: _seconds_left(find_signer(to_public(store.connect_ca.roots().value)))
-    metrics.mesh_signer_expiry.read = lambda: _seconds_left(find_signer(store.connect_ca.roots().value))
-    metrics.mesh_intermediate_overdue.read = lambda: _seconds_overdue(find_signer(store.connect_ca.roots().value))
+    metrics.mesh_root_expiry.read = lambda: _seconds_left(
+        find_signer(to_public(store.feature(MeshState).connect_ca.roots().value))
+    )
+    metrics.mesh_signer_expiry.read = lambda: _seconds_left(find_signer(store.feature(MeshState).connect_ca.roots().value))
+    metrics.mesh_intermediate_overdue.read = lambda: _seconds_overdue(
+        find_signer(store.feature(MeshState).connect_ca.roots().value)
+    )
 
 
 def _seconds_left(certificate: CaRoot | None) -> float:

@@ -42,6 +42,7 @@ from discovery.features.mesh.schema import (
     CaSignRequest,
     IssuedCertificate,
 )
+from discovery.features.mesh.state import State as MeshState
 from discovery.model import commands as c
 from discovery.model.errors import DiscoveryError, InvalidRequest, NoLeader, OutcomeUnknown, RequestFailed
 from discovery.model.redaction import HIDDEN, remove_private_keys
@@ -113,7 +114,7 @@ class CertificateAuthority:
         In a secondary datacenter, follow the roots of the primary one instead.
         """
         await self._replica.finish_entry()
-        if self._store.connect_ca.authority().value is None:
+        if self._store.feature(MeshState).connect_ca.authority().value is None:
             await self._wait_for_servers()
             await self._store_initial_settings()
         self._compare_with_file()
@@ -212,19 +213,19 @@ class CertificateAuthority:
                 self._log.info("old root certificates removed", extra=fields(count=len(roots) - len(remaining)))
 
     def _read_settings(self) -> CaAuthority:
-        authority = self._store.connect_ca.authority().value
+        authority = self._store.feature(MeshState).connect_ca.authority().value
         if authority is None:
             raise RequestFailed("cluster has no CA bootstrapped yet")
         return authority
 
     def _read(self) -> tuple[CaAuthority, list[CaRoot]]:
-        return self._read_settings(), self._store.connect_ca.roots().value
+        return self._read_settings(), self._store.feature(MeshState).connect_ca.roots().value
 
     # --- Secondary datacenter -----------------------------------------------------------------------------------------
 
     async def _follow_roots(self, primary: PrimaryDatacenter, index: int) -> int:
         """Wait for roots after `index`, store them, and renew the intermediate if it is due. Return their index."""
-        self._replica.hooks.require_feature(INTERMEDIATES)
+        self._replica.hooks.require_capability(INTERMEDIATES)
         remote = await primary.read(CONNECT_CA_ROOTS, index)
         root = find_signer(remote.roots or ())
         if root is None:
@@ -262,7 +263,7 @@ class CertificateAuthority:
 
     async def _store_signer(self, authority: CaAuthority, signer: CaRoot, remote: CaRoots) -> None:
         await self._replica.finish_entry()
-        rows, now = self._store.connect_ca.roots().value, time.time_ns()
+        rows, now = self._store.feature(MeshState).connect_ca.roots().value, time.time_ns()
         merged = without_unused(merge(rows, remote.roots or (), signer, now), _parse_stored(authority).leaf_ttl, now)
         if merged != rows:
             await self._propose(CaChange(authority, merged, authority.version))

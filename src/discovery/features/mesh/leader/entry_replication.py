@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final
 
 from discovery.features.mesh.schema import ENTRY_REPLICATION, INTERNAL_MESH_CONFIGURATION, MeshConfiguration, ReplicationStart
+from discovery.features.mesh.state import State as MeshState
 from discovery.model import capabilities as features
 from discovery.model.errors import DiscoveryError, NoLeader, RequestFailed
 from discovery.model.methods import Method
@@ -55,7 +56,7 @@ class EntryReplicator:
         return await self._primary.forward(method, request)
 
     def _has_started(self) -> bool:
-        return self._store.replication_source == self._primary.name
+        return self._store.feature(MeshState).replication_source == self._primary.name
 
     async def _try_start(self) -> bool:
         """Return False if this datacenter has data of its own, or if servers are too old. Raise for other obstacles."""
@@ -112,12 +113,12 @@ class EntryReplicator:
                 raise RequestFailed(f"delete these entries in the primary datacenter and write them again: {_summarize(refused)}")
 
     async def _read_remote(self, index: int) -> MeshConfiguration:
-        self._replica.hooks.require_feature(ENTRY_REPLICATION)
+        self._replica.hooks.require_capability(ENTRY_REPLICATION)
         return await self._primary.read(INTERNAL_MESH_CONFIGURATION, index)
 
     async def _read_local(self) -> MeshConfiguration:
         await self._replica.finish_entry()
-        return self._store.mesh_configuration().value
+        return self._store.feature(MeshState).read_configuration().value
 
 
 def _summarize(texts: Sequence[str]) -> str:

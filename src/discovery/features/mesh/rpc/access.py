@@ -14,6 +14,7 @@ from discovery.features.mesh.schema import (
     IntentionQueryCheck,
     IntentionQueryMatch,
 )
+from discovery.features.mesh.state import State as MeshState
 from discovery.model import requests as r
 from discovery.model.config_entries import SERVICE_INTENTIONS
 from discovery.model.identifiers import fold
@@ -130,7 +131,10 @@ def _require_intention(call: Call, access: Access, destination: str, requested: 
 def _require_destination_write(call: Call, destination: str) -> None:
     """Require write access to all stored spellings of `destination`: rules distinguish letter case, but the store does not."""
     _require_intention(call, WRITE, destination, destination)
-    for name in sorted({intention.destination_name for intention in call.store.intentions_to(destination)} - {destination}):
+    for name in sorted(
+        {intention.destination_name for intention in call.store.feature(MeshState).intentions.list_to(destination)}
+        - {destination}
+    ):
         call.require_stored(INTENTION, WRITE, name)
 
 
@@ -139,7 +143,7 @@ def check_intention_change(call: Call) -> None:
     intention: Intention | None = call.request.intention
     if intention is None:
         return
-    present = call.store.intention_get(intention.id).value if intention.id else None
+    present = call.store.feature(MeshState).intentions.get(intention.id).value if intention.id else None
     if present is not None:
         _require_intention(call, WRITE, present.destination_name, intention.destination_name)
     if call.request.op != "delete" or call.request.is_by_name:

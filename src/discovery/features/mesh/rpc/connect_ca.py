@@ -26,6 +26,7 @@ from discovery.features.mesh.schema import (
     CaSignRequest,
     IssuedCertificate,
 )
+from discovery.features.mesh.state import State as MeshState
 from discovery.model.errors import InvalidRequest, RequestFailed
 from discovery.model.query import QueryResult
 from discovery.model.requests import DCSpecificRequest, Empty
@@ -76,7 +77,7 @@ class ConnectCaEndpoints:
     async def read_roots(self, request: DCSpecificRequest) -> CaRoots:
         """Return the roots. As in Consul, the reply does not tell the contact to the leader."""
         authority = await self._read_authority()
-        result = await self._blocking_queries.run_request(request, lambda: self._store.connect_ca.roots())
+        result = await self._blocking_queries.run_request(request, lambda: self._store.feature(MeshState).connect_ca.roots())
         # The trust domain may have changed while the query waited.
         authority, roots = self._read_settings().value or authority, to_public(result.value)
         active = next((root.id for root in roots if root.active), "")
@@ -100,7 +101,7 @@ class ConnectCaEndpoints:
         return found.value
 
     def _read_settings(self) -> QueryResult[CaAuthority | None]:
-        return self._store.connect_ca.authority()
+        return self._store.feature(MeshState).connect_ca.authority()
 
     async def _read_configuration(self, _request: DCSpecificRequest) -> CaConfiguration:
         authority = await self._read_authority()
@@ -127,7 +128,7 @@ class ConnectCaEndpoints:
         subject, domain = parsed.identity, trust_domain(authority.cluster_id)
         if isinstance(subject, AgentIdentity):
             _check_agent_names(parsed.dns_names)
-        former = {trust_domain(root.external_trust_domain) for root in self._store.connect_ca.roots().value}
+        former = {trust_domain(root.external_trust_domain) for root in self._store.feature(MeshState).connect_ca.roots().value}
         if isinstance(subject, AgentIdentity) or subject.trust_domain in former:
             # An agent does not know the trust domain before its first certificate, and learns of a change a moment later.
             subject = replace(subject, trust_domain=domain)

@@ -10,6 +10,7 @@ from discovery.features.mesh.schema import (
     IntentionCheckResponse,
     IntentionQueryRequest,
 )
+from discovery.features.mesh.state import State as MeshState
 from discovery.model.errors import DiscoveryError, InvalidRequest
 from discovery.server.access.resolver import ServerIdentityResolver
 from discovery.server.endpoints.blocking_queries import BlockingQueries
@@ -42,7 +43,9 @@ class IntentionEndpoints:
 
     async def _get(self, request: IntentionQueryRequest) -> IndexedIntentions:
         require_uuid(request.intention_id, "intention")
-        result = await self._blocking_queries.run_request(request, lambda: self._store.intention_get(request.intention_id))
+        result = await self._blocking_queries.run_request(
+            request, lambda: self._store.feature(MeshState).intentions.get(request.intention_id)
+        )
         if result.value is None:
             raise DiscoveryError("Intention not found", status=404)
         return build_reply(self._replica, IndexedIntentions, request, result.index or 1, intentions=[result.value])
@@ -54,7 +57,9 @@ class IntentionEndpoints:
         # In the middle of a replay, a stale read would miss denials.
         await self._replica.finish_replay()
         services = [entry.service for entry in match.entries]
-        result = await self._blocking_queries.run_request(request, lambda: self._store.intention_match(match.type, services))
+        result = await self._blocking_queries.run_request(
+            request, lambda: self._store.feature(MeshState).intentions.match(match.type, services)
+        )
         return build_reply(self._replica, IndexedIntentionMatches, request, result.index or 1, matches=result.value)
 
     async def _check(self, request: IntentionQueryRequest) -> IntentionCheckResponse:
@@ -65,7 +70,7 @@ class IntentionEndpoints:
         if check.source_type not in ("", "consul"):
             raise InvalidRequest(f'unsupported SourceType: "{check.source_type}"')
         await self._replica.finish_replay()
-        allowed = self._store.intention_allows(check.source, check.destination)
+        allowed = self._store.feature(MeshState).intentions.allows(check.source, check.destination)
         if allowed is None:
             allowed = self._access.connects_by_default((await self._resolver.resolve(request.token)).authorizer)
         return build_reply(self._replica, IntentionCheckResponse, request, 0, allowed=allowed)

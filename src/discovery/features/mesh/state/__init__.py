@@ -1,1 +1,68 @@
-"""Tables of the mesh. Pure."""
+"""Tables of the mesh. Pure. The table of the configuration entries is in the core, which reads it. Only the mesh changes it."""
+
+from collections.abc import Mapping
+from typing import Final
+
+from discovery.features.mesh.schema import (
+    CaChange,
+    CaSerial,
+    ConfigEntryChange,
+    IntentionChange,
+    MeshConfiguration,
+    ReplicationStart,
+)
+from discovery.model.config_entries import SERVICE_INTENTIONS
+from discovery.model.query import QueryResult
+from discovery.state.discovery_chain import ConfigEntry
+from discovery.state.features import CoreTables, FeatureState, Handler, Section, table_section
+from discovery.state.tables import Table
+
+from .connect_ca import ConnectCa
+from .intentions import Intentions
+from .service_intentions import ServiceIntentions
+
+_SOURCE_KEY: Final = "datacenter"
+
+
+class State(FeatureState):
+    """Certificate authority, intentions and configuration entries."""
+
+    def __init__(self, core: CoreTables) -> None:
+        super().__init__(core)
+        self.connect_ca = ConnectCa(core.changes, core.topics)
+        self.intentions = Intentions(core.changes, core.topics, core.config_entries)
+        self._entries = core.config_entries
+        self._service_intentions = ServiceIntentions(core.topics, core.config_entries, self.intentions)
+        self._source: Table[str, str] = Table(core.changes)
+
+    def handlers(self) -> Mapping[type, Handler]:
+        return {
+            ConfigEntryChange: lambda command: self._service_intentions.apply_entry(command.request),
+            IntentionChange: lambda command: self._service_intentions.apply_intention(command.request),
+            ReplicationStart: lambda command: self._source.put(_SOURCE_KEY, command.datacenter),
+            CaChange: self.connect_ca.apply,
+            CaSerial: self.connect_ca.next_serial,
+        }
+
+    def sections(self) -> Mapping[str, Section]:
+        return {
+            "config_entries": Section(self._entries.table, self._entries.load),
+            "intentions": table_section(self.intentions.table, lambda row: row.id),
+            "replication_source": table_section(self._source, lambda _row: _SOURCE_KEY),
+            **self.connect_ca.sections(),
+        }
+
+    @property
+    def replication_source(self) -> str:
+        """Datacenter from which the entries and intentions are copied. Empty: all were written in this one."""
+        return self._source.rows.get(_SOURCE_KEY, "")
+
+    def list_entries(self, kind: str) -> QueryResult[list[ConfigEntry]]:
+        """Return the entries of a kind as clients see them. An empty `kind` selects all stored entries."""
+        return self._service_intentions.list_all() if kind == SERVICE_INTENTIONS else self._entries.list_kind(kind)
+
+    def read_configuration(self) -> QueryResult[MeshConfiguration]:
+        """Return all stored entries and all intentions."""
+        entries, intentions = self.list_entries(""), self.intentions.list_all()
+        both = MeshConfiguration(entries=list(map(dict, entries.value)), intentions=intentions.value)
+        return QueryResult(max(entries.index, intentions.index), both, (*entries.topics, *intentions.topics))

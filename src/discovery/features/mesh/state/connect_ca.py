@@ -1,13 +1,14 @@
 """Certificate authority: its root certificates and its settings with the private key."""
 
-from collections.abc import Callable, Iterable, Mapping
-from typing import Any, Final
+from collections.abc import Mapping
+from typing import Final
 
 from msgspec.structs import replace
 
 from discovery.features.mesh.schema import CaAuthority, CaChange, CaRoot, CaSerial
 from discovery.model.errors import RequestFailed
 from discovery.model.query import QueryResult
+from discovery.state.features import Section, table_section
 from discovery.state.tables import Changes, Table, Topics
 
 ROOTS: Final = ("ca-roots",)
@@ -71,18 +72,9 @@ class ConnectCa:
         """Return all roots, sorted by their id."""
         return self._topics.read([root for _, root in sorted(self._roots.rows.items())], ROOTS)
 
-    # --- Snapshots ----------------------------------------------------------------------------------------------------
-
-    def tables(self) -> dict[str, Table[str, Any]]:
-        """Return the tables by the name of their section in a snapshot."""
-        return {"ca_roots": self._roots, "ca_authority": self._authority}
-
-    def loaders(self) -> dict[str, Callable[[list[Any]], None]]:
-        return {"ca_roots": self._load_roots, "ca_authority": self._load_authority}
-
-    def _load_roots(self, rows: Iterable[CaRoot]) -> None:
-        self._roots.load({row.id: row for row in rows})
-
-    def _load_authority(self, rows: Iterable[CaAuthority]) -> None:
-        for row in rows:
-            self._authority.load({_KEY: row})
+    def sections(self) -> dict[str, Section]:
+        """Return the tables by the names of their sections in a snapshot."""
+        return {
+            "ca_roots": table_section(self._roots, lambda row: row.id),
+            "ca_authority": table_section(self._authority, lambda _row: _KEY),
+        }

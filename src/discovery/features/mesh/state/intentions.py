@@ -188,6 +188,10 @@ class Intentions:
         """Return the sources in the stored entry of `destination`."""
         return self._sources.by_destination.get(fold(destination), ())
 
+    def list_to(self, destination: str) -> list[Intention]:
+        """Return the intentions in the entry of `destination`, whose letter case does not matter."""
+        return [*self.with_id(destination), *self.without_id(destination)]
+
     def destinations(self) -> list[str]:
         """Return the folded names of all entries."""
         return sorted({*self._by_destination, *self._sources.by_destination})
@@ -216,9 +220,6 @@ class Intentions:
             ):
                 return intention.action == "allow"
         return None
-
-    def load(self, rows: Iterable[Intention]) -> None:
-        self.table.load({row.id: row for row in rows})
 
 
 def _sort_by_precedence(intentions: Iterable[Intention]) -> list[Intention]:

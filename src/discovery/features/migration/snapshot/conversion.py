@@ -10,17 +10,23 @@ from msgspec.structs import replace
 
 from discovery.acl.identities import BUILTIN_POLICIES
 from discovery.acl.rules import InvalidRules, parse
+from discovery.features import mesh
 from discovery.features.mesh.ca.settings import PROVIDER, InvalidSettings, parse_settings, without_private_key
 from discovery.features.mesh.schema import CaAuthority, CaConfiguration
+from discovery.model.feature import Schema
 from discovery.model.identifiers import fold
 from discovery.model.records import CONSUL_SERVICE, CRITICAL, SERF_CHECK_ID
+from discovery.model.snapshot_rows import IndexRow, TopicRow
 from discovery.state.database import ALL_KEYS
-from discovery.state.snapshot import SECTIONS, IndexRow, Snapshot, TopicRow
+from discovery.state.snapshot import Snapshot
 from discovery.state.tables import START
 from discovery.wire import archive
 
 from .records import RecordType, identify_record, split_records
 from .rows import CA_KEYS, CA_SETTINGS, ConvertedRecord, convert_record
+
+SCHEMA: Final = Schema([mesh.FEATURE])
+"""Schema with all sections that a snapshot of Consul can fill."""
 
 _INDEX_MARGIN: Final = 1000
 """Distance of our first state index from Consul's last one. Blocking queries with any index of Consul then return at once."""
@@ -87,12 +93,12 @@ class Conversion:
         """Yield a snapshot with the given rows and the index of this state."""
         index = self.meta.index + _INDEX_MARGIN
         rows: dict[str, Iterable[Any]] = {
-            **{name: sections.get(name, ()) for name, _ in SECTIONS.values()},
+            **sections,
             "topics": [TopicRow(START, index), TopicRow(ALL_KEYS, index)],
             # This tombstone raises the index of all prefixes and missing keys, and so replaces those of Consul.
             "tree_tombstones": [IndexRow("", index)],
         }
-        return Snapshot(index, {name: partial(rows.__getitem__, name) for name in rows}).chunks()
+        return Snapshot(SCHEMA, index, {name: partial(rows.__getitem__, name) for name in rows}).chunks()
 
     def _split_records(self) -> Iterator[bytes]:
         self._file.seek(0)

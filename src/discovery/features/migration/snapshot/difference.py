@@ -5,14 +5,14 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
 
 from discovery.model.identifiers import fold
+from discovery.model.snapshot_rows import ScopeRow
 from discovery.state.session import is_session_check
-from discovery.state.snapshot import SECTIONS, ScopeRow
 
-from .conversion import Conversion
+from .conversion import SCHEMA, Conversion
 
 _CATALOG: Final = ("nodes", "services", "checks")
 _ALWAYS_REPLACED: Final = ("sessions", "queries", "coordinates")
-_NEVER_REPLACED: Final = {name for name, _ in SECTIONS.values()} - {"kv", *_CATALOG, *_ALWAYS_REPLACED}
+_NEVER_REPLACED: Final = {name for name, _ in SCHEMA.sections.values()} - {"kv", *_CATALOG, *_ALWAYS_REPLACED}
 
 
 def encode_difference(old: Conversion, new: Conversion) -> Iterator[bytes]:

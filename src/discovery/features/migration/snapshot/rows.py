@@ -13,8 +13,8 @@ from discovery.features.mesh.schema import CaConfiguration, CaRoot, Intention
 from discovery.features.mesh.state.intentions import with_defaults
 from discovery.model.acl import AclPolicy, AclRole, AclToken, AuthMethod, BindingRule, build_token_row
 from discovery.model.records import DirEntry, HealthCheck, Node, NodeCoordinate, NodeService, PreparedQuery, Session
+from discovery.model.snapshot_rows import IndexRow, ServiceRow
 from discovery.state.acl import BOOTSTRAP
-from discovery.state.snapshot import IndexRow, ServiceRow
 from discovery.wire.go_msgpack import DecodeError, unpack
 
 from .fields import GoStruct, convert_struct, quote

@@ -1,4 +1,4 @@
-"""A new feature in a cluster that still has a server of the previous release."""
+"""A new capability in a cluster that still has a server of the previous release."""
 
 import io
 import sys
@@ -8,6 +8,7 @@ from discovery.state.store import StateStore
 from discovery.wire import archive
 from tests.archives import pack
 from tests.cluster.agents import Agent, Cluster, until
+from tests.schema import SCHEMA
 
 from . import later_agent
 from .releases import CURRENT, FREQUENT_SNAPSHOTS, Release, list_snapshots, stop
@@ -16,16 +17,16 @@ QUERY = {"Name": "web", "Service": {"Service": "web"}}
 REFUSAL = b'"trial" is not available until all servers support it: upgrade and start these servers, or remove them: s3'
 
 
-def build_archive(server: Agent, feature: str) -> bytes:
-    """Return an archive of an empty state that needs `feature`."""
-    store = StateStore()
-    store.used_features.add(feature)
+def build_archive(server: Agent, capability: str) -> bytes:
+    """Return an archive of an empty state that needs `capability`."""
+    store = StateStore(SCHEMA)
+    store.used_capabilities.add(capability)
     state = b"".join(store.capture().chunks())
     meta = archive.verify(io.BytesIO(server.exchange("GET", "/v1/snapshot")[2]))
     return pack(meta, state)
 
 
-def test_feature_needs_all_servers_and_then_prevents_rollback(tmp_path: Path, previous: Release) -> None:
+def test_capability_needs_all_servers_and_then_prevents_rollback(tmp_path: Path, previous: Release) -> None:
     cluster = Cluster(tmp_path, 3, flags=[FREQUENT_SNAPSHOTS, "-hcl=autopilot { cleanup_dead_servers = false }"])
     first, second, last = cluster.servers
     usual, later = last.program, [sys.executable, later_agent.__file__]
@@ -43,7 +44,7 @@ def test_feature_needs_all_servers_and_then_prevents_rollback(tmp_path: Path, pr
 
         last.program = later
         CURRENT.start(last)
-        until(lambda: first.http("POST", "/v1/query", QUERY), "the feature")
+        until(lambda: first.http("POST", "/v1/query", QUERY), "the capability")
         assert len(until(lambda: last.http("GET", "/v1/query?stale"), "the query")) == 1
         first.http("PUT", "/v1/snapshot", first.exchange("GET", "/v1/snapshot")[2])
         earlier = list_snapshots(last)

@@ -1,0 +1,71 @@
+"""The sections of a snapshot that the core writes, and their rows. `state/snapshot.py` has the format around them."""
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+import msgspec
+
+from .acl import AclPolicy, AclRole, AuthMethod, BindingRule, TokenRow
+from .records import AutopilotConfig, DirEntry, HealthCheck, Node, NodeCoordinate, NodeService, PreparedQuery, Session
+
+
+class IndexRow(msgspec.Struct, frozen=True, gc=False):
+    """Tombstone of a KV key or prefix."""
+
+    name: str
+    index: int
+
+
+class TopicRow(msgspec.Struct, frozen=True, gc=False):
+    """Topic and its state index."""
+
+    topic: tuple[str, ...]
+    index: int
+
+
+class ServiceRow(msgspec.Struct, frozen=True, gc=False):
+    node: str
+    service: NodeService
+
+
+class RestoreRow(msgspec.Struct, frozen=True, gc=False):
+    """Chunk of an unfinished restore (`model.commands.RestoreChunk`)."""
+
+    restore_id: str
+    data: bytes
+
+
+class ScopeRow(msgspec.Struct, frozen=True):
+    """Mark of a partial snapshot. It replaces only these keys and nodes (folded), and all sessions, queries and coordinates."""
+
+    keys: list[str]
+    nodes: list[str]
+
+
+CORE_SECTIONS: Final[Mapping[int, tuple[str, Any]]] = {
+    1: ("topics", TopicRow),
+    2: ("kv", DirEntry),
+    3: ("key_tombstones", IndexRow),
+    4: ("tree_tombstones", IndexRow),
+    5: ("nodes", Node),
+    6: ("services", ServiceRow),
+    7: ("checks", HealthCheck),
+    8: ("sessions", Session),
+    9: ("coordinates", NodeCoordinate),
+    10: ("queries", PreparedQuery),
+    13: ("autopilot", AutopilotConfig),
+    14: ("restore", RestoreRow),
+    15: ("topic_tombstones", TopicRow),
+    16: ("acl_policies", AclPolicy),
+    17: ("acl_roles", AclRole),
+    18: ("acl_tokens", TokenRow),
+    19: ("acl_auth_methods", AuthMethod),
+    20: ("acl_binding_rules", BindingRule),
+    21: ("acl_bootstrap", IndexRow),
+    24: ("scope", ScopeRow),
+}
+"""Name and row type of each section by its number. Features have the numbers that are missing here.
+
+A section without rows is not written. So older versions can read a snapshot unless it has rows that they do not know.
+They skip unknown sections from `FIRST_DISPOSABLE` on. A new section needs a `Capability`.
+"""

@@ -1,0 +1,43 @@
+"""Decision whether the cluster may use a capability (`model.capabilities`)."""
+
+import time
+from collections.abc import Callable, Iterable
+from typing import Final
+
+from discovery.model.capabilities import Capability, CapabilityUnavailable
+from discovery.model.identifiers import ServerId
+from discovery.model.server_members import ALIVE, ServerMember
+from discovery.state.store import StateStore
+
+_DISPOSABLE_VALID_SECONDS: Final = 1.0
+"""Time for which a disposable capability stays available. A comparison reads all members, which may be thousands."""
+
+
+class CapabilityGate:
+    """Comparison of a capability with the gossip tags of the `servers`. `peers` returns the ids in the Raft configuration."""
+
+    def __init__(
+        self, store: StateStore, *, peers: Callable[[], Iterable[ServerId]], servers: Callable[[], Iterable[ServerMember]]
+    ) -> None:
+        self._store = store
+        self._peers = peers
+        self._servers = servers
+        self._available_until: dict[str, float] = {}
+
+    def require(self, capability: Capability) -> None:
+        """Raise `CapabilityUnavailable` unless all servers know the capability, or the state depends on it already."""
+        now = time.monotonic()
+        if now < self._available_until.get(capability.name, now):
+            return
+        if capability.name not in self._store.used_capabilities and (names := self._find_unprepared(capability)):
+            raise CapabilityUnavailable(capability, names)
+        if capability.disposable:
+            self._available_until[capability.name] = now + _DISPOSABLE_VALID_SECONDS
+
+    def _find_unprepared(self, capability: Capability) -> list[str]:
+        """Return the servers that may not know the capability. Failed peers count, because they read the log when they return."""
+        peers = set(self._peers())
+        servers = [server for server in self._servers() if server.status == ALIVE or server.id in peers]
+        older = [server.name for server in servers if capability.name not in server.capabilities]
+        unseen = set() if capability.disposable else peers - {server.id for server in servers}
+        return sorted([*older, *unseen])
