@@ -2,7 +2,9 @@
 
 import asyncio
 from collections.abc import AsyncIterable
+from functools import partial
 from typing import Any
+from unittest import mock
 
 import dns.message
 import msgspec
@@ -16,7 +18,8 @@ from discovery.model.commands import Command, Deregister, Register
 from discovery.model.delegate import ArchiveSink, LeaderContact, WatchedReply
 from discovery.model.records import HealthCheck, NodeService
 from discovery.model.requests import DeregisterRequest, RegisterRequest
-from discovery.server.endpoints.store_reads import STORE_READS
+from discovery.server.context import ServerContext
+from discovery.server.endpoints import catalog
 from discovery.state.store import StateStore
 from tests.dns.helpers import make_server
 from tests.schema import SCHEMA
@@ -35,6 +38,10 @@ class StoreDelegate:
 
     def __init__(self, store: StateStore) -> None:
         self._store = store
+        server = mock.Mock()
+        server.add_read = partial(ServerContext.add_read, server)
+        catalog.install(server)
+        self._reads = {call.args[0]: call.args[1].read for call in server.dispatcher.add.call_args_list}
 
     def read_now(self, method: str, request: Any, *, watched: bool) -> None:
         """Return None: all replies take time."""
@@ -48,15 +55,15 @@ class StoreDelegate:
     async def confirm_consistency(self) -> bool:
         return False
 
-    async def call(self, method: str, request: Any) -> Any:
+    async def call(self, method: Any, request: Any) -> Any:
         return (await self.call_watched(method, request)).reply
 
-    async def call_watched(self, method: str, request: Any) -> WatchedReply:
-        read = STORE_READS[method]
+    async def call_watched(self, method: Any, request: Any) -> WatchedReply:
+        read = self._reads[method]
         is_list = method == methods.CATALOG_LIST_NODES
         result = (read.long.query if is_list and read.long else read.query)(self._store, request)
         value: Any = [node for chunk in result.value for node in chunk] if is_list else result.value
-        reply = read.reply_type(index=result.index, **{read.field: value})
+        reply = method.reply_type(index=result.index, **{read.field: value})
         return WatchedReply(reply, self._store.watches.watch(result.topics))
 
     async def save_snapshot(

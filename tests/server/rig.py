@@ -14,6 +14,7 @@ from unittest import mock
 
 import msgspec
 
+from discovery.config import options as config
 from discovery.model import methods
 from discovery.model import requests as r
 from discovery.model.identifiers import ServerId
@@ -132,6 +133,7 @@ class Node:
             SCHEMA,
             options,
             open_storage(SCHEMA, options.directory, options.node_id, log),
+            agent_options=self.cluster.agent_options,
             gossip=self.cluster.pool.gossip(),
             metrics=self.metrics,
             tls=None,
@@ -215,11 +217,15 @@ class Node:
 
 
 class Cluster:
-    """Servers that share a gossip pool. `options` are passed to the `ServerOptions` of each."""
+    """Servers that share a gossip pool. `options` are passed to the `ServerOptions` of each.
 
-    def __init__(self, folder: Path, *, seed: int = 1, **options: Any) -> None:
+    `connect_ca` has the initial settings of the certificate authority. None: there is none.
+    """
+
+    def __init__(self, folder: Path, *, seed: int = 1, connect_ca: dict[str, Any] | None = None, **options: Any) -> None:
         self.folder = folder
         self.seed = seed
+        self.agent_options = config.Options(connect=config.Connect(enabled=connect_ca is not None, ca_config=connect_ca or {}))
         self.options: dict[str, Any] = {"snapshots": NO_SNAPSHOTS, "rpc_hold_time": 5.0, **options}
         self.pool = FakePool()
         self.nodes: list[Node] = []

@@ -24,7 +24,7 @@ from discovery.local.services import LocalState
 from discovery.local.sync import Syncer
 from discovery.model.delegate import Delegate
 from discovery.model.feature import Feature
-from discovery.server.server import Server
+from discovery.server.context import ServerContext
 from discovery.tasks import BackgroundTasks, load_module
 from discovery.telemetry import Logs, Metrics
 from discovery.transport.grpc.calls import StreamHandler
@@ -46,7 +46,7 @@ class AgentContext(Protocol):
     """Whether a Consul agent still owns the node. Then this one must neither run checks nor change services."""
     delegate: Delegate
     """Executes RPC methods for the agent itself."""
-    server: Server | None
+    server: ServerContext | None
     """None on a client agent."""
     mode: AgentMode
     gossip: GossipPools

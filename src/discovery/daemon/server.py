@@ -9,12 +9,12 @@ from pathlib import Path
 from discovery.acl.resolver import Identities
 from discovery.acl.settings import AccessOptions
 from discovery.config.options import Options
-from discovery.features.mesh.configured_entries import read_bootstrap_entries
 from discovery.model.delegate import Delegate, DirectKeys, WatchedReply
 from discovery.model.feature import Schema
 from discovery.model.identifiers import join_host_port
 from discovery.model.methods import Method, Reply, Request
 from discovery.model.server_members import ALIVE, Member, find_servers
+from discovery.server.context import ServerContext
 from discovery.server.endpoints.datacenters import WanPool
 from discovery.server.replication.raft_node import Storage
 from discovery.server.request_limits import LimitedDelegate
@@ -57,6 +57,7 @@ class ServerMode:
             schema,
             settings.server_options(options, node_id, directory, access),
             storage,
+            agent_options=options,
             gossip=Gossip(
                 members=gossip.members,
                 fire=gossip.fire_event,
@@ -89,8 +90,8 @@ class ServerMode:
         metrics.members_clients.read = lambda: gossip.count_alive(servers=False)
 
     @property
-    def server(self) -> Server:
-        return self._server
+    def server(self) -> ServerContext:
+        return self._server.context
 
     @property
     def delegate(self) -> Delegate:
@@ -136,9 +137,10 @@ class ServerMode:
 
     def reconfigure(self, options: Options) -> None:
         self._server.set_snapshot_policy(settings.snapshot_policy(options))
-        self._server.duties.entry_bootstrap.reconfigure(read_bootstrap_entries(options))
         self._server.set_request_limits(settings.request_limits(options))
         self._server.set_connection_limit(options.limits.rpc_max_conns_per_client)
+        for callback in self.server.on_reload:
+            callback(options)
 
     # --- Start and stop ----------------------------------------------------------------------------------------------
 

@@ -13,11 +13,8 @@ from msgspec.structs import replace
 from discovery import __version__
 from discovery.acl.settings import AccessOptions, TokenSlots
 from discovery.config.log_subsystems import find_logger_name
-from discovery.config.options import Etcd, Options
+from discovery.config.options import Options
 from discovery.dns.options import DnsOptions
-from discovery.features.mesh.ca.settings import to_api_names
-from discovery.features.mesh.configured_entries import read_bootstrap_entries
-from discovery.features.mesh.leader.connect_ca import AuthorityOptions
 from discovery.gossip.timing import LAN, LOCAL, WAN, Timing
 from discovery.http.options import HttpOptions
 from discovery.http.router import CORE_ROUTES
@@ -31,8 +28,7 @@ from discovery.model.identifiers import ServerId, expand_wildcard
 from discovery.model.records import AutopilotConfig, Locality
 from discovery.model.server_members import CAPABILITIES_TAG, CONNECT_CA_TAG, EXTERNAL_CHECKS_TAG, RELEASE_TAG
 from discovery.raft.core import Options as RaftOptions
-from discovery.server.endpoints.operator import COORDINATE_UPDATE_PERIOD
-from discovery.server.options import EtcdSettings
+from discovery.server.options import COORDINATE_UPDATE_PERIOD
 from discovery.server.replication.snapshots import SnapshotPolicy
 from discovery.server.request_limits import RequestLimitOptions
 from discovery.server.server import ServerOptions
@@ -155,7 +151,6 @@ def access_options(options: Options, tokens: TokenSlots) -> AccessOptions:
 
 def server_options(options: Options, node_id: str, directory: Path, access: AccessOptions) -> ServerOptions:
     return ServerOptions(
-        serves_ui=options.ui,
         node_id=ServerId(node_id),
         node_name=options.node_name,
         datacenter=options.datacenter,
@@ -175,24 +170,11 @@ def server_options(options: Options, node_id: str, directory: Path, access: Acce
         request_limits=request_limits(options),
         client_request_rate=options.limits.client_request_rate,
         autopilot=autopilot_config(options),
-        etcd=_etcd_settings(options.etcd) if options.etcd.enabled else None,
-        etcd_requires_certificates=bool(options.etcd.trusted_ca_file),
-        etcd_requires_member_add=options.etcd.require_member_add,
         access=access,
-        connect_ca=AuthorityOptions(to_api_names(options.connect.ca_config)) if options.connect.enabled else None,
-        bootstrap_entries=read_bootstrap_entries(options),
         bootstrap_reset_file=None if options.dev_mode else directory.parent / "acl-bootstrap-reset",
         token_use_file=None if options.dev_mode else directory.parent / "acl-token-use.json",
         coordinate_update_period=_DEV_COORDINATE_UPDATE_PERIOD if options.dev_mode else COORDINATE_UPDATE_PERIOD,
     )
-
-
-def _etcd_settings(etcd: Etcd) -> EtcdSettings:
-    from discovery.config.etcd import read_retention
-
-    retention = read_retention(etcd)
-    seconds, revisions = (retention, 0) if etcd.auto_compaction_mode == "periodic" else (0, int(retention))
-    return EtcdSettings(etcd.advertise_client_urls, float(seconds), revisions)
 
 
 def raft_options(options: Options) -> RaftOptions:

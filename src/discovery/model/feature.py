@@ -47,7 +47,9 @@ class Feature(NamedTuple):
     capabilities: tuple[Capability, ...] = ()
 
     methods: tuple[Method[Any, Any], ...] = ()
-    """RPC methods."""
+    """RPC methods. `rpc.py` adds their endpoints."""
+    starts_on_server: Callable[[Any], bool] | None = None
+    """Tells from the agent's `Options` whether a server installs `rpc.py` at its start, and not only when it is first needed."""
 
     paths: tuple[str, ...] = ()
     """Prefixes of the HTTP paths of its routes."""

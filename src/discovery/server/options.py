@@ -1,34 +1,26 @@
 """Options of a server, and the functions of the gossip pools that it uses."""
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from pathlib import Path
-from typing import NamedTuple
+from typing import Final
 
 import msgspec
 
 from discovery.acl.settings import AccessOptions
-from discovery.features.mesh.leader.connect_ca import AuthorityOptions
 from discovery.model.identifiers import ServerId
 from discovery.model.records import AutopilotConfig
-from discovery.model.requests import ConfigEntryRequest
+from discovery.model.requests import KeyringRequest, KeyringResponse
 from discovery.model.server_members import Member
 from discovery.raft.core import Options as RaftOptions
 from discovery.server.endpoints.datacenters import WanPool
 from discovery.server.endpoints.dispatch import RPC_HOLD_TIME
-from discovery.server.endpoints.keyrings import ExecuteKeyringRequest, no_keyrings
-from discovery.server.endpoints.operator import COORDINATE_UPDATE_PERIOD
 from discovery.server.leader.autopilot import DEFAULTS as AUTOPILOT_DEFAULTS
 from discovery.server.replication.disk_space import SpaceReserve
 from discovery.server.replication.snapshots import SnapshotPolicy
 from discovery.server.request_limits import RequestLimitOptions
 
-
-class EtcdSettings(NamedTuple):
-    """What a server with the etcd API tells the others. See `etcd_store.operations.PublishMember`."""
-
-    client_urls: tuple[str, ...]
-    retention_seconds: float
-    retention_revisions: int
+COORDINATE_UPDATE_PERIOD: Final = 5.0
+"""Seconds between two commands that write the collected coordinates."""
 
 
 class ServerOptions(msgspec.Struct, frozen=True, kw_only=True):
@@ -59,23 +51,18 @@ class ServerOptions(msgspec.Struct, frozen=True, kw_only=True):
     coordinate_update_period: float = COORDINATE_UPDATE_PERIOD
     request_limits: RequestLimitOptions | None = None
     """Limits for the requests of all clients together. None: no limits."""
-    serves_ui: bool = False
-    """Whether the agent of this server serves the web interface."""
     client_request_rate: float = -1.0
     """Requests per second from one agent, beyond which they wait. A negative value means no limit."""
-    etcd: EtcdSettings | None = None
-    """None: the etcd API is off on this server."""
-    etcd_requires_certificates: bool = False
-    etcd_requires_member_add: bool = False
     access: AccessOptions = AccessOptions()
-    connect_ca: AuthorityOptions | None = None
-    """Initial settings of the certificate authority. None: there is none."""
-    bootstrap_entries: tuple[ConfigEntryRequest, ...] = ()
-    """Requests that create the entries of `config_entries.bootstrap`."""
     bootstrap_reset_file: Path | None = None
     """File in the data directory that allows another ACL bootstrap."""
     token_use_file: Path | None = None
     """File in the data directory with the last use of each token."""
+
+
+async def _no_keyrings(_request: KeyringRequest) -> list[KeyringResponse]:
+    """Return no responses, for a server without gossip pools."""
+    return []
 
 
 class Gossip(msgspec.Struct, frozen=True):
@@ -85,7 +72,8 @@ class Gossip(msgspec.Struct, frozen=True):
     """Returns the members of the LAN pool."""
     fire: Callable[[str, bytes], None]
     """Broadcasts a user event, given its name and payload."""
-    keyring: ExecuteKeyringRequest = no_keyrings
+    keyring: Callable[[KeyringRequest], Awaitable[list[KeyringResponse]]] = _no_keyrings
+    """Executes an operation on the pools of this server. With `local_only` or `forwarded`, only on the LAN pool."""
     wan: WanPool = WanPool()
     force_leave: Callable[[str], object] = lambda name: None
     """Forces a failed member into the left state, by name."""

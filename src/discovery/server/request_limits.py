@@ -23,7 +23,6 @@ _BURST_FACTOR: Final = 10
 """Requests that may arrive at once, as a multiple of the rate. Consul has the same factor."""
 _MODERATE_SHARE: Final = 0.25
 """Part of the rate up to which a client may use the reserve."""
-_EXEMPT: Final = ("Status.", "Etcd.")
 
 
 class RequestLimitOptions(msgspec.Struct, frozen=True, kw_only=True):
@@ -71,7 +70,7 @@ class RequestLimits:
         """Count a request. `is_forwarded`: another server has limited its client. Raises `RequestLimitExceeded`."""
         address = None if is_forwarded else client_address.get()
         bucket = self._writes if method.write else self._reads
-        if method.startswith(_EXEMPT) or bucket.try_acquire(address, time.monotonic()):
+        if (method.servers_only or method.startswith("Status.")) or bucket.try_acquire(address, time.monotonic()):
             return
         self._exceeded.inc()
         setting = f"limits.request_limits.{'write' if method.write else 'read'}_rate"

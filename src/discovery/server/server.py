@@ -1,50 +1,28 @@
 """Server of the cluster: replicates the state, and executes requests of its own agent and of other agents."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random
 import time
 from collections.abc import AsyncIterable, Callable, Sequence
-from functools import cached_property
+from functools import cached_property, partial
 from ipaddress import ip_address
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from discovery.acl.decision_log import DecisionLog
-from discovery.acl.identity import PermissionDenied
-from discovery.features.agent_commands.rpc import AgentCommandEndpoints
-from discovery.features.etcd.schema import (
-    ETCD,
-    ETCD_LEASES,
-    ETCD_MEMBER,
-    ETCD_WRITE,
-    EtcdLeasesRequest,
-    EtcdMemberRequest,
-    EtcdReply,
-    EtcdWriteRequest,
-)
-from discovery.features.etcd.state import State as EtcdState
-from discovery.features.mesh.leader.authority_metrics import report_authority
-from discovery.features.mesh.leader.bootstrap_entries import EntryBootstrap
-from discovery.features.mesh.leader.connect_ca import CertificateAuthority
-from discovery.features.mesh.leader.primary import PrimaryDatacenter
-from discovery.features.mesh.rpc.connect_ca import ConnectCaEndpoints
-from discovery.features.mesh.schema import AUTO_ENCRYPT_SIGN, CONFIG_ENTRY_APPLY, INTENTION_APPLY, AgentCertificate, CaSignRequest
-from discovery.features.ui.rpc import UiEndpoints
+from discovery.config.options import Options
 from discovery.model import methods
-from discovery.model.delegate import ArchiveSink, LeaderContact, WatchedReply
+from discovery.model.delegate import ArchiveSink
 from discovery.model.errors import DiscoveryError, NoLeader
 from discovery.model.feature import Schema
 from discovery.model.identifiers import Address, ServerId, join_host_port
 from discovery.model.methods import Method, Reply, Request
 from discovery.model.rate_limit import ClientRateLimit
 from discovery.model.requests import BootstrapReply, BootstrapRequest, Empty, RaftRemovePeerRequest
-from discovery.model.server_members import ALIVE, FAILED, Member, ServerMember, find_servers, parse_server
-from discovery.tasks import BackgroundTasks, client_address, keep_running, load_module
+from discovery.model.server_members import FAILED, Member, find_servers, parse_server
+from discovery.tasks import BackgroundTasks, client_address, keep_running
 from discovery.telemetry import Metrics, fields
 from discovery.transport import connection_types
-from discovery.transport.connection import Connection
 from discovery.transport.dialer import Dialer
 from discovery.transport.listener import Listener
 from discovery.transport.rpc.batches import BATCH, BatchServer
@@ -52,21 +30,40 @@ from discovery.transport.rpc.client import RpcPool
 from discovery.transport.rpc.datacenters import DatacenterForwarder
 from discovery.transport.rpc.forwarder import LeaderForwarder, as_discovery_errors
 from discovery.transport.rpc.server import RpcServer, caller
+from discovery.transport.rpc.snapshots import SnapshotServer
 from discovery.transport.tls import Tls
 
+from .access.call import SERVERS_ONLY
+from .access.guard import Guard
 from .access.remote_tokens import RemoteTokens
 from .access.resolver import ServerIdentityResolver
 from .access.token_use import TokenUseLog
+from .context import ServerContext
+from .endpoints import (
+    access_decisions,
+    acl_legacy,
+    acl_policies,
+    acl_system,
+    acl_tokens,
+    catalog,
+    events,
+    kv,
+    operator,
+    prepared_queries,
+    register_bulk,
+    session,
+    status,
+)
+from .endpoints.acl_base import AclService
 from .endpoints.blocking_queries import BlockingQueries
 from .endpoints.datacenters import Datacenters
 from .endpoints.direct_keys import ServerKeys
 from .endpoints.dispatch import Dispatcher
 from .endpoints.follower_reads import FollowerReads
 from .endpoints.lock_delays import LockDelays
-from .endpoints.operator import CoordinateEndpoints, OperatorEndpoints
-from .endpoints.status import StatusEndpoints
-from .endpoints.write_checks import WriteValidator
-from .endpoints.writes import WriteExecutor
+from .features import ServerFeatures
+from .leader.access import AccessDuty
+from .leader.acl_replication import AclReplicator
 from .leader.autopilot import Autopilot, AutopilotOptions
 from .leader.cluster_id import ClusterIdCreator
 from .leader.duties import LeaderDuties
@@ -81,15 +78,7 @@ from .replication.quorum_monitor import QuorumMonitor
 from .replication.raft_node import RaftNode, Storage
 from .replication.snapshots import SnapshotPolicy
 from .request_limits import RequestLimitOptions, RequestLimits, wait_for_client
-
-if TYPE_CHECKING:
-    from discovery.features.etcd.rpc.backend import ServerBackend
-    from discovery.features.etcd.rpc.protection import EtcdProtection
-
-    from .access.guard import Guard
-    from .leader.access import AccessDuty
-    from .leader.acl_replication import AclReplicator
-    from .snapshot_archive import SnapshotArchive
+from .snapshot_archive import RemoteSnapshots, SnapshotArchive
 
 __all__ = ["Gossip", "Server", "ServerOptions"]
 
@@ -110,6 +99,7 @@ class Server:
     """Server part of an agent, and the delegate of its HTTP and DNS interfaces (`model.delegate.Delegate`).
 
     Call `start`, then report all changes of the gossip pools. `failed` is called if the server cannot continue.
+    Only features read `agent_options`.
     """
 
     def __init__(
@@ -118,6 +108,7 @@ class Server:
         options: ServerOptions,
         storage: Storage,
         *,
+        agent_options: Options,
         gossip: Gossip,
         metrics: Metrics,
         tls: Tls | None,
@@ -133,8 +124,6 @@ class Server:
         self._log = log
         self._tls = tls
         self._tasks = BackgroundTasks()
-        self._etcd: ServerBackend | None = None
-        self._needs_etcd = asyncio.Event()
         # Other servers recognize this one by the source address of its connections. Consul chooses the same one.
         is_any_address = ip_address(options.bind_address).is_unspecified
         self._dialer = Dialer(tls, bind_address="" if is_any_address else options.bind_address)
@@ -165,32 +154,11 @@ class Server:
             is_state_outdated=self._are_tokens_outdated,
             primary=None if is_primary else RemoteTokens(options.access, options.datacenter, self._datacenters.call),
         )
-        self._primary = None if is_primary else PrimaryDatacenter(options.access, self._datacenters.call, log)
-
         self.autopilot = self._create_autopilot()
-        self._connect_ca = (
-            None
-            if options.connect_ca is None
-            else CertificateAuthority(
-                options.connect_ca,
-                primary=self._primary,
-                replica=self.replica,
-                store=self.store,
-                datacenter=options.datacenter,
-                members=gossip.members,
-                log=log,
-            )
-        )
-        if self._connect_ca is not None:
-            report_authority(metrics, self.store)
         self.duties = self._create_leader_duties()
-        if options.access.enabled:
-            self.duties.add(self._access.run)
-            self.duties.add(self._acl_replicator.run)
-        self.duties.add(self._expire_etcd_leases)
         self._restores = Restores(self.replica, self.store, self.duties)
-
         self._guard = self._create_guard() if self.identities.enabled else None
+        self._archive = self._create_archive()
         self.blocking_queries = BlockingQueries(
             self.store,
             rng,
@@ -199,23 +167,14 @@ class Server:
             finish_entry=self.replica.finish_entry,
         )
         self._lock_delays = LockDelays(self.replica, self.store)
-        self._validator = WriteValidator(self.store, session_ttl_min=options.session_ttl_min)
-        self._coordinates = CoordinateEndpoints(
-            replica=self.replica, datacenters=self._datacenters, update_period=options.coordinate_update_period
-        )
-        self.dispatcher = self._create_dispatcher()
-        self.direct_keys = self._create_direct_keys()
-        self._connect_ca_endpoints = ConnectCaEndpoints(
-            self._connect_ca,
-            store=self.store,
-            blocking_queries=self.blocking_queries,
-            resolver=self.identities,
-            datacenter=options.datacenter,
-        )
-        self._ui_endpoints = UiEndpoints(self.replica, self.store, self.blocking_queries, self.identities, options.access)
+        self._features = ServerFeatures(self.store, lambda module: module.install(self.context))
+        self.dispatcher = dispatcher = self._create_dispatcher()
+        self.call, self.call_watched, self.read_now = dispatcher.call, dispatcher.call_watched, dispatcher.read_now
+        self.leader_contact, self.confirm_consistency = dispatcher.leader_contact, dispatcher.confirm_consistency
+        self.holds_lease: Callable[[], bool] = partial(dispatcher.may_read, "leader")
+        self.context = self._create_context(agent_options)
         self._add_endpoints()
-        if self._primary is not None:
-            self._add_entry_replication(self._primary)
+        self.direct_keys = ServerKeys(self.context, self._guard, self._leader_link)
         self._listener = self._create_listener(tls)
         self._request_limits = RequestLimits(RequestLimitOptions(), metrics.rpc_rate_limit_exceeded, log)
         self.limits: RequestLimits | None = None
@@ -300,7 +259,7 @@ class Server:
             has_contact=self.raft_node.has_contact,
             address_of=self.raft_node.addresses.find,
             new_servers=NewServers(self._ping, self._tasks),
-            may_join=lambda address: not self._options.etcd_requires_member_add or self._etcd_protection.is_expected(address),
+            may_join=lambda name, address: all(each.may_join(name, address) for each in self.context.protections),
             metrics=self._metrics,
             log=self._log,
         )
@@ -312,41 +271,7 @@ class Server:
             cluster_id=ClusterIdCreator(
                 replica=self.replica, has_cluster_ids=self.raft_node.peer_access.has_cluster_ids, log=self._log
             ),
-            connect_ca=self._connect_ca,
-            entry_bootstrap=EntryBootstrap(
-                self._options.bootstrap_entries,
-                is_primary=self._primary is None,
-                replica=self.replica,
-                store=self.store,
-                log=self._log,
-            ),
             metrics=self._metrics,
-            log=self._log,
-        )
-
-    @cached_property
-    def _access(self) -> AccessDuty:
-        from .leader.access import AccessDuty
-
-        return AccessDuty(
-            replica=self.replica,
-            store=self.store,
-            options=self._options.access,
-            datacenter=self._options.datacenter,
-            members=self._gossip.members,
-            log=self._log,
-        )
-
-    @cached_property
-    def _acl_replicator(self) -> AclReplicator:
-        from .leader.acl_replication import AclReplicator
-
-        return AclReplicator(
-            replica=self.replica,
-            store=self.store,
-            options=self._options.access,
-            datacenter=self._options.datacenter,
-            call=self._datacenters.call,
             log=self._log,
         )
 
@@ -360,8 +285,6 @@ class Server:
         return self.raft_node.addresses.is_known_host(connection.peer_host)
 
     def _create_guard(self) -> Guard:
-        from .access.guard import Guard
-
         return Guard(
             self.identities,
             self.store,
@@ -375,18 +298,11 @@ class Server:
         await self._pool.call(address, methods.STATUS_PING, Empty(), timeout=_PING_TIMEOUT + self.connect_seconds)
 
     def _create_dispatcher(self) -> Dispatcher:
-        writes = WriteExecutor(
-            replica=self.replica,
-            store=self.store,
-            validator=self._validator,
-            lock_delays=self._lock_delays,
-            metrics=self._metrics,
-        )
         return Dispatcher(
             datacenter=self._options.datacenter,
             replica=self.replica,
             store=self.store,
-            writes=writes,
+            load_method=self._features.load_method,
             blocking_queries=self.blocking_queries,
             leader_link=self._leader_link,
             follower_reads=FollowerReads(
@@ -402,118 +318,71 @@ class Server:
             guard=self._guard,
         )
 
-    def _create_direct_keys(self) -> ServerKeys:
-        return ServerKeys(
-            replica=self.replica,
-            store=self.store,
-            validator=self._validator,
-            guard=self._guard,
-            leader_link=self._leader_link,
-            dispatcher=self.dispatcher,
-            metrics=self._metrics,
-        )
-
-    def _add_entry_replication(self, primary: PrimaryDatacenter) -> None:
-        from discovery.features.mesh.leader.entry_replication import EntryReplicator
-
-        replicator = EntryReplicator(
-            primary, replica=self.replica, store=self.store, datacenter=self._options.datacenter, log=self._log
-        )
-        self.duties.add(replicator.run)
-        self.dispatcher.route_write(CONFIG_ENTRY_APPLY, replicator.write)
-        self.dispatcher.route_write(INTENTION_APPLY, replicator.write)
-
-    def _add_endpoints(self) -> None:
-        """Add the endpoints that a start needs. The others are added with the first request for one of them."""
-        replica, store, blocking_queries, gossip = self.replica, self.store, self.blocking_queries, self._gossip
-        operator = OperatorEndpoints(
-            replica=replica,
-            store=store,
-            autopilot=self.autopilot,
-            describe_progress=self._describe_progress,
-            blocking_queries=blocking_queries,
-            datacenter=self._options.datacenter,
-            members=gossip.members,
-            hold_time=self._options.rpc_hold_time,
-        )
-        # Every agent waits for commands all the time, which must not count in the metric of blocking queries.
-        command_queries = BlockingQueries(store, self._rng, finish_entry=replica.finish_entry)
-        for endpoints in (
-            StatusEndpoints(replica, self._leader_link),
-            self._coordinates,
-            self._ui_endpoints,
-            AgentCommandEndpoints(replica, store, command_queries, gossip.members),
-            self._connect_ca_endpoints,
-            operator,
-        ):
-            endpoints.add_to(self.dispatcher)
-        self.dispatcher.add_endpoint(methods.STATUS_BOOTSTRAP, self._handle_bootstrap_proposal, any_server=True)
-        self.dispatcher.add_endpoint(methods.STATUS_LEAVE, self._handle_leave, any_server=True)
-        self.dispatcher.add_endpoint(ETCD_WRITE, self._handle_etcd_request, any_server=True)
-        self.dispatcher.add_endpoint(ETCD_MEMBER, self._handle_etcd_request, any_server=True)
-        self.dispatcher.add_endpoint(ETCD_LEASES, self._handle_etcd_request, any_server=True)
-        self.dispatcher.defer_endpoints(
-            [name for name in self._schema.methods if name.startswith("ACL.")], self._add_acl_endpoints
-        )
-        self.dispatcher.defer_endpoints(
-            [name for name in self._schema.methods if not self.dispatcher.knows(name)], self._add_other_endpoints
-        )
-
-    def _add_other_endpoints(self) -> None:
-        from .endpoints import on_demand
-
-        replica, store, blocking_queries, gossip = self.replica, self.store, self.blocking_queries, self._gossip
-        query_executor = on_demand.PreparedQueryExecutor(
-            store=store,
-            datacenter=self._options.datacenter,
-            rng=self._rng,
-            forward_to_datacenter=self._datacenters.call,
-            reachable_datacenters=self._datacenters.list_reachable_by_distance,
-            guard=self._guard,
-        )
-        for endpoints in (
-            on_demand.BulkRegistrationEndpoint(replica, store, self._validator),
-            on_demand.SessionEndpoint(replica, store, self.duties.sessions),
-            on_demand.TxnEndpoint(replica, store),
-            on_demand.PreparedQueryEndpoints(replica, store, blocking_queries, query_executor),
-            on_demand.IntentionEndpoints(replica, store, blocking_queries, self.identities, self._options.access),
-            on_demand.MeshConfigurationEndpoint(store, blocking_queries, self._primary),
-            on_demand.EventEndpoint(replica, gossip.fire),
-            on_demand.EventStreamEndpoint(replica, store, blocking_queries),
-            on_demand.KeyringEndpoint(gossip.keyring, self._datacenters),
-            on_demand.AccessRecordEndpoints(
-                self.identities.log, self.identities.uses, self._find_other_servers, self._leader_link
-            ),
-        ):
-            endpoints.add_to(self.dispatcher)
-
-    def _add_acl_endpoints(self) -> None:
-        from .endpoints import acl
-
-        service = acl.AclService(
+    def _create_context(self, agent_options: Options) -> ServerContext:
+        options, members = self._options, self._gossip.members
+        return ServerContext(
+            options=options,
+            agent_options=agent_options,
             replica=self.replica,
             store=self.store,
             blocking_queries=self.blocking_queries,
-            resolver=self.identities,
-            options=self._options.access,
-            datacenter=self._options.datacenter,
-            forward=self._datacenters.call,
-            wait_until_ready=self._access.wait_until_ready,
+            identities=self.identities,
+            access_duty=AccessDuty(
+                replica=self.replica,
+                store=self.store,
+                options=options.access,
+                datacenter=options.datacenter,
+                members=members,
+                log=self._log,
+            ),
+            autopilot=self.autopilot,
+            dispatcher=self.dispatcher,
+            leader_link=self._leader_link,
+            datacenters=self._datacenters,
+            tls=self._tls,
+            metrics=self._metrics,
+            rng=self._rng,
+            log=self._log,
+            tasks=self._tasks,
+            members=members,
+            name_of=self._find_name,
+            is_called_by_server=self._is_called_by_server,
+            save_backup=self._archive.save_own_state,
+            add_leader_task=self.duties.add,
+            load_feature=self._features.load,
         )
-        for endpoints in (
-            acl.TokenEndpoints(service),
-            acl.PolicyEndpoints(service),
-            acl.RoleEndpoints(service),
-            acl.LegacyEndpoints(service),
-            acl.LoginEndpoints(service, self._log),
-            acl.SystemEndpoints(service, self._acl_replicator.status, self._options.bootstrap_reset_file, self._log),
-        ):
-            endpoints.add_to(self.dispatcher)
 
-    @cached_property
-    def _archive(self) -> SnapshotArchive:
-        from .snapshot_archive import SnapshotArchive
+    def _add_endpoints(self) -> None:
+        """Add the methods of the core."""
+        context, options = self.context, self._options
+        context.add_endpoint(methods.STATUS_BOOTSTRAP, self._handle_bootstrap_proposal, rule=SERVERS_ONLY, any_server=True)
+        status.install(context)
+        catalog.install(context)
+        register_bulk.install(context)
+        kv.install(context, self._lock_delays)
+        session.install(context, self.duties.sessions)
+        prepared_queries.install(context, self._guard)
+        operator.install(context, self._describe_progress)
+        events.install(context, self._gossip)
+        access_decisions.install(context)
+        acl = AclService(context)
+        replicator = AclReplicator(
+            replica=self.replica,
+            store=self.store,
+            options=options.access,
+            datacenter=options.datacenter,
+            call=self._datacenters.call,
+            log=self._log,
+        )
+        acl_tokens.install(acl)
+        acl_policies.install(acl)
+        acl_legacy.install(acl)
+        acl_system.install(acl, replicator.status)
+        if options.access.enabled:
+            self.duties.add(context.access_duty.run)
+            self.duties.add(replicator.run)
 
+    def _create_archive(self) -> SnapshotArchive:
         return SnapshotArchive(
             datacenter=self._options.datacenter,
             replica=self.replica,
@@ -536,110 +405,46 @@ class Server:
             connection_types.RPC: rpc.accept_single_stream,
             connection_types.RPC_MULTIPLEXED: rpc.accept_multiplexed,
             connection_types.RAFT: self.raft_node.transport.accept,
-            connection_types.SNAPSHOT: self._accept_snapshot_connection,
+            connection_types.SNAPSHOT: SnapshotServer(RemoteSnapshots(self._archive, self._check_snapshot)).accept,
         }
         return Listener(
             protocols,
             tls,
-            accept_uncertified=None if tls is None or tls.incoming_uncertified is None else self._accept_uncertified(tls),
+            accept_uncertified=None
+            if tls is None or tls.incoming_uncertified is None
+            else lambda: self._uncertified_rpc.accept_single_stream(),
             handshake_timeout=self._options.rpc_handshake_timeout,
             max_per_client=self._options.rpc_max_conns_per_client,
         )
 
-    def _accept_snapshot_connection(self) -> Connection:
-        from discovery.transport.rpc.snapshots import SnapshotServer
-
-        from .snapshot_archive import RemoteSnapshots
-
-        def check(token: str) -> None:
-            if self._uses_etcd:
-                self._etcd_protection.check_snapshot(token)
-
-        return SnapshotServer(RemoteSnapshots(self._archive, check)).accept()
-
-    def _accept_uncertified(self, tls: Tls) -> Callable[[], Connection]:
-        """Return the function that creates the connections of clients without a certificate. They can only request one."""
-
-        async def issue(_method: Method[Any, Any], request: CaSignRequest) -> AgentCertificate:
-            return await self._connect_ca_endpoints.issue_to_agent(request, tls)
-
-        return RpcServer(issue, {AUTO_ENCRYPT_SIGN: AUTO_ENCRYPT_SIGN}).accept_single_stream
+    @cached_property
+    def _uncertified_rpc(self) -> RpcServer:
+        """Server for clients without a certificate. It is created after the features have added their methods."""
+        handlers = self.context.uncertified_endpoints
+        return RpcServer(lambda method, request: handlers[method](request), {method: method for method in handlers})
 
     def _on_applied(self) -> None:
         self._lock_delays.update()
         self._announce_cluster_id()
-        if self._etcd is not None:
-            self._etcd.notify()
-        elif ETCD.name in self.store.used_capabilities:
-            self._needs_etcd.set()
-
-    # --- etcd ---
-
-    @property
-    def _uses_etcd(self) -> bool:
-        return self._options.etcd is not None or self.store.feature(EtcdState).store is not None
-
-    @cached_property
-    def _etcd_protection(self) -> EtcdProtection:
-        from discovery.features.etcd.rpc.protection import EtcdProtection
-
-        return EtcdProtection(self._options, self.replica, self.store, lambda: self._etcd)
-
-    async def load_etcd(self) -> ServerBackend:
-        """Return the backend of the etcd API. The first call imports and starts it."""
-        await load_module("discovery.features.etcd.rpc.backend")
-        if self._etcd is None:
-            from discovery.features.etcd.rpc.backend import ServerBackend
-            from discovery.features.etcd.rpc.membership import Membership
-
-            self._etcd = ServerBackend(
-                self._options,
-                replica=self.replica,
-                state=self.store,
-                leader_link=self._leader_link,
-                confirm_consistency=self.dispatcher.confirm_consistency,
-                membership=Membership(
-                    self.replica, self.autopilot, self._leader_link, has_acls=self.identities.enabled, log=self._log
-                ),
-                name_of=self._find_name,
-                log=self._log,
-            )
-            self._etcd.start(self._tasks)
-            self._needs_etcd.set()
-        return self._etcd
-
-    async def _load_etcd_when_needed(self) -> ServerBackend:
-        await self._needs_etcd.wait()
-        return await self.load_etcd()
-
-    async def _expire_etcd_leases(self) -> None:
-        backend = await self._load_etcd_when_needed()
-        await backend.leader.expire_leases()
-
-    async def _handle_etcd_request(self, request: EtcdWriteRequest | EtcdLeasesRequest | EtcdMemberRequest) -> EtcdReply:
-        # Also without access control lists, because the caller would bypass the client certificates of the etcd port.
-        if not self._is_called_by_server():
-            raise PermissionDenied("Permission denied: only servers may forward etcd requests, from their advertised address")
-        self._etcd_protection.require_server(request.token)
-        backend = await self.load_etcd()
-        return await backend.execute(request)
+        self._features.notice_changes()
+        for callback in self.context.on_applied:
+            callback()
 
     # --- Start and stop ---
 
     async def start(self) -> None:
         """Open the server port and join the cluster. Raises `OSError` if the port is in use."""
+        await self._features.load_configured(self.context.agent_options)
+        await self._features.load_used()
         await self._listener.start(self._options.bind_address, self._options.port)
         self.raft_node.addresses.update_from_gossip(self._gossip.members())
         self.raft_node.start()
-        self._tasks.spawn(keep_running(self._coordinates.write_updates))
         self._tasks.spawn(keep_running(self._repeat_bootstrap))
         self._tasks.spawn(keep_running(self._quorum.run))
         self._tasks.spawn(keep_running(self.duties.reap_tombstones))
-        self._tasks.spawn(keep_running(self._load_etcd_when_needed))
+        self._tasks.spawn(keep_running(self._features.run))
         self._tasks.spawn(keep_running(self._catch_up.run))
         self._tasks.spawn(keep_running(self._stalls.run))
-        if self._options.serves_ui:
-            self._tasks.spawn(self._ui_endpoints.prepare_first_visit())
         self._tasks.spawn(keep_running(self._rebalance_datacenters))
         self._tasks.spawn(keep_running(self.identities.uses.save_regularly, lambda: self.store.acl.tokens.rows))
 
@@ -675,14 +480,9 @@ class Server:
         stall = self._stalls.reason if server_id == self._options.node_id else ""
         return stall or self._catch_up.progress.get(server_id, "")
 
-    def _find_other_servers(self) -> list[ServerMember]:
-        """Return the other live servers of the datacenter."""
-        members = find_servers(self._gossip.members(), self._options.datacenter)
-        return [server for server in members if server.status == ALIVE and server.id != self._options.node_id]
-
     async def transfer_leadership(self) -> None:
         """Transfer leadership to the live voter with the longest log, if this server leads and there is one."""
-        alive = {server.id for server in self._find_other_servers()}
+        alive = {server.id for server in self.context.find_other_servers()}
         candidates = [server for server in self.replica.configuration.servers if server.voter and server.id in alive]
         if not self.replica.is_leader or not candidates:
             return
@@ -718,7 +518,7 @@ class Server:
             if self._guard is None:
                 await self.call(methods.OPERATOR_RAFT_REMOVE_PEER_BY_ID, request)
             elif self.replica.is_leader or not self.replica.leader_address:
-                await self._handle_leave(request)
+                await status.remove_leaving(self.context, request)
             else:
                 await self._leader_link.call(self.replica.leader_address, methods.STATUS_LEAVE, request)
         except NoLeader:
@@ -740,45 +540,32 @@ class Server:
 
     # --- Requests ---
 
-    async def call(self, method: Method[Request, Reply], request: Request) -> Reply:
-        return await self.dispatcher.call(method, request)
-
-    async def call_watched(self, method: Method[Request, Reply], request: Request) -> WatchedReply[Reply]:
-        return await self.dispatcher.call_watched(method, request)
-
-    def read_now(self, method: Method[Request, Reply], request: Request, *, watched: bool) -> WatchedReply[Reply] | None:
-        return self.dispatcher.read_now(method, request, watched=watched)
-
     @property
     def connect_seconds(self) -> float:
         return self._dialer.connect_seconds
 
-    def holds_lease(self) -> bool:
-        return self.replica.has_valid_lease()
-
-    def leader_contact(self) -> LeaderContact | None:
-        return self.dispatcher.leader_contact()
-
-    async def confirm_consistency(self) -> bool:
-        return await self.dispatcher.confirm_consistency()
-
     async def save_snapshot(
         self, sink: ArchiveSink, *, datacenter: str, token: str, stale: bool, via_socket_file: bool = False
     ) -> None:
-        if self._uses_etcd:
-            token = await self._etcd_protection.admit_snapshot(token, datacenter, via_socket_file=via_socket_file)
+        token = await self._admit_snapshot(token, datacenter, via_socket_file)
         await self._archive.save(sink, datacenter=datacenter, token=token, stale=stale)
-
-    async def save_backup(self, sink: ArchiveSink) -> None:
-        """Write an archive of the state of this server without requiring a token. Never call this for a client."""
-        await self._archive.save_own_state(sink)
 
     async def restore_snapshot(
         self, archive: AsyncIterable[bytes], *, datacenter: str, token: str, via_socket_file: bool = False
     ) -> None:
-        if self._uses_etcd:
-            token = await self._etcd_protection.admit_snapshot(token, datacenter, via_socket_file=via_socket_file)
+        token = await self._admit_snapshot(token, datacenter, via_socket_file)
         await self._archive.restore(archive, datacenter=datacenter, token=token)
+
+    async def _admit_snapshot(self, token: str, datacenter: str, via_socket_file: bool) -> str:
+        await self._features.load_used()
+        for protection in self.context.protections:
+            token = await protection.admit_snapshot(token, datacenter, via_socket_file=via_socket_file)
+        return token
+
+    async def _check_snapshot(self, token: str) -> None:
+        await self._features.load_used()
+        for protection in self.context.protections:
+            protection.check_snapshot(token)
 
     async def _execute_remote_request(self, method: Method[Request, Reply], request: Request) -> Reply:
         """Execute a request that arrived at the server port."""
@@ -863,13 +650,6 @@ class Server:
 
     async def _handle_bootstrap_proposal(self, request: BootstrapRequest) -> BootstrapReply:
         return self._bootstrap.handle_proposal(request.servers)
-
-    async def _handle_leave(self, request: RaftRemovePeerRequest) -> Empty:
-        """Remove a server from the Raft configuration at its own request."""
-        if not self.replica.leader_ready:
-            raise NoLeader
-        await self.replica.remove_server(ServerId(request.id))
-        return Empty()
 
     def _no_leader_reason(self) -> str:
         replica = self.replica

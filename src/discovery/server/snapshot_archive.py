@@ -1,12 +1,10 @@
 """Snapshot archives for operators: `consul snapshot save` and `consul snapshot restore`."""
 
-from __future__ import annotations
-
 import asyncio
 import time
-from collections.abc import AsyncIterable, Callable
+from collections.abc import AsyncIterable, Awaitable, Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from discovery.acl.permissions import ACL, Access
 from discovery.model.delegate import ArchiveSink
@@ -25,10 +23,8 @@ from discovery.transport.rpc.forwarder import as_discovery_errors
 from discovery.transport.rpc.snapshots import restore_snapshot, save_snapshot
 from discovery.wire import archive
 
+from .access.guard import Guard
 from .archive_receiver import ArchiveReceiver
-
-if TYPE_CHECKING:
-    from discovery.server.access.guard import Guard
 
 _MAX_DOWNLOADS: Final = 4
 """Archives that clients receive at once. Each keeps the rows in memory that are changed or deleted meanwhile."""
@@ -139,16 +135,16 @@ class SnapshotArchive:
 class RemoteSnapshots:
     """Snapshot requests that arrive at the server port. `check` gets their token, and raises an error to refuse them."""
 
-    def __init__(self, archive: SnapshotArchive, check: Callable[[str], None]) -> None:
+    def __init__(self, archive: SnapshotArchive, check: Callable[[str], Awaitable[None]]) -> None:
         self._archive = archive
         self._check = check
 
     async def save_snapshot(self, sink: ArchiveSink, *, datacenter: str, token: str, stale: bool) -> None:
-        self._check(token)
+        await self._check(token)
         await self._archive.save(sink, datacenter=datacenter, token=token, stale=stale)
 
     async def restore_snapshot(self, archive: AsyncIterable[bytes], *, datacenter: str, token: str) -> None:
-        self._check(token)
+        await self._check(token)
         await self._archive.restore(archive, datacenter=datacenter, token=token)
 
 

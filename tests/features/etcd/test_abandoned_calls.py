@@ -63,7 +63,7 @@ class Api:
 @pytest.fixture
 async def api(tmp_path: Path) -> AsyncIterator[Api]:
     async with start_cluster(tmp_path, 1) as cluster:
-        started = Api(await cluster.nodes[0].server.load_etcd())
+        started = Api(await cluster.nodes[0].server.context.load_feature("etcd"))
         await write(started.backend, o.LeaseGrant(1, 600))
         yield started
         started.disconnect()

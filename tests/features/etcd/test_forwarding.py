@@ -35,7 +35,7 @@ async def test_follower_forwards_large_writes(tmp_path: Path, monkeypatch: pytes
     monkeypatch.setattr(rig, "RAFT", msgspec.structs.replace(rig.RAFT, raft_multiplier=10, lease_timeout=0.3))
     async with start_cluster(tmp_path, 2, rpc_hold_time=60.0) as cluster:
         (await cluster.leader()).server._rpc.buffers._max_total = 70 << 20
-        backend = await (await cluster.followers())[0].server.load_etcd()
+        backend = await (await cluster.followers())[0].server.context.load_feature("etcd")
         request = o.encode(o.Request(o.Put(b"a", bytes(size))))
         results = await asyncio.gather(*(backend.write([request]) for _ in range(count)))
         assert {type(result) for [result] in results} == {o.PutResult}
@@ -43,7 +43,7 @@ async def test_follower_forwards_large_writes(tmp_path: Path, monkeypatch: pytes
 
 async def test_forwarded_writes_return_pairs_without_copying_them(tmp_path: Path) -> None:
     async with start_cluster(tmp_path, 2) as cluster:
-        backend = await (await cluster.followers())[0].server.load_etcd()
+        backend = await (await cluster.followers())[0].server.context.load_feature("etcd")
         await write(backend, o.Put(b"a", bytes(1 << 20)))
         pair = backend.store.get(b"a")
         assert pair is not None

@@ -16,7 +16,7 @@ from .helpers import write
 async def test_low_disk_space_refuses_only_new_data(tmp_path: Path) -> None:
     async with start_cluster(tmp_path, 1) as cluster:
         server = cluster.nodes[0].server
-        backend = await server.load_etcd()
+        backend = await server.context.load_feature("etcd")
         await write(backend, o.Put(b"a"), o.LeaseGrant(1, 600))
         server.replica.space._reserve = SpaceReserve(bytes=1 << 60, fraction=1.0)
         await wait_until(lambda: server.replica.space.is_low, "the low space to be noticed")
@@ -27,7 +27,7 @@ async def test_low_disk_space_refuses_only_new_data(tmp_path: Path) -> None:
 
 async def test_keep_alive_waits_for_a_proposed_revocation(tmp_path: Path) -> None:
     async with start_cluster(tmp_path, 1) as cluster:
-        backend = await cluster.nodes[0].server.load_etcd()
+        backend = await cluster.nodes[0].server.context.load_feature("etcd")
         await write(backend, o.LeaseGrant(1, 600), o.LeaseGrant(2, 600))
         assert await backend.keep_alive([1, 2]) == [600, 600]
         _, ttls = await asyncio.gather(write(backend, o.LeaseRevoke(1)), backend.keep_alive([1, 2]))
@@ -36,7 +36,7 @@ async def test_keep_alive_waits_for_a_proposed_revocation(tmp_path: Path) -> Non
 
 async def test_compaction_counts_only_existing_revisions(tmp_path: Path) -> None:
     async with start_cluster(tmp_path, 1) as cluster:
-        backend = await cluster.nodes[0].server.load_etcd()
+        backend = await cluster.nodes[0].server.context.load_feature("etcd")
         results = await write(backend, *(o.Put(b"a"), o.DeleteRange(b"missing")) * 4)
         assert o.PutResult(await run_in_steps(find_by_count(backend.store, 2))) == results[2]
         assert await run_in_steps(find_by_count(backend.store, 4)) == 0

@@ -10,7 +10,6 @@ from typing import Any
 import pytest
 
 from discovery.features.mesh.ca import certificates
-from discovery.features.mesh.leader.connect_ca import AuthorityOptions
 from discovery.features.mesh.leaf_certificates import LeafCertificates
 from discovery.features.mesh.schema import (
     CONNECT_CA_CONFIGURATION_SET,
@@ -65,7 +64,7 @@ class Rig:
 
 @pytest.fixture
 async def rig(tmp_path: Path) -> AsyncIterator[Rig]:
-    async with start_cluster(tmp_path, 1, connect_ca=AuthorityOptions()) as cluster:
+    async with start_cluster(tmp_path, 1, connect_ca={}) as cluster:
         rig = Rig(cluster.nodes[0].server)
         yield rig
         rig.certificates.close()

@@ -1,5 +1,6 @@
 """Every RPC method with a token without permissions, and with only the permissions that it names."""
 
+import inspect
 import uuid
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -10,6 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from discovery.acl.identity import PermissionDenied, TokenUnknown
+from discovery.acl.permissions import Access
 from discovery.features.agent_commands.schema import (
     AGENT_COMMAND_REPORT,
     AGENT_COMMAND_SEND,
@@ -20,7 +22,6 @@ from discovery.features.agent_commands.schema import (
     TakeRequest,
 )
 from discovery.features.mesh.ca.certificates import create_intermediate_request, create_key
-from discovery.features.mesh.leader.connect_ca import AuthorityOptions
 from discovery.features.mesh.schema import (
     CONFIG_ENTRY_APPLY,
     CONFIG_ENTRY_LIST,
@@ -68,8 +69,9 @@ from discovery.model.records import (
     Session,
 )
 from discovery.model.token_use import TokenUseRequest
-from discovery.server.access.rules import RULES
-from tests.schema import METHODS
+from discovery.server.access.call import OPEN, Rule
+from discovery.server.context import answer
+from tests.schema import METHODS, SCHEMA
 from tests.server.rig import Node, start_cluster
 
 from .tokens import ROOT, Tokens, start_protected_cluster
@@ -252,9 +254,7 @@ def _fill_in(value: Any, ids: dict[str, str], token: str = "") -> Any:
 @pytest.fixture
 async def server(tmp_path: Path) -> AsyncIterator[Server]:
     """Start a server with one object of each kind."""
-    async with start_protected_cluster(
-        tmp_path, coordinate_update_period=0.01, connect_ca=AuthorityOptions({"ClusterID": CLUSTER_ID})
-    ) as (
+    async with start_protected_cluster(tmp_path, coordinate_update_period=0.01, connect_ca={"ClusterID": CLUSTER_ID}) as (
         cluster,
         tokens,
     ):
@@ -324,27 +324,53 @@ async def test_every_method_requires_the_named_permissions(server: Server) -> No
     assert problems == {}
 
 
-def test_every_method_has_a_rule() -> None:
-    """Without an entry, only management tokens could call the method."""
-    assert set(METHODS) == set(RULES)
-    without_check = {name for name, rule in RULES.items() if rule.is_open or rule.servers_only or rule.checks_itself}
+async def _load_rules(server: Server) -> dict[str, Rule]:
+    for feature in SCHEMA.features:
+        if feature.methods:
+            await server.node.server.context.load_feature(feature.name)
+    return {name: endpoint.rule for name, endpoint in server.node.server.dispatcher.endpoints.items()}
+
+
+def _describe(part: Any) -> str:
+    """Return the name of a function of a rule, with the resources and the access that it was created for."""
+    if not inspect.isfunction(part):
+        return str(part.name if isinstance(part, Access) else part)
+    values = [cell.cell_contents for cell in part.__closure__ or ()]
+    return part.__name__.lstrip("_") + (f"({', '.join(map(_describe, values))})" if values else "")
+
+
+def describe_rules(rules: dict[str, Rule]) -> list[str]:
+    def describe(rule: Rule) -> str:
+        parts = {field: value for field in rule.__struct_fields__ if (value := getattr(rule, field)) != getattr(Rule(), field)}
+        return " ".join(field if value is True else f"{field}={_describe(value)}" for field, value in parts.items())
+
+    return [f"{name}: {describe(rules[name]) or 'any valid token'}" for name in sorted(rules)]
+
+
+async def test_rules_are_the_listed_ones(server: Server) -> None:
+    """The file shows a reviewer the rules of all methods in one place."""
+    assert describe_rules(await _load_rules(server)) == Path(__file__).with_name("rules.txt").read_text().splitlines()
+
+
+async def test_every_method_has_a_rule(server: Server) -> None:
+    rules = await _load_rules(server)
+    assert set(METHODS) == set(rules)
+    assert all(rule.servers_only == METHODS[name].servers_only for name, rule in rules.items())
+    without_check = {name for name, rule in rules.items() if rule.is_open or rule.servers_only or rule.checks_itself}
     assert {case.method for case in CASES} | without_check == set(METHODS)
 
 
 async def test_open_methods_do_not_look_at_the_token(server: Server) -> None:
-    for name, rule in RULES.items():
+    for name, rule in (await _load_rules(server)).items():
         if rule.is_open:
             request_type = METHODS[name].request_type
             token = {"token": "unknown"} if "token" in request_type.__struct_fields__ else {}
             await server.node.call(METHODS[name], request_type(**token))
 
 
-async def test_method_without_rule_is_for_management_tokens(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delitem(RULES, methods.KVS_GET)
-    await server.tokens.grant("all keys", "key:write")
-    with pytest.raises(PermissionDenied, match="acl:write"):
-        await server.call(methods.KVS_GET, r.KeyRequest(key="k/1"), "all keys")
-    assert (await server.call(methods.KVS_GET, r.KeyRequest(key="k/1"))).entries
+async def test_rule_of_a_method_cannot_be_replaced(server: Server) -> None:
+    with pytest.raises(ValueError, match=r"KVS\.Get is added twice"):
+        server.node.server.context.add_endpoint(methods.KVS_GET, answer(r.IndexedDirEntries), rule=OPEN)
 
 
 async def test_no_permission_is_needed_without_access_control_lists(tmp_path: Path) -> None:

@@ -68,7 +68,7 @@ async def test_leader_creates_the_configured_token_and_removes_expired_ones(tmp_
         await node.server.replica.propose(c.AclSet(tokens=[a.TokenRow("old", "old", expires=1)]))
         with pytest.raises(TokenUnknown):
             await node.server.identities.resolve("old")
-        await node.server._access.remove_expired()
+        await node.server.context.access_duty.remove_expired()
         assert "old" not in store.acl.tokens.rows
         assert token.accessor_id in store.acl.tokens.rows
 
@@ -148,6 +148,6 @@ async def test_leader_names_stored_policies_that_refuse_everything(tmp_path: Pat
         await node.server.replica.propose(c.AclSet(policies=[policy], tokens=[row]))
         with pytest.raises(InvalidRules, match="is never closed"):
             await node.server.identities.resolve(token.secret_id)
-        await node.server._access.report_unreadable_policies()
+        await node.server.context.access_duty.report_unreadable_policies()
         (record,) = [record for record in caplog.records if "its rules cannot be read" in record.message]
         assert "unfinished" in str(vars(record))

@@ -9,7 +9,6 @@ import pytest
 
 from discovery.features.mesh.ca import certificates
 from discovery.features.mesh.ca.identity import agent_uri, service_uri
-from discovery.features.mesh.leader.connect_ca import AuthorityOptions
 from discovery.features.mesh.schema import (
     CONNECT_CA_CONFIGURATION_GET,
     CONNECT_CA_CONFIGURATION_SET,
@@ -30,7 +29,7 @@ from tests.features.mesh.ca.test_certificates import verify
 from tests.server.access.tokens import start_protected_cluster
 from tests.server.rig import Node, start_cluster, wait_until
 
-OPTIONS = AuthorityOptions({"LeafCertTTL": "48h"})
+OPTIONS = {"LeafCertTTL": "48h"}
 
 
 async def read_roots(node: Node, **options: Any) -> CaRoots:
@@ -134,7 +133,7 @@ async def test_authority_waits_until_all_servers_can_read_its_commands(tmp_path:
         cluster.pool.put(old.member())
         await node.start()
         await cluster.leader()
-        authority = node.server._connect_ca
+        authority = await node.server.context.load_feature("mesh")
         assert authority is not None
         await wait_until(authority.find_unprepared, "the old server to be found")
         assert node.server.store.feature(MeshState).connect_ca.authority().value is None
@@ -144,7 +143,7 @@ async def test_authority_waits_until_all_servers_can_read_its_commands(tmp_path:
 
 
 async def test_request_over_the_limit_is_refused(tmp_path: Path) -> None:
-    async with start_cluster(tmp_path, 1, connect_ca=AuthorityOptions({"CSRMaxPerSecond": 0.1})) as cluster:
+    async with start_cluster(tmp_path, 1, connect_ca={"CSRMaxPerSecond": 0.1}) as cluster:
         await sign(cluster.nodes[0])
         with pytest.raises(CertificateRateExceeded):
             await sign(cluster.nodes[0])

@@ -9,7 +9,6 @@ import pytest
 from msgspec.structs import replace
 
 from discovery.acl.settings import AccessOptions
-from discovery.features.mesh.leader.connect_ca import AuthorityOptions
 from discovery.features.mesh.schema import CONFIG_ENTRY_APPLY
 from discovery.model.errors import DiscoveryError, NoPathToDatacenter, RequestFailed
 from discovery.model.requests import ConfigEntryRequest
@@ -41,8 +40,8 @@ class Link:
 async def link(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Link]:
     monkeypatch.setattr("discovery.features.mesh.leader.primary._WAIT_NS", 10**8)
     async with (
-        start_cluster(tmp_path / "a", 1, connect_ca=AuthorityOptions()) as first,
-        start_cluster(tmp_path / "b", connect_ca=AuthorityOptions(), access=AccessOptions(primary_datacenter="main")) as second,
+        start_cluster(tmp_path / "a", 1, connect_ca={}) as first,
+        start_cluster(tmp_path / "b", connect_ca={}, access=AccessOptions(primary_datacenter="main")) as second,
     ):
         link = Link(first.nodes[0], second.add_node(expect=1))
         monkeypatch.setattr(Datacenters, "call", link.call)
@@ -109,7 +108,7 @@ async def test_dependent_changes_arrive_after_an_outage_and_a_restore(link: Link
     await write(link.primary, "service-defaults", Protocol="tcp")
 
     async def save() -> AsyncIterator[bytes]:
-        await link.secondary.server.save_backup(sink := MemorySink())
+        await link.secondary.server.context.save_backup(sink := MemorySink())
         yield sink.data
 
     await link.secondary.server.restore_snapshot(save(), datacenter="", token="")

@@ -512,7 +512,7 @@ async def test_dropped_state_is_not_read_after_a_failed_load(tmp_path: Path, mon
             await restore(only, archive)
         assert isinstance(only.failures.pop(), StateLost)
         with pytest.raises(DiscoveryError):
-            await only.server.save_backup(MemorySink())
+            await only.server.context.save_backup(MemorySink())
         # As at the end of its waiting time.
         list(only.server.store.watches.fire_all())
         with pytest.raises(DiscoveryError):

@@ -4,29 +4,31 @@ import asyncio
 import contextlib
 import time
 import uuid
-from collections.abc import Callable, Iterable
 from typing import Final
 
-from discovery.features.agent_commands.schema import (
+from msgspec.structs import replace
+
+from discovery.acl.permissions import NODE, SERVICE, Access
+from discovery.model.errors import DiscoveryError, InvalidRequest, NotFound
+from discovery.model.identifiers import fold
+from discovery.model.requests import Empty, NodeSpecificRequest, QueryMeta
+from discovery.model.server_members import ALIVE, STATUS_NAMES, parse_capabilities
+from discovery.server.access.call import OPEN, Call, Rule
+from discovery.server.access.catalog_writes import require_on_node
+from discovery.server.context import ServerContext
+from discovery.server.endpoints.blocking_queries import BlockingQueries
+
+from . import schema as a
+from .schema import (
     AGENT_COMMAND_REPORT,
     AGENT_COMMAND_SEND,
     AGENT_COMMAND_TAKE,
     AGENT_COMMAND_WAIT,
     AGENT_COMMANDS,
     AgentCommandChange,
+    SendRequest,
 )
-from discovery.features.agent_commands.state import State as CommandState
-from discovery.model.errors import DiscoveryError, InvalidRequest, NotFound
-from discovery.model.identifiers import fold
-from discovery.model.requests import Empty, NodeSpecificRequest, QueryMeta
-from discovery.model.server_members import ALIVE, STATUS_NAMES, Member, parse_capabilities
-from discovery.server.endpoints.blocking_queries import BlockingQueries
-from discovery.server.endpoints.dispatch import Dispatcher
-from discovery.server.endpoints.replies import build_reply
-from discovery.server.replication.replica import Replica
-from discovery.state.store import StateStore
-
-from . import schema as a
+from .state import State as CommandState
 
 _MAX_PENDING: Final = 1024
 
@@ -50,25 +52,28 @@ class _PendingCommand:
         )
 
 
-class AgentCommandEndpoints:
-    """Endpoints for senders and for agents. `members` returns the members of the LAN pool."""
+def install(server: ServerContext) -> None:
+    commands = _Commands(server)
+    server.add_endpoint(AGENT_COMMAND_SEND, commands.send, rule=Rule(check=_check_send, prepare=_add_owner))
+    # The reply has only an index. Agents without a token would otherwise be refused all the time.
+    server.add_endpoint(AGENT_COMMAND_WAIT, commands.wait, rule=OPEN, allow_stale=True)
+    server.add_endpoint(AGENT_COMMAND_TAKE, commands.take, rule=Rule(check=_check_node))
+    server.add_endpoint(AGENT_COMMAND_REPORT, commands.report, rule=Rule(check=_check_node))
 
-    def __init__(
-        self, replica: Replica, store: StateStore, blocking_queries: BlockingQueries, members: Callable[[], Iterable[Member]]
-    ) -> None:
-        self._replica = replica
-        self._store = store
-        self._blocking_queries = blocking_queries
-        self._members = members
+
+class _Commands:
+    """Handlers for senders and for agents."""
+
+    def __init__(self, server: ServerContext) -> None:
+        self._replica = server.replica
+        self._store = server.store
+        self._members = server.members
+        self._build_reply = server.build_reply
+        # Every agent waits for commands all the time, which must not count in the metric of blocking queries.
+        self._blocking_queries = BlockingQueries(server.store, server.rng, finish_entry=server.replica.finish_entry)
         self._pending: dict[str, _PendingCommand] = {}
 
-    def add_to(self, dispatcher: Dispatcher) -> None:
-        dispatcher.add_endpoint(AGENT_COMMAND_SEND, self._send)
-        dispatcher.add_endpoint(AGENT_COMMAND_WAIT, self._wait, allow_stale=True)
-        dispatcher.add_endpoint(AGENT_COMMAND_TAKE, self._take)
-        dispatcher.add_endpoint(AGENT_COMMAND_REPORT, self._report)
-
-    async def _send(self, request: a.SendRequest) -> a.CommandResult:
+    async def send(self, request: a.SendRequest) -> a.CommandResult:
         try:
             a.validate_command(request.command)
             self._require_agent(request.node)
@@ -106,13 +111,13 @@ class AgentCommandEndpoints:
                 "Run the command on that node, or upgrade its agent."
             )
 
-    async def _wait(self, request: NodeSpecificRequest) -> QueryMeta:
+    async def wait(self, request: NodeSpecificRequest) -> QueryMeta:
         result = await self._blocking_queries.run_request(
             request, lambda: self._store.feature(CommandState).list_for_node(request.node)
         )
-        return build_reply(self._replica, QueryMeta, request, result.index)
+        return self._build_reply(QueryMeta, request, result.index)
 
-    async def _take(self, request: a.TakeRequest) -> a.TakenCommands:
+    async def take(self, request: a.TakeRequest) -> a.TakenCommands:
         rows = self._store.feature(CommandState).list_for_node(request.node).value
         if rows:
             await self._replica.propose(AgentCommandChange([row.id for row in rows]))
@@ -124,8 +129,36 @@ class AgentCommandEndpoints:
                 taken.append(a.TakenCommand(stored=row, remaining_seconds=pending.deadline - time.monotonic()))
         return a.TakenCommands(commands=taken)
 
-    async def _report(self, request: a.ReportRequest) -> Empty:
+    async def report(self, request: a.ReportRequest) -> Empty:
         pending = self._pending.get(request.id)
         if pending is not None and fold(pending.node) == fold(request.node) and not pending.result.done():
             pending.result.set_result(request.result)
         return Empty()
+
+
+# --- Rules: a command needs the same permission as the request to the agent itself ---
+
+
+def _check_node(call: Call) -> None:
+    require_on_node(call, NODE, Access.WRITE, call.request.node)
+
+
+def _check_send(call: Call) -> None:
+    if owner := _find_owner(call):
+        call.require_stored(SERVICE, Access.WRITE, owner, call.request.command.service_id)
+    else:
+        _check_node(call)
+
+
+def _add_owner(call: Call) -> SendRequest:
+    """Tell the agent what `_check_send` has permitted, because the catalog may differ from the agent's own services."""
+    request: SendRequest = call.request
+    return replace(request, owner=_find_owner(call))
+
+
+def _find_owner(call: Call) -> str:
+    """Return the name of the service that the command applies to. Empty: the catalog has none."""
+    request: SendRequest = call.request
+    check = call.store.catalog.find_check(request.node, request.command.check_id)
+    service = call.store.catalog.find_service(request.node, (check or request.command).service_id)
+    return service.service if service is not None else ""

@@ -19,7 +19,7 @@ async def run(agent: AgentContext) -> AsyncIterator[None]:
             options.backup,
             owner,
             agent.metrics,
-            is_current=server.confirm_consistency,
+            is_current=server.dispatcher.confirm_consistency,
             save=server.save_backup,
         ).run
     )

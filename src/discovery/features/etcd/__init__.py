@@ -8,6 +8,7 @@ from . import schema
 
 FEATURE: Final = Feature(
     package=__name__,
+    starts_on_server=lambda options: options.etcd.enabled or options.etcd.require_member_add,
     is_enabled=lambda options: options.server and options.etcd.enabled,
     extra="etcd",
     commands=(schema.Etcd,),

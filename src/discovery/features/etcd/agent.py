@@ -20,6 +20,7 @@ from discovery.transport.listeners.options import Listener
 from .api.monitoring.raft import RaftMeasurements
 from .api.options import EtcdOptions
 from .api.server import EtcdServer
+from .rpc.backend import ServerBackend
 
 _log = logging.getLogger(__name__)
 
@@ -69,7 +70,7 @@ async def run(agent: AgentContext) -> AsyncIterator[None]:
     """Serve the API on all configured URLs. Raises `StartFailed`."""
     assert agent.server is not None
     options = agent.options
-    backend = await agent.server.load_etcd()
+    backend: ServerBackend = await agent.server.load_feature("etcd")
     backend.membership.start_leaving = agent.start_leaving
     server = EtcdServer(backend, _etcd_options(options), agent.metrics)
     etcd, timeout = options.etcd, options.limits.https_handshake_timeout

@@ -8,6 +8,7 @@ from . import schema
 
 FEATURE: Final = Feature(
     package=__name__,
+    starts_on_server=lambda options: options.ui,
     paths=(
         "/v1/internal/ui/service-health",
         "/v1/internal/ui/node-health",

@@ -7,10 +7,13 @@ import msgspec
 from msgspec.structs import replace
 
 from discovery.acl.identity import ANONYMOUS_ACCESSOR, Identity
-from discovery.acl.permissions import Access, Permission
+from discovery.acl.permissions import OPERATOR, Access, Permission
 from discovery.model.requests import QueryMeta
 from discovery.state.store import StateStore
 from discovery.tasks import in_batches
+
+READ: Final = Access.READ
+WRITE: Final = Access.WRITE
 
 T = TypeVar("T")
 ReplyT = TypeVar("ReplyT", bound=QueryMeta)
@@ -88,9 +91,6 @@ class Rule(msgspec.Struct, frozen=True, kw_only=True):
     checks_itself: bool = False
 
 
-OPEN: Final = Rule(is_open=True)
-
-
 def requires(resource: str, access: Access, name_of: Callable[[Any], str] = lambda request: "") -> Callable[[Call], None]:
     """Return a check for one permission. `name_of` returns the name from the request."""
 
@@ -98,6 +98,13 @@ def requires(resource: str, access: Access, name_of: Callable[[Any], str] = lamb
         call.require(resource, access, name_of(call.request))
 
     return check
+
+
+OPEN: Final = Rule(is_open=True)
+SERVERS_ONLY: Final = Rule(servers_only=True)
+SELF_CHECKED: Final = Rule(checks_itself=True)
+OPERATOR_READ: Final = Rule(check=requires(OPERATOR, READ))
+OPERATOR_WRITE: Final = Rule(check=requires(OPERATOR, WRITE))
 
 
 def when_selecting(has_selector: Callable[[Any], object], *resources: str) -> Callable[[Call], bool | None]:

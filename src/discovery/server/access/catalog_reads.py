@@ -4,19 +4,17 @@ An instance is visible to a token that may read its node and its service.
 """
 
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Any
 
 from msgspec.structs import replace
 
-from discovery.acl.permissions import NODE, SERVICE, Access
+from discovery.acl.permissions import NODE, SERVICE
 from discovery.model import requests as r
 from discovery.model.records import CheckServiceNode, HealthCheck, Node, NodeCoordinate, NodeService, ServiceNode, ServiceSummary
 from discovery.model.service_summaries import SummaryBuilder
 from discovery.tasks import Pauses, run_in_steps
 
-from .call import Call, ReplyT, select
-
-READ: Final = Access.READ
+from .call import READ, Call, ReplyT, select
 
 
 def sees_node(call: Call, row: Node | NodeCoordinate) -> bool:

@@ -1,7 +1,7 @@
 """Permissions to change the catalog. `acl/registrations.py` has the rules that agents share."""
 
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import Any
 
 from discovery.acl.identity import PermissionDenied
 from discovery.acl.permissions import NODE, SERVICE, Access
@@ -14,9 +14,7 @@ from discovery.state.store import StateStore
 from discovery.state.tables import Steps
 from discovery.tasks import Pauses, run_in_steps
 
-from .call import Call
-
-WRITE: Final = Access.WRITE
+from .call import WRITE, Call
 
 
 class _Catalog:

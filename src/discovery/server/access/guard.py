@@ -19,7 +19,6 @@ from discovery.tasks import interrupted_by, release_in_steps
 from .call import Call, Rule, select
 from .catalog_reads import sees_instance
 from .keys import sees_key
-from .rules import MANAGEMENT, RULES
 
 
 class Guard:
@@ -45,13 +44,12 @@ class Guard:
         self._requires_key_list = requires_key_list
 
     async def execute(
-        self, run: Callable[..., Awaitable[WatchedReply[Any]]], method: Method[Any, Any], request: Any, *details: Any
+        self, rule: Rule, run: Callable[..., Awaitable[WatchedReply[Any]]], method: Method[Any, Any], request: Any, *details: Any
     ) -> WatchedReply[Any]:
         """Execute a request by `run(method, request, *details)` if the token permits it. Return what the token may see.
 
         Raises `TokenUnknown` and `PermissionDenied`.
         """
-        rule = RULES.get(method, MANAGEMENT)
         if rule.servers_only and not self._is_called_by_server():
             raise PermissionDenied(
                 f"Permission denied: {method} is for servers of this datacenter only. They must connect from the address"
@@ -69,7 +67,7 @@ class Guard:
                 watched = await run(method, prepared, *details)
             if watched is None:
                 # With other permissions the same data gives another result. A wait of 0 would be the default time.
-                return await self.execute(run, method, replace(request, max_query_time=1), *details)
+                return await self.execute(rule, run, method, replace(request, max_query_time=1), *details)
             # The token may have lost permissions while the query waited.
             call = await self._check(rule, request)
         else:
@@ -88,7 +86,7 @@ class Guard:
             filtered = call.report_filtering(filtered, may_hide)
         return WatchedReply(filtered, watched.watch)
 
-    def check_now(self, method: Method[Any, Any], request: Any) -> bool:
+    def check_now(self, rule: Rule, request: Any) -> bool:
         """Check a request whose rule has no filter. No entry may be half applied. Raises `PermissionDenied`.
 
         Return False if `execute` has to decide, because another datacenter may know the token, or the rule changes the request.
@@ -96,7 +94,6 @@ class Guard:
         call = self._identify_now(request.token, request)
         if call is None:
             return False
-        rule = RULES[method]
         rule.check(call)
         return rule.prepare is None or rule.prepare(call) is request
 

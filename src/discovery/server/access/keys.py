@@ -16,11 +16,9 @@ from discovery.model.deregister_everywhere import build_limited_value, build_mar
 from discovery.model.records import DirEntry
 from discovery.tasks import in_batches
 
-from .call import Call, select
+from .call import READ, WRITE, Call, select
 from .catalog_writes import require_deregistration, require_on_node
 
-READ: Final = Access.READ
-WRITE: Final = Access.WRITE
 _DELETIONS: Final = ("delete", "delete-cas")
 _MAX_UNKNOWN_ID_LENGTH: Final = 256
 """Longest service ID in a marker for an instance that the catalog lacks."""

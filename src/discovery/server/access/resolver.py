@@ -21,6 +21,7 @@ from discovery.state.acl import ANONYMOUS_SECRET
 from discovery.state.store import StateStore
 
 from .remote_tokens import RemoteTokens
+from .sources import list_sources
 from .token_use import TokenUseLog
 
 _CAPACITY: Final = 65_536
@@ -162,8 +163,6 @@ class ServerIdentityResolver:
 
     def identify(self, token: TokenRow) -> Identity:
         """Return the identity of a token. Raises `InvalidRules` if one of its policies cannot be read."""
-        from .sources import list_sources
-
         sources = list_sources(self._store.acl, token, self._datacenter)
         authorizer = self.authorize(token.accessor, [source.rules for source in sources])
         return Identity(authorizer, token.accessor, token.description, self.log)

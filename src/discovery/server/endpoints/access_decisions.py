@@ -2,66 +2,64 @@
 
 import asyncio
 from collections.abc import Callable, Iterable
+from functools import partial
 
 import msgspec
 
-from discovery.acl.decision_log import DecisionLog
 from discovery.acl.decision_report import merge, report
+from discovery.acl.permissions import ACL
 from discovery.model import methods
 from discovery.model.access_decisions import AccessDecisions, AccessDecisionsRequest
 from discovery.model.errors import DiscoveryError
 from discovery.model.methods import Method, Reply, Request
 from discovery.model.server_members import ServerMember
 from discovery.model.token_use import TokenUse, TokenUseRequest
-from discovery.server.access.token_use import TokenUseLog
+from discovery.server.access.call import READ, Rule, requires
+from discovery.server.context import ServerContext
 from discovery.tasks import Pauses
 
-from .dispatch import Dispatcher, LeaderLink
+
+def install(server: ServerContext) -> None:
+    server.add_endpoint(
+        methods.INTERNAL_ACCESS_DECISIONS, partial(_list_decisions, server), rule=Rule(check=requires(ACL, READ)), any_server=True
+    )
+    server.add_endpoint(
+        methods.INTERNAL_TOKEN_USE, partial(_list_uses, server), rule=Rule(check=requires(ACL, READ)), any_server=True
+    )
 
 
-class AccessRecordEndpoints:
-    """`log` and `uses` have the records of this server, `others` returns the other servers, and `link` connects to them."""
+async def _list_decisions(server: ServerContext, request: AccessDecisionsRequest) -> AccessDecisions:
+    own = report(server.identities.log, request.accessor_id)
+    if request.forwarded:
+        return own
+    forwarded = msgspec.structs.replace(request, forwarded=True)
+    others = await _ask_others(
+        server, methods.INTERNAL_ACCESS_DECISIONS, forwarded, lambda name: AccessDecisions(unreachable=[name])
+    )
+    return merge([own, *others])
 
-    def __init__(
-        self, log: DecisionLog, uses: TokenUseLog, others: Callable[[], Iterable[ServerMember]], link: LeaderLink
-    ) -> None:
-        self._log = log
-        self._uses = uses
-        self._others = others
-        self._link = link
 
-    def add_to(self, dispatcher: Dispatcher) -> None:
-        dispatcher.add_endpoint(methods.INTERNAL_ACCESS_DECISIONS, self._list_decisions, any_server=True)
-        dispatcher.add_endpoint(methods.INTERNAL_TOKEN_USE, self._list_uses, any_server=True)
+async def _list_uses(server: ServerContext, request: TokenUseRequest) -> TokenUse:
+    own = server.identities.uses.report()
+    if request.forwarded:
+        return own
+    forwarded = msgspec.structs.replace(request, forwarded=True)
+    others = await _ask_others(server, methods.INTERNAL_TOKEN_USE, forwarded, lambda name: TokenUse(unreachable=[name]))
+    return await _merge_uses([own, *others])
 
-    async def _list_decisions(self, request: AccessDecisionsRequest) -> AccessDecisions:
-        own = report(self._log, request.accessor_id)
-        if request.forwarded:
-            return own
-        forwarded = msgspec.structs.replace(request, forwarded=True)
-        others = await self._ask_others(
-            methods.INTERNAL_ACCESS_DECISIONS, forwarded, lambda name: AccessDecisions(unreachable=[name])
-        )
-        return merge([own, *others])
 
-    async def _list_uses(self, request: TokenUseRequest) -> TokenUse:
-        own = self._uses.report()
-        if request.forwarded:
-            return own
-        forwarded = msgspec.structs.replace(request, forwarded=True)
-        others = await self._ask_others(methods.INTERNAL_TOKEN_USE, forwarded, lambda name: TokenUse(unreachable=[name]))
-        return await _merge_uses([own, *others])
+async def _ask_others(
+    server: ServerContext, method: Method[Request, Reply], request: Request, missing: Callable[[str], Reply]
+) -> list[Reply]:
+    """Call a method of all other servers. `missing` returns the reply for a server that cannot be reached."""
 
-    async def _ask_others(self, method: Method[Request, Reply], request: Request, missing: Callable[[str], Reply]) -> list[Reply]:
-        """Call a method of all other servers. `missing` returns the reply for a server that cannot be reached."""
+    async def ask(other: ServerMember) -> Reply:
+        try:
+            return await server.leader_link.call(other.rpc_address, method, request)
+        except DiscoveryError:
+            return missing(other.name)
 
-        async def ask(server: ServerMember) -> Reply:
-            try:
-                return await self._link.call(server.rpc_address, method, request)
-            except DiscoveryError:
-                return missing(server.name)
-
-        return await asyncio.gather(*(ask(server) for server in self._others()))
+    return await asyncio.gather(*map(ask, server.find_other_servers()))
 
 
 async def _merge_uses(replies: Iterable[TokenUse]) -> TokenUse:

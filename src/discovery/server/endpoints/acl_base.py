@@ -5,33 +5,27 @@ These methods check permissions themselves, because some of them depend on the t
 
 import time
 from collections.abc import Awaitable, Callable
-from typing import Any, Final, TypeVar
+from typing import Any, TypeVar
 
 import msgspec
 
 from discovery.acl.identity import Identity, TokenUnknown
 from discovery.acl.permissions import ACL, Access
-from discovery.acl.settings import AccessOptions
 from discovery.model.acl import TokenRow
-from discovery.model.commands import Command
 from discovery.model.errors import DiscoveryError
 from discovery.model.methods import Method, Reply
 from discovery.model.query import QueryResult
 from discovery.model.requests import QueryOptions, Request
-from discovery.server.access.resolver import ServerIdentityResolver, is_expired
-from discovery.server.replication.replica import Replica
+from discovery.server.access.call import READ, SELF_CHECKED, WRITE
+from discovery.server.access.resolver import is_expired
+from discovery.server.context import ServerContext
 from discovery.state.acl import ANONYMOUS_SECRET, AccessControl
-from discovery.state.store import StateStore
-
-from .blocking_queries import BlockingQueries
-from .datacenters import ForwardToDatacenter
-from .replies import build_reply
 
 T = TypeVar("T")
 RequestT = TypeVar("RequestT", bound=Request)
 
-READ: Final = Access.READ
-WRITE: Final = Access.WRITE
+StubT = TypeVar("StubT", bound=msgspec.Struct)
+QueryT = TypeVar("QueryT", bound=QueryOptions)
 
 
 class AclDisabled(DiscoveryError):
@@ -42,35 +36,61 @@ class AclDisabled(DiscoveryError):
 
 
 class AclService:
-    """Functions of the `ACL` methods on one server.
+    """Functions of the `ACL` methods on one server. All methods raise `AclDisabled` without access control lists."""
 
-    `wait_until_ready` is awaited before each write: the leader has to create the built-in objects first.
-    """
+    def __init__(self, server: ServerContext) -> None:
+        self.server = server
+        self.resolver = server.identities
+        self.options = server.options.access
+        self.datacenter = server.options.datacenter
 
-    def __init__(
+    def add(
         self,
+        method: Method[RequestT, Reply],
+        handler: Callable[["AclService", RequestT], Awaitable[Reply]],
         *,
-        replica: Replica,
-        store: StateStore,
-        blocking_queries: BlockingQueries,
-        resolver: ServerIdentityResolver,
-        options: AccessOptions,
-        datacenter: str,
-        forward: ForwardToDatacenter,
-        wait_until_ready: Callable[[], Awaitable[None]],
+        allow_stale: bool = False,
     ) -> None:
-        self.replica = replica
-        self.resolver = resolver
-        self.options = options
-        self.datacenter = datacenter
-        self._store = store
-        self._blocking_queries = blocking_queries
-        self._forward = forward
-        self.wait_until_ready = wait_until_ready
+        """Add a method whose handler checks the permissions."""
+
+        async def handle(request: RequestT) -> Reply:
+            if not self.resolver.enabled:
+                raise AclDisabled
+            return await handler(self, request)
+
+        self.server.add_endpoint(method, handle, rule=SELF_CHECKED, allow_stale=allow_stale)
+
+    def add_read(
+        self,
+        method: Method[QueryT, Any],
+        field: str,
+        read: Callable[[AccessControl, QueryT], QueryResult[Any]],
+        access: Access | None = READ,
+    ) -> None:
+        """Add a blocking query whose result is the field `field` of the reply. `access` None: it needs no permission."""
+
+        async def handle(_: AclService, request: QueryT) -> Any:
+            result = await self.query(request, lambda _: read(self.acl, request), access)
+            return self.server.build_reply(method.reply_type, request, result.index, **{field: result.value})
+
+        self.add(method, handle, allow_stale=True)
+
+    def add_write(
+        self, method: Method[RequestT, Reply], write: Callable[["AclService", RequestT], Awaitable[Reply]], *, in_primary: bool
+    ) -> None:
+        """Add a method that needs `acl:write`. `in_primary`: the primary datacenter owns its objects."""
+
+        async def handle(_: AclService, request: RequestT) -> Reply:
+            if in_primary and not self.is_primary:
+                return await self.forward_to_primary(method, request)
+            await self.authorize(request, WRITE)
+            return await write(self, request)
+
+        self.add(method, handle)
 
     @property
     def acl(self) -> AccessControl:
-        return self._store.acl
+        return self.server.store.acl
 
     @property
     def primary(self) -> str:
@@ -86,15 +106,11 @@ class AclService:
         """Whether this datacenter stores tokens. If not, the primary one has all of them."""
         return self.is_primary or self.options.replicate_tokens
 
-    def require_enabled(self) -> None:
-        if not self.resolver.enabled:
-            raise AclDisabled
-
     async def authorize(self, request: Request, access: Access) -> Identity:
-        """Return the identity of the caller, who must have `access` to the access control lists."""
-        self.require_enabled()
+        """Return the identity of the caller, who needs `access` to the ACLs. Raises `TokenUnknown` and `PermissionDenied`."""
         if access is WRITE:
-            await self.wait_until_ready()
+            # The leader has to create the built-in objects first.
+            await self.server.access_duty.wait_until_ready()
         identity = await self.resolver.resolve(request.token)
         identity.require(ACL, access)
         return identity
@@ -107,37 +123,21 @@ class AclService:
         return token
 
     async def forward_to_primary(self, method: Method[RequestT, Reply], request: RequestT) -> Reply:
-        return await self._forward(self.primary, method, msgspec.structs.replace(request, datacenter=self.primary))
-
-    async def write(self, command: Command) -> Any:
-        """Execute a command. Return its result, or raise its error."""
-        result = await self.replica.propose(command)
-        if isinstance(result, DiscoveryError):
-            raise result
-        return result
+        return await self.server.datacenters.call(self.primary, method, msgspec.structs.replace(request, datacenter=self.primary))
 
     async def query(
         self, request: QueryOptions, read: Callable[[Identity | None], QueryResult[T]], access: Access | None = READ
     ) -> QueryResult[T]:
         """Run a blocking query. The permission is checked again before each repetition. `access` None: none is needed."""
-        self.require_enabled()
 
         async def run() -> QueryResult[T]:
             identity = None if access is None else await self.authorize(request, access)
-            await self.replica.finish_entry()
+            await self.server.replica.finish_entry()
             return read(identity)
 
-        return await self._blocking_queries.run_long(run, request.min_query_index, request.max_query_time / 1e9)
+        return await self.server.blocking_queries.run_long(run, request.min_query_index, request.max_query_time / 1e9)
 
-    async def reply(
-        self,
-        reply_type: Callable[..., T],
-        request: QueryOptions,
-        field: str,
-        read: Callable[[Identity | None], QueryResult[Any]],
-        access: Access | None = READ,
-        **fields: Any,
-    ) -> T:
-        """Run a blocking query, and return its value in the field `field` of a reply."""
-        result = await self.query(request, read, access)
-        return build_reply(self.replica, reply_type, request, result.index, **{field: result.value}, **fields)
+
+def summarize(stub_type: type[StubT], row: object) -> StubT:
+    """Return the fields of `row` that a list shows."""
+    return stub_type(**{name: getattr(row, name) for name in stub_type.__struct_fields__})

@@ -1,7 +1,6 @@
 """`ACL.Token*`: tokens, and the permissions that client agents fetch."""
 
 import time
-from collections.abc import Callable
 from typing import Final
 
 from msgspec.structs import replace
@@ -16,6 +15,7 @@ from discovery.model.commands import AclDelete, AclSet
 from discovery.model.errors import InvalidRequest
 from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult
+from discovery.server.access.call import READ, WRITE
 from discovery.server.access.resolver import is_expired
 from discovery.server.access.sources import list_sources
 from discovery.server.access.tokens import create_token, update_token
@@ -24,206 +24,185 @@ from discovery.state.chunks import Chunks
 from discovery.state.lookup import is_uuid, require_uuid
 from discovery.tasks import join_in_steps
 
-from .acl_base import READ, WRITE, AclService
-from .dispatch import Dispatcher
-from .replies import build_reply
+from .acl_base import AclService
 
 HIDDEN: Final = "<hidden>"
 """Secret of a token in replies to callers who may not see it."""
 
 
-class TokenEndpoints:
-    def __init__(self, service: AclService, clock: Callable[[], float] = time.time) -> None:
-        self._service = service
-        self._clock = clock
+def install(service: AclService) -> None:
+    service.add(methods.ACL_TOKEN_READ, _read, allow_stale=True)
+    service.add(methods.ACL_TOKEN_LIST, _list, allow_stale=True)
+    service.add(methods.ACL_TOKEN_BATCH_READ, _read_batch, allow_stale=True)
+    service.add(methods.ACL_PERMISSIONS, _read_permissions, allow_stale=True)
+    service.add(methods.ACL_TOKEN_SET, _set)
+    service.add(methods.ACL_TOKEN_CLONE, _clone)
+    service.add(methods.ACL_TOKEN_DELETE, _delete)
 
-    def add_to(self, dispatcher: Dispatcher) -> None:
-        dispatcher.add_endpoint(methods.ACL_TOKEN_READ, self._read, allow_stale=True)
-        dispatcher.add_endpoint(methods.ACL_TOKEN_LIST, self._list, allow_stale=True)
-        dispatcher.add_endpoint(methods.ACL_TOKEN_BATCH_READ, self._read_batch, allow_stale=True)
-        dispatcher.add_endpoint(methods.ACL_PERMISSIONS, self._read_permissions, allow_stale=True)
-        dispatcher.add_endpoint(methods.ACL_TOKEN_SET, self._set)
-        dispatcher.add_endpoint(methods.ACL_TOKEN_CLONE, self._clone)
-        dispatcher.add_endpoint(methods.ACL_TOKEN_DELETE, self._delete)
 
-    # --- Reads --------------------------------------------------------------------------------------------------------
+async def _read(service: AclService, request: a.TokenReadRequest) -> a.TokenResponse:
+    # The owner of a secret may read its token.
+    is_own = request.token_id_type != a.ACCESSOR
+    if not service.has_local_tokens:
+        reply = await service.forward_to_primary(methods.ACL_TOKEN_READ, request)
+        return replace(reply, token=None) if is_own and reply.token is not None and reply.token.local else reply
+    if is_own and not service.is_primary and await service.resolver.resolve_token(request.token_id) is None:
+        return service.server.build_reply(a.TokenResponse, request, 1, source_datacenter=service.datacenter)
 
-    async def _read(self, request: a.TokenReadRequest) -> a.TokenResponse:
-        service = self._service
-        service.require_enabled()
-        # The owner of a secret may read its token.
-        is_own = request.token_id_type != a.ACCESSOR
-        if not service.has_local_tokens:
-            reply = await service.forward_to_primary(methods.ACL_TOKEN_READ, request)
-            return replace(reply, token=None) if is_own and reply.token is not None and reply.token.local else reply
-        if is_own and not service.is_primary and await service.resolver.resolve_token(request.token_id) is None:
-            return build_reply(service.replica, a.TokenResponse, request, 1, source_datacenter=service.datacenter)
+    def read(identity: Identity | None) -> QueryResult[tuple[a.AclToken | None, bool]]:
+        if not is_own:
+            require_uuid(request.token_id, "acl token")
+        acl = service.acl
+        row = acl.find_token(request.token_id) if is_own else acl.tokens.rows.get(request.token_id)
+        return acl.read(_show(service, row, identity), TOKENS)
 
-        def read(identity: Identity | None) -> QueryResult[tuple[a.AclToken | None, bool]]:
-            if not is_own:
-                require_uuid(request.token_id, "acl token")
-            acl = service.acl
-            row = acl.find_token(request.token_id) if is_own else acl.tokens.rows.get(request.token_id)
-            return acl.read(self._show(row, identity), TOKENS)
+    result = await service.query(request, read, None if is_own else READ)
+    token, redacted = result.value
+    if is_own and token is not None:
+        service.resolver.uses.last_uses[token.accessor_id] = time.time()
+    return service.server.build_reply(
+        a.TokenResponse, request, result.index, token=token, redacted=redacted, source_datacenter=service.datacenter
+    )
 
-        result = await service.query(request, read, None if is_own else READ)
-        token, redacted = result.value
-        if is_own and token is not None:
-            service.resolver.uses.last_uses[token.accessor_id] = self._clock()
-        reply_type = a.TokenResponse
-        return build_reply(
-            service.replica,
-            reply_type,
-            request,
-            result.index,
-            token=token,
-            redacted=redacted,
-            source_datacenter=service.datacenter,
+
+def _show(service: AclService, row: TokenRow | None, identity: Identity | None) -> tuple[a.AclToken | None, bool]:
+    """Return a token as the caller may see it, and whether its secret is hidden. None: the caller knows the secret."""
+    if row is None or is_expired(row, time.time()):
+        return None, False
+    token = service.acl.show_token(row)
+    if identity is None or identity.authorizer.allows(ACL, WRITE):
+        return token, False
+    return replace(token, secret_id=HIDDEN), True
+
+
+async def _read_batch(service: AclService, request: a.TokenBatchReadRequest) -> a.TokenBatchResponse:
+
+    def read(identity: Identity | None) -> QueryResult[list[tuple[a.AclToken | None, bool]]]:
+        rows = service.acl.tokens.rows
+        return service.acl.read([_show(service, rows.get(accessor), identity) for accessor in request.accessor_ids or ()], TOKENS)
+
+    result = await service.query(request, read)
+    found = [token for token, _ in result.value if token is not None]
+    return service.server.build_reply(
+        a.TokenBatchResponse,
+        request,
+        result.index,
+        tokens=found,
+        redacted=any(redacted for _, redacted in result.value),
+        removed=len(found) != len(request.accessor_ids or ()),
+    )
+
+
+async def _list(service: AclService, request: a.TokenListRequest) -> a.TokenListResponse:
+    # Older callers do not say which tokens they want.
+    every = request.include_local == request.include_global
+    method, service_name, now = fold(request.auth_method), request.service_name, time.time()
+
+    def matches(row: TokenRow) -> bool:
+        return (
+            (every or row.local is request.include_local)
+            and (not request.policy or request.policy in row.policies)
+            and (not request.role or request.role in row.roles)
+            and (not method or fold(row.auth_method) == method)
+            and (not service_name or has_service_identity(row, service_name))
+            and not is_expired(row, now)
         )
 
-    def _show(self, row: TokenRow | None, identity: Identity | None) -> tuple[a.AclToken | None, bool]:
-        """Return a token as the caller may see it, and whether its secret is hidden. None: the caller knows the secret."""
-        if row is None or is_expired(row, self._clock()):
-            return None, False
-        token = self._service.acl.show_token(row)
-        if identity is None or identity.authorizer.allows(ACL, WRITE):
-            return token, False
-        return replace(token, secret_id=HIDDEN), True
+    def read(identity: Identity | None) -> QueryResult[Chunks[a.AclTokenStub]]:
+        if sum(map(bool, (request.policy, request.role, method, service_name))) > 1:
+            # Consul 1.8 has no filter for services, and does not name it.
+            names = "policy, role, serviceName," if service_name else "policy, role,"
+            raise InvalidRequest(f"can only filter by one of {names} or methodName at a time")
+        if not request.include_secrets:
+            return service.acl.list_tokens(matches)
+        can_see_secrets = identity is not None and identity.authorizer.allows(ACL, WRITE)
+        return service.acl.list_tokens(matches, None if can_see_secrets else HIDDEN)
 
-    async def _read_batch(self, request: a.TokenBatchReadRequest) -> a.TokenBatchResponse:
-        service = self._service
+    result = await service.query(request, read)
+    tokens = await join_in_steps(result.value)
+    return service.server.build_reply(a.TokenListResponse, request, result.index, tokens=tokens)
 
-        def read(identity: Identity | None) -> QueryResult[list[tuple[a.AclToken | None, bool]]]:
-            rows = service.acl.tokens.rows
-            return service.acl.read([self._show(rows.get(accessor), identity) for accessor in request.accessor_ids or ()], TOKENS)
 
-        result = await service.query(request, read)
-        found = [token for token, _ in result.value if token is not None]
-        return build_reply(
-            service.replica,
-            a.TokenBatchResponse,
-            request,
-            result.index,
-            tokens=found,
-            redacted=any(redacted for _, redacted in result.value),
-            removed=len(found) != len(request.accessor_ids or ()),
-        )
+async def _read_permissions(service: AclService, request: a.PermissionsRequest) -> a.Permissions:
+    """Return what an agent needs to decide about requests with a secret. The secret itself is the permission for it."""
 
-    async def _list(self, request: a.TokenListRequest) -> a.TokenListResponse:
-        service = self._service
-        # Older callers do not say which tokens they want.
-        every = request.include_local == request.include_global
-        method, service_name, now = fold(request.auth_method), request.service_name, self._clock()
+    secret = request.token or ANONYMOUS_SECRET
 
-        def matches(row: TokenRow) -> bool:
-            return (
-                (every or row.local is request.include_local)
-                and (not request.policy or request.policy in row.policies)
-                and (not request.role or request.role in row.roles)
-                and (not method or fold(row.auth_method) == method)
-                and (not service_name or has_service_identity(row, service_name))
-                and not is_expired(row, now)
-            )
+    def read(_: Identity | None) -> QueryResult[None]:
+        row = service.acl.find_token(secret)
+        return QueryResult(service.acl.permissions_index(row), None, service.acl.permissions_topics(row))
 
-        def read(identity: Identity | None) -> QueryResult[Chunks[a.AclTokenStub]]:
-            if sum(map(bool, (request.policy, request.role, method, service_name))) > 1:
-                # Consul 1.8 has no filter for services, and does not name it.
-                names = "policy, role, serviceName," if service_name else "policy, role,"
-                raise InvalidRequest(f"can only filter by one of {names} or methodName at a time")
-            if not request.include_secrets:
-                return service.acl.list_tokens(matches)
-            can_see_secrets = identity is not None and identity.authorizer.allows(ACL, WRITE)
-            return service.acl.list_tokens(matches, None if can_see_secrets else HIDDEN)
+    result = await service.query(request, read, None)
+    row = await service.resolver.resolve_token(secret)
+    if row is None and secret == ANONYMOUS_SECRET:
+        row = TokenRow(ANONYMOUS_ACCESSOR, ANONYMOUS_SECRET)
+    if row is None or is_expired(row, time.time()):
+        return service.server.build_reply(a.Permissions, request, result.index)
+    service.resolver.uses.last_uses[row.accessor] = time.time()
+    sources = list_sources(service.acl, row, service.datacenter)
+    return service.server.build_reply(
+        a.Permissions,
+        request,
+        result.index,
+        found=True,
+        accessor_id=row.accessor,
+        description=row.description,
+        expiration_time=row.expires,
+        policies=[a.PolicyText(source.policy, source.rules) for source in sources],
+    )
 
-        result = await service.query(request, read)
-        tokens = await join_in_steps(result.value)
-        return build_reply(service.replica, a.TokenListResponse, request, result.index, tokens=tokens)
 
-    async def _read_permissions(self, request: a.PermissionsRequest) -> a.Permissions:
-        """Return what an agent needs to decide about requests with a secret. The secret itself is the permission for it."""
-        service = self._service
-        service.require_enabled()
+async def _set(service: AclService, request: a.TokenSetRequest) -> a.AclToken:
+    token = request.acl_token
+    if not service.has_local_tokens or not (service.is_primary or token.local):
+        return await service.forward_to_primary(methods.ACL_TOKEN_SET, request)
+    await service.authorize(request, WRITE)
+    return await _write(service, token, is_new=request.create or not token.accessor_id)
 
-        secret = request.token or ANONYMOUS_SECRET
 
-        def read(_: Identity | None) -> QueryResult[None]:
-            row = service.acl.find_token(secret)
-            return QueryResult(service.acl.permissions_index(row), None, service.acl.permissions_topics(row))
+async def _write(service: AclService, token: a.AclToken, *, is_new: bool) -> a.AclToken:
+    acl, now = service.acl, int(time.time() * 1e9)
+    row = create_token(acl, token, now) if is_new else update_token(acl, token, now)
+    (stored,) = await service.server.propose(AclSet(tokens=[row]))
+    return service.acl.show_token(stored)
 
-        result = await service.query(request, read, None)
-        row = await service.resolver.resolve_token(secret)
-        if row is None and secret == ANONYMOUS_SECRET:
-            row = TokenRow(ANONYMOUS_ACCESSOR, ANONYMOUS_SECRET)
-        if row is None or is_expired(row, self._clock()):
-            return build_reply(service.replica, a.Permissions, request, result.index)
-        service.resolver.uses.last_uses[row.accessor] = self._clock()
-        sources = list_sources(service.acl, row, service.datacenter)
-        return build_reply(
-            service.replica,
-            a.Permissions,
-            request,
-            result.index,
-            found=True,
-            accessor_id=row.accessor,
-            description=row.description,
-            expiration_time=row.expires,
-            policies=[a.PolicyText(source.policy, source.rules) for source in sources],
-        )
 
-    # --- Writes -------------------------------------------------------------------------------------------------------
+async def _clone(service: AclService, request: a.TokenSetRequest) -> a.AclToken:
+    """Create a token with the permissions of another one. The request can set its description."""
+    given = request.acl_token
+    if not service.has_local_tokens:
+        return await service.forward_to_primary(methods.ACL_TOKEN_CLONE, request)
+    await service.authorize(request, WRITE)
+    row = service.acl.tokens.rows.get(given.accessor_id)
+    if row is None or is_expired(row, time.time()):
+        if service.is_primary:
+            raise TokenUnknown
+        return await service.forward_to_primary(methods.ACL_TOKEN_CLONE, request)
+    if row.auth_method:
+        raise InvalidRequest("Cannot clone a token created from an auth method")
+    if not (row.local or service.is_primary):
+        return await service.forward_to_primary(methods.ACL_TOKEN_CLONE, request)
+    token = service.acl.show_token(row)
+    description = given.description or row.description
+    copy = replace(token, accessor_id="", secret_id="", name=given.name or row.name, description=description)
+    return await _write(service, copy, is_new=True)
 
-    async def _set(self, request: a.TokenSetRequest) -> a.AclToken:
-        service, token = self._service, request.acl_token
-        service.require_enabled()
-        if not service.has_local_tokens or not (service.is_primary or token.local):
-            return await service.forward_to_primary(methods.ACL_TOKEN_SET, request)
-        await service.authorize(request, WRITE)
-        return await self._write(token, is_new=request.create or not token.accessor_id)
 
-    async def _write(self, token: a.AclToken, *, is_new: bool) -> a.AclToken:
-        acl, now = self._service.acl, int(self._clock() * 1e9)
-        row = create_token(acl, token, now) if is_new else update_token(acl, token, now)
-        (stored,) = await self._service.write(AclSet(tokens=[row]))
-        return self._service.acl.show_token(stored)
-
-    async def _clone(self, request: a.TokenSetRequest) -> a.AclToken:
-        """Create a token with the permissions of another one. The request can set its description."""
-        service, given = self._service, request.acl_token
-        service.require_enabled()
-        if not service.has_local_tokens:
-            return await service.forward_to_primary(methods.ACL_TOKEN_CLONE, request)
-        await service.authorize(request, WRITE)
-        row = service.acl.tokens.rows.get(given.accessor_id)
-        if row is None or is_expired(row, self._clock()):
-            if service.is_primary:
-                raise TokenUnknown
-            return await service.forward_to_primary(methods.ACL_TOKEN_CLONE, request)
-        if row.auth_method:
-            raise InvalidRequest("Cannot clone a token created from an auth method")
-        if not (row.local or service.is_primary):
-            return await service.forward_to_primary(methods.ACL_TOKEN_CLONE, request)
-        token = service.acl.show_token(row)
-        description = given.description or row.description
-        copy = replace(token, accessor_id="", secret_id="", name=given.name or row.name, description=description)
-        return await self._write(copy, is_new=True)
-
-    async def _delete(self, request: a.TokenDeleteRequest) -> str:
-        """Delete a token, and return its accessor, or an empty text if it did not exist."""
-        service = self._service
-        service.require_enabled()
-        if not service.has_local_tokens:
-            return await service.forward_to_primary(methods.ACL_TOKEN_DELETE, request)
-        identity = await service.authorize(request, WRITE)
-        if not is_uuid(request.token_id):
-            raise InvalidRequest("Accessor ID is missing or an invalid UUID")
-        if request.token_id == ANONYMOUS_ACCESSOR:
-            raise InvalidRequest("Delete operation not permitted on the anonymous token")
-        row = service.acl.tokens.rows.get(request.token_id)
-        if identity.accessor_id == request.token_id:
-            raise InvalidRequest("Deletion of the request's authorization token is not permitted")
-        if not service.is_primary and (row is None or not row.local):
-            return await service.forward_to_primary(methods.ACL_TOKEN_DELETE, request)
-        if row is None:
-            return ""
-        await service.write(AclDelete(tokens=[row.accessor]))
-        return row.accessor
+async def _delete(service: AclService, request: a.TokenDeleteRequest) -> str:
+    """Delete a token, and return its accessor, or an empty text if it did not exist."""
+    if not service.has_local_tokens:
+        return await service.forward_to_primary(methods.ACL_TOKEN_DELETE, request)
+    identity = await service.authorize(request, WRITE)
+    if not is_uuid(request.token_id):
+        raise InvalidRequest("Accessor ID is missing or an invalid UUID")
+    if request.token_id == ANONYMOUS_ACCESSOR:
+        raise InvalidRequest("Delete operation not permitted on the anonymous token")
+    row = service.acl.tokens.rows.get(request.token_id)
+    if identity.accessor_id == request.token_id:
+        raise InvalidRequest("Deletion of the request's authorization token is not permitted")
+    if not service.is_primary and (row is None or not row.local):
+        return await service.forward_to_primary(methods.ACL_TOKEN_DELETE, request)
+    if row is None:
+        return ""
+    await service.server.propose(AclDelete(tokens=[row.accessor]))
+    return row.accessor

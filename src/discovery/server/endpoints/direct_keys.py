@@ -1,27 +1,20 @@
 """Reads and writes of the keys of several requests at once. All unusual cases are left to the dispatcher."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from discovery.model import methods
 from discovery.model.commands import KV
 from discovery.model.errors import DiscoveryError, NoLeader
 from discovery.model.records import DirEntry
 from discovery.model.requests import KVSRequest
-from discovery.server.replication.replica import Replica
-from discovery.state.store import StateStore
+from discovery.server.access.guard import Guard
+from discovery.server.context import ServerContext
 from discovery.tasks import replace_outcomes
-from discovery.telemetry import Metrics
 from discovery.transport.rpc.forwarder import LeaderForwarder
 
-from .dispatch import Dispatcher
-from .write_checks import WriteValidator
-
-if TYPE_CHECKING:
-    from discovery.server.access.guard import Guard
+from .kv import validate_kv
 
 _NOT_EXECUTED: Final = (NoLeader, type(None))
 _MAX_VALUE_BYTES: Final = 4096
@@ -31,29 +24,18 @@ _MAX_VALUE_BYTES: Final = 4096
 class ServerKeys:
     """Implementation of `model.delegate.DirectKeys` on a server."""
 
-    def __init__(
-        self,
-        *,
-        replica: Replica,
-        store: StateStore,
-        validator: WriteValidator,
-        guard: Guard | None,
-        leader_link: LeaderForwarder,
-        dispatcher: Dispatcher,
-        metrics: Metrics,
-    ) -> None:
-        self._replica = replica
-        self._store = store
-        self._validator = validator
+    def __init__(self, server: ServerContext, guard: Guard | None, leader_link: LeaderForwarder) -> None:
+        self._replica = server.replica
+        self._store = server.store
+        self._dispatcher = server.dispatcher
+        self._metrics = server.metrics
         self._guard = guard
         self._leader_link = leader_link
-        self._dispatcher = dispatcher
-        self._metrics = metrics
+        self._write_rule = server.dispatcher.endpoints[methods.KVS_APPLY].rule
 
     def read_keys(self, keys: Sequence[str], token: str, *, needs_lease: bool) -> Sequence[DirEntry | None]:
-        replica = self._replica
         # The lease is checked after the requests have arrived, and the store cannot change before it is read.
-        if replica.is_applying or replica.stopped or (needs_lease and not replica.has_valid_lease()):
+        if self._replica.is_applying or not self._dispatcher.may_read("leader" if needs_lease else "consistent"):
             return ()
         entries = self._store.kv.rows.get_all(keys)
         if self._guard is not None:
@@ -104,9 +86,9 @@ class ServerKeys:
         if request.op == "lock" or len(request.dir_ent.value or b"") > _MAX_VALUE_BYTES:
             return None
         try:
-            if self._guard is not None and (self._replica.is_applying or not self._guard.check_now(methods.KVS_APPLY, request)):
+            if self._guard is not None and (self._replica.is_applying or not self._guard.check_now(self._write_rule, request)):
                 return None
-            return self._validator.validate_kv(request)
+            return validate_kv(request)
         except DiscoveryError as error:
             # With its traceback, the error would refer to the list that contains it, and both would remain in memory.
             return error.with_traceback(None)

@@ -5,10 +5,9 @@ Path of a request:
 1. A request for a different datacenter is forwarded there.
 2. A follower forwards the request to the leader, unless any server may execute it.
 3. With access control lists, `access.guard` checks the token on the server that executes the request.
-4. A read queries the state store (`store_reads`), a write becomes a command in the log (`writes`). All other methods have a
-   handler (`Dispatcher.add_endpoint`).
+4. A read queries the state store. All other methods have a handler. `server.context.ServerContext` adds both kinds.
 
-Consistency modes of reads:
+Consistency modes of reads (`Dispatcher.may_read`):
 
 - stale: any server replies at once from its own state. While it replays its log after a restart, the leader replies.
 - default: the leader replies from its state while it holds the lease. Without a lease, a quorum must confirm its leadership
@@ -17,14 +16,14 @@ Consistency modes of reads:
   caught up with such a confirmation (`follower_reads`), except to blocking queries.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Literal, Protocol
+
+import msgspec
 
 from discovery.model import methods
 from discovery.model.delegate import LeaderContact, WatchedReply
@@ -32,6 +31,8 @@ from discovery.model.errors import NoLeader, RequestFailed
 from discovery.model.identifiers import Address
 from discovery.model.methods import Method, Reply, Request
 from discovery.model.query import QueryResult
+from discovery.server.access.call import Rule
+from discovery.server.access.guard import Guard
 from discovery.server.replication.replica import Replica
 from discovery.state.chunks import Chunks
 from discovery.state.store import StateStore
@@ -42,18 +43,23 @@ from discovery.telemetry import Metrics
 from .blocking_queries import BlockingQueries
 from .datacenters import ForwardToDatacenter
 from .follower_reads import FollowerReads
-from .long_reads import LongReadLimit
-from .store_reads import STORE_READS, LongRead, StoreRead
-from .writes import WriteExecutor
-
-if TYPE_CHECKING:
-    from discovery.server.access.guard import Guard
+from .store_reads import LongRead, LongReadLimit, StoreRead
 
 RPC_HOLD_TIME = 7.0
 """Seconds for which a request waits for a leader (Consul's `rpc_hold_timeout`)."""
 
-WriteRoute = Callable[[Method[Any, Any], Any, Callable[[], Awaitable[Any]]], Awaitable[Any]]
-"""Executes a write, given its method, its request, and a function that executes it in this datacenter."""
+Consistency = Literal["stale", "leader", "consistent"]
+
+
+class Endpoint(msgspec.Struct, frozen=True):
+    """RPC method of this server, with a `handler` or a `read`. `ServerContext.add_endpoint` describes the flags."""
+
+    rule: Rule
+    handler: Callable[[Any], Awaitable[Any]] | None = None
+    read: StoreRead | None = None
+    any_server: bool = False
+    allow_stale: bool = False
+    is_write: bool = False
 
 
 class LeaderLink(Protocol):
@@ -71,6 +77,7 @@ class Dispatcher:
     """Executes RPC methods on this server, or forwards them.
 
     `hold_time` is the time in seconds for which a request waits for a leader. `no_leader_reason` explains why there is none.
+    `load_method` adds the endpoints of the feature that has a method.
     `guard` checks the tokens of requests. None: there are no access control lists.
     """
 
@@ -80,7 +87,7 @@ class Dispatcher:
         datacenter: str,
         replica: Replica,
         store: StateStore,
-        writes: WriteExecutor,
+        load_method: Callable[[str], Awaitable[None]],
         blocking_queries: BlockingQueries,
         leader_link: LeaderLink,
         follower_reads: FollowerReads,
@@ -94,7 +101,7 @@ class Dispatcher:
         self._datacenter = datacenter
         self._replica = replica
         self._store = store
-        self._writes = writes
+        self._load_method = load_method
         self._blocking_queries = blocking_queries
         self._leader_link = leader_link
         self._follower_reads = follower_reads
@@ -104,55 +111,34 @@ class Dispatcher:
         self._rng = rng
         self._metrics = metrics
         self._guard = guard
-        self._durations = {
-            methods.PREPARED_QUERY_EXECUTE: metrics.prepared_query_execute,
-            methods.SESSION_RENEW: metrics.session_renew,
-            methods.TXN_READ: metrics.txn_read,
-        }
         self._lookups = {
             methods.CATALOG_SERVICE_NODES: (metrics.catalog_service_query, metrics.catalog_service_not_found),
             methods.HEALTH_SERVICE_NODES: (metrics.health_service_query, metrics.health_service_not_found),
         }
-        self._local_handlers: dict[str, Callable[[Any], Awaitable[Any]]] = {}
-        self._leader_handlers: dict[str, Callable[[Any], Awaitable[Any]]] = {}
-        self._deferred: dict[str, Callable[[], None]] = {}
-        self._write_routes: dict[str, WriteRoute] = {}
-        self._stale_methods = set(STORE_READS)
         self._long_reads = LongReadLimit()
+        self.endpoints: dict[str, Endpoint] = {}
 
-    def add_endpoint(
-        self,
-        method: Method[Request, Reply],
-        handler: Callable[[Request], Awaitable[Reply]],
-        *,
-        any_server: bool = False,
-        allow_stale: bool = False,
-    ) -> None:
-        """Add a method that is neither a plain read of the store nor a plain write.
+    def add(self, method: Method[Any, Any], endpoint: Endpoint) -> None:
+        """Add a method. Raises `ValueError` if it has an endpoint already, whose rule would be replaced."""
+        if self.endpoints.setdefault(method, endpoint) is not endpoint:
+            raise ValueError(f"RPC method {method} is added twice")
 
-        The leader executes it, with two exceptions. `any_server`: each server executes it itself. `allow_stale`: each server
-        executes it itself if the request allows stale data.
+    def may_read(self, consistency: Consistency) -> bool:
+        """Return whether this server may answer a read from its own state now. All paths of reads decide by this function.
+
+        A consistent read also needs `confirm_consistency`, called after its arrival.
         """
-        (self._local_handlers if any_server else self._leader_handlers)[method] = handler
-        if allow_stale:
-            self._stale_methods.add(method)
+        replica = self._replica
+        if consistency == "leader":
+            return replica.has_valid_lease()
+        if replica.stopped:
+            return False
+        return consistency == "consistent" or not (replica.is_frozen or replica.is_recovering or self._never_had_leader())
 
-    def knows(self, name: str) -> bool:
-        """Return whether a method is a plain read or write, has an endpoint, or has a deferred one."""
-        tables = (STORE_READS, self._writes.validators, self._local_handlers, self._leader_handlers, self._deferred)
-        return any(name in table for table in tables)
-
-    def defer_endpoints(self, names: Iterable[str], add: Callable[[], None]) -> None:
-        """Call `add` before the first request for one of these methods, so that a start need not import their endpoints."""
-        self._deferred.update(dict.fromkeys(names, add))
-
-    def _add_deferred(self, add: Callable[[], None]) -> None:
-        add()
-        self._deferred = {name: other for name, other in self._deferred.items() if other is not add}
-
-    def route_write(self, method: Method[Any, Any], route: WriteRoute) -> None:
-        """Let `route` decide on the leader in which datacenter a plain write is executed."""
-        self._write_routes[method] = route
+    async def wait_until_readable(self) -> None:
+        """Wait until the leader may read in the default mode. Raises `NoLeader`."""
+        if not self.may_read("leader"):
+            await self._replica.read_barrier()
 
     # --- Delegate (`model.delegate.Delegate`) ---
 
@@ -168,13 +154,16 @@ class Dispatcher:
             return WatchedReply(await self._forward_to_datacenter(datacenter, method, request))
         if capability := self._store.schema.capability_of.get(method):
             self._replica.hooks.require_capability(capability)
-        if method in self._deferred:
-            self._add_deferred(self._deferred[method])
-        if method in self._local_handlers:
+        if method not in self.endpoints:
+            await self._load_method(method)
+            if method not in self.endpoints:
+                raise RequestFailed(f"rpc: can't find method {method}")
+        endpoint = self.endpoints[method]
+        if endpoint.any_server:
             return await self._execute(self._execute_locally, method, request)
         if self._replica.stopped:
             raise NoLeader("this server has stopped")
-        if getattr(request, "allow_stale", False) and method in self._stale_methods:
+        if getattr(request, "allow_stale", False) and endpoint.allow_stale:
             return await self._execute_stale(method, request)
         if self._replica.leader_ready:
             try:
@@ -182,28 +171,25 @@ class Dispatcher:
             except NoLeader:
                 # Leadership was lost before the request was executed. The next leader can execute it.
                 pass
-        elif _is_follower_read(method, request) and await self._follower_reads.catch_up():
+        elif endpoint.read and _is_follower_read(request) and await self._follower_reads.catch_up():
             return await self._execute(self._read, method, request, "consistent")
         return await self._execute_on_next_leader(method, request)
 
     def read_now(self, method: Method[Request, Reply], request: Any, *, watched: bool) -> WatchedReply[Reply] | None:
         """Execute a read of the store if this server may do so at once, else return None. See `model.delegate.Delegate`."""
-        replica, read = self._replica, STORE_READS.get(method)
+        replica, endpoint = self._replica, self.endpoints.get(method)
+        read = None if endpoint is None else endpoint.read
         if read is None or self._guard is not None or request.datacenter not in ("", self._datacenter):
             return None
-        if request.min_query_index or request.require_consistent or replica.is_applying or replica.stopped:
+        if request.min_query_index or request.require_consistent or replica.is_applying:
             return None
         if read.long is not None and read.long.is_long(self._store, request):
             return None
-        if request.allow_stale:
-            if self._is_outdated():
-                return None
-            self._metrics.rpc_query.inc()
-            return self._read_store(read, method, request, "stale", watched=watched)
-        if not replica.has_valid_lease():
+        consistency: Consistency = "stale" if request.allow_stale else "leader"
+        if not self.may_read(consistency):
             return None
-        reply = self._read_store(read, method, request, "leader", watched=watched)
-        if not replica.has_valid_lease():
+        reply = self._read_store(read, method, request, consistency, watched=watched)
+        if not (request.allow_stale or self.may_read(consistency)):
             # The lease expired during the read, as in `_execute_as_leader`, which reads again.
             return None
         self._metrics.rpc_query.inc()
@@ -211,7 +197,7 @@ class Dispatcher:
 
     def leader_contact(self) -> LeaderContact | None:
         replica = self._replica
-        if replica.stopped or self._is_outdated():
+        if not self.may_read("stale"):
             return None
         return LeaderContact(replica.known_leader, int(replica.last_contact() * 1e9))
 
@@ -230,10 +216,12 @@ class Dispatcher:
         """Execute a request on this server by `run(method, request, *details)`, if its token permits it."""
         if self._guard is None:
             return run(method, request, *details)
-        return self._guard.execute(run, method, request, *details)
+        return self._guard.execute(self.endpoints[method].rule, run, method, request, *details)
 
     async def _execute_locally(self, method: Method[Any, Reply], request: Any) -> WatchedReply[Reply]:
-        return WatchedReply(await self._local_handlers[method](request))
+        handler = self.endpoints[method].handler
+        assert handler is not None
+        return WatchedReply(await handler(request))
 
     # --- Choice of the server ---
 
@@ -288,10 +276,6 @@ class Dispatcher:
                 pass
         return await self._execute(self._read, method, request, "stale")
 
-    def _is_outdated(self) -> bool:
-        """Return whether the state may be too old even for a stale read. `_execute_stale` decides then."""
-        return self._replica.is_frozen or self._replica.is_recovering or self._never_had_leader()
-
     def _never_had_leader(self) -> bool:
         """Return whether this server has had no leader for long enough to apply its log. Its state may be arbitrarily old.
 
@@ -301,18 +285,19 @@ class Dispatcher:
         return not replica.known_leader and (replica.never_had_leader or replica.is_unreplayed) and not replica.apply_failure
 
     async def _execute_as_leader(self, method: Method[Any, Reply], request: Any) -> WatchedReply[Reply]:
-        if method in self._writes.validators:
-            if route := self._write_routes.get(method):
-                return WatchedReply(await route(method, request, partial(self._writes.execute, method, request)))
-            return WatchedReply(await self._writes.execute(method, request))
+        endpoint = self.endpoints[method]
+        if endpoint.is_write:
+            if self._replica.is_applying:
+                await self._replica.finish_entry()
+            return await self._execute_locally(method, request)
         if getattr(request, "require_consistent", False):
             await self._confirm_leadership()
             return await self._read(method, request, "consistent")
-        if not self._replica.has_valid_lease():
+        if not self.may_read("leader"):
             await self._replica.read_barrier()
             return await self._read(method, request, "leader")
         reply = await self._read(method, request, "leader")
-        if self._replica.has_valid_lease() or method not in STORE_READS or request.min_query_index:
+        if self.may_read("leader") or endpoint.read is None or request.min_query_index:
             return reply
         # The lease expired during the read, because the process was suspended. There may be a new leader with newer data.
         await self._replica.read_barrier()
@@ -326,10 +311,11 @@ class Dispatcher:
 
     # --- Reads ---
 
-    async def _read(self, method: Method[Any, Reply], request: Any, consistency_level: str) -> WatchedReply[Reply]:
-        read = STORE_READS.get(method)
+    async def _read(self, method: Method[Any, Reply], request: Any, consistency_level: Consistency) -> WatchedReply[Reply]:
+        read = self.endpoints[method].read
         if read is None:
-            return WatchedReply(await self._call_handler(method, request))
+            await self._replica.finish_entry()
+            return await self._execute_locally(method, request)
         self._metrics.rpc_query.inc()
         confirm = self._confirm_leadership if consistency_level == "consistent" else None
         store = self._store
@@ -337,22 +323,22 @@ class Dispatcher:
             await self._replica.finish_entry()
         if read.long is not None and read.long.is_long(store, request):
             result, watch = await self._read_long(read.long, request, confirm)
-            return WatchedReply(self._reply(read, result, consistency_level), watch)
+            return WatchedReply(self._reply(read, method, result, consistency_level), watch)
         if request.min_query_index > 0:
             wait = request.max_query_time / 1e9
             result = await self._blocking_queries.run(partial(read.query, store, request), request.min_query_index, wait, confirm)
-            return WatchedReply(self._reply(read, result, consistency_level), store.watches.watch(result.topics))
+            return WatchedReply(self._reply(read, method, result, consistency_level), store.watches.watch(result.topics))
         return self._read_store(read, method, request, consistency_level)
 
     def _read_store(
-        self, read: StoreRead, method: Method[Any, Reply], request: Any, consistency_level: str, *, watched: bool = True
+        self, read: StoreRead, method: Method[Any, Reply], request: Any, consistency_level: Consistency, *, watched: bool = True
     ) -> WatchedReply[Reply]:
         """Read from the store as it is. No entry may be half applied."""
         result = read.query(self._store, request)
         if method in self._lookups:
             self._count_lookup(method, request.service_name, found=bool(result.value))
         watch = self._store.watches.watch(result.topics) if watched else None
-        return WatchedReply(self._reply(read, result, consistency_level), watch)
+        return WatchedReply(self._reply(read, method, result, consistency_level), watch)
 
     async def _read_long(
         self, read: LongRead, request: Any, confirm: Callable[[], Awaitable[None]] | None
@@ -380,27 +366,15 @@ class Dispatcher:
             value = read.convert(await join_in_steps(result.value))
         return QueryResult(result.index, value, result.topics), watch
 
-    async def _call_handler(self, method: Method[Any, Reply], request: Any) -> Reply:
-        handler = self._leader_handlers.get(method)
-        if handler is None:
-            raise RequestFailed(f"rpc: can't find method {method}")
-        started = time.monotonic()
-        await self._replica.finish_entry()
-        reply: Reply = await handler(request)
-        duration = self._durations.get(method)
-        if duration is not None:
-            duration.observe(time.monotonic() - started)
-        return reply
-
     def _count_lookup(self, method: str, service: str, *, found: bool) -> None:
         queries, not_found = self._lookups[method]
         queries.of(service).inc()
         if not found:
             not_found.of(service).inc()
 
-    def _reply(self, read: StoreRead, result: QueryResult[Any], consistency_level: str) -> Any:
+    def _reply(self, read: StoreRead, method: Method[Any, Any], result: QueryResult[Any], consistency_level: Consistency) -> Any:
         replica, is_confirmed = self._replica, consistency_level == "consistent"
-        return read.reply_type(
+        return method.reply_type(
             index=result.index or 1,
             last_contact=0 if is_confirmed else int(replica.last_contact() * 1e9),
             known_leader=is_confirmed or replica.known_leader,
@@ -409,6 +383,6 @@ class Dispatcher:
         )
 
 
-def _is_follower_read(method: str, request: Any) -> bool:
+def _is_follower_read(request: Any) -> bool:
     """Return whether a follower executes this consistent read itself."""
-    return method in STORE_READS and request.require_consistent and not request.min_query_index
+    return bool(request.require_consistent and not request.min_query_index)

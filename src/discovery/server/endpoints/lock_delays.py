@@ -6,10 +6,8 @@ not contain the times at which sessions ended. Source: Consul documentation of s
 """
 
 import time
-from typing import Any, Final
+from typing import Final
 
-from discovery.model import methods
-from discovery.model.requests import TxnError, TxnResponse
 from discovery.server.replication.replica import Replica
 from discovery.state.store import StateStore
 
@@ -40,20 +38,7 @@ class LockDelays:
         if len(self._until) > _MAX_EXPIRED:
             self._until = {key: until for key, until in self._until.items() if until > now}
 
-    def refuse(self, method: str, request: Any) -> bool | TxnResponse | None:
-        """Return the reply to a request that tries to acquire a delayed lock, or None for all other requests."""
-        if method == methods.KVS_APPLY:
-            return False if request.op == "lock" and self._is_delayed(request.dir_ent.key) else None
-        if method != methods.TXN_APPLY:
-            return None
-        errors = [
-            TxnError(op_index=number, what=f'failed to lock key "{op.kv.dir_ent.key}" due to lock delay')
-            for number, op in enumerate(request.ops)
-            if op.kv is not None and op.kv.verb == "lock" and self._is_delayed(op.kv.dir_ent.key)
-        ]
-        return TxnResponse(errors=errors) if errors else None
-
-    def _is_delayed(self, key: str) -> bool:
+    def is_delayed(self, key: str) -> bool:
         self.update()
         until = self._until.get(key)
         if until is None:

@@ -2,140 +2,148 @@
 
 import asyncio
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
+from functools import partial
 from typing import Final
 
+from discovery.acl.permissions import NODE
 from discovery.model import commands as c
 from discovery.model import methods
 from discovery.model import requests as r
 from discovery.model.errors import DiscoveryError, InvalidRequest, RequestFailed
 from discovery.model.identifiers import ServerId
 from discovery.model.records import AutopilotConfig, Coordinate, RaftServer
-from discovery.model.server_members import Member, find_servers
-from discovery.server.leader.autopilot import Autopilot
-from discovery.server.replication.replica import Replica
-from discovery.state.store import StateStore
+from discovery.model.server_members import find_servers
+from discovery.server.access import catalog_reads
+from discovery.server.access.call import OPEN, OPERATOR_READ, OPERATOR_WRITE, READ, WRITE, Call, Rule, keep, requires
+from discovery.server.access.catalog_writes import require_on_node
+from discovery.server.context import ServerContext, answer
+from discovery.tasks import keep_running
 
-from .blocking_queries import BlockingQueries
-from .datacenters import Datacenters
-from .dispatch import Dispatcher
+from .store_reads import LongRead
 
-COORDINATE_UPDATE_PERIOD: Final = 5.0
-"""Seconds between two commands that write the collected coordinates."""
 COORDINATE_BATCH_SIZE: Final = 640
 COORDINATE_DIMENSIONS: Final = 8
 
 
-class OperatorEndpoints:
-    """`members` returns the LAN pool. `hold_time` is the time in seconds that a request waits for the first configuration."""
+def install(server: ServerContext, describe_progress: Callable[[ServerId], str]) -> None:
+    """Add the methods. `describe_progress` returns how far a server is behind."""
+    server.add_endpoint(
+        methods.OPERATOR_RAFT_GET_CONFIGURATION,
+        partial(_get_raft_configuration, server, describe_progress),
+        rule=OPERATOR_READ,
+        allow_stale=True,
+    )
+    server.add_endpoint(
+        methods.OPERATOR_RAFT_REMOVE_PEER_BY_ADDRESS, partial(_remove_peer_by_address, server), rule=OPERATOR_WRITE
+    )
+    server.add_endpoint(methods.OPERATOR_RAFT_REMOVE_PEER_BY_ID, partial(_remove_peer_by_id, server), rule=OPERATOR_WRITE)
+    server.add_endpoint(methods.OPERATOR_TRANSFER_LEADER, partial(_transfer_leader, server), rule=OPERATOR_WRITE)
+    server.add_endpoint(
+        methods.OPERATOR_AUTOPILOT_GET_CONFIGURATION,
+        partial(_get_autopilot_configuration, server),
+        rule=OPERATOR_READ,
+        allow_stale=True,
+    )
+    server.add_write(
+        methods.OPERATOR_AUTOPILOT_SET_CONFIGURATION, lambda q: c.AutopilotChange(q.config, q.cas), rule=OPERATOR_WRITE
+    )
+    server.add_endpoint(methods.OPERATOR_AUTOPILOT_STATE, answer(server.autopilot.get_state), rule=OPERATOR_READ)
+    server.add_endpoint(methods.OPERATOR_SERVER_HEALTH, answer(server.autopilot.get_health), rule=OPERATOR_READ)
+    server.add_endpoint(methods.CATALOG_LIST_DATACENTERS, answer(server.datacenters.list_by_distance), rule=OPEN, any_server=True)
+    server.add_endpoint(
+        methods.COORDINATE_LIST_DATACENTERS, answer(server.datacenters.list_coordinates), rule=OPEN, any_server=True
+    )
+    server.add_read(
+        methods.COORDINATE_LIST_NODES,
+        "coordinates",
+        LongRead(lambda s, q: s.coordinates.list_all()),
+        rule=Rule(filter=keep("coordinates", catalog_reads.sees_node, NODE)),
+    )
+    server.add_read(
+        methods.COORDINATE_NODE,
+        "coordinates",
+        lambda s, q: s.coordinates.list_for_node(q.node),
+        rule=Rule(check=requires(NODE, READ, lambda request: request.node)),
+    )
+    updates = _CoordinateUpdates(server)
+    server.add_endpoint(
+        methods.COORDINATE_UPDATE,
+        updates.add,
+        rule=Rule(check=_check_coordinate_update),
+    )
+    server.tasks.spawn(keep_running(updates.write_regularly))
 
-    def __init__(
-        self,
-        *,
-        replica: Replica,
-        store: StateStore,
-        autopilot: Autopilot,
-        describe_progress: Callable[[ServerId], str],
-        blocking_queries: BlockingQueries,
-        datacenter: str,
-        members: Callable[[], Iterable[Member]],
-        hold_time: float,
-    ) -> None:
-        self._replica = replica
-        self._store = store
-        self._autopilot = autopilot
-        self._describe_progress = describe_progress
-        self._blocking_queries = blocking_queries
-        self._datacenter = datacenter
-        self._members = members
-        self._hold_time = hold_time
 
-    def add_to(self, dispatcher: Dispatcher) -> None:
-        add = dispatcher.add_endpoint
-        add(methods.OPERATOR_RAFT_GET_CONFIGURATION, self._get_raft_configuration, allow_stale=True)
-        add(methods.OPERATOR_RAFT_REMOVE_PEER_BY_ADDRESS, self._remove_peer_by_address)
-        add(methods.OPERATOR_RAFT_REMOVE_PEER_BY_ID, self._remove_peer_by_id)
-        add(methods.OPERATOR_TRANSFER_LEADER, self._transfer_leader)
-        add(methods.OPERATOR_AUTOPILOT_GET_CONFIGURATION, self._get_autopilot_configuration, allow_stale=True)
-        add(methods.OPERATOR_AUTOPILOT_STATE, self._get_autopilot_state)
-        add(methods.OPERATOR_SERVER_HEALTH, self._get_server_health)
+async def _get_raft_configuration(
+    server: ServerContext, describe_progress: Callable[[ServerId], str], _request: r.DCSpecificRequest
+) -> r.RaftConfigurationResponse:
+    names = {peer.id: peer.name for peer in find_servers(server.members(), server.options.datacenter)}
+    leader = server.replica.leader_id
+    return r.RaftConfigurationResponse(
+        servers=[
+            RaftServer(
+                id=peer.id,
+                node=names.get(peer.id, "(unknown)"),
+                address=peer.address,
+                leader=peer.id == leader,
+                protocol_version="3",
+                voter=peer.voter,
+                progress=describe_progress(peer.id),
+            )
+            for peer in server.replica.configuration.servers
+        ],
+    )
 
-    # --- Raft ---
 
-    async def _get_raft_configuration(self, _request: r.DCSpecificRequest) -> r.RaftConfigurationResponse:
-        names = {server.id: server.name for server in find_servers(self._members(), self._datacenter)}
-        leader = self._replica.leader_id
-        return r.RaftConfigurationResponse(
-            servers=[
-                RaftServer(
-                    id=server.id,
-                    node=names.get(server.id, "(unknown)"),
-                    address=server.address,
-                    leader=server.id == leader,
-                    protocol_version="3",
-                    voter=server.voter,
-                    progress=self._describe_progress(server.id),
-                )
-                for server in self._replica.configuration.servers
-            ],
+async def _remove_peer_by_address(server: ServerContext, request: r.RaftRemovePeerRequest) -> r.Empty:
+    for peer in server.replica.configuration.servers:
+        if peer.address == request.address:
+            await server.replica.remove_server(peer.id)
+            return r.Empty()
+    raise InvalidRequest(f'address "{request.address}" was not found in the Raft configuration')
+
+
+async def _remove_peer_by_id(server: ServerContext, request: r.RaftRemovePeerRequest) -> r.Empty:
+    await server.replica.remove_server(_require_peer(server, request.id))
+    return r.Empty()
+
+
+async def _transfer_leader(server: ServerContext, request: r.TransferLeaderRequest) -> r.TransferLeaderResponse:
+    """Transfer leadership. If the target does not take over in time, this server remains the leader and the request fails."""
+    await server.replica.transfer_leadership(_require_peer(server, request.id) if request.id else None)
+    return r.TransferLeaderResponse(success=True)
+
+
+def _require_peer(server: ServerContext, text: str) -> ServerId:
+    """Return the id of a server from a request. Refuse it if the Raft configuration does not contain the server."""
+    server_id = ServerId(text)
+    if server.replica.configuration.get(server_id) is None:
+        raise InvalidRequest(f'id "{server_id}" was not found in the Raft configuration')
+    return server_id
+
+
+async def _get_autopilot_configuration(server: ServerContext, _request: r.DCSpecificRequest) -> AutopilotConfig:
+    result = server.store.autopilot.get()
+    if result.value is None:
+        # A new cluster has no configuration until its first leader writes one.
+        result = await server.blocking_queries.run(
+            lambda: server.store.autopilot.get(), result.index or 1, server.options.rpc_hold_time
         )
-
-    async def _remove_peer_by_address(self, request: r.RaftRemovePeerRequest) -> r.Empty:
-        for server in self._replica.configuration.servers:
-            if server.address == request.address:
-                await self._replica.remove_server(server.id)
-                return r.Empty()
-        raise InvalidRequest(f'address "{request.address}" was not found in the Raft configuration')
-
-    async def _remove_peer_by_id(self, request: r.RaftRemovePeerRequest) -> r.Empty:
-        await self._replica.remove_server(self._require_peer(request.id))
-        return r.Empty()
-
-    async def _transfer_leader(self, request: r.TransferLeaderRequest) -> r.TransferLeaderResponse:
-        """Transfer leadership. If the target does not take over in time, this server remains the leader and the request fails."""
-        await self._replica.transfer_leadership(self._require_peer(request.id) if request.id else None)
-        return r.TransferLeaderResponse(success=True)
-
-    def _require_peer(self, text: str) -> ServerId:
-        """Return the id of a server from a request. Refuse it if the Raft configuration does not contain the server."""
-        server_id = ServerId(text)
-        if self._replica.configuration.get(server_id) is None:
-            raise InvalidRequest(f'id "{server_id}" was not found in the Raft configuration')
-        return server_id
-
-    # --- Autopilot ---
-
-    async def _get_autopilot_configuration(self, _request: r.DCSpecificRequest) -> AutopilotConfig:
-        result = self._store.autopilot.get()
-        if result.value is None:
-            # A new cluster has no configuration until its first leader writes one.
-            result = await self._blocking_queries.run(lambda: self._store.autopilot.get(), result.index or 1, self._hold_time)
-        if result.value is None:
-            raise RequestFailed("autopilot config not initialized yet")
-        return result.value
-
-    async def _get_autopilot_state(self, _request: r.DCSpecificRequest) -> r.AutopilotState:
-        return self._autopilot.get_state()
-
-    async def _get_server_health(self, _request: r.DCSpecificRequest) -> r.OperatorHealthReply:
-        return self._autopilot.get_health()
+    if result.value is None:
+        raise RequestFailed("autopilot config not initialized yet")
+    return result.value
 
 
-class CoordinateEndpoints:
-    """Datacenters and network coordinates. `update_period` is the time in seconds between writes of the coordinates."""
+class _CoordinateUpdates:
+    """Coordinates that the leader has received and not written yet."""
 
-    def __init__(self, *, replica: Replica, datacenters: Datacenters, update_period: float) -> None:
-        self._replica = replica
-        self._datacenters = datacenters
-        self._update_period = update_period
+    def __init__(self, server: ServerContext) -> None:
+        self._replica = server.replica
+        self._update_period = server.options.coordinate_update_period
         self._updates: dict[tuple[str, str], Coordinate] = {}
 
-    def add_to(self, dispatcher: Dispatcher) -> None:
-        dispatcher.add_endpoint(methods.CATALOG_LIST_DATACENTERS, self._list_datacenters, any_server=True)
-        dispatcher.add_endpoint(methods.COORDINATE_LIST_DATACENTERS, self._list_coordinates, any_server=True)
-        dispatcher.add_endpoint(methods.COORDINATE_UPDATE, self._update)
-
-    async def write_updates(self) -> None:
+    async def write_regularly(self) -> None:
         """Write the received coordinates periodically, many in one command. Runs until it is cancelled."""
         while True:
             await asyncio.sleep(self._update_period)
@@ -151,18 +159,16 @@ class CoordinateEndpoints:
                     # All agents send their coordinates again within seconds.
                     continue
 
-    async def _list_datacenters(self, _request: r.QueryOptions) -> list[str]:
-        return self._datacenters.list_by_distance()
-
-    async def _list_coordinates(self, _request: r.Empty) -> list[r.DatacenterMap]:
-        return self._datacenters.list_coordinates()
-
-    async def _update(self, request: r.CoordinateUpdateRequest) -> r.Empty:
+    async def add(self, request: r.CoordinateUpdateRequest) -> r.Empty:
         coordinate = request.coord
         if coordinate is None or len(coordinate.vec) != COORDINATE_DIMENSIONS or not _is_finite(coordinate):
             raise InvalidRequest("incompatible coordinate")
         self._updates[(request.node, request.segment)] = coordinate
         return r.Empty()
+
+
+def _check_coordinate_update(call: Call) -> None:
+    require_on_node(call, NODE, WRITE, call.request.node)
 
 
 def _is_finite(coordinate: Coordinate) -> bool:

@@ -1,87 +1,44 @@
-"""Endpoints for prepared queries, except the list (`store_reads`) and the writes (`writes`).
+"""Endpoints for prepared queries.
 
 A prepared query returns the healthy instances of a service in this datacenter or, if there are none, in the next datacenter of
 its failover list. Source: Consul documentation (prepared queries: `Failover`, `Near`, `Tags`), and replies of Consul 1.8.7.
 """
 
-from __future__ import annotations
-
 import logging
 import random
+import uuid
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec.structs import replace
 
+from discovery.model import commands as c
 from discovery.model import methods
 from discovery.model import requests as r
 from discovery.model.distance import sort_by_distance
-from discovery.model.errors import DiscoveryError, NotFound
+from discovery.model.duration import Duration, InvalidDuration
+from discovery.model.errors import DiscoveryError, InvalidRequest, NotFound, RequestFailed
 from discovery.model.identifiers import fold
 from discovery.model.panic_threshold import Selection, apply_panic_threshold
 from discovery.model.records import CheckServiceNode, PreparedQuery, QueryService
-from discovery.server.replication.replica import Replica
+from discovery.server.access import queries
+from discovery.server.access.call import Rule
+from discovery.server.access.guard import Guard
+from discovery.server.context import ServerContext
 from discovery.state.chunks import join_result
 from discovery.state.lookup import require_uuid
 from discovery.state.store import StateStore
+from discovery.state.templates import is_template, validate_template_syntax
 from discovery.telemetry import fields
 
-from .blocking_queries import BlockingQueries
 from .datacenters import ForwardToDatacenter
-from .dispatch import Dispatcher
-from .replies import build_reply
-
-if TYPE_CHECKING:
-    from discovery.server.access.guard import Guard
 
 _log = logging.getLogger(__name__)
-
 _NEAR_AGENT: Final = "_agent"
 _NEAR_ADDRESS: Final = "_ip"
 _MAX_SEARCHED: Final = 10
 """Number of nearest instances among which the origin itself is moved to the front."""
-
-
-class PreparedQueryEndpoints:
-    def __init__(
-        self, replica: Replica, store: StateStore, blocking_queries: BlockingQueries, executor: PreparedQueryExecutor
-    ) -> None:
-        self._replica = replica
-        self._store = store
-        self._blocking_queries = blocking_queries
-        self._executor = executor
-
-    def add_to(self, dispatcher: Dispatcher) -> None:
-        dispatcher.add_endpoint(methods.PREPARED_QUERY_GET, self._get, allow_stale=True)
-        dispatcher.add_endpoint(methods.PREPARED_QUERY_EXPLAIN, self._explain, allow_stale=True)
-        dispatcher.add_endpoint(methods.PREPARED_QUERY_EXECUTE, self._execute, allow_stale=True)
-        dispatcher.add_endpoint(methods.PREPARED_QUERY_EXECUTE_REMOTE, self._execute_remote, allow_stale=True)
-
-    async def _get(self, request: r.PreparedQuerySpecificRequest) -> r.IndexedPreparedQueries:
-        require_uuid(request.query_id, "prepared query")
-        result = await self._blocking_queries.run_request(request, lambda: self._store.queries.get(request.query_id))
-        if result.value is None:
-            raise NotFound("Query not found")
-        return build_reply(self._replica, r.IndexedPreparedQueries, request, result.index or 1, queries=[result.value])
-
-    async def _explain(self, request: r.PreparedQueryExecuteRequest) -> r.PreparedQueryExplainResponse:
-        return build_reply(self._replica, r.PreparedQueryExplainResponse, request, 0, query=self._resolve(request))
-
-    async def _execute(self, request: r.PreparedQueryExecuteRequest) -> r.PreparedQueryExecuteResponse:
-        response = await self._executor.execute(self._resolve(request), request)
-        return build_reply(self._replica, partial(replace, response), request, 0)
-
-    async def _execute_remote(self, request: r.PreparedQueryExecuteRemoteRequest) -> r.PreparedQueryExecuteResponse:
-        response = await self._executor.execute_remote(request)
-        return build_reply(self._replica, partial(replace, response), request, 0)
-
-    def _resolve(self, request: r.PreparedQueryExecuteRequest) -> PreparedQuery:
-        """Find a query by id or name, and fill in its template."""
-        query = self._store.queries.resolve(request.query_id_or_name).value
-        if query is None:
-            raise NotFound("Query not found")
-        return query
 
 
 class PreparedQueryExecutor:
@@ -251,3 +208,133 @@ def _matches(node: CheckServiceNode, wanted: QueryService) -> bool:
             return False
     meta = node.service.meta or {}
     return all(meta.get(key) == value for key, value in (wanted.service_meta or {}).items())
+
+
+# --- Endpoints ---
+
+
+def install(server: ServerContext, guard: Guard | None) -> None:
+    executor = PreparedQueryExecutor(
+        store=server.store,
+        datacenter=server.options.datacenter,
+        rng=server.rng,
+        forward_to_datacenter=server.datacenters.call,
+        reachable_datacenters=server.datacenters.list_reachable_by_distance,
+        guard=guard,
+    )
+    server.add_write(
+        methods.PREPARED_QUERY_APPLY,
+        partial(_validate_change, server),
+        rule=Rule(check=queries.check_apply),
+        duration=server.metrics.prepared_query_apply,
+    )
+    server.add_read(
+        methods.PREPARED_QUERY_LIST, "queries", lambda s, q: s.queries.list_all(), rule=Rule(filter=queries.filter_list)
+    )
+    server.add_endpoint(
+        methods.PREPARED_QUERY_GET, partial(_get, server), rule=Rule(filter=queries.filter_query), allow_stale=True
+    )
+    server.add_endpoint(
+        methods.PREPARED_QUERY_EXPLAIN, partial(_explain, server), rule=Rule(filter=queries.filter_explanation), allow_stale=True
+    )
+    # The executor filters the instances itself, before it decides about other datacenters.
+    server.add_endpoint(
+        methods.PREPARED_QUERY_EXECUTE,
+        partial(_execute, server, executor),
+        rule=Rule(),
+        allow_stale=True,
+        duration=server.metrics.prepared_query_execute,
+    )
+    server.add_endpoint(
+        methods.PREPARED_QUERY_EXECUTE_REMOTE, partial(_execute_remote, server, executor), rule=Rule(), allow_stale=True
+    )
+
+
+async def _get(server: ServerContext, request: r.PreparedQuerySpecificRequest) -> r.IndexedPreparedQueries:
+    require_uuid(request.query_id, "prepared query")
+    result = await server.blocking_queries.run_request(request, lambda: server.store.queries.get(request.query_id))
+    if result.value is None:
+        raise NotFound("Query not found")
+    return server.build_reply(r.IndexedPreparedQueries, request, result.index or 1, queries=[result.value])
+
+
+async def _explain(server: ServerContext, request: r.PreparedQueryExecuteRequest) -> r.PreparedQueryExplainResponse:
+    return server.build_reply(r.PreparedQueryExplainResponse, request, 0, query=_resolve(server, request))
+
+
+async def _execute(
+    server: ServerContext, executor: PreparedQueryExecutor, request: r.PreparedQueryExecuteRequest
+) -> r.PreparedQueryExecuteResponse:
+    response = await executor.execute(_resolve(server, request), request)
+    return server.build_reply(partial(replace, response), request, 0)
+
+
+async def _execute_remote(
+    server: ServerContext, executor: PreparedQueryExecutor, request: r.PreparedQueryExecuteRemoteRequest
+) -> r.PreparedQueryExecuteResponse:
+    response = await executor.execute_remote(request)
+    return server.build_reply(partial(replace, response), request, 0)
+
+
+def _resolve(server: ServerContext, request: r.PreparedQueryExecuteRequest) -> PreparedQuery:
+    """Find a query by id or name, and fill in its template."""
+    query = server.store.queries.resolve(request.query_id_or_name).value
+    if query is None:
+        raise NotFound("Query not found")
+    return query
+
+
+def _validate_change(server: ServerContext, request: r.PreparedQueryRequest) -> c.PreparedQueryChange:
+    query = request.query
+    if query is None:
+        raise InvalidRequest("Must provide a query")
+    if request.op == "create":
+        if query.id:
+            raise InvalidRequest("ID must be empty when creating a new prepared query")
+        query = replace(query, id=str(uuid.uuid4()))
+    else:
+        _require_existing_query(server, query.id)
+    if request.op in ("create", "update"):
+        _validate_query(query)
+    elif request.op != "delete":
+        raise InvalidRequest(f"Unknown prepared query operation: {request.op}")
+    return c.PreparedQueryChange(replace(request, token="", query=query))
+
+
+def _require_existing_query(server: ServerContext, query_id: str) -> None:
+    try:
+        require_uuid(query_id, "prepared query")
+    except RequestFailed as error:
+        raise InvalidRequest(f"Prepared Query lookup failed: {error.text}") from None
+    if server.store.queries.get(query_id).value is None:
+        raise InvalidRequest(f"Cannot modify non-existent prepared query: '{query_id}'")
+
+
+def _validate_query(query: PreparedQuery) -> None:
+    if not (query.name or query.session or query.template.type):
+        raise InvalidRequest("Invalid prepared query: Must be bound to a session")
+    if query.session:
+        try:
+            require_uuid(query.session, "session")
+        except RequestFailed:
+            raise InvalidRequest("invalid session: index error: UUID must be 36 characters") from None
+    if not query.service.service:
+        raise InvalidRequest("Invalid prepared query: Must provide a Service name to query")
+    nearest = query.service.failover.nearest_n
+    if nearest < 0:
+        raise InvalidRequest(f"Invalid prepared query: Bad NearestN '{nearest}', must be >= 0")
+    if query.service.failover.targets and (nearest or query.service.failover.datacenters):
+        raise InvalidRequest("Invalid prepared query: Targets cannot be populated with NearestN or Datacenters")
+    if query.dns.ttl:
+        _validate_query_ttl(query.dns.ttl)
+    if is_template(query):
+        validate_template_syntax(query)
+
+
+def _validate_query_ttl(text: str) -> None:
+    try:
+        ttl = Duration.parse(text)
+    except InvalidDuration as error:
+        raise InvalidRequest(f"Invalid prepared query: Bad DNS TTL '{text}': {error}") from None
+    if ttl < 0:
+        raise InvalidRequest(f"Invalid prepared query: DNS TTL '{int(ttl)}', must be >=0")

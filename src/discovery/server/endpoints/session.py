@@ -1,33 +1,133 @@
-"""`Session.Renew`: restarts the TTL of a session. The other methods are in `store_reads` and `writes`."""
+"""`Session.*`. The error texts are Consul's."""
 
+import uuid
+from functools import partial
+from typing import Final
+
+from msgspec.structs import replace
+
+from discovery.acl.permissions import SESSION
+from discovery.model import commands as c
 from discovery.model import methods
+from discovery.model import requests as r
+from discovery.model.duration import Duration, InvalidDuration
+from discovery.model.errors import InvalidRequest
+from discovery.model.records import Session
 from discovery.model.requests import IndexedSessions, SessionSpecificRequest
+from discovery.server.access.call import READ, WRITE, Call, Rule, keep, when_selecting
+from discovery.server.access.catalog_writes import require_on_node
+from discovery.server.context import ServerContext
 from discovery.server.leader.session_timers import SessionTimers
-from discovery.server.replication.replica import Replica
 from discovery.state.lookup import require_uuid
-from discovery.state.store import StateStore
 
-from .dispatch import Dispatcher
+from .store_reads import LongRead, as_list
+
+SESSION_TTL_MAX: Final = Duration.from_seconds(86400)
 
 
-class SessionEndpoint:
-    def __init__(self, replica: Replica, store: StateStore, timers: SessionTimers) -> None:
-        self._replica = replica
-        self._store = store
-        self._timers = timers
+def install(server: ServerContext, timers: SessionTimers) -> None:
+    ttl_min = Duration.from_seconds(server.options.session_ttl_min)
+    server.add_write(
+        methods.SESSION_APPLY,
+        partial(_validate_session, ttl_min),
+        rule=Rule(check=_check_session_change),
+        duration=server.metrics.session_apply,
+    )
+    server.add_read(
+        methods.SESSION_GET,
+        "sessions",
+        lambda s, q: as_list(s.sessions.get(q.session_id or q.session)),
+        rule=Rule(filter=keep("sessions", _sees_session, SESSION), may_hide=when_selecting(lambda request: True, SESSION)),
+    )
+    server.add_read(
+        methods.SESSION_LIST,
+        "sessions",
+        LongRead(lambda s, q: s.sessions.list_all()),
+        rule=Rule(filter=keep("sessions", _sees_session, SESSION)),
+    )
+    server.add_read(
+        methods.SESSION_NODE_SESSIONS,
+        "sessions",
+        lambda s, q: s.sessions.list_for_node(q.node),
+        rule=Rule(
+            filter=keep("sessions", _sees_session, SESSION),
+            may_hide=lambda call: not call.allows(SESSION, READ, call.request.node),
+        ),
+    )
+    server.add_endpoint(
+        methods.SESSION_RENEW,
+        partial(_renew, server, timers),
+        rule=Rule(check=_check_session_renewal),
+        duration=server.metrics.session_renew,
+    )
 
-    def add_to(self, dispatcher: Dispatcher) -> None:
-        dispatcher.add_endpoint(methods.SESSION_RENEW, self._renew)
 
-    async def _renew(self, request: SessionSpecificRequest) -> IndexedSessions:
-        """Return the renewed session, or no session if it does not exist."""
-        session_id = request.session_id or request.session
-        require_uuid(session_id, "session")
-        result = self._store.sessions.get(session_id)
-        if result.value is not None:
-            self._timers.renew(result.value)
-        return IndexedSessions(
-            index=result.index or 1,
-            known_leader=self._replica.known_leader,
-            sessions=[] if result.value is None else [result.value],
-        )
+async def _renew(server: ServerContext, timers: SessionTimers, request: SessionSpecificRequest) -> IndexedSessions:
+    """Return the renewed session, or no session if it does not exist."""
+    session_id = request.session_id or request.session
+    require_uuid(session_id, "session")
+    result = server.store.sessions.get(session_id)
+    if result.value is not None:
+        timers.renew(result.value)
+    return IndexedSessions(
+        index=result.index or 1,
+        known_leader=server.replica.known_leader,
+        sessions=[] if result.value is None else [result.value],
+    )
+
+
+def _validate_session(ttl_min: Duration, request: r.SessionRequest) -> c.SessionChange:
+    if request.op == "destroy":
+        if not request.session.id:
+            raise InvalidRequest("Must provide ID")
+        require_uuid(request.session.id, "session")
+        return c.SessionChange(replace(request, token=""))
+    if request.op != "create":
+        raise InvalidRequest(f"Invalid session operation '{request.op}'")
+    return c.SessionChange(replace(request, token="", session=_new_session(ttl_min, request)))
+
+
+def _new_session(ttl_min: Duration, request: r.SessionRequest) -> Session:
+    session = request.session
+    if not session.node:
+        raise InvalidRequest("Must provide Node")
+    behavior = session.behavior or "release"
+    if behavior not in ("release", "delete"):
+        raise InvalidRequest(f"Invalid Behavior setting '{behavior}'")
+    _validate_session_ttl(ttl_min, session.ttl)
+    return replace(session, id=str(uuid.uuid4()), behavior=behavior)
+
+
+def _validate_session_ttl(ttl_min: Duration, text: str) -> None:
+    if not text:
+        return
+    try:
+        ttl = Duration.parse(text)
+    except InvalidDuration as error:
+        raise InvalidRequest(f"Session TTL '{text}' invalid: {error}") from None
+    if ttl and not ttl_min <= ttl <= SESSION_TTL_MAX:
+        limits = f"[{ttl_min}={SESSION_TTL_MAX}]"
+        raise InvalidRequest(f"Invalid Session TTL '{int(ttl)}', must be between {limits}")
+
+
+def _check_session_change(call: Call) -> None:
+    request: r.SessionRequest = call.request
+    if request.op == "create":
+        require_on_node(call, SESSION, WRITE, request.session.node)
+    else:
+        _require_session(call, request.session.id)
+
+
+def _check_session_renewal(call: Call) -> None:
+    _require_session(call, call.request.session_id or call.request.session)
+
+
+def _require_session(call: Call, session_id: str) -> None:
+    """Require write access to the sessions of the node. A session that does not exist needs no permission."""
+    session = call.store.sessions.get(session_id).value
+    if session is not None:
+        call.require_stored(SESSION, WRITE, session.node)
+
+
+def _sees_session(call: Call, session: Session) -> bool:
+    return call.allows(SESSION, READ, session.node)

@@ -7,8 +7,6 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from discovery.features.mesh.leader.bootstrap_entries import EntryBootstrap
-from discovery.features.mesh.leader.connect_ca import CertificateAuthority
 from discovery.model import commands as c
 from discovery.model import requests as r
 from discovery.model.errors import DiscoveryError, NoLeader, OutcomeUnknown
@@ -46,46 +44,33 @@ class LeaderDuties:
         reconciler: Reconciler,
         autopilot: Autopilot,
         cluster_id: ClusterIdCreator,
-        connect_ca: CertificateAuthority | None,
-        entry_bootstrap: EntryBootstrap,
         metrics: Metrics,
         log: logging.Logger,
     ) -> None:
         self._replica = replica
         self._store = store
         self._reconciler = reconciler
-        self._autopilot = autopilot
-        self._cluster_id = cluster_id
-        self._connect_ca = connect_ca
-        self.entry_bootstrap = entry_bootstrap
         self._metrics = metrics
         self._log = log
         self.sessions = SessionTimers(store, self._destroy_session, log)
         metrics.session_ttl_active.read = lambda: float(self.sessions.active)
-        self._added: list[Callable[[], Awaitable[None]]] = []
+        self._duties: list[Callable[[], Awaitable[None]]] = [cluster_id.run, self._reconcile, autopilot.run, self._watch_sessions]
         self._tasks = BackgroundTasks()
         self._running: list[asyncio.Task[None]] = []
         self._index_history: deque[tuple[float, int]] = deque()
         """Monotonic times in seconds, each with the state index at that time."""
 
     def add(self, duty: Callable[[], Awaitable[None]]) -> None:
-        """Add a task that runs until it is cancelled. Call this before `start`."""
-        self._added.append(duty)
+        """Add a task that runs until it is cancelled. On the leader, it starts at once."""
+        self._duties.append(duty)
+        if self._running:
+            self._running.append(self._tasks.spawn(keep_running(self._repeat, duty)))
 
     def start(self) -> None:
         """Start all tasks. If they are running already, restart them."""
         self.stop()
         self.sessions.start()
-        duties = (
-            *((self._connect_ca.run,) if self._connect_ca is not None else ()),
-            self._cluster_id.run,
-            self.entry_bootstrap.run,
-            self._reconcile,
-            self._autopilot.run,
-            self._watch_sessions,
-            *self._added,
-        )
-        self._running = [self._tasks.spawn(keep_running(self._repeat, duty)) for duty in duties]
+        self._running = [self._tasks.spawn(keep_running(self._repeat, duty)) for duty in self._duties]
 
     def stop(self) -> None:
         for task in self._running:

@@ -81,7 +81,7 @@ class Reconciler:
         has_contact: Callable[[ServerId], bool],
         address_of: Callable[[ServerId], Address],
         new_servers: NewServers,
-        may_join: Callable[[Address], bool],
+        may_join: Callable[[str, Address], bool],
         metrics: Metrics,
         log: logging.Logger,
     ) -> None:
@@ -349,13 +349,7 @@ class Reconciler:
         if known is not None and self._has_contact(server.id) and self._address_of(server.id) != server.rpc_address:
             self._log_contradiction(known, f"its address is {server.rpc_address}")
             return False
-        if known is None and not self._may_join(server.rpc_address):
-            self._limited_log.warning(
-                'server not added, announce it with "etcdctl member add" if it belongs to this cluster',
-                server=server.name,
-                address=server.rpc_address,
-                setting="etcd.require_member_add",
-            )
+        if known is None and not self._may_join(server.name, server.rpc_address):
             return False
         previous_owners = [
             other for other in configuration.servers if other.address == server.rpc_address and other.id != server.id

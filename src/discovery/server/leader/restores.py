@@ -16,6 +16,7 @@ from discovery.model.feature import Schema
 from discovery.server.replication.replica import Replica
 from discovery.state.store import Result, StateStore, verify_snapshot
 from discovery.telemetry import fields
+from discovery.wire import archive
 
 from .duties import LeaderDuties
 
@@ -94,8 +95,6 @@ def _join_chunks(chunks: Iterator[bytes]) -> bytes:
 
 def _read_valid_state(schema: Schema, file: BinaryIO) -> tuple[Iterator[bytes], set[str]]:
     """Check the state of an archive, and return it in our format with its capabilities. Call this in a thread."""
-    from discovery.wire import archive
-
     if not archive.is_from_consul(file):
         used_capabilities = verify_snapshot(schema, archive.read_state(file))
         file.seek(0)

@@ -1,5 +1,35 @@
-"""Server side of the etcd API. A server imports it if the API is enabled, or if its state has etcd data.
+"""Server side of the etcd API. A server installs it if the API is enabled, if its state has etcd data, or if another one calls.
 
 `backend.py` finds the leader for the API, and `leader.py` executes what arrives there. `lease_timers.py` and `compaction.py`
 decide when leases and history end.
 """
+
+from discovery.acl.identity import PermissionDenied
+from discovery.features.etcd import schema
+from discovery.server.access.call import SERVERS_ONLY
+from discovery.server.context import ServerContext
+
+from .backend import ServerBackend
+from .protection import EtcdProtection
+
+
+def install(server: ServerContext) -> ServerBackend:
+    """Return the backend of the API."""
+    backend = ServerBackend(server)
+    protection = EtcdProtection(server, backend)
+
+    async def handle(request: schema.EtcdWriteRequest | schema.EtcdLeasesRequest | schema.EtcdMemberRequest) -> schema.EtcdReply:
+        # Also without access control lists, because the caller would bypass the client certificates of the etcd port.
+        if not server.is_called_by_server():
+            raise PermissionDenied("Permission denied: only servers may forward etcd requests, from their advertised address")
+        protection.require_server(request.token)
+        return await backend.execute(request)
+
+    server.add_endpoint(schema.ETCD_WRITE, handle, rule=SERVERS_ONLY, any_server=True)
+    server.add_endpoint(schema.ETCD_LEASES, handle, rule=SERVERS_ONLY, any_server=True)
+    server.add_endpoint(schema.ETCD_MEMBER, handle, rule=SERVERS_ONLY, any_server=True)
+    server.protections.append(protection)
+    server.on_applied.append(backend.notify)
+    server.add_leader_task(backend.leader.expire_leases)
+    backend.start(server.tasks)
+    return backend

@@ -2,7 +2,6 @@
 
 import asyncio
 import itertools
-import logging
 import secrets
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
@@ -10,6 +9,7 @@ from typing import Final, TypeVar
 
 from msgspec.structs import replace
 
+from discovery.config.etcd import read_retention
 from discovery.features.etcd.schema import (
     ETCD_LEASES,
     ETCD_MEMBER,
@@ -27,11 +27,8 @@ from discovery.features.etcd.state.backend import Member, RaftStatus, Tracker, d
 from discovery.features.etcd.state.errors import EtcdError
 from discovery.features.etcd.state.store import EtcdStore
 from discovery.model.errors import DiscoveryError, NoLeader, OutcomeUnknown
-from discovery.model.identifiers import Address, ServerId
-from discovery.server.endpoints.dispatch import LeaderLink
-from discovery.server.options import ServerOptions
-from discovery.server.replication.replica import Replica
-from discovery.state.store import StateStore
+from discovery.model.identifiers import Address
+from discovery.server.context import ServerContext
 from discovery.tasks import BackgroundTasks, keep_running
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
@@ -48,36 +45,28 @@ _MAX_FORWARDED_BYTES: Final = 16 << 20
 
 
 class ServerBackend:
-    """`confirm_consistency` is that of the dispatcher. The server calls `notify` after each pass of apply."""
+    """Backend of one server, which calls `notify` after each pass of apply."""
 
-    def __init__(
-        self,
-        options: ServerOptions,
-        *,
-        replica: Replica,
-        state: StateStore,
-        leader_link: LeaderLink,
-        confirm_consistency: Callable[[], Awaitable[bool]],
-        membership: Membership,
-        name_of: Callable[[ServerId], str],
-        log: logging.Logger,
-    ) -> None:
-        self._options = options
-        self._replica = replica
-        self._state = state
+    def __init__(self, server: ServerContext) -> None:
+        self._options = server.options
+        self._etcd_options = server.agent_options.etcd
+        self._replica = replica = server.replica
+        self._state = server.store
         self._empty_store = EtcdStore()
-        self._leader_link = leader_link
-        self._confirm_consistency = confirm_consistency
-        self._name_of = name_of
-        self._log = log
+        self._leader_link = server.leader_link
+        self._confirm_consistency = server.dispatcher.confirm_consistency
+        self._name_of = server.name_of
+        self._log = server.log
         self._subscribers: list[Callable[[], None]] = []
         # The random start keeps them apart from those of other servers, and of earlier runs.
         self._tracker_ids = itertools.count(1 + secrets.randbits(62))
         self._forwarded_bytes = 0
         self._forwarding_ended = asyncio.Event()
-        self.member_id = derive_id(options.node_id)
+        self.member_id = derive_id(server.options.node_id)
         self.has_caught_up = False
-        self.membership = membership
+        self.membership = Membership(
+            replica, server.autopilot, server.leader_link, has_acls=server.identities.enabled, log=server.log
+        )
         self.leader = EtcdLeader(replica, lambda: self.store)
 
     def start(self, tasks: BackgroundTasks) -> None:
@@ -263,9 +252,12 @@ class ServerBackend:
 
     async def _keep_published(self) -> None:
         """Keep the client URLs and the retention of this server in the store. Remove them if etcd is off here."""
-        settings, log = self._options.etcd, RateLimitedLog(self._log)
-        absent = o.PublishMember(self.member_id)
-        wanted = o.PublishMember(self.member_id, self._options.node_name, *settings) if settings else absent
+        etcd, log = self._etcd_options, RateLimitedLog(self._log)
+        wanted = absent = o.PublishMember(self.member_id)
+        if etcd.enabled:
+            retention = read_retention(etcd)
+            seconds, revisions = (float(retention), 0) if etcd.auto_compaction_mode == "periodic" else (0.0, int(retention))
+            wanted = o.PublishMember(self.member_id, self._options.node_name, etcd.advertise_client_urls, seconds, revisions)
         while True:
             try:
                 if not self.has_caught_up:

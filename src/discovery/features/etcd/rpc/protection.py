@@ -4,7 +4,6 @@ Every process on the machine of a server has its address. So servers also presen
 """
 
 import hmac
-from collections.abc import Callable
 from contextlib import suppress
 
 from discovery.acl.identity import PermissionDenied
@@ -13,21 +12,20 @@ from discovery.features.etcd.state.backend import Backend
 from discovery.features.etcd.state.errors import EtcdError
 from discovery.model.errors import NoLeader
 from discovery.model.identifiers import Address
-from discovery.server.options import ServerOptions
-from discovery.server.replication.replica import Replica
-from discovery.state.store import StateStore
+from discovery.server.context import ServerContext
+from discovery.telemetry.rate_limited_log import RateLimitedLog
 
 
 class EtcdProtection:
-    """Rules of one server. `get_backend` returns None until etcd's API is loaded."""
+    """Implementation of `server.context.Protection`."""
 
-    def __init__(
-        self, options: ServerOptions, replica: Replica, store: StateStore, get_backend: Callable[[], Backend | None]
-    ) -> None:
-        self._get_backend = get_backend
-        self._options = options
-        self._replica = replica
-        self._store = store
+    def __init__(self, server: ServerContext, backend: Backend) -> None:
+        self._backend = backend
+        self._options = server.options
+        self._etcd = server.agent_options.etcd
+        self._replica = server.replica
+        self._store = server.store
+        self._log = RateLimitedLog(server.log)
 
     def require_server(self, token: str) -> None:
         """Refuse a forwarded call whose token is not the cluster id. Raises `NoLeader`, so that a new server tries again."""
@@ -36,7 +34,7 @@ class EtcdProtection:
 
     def check_snapshot(self, token: str) -> None:
         """Refuse a snapshot request of another agent, unless ACLs decide about it. Raises `PermissionDenied`."""
-        if self._options.access.enabled or self._is_cluster_id(token):
+        if not self._guards_snapshots() or self._is_cluster_id(token):
             return
         if self._is_protected():
             raise PermissionDenied(
@@ -44,37 +42,45 @@ class EtcdProtection:
                 "Enable ACLs, configure scheduled backups (backup.directory), or save and restore through a Unix socket "
                 'of a server of this datacenter (addresses.http = "unix:///PATH")'
             )
-        backend = self._get_backend()
-        if self._options.etcd is not None and self._replica.configuration.cluster_id and not (backend and backend.has_caught_up):
+        if self._etcd.enabled and self._replica.configuration.cluster_id and not self._backend.has_caught_up:
             raise NoLeader("the server does not know yet whether etcd's authentication is on; its Unix socket serves snapshots")
 
     async def admit_snapshot(self, token: str, datacenter: str, *, via_socket_file: bool) -> str:
         """Return the token for a snapshot request from the HTTP API of this server. Raises the errors of `check_snapshot`."""
-        if self._options.access.enabled or datacenter not in ("", self._options.datacenter):
+        if not self._guards_snapshots() or datacenter not in ("", self._options.datacenter):
             return token
         if via_socket_file:
             return self._replica.configuration.cluster_id
-        backend = self._get_backend()
-        if backend and not backend.has_caught_up and self._replica.known_leader:
+        if not self._backend.has_caught_up and self._replica.known_leader:
             # After a failure, the check below refuses the request.
             with suppress(EtcdError):
-                await backend.barrier()
+                await self._backend.barrier()
         # Without the cluster id, the leader checks again, with its newer state.
         self.check_snapshot("")
         return ""
 
-    def is_expected(self, address: Address) -> bool:
+    def may_join(self, name: str, address: Address) -> bool:
         """Return whether the leader may add the server at `address`, which then gets all data."""
-        if not self._is_protected():
+        if not (self._etcd.require_member_add and self._is_protected()):
             return True
-        announcements = (
-            self._store.feature(EtcdState).store.announcements.values() if self._store.feature(EtcdState).store else ()
+        etcd = self._store.feature(EtcdState).store
+        announcements = etcd.announcements.values() if etcd else ()
+        if any(address in each.addresses for each in announcements):
+            return True
+        self._log.warning(
+            'server not added, announce it with "etcdctl member add" if it belongs to this cluster',
+            server=name,
+            address=address,
+            setting="etcd.require_member_add",
         )
-        return any(address in each.addresses for each in announcements)
+        return False
+
+    def _guards_snapshots(self) -> bool:
+        return not self._options.access.enabled and (self._etcd.enabled or self._store.feature(EtcdState).store is not None)
 
     def _is_protected(self) -> bool:
         etcd = self._store.feature(EtcdState).store
-        return self._options.etcd_requires_certificates or (etcd is not None and etcd.auth.is_enabled)
+        return bool(self._etcd.trusted_ca_file) or (etcd is not None and etcd.auth.is_enabled)
 
     def _is_cluster_id(self, token: str) -> bool:
         return bool(token) and hmac.compare_digest(

@@ -1,4 +1,4 @@
-"""What the etcd API needs of a server. `server.etcd` implements it."""
+"""What the etcd API needs of a server. `rpc/backend.py` implements it."""
 
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager

@@ -1,34 +1,24 @@
 """Creation of the configuration entries in `config_entries.bootstrap`."""
 
 import asyncio
-import logging
 from collections.abc import Sequence
 
 from discovery.features.mesh.schema import ConfigEntryChange
 from discovery.model.errors import DiscoveryError
 from discovery.model.requests import ConfigEntryRequest
-from discovery.server.replication.replica import Replica
-from discovery.state.store import StateStore
+from discovery.server.context import ServerContext
 from discovery.telemetry import fields
 
 
 class EntryBootstrap:
     """Creates the entries that do not exist, after an election and after a reload. `requests` have been validated."""
 
-    def __init__(
-        self,
-        requests: Sequence[ConfigEntryRequest],
-        *,
-        is_primary: bool,
-        replica: Replica,
-        store: StateStore,
-        log: logging.Logger,
-    ) -> None:
+    def __init__(self, server: ServerContext, requests: Sequence[ConfigEntryRequest], *, is_primary: bool) -> None:
         self._requests = requests
         self._is_primary = is_primary
-        self._replica = replica
-        self._store = store
-        self._log = log
+        self._replica = server.replica
+        self._store = server.store
+        self._log = server.log
         self._reloaded = asyncio.Event()
 
     def reconfigure(self, requests: Sequence[ConfigEntryRequest]) -> None:

@@ -5,14 +5,12 @@ the first use, because it takes long. A secondary datacenter has no root of its 
 """
 
 import asyncio
-import logging
 import time
 import uuid
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-import msgspec
 from msgspec.structs import replace
 
 from discovery.features.mesh.ca.identity import cluster_id_of, trust_domain
@@ -46,9 +44,8 @@ from discovery.features.mesh.state import State as MeshState
 from discovery.model import commands as c
 from discovery.model.errors import DiscoveryError, InvalidRequest, NoLeader, OutcomeUnknown, RequestFailed
 from discovery.model.redaction import HIDDEN, remove_private_keys
-from discovery.model.server_members import LEFT, Member, find_servers
-from discovery.server.replication.replica import Replica
-from discovery.state.store import StateStore
+from discovery.model.server_members import LEFT, find_servers
+from discovery.server.context import ServerContext
 from discovery.telemetry import fields
 
 from .primary import PrimaryDatacenter
@@ -70,33 +67,19 @@ _NO_OWN_ROOT: Final = (
 )
 
 
-class AuthorityOptions(msgspec.Struct, frozen=True):
-    """Initial settings, with the names of the HTTP API."""
-
-    config: Mapping[str, Any] = {}
-
-
 class CertificateAuthority:
-    """The authority, as the leader uses it. `members` returns the LAN pool. `primary` is None in the primary datacenter."""
+    """The authority, as the leader uses it. `config` has the initial settings, with the names of the HTTP API.
 
-    def __init__(
-        self,
-        options: AuthorityOptions,
-        *,
-        replica: Replica,
-        store: StateStore,
-        datacenter: str,
-        primary: PrimaryDatacenter | None,
-        members: Callable[[], Iterable[Member]],
-        log: logging.Logger,
-    ) -> None:
-        self._options = options
-        self._replica = replica
-        self._store = store
-        self._datacenter = datacenter
+    `primary` is None in the primary datacenter."""
+
+    def __init__(self, server: ServerContext, config: Mapping[str, Any], primary: PrimaryDatacenter | None) -> None:
+        self._config = config
+        self._replica = server.replica
+        self._store = server.store
+        self._datacenter = server.options.datacenter
         self.primary = primary
-        self._members = members
-        self._log = log
+        self._members = server.members
+        self._log = server.log
         self._requested = asyncio.Event()
         """Set when a request needs a root, which is then created at once."""
         self._change_lock = asyncio.Lock()
@@ -169,7 +152,7 @@ class CertificateAuthority:
         return sorted(server.name for server in others if not server.connect_ca)
 
     async def _store_initial_settings(self) -> None:
-        config = {**SHOWN_DEFAULTS, **self._options.config}
+        config = {**SHOWN_DEFAULTS, **self._config}
         cluster_id = str(config.pop(_CLUSTER_ID, "") or uuid.uuid4())
         has_key = bool(parse_settings(config).private_key)
         authority = CaAuthority(
@@ -181,7 +164,7 @@ class CertificateAuthority:
         async with self._change_lock:
             await self._replica.finish_entry()
             authority = self._read_settings()
-            settings = parse_settings({**authority.config, PRIVATE_KEY: self._options.config.get(PRIVATE_KEY, "")})
+            settings = parse_settings({**authority.config, PRIVATE_KEY: self._config.get(PRIVATE_KEY, "")})
             private_key, root = await self._create_root(settings, authority.cluster_id)
             authority = replace(authority, private_key=private_key, has_configured_key=bool(settings.private_key))
             await self._propose(CaChange(authority, [root], authority.version))
@@ -192,10 +175,10 @@ class CertificateAuthority:
     def _compare_with_file(self) -> None:
         """Warn if the settings in the file differ from those in use, because a change of the file has no effect."""
         authority = self._read_settings()
-        if self.primary is not None and self._options.config.get(PRIVATE_KEY):
+        if self.primary is not None and self._config.get(PRIVATE_KEY):
             self._log.warning("private_key and root_cert of connect.ca_config have no effect in a secondary datacenter")
         ignored = {_CLUSTER_ID, PRIVATE_KEY}
-        differing = [name for name, value in self._options.config.items() if authority.config.get(name) != value]
+        differing = [name for name, value in self._config.items() if authority.config.get(name) != value]
         if differing := sorted(set(differing) - ignored):
             self._log.warning(
                 'connect.ca_config was only used to create the certificate authority: use "PUT /v1/connect/ca/configuration" to '

@@ -1,1 +1,56 @@
-"""RPC endpoints of the mesh, with their access rules."""
+"""RPC endpoints of the mesh with their access rules, and the start of its leader tasks."""
+
+import time
+
+from discovery.features.mesh.ca.roots import find_signer, is_intermediate, renewal_time, to_public
+from discovery.features.mesh.ca.settings import to_api_names
+from discovery.features.mesh.configured_entries import read_bootstrap_entries
+from discovery.features.mesh.leader.bootstrap_entries import EntryBootstrap
+from discovery.features.mesh.leader.connect_ca import CertificateAuthority
+from discovery.features.mesh.leader.primary import PrimaryDatacenter
+from discovery.features.mesh.schema import CaRoot
+from discovery.features.mesh.state import State as MeshState
+from discovery.server.context import ServerContext
+from discovery.state.store import StateStore
+from discovery.telemetry import Metrics
+
+from . import entries
+from .connect_ca import ConnectCaEndpoints
+
+
+def install(server: ServerContext) -> CertificateAuthority | None:
+    """Return the certificate authority, or None if Connect is disabled."""
+    access, datacenter, connect = server.options.access, server.options.datacenter, server.agent_options.connect
+    is_primary = access.primary_datacenter in ("", datacenter)
+    primary = None if is_primary else PrimaryDatacenter(access, server.datacenters.call, server.log)
+    authority = CertificateAuthority(server, to_api_names(connect.ca_config), primary) if connect.enabled else None
+    if authority is not None:
+        server.add_leader_task(authority.run)
+        _report_expiry(server.metrics, server.store)
+    ConnectCaEndpoints(server, authority)
+    entries.install(server, primary)
+    bootstrap = EntryBootstrap(server, read_bootstrap_entries(server.agent_options), is_primary=is_primary)
+    server.add_leader_task(bootstrap.run)
+    server.on_reload.append(lambda options: bootstrap.reconfigure(read_bootstrap_entries(options)))
+    return authority
+
+
+def _report_expiry(metrics: Metrics, store: StateStore) -> None:
+    """Connect the gauges. They read the store, so they also work if renewal has stopped."""
+    metrics.mesh_root_expiry.read = lambda: _seconds_left(
+        find_signer(to_public(store.feature(MeshState).connect_ca.roots().value))
+    )
+    metrics.mesh_signer_expiry.read = lambda: _seconds_left(find_signer(store.feature(MeshState).connect_ca.roots().value))
+    metrics.mesh_intermediate_overdue.read = lambda: _seconds_overdue(
+        find_signer(store.feature(MeshState).connect_ca.roots().value)
+    )
+
+
+def _seconds_left(certificate: CaRoot | None) -> float:
+    return 0.0 if certificate is None else certificate.not_after / 1e9 - time.time()
+
+
+def _seconds_overdue(signer: CaRoot | None) -> float:
+    if signer is None or not is_intermediate(signer):
+        return 0.0
+    return max(0.0, time.time() - renewal_time(signer) / 1e9)

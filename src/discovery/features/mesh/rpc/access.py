@@ -18,16 +18,11 @@ from discovery.features.mesh.state import State as MeshState
 from discovery.model import requests as r
 from discovery.model.config_entries import SERVICE_INTENTIONS
 from discovery.model.identifiers import fold
-from discovery.server.access.call import Call, select
+from discovery.server.access.call import READ, WRITE, Call, select
 from discovery.server.access.catalog_writes import create_rules
+from discovery.server.access.entries import GATEWAY_KINDS, OPERATOR_KINDS, PUBLIC_KINDS, SERVICE_KINDS, find_read_permission
 from discovery.state.discovery_chain import CHAIN_KINDS
 
-READ: Final = Access.READ
-WRITE: Final = Access.WRITE
-_SERVICE_KINDS: Final = frozenset({"service-defaults", "service-router", "service-splitter", "service-resolver"})
-_GATEWAY_KINDS: Final = frozenset({"ingress-gateway", "terminating-gateway", "api-gateway"})
-_OPERATOR_KINDS: Final = frozenset({"control-plane-request-limit", "rate-limit"})
-_PUBLIC_KINDS: Final = frozenset({"proxy-defaults", "mesh"})
 _NAMED_SERVICE: Final = re.compile(r'(discovery chain|service|intentions of) "([^"]*)"')
 _CYCLE: Final = re.compile(r"^(detected circular [a-z ]+: )\[.*", re.DOTALL)
 
@@ -40,8 +35,8 @@ def check_entry_change(call: Call) -> None:
     request: r.ConfigEntryRequest = call.request
     if request.kind == SERVICE_INTENTIONS:
         _require_destination_write(call, request.name)
-    elif request.kind not in _SERVICE_KINDS:
-        call.require(OPERATOR if request.kind in _OPERATOR_KINDS else MESH, WRITE)
+    elif request.kind not in SERVICE_KINDS:
+        call.require(OPERATOR if request.kind in OPERATOR_KINDS else MESH, WRITE)
     else:
         create_rules(call).require_service_name(request.name)
         if any(find_raw_settings(request.entry)):
@@ -58,7 +53,7 @@ def check_entry_change(call: Call) -> None:
 def redact_entry_error(call: Call, text: str) -> str:
     """Remove hidden services from an error. A change is also refused if it makes the entries of other services invalid."""
     request: r.ConfigEntryRequest = call.request
-    if request.kind in _GATEWAY_KINDS or call.sees_all((SERVICE,)):
+    if request.kind in GATEWAY_KINDS or call.sees_all((SERVICE,)):
         return text
 
     def hide(found: re.Match[str]) -> str:
@@ -79,39 +74,17 @@ def _find_services(value: Any) -> Iterator[str]:
             yield from _find_services(item)
 
 
-def check_entry_read(call: Call) -> None:
-    request: r.ConfigEntryQuery = call.request
-    if request.kind not in _PUBLIC_KINDS:
-        call.require(*_find_read_permission(request.kind, request.name))
-
-
-async def filter_entry(call: Call, reply: r.IndexedConfigEntries) -> r.IndexedConfigEntries:
-    """Require read access to the stored name too, which may differ in letter case from the requested one."""
-    for entry in reply.entries:
-        if entry["Name"] != call.request.name and entry["Kind"] not in _PUBLIC_KINDS:
-            call.require_stored(*_find_read_permission(entry["Kind"], entry["Name"]))
-    return reply
-
-
 async def filter_chain(call: Call, reply: DiscoveryChainResponse) -> DiscoveryChainResponse:
     """Require read access to the stored names of the service's entries, which may have been written while the query blocked."""
-    for kind in sorted(_SERVICE_KINDS):
+    for kind in sorted(SERVICE_KINDS):
         stored = call.store.config_entries.get(kind, call.request.name).value
         if stored is not None and stored["Name"] != call.request.name:
             call.require_stored(SERVICE, READ, stored["Name"])
     return reply
 
 
-def _find_read_permission(kind: str, name: str) -> tuple[str, Access, str]:
-    if kind in _SERVICE_KINDS or kind in _GATEWAY_KINDS:
-        return SERVICE, READ, name
-    if kind == SERVICE_INTENTIONS:
-        return INTENTION, READ, name
-    return OPERATOR if kind in _OPERATOR_KINDS else MESH, READ, ""
-
-
 def _sees_listed_entry(call: Call, entry: dict[str, Any]) -> bool:
-    return entry["Kind"] in _PUBLIC_KINDS or call.allows(*_find_read_permission(entry["Kind"], entry["Name"]))
+    return entry["Kind"] in PUBLIC_KINDS or call.allows(*find_read_permission(entry["Kind"], entry["Name"]))
 
 
 async def filter_entries(call: Call, reply: r.IndexedConfigEntries) -> r.IndexedConfigEntries:

@@ -1,7 +1,8 @@
 """Endpoints of the certificate authority of Connect. Without it, they return the error of a Consul server."""
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
@@ -13,6 +14,7 @@ from discovery.features.mesh.ca.settings import hide_private_key
 from discovery.features.mesh.leader.connect_ca import CertificateAuthority
 from discovery.features.mesh.leader.primary import NotPrimary
 from discovery.features.mesh.schema import (
+    AUTO_ENCRYPT_SIGN,
     CONNECT_CA_CONFIGURATION_GET,
     CONNECT_CA_CONFIGURATION_SET,
     CONNECT_CA_ROOTS,
@@ -28,12 +30,12 @@ from discovery.features.mesh.schema import (
 )
 from discovery.features.mesh.state import State as MeshState
 from discovery.model.errors import InvalidRequest, RequestFailed
+from discovery.model.methods import Method
 from discovery.model.query import QueryResult
 from discovery.model.requests import DCSpecificRequest, Empty
-from discovery.server.access.resolver import ServerIdentityResolver
-from discovery.server.endpoints.blocking_queries import BlockingQueries
-from discovery.server.endpoints.dispatch import Dispatcher
-from discovery.state.store import StateStore
+from discovery.server.access.call import OPEN, OPERATOR_WRITE, SELF_CHECKED, Rule
+from discovery.server.context import ServerContext
+from discovery.tasks import load_module
 from discovery.transport.tls import Tls
 
 if TYPE_CHECKING:
@@ -48,31 +50,30 @@ async def _refuse(_request: Any) -> Any:
 
 
 class ConnectCaEndpoints:
-    """Endpoints of one server. `authority` is None if Connect is disabled."""
+    """Adds the endpoints to a server. `authority` is None if Connect is disabled."""
 
-    def __init__(
-        self,
-        authority: CertificateAuthority | None,
-        *,
-        store: StateStore,
-        blocking_queries: BlockingQueries,
-        resolver: ServerIdentityResolver,
-        datacenter: str,
-    ) -> None:
+    def __init__(self, server: ServerContext, authority: CertificateAuthority | None) -> None:
         self._authority = authority
-        self._store = store
-        self._blocking_queries = blocking_queries
-        self._resolver = resolver
-        self._datacenter = datacenter
+        self._store = server.store
+        self._blocking_queries = server.blocking_queries
+        self._resolver = server.identities
+        self._datacenter = server.options.datacenter
+        self._call = server.dispatcher.call
 
-    def add_to(self, dispatcher: Dispatcher) -> None:
-        self._call = dispatcher.call
-        is_enabled = self._authority is not None
-        dispatcher.add_endpoint(CONNECT_CA_ROOTS, self.read_roots if is_enabled else _refuse, allow_stale=True)
-        dispatcher.add_endpoint(CONNECT_CA_SIGN, self._sign if is_enabled else _refuse)
-        dispatcher.add_endpoint(CONNECT_CA_SIGN_INTERMEDIATE, self._sign_intermediate if is_enabled else _refuse)
-        dispatcher.add_endpoint(CONNECT_CA_CONFIGURATION_GET, self._read_configuration if is_enabled else _refuse)
-        dispatcher.add_endpoint(CONNECT_CA_CONFIGURATION_SET, self._configure if is_enabled else _refuse)
+        def add(
+            method: Method[Any, Any], handler: Callable[[Any], Awaitable[Any]], rule: Rule, allow_stale: bool = False
+        ) -> None:
+            server.add_endpoint(method, _refuse if authority is None else handler, rule=rule, allow_stale=allow_stale)
+
+        add(CONNECT_CA_ROOTS, self.read_roots, OPEN, allow_stale=True)
+        # The handler finds the name of the service or the agent in the certificate.
+        add(CONNECT_CA_SIGN, self._sign, SELF_CHECKED)
+        add(CONNECT_CA_SIGN_INTERMEDIATE, self._sign_intermediate, OPERATOR_WRITE)
+        # Consul requires this also for reads, because the settings may contain a private key.
+        add(CONNECT_CA_CONFIGURATION_GET, self._read_configuration, OPERATOR_WRITE)
+        add(CONNECT_CA_CONFIGURATION_SET, self._configure, OPERATOR_WRITE)
+        if server.tls is not None:
+            server.uncertified_endpoints[AUTO_ENCRYPT_SIGN] = partial(self.issue_to_agent, tls=server.tls)
 
     async def read_roots(self, request: DCSpecificRequest) -> CaRoots:
         """Return the roots. As in Consul, the reply does not tell the contact to the leader."""
@@ -124,7 +125,7 @@ class ConnectCaEndpoints:
 
     async def _sign(self, request: CaSignRequest) -> IssuedCertificate:
         authority = await self._read_authority()
-        parsed = await asyncio.to_thread(_parse_signing_request, request.csr)
+        parsed = await _parse_signing_request(request.csr)
         subject, domain = parsed.identity, trust_domain(authority.cluster_id)
         if isinstance(subject, AgentIdentity):
             _check_agent_names(parsed.dns_names)
@@ -164,7 +165,7 @@ class ConnectCaEndpoints:
         """Issue the certificate of a client agent that has none yet."""
         if self._authority is None:
             raise RequestFailed("AutoEncrypt.AllowTLS must be enabled in order to use this endpoint")
-        parsed = await asyncio.to_thread(_parse_signing_request, request.csr)
+        parsed = await _parse_signing_request(request.csr)
         if not isinstance(parsed.identity, AgentIdentity):
             raise InvalidRequest("SPIFFE ID in CSR must be an agent ID")
         issued = await self._call(CONNECT_CA_SIGN, replace(request, datacenter=self._datacenter))
@@ -194,7 +195,6 @@ def _check_agent_names(names: Iterable[str]) -> None:
             raise InvalidRequest(f"auto_encrypt.dns_san: {name!r:.100} is reserved for servers, choose a different name")
 
 
-def _parse_signing_request(text: str) -> "SigningRequest":
-    from discovery.features.mesh.ca import certificates
-
-    return certificates.parse_signing_request(text)
+async def _parse_signing_request(text: str) -> "SigningRequest":
+    certificates = await load_module("discovery.features.mesh.ca.certificates")
+    return await asyncio.to_thread(certificates.parse_signing_request, text)

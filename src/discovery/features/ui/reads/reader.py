@@ -10,15 +10,10 @@ from msgspec.structs import replace
 
 from discovery.acl.authorizer import Authorizer
 from discovery.acl.permissions import KEY, NODE, SERVICE, Access
-from discovery.acl.resolver import Identities
-from discovery.acl.settings import AccessOptions
 from discovery.features.ui import schema as ui
 from discovery.model.requests import QueryMeta, QueryOptions
-from discovery.server.endpoints.blocking_queries import BlockingQueries
-from discovery.server.endpoints.long_reads import LongReadLimit
-from discovery.server.endpoints.replies import build_reply
-from discovery.server.replication.replica import Replica
-from discovery.state.store import StateStore
+from discovery.server.context import ServerContext
+from discovery.server.endpoints.store_reads import LongReadLimit
 from discovery.state.tables import Steps
 from discovery.tasks import MAX_WORK_SECONDS, get_scheduler
 
@@ -34,18 +29,13 @@ _MAX_SHARED_REPLIES: Final = 64
 
 
 class UiReader:
-    def __init__(
-        self,
-        replica: Replica,
-        store: StateStore,
-        blocking_queries: BlockingQueries,
-        identities: Identities,
-        access: AccessOptions,
-    ) -> None:
-        self._replica = replica
-        self._store = store
-        self._blocking_queries = blocking_queries
-        self._identities = identities
+    def __init__(self, server: ServerContext) -> None:
+        access = server.options.access
+        self._replica = server.replica
+        self._store = server.store
+        self._blocking_queries = server.blocking_queries
+        self._identities = server.identities
+        self._build_reply = server.build_reply
         self._is_report_mode = access.report_only
         self._key_access = Access.LIST if access.requires_key_list else Access.READ
         """Access that a token needs to learn the name of a key from a list without a prefix."""
@@ -94,7 +84,7 @@ class UiReader:
                 reply = await self._run(request, lambda: list_changes(self._store, request, may_read))
             self._shared_changes[key] = reply
             _drop_oldest(self._shared_changes, _MAX_SHARED_REPLIES)
-        return build_reply(self._replica, ui.RecentChanges, request, reply.index, changes=list(reply.changes))
+        return self._build_reply(ui.RecentChanges, request, reply.index, changes=list(reply.changes))
 
     async def search_keys(self, request: ui.KeySearchRequest) -> ui.KeyMatches:
         async with self._searches.acquire():
@@ -135,7 +125,7 @@ class UiReader:
                     next(steps)
             except StopIteration as end:
                 reply: ReplyT = end.value
-                return build_reply(self._replica, partial(replace, reply), request, reply.index or 1)
+                return self._build_reply(partial(replace, reply), request, reply.index or 1)
             await scheduler.wait()
 
 

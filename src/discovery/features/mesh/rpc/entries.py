@@ -1,0 +1,231 @@
+"""Endpoints for configuration entries, discovery chains and intentions. The error texts are Consul's."""
+
+import asyncio
+import logging
+import uuid
+from collections.abc import Awaitable, Callable
+from datetime import UTC, datetime
+from functools import partial
+from typing import Any
+
+from msgspec.structs import replace
+
+from discovery.acl.permissions import INTENTION, SERVICE
+from discovery.features.mesh import schema
+from discovery.features.mesh.ca.identity import trust_domain
+from discovery.features.mesh.leader.entry_replication import EntryReplicator
+from discovery.features.mesh.leader.primary import NotPrimary, PrimaryDatacenter
+from discovery.features.mesh.state import State as MeshState
+from discovery.model import requests as r
+from discovery.model.config_entries import SERVICE_INTENTIONS
+from discovery.model.discovery_chain import Chain, ChainOverrides
+from discovery.model.duration import Duration
+from discovery.model.errors import DiscoveryError, InvalidRequest, RequestFailed
+from discovery.model.identifiers import fold
+from discovery.model.methods import Method
+from discovery.model.query import QueryResult
+from discovery.model.requests import DCSpecificRequest
+from discovery.model.service_rules import format_errors
+from discovery.server.access.call import OPERATOR_WRITE, READ, Rule, keep, requires
+from discovery.server.context import ServerContext
+from discovery.state.discovery_chain import NO_TRUST_DOMAIN, ChainFormat
+from discovery.state.lookup import require_uuid
+from discovery.state.store import StateStore
+from discovery.tasks import load_module
+from discovery.telemetry import fields
+
+from . import access
+
+_log = logging.getLogger("discovery.server")
+
+_Normalize = Callable[[str, str, Any], tuple[str, dict[str, Any]]]
+"""Type of `entries.rules.normalize_config_entry`, which is loaded with the first write."""
+
+
+def install(server: ServerContext, primary: PrimaryDatacenter | None) -> None:
+    """Add the methods. `primary` is None in the primary datacenter."""
+    replicator = None
+    if primary is not None:
+        replicator = EntryReplicator(
+            primary, replica=server.replica, store=server.store, datacenter=server.options.datacenter, log=server.log
+        )
+        server.add_leader_task(replicator.run)
+
+    def add_write(method: Method[Any, Any], write: Callable[[ServerContext, Any], Awaitable[Any]], *, rule: Rule) -> None:
+        async def handle(request: Any) -> Any:
+            write_here = partial(write, server, request)
+            return await (write_here() if replicator is None else replicator.write(method, request, write_here))
+
+        server.add_endpoint(method, handle, rule=rule, is_write=True)
+
+    add_write(
+        schema.CONFIG_ENTRY_APPLY, _write_entry, rule=Rule(check=access.check_entry_change, redact=access.redact_entry_error)
+    )
+    server.add_read(
+        schema.CONFIG_ENTRY_LIST,
+        "entries",
+        lambda s, q: s.feature(MeshState).list_entries(q.kind),
+        rule=Rule(filter=access.filter_entries),
+    )
+    server.add_read(
+        schema.DISCOVERY_CHAIN_GET,
+        "chain",
+        _read_chain,
+        rule=Rule(check=requires(SERVICE, READ, lambda request: request.name), filter=access.filter_chain),
+    )
+    add_write(schema.INTENTION_APPLY, _write_intention, rule=Rule(check=access.check_intention_change))
+    server.add_read(
+        schema.INTENTION_LIST,
+        "intentions",
+        lambda s, q: s.feature(MeshState).intentions.list_all(),
+        rule=Rule(filter=keep("intentions", access.sees_intention, INTENTION)),
+    )
+    server.add_endpoint(schema.INTENTION_GET, partial(_get, server), rule=Rule(filter=access.filter_intention), allow_stale=True)
+    server.add_endpoint(
+        schema.INTENTION_MATCH,
+        partial(_match, server),
+        rule=Rule(check=access.check_match, filter=access.filter_matches),
+        allow_stale=True,
+    )
+    server.add_endpoint(
+        schema.INTENTION_CHECK, partial(_check, server), rule=Rule(check=access.check_connection), allow_stale=True
+    )
+    # A filtered reply would make a secondary datacenter delete the intentions that its token cannot see.
+    server.add_endpoint(schema.INTERNAL_MESH_CONFIGURATION, partial(_read_all, server, primary), rule=OPERATOR_WRITE)
+
+
+# --- Writes ---
+
+
+async def _write_entry(server: ServerContext, request: r.ConfigEntryRequest) -> Any:
+    return await server.propose(await asyncio.to_thread(_validate_config_entry, await _load_normalize(), request))
+
+
+async def _write_intention(server: ServerContext, request: schema.IntentionRequest) -> Any:
+    normalize = await _load_normalize()
+    await server.replica.finish_entry()
+    _require_same_source(server.store, request)
+    return await server.propose(await asyncio.to_thread(_validate_intention, normalize, request))
+
+
+async def _load_normalize() -> _Normalize:
+    normalize: _Normalize = (await load_module("discovery.features.mesh.entries.rules")).normalize_config_entry
+    return normalize
+
+
+def _validate_config_entry(normalize: _Normalize, request: r.ConfigEntryRequest) -> schema.ConfigEntryChange:
+    if request.op in ("delete", "delete-cas"):
+        return schema.ConfigEntryChange(replace(request, token=""))
+    name, entry = normalize(request.kind, request.name, request.entry or {})
+    if request.kind in ("control-plane-request-limit", "rate-limit") and entry.get("Mode") != "disabled":
+        values = fields(kind=request.kind, name=name[:200])
+        _log.warning("config entry has no effect and limits no request, use limits.request_limits instead", extra=values)
+    return schema.ConfigEntryChange(replace(request, token="", name=name, entry=entry))
+
+
+def _validate_intention(normalize: _Normalize, request: schema.IntentionRequest) -> schema.IntentionChange:
+    intention = request.intention
+    if intention is None:
+        raise InvalidRequest("Must provide an intention")
+    now = datetime.now(UTC).isoformat().replace("+00:00", "Z")
+    intention = replace(intention, updated_at=now)
+    if request.op == "create":
+        if intention.id:
+            raise InvalidRequest("ID must be empty when creating a new intention")
+        intention = replace(intention, id=str(uuid.uuid4()), created_at=now)
+    elif request.op == "upsert":
+        intention = _normalize_named_intention(normalize, intention)
+    return schema.IntentionChange(replace(request, token="", intention=intention))
+
+
+def _require_same_source(store: StateStore, request: schema.IntentionRequest) -> None:
+    """Refuse to replace the intention of `web` by one of `Web`, which does not apply to the connections of `web`."""
+    intention = request.intention
+    if intention is None or request.op != "upsert":
+        return
+    source = intention.source_name
+    for other in store.feature(MeshState).intentions.list_to(intention.destination_name):
+        if other.source_name != source and fold(other.source_name) == fold(source) and other.has_local_source:
+            raise InvalidRequest(
+                f'duplicate intention found for the source "{other.source_name}": use this spelling, or delete it'
+            )
+
+
+def _normalize_named_intention(normalize: _Normalize, intention: schema.Intention) -> schema.Intention:
+    """Validate the permissions of an intention; the store checks the rest. Drop its ID, because the names select it."""
+    if not intention.has_local_source:
+        raise InvalidRequest(format_errors(["SourcePeer and SourceSamenessGroup can only be set in a service-intentions entry"]))
+    if not intention.permissions:
+        return replace(intention, id="")
+    source = {"Name": intention.source_name, "Action": intention.action, "Permissions": intention.permissions}
+    try:
+        _, entry = normalize(SERVICE_INTENTIONS, intention.destination_name, {"Sources": [source]})
+    except RequestFailed as error:
+        raise InvalidRequest(format_errors([error.text])) from None
+    return replace(intention, id="", permissions=entry["Sources"][0].get("Permissions"))
+
+
+# --- Reads ---
+
+
+def _read_chain(store: StateStore, q: schema.DiscoveryChainRequest) -> QueryResult[Chain]:
+    authority = store.feature(MeshState).connect_ca.authority()
+    domain = NO_TRUST_DOMAIN if authority.value is None else trust_domain(authority.value.cluster_id)
+    chain_format = ChainFormat(domain, q.has_newer_format)
+    chain = store.config_entries.chain(q.name, q.evaluate_in_datacenter or q.datacenter, _overrides(q), chain_format)
+    return QueryResult(max(chain.index, authority.index), chain.value, (*chain.topics, *authority.topics))
+
+
+def _overrides(q: schema.DiscoveryChainRequest) -> ChainOverrides:
+    return ChainOverrides(
+        override_mesh_gateway=q.override_mesh_gateway,
+        override_protocol=q.override_protocol,
+        override_connect_timeout=Duration(q.override_connect_timeout),
+    )
+
+
+async def _get(server: ServerContext, request: schema.IntentionQueryRequest) -> schema.IndexedIntentions:
+    require_uuid(request.intention_id, "intention")
+    result = await server.blocking_queries.run_request(
+        request, lambda: server.store.feature(MeshState).intentions.get(request.intention_id)
+    )
+    if result.value is None:
+        raise DiscoveryError("Intention not found", status=404)
+    return server.build_reply(schema.IndexedIntentions, request, result.index or 1, intentions=[result.value])
+
+
+async def _match(server: ServerContext, request: schema.IntentionQueryRequest) -> schema.IndexedIntentionMatches:
+    match = request.match
+    if match is None:
+        raise InvalidRequest("must provide match criteria")
+    # In the middle of a replay, a stale read would miss denials.
+    await server.replica.finish_replay()
+    services = [entry.service for entry in match.entries]
+    result = await server.blocking_queries.run_request(
+        request, lambda: server.store.feature(MeshState).intentions.match(match.type, services)
+    )
+    return server.build_reply(schema.IndexedIntentionMatches, request, result.index or 1, matches=result.value)
+
+
+async def _check(server: ServerContext, request: schema.IntentionQueryRequest) -> schema.IntentionCheckResponse:
+    """Return whether a connection is allowed."""
+    check = request.check
+    if check is None:
+        raise InvalidRequest("must provide check criteria")
+    if check.source_type not in ("", "consul"):
+        raise InvalidRequest(f'unsupported SourceType: "{check.source_type}"')
+    await server.replica.finish_replay()
+    allowed = server.store.feature(MeshState).intentions.allows(check.source, check.destination)
+    if allowed is None:
+        allowed = server.options.access.connects_by_default((await server.identities.resolve(request.token)).authorizer)
+    return server.build_reply(schema.IntentionCheckResponse, request, 0, allowed=allowed)
+
+
+async def _read_all(
+    server: ServerContext, primary: PrimaryDatacenter | None, request: DCSpecificRequest
+) -> schema.MeshConfiguration:
+    """Return all entries and intentions, which secondary datacenters copy."""
+    if primary is not None:
+        raise NotPrimary(primary.name)
+    result = await server.blocking_queries.run_request(request, lambda: server.store.feature(MeshState).read_configuration())
+    return replace(result.value, index=result.index or 1)

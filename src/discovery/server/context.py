@@ -1,0 +1,182 @@
+"""What a server offers to its endpoints: those of the core, and those that `install(server)` in a feature's `rpc.py` adds."""
+
+import logging
+import random
+import time
+from collections.abc import Awaitable, Callable, Iterable
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, Protocol, TypeVar
+
+from discovery.config.options import Options
+from discovery.model.delegate import ArchiveSink
+from discovery.model.errors import DiscoveryError
+from discovery.model.identifiers import Address, ServerId
+from discovery.model.methods import Method, Reply, Request
+from discovery.model.query import QueryResult
+from discovery.model.requests import Empty, QueryOptions
+from discovery.model.server_members import ALIVE, Member, ServerMember, find_servers
+from discovery.state.store import StateStore
+from discovery.tasks import BackgroundTasks
+from discovery.telemetry import Metrics
+from discovery.telemetry.instruments import Sample
+from discovery.transport.tls import Tls
+
+from .access.call import Rule
+from .access.resolver import ServerIdentityResolver
+from .endpoints.blocking_queries import BlockingQueries
+from .endpoints.datacenters import Datacenters
+from .endpoints.dispatch import Dispatcher, Endpoint, LeaderLink
+from .endpoints.store_reads import LongRead, StoreRead
+from .leader.access import AccessDuty
+from .leader.autopilot import Autopilot
+from .options import ServerOptions
+from .replication.replica import Replica
+
+T = TypeVar("T")
+
+
+class Protection(Protocol):
+    """Rules of a feature whose data must not be reachable through snapshots, or by joining as a server."""
+
+    def check_snapshot(self, token: str) -> None:
+        """Check a snapshot request that arrived at the server port. Raises `DiscoveryError`."""
+
+    async def admit_snapshot(self, token: str, datacenter: str, *, via_socket_file: bool) -> str:
+        """Return the token with which to execute a snapshot request of this agent's HTTP API. Raises `DiscoveryError`."""
+
+    def may_join(self, name: str, address: Address) -> bool:
+        """Return whether the leader may add a server, and log why not. The feature must have `starts_on_server` for this."""
+
+
+@dataclass(kw_only=True)
+class ServerContext:
+    """Parts of one server, and the functions that add RPC methods and tasks to it."""
+
+    options: ServerOptions
+    agent_options: Options
+    """The agent's configuration at its start, from which features read their own options."""
+    replica: Replica
+    store: StateStore
+    blocking_queries: BlockingQueries
+    identities: ServerIdentityResolver
+    access_duty: AccessDuty
+    autopilot: Autopilot
+    dispatcher: Dispatcher
+    leader_link: LeaderLink
+    datacenters: Datacenters
+    tls: Tls | None
+    metrics: Metrics
+    rng: random.Random
+    log: logging.Logger
+    tasks: BackgroundTasks
+    """Tasks that end when the server stops."""
+    members: Callable[[], Iterable[Member]]
+    """Returns the members of the LAN pool."""
+    name_of: Callable[[ServerId], str]
+    """Returns the name of a server, or its address if gossip does not know it."""
+    is_called_by_server: Callable[[], bool]
+    """Returns whether the present request comes from a server of this datacenter."""
+    save_backup: Callable[[ArchiveSink], Awaitable[None]]
+    """Writes an archive of the state of this server without requiring a token. Never call it for a client."""
+    add_leader_task: Callable[[Callable[[], Awaitable[None]]], None]
+    """Adds a task that runs while this server leads. It starts again when it ends."""
+    load_feature: Callable[[str], Awaitable[Any]]
+    """Installs the `rpc.py` of the feature with this name if necessary, and returns what its `install` returned."""
+    on_applied: list[Callable[[], None]] = field(default_factory=list)
+    """Functions to call after each pass that applies log entries."""
+    on_reload: list[Callable[[Options], None]] = field(default_factory=list)
+    """Functions to call with the agent's new configuration."""
+    protections: list[Protection] = field(default_factory=list)
+    uncertified_endpoints: dict[Method[Any, Any], Callable[[Any], Awaitable[Any]]] = field(default_factory=dict)
+    """Handlers for agents that have no certificate yet, which check the token themselves. They need `starts_on_server`."""
+
+    def add_read(
+        self,
+        method: Method[Request, Any],
+        field: str,
+        query: Callable[[StateStore, Request], QueryResult[Any]] | LongRead,
+        *,
+        rule: Rule,
+        long: LongRead | None = None,
+    ) -> None:
+        """Add a blocking query of the store, with all consistency modes. Its result becomes the field `field` of the reply.
+
+        `long` replaces `query` for long lists.
+        """
+        read = StoreRead(field, long=query) if isinstance(query, LongRead) else StoreRead(field, query, long)
+        self.dispatcher.add(method, Endpoint(rule, read=read, allow_stale=True))
+
+    def add_write(
+        self, method: Method[Request, Any], validate: Callable[[Request], Any], *, rule: Rule, duration: Sample | None = None
+    ) -> None:
+        """Add a method that the leader turns into one command, whose result is the reply.
+
+        `validate` returns the command or raises `InvalidRequest`. It decides all that depends on clocks, chance or options.
+        """
+
+        async def write(request: Request) -> Any:
+            result = await self.propose(validate(request), duration)
+            return Empty() if method.reply_type is Empty else result
+
+        self.add_endpoint(method, write, rule=rule, is_write=True)
+
+    def add_endpoint(
+        self,
+        method: Method[Request, Reply],
+        handler: Callable[[Request], Awaitable[Reply]],
+        *,
+        rule: Rule,
+        any_server: bool = False,
+        allow_stale: bool = False,
+        is_write: bool = False,
+        duration: Sample | None = None,
+    ) -> None:
+        """Add a method that is neither a plain read nor a plain write. The leader executes it, with two exceptions.
+
+        `any_server`: each server executes it itself. `allow_stale`: each does if the request allows stale data. `is_write`: the
+        reply is the result of a command, so the leader needs no lease. `duration` measures the handler.
+        """
+        timed = handler if duration is None else partial(_measure, handler, duration)
+        self.dispatcher.add(method, Endpoint(rule, timed, any_server=any_server, allow_stale=allow_stale, is_write=is_write))
+
+    async def propose(self, command: Any, duration: Sample | None = None) -> Any:
+        """Execute a command on the leader, and return its result. Raises `NoLeader`, `OutcomeUnknown` and the command's error."""
+        started = time.monotonic()
+        result = await self.replica.propose(command)
+        if duration is not None:
+            duration.observe(time.monotonic() - started)
+        if isinstance(result, DiscoveryError):
+            raise result
+        return result
+
+    def find_other_servers(self) -> list[ServerMember]:
+        """Return the other live servers of the datacenter."""
+        servers = find_servers(self.members(), self.options.datacenter)
+        return [server for server in servers if server.status == ALIVE and server.id != self.options.node_id]
+
+    def build_reply(self, reply_type: Callable[..., T], request: QueryOptions, index: int, **fields: Any) -> T:
+        """Return `reply_type(**fields)` with the fields of `QueryMeta`. `index` is the state index of the data, or 0."""
+        return reply_type(
+            index=index,
+            last_contact=int(self.replica.last_contact() * 1e9),
+            known_leader=self.replica.known_leader,
+            consistency_level="stale" if request.allow_stale else "consistent" if request.require_consistent else "leader",
+            **fields,
+        )
+
+
+def answer(get: Callable[[], T]) -> Callable[[Any], Awaitable[T]]:
+    """Return a handler whose reply does not depend on the request."""
+
+    async def handle(_request: object) -> T:
+        return get()
+
+    return handle
+
+
+async def _measure(handler: Callable[[Any], Awaitable[T]], duration: Sample, request: Any) -> T:
+    started = time.monotonic()
+    reply = await handler(request)
+    duration.observe(time.monotonic() - started)
+    return reply

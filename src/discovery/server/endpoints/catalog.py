@@ -1,0 +1,279 @@
+"""`Catalog.*`, `Health.*` and the other reads of nodes, services and checks. The error texts are Consul's."""
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from msgspec.structs import replace
+
+from discovery.acl.permissions import NODE, SERVICE
+from discovery.model import commands as c
+from discovery.model import methods
+from discovery.model import requests as r
+from discovery.model.errors import InvalidRequest
+from discovery.model.query import QueryResult
+from discovery.model.records import ANY, CheckServiceNode, HealthCheck, misuses_reserved_id
+from discovery.server.access import catalog_reads, catalog_writes, entries
+from discovery.server.access.call import OPERATOR_READ, Rule, keep, when_selecting
+from discovery.server.context import ServerContext
+from discovery.server.timestamps import current_time
+from discovery.state.catalog_reads import CatalogReads
+from discovery.state.chunks import Chunks
+from discovery.state.lookup import validate_node_id
+from discovery.state.services import validate_service
+from discovery.state.store import StateStore
+from discovery.state.tables import Steps
+from discovery.state.usage import read_usage
+
+from .store_reads import LongRead, as_list
+
+
+def install(server: ServerContext) -> None:
+    server.add_endpoint(
+        methods.CATALOG_REGISTER,
+        partial(_register, server),
+        rule=Rule(find_refusals=catalog_writes.check_registration),
+        is_write=True,
+    )
+    server.add_write(
+        methods.CATALOG_DEREGISTER,
+        _validate_deregister,
+        rule=Rule(check=catalog_writes.check_deregistration),
+        duration=server.metrics.catalog_deregister,
+    )
+    server.add_read(
+        methods.CATALOG_LIST_NODES,
+        "nodes",
+        LongRead(lambda s, q: s.catalog_reads.nodes(q.node_meta_filters, q.node_suffix)),
+        rule=Rule(
+            filter=keep("nodes", catalog_reads.sees_node, NODE),
+            may_hide=when_selecting(lambda request: request.node_meta_filters or request.node_suffix, NODE),
+        ),
+    )
+    server.add_read(
+        methods.CATALOG_LIST_SERVICES,
+        "services",
+        LongRead(_services, _prepare_services, convert=lambda items: items[0]),
+        rule=Rule(
+            filter=catalog_reads.filter_service_names, may_hide=when_selecting(lambda request: request.node_meta_filters, SERVICE)
+        ),
+    )
+    server.add_read(
+        methods.CATALOG_SERVICE_NODES,
+        "service_nodes",
+        _service_nodes,
+        long=_catalog_read(lambda reads, q: reads.large_service_nodes(q.service_name), _is_large_service),
+        rule=Rule(filter=catalog_reads.filter_service_nodes, may_hide=catalog_reads.may_hide_instances),
+    )
+    server.add_read(
+        methods.CATALOG_NODE_SERVICES,
+        "node_services",
+        _node_services,
+        rule=Rule(filter=catalog_reads.filter_node_services, may_hide=catalog_reads.may_hide_on_node),
+    )
+    server.add_read(
+        methods.CATALOG_NODE_SERVICE_LIST,
+        "node_services",
+        _node_service_list,
+        rule=Rule(filter=catalog_reads.filter_node_service_list, may_hide=catalog_reads.may_hide_on_node),
+    )
+    server.add_read(
+        methods.HEALTH_CHECKS_IN_STATE,
+        "health_checks",
+        _catalog_read(lambda reads, q: reads.checks_in_state(q.state, q.node_meta_filters, with_times=q.with_times)),
+        rule=Rule(
+            filter=keep("health_checks", catalog_reads.sees_check, NODE, SERVICE),
+            may_hide=when_selecting(lambda request: request.node_meta_filters or request.state != ANY, NODE, SERVICE),
+        ),
+    )
+    server.add_read(
+        methods.HEALTH_NODE_CHECKS,
+        "health_checks",
+        _node_checks,
+        rule=Rule(filter=keep("health_checks", catalog_reads.sees_check, NODE, SERVICE), may_hide=catalog_reads.may_hide_on_node),
+    )
+    server.add_read(
+        methods.HEALTH_SERVICE_CHECKS,
+        "health_checks",
+        lambda s, q: s.catalog_reads.service_checks(q.service_name, q.node_meta_filters),
+        rule=Rule(
+            filter=keep("health_checks", catalog_reads.sees_check, NODE, SERVICE), may_hide=catalog_reads.may_hide_instances
+        ),
+    )
+    server.add_read(
+        methods.HEALTH_SERVICE_NODES,
+        "nodes",
+        _check_service_nodes,
+        long=_catalog_read(lambda reads, q: reads.large_service(q.service_name, with_times=q.with_times), _is_large_service),
+        rule=Rule(filter=catalog_reads.filter_instances, may_hide=catalog_reads.may_hide_instances),
+    )
+    server.add_read(
+        methods.INTERNAL_NODE_INFO,
+        "dump",
+        lambda s, q: s.catalog_reads.node_info(q.node),
+        rule=Rule(filter=catalog_reads.filter_node_dump, may_hide=catalog_reads.may_hide_on_node),
+    )
+    server.add_read(
+        methods.INTERNAL_NODE_DUMP,
+        "dump",
+        _catalog_read(lambda reads, q: reads.node_dump()),
+        rule=Rule(filter=catalog_reads.filter_node_dump),
+    )
+    server.add_read(
+        methods.INTERNAL_SERVICE_DUMP,
+        "nodes",
+        _catalog_read(
+            lambda reads, q: reads.service_dump(q.service_kind if q.use_service_kind else None, with_times=q.with_times)
+        ),
+        rule=Rule(
+            filter=keep("nodes", catalog_reads.sees_instance, NODE, SERVICE),
+            may_hide=when_selecting(lambda request: request.use_service_kind, NODE, SERVICE),
+        ),
+    )
+    server.add_read(
+        methods.INTERNAL_SERVICE_SUMMARIES,
+        "services",
+        LongRead(lambda s, q: s.catalog_reads.service_summaries(), lambda s, q: s.catalog.summaries.build_outdated()),
+        rule=Rule(filter=catalog_reads.filter_summaries),
+    )
+    server.add_read(
+        methods.INTERNAL_USAGE,
+        "usage",
+        _catalog_read(lambda reads, q: read_usage(reads), convert=lambda items: items[0]),
+        rule=OPERATOR_READ,
+    )
+    server.add_read(
+        methods.CONFIG_ENTRY_GET,
+        "entries",
+        lambda s, q: as_list(s.config_entries.get(q.kind, q.name)),
+        rule=Rule(check=entries.check_entry_read, filter=entries.filter_entry),
+    )
+
+
+# --- Writes ---
+
+
+async def _register(server: ServerContext, request: r.RegisterRequest) -> r.Empty:
+    """Write a registration, unless it would change nothing: agents repeat theirs regularly."""
+    command = validate_register(request)
+    # The comparison is a read.
+    await server.dispatcher.wait_until_readable()
+    await server.replica.finish_entry()
+    if not server.store.is_registered(command.request):
+        await server.propose(command, server.metrics.catalog_register)
+    return r.Empty()
+
+
+def validate_register(request: r.RegisterRequest) -> c.Register:
+    if not request.node:
+        raise InvalidRequest("Must provide node")
+    if not request.address and not request.skip_node_update:
+        raise InvalidRequest("Must provide address if SkipNodeUpdate is not set")
+    validate_node_id(request.id)
+    service = validate_service(request.service) if request.service is not None else None
+    all_checks = [*(request.checks or ()), *([request.check] if request.check is not None else ())]
+    checks = [_normalize_check(check, request.node) for check in all_checks]
+    return c.Register(replace(request, token="", service=service, check=None, checks=checks or None), current_time())
+
+
+def _validate_deregister(request: r.DeregisterRequest) -> c.Deregister:
+    if not request.node:
+        raise InvalidRequest("Must provide node")
+    return c.Deregister(replace(request, token=""))
+
+
+def _normalize_check(check: HealthCheck, node: str) -> HealthCheck:
+    """Fill in the defaults of a health check."""
+    if check.node and check.node != node:
+        raise InvalidRequest(f'check node "{check.node}" does not match node "{node}"')
+    validate_check_id(check)
+    return replace(check, node=node, check_id=check.check_id or check.name, status=check.status or "critical")
+
+
+def validate_check_id(check: HealthCheck) -> None:
+    """Refuse a reserved ID for another purpose. The leader, for example, removes a node with `serfHealth` that has no agent."""
+    check_id = check.check_id or check.name
+    if misuses_reserved_id(check_id, check.service_id):
+        raise InvalidRequest(f'Check ID "{check_id}" is reserved for the agent. Choose another ID.')
+
+
+# --- Reads ---
+
+
+def _service_tags(request: r.ServiceSpecificRequest) -> list[str]:
+    """Return the tags to filter by. Old agents send one tag, newer ones a list. Both apply only with `tag_filter`."""
+    if not request.tag_filter:
+        return []
+    return list(request.service_tags) if request.service_tags else [request.service_tag]
+
+
+def _service_nodes(store: StateStore, q: r.ServiceSpecificRequest) -> QueryResult[Any]:
+    _require(q.service_name or q.service_address, "Must provide service name")
+    return store.catalog_reads.service_nodes(
+        q.service_name,
+        tags=_service_tags(q),
+        address=q.service_address,
+        connect=q.connect,
+        ingress=q.ingress,
+        meta_filters=q.node_meta_filters,
+    )
+
+
+def _check_service_nodes(store: StateStore, q: r.ServiceSpecificRequest) -> QueryResult[Any]:
+    _require(q.service_name, "Must provide service name")
+    result = store.catalog_reads.check_service_nodes(
+        q.service_name, tags=_service_tags(q), connect=q.connect, ingress=q.ingress, meta=q.node_meta_filters
+    )
+    if not q.with_times:
+        return result
+    add_times = store.catalog_reads.add_status_times
+    instances = [CheckServiceNode(row.node, row.service, add_times(row.checks)) for row in result.value]
+    return QueryResult(result.index, instances, result.topics)
+
+
+def _node_checks(store: StateStore, q: r.NodeSpecificRequest) -> QueryResult[Any]:
+    result = store.catalog_reads.node_checks(q.node)
+    if not q.with_times:
+        return result
+    return QueryResult(result.index, store.catalog_reads.add_status_times(result.value), result.topics)
+
+
+def _require(value: object, text: str) -> None:
+    if not value:
+        raise InvalidRequest(text)
+
+
+def _node_services(store: StateStore, q: r.NodeSpecificRequest) -> QueryResult[Any]:
+    _require(q.node, "Must provide node")
+    return store.catalog_reads.node_services(q.node)
+
+
+def _node_service_list(store: StateStore, q: r.NodeSpecificRequest) -> QueryResult[Any]:
+    _require(q.node, "Must provide node")
+    return store.catalog_reads.node_service_list(q.node)
+
+
+def _catalog_read(
+    query: Callable[[CatalogReads, Any], QueryResult[Chunks[Any]]],
+    is_long: Callable[[StateStore, Any], bool] = lambda store, request: True,
+    convert: Callable[[list[Any]], Any] = lambda items: items,
+) -> LongRead:
+    """Return a read of the rows of all nodes."""
+    return LongRead(lambda s, q: query(s.catalog_reads, q), lambda s, q: s.catalog.node_rows.build_outdated(), is_long, convert)
+
+
+def _services(store: StateStore, q: r.DCSpecificRequest) -> QueryResult[Chunks[dict[str, list[str]]]]:
+    """Return the names of the services with their tags. The result is the only item of the list."""
+    if q.node_meta_filters:
+        return store.catalog_reads.services_on_nodes(q.node_meta_filters)
+    result = store.catalog_reads.services()
+    return QueryResult(result.index, iter(([result.value],)), result.topics)
+
+
+def _prepare_services(store: StateStore, q: r.DCSpecificRequest) -> Steps[None]:
+    return store.catalog.node_rows.build_outdated() if q.node_meta_filters else store.catalog.summaries.build_tags()
+
+
+def _is_large_service(store: StateStore, q: r.ServiceSpecificRequest) -> bool:
+    is_plain = not (q.connect or q.ingress or q.tag_filter or q.node_meta_filters or q.service_address)
+    return is_plain and store.service_is_large(q.service_name, with_times=q.with_times)

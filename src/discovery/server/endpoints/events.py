@@ -1,0 +1,104 @@
+"""Methods that work through gossip: user events and encryption keys. Also the changes for the event stream of the HTTP API."""
+
+from functools import partial
+from typing import Final
+
+import msgspec
+
+from discovery.acl.permissions import EVENT, KEY, KEYRING, NODE, SERVICE
+from discovery.model import methods
+from discovery.model import requests as r
+from discovery.model.errors import DiscoveryError, InvalidRequest, RequestFailed
+from discovery.model.requests import (
+    ChangesReply,
+    ChangesRequest,
+    EventFireRequest,
+    KeyringRequest,
+    KeyringResponse,
+    KeyringResponses,
+    QueryMeta,
+)
+from discovery.model.service_rules import format_errors
+from discovery.server.access import keys
+from discovery.server.access.call import READ, WRITE, Call, Rule, keep, requires, when_selecting
+from discovery.server.context import ServerContext
+from discovery.server.options import Gossip
+
+_KEYRING_OPERATIONS: Final = ("list", "install", "use", "remove")
+
+
+def install(server: ServerContext, gossip: Gossip) -> None:
+    server.add_endpoint(
+        methods.INTERNAL_EVENT_FIRE,
+        partial(_fire, server, gossip),
+        rule=Rule(check=requires(EVENT, WRITE, lambda request: request.name)),
+        any_server=True,
+    )
+    server.add_endpoint(
+        methods.INTERNAL_KEYRING_OPERATION,
+        partial(_operate_keyrings, server, gossip),
+        rule=Rule(check=_check_keyring),
+        any_server=True,
+    )
+    server.add_endpoint(
+        methods.INTERNAL_CHANGES,
+        partial(_get_changes, server),
+        rule=Rule(
+            filter=keep("changes", _sees_change, KEY, NODE, SERVICE),
+            may_hide=when_selecting(lambda request: True, KEY, NODE, SERVICE),
+        ),
+        allow_stale=True,
+    )
+
+
+async def _fire(server: ServerContext, gossip: Gossip, request: EventFireRequest) -> QueryMeta:
+    try:
+        gossip.fire(request.name, request.payload or b"")
+    except RequestFailed as error:
+        problem = f'error broadcasting event to segment "": {error.text}'
+        raise InvalidRequest(format_errors([problem])) from None
+    return QueryMeta(known_leader=server.replica.known_leader)
+
+
+async def _operate_keyrings(server: ServerContext, gossip: Gossip, request: KeyringRequest) -> KeyringResponses:
+    """Return one response for the WAN pool, and one for the LAN pool of each datacenter. Source: Consul's RPC."""
+    if request.operation not in _KEYRING_OPERATIONS:
+        raise InvalidRequest(f'Invalid keyring operation: "{request.operation}"')
+    responses = list(await gossip.keyring(request))
+    if not (request.local_only or request.forwarded):
+        for datacenter in server.datacenters.list_reachable():
+            responses += await _forward(server, datacenter, request)
+    return KeyringResponses(responses=responses, known_leader=True)
+
+
+async def _forward(server: ServerContext, datacenter: str, request: KeyringRequest) -> list[KeyringResponse]:
+    forwarded = msgspec.structs.replace(request, datacenter=datacenter, forwarded=True)
+    try:
+        reply = await server.datacenters.call(datacenter, methods.INTERNAL_KEYRING_OPERATION, forwarded)
+    except DiscoveryError as error:
+        return [KeyringResponse(datacenter=datacenter, error=error.text)]
+    return reply.responses or []
+
+
+def _check_keyring(call: Call) -> None:
+    call.require(KEYRING, READ if call.request.operation == "list" else WRITE)
+
+
+async def _get_changes(server: ServerContext, request: ChangesRequest) -> ChangesReply:
+    result = (await server.blocking_queries.run_request(request, lambda: server.store.changes(request))).value
+    index = result.index or 1
+    return server.build_reply(ChangesReply, request, index, changes=result.changes, complete=result.complete)
+
+
+def _sees_change(call: Call, change: r.Change) -> bool:
+    """Return whether the token may see an event of the event stream. Events of deleted objects have only names."""
+    if change.kind == "key":
+        return keys.sees_key(call, change.key)
+    service = change.service_name
+    if change.service is not None:
+        service = change.service.service
+    elif change.check is not None:
+        service = change.check.service_name
+    return call.allows(NODE, READ, change.node_name) and (
+        change.kind == "node" or (change.kind == "check" and not service) or call.allows(SERVICE, READ, service)
+    )

@@ -1,0 +1,130 @@
+"""`KVS.*` and `Txn.*`. The error texts are Consul's."""
+
+from functools import partial
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from discovery.model import commands as c
+from discovery.model import methods
+from discovery.model import requests as r
+from discovery.model.errors import InvalidRequest
+from discovery.model.query import QueryResult
+from discovery.server.access import keys, transactions
+from discovery.server.access.call import Rule
+from discovery.server.context import ServerContext
+from discovery.server.timestamps import current_time
+from discovery.state.txn import TxnOutcome
+from discovery.tasks import join_in_steps
+
+from .catalog import validate_check_id
+from .lock_delays import LockDelays
+from .store_reads import LongRead
+
+KV_OPERATIONS: Final = frozenset({"set", "delete", "delete-cas", "delete-tree", "cas", "lock", "unlock"})
+
+
+def install(server: ServerContext, delays: LockDelays) -> None:
+    server.add_endpoint(
+        methods.KVS_APPLY,
+        partial(_apply, server, delays),
+        rule=Rule(check=keys.check_apply, prepare=keys.limit_marker),
+        is_write=True,
+    )
+    server.add_read(methods.KVS_GET, "entries", lambda s, q: _as_list_or_none(s.kv.get(q.key)), rule=Rule(check=keys.check_get))
+    server.add_read(
+        methods.KVS_LIST,
+        "entries",
+        lambda s, q: _empty_as_none(s.kv.list_under(q.key)),
+        long=LongRead(
+            lambda s, q: s.kv.list_in_chunks(q.key),
+            lambda s, q: s.kv.compute_index(q.key),
+            lambda s, q: s.kv_is_large(q.key),
+            lambda items: items or None,
+        ),
+        rule=Rule(
+            check=keys.check_list, filter=keys.filter_entries, may_hide=lambda call: keys.may_hide_below(call, call.request.key)
+        ),
+    )
+    server.add_read(
+        methods.KVS_LIST_KEYS,
+        "keys",
+        lambda s, q: _empty_as_none(s.kv.keys(q.prefix, q.seperator)),
+        long=LongRead(
+            lambda s, q: s.kv.keys_in_chunks(q.prefix, q.seperator),
+            lambda s, q: s.kv.compute_index(q.prefix),
+            lambda s, q: s.kv_is_large(q.prefix),
+            lambda items: items or None,
+        ),
+        rule=Rule(
+            check=keys.check_list_keys,
+            prepare=keys.prepare_list_keys,
+            filter=keys.filter_keys,
+            may_hide=lambda call: keys.may_hide_below(call, call.request.prefix),
+        ),
+    )
+    server.add_endpoint(
+        methods.TXN_APPLY,
+        partial(_apply_transaction, server, delays),
+        rule=Rule(find_refusals=transactions.find_refusals, filter=transactions.filter_results),
+        is_write=True,
+    )
+    server.add_endpoint(
+        methods.TXN_READ,
+        partial(_read_transaction, server),
+        rule=Rule(
+            find_refusals=transactions.find_read_refusals, filter=transactions.filter_read_results, may_hide=transactions.may_hide
+        ),
+        allow_stale=True,
+        duration=server.metrics.txn_read,
+    )
+
+
+async def _apply(server: ServerContext, delays: LockDelays, request: r.KVSRequest) -> bool:
+    command = validate_kv(request)
+    if request.op == "lock" and delays.is_delayed(request.dir_ent.key):
+        return False
+    is_written: bool = await server.propose(command, server.metrics.kvs_apply)
+    return is_written
+
+
+def validate_kv(request: r.KVSRequest) -> c.KV:
+    entry = request.dir_ent
+    if request.op not in KV_OPERATIONS:
+        raise InvalidRequest(f"Invalid KVS operation '{request.op}'")
+    if not entry.key and request.op != "delete-tree":
+        raise InvalidRequest("Must provide key")
+    return c.KV(request.op, entry.key, entry.value, entry.flags, entry.modify_index, entry.session)
+
+
+async def _apply_transaction(server: ServerContext, delays: LockDelays, request: r.TxnRequest) -> r.TxnResponse:
+    errors = []
+    for number, op in enumerate(request.ops):
+        if op.check is not None and op.check.verb in ("set", "cas"):
+            validate_check_id(op.check.check)
+        if op.kv is not None and op.kv.verb == "lock" and delays.is_delayed(op.kv.dir_ent.key):
+            errors.append(r.TxnError(op_index=number, what=f'failed to lock key "{op.kv.dir_ent.key}" due to lock delay'))
+    if errors:
+        return r.TxnResponse(errors=errors)
+    outcome: TxnOutcome = await server.propose(c.Txn(replace(request, token=""), current_time()), server.metrics.txn_apply)
+    return r.TxnResponse(errors=outcome.errors or None, results=None if outcome.errors else await join_in_steps(outcome.results))
+
+
+async def _read_transaction(server: ServerContext, request: r.TxnReadRequest) -> r.TxnReadResponse:
+    outcome = server.store.txn_read_in_chunks(request.ops)
+    return r.TxnReadResponse(
+        results=None if outcome.errors else await join_in_steps(outcome.results),
+        errors=outcome.errors or None,
+        known_leader=server.replica.known_leader,
+        last_contact=int(server.replica.last_contact() * 1e9),
+    )
+
+
+def _as_list_or_none(result: QueryResult[Any]) -> QueryResult[Any]:
+    """Convert an optional object to a list with the object, or None."""
+    return QueryResult(result.index, None if result.value is None else [result.value], result.topics)
+
+
+def _empty_as_none(result: QueryResult[Any]) -> QueryResult[Any]:
+    """Replace an empty list by None."""
+    return QueryResult(result.index, result.value or None, result.topics)

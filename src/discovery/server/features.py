@@ -1,0 +1,65 @@
+"""Installation of the features' `rpc.py` on a server.
+
+The replicated state never depends on the configuration. So a server installs a feature at its start if `starts_on_server` says
+so, and otherwise with the first call of one of its methods, or when the state first uses one of its capabilities.
+"""
+
+import asyncio
+from collections.abc import Callable
+from contextvars import Context
+from types import ModuleType
+from typing import Any
+
+from discovery.state.store import StateStore
+from discovery.tasks import load_module
+
+
+class ServerFeatures:
+    """Features of one server. `install` calls the function `install` of a module with the server's context."""
+
+    def __init__(self, store: StateStore, install: Callable[[ModuleType], Any]) -> None:
+        schema = store.schema
+        self._features = {feature.name: feature for feature in schema.features}
+        self._store = store
+        self._install = install
+        self._installed: dict[str, Any] = {}
+        self._by_method: dict[str, str] = {method: feature.name for feature in schema.features for method in feature.methods}
+        self._waiting = {
+            each.name: feature.name for feature in schema.features if feature.methods for each in feature.capabilities
+        }
+        """Names of the features that are not installed yet, by the names of their capabilities."""
+        self._is_needed = asyncio.Event()
+
+    async def load(self, name: str) -> Any:
+        """Install a feature once, and return what its `install` returned. Raises `ImportError` and `OSError`."""
+        module = await load_module(f"{self._features[name].package}.rpc")
+        if name not in self._installed:
+            # Its tasks must not inherit the caller of the request that needed it first.
+            self._installed[name] = Context().run(self._install, module)
+            self._waiting = {capability: other for capability, other in self._waiting.items() if other != name}
+        return self._installed[name]
+
+    async def load_configured(self, agent_options: object) -> None:
+        for name, feature in self._features.items():
+            if feature.starts_on_server is not None and feature.starts_on_server(agent_options):
+                await self.load(name)
+
+    async def load_method(self, method: str) -> None:
+        if method in self._by_method:
+            await self.load(self._by_method[method])
+
+    async def load_used(self) -> None:
+        """Return when all features that the state uses are installed."""
+        while used := self._waiting.keys() & self._store.used_capabilities:
+            await self.load(self._waiting[min(used)])
+
+    def notice_changes(self) -> None:
+        """Let `run` install the features that the state has begun to use. Call it after each pass of apply."""
+        if not self._waiting.keys().isdisjoint(self._store.used_capabilities):
+            self._is_needed.set()
+
+    async def run(self) -> None:
+        while True:
+            self._is_needed.clear()
+            await self.load_used()
+            await self._is_needed.wait()
