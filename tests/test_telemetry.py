@@ -230,6 +230,16 @@ def without_time(text: str) -> list[str]:
     return [re.sub(rf"^{STAMP} ", "", line) for line in text.splitlines()]
 
 
+@pytest.mark.parametrize(
+    ("module", "subsystem"),
+    [("features.etcd.api.calls", "etcd"), ("transport.grpc.server", "grpc"), ("transport.listener", "transport")],
+)
+def test_subsystem_leaves_out_folders(logs: Logs, stream: io.StringIO, module: str, subsystem: str) -> None:
+    logs.set_sublevels({f"discovery.{subsystem}": "debug"})
+    logging.getLogger(f"discovery.{module}").debug("line")
+    assert f" agent.{subsystem}: line" in stream.getvalue()
+
+
 def test_most_specific_sublevel_applies(logs: Logs, stream: io.StringIO) -> None:
     logs.set_sublevels({"a": "error", "a.b": "debug"})
     for name in ("a", "a.b.c", "a.bc", "other"):

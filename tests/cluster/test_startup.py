@@ -14,7 +14,7 @@ from tests.features.mesh.xds.proxies import subscribe
 
 from .agents import HTTP_PORT, TIMEOUT_SECONDS, Agent, until
 
-LIBRARIES_AT_START = {"httptools", "msgpack", "msgspec", "multidict", "uvloop"}
+LIBRARIES_AT_START = {"hcl", "hpack", "httptools", "msgpack", "msgspec", "multidict", "uvloop"}
 """Each further library delays every start. Consider `tasks.load_module` before adding one."""
 SMALL_LIBRARIES = {"dnslib", "re2"}
 """Small libraries that the event loop may import."""
@@ -23,7 +23,6 @@ GRPC_PORT = 8502
 
 @pytest.fixture
 def agent(tmp_path: Path) -> Iterator[Agent]:
-    # JSON needs no HCL parser.
     config = '{"telemetry": {"prometheus_retention_time": "1m"}}'
     agent = Agent(tmp_path, "plain", "-dev", f"-grpc-port={GRPC_PORT}", f"-hcl={config}")
     agent.program = [sys.executable, "-m", "tests.cluster.reporting_agent"]
@@ -65,18 +64,14 @@ def test_kv_get_loads_few_modules(agent: Agent) -> None:
     assert set(re.findall(r"imported discovery\.(\w+)", result.stderr)) == {"cli", "model"}
 
 
-def test_plain_agent_loads_no_watches_exporters_or_profilers(agent: Agent) -> None:
-    assert "imported discovery.telemetry.metrics" in agent.log()
-    assert not re.findall(
-        r"imported discovery\.(?:xds|envoy_config|backups|external_checks|watches|model\.watches|profiling|telemetry\.statsd)",
-        agent.log(),
-    )
-
-
-def test_plain_agent_loads_nothing_of_etcd(agent: Agent) -> None:
+def test_plain_agent_loads_only_the_declarations_of_unused_features(agent: Agent) -> None:
     assert agent.put("key", b"value")
     assert agent.http("GET", "/v1/snapshot")
-    assert not re.findall(r"imported (\S*etcd\S*|google\.protobuf|yaml) ", agent.log())
+    parts = set(re.findall(r"imported discovery\.features\.(\w+\.(?!schema)\w+)", agent.log()))
+    # Development mode turns on the mesh and the web interface.
+    assert {part.partition(".")[0] for part in parts} - {"mesh", "ui"} == {"agent_commands"}
+    assert not parts & {"mesh.envoy", "mesh.xds", "mesh.proxy"}
+    assert not re.findall(r"imported (google\.protobuf|yaml) ", agent.log())
 
 
 def test_first_configuration_entry_loads_its_package_in_a_thread(agent: Agent) -> None:

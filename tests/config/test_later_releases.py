@@ -67,3 +67,8 @@ def test_invalid_sublevel_is_refused() -> None:
 def test_subsystems_of_consul_have_loggers() -> None:
     assert find_logger_name("agent.dns") == "discovery.dns"
     assert find_logger_name("agent.client.memberlist.lan") == "discovery.serf.lan"
+
+
+@pytest.mark.parametrize("name", ["anti_entropy", "backups", "cloud", "etcd", "external_checks", "grpc", "watches", "xds"])
+def test_subsystems_outside_the_packages_of_the_core_are_known(name: str) -> None:
+    assert not load_fragments(BASE, f'log_sublevels {{ "agent.{name}" = "debug" }}').warnings

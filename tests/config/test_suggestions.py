@@ -3,7 +3,7 @@
 import pytest
 
 from discovery.config import schema
-from discovery.config.suggestions import suggest_key
+from discovery.config.decode import suggest_key
 
 
 @pytest.mark.parametrize(

@@ -12,6 +12,7 @@ from .cloud_join import is_cloud_join
 from .decode import Settings
 from .error_collector import ErrorCollector
 from .interfaces import InterfaceAddress, list_interfaces
+from .templates import NoAddressError, TemplateError, expand_addresses
 
 UNIX_PREFIX: Final = "unix://"
 _TEMPLATE_START: Final = "{{"
@@ -80,8 +81,6 @@ class AddressResolver:
     def _expand(self, key: str, text: str) -> str:
         if _TEMPLATE_START not in text:
             return text.strip()
-        from .templates import NoAddressError, TemplateError, expand_addresses
-
         try:
             return expand_addresses(text, self.interfaces)
         except NoAddressError as error:

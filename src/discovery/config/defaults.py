@@ -15,8 +15,8 @@ from discovery.model.sections import Section
 from .addresses import UNIX_PREFIX, AddressResolver, is_ip, is_unspecified, strip_brackets
 from .decode import Settings
 from .error_collector import ErrorCollector
+from .etcd import complete_etcd
 from .interfaces import InterfaceAddress
-from .newer_keys import is_newer_key
 from .options import Etcd, ListenAddresses, Options, Ports
 from .schema import known_keys
 from .tls import complete_tls, protect_grpc_port
@@ -49,6 +49,25 @@ _PLACEHOLDER_ADDRESS: Final = "127.0.0.1"
 _ADVERTISED_TAGS: Final = (("lan", "advertise_addr"), ("wan", "advertise_addr_wan"))
 _FAMILIES: Final = (("ipv4", _IPV4), ("ipv6", _IPV6))
 _HOST_KEYS: Final = ("retry_join", "retry_join_wan", "start_join", "start_join_wan")
+_NEWER_KEYS: Final = (
+    "acl.tokens.agent_recovery", "acl.tokens.config_file_service_registration", "acl.tokens.dns", "acl.tokens.initial_management",
+    "addresses.grpc_tls", "advertise_reconnect_timeout", "auto_reload_config", "cloud", "connect.enable_serverless_plugin",
+    "default_intention_policy", "disable_kv_key_validation", "dns_config.recursor_strategy", "enable_xds_load_balancing",
+    "experiments", "http_config.max_header_bytes", "license_path", "limits.request_limits", "limits.rpc_client_timeout",
+    "locality", "log_sublevels", "partition", "peering", "performance.grpc_keepalive_interval",
+    "performance.grpc_keepalive_timeout", "ports.grpc_tls", "raft_boltdb", "raft_logstore", "read_replica", "reporting", "rpc",
+    "server_rejoin_age_max", "telemetry.disable_compat_1.9", "telemetry.disable_per_tenancy_usage_metrics",
+    "telemetry.enable_host_metrics", "telemetry.retry_failed_connection", "tls", "ui_config", "use_streaming_backend", "xds",
+    "audit.rpc_enabled", "connect.virtual_ip_cidr_v4", "connect.virtual_ip_cidr_v6", "feature_gates",
+    "federation_state_anti_entropy_sync_interval", "http_config.idle_timeout", "http_config.read_header_timeout",
+    "http_config.read_timeout", "http_config.write_timeout", "limits.grpc_max_conns_per_client",
+    "performance.enable_xds_load_balancing", "raft_prevote_disabled", "telemetry.certificate", "token_dirs",
+)  # fmt: skip
+"""Keys and whole sections that Consul introduced after 1.8.7. Source: its agent configuration reference, 1.9 to 2.1.
+
+Keys that only this program has say nothing about the clients, so they are not listed.
+"""
+_NEWER_PREFIXES: Final = tuple(f"{path}." for path in _NEWER_KEYS)
 
 
 def apply_defaults(settings: Settings, errors: ErrorCollector, resolver: AddressResolver, *, dev: bool) -> Options:
@@ -86,8 +105,6 @@ def _complete_etcd(options: Options, errors: ErrorCollector) -> Options:
     """Complete and validate the `etcd` block. A disabled one is replaced by the defaults, so that none of its keys applies."""
     if not options.etcd.enabled:
         return msgspec.structs.replace(options, etcd=Etcd())
-    from .etcd import complete_etcd
-
     return complete_etcd(options, errors)
 
 
@@ -244,3 +261,8 @@ def _resolve_hosts(options: Options, resolver: AddressResolver) -> Options:
     hosts = {key: resolver.resolve_hosts(key) for key in _HOST_KEYS}
     recursors = [word for text in resolver.resolve_hosts("recursors") for word in text.split()]
     return msgspec.structs.replace(options, recursors=tuple(dict.fromkeys(recursors)), **hosts)
+
+
+def is_newer_key(path: str) -> bool:
+    """Return whether only releases after 1.8 know the key. `path` is the name in the file, which may be an alias."""
+    return f"{path}.".startswith(_NEWER_PREFIXES)

@@ -4,13 +4,15 @@ from collections.abc import Iterable, Iterator, Sequence
 from importlib import import_module
 from typing import Final
 
+import msgspec
+
 from discovery.model.feature import Feature
 
 from .cloud_join import JOIN_KEYS, is_cloud_join
 from .decode import Settings
 from .error_collector import ErrorCollector
 from .options import Options
-from .schema import known_keys
+from .schema import Effect, known_keys
 
 _FEATURE_BY_KEY: Final = {
     "auto_encrypt.allow_tls": "mesh",
@@ -55,3 +57,15 @@ def check_missing_features(
             else:
                 subject = f"a search at a cloud provider in {key}" if key in JOIN_KEYS else key
                 yield f"{subject} has no effect: {reason}{errors.describe_location(key)}"
+
+
+def refuse_missing_protection(settings: Settings, errors: ErrorCollector) -> None:
+    """Add an error for each setting of `auto_config`, a missing protection. A warning would leave the agent open."""
+    for key, setting in settings.items():
+        known = known_keys()[key]
+        if known.effect is Effect.REFUSED and setting.value != known.default:
+            errors.add(
+                f"{key} = {msgspec.json.encode(setting.value).decode()} can't be granted: servers do not configure clients. "
+                "Remove it, and give each agent its own configuration and certificate.",
+                key,
+            )

@@ -4,6 +4,7 @@ Source: Consul documentation (agent configuration: sources and their order).
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from importlib import import_module
 from pathlib import Path
 from typing import Final
 
@@ -17,11 +18,11 @@ from .cloud_join import JOIN_KEYS, is_cloud_join, is_usable
 from .decode import Decoded, decode
 from .defaults import apply_defaults
 from .error_collector import ErrorCollector
-from .features import check_missing_features, validate_features
+from .features import check_missing_features, refuse_missing_protection, validate_features
 from .interfaces import InterfaceAddress, list_interfaces
+from .log_subsystems import check_log_subsystems
 from .merge import create_dev_settings, decode_flags, merge, replace_deprecated_keys
 from .options import Options
-from .protection import refuse_missing_protection
 from .read import FORMATS, FileVersions, SourceText, parse, read_config_versions, read_files, read_fragments
 from .schema import known_keys
 from .secrets import find_secrets
@@ -75,9 +76,8 @@ def load(
     versions = read_config_versions(sources.paths, sources.format)
     files = _decode_all([*read_files(sources.paths, sources.format, warnings)])
     if sources.etcd_file:
-        from .etcd_file import read_etcd_file
-
-        files.insert(0, read_etcd_file(Path(sources.etcd_file), dev=sources.dev))
+        # The module needs the library yaml.
+        files.insert(0, import_module(".etcd_file", __package__).read_etcd_file(Path(sources.etcd_file), dev=sources.dev))
     fragments = _decode_all([*read_fragments(sources.fragments)])
     lists, others = decode_flags(sources.flags)
     for decoded in (*files, *fragments):
@@ -102,6 +102,7 @@ def load(
     warnings += check_missing_features(features, options, settings, errors)
     errors.raise_if_any()
     warnings += [*find_deprecation_warnings(merged), *find_warnings(options, settings)]
+    warnings += check_log_subsystems(options, [feature.name for feature in features])
     locations = {key: setting.location for key, setting in settings.items()}
     watched = versions if options.auto_reload_config else {}
     return LoadedConfig(_select_cloud_joins(options), tuple(dict.fromkeys(warnings)), locations, find_secrets(settings), watched)

@@ -4,8 +4,11 @@ Source: the names in Consul's log lines.
 """
 
 import re
+from collections.abc import Iterator, Sequence
 from importlib.util import find_spec
 from typing import Final
+
+from .options import Options
 
 _LOGGERS: Final = {
     "agent": "discovery",
@@ -15,13 +18,22 @@ _LOGGERS: Final = {
     "agent.server.rpc": "discovery.transport.rpc",
 }
 _GOSSIP: Final = re.compile(r"agent(?:\.server|\.client)?\.(?:serf|memberlist)(\.lan|\.wan|)")
-_PACKAGE: Final = re.compile(r"agent\.([a-z_]+)")
+_SUBSYSTEM: Final = re.compile(r"agent\.([a-z_]+)")
+_PARTS: Final = ("cloud", "grpc", "listeners", "xds")
+"""Subsystems that are neither a package of the core nor a feature."""
 
 
 def find_logger_name(subsystem: str) -> str | None:
-    """Return the name of the logger for a subsystem such as `agent.http`, or None if there is no such subsystem."""
+    """Return the name of the logger for a subsystem such as `agent.http`, or None if no subsystem can have this name."""
     if gossip := _GOSSIP.fullmatch(subsystem):
         return f"discovery.serf{gossip[1]}"
-    if (package := _PACKAGE.fullmatch(subsystem)) and find_spec(f"discovery.{package[1]}"):
-        return f"discovery.{package[1]}"
-    return _LOGGERS.get(subsystem)
+    return _LOGGERS.get(subsystem) or (f"discovery.{found[1]}" if (found := _SUBSYSTEM.fullmatch(subsystem)) else None)
+
+
+def check_log_subsystems(options: Options, features: Sequence[str]) -> Iterator[str]:
+    """Yield a warning for each unknown subsystem in `log_sublevels`. `features` are the names of the program's features."""
+    for subsystem in options.log_sublevels:
+        name = found[1] if (found := _SUBSYSTEM.fullmatch(subsystem)) else ""
+        exists = name in (*_PARTS, *features) or (name not in ("", "features") and find_spec(f"discovery.{name}"))
+        if not (exists or subsystem in _LOGGERS or _GOSSIP.fullmatch(subsystem)):
+            yield f'log_sublevels: "{subsystem}" has no effect: expected a subsystem from the log lines, such as agent.http'

@@ -3,14 +3,15 @@
 Source: Consul's observed warnings.
 """
 
+import ipaddress
 import re
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Final
 
 from .cloud_join import JOIN_KEYS, check_cloud_join, is_cloud_join
 from .decode import Settings
-from .gossip_encryption import check_gossip_encryption
-from .log_subsystems import find_logger_name
+from .etcd import find_etcd_warnings
 from .options import Options
 from .schema import DEPRECATED_KEYS, Effect, known_keys
 
@@ -22,6 +23,8 @@ _REMOVED_KEY: Final = "acl_enforce_version_8"
 
 EXPECTED_SERVERS_NOTICE: Final = "bootstrap_expect > 0:"
 """Start of a warning that correctly configured servers also print, as in Consul."""
+LAN_KEYRING: Final = "serf/local.keyring"
+"""File in `data_dir` with the keys of the LAN pool. If it exists, `encrypt` is ignored."""
 
 
 def find_warnings(options: Options, settings: Settings) -> Iterator[str]:
@@ -32,13 +35,10 @@ def find_warnings(options: Options, settings: Settings) -> Iterator[str]:
         yield "config_entries.bootstrap has no effect on a client agent. Move it to the configuration of the servers."
     yield from _check_backup(options, settings)
     if any(key.startswith("etcd.") for key in settings):
-        from .etcd import find_etcd_warnings
-
         yield from find_etcd_warnings(options, settings)
     yield from _check_client_interfaces(options)
     yield from check_gossip_encryption(options)
     yield from _check_server_names(options)
-    yield from _check_log_subsystems(options)
     yield from _check_prefix_filter(options.telemetry.prefix_filter)
     yield from _find_options_without_effect(options, settings)
 
@@ -113,12 +113,6 @@ def _check_server_names(options: Options) -> Iterator[str]:
         )
 
 
-def _check_log_subsystems(options: Options) -> Iterator[str]:
-    for subsystem in options.log_sublevels:
-        if find_logger_name(subsystem) is None:
-            yield f'log_sublevels: "{subsystem}" has no effect: expected a subsystem from the log lines, such as agent.http'
-
-
 def _check_prefix_filter(rules: tuple[str, ...]) -> Iterator[str]:
     for rule in rules:
         if not rule:
@@ -148,3 +142,15 @@ def _find_options_without_effect(options: Options, settings: Settings) -> Iterat
         for host in getattr(options, key):
             if is_cloud_join(host):
                 yield from (f"{key}: {warning}" for warning in check_cloud_join(host))
+
+
+def check_gossip_encryption(options: Options) -> Iterator[str]:
+    """Yield a warning if gossip has no key and other machines can reach it."""
+    if options.encrypt or ipaddress.ip_address(options.serf_lan).is_loopback:
+        return
+    if not options.disable_keyring_file and not options.dev_mode and (Path(options.data_dir) / LAN_KEYRING).exists():
+        return
+    yield (
+        f"encrypt is not set: every host that reaches port {options.ports.serf_lan} of {options.serf_lan} can read gossip and "
+        'remove members. Set the same key on all agents; "discovery keygen" makes one'
+    )

@@ -27,11 +27,13 @@ from discovery.dns.sockets import bind_all
 from discovery.http.server import HttpServer
 from discovery.local.services import LocalState
 from discovery.local.sync import Syncer
+from discovery.model import methods
 from discovery.model.errors import DiscoveryError, RequestFailed
 from discovery.model.feature import Schema
 from discovery.model.identifiers import ServerId, join_host_port
 from discovery.model.limits import ClientQuota
 from discovery.model.redaction import Redactor
+from discovery.model.requests import CoordinateUpdateRequest
 from discovery.model.server_members import SYNCED_TAG
 from discovery.server.replication.raft_node import open_storage
 from discovery.tasks import BackgroundTasks, keep_running, stop_agent_on_failure, supervise
@@ -50,7 +52,6 @@ from .certificates import Certificates, Contexts, read_certificates
 from .client import ClientMode
 from .consul_servers import refuse_consul_data_dir
 from .control import Control
-from .coordinates import send_coordinates
 from .errors import StartFailed, opening
 from .events import UserEvents
 from .features import EnabledFeatures
@@ -70,6 +71,9 @@ from .systemd import SystemdNotifier
 _log = logging.getLogger(__name__)
 
 _LEAVE_TIMEOUT_SECONDS: Final = 15.0
+_MIN_COORDINATE_SECONDS: Final = 15.0
+_COORDINATES_PER_SECOND: Final = 64.0
+"""Updates of coordinates that all agents send together, at most."""
 
 
 class Agent:
@@ -331,15 +335,20 @@ class Agent:
         self._cleanup.push_async_callback(self.http.stop)
 
     async def _send_coordinates(self) -> None:
-        await send_coordinates(
-            self.delegate,
-            node=self.options.node_name,
-            datacenter=self.options.datacenter,
-            tokens=self.tokens,
-            coordinate=self.gossip.lan.coordinate,
-            cluster_size=self.gossip.cluster_size,
-            rng=self.rng,
-        )
+        """Update this node's coordinate in the catalog periodically. Source: Consul documentation, network coordinates."""
+        while True:
+            interval = max(_MIN_COORDINATE_SECONDS, self.gossip.cluster_size() / _COORDINATES_PER_SECOND)
+            await asyncio.sleep(interval + self.rng.uniform(0, interval))
+            request = CoordinateUpdateRequest(
+                datacenter=self.options.datacenter,
+                token=self.tokens.node_token,
+                node=self.options.node_name,
+                coord=self.gossip.lan.coordinate(),
+            )
+            try:
+                await self.delegate.call(methods.COORDINATE_UPDATE, request)
+            except DiscoveryError as error:
+                _log.debug("network coordinate not sent, will retry", extra=fields(error=error.text))
 
     # --- Features ----------------------------------------------------------------------------------------------------
 

@@ -9,8 +9,8 @@ from logging import getLogger
 from pathlib import Path
 from typing import Final
 
-from discovery.config.gossip_encryption import LAN_KEYRING
 from discovery.config.options import Options
+from discovery.config.warnings import LAN_KEYRING
 from discovery.membership.pool import Event, GossipPool, Member, MemberStatus, PoolOptions, RefusedMerge
 from discovery.model.agent import MemberInfo
 from discovery.model.feature import Schema

@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
@@ -37,6 +37,8 @@ from discovery.model.service_rules import CONNECT_PROXY
 from discovery.tasks import BackgroundTasks, keep_running
 from discovery.telemetry import fields
 
+from .central_config import CentralConfig
+from .checks.factory import CheckEnvironment, create_probe, create_runner
 from .checks.http import HttpClient
 from .checks.periodic import MIN_INTERVAL_SECONDS, Periodic
 from .checks.result import Probe
@@ -69,10 +71,6 @@ from .registry import Registry
 from .settings import Settings
 from .sidecar import sidecar_id
 from .states import CheckStates, hash_target
-
-if TYPE_CHECKING:
-    from .central_config import CentralConfig
-    from .checks.factory import CheckEnvironment
 
 _log = logging.getLogger(__name__)
 
@@ -243,8 +241,6 @@ class LocalState:
             self._release_central_config(entry.service.id)
             return entry
         if self._central_config is None:
-            from .central_config import CentralConfig
-
             with _refusing_unstorable():
                 self._central_config = CentralConfig(
                     self._settings, self._delegate, self._data_dir, self._tasks, self._merge_again
@@ -397,8 +393,6 @@ class LocalState:
         )
 
     def _create_runner(self, spec: CheckSpec, output: str, source: str) -> Runner:
-        from .checks.factory import create_runner
-
         environment = self._create_environment()
         if self._settings.is_acl_enabled and source != FILE and spec.alias_service:
             environment.may_read_locally = lambda: self._is_alias_of_own_service(spec)
@@ -416,13 +410,9 @@ class LocalState:
 
     def create_probe(self, spec: CheckSpec) -> Probe:
         """Return a probe with the settings of this agent, without registering a check. Raises `RequestFailed`."""
-        from .checks.factory import create_probe
-
         return create_probe(spec, self._create_environment())
 
-    def _create_environment(self) -> "CheckEnvironment":
-        from .checks.factory import CheckEnvironment
-
+    def _create_environment(self) -> CheckEnvironment:
         return CheckEnvironment(
             node_name=self._settings.node_name,
             datacenter=self._settings.datacenter,

@@ -40,6 +40,8 @@ _DEFAULT_PERMISSIONS: Final = 0o666
 _MONITOR_QUEUE: Final = 512
 """Lines buffered for a slow subscriber. Above this it loses the oldest."""
 _BARE: Final = re.compile(r"[^\s\"=]*\Z")
+_FOLDER: Final = re.compile(r"^discovery\.(?:features\.|transport\.(?=(?:grpc|listeners)\b))")
+"""Folders that the names of subsystems leave out."""
 _AGENT_PACKAGES: Final = frozenset({"local", "daemon", "telemetry"})
 _WARNING_PAUSE_SECONDS: Final = 3600.0
 """Time between two warnings about an output that fails."""
@@ -293,7 +295,8 @@ class Logs(logging.Handler):
         self._apply_levels()
 
     def _find_level(self, logger: str) -> int:
-        return next((level for prefix, level in self._sublevels.items() if f"{logger}.".startswith(prefix)), self._own_level)
+        name = f"{_shorten(logger)}."
+        return next((level for prefix, level in self._sublevels.items() if name.startswith(prefix)), self._own_level)
 
     def emit(self, record: logging.LogRecord) -> None:
         if record.levelno >= self._find_level(record.name):
@@ -394,9 +397,15 @@ def _level_name(level: int) -> str:
 
 
 @lru_cache(maxsize=512)
+def _shorten(logger: str) -> str:
+    """Return the name of a logger as `LogOptions.sublevels` has it: `discovery.backups` for `discovery.features.backups`."""
+    return _FOLDER.sub("discovery.", logger)
+
+
+@lru_cache(maxsize=512)
 def _subsystem(name: str) -> str:
     """Return the name of the subsystem: `agent.http` for `discovery.http.errors`. Other names are unchanged."""
-    parts = name.split(".")
+    parts = _shorten(name).split(".")
     if parts[0] != "discovery":
         return name
     return "agent" if len(parts) == 1 or parts[1] in _AGENT_PACKAGES else f"agent.{parts[1]}"

@@ -19,7 +19,7 @@ from discovery.telemetry import fields
 
 from . import schema as a
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("discovery.daemon")
 
 _WAIT_NS: Final = 60 * 10**9
 _MIN_PAUSE_SECONDS: Final = 0.05

@@ -22,7 +22,7 @@ from .api.options import EtcdOptions
 from .api.server import EtcdServer
 from .rpc.backend import ServerBackend
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("discovery.daemon")
 
 
 def check_directories(options: Options) -> None:

@@ -25,7 +25,7 @@ from .ca.identity import service_uri
 from .ca.renewal import ROTATION_SECONDS, choose_renewal_time
 from .schema import CONNECT_CA_ROOTS, CONNECT_CA_SIGN, CaRoots, CaSignRequest, IssuedCertificate
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("discovery.http")
 
 UNUSED_SECONDS: Final = 3 * 86400.0
 """Time without requests after which a certificate is no longer renewed: three days, as in Consul."""

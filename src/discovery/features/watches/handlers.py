@@ -5,13 +5,12 @@ import os
 from collections.abc import Sequence
 from typing import Final
 
-from discovery.local.checks.http import SESSION_MODULE, HttpClient, HttpProbe
+from discovery.local.checks.http import HttpClient, HttpProbe
 from discovery.local.checks.program import run_program
 from discovery.local.checks.tls import TlsContexts
 from discovery.model.definitions import CheckSpec
 from discovery.model.records import PASSING
 from discovery.model.watches import INDEX_VARIABLE
-from discovery.tasks import load_module
 
 from .validation import HttpHandler
 
@@ -50,7 +49,6 @@ class HttpSender:
 
     async def send(self, handler: HttpHandler, index: int, result: str) -> str:
         """Send `result`, and return a description of the response. Raises `HandlerFailed` unless its status is 2xx."""
-        await load_module(SESSION_MODULE)
         headers = {"Content-Type": ["application/json"], "User-Agent": ["discovery"], "X-Consul-Index": [str(index)]}
         request = CheckSpec(
             http=handler.path,

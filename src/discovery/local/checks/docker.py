@@ -4,21 +4,17 @@ Source: Docker Engine API, "Exec" (create, start, inspect). The output arrives i
 four bytes are the length of the frame.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from urllib.parse import quote
+
+import aiohttp
 
 from .open_connection import error_text
 from .result import Result, Tail, critical
 from .script import result_of_exit_code
-
-if TYPE_CHECKING:
-    import aiohttp
-
 
 _SOCKET: Final = "unix:///var/run/docker.sock"
 _HEADER_BYTES: Final = 8
@@ -36,8 +32,6 @@ class DockerProbe:
         self._socket = (engine or os.environ.get("DOCKER_HOST") or _SOCKET).removeprefix("unix://")
 
     async def run(self) -> Result:
-        import aiohttp
-
         try:
             async with asyncio.timeout(self._timeout), self._session() as session:
                 return await self._exec(session)
@@ -47,8 +41,6 @@ class DockerProbe:
             return critical(f"create exec failed for container {self._container}: {self._error_text(error)}")
 
     def _session(self) -> aiohttp.ClientSession:
-        import aiohttp
-
         return aiohttp.ClientSession("http://docker", connector=aiohttp.UnixConnector(self._socket), raise_for_status=True)
 
     async def _exec(self, session: aiohttp.ClientSession) -> Result:
@@ -67,8 +59,6 @@ class DockerProbe:
         return f"/containers/{quote(self._container, safe='')}/exec"
 
     def _error_text(self, error: Exception) -> str:
-        import aiohttp
-
         if isinstance(error, aiohttp.ClientConnectorError):
             url = f"http://{quote(self._socket, safe='')}{self._create_path}"
             return f'Post "{url}": dial unix {self._socket}: connect: {error_text(error.os_error)}'

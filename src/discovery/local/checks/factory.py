@@ -3,37 +3,45 @@
 import asyncio
 import contextlib
 import random
+import ssl
 from collections.abc import Callable
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
 from discovery.acl.settings import TokenSlots
 from discovery.model.definitions import CheckSpec
 from discovery.model.delegate import Delegate
+from discovery.model.duration import Duration
 from discovery.model.identifiers import fold
 from discovery.tasks import is_loaded, load_module
 
-from ..definitions import get_check_type
+from ..definitions import get_check_type, is_script
 from ..entries import Runner
 from ..sidecar import LISTENING_CHECK_NAME
 from .alias import Checks, LocalAlias, RemoteAlias
 from .damping import Damping
-from .http import SESSION_MODULE, HttpClient
+from .http import SESSION_MODULE, HttpClient, HttpProbe
+from .os_service import OsServiceProbe
 from .periodic import Periodic, Schedule
 from .result import Probe, Publish, Result, Spawn, critical
+from .script import ScriptProbe
+from .tcp import TcpProbe
 from .tls import TlsContexts
 from .ttl import TtlCheck
+from .udp import UdpProbe
 
 _SIDECAR_PAUSES: Final = (0.5, 0.5, 1.0, 1.0, 2.0, 2.0)
 """Seconds between the first runs of a sidecar's default check. The sidecar gets no connections until it passes."""
-_LAZY_MODULES: Final = {
+_LIBRARY_MODULES: Final = {
     "http": SESSION_MODULE,
-    "docker": "aiohttp",
-    "grpc": f"{__package__}.http2",
-    "h2ping": f"{__package__}.http2",
+    "docker": f"{__package__}.docker",
+    "grpc": f"{__package__}.grpc",
+    "h2ping": f"{__package__}.h2ping",
 }
-"""Modules that probes import when they run, by check type."""
+"""Modules that need aiohttp or h2, which are slow to import, by check type."""
+_TIMEOUT: Final = Duration.from_seconds(10)
+_SCRIPT_TIMEOUT: Final = Duration.from_seconds(30)
 
 
 class CheckEnvironment(msgspec.Struct):
@@ -54,24 +62,37 @@ class CheckEnvironment(msgspec.Struct):
     """Returns whether an alias may read its service on this agent. Otherwise it reads the catalog with its own token."""
 
 
-class _LoadingProbe:
-    """Probe that needs a module which is slow to import. The import does not count towards its timeout."""
+class _LateProbe:
+    """Probe that is created at its first run, and again when a reload has replaced its TLS context.
 
-    def __init__(self, module: str, probe: Probe) -> None:
-        self.module = module
-        self._probe = probe
+    `create` gets the imported `module` and the context. The import does not count towards the timeout of the check.
+    """
 
-    async def preload(self) -> None:
-        """Import the module. If that fails, `run` tries again and reports the error."""
-        with contextlib.suppress(ImportError, OSError):
-            await load_module(self.module)
+    def __init__(
+        self, module: str, create: Callable[[Any, ssl.SSLContext | None], Probe], get_context: Callable[[], ssl.SSLContext | None]
+    ) -> None:
+        """Raise `RequestFailed` if there is no usable context."""
+        self._module = module
+        self._create = create
+        self._get_context = get_context
+        self._context = get_context()
+        self._probe: Probe | None = None
 
     async def run(self) -> Result:
         try:
-            await load_module(self.module)
+            module = await load_module(self._module)
         except (ImportError, OSError) as error:
-            return critical(f"the agent cannot load {self.module}: {error}")
+            return critical(f"the agent cannot load {self._module}: {error}")
+        context = self._get_context()
+        if self._probe is None or context is not self._context:
+            self._context, self._probe = context, self._create(module, context)
         return await self._probe.run()
+
+
+async def _load_early(module: str) -> None:
+    """Import a module during the random delay of the first run. If that fails, the probe tries again and reports the error."""
+    with contextlib.suppress(ImportError, OSError):
+        await load_module(module)
 
 
 def create_runner(spec: CheckSpec, output: str, publish: Publish, environment: CheckEnvironment) -> Runner:
@@ -83,9 +104,8 @@ def create_runner(spec: CheckSpec, output: str, publish: Publish, environment: C
     if check_type == "alias":
         return _create_alias(spec, limit, publish, environment)
     probe = create_probe(spec, environment)
-    if isinstance(probe, _LoadingProbe) and not is_loaded(probe.module):
-        # The import then overlaps the random delay of the first run.
-        environment.spawn(probe.preload())
+    if (module := _LIBRARY_MODULES.get(check_type)) and not is_loaded(module):
+        environment.spawn(_load_early(module))
     is_sidecar_check = spec.name == LISTENING_CHECK_NAME and not spec.initial_delay
     schedule = Schedule(spec.interval.seconds, spec.initial_delay.seconds, _SIDECAR_PAUSES if is_sidecar_check else ())
     damping = Damping(spec, asyncio.get_running_loop().time)
@@ -93,12 +113,45 @@ def create_runner(spec: CheckSpec, output: str, publish: Publish, environment: C
 
 
 def create_probe(spec: CheckSpec, environment: CheckEnvironment) -> Probe:
-    """Return the probe of a check that has an interval."""
-    from .probes import create_probe_of_type
+    """Return the probe of a check that has an interval. Raises `RequestFailed` if it needs TLS and has no usable context."""
+    check_type, limit = get_check_type(spec), _find_output_limit(spec, environment)
+    configured = spec.timeout if spec.timeout > 0 else _SCRIPT_TIMEOUT if is_script(spec) else _TIMEOUT
+    timeout, args, name = configured.seconds, spec.args or spec.script_args or [], spec.tls_server_name
 
-    check_type = get_check_type(spec)
-    probe = create_probe_of_type(check_type, spec, _find_output_limit(spec, environment), environment.http, environment.tls)
-    return _LoadingProbe(_LAZY_MODULES[check_type], probe) if check_type in _LAZY_MODULES else probe
+    def late(create: Callable[[Any, ssl.SSLContext | None], Probe], *, tls: bool, http2: bool = False) -> Probe:
+        module = _LIBRARY_MODULES.get(check_type, __name__)
+        return _LateProbe(module, create, lambda: environment.tls().context(spec, http2=http2) if tls else None)
+
+    match check_type:
+        case "http":
+            # Plain HTTP may be redirected to HTTPS.
+            return late(lambda _, context: HttpProbe(spec, environment.http, timeout, limit, context), tls=True)
+        case "tcp" if spec.tcp_use_tls:
+            return late(lambda _, context: TcpProbe(spec.tcp, timeout, context, name), tls=True)
+        case "tcp":
+            return TcpProbe(spec.tcp, timeout)
+        case "udp":
+            return UdpProbe(spec.udp, timeout)
+        case "grpc":
+            return late(
+                lambda module, context: module.GrpcProbe(spec.grpc, timeout, context, name if context else ""),
+                tls=spec.grpc_use_tls,
+                http2=True,
+            )
+        case "h2ping":
+            return late(
+                lambda module, context: module.H2PingProbe(spec.h2ping, timeout, context, name if context else ""),
+                tls=spec.h2ping_use_tls,
+                http2=True,
+            )
+        case "docker":
+            return late(lambda module, _: module.DockerProbe(spec.docker_container_id, args, timeout, limit), tls=False)
+        case "script":
+            return ScriptProbe(args, timeout, str(configured), limit)
+        case "os_service":
+            return OsServiceProbe(spec.os_service, timeout)
+        case _:
+            raise AssertionError(f"check {spec.check_id!r} has the unknown type {check_type!r}")
 
 
 def _find_output_limit(spec: CheckSpec, environment: CheckEnvironment) -> int:

@@ -4,21 +4,16 @@ Source: gRPC health checking protocol; gRPC over HTTP/2; protobuf encoding. Both
 in the request, and its status in the response.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl as tls
-from typing import TYPE_CHECKING, Final
+from typing import Final
 from urllib.parse import unquote
 
 from discovery.model.varint import encode_varint, read_varint
 
+from .http2 import Connection, ProtocolError, Response
 from .open_connection import DialError
 from .result import Result, critical, passing
-
-if TYPE_CHECKING:
-    from .http2 import Response
-
 
 _PATH: Final = "/grpc.health.v1.Health/Check"
 _STATES: Final = {0: "UNKNOWN", 1: "SERVING", 2: "NOT_SERVING", 3: "SERVICE_UNKNOWN"}
@@ -57,8 +52,6 @@ class GrpcProbe:
         self._server_name = server_name
 
     async def run(self) -> Result:
-        from .http2 import ProtocolError
-
         try:
             async with asyncio.timeout(self._timeout):
                 status = _decode_status(await self._call())
@@ -77,8 +70,6 @@ class GrpcProbe:
 
     async def _call(self) -> bytes:
         """Call the health service and return its response message. Raises `_RpcError`."""
-        from .http2 import Connection
-
         connection = await Connection.open(self._address, self._timeout, self._context, self._server_name)
         try:
             return _extract_message(await connection.request(self._headers(), _add_prefix(_encode_request(self._service))))

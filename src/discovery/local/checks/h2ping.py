@@ -4,6 +4,7 @@ import asyncio
 import ssl as tls
 from typing import Final
 
+from .http2 import Connection, ProtocolError
 from .open_connection import DialError
 from .result import Result, critical, passing
 
@@ -20,8 +21,6 @@ class H2PingProbe:
         self._server_name = server_name
 
     async def run(self) -> Result:
-        from .http2 import ProtocolError
-
         try:
             async with asyncio.timeout(self._timeout):
                 await self._ping()
@@ -32,8 +31,6 @@ class H2PingProbe:
         return passing("HTTP2 ping was successful")
 
     async def _ping(self) -> None:
-        from .http2 import Connection
-
         connection = await Connection.open(self._address, self._timeout, self._context, self._server_name)
         try:
             await connection.ping(_PAYLOAD)

@@ -7,7 +7,9 @@ from typing import TYPE_CHECKING, Final
 
 from discovery.model.definitions import CheckSpec
 from discovery.model.redaction import hide_credentials
+from discovery.tasks import load_module
 
+from .http_request import HttpError
 from .result import Result, Tail, critical, passing, warning
 
 if TYPE_CHECKING:
@@ -25,12 +27,13 @@ class HttpClient:
     def __init__(self) -> None:
         self._session: aiohttp.ClientSession | None = None
 
-    def session(self) -> aiohttp.ClientSession:
-        from .http_session import create_session
-
+    async def fetch(self, spec: CheckSpec, context: tls.SSLContext | None, timeout: float, body: Tail) -> tuple[int, str]:
+        """Send the request of `spec`, and return the status and its text. `timeout` is in seconds. Raises `HttpError`."""
+        module = await load_module(SESSION_MODULE)
         if self._session is None:
-            self._session = create_session()
-        return self._session
+            self._session = module.create_session()
+        response: tuple[int, str] = await module.fetch(self._session, spec, context, timeout, body)
+        return response
 
     async def close(self) -> None:
         if self._session is not None:
@@ -52,12 +55,9 @@ class HttpProbe:
         self._displayed_url = hide_credentials(spec.http)
 
     async def run(self) -> Result:
-        from .http_request import HttpError
-        from .http_session import fetch
-
         body = Tail(self._limit)
         try:
-            status, reason = await fetch(self._client.session(), self._spec, self._context, self._timeout, body)
+            status, reason = await self._client.fetch(self._spec, self._context, self._timeout, body)
         except HttpError as error:
             return critical(f'{self._method.capitalize()} "{self._displayed_url}": {error}')
         status_text = f"{status} {reason}".rstrip()

@@ -27,7 +27,7 @@ from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.client import NoReply, RpcError
 from discovery.transport.rpc.single_call import call_without_certificate
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("discovery.daemon")
 
 _UNKNOWN_TRUST_DOMAIN: Final = "dummy.trustdomain"
 """Placeholder, which the server replaces. Consul's agents use the same one."""

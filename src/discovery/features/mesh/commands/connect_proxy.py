@@ -25,7 +25,7 @@ from discovery.telemetry import LogOptions, Logs, fields
 
 from .sidecars import find_sidecar_id
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("discovery.cli")
 
 _TIMEOUT_SECONDS: Final = 15.0
 _SETTING_FLAGS: Final = frozenset({"service", "service-addr", "listen", "upstream", "register", "register-id"})

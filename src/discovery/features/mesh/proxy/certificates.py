@@ -14,7 +14,7 @@ from discovery.transport.tls_handshake import load_issued_certificate
 
 from .watches import Watch
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("discovery.cli")
 
 _DEFAULT_CIPHER_SUITES: Final = "ECDHE+AESGCM:ECDHE+CHACHA20"
 """Those of Envoy."""

@@ -11,7 +11,7 @@ from discovery.telemetry.rate_limited_log import RateLimitedLog
 from .settings import Address, Upstream
 from .watches import Watch, run_in_thread
 
-_log = RateLimitedLog(logging.getLogger(__name__))
+_log = RateLimitedLog(logging.getLogger("discovery.cli"))
 
 
 class Instance(NamedTuple):

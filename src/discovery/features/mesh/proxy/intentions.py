@@ -13,7 +13,7 @@ from discovery.telemetry import fields
 from .protections import is_unknown_kind
 from .watches import Watch, run_in_thread
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("discovery.cli")
 
 _PATH: Final = "/v1/connect/intentions/match"
 _UNKNOWN_SOURCE: Final = "spiffe://unknown.consul/ns/*/dc/unknown/svc/*"

@@ -21,7 +21,7 @@ from .protections import Protections
 from .settings import Address, Inbound, Upstream
 from .streams import Stream, TlsStream
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("discovery.cli")
 _limited_log = RateLimitedLog(_log, burst=10)
 
 _MAX_ATTEMPTS: Final = 3

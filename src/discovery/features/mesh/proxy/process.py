@@ -21,7 +21,7 @@ from .registration import Registration, run_tcp_checks
 from .settings import Inbound, Settings, Upstream, parse_registration
 from .watches import Watch, run_in_thread
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("discovery.cli")
 
 _COLLECTION_THRESHOLD: Final = 2000
 """Replaces the threshold of short commands, with which the memory of failed connections would be freed very late."""

@@ -17,7 +17,7 @@ from discovery.telemetry import fields
 from .certificates import Certificates
 from .watches import Watch
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("discovery.cli")
 
 _MESH: Final = ("mesh", "mesh")
 _UNKNOWN_KIND_SECONDS: Final = 30.0

@@ -10,7 +10,7 @@ from discovery.telemetry import fields
 from .settings import ANY_HOST, Address
 from .watches import run_in_thread
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("discovery.cli")
 
 _HEARTBEAT_SECONDS: Final = 10
 

@@ -15,7 +15,7 @@ from discovery.telemetry.rate_limited_log import RateLimitedLog
 
 from .settings import Address
 
-_log = RateLimitedLog(logging.getLogger(__name__))
+_log = RateLimitedLog(logging.getLogger("discovery.cli"))
 
 _MAX_RECORD_BYTES: Final = 16384
 """Largest content of a TLS record (RFC 8446, section 5.1)."""

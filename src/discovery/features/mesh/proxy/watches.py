@@ -10,7 +10,7 @@ from typing import Any, Final, TypeVar
 from discovery.cli.client import Client, Params, RequestError
 from discovery.telemetry import fields
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("discovery.cli")
 T = TypeVar("T")
 
 RETRY_SECONDS: Final = 0.5

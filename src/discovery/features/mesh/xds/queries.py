@@ -9,7 +9,7 @@ from discovery.acl.identity import is_refusal
 from discovery.model.errors import DiscoveryError, RequestFailed
 from discovery.tasks import cancel_task, keep_running, report_failure, start_task
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("discovery.xds")
 
 T = TypeVar("T")
 P = ParamSpec("P")

@@ -29,7 +29,7 @@ from .queries import QuerySet, SharedQueries
 from .reads import Caller
 from .subscriptions import Subscriptions
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("discovery.xds")
 _limited_log = RateLimitedLog(_log, burst=10)
 
 _THREAD: Final = ThreadPoolExecutor(1, "xds")

@@ -13,7 +13,7 @@ import msgspec
 from discovery.cli.client import Client
 from discovery.cli.endpoint import Endpoint
 from discovery.cli.errors import CommandError
-from discovery.config.gossip_encryption import LAN_KEYRING
+from discovery.config.warnings import LAN_KEYRING
 from discovery.daemon.agent_tokens import FILE_NAME as TOKENS_FILE
 from discovery.local.persist import RegistrationStore
 from discovery.local.states import CheckStates
