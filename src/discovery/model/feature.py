@@ -24,7 +24,7 @@ import msgspec
 
 from .capabilities import DELAYS, Capability
 from .commands import CORE_COMMANDS, FIRST_DISPOSABLE, Command, Skipped, UnknownCommand, convert_field
-from .errors import NEWER_FORMAT_ADVICE
+from .errors import NEWER_FORMAT_ADVICE, RequestFailed
 from .methods import CORE_METHODS, Method
 from .snapshot_rows import CORE_SECTIONS
 
@@ -42,6 +42,8 @@ class Feature(NamedTuple):
     """Log commands."""
     without_journal: tuple[type[Command], ...] = ()
     """Those of `commands` that are applied without a journal, for speed. They cannot be undone and do not change core tables."""
+    needs_space: Callable[[Command], bool] | None = None
+    """Tells whether one of its commands may add data. A server with little disk space refuses those."""
     sections: Mapping[int, tuple[str, Any]] = {}
     """Name and row type of each snapshot section, by its number."""
     capabilities: tuple[Capability, ...] = ()
@@ -62,6 +64,9 @@ class Feature(NamedTuple):
     """Whether a reload can enable it. Its keys must be reloadable then."""
     validated_keys: tuple[str, ...] = ()
     """Prefixes of the configuration keys that its `validation.py` checks."""
+
+    archive_conversion: str = ""
+    """Its module with the class `Conversion`, which converts Consul's snapshots. See `Schema.find_conversion`."""
 
     cli: Mapping[str, str] = {}
     """Synopsis of each command of the program, by its words. `acl auth-method` adds `auth-method` to the group `acl`.
@@ -128,6 +133,16 @@ class Schema:
     def find_unknown(self, names: Iterable[str]) -> list[str]:
         """Return those of `names` that are not capabilities of this release, sorted."""
         return sorted(name for name in names if name not in self.capabilities)
+
+    def find_conversion(self) -> str:
+        """Return the name of the module that converts Consul's snapshots. Raises `RequestFailed` if no feature has one.
+
+        Its `Conversion(file)` yields the state in our format from `encode()`, and names what is lost in `describe_losses()`.
+        """
+        for feature in self.features:
+            if feature.archive_conversion:
+                return f"{feature.package}.{feature.archive_conversion}"
+        raise RequestFailed("Consul wrote this snapshot, and this program was built without the feature that converts it")
 
     def decode_block(self, data: bytes) -> list[Command]:
         """Decode a block of the log. Raises `UnknownCommand`, or another `msgspec.DecodeError` if it is malformed."""

@@ -8,6 +8,7 @@ from . import schema
 
 FEATURE: Final = Feature(
     package=__name__,
+    needs_space=schema.needs_space,
     starts_on_server=lambda options: True,
     paths=("/v1/config", "/v1/connect/", "/v1/agent/connect/", "/v1/discovery-chain/"),
     is_enabled=lambda o: o.ports.grpc > 0 or o.ports.grpc_tls > 0 or o.auto_encrypt.tls or o.auto_encrypt.allow_tls,

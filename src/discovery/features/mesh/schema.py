@@ -285,6 +285,13 @@ class ReplicationStart(msgspec.Struct, array_like=True, tag=131, frozen=True):
     datacenter: str
 
 
+def needs_space(command: object) -> bool:
+    """Return whether a command may add data to the state."""
+    if isinstance(command, ConfigEntryChange):
+        return command.request.op not in ("delete", "delete-cas")
+    return isinstance(command, IntentionChange) and command.request.op != "delete"
+
+
 CONFIG_ENTRY_APPLY: Final = Method("ConfigEntry.Apply", ConfigEntryRequest, bool, write=True)
 CONFIG_ENTRY_LIST: Final = Method("ConfigEntry.List", ConfigEntryQuery, IndexedConfigEntries)
 DISCOVERY_CHAIN_GET: Final = Method("DiscoveryChain.Get", DiscoveryChainRequest, DiscoveryChainResponse)

@@ -7,5 +7,6 @@ from discovery.model.feature import Feature
 FEATURE: Final = Feature(
     package=__name__,
     cli={"migrate": "Moves a running cluster to discovery"},
+    archive_conversion="snapshot.conversion",
     requires=("mesh",),
 )

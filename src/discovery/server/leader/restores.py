@@ -8,6 +8,7 @@ import logging
 import uuid
 from collections import deque
 from collections.abc import Iterator
+from types import ModuleType
 from typing import BinaryIO, Final
 
 from discovery.model import commands as c
@@ -15,8 +16,9 @@ from discovery.model.errors import DiscoveryError, NoLeader, OutcomeUnknown, Req
 from discovery.model.feature import Schema
 from discovery.server.replication.replica import Replica
 from discovery.state.store import Result, StateStore, verify_snapshot
+from discovery.tasks import load_module
 from discovery.telemetry import fields
-from discovery.wire import archive
+from discovery.wire.archive import is_from_consul, read_state
 
 from .duties import LeaderDuties
 
@@ -42,9 +44,15 @@ class Restores:
 
         Raises `RequestFailed` if the state is unchanged, and the errors of `Replica.propose` for the last chunk.
         """
-        chunks, used_capabilities = await asyncio.to_thread(_read_valid_state, self._store.schema, archive)
+        schema, used_capabilities = self._store.schema, set[str]()
+        if await asyncio.to_thread(is_from_consul, archive):
+            chunks = await asyncio.to_thread(_convert, schema, await load_module(schema.find_conversion()), archive)
+        else:
+            used_capabilities = await asyncio.to_thread(verify_snapshot, schema, read_state(archive))
+            archive.seek(0)
+            chunks = read_state(archive)
         for name in used_capabilities:
-            self._replica.hooks.require_capability(self._store.schema.capabilities[name])
+            self._replica.hooks.require_capability(schema.capabilities[name])
         async with self._lock:
             restore_id, term = str(uuid.uuid4()), self._replica.term
             proposed: deque[asyncio.Future[Result]] = deque()
@@ -93,16 +101,10 @@ def _join_chunks(chunks: Iterator[bytes]) -> bytes:
     return bytes(joined)
 
 
-def _read_valid_state(schema: Schema, file: BinaryIO) -> tuple[Iterator[bytes], set[str]]:
-    """Check the state of an archive, and return it in our format with its capabilities. Call this in a thread."""
-    if not archive.is_from_consul(file):
-        used_capabilities = verify_snapshot(schema, archive.read_state(file))
-        file.seek(0)
-        return archive.read_state(file), used_capabilities
-    from discovery.features.migration.snapshot.conversion import Conversion
-
-    conversion = Conversion(file)
+def _convert(schema: Schema, module: ModuleType, file: BinaryIO) -> Iterator[bytes]:
+    """Check the state of Consul's archive, and return it in our format. Call this in a thread."""
+    conversion = module.Conversion(file)
     verify_snapshot(schema, conversion.encode())
     for loss in conversion.describe_losses():
         _log.warning("part of Consul's snapshot is not restored", extra=fields(part=loss))
-    return conversion.encode(), set()
+    return iter(conversion.encode())

@@ -15,9 +15,9 @@ from typing import Final
 
 import msgspec
 
-from discovery.features.mesh.schema import ConfigEntryChange, IntentionChange
 from discovery.model import commands as c
 from discovery.model.errors import RequestFailed
+from discovery.model.feature import Schema
 from discovery.tasks import BackgroundTasks, keep_running
 from discovery.telemetry import Metrics, fields
 
@@ -43,7 +43,8 @@ class SpaceReserve(msgspec.Struct, frozen=True):
 class DiskSpace:
     """Free space in the directory of the Raft log."""
 
-    def __init__(self, directory: Path, reserve: SpaceReserve, metrics: Metrics, log: logging.Logger) -> None:
+    def __init__(self, schema: Schema, directory: Path, reserve: SpaceReserve, metrics: Metrics, log: logging.Logger) -> None:
+        self._schema = schema
         self._directory = directory
         self._reserve = reserve
         self._log = log
@@ -114,7 +115,7 @@ class DiskSpace:
 
     def check(self, command: c.Command) -> None:
         """Raise `RequestFailed` if the space is low and the command needs more of it."""
-        if self.is_low and _needs_space(command):
+        if self.is_low and _needs_space(self._schema, command):
             raise RequestFailed(
                 f"no space for new data: {self._directory} has {self._free_bytes} bytes left, expected at least "
                 f"{self._required_bytes}; only deletions are accepted until there is more space"
@@ -143,8 +144,8 @@ class DiskSpace:
         self.is_full = False
 
 
-def _needs_space(command: c.Command) -> bool:
-    """Return whether a command may add data to the state. `server.etcd.leader` decides this for etcd's operations."""
+def _needs_space(schema: Schema, command: c.Command) -> bool:
+    """Return whether a command may add data to the state. Features decide this for their own commands."""
     match command:
         case c.KV(op=op):
             return op in _GROWING_OPERATIONS
@@ -154,10 +155,6 @@ def _needs_space(command: c.Command) -> bool:
             return change.op != "destroy"
         case c.PreparedQueryChange(request=change):
             return change.op != "delete"
-        case ConfigEntryChange(request=change):
-            return change.op not in ("delete", "delete-cas")
-        case IntentionChange(request=change):
-            return change.op != "delete"
         case c.Txn(request=transaction):
             parts = (operation.kv or operation.node or operation.service for operation in transaction.ops)
             return any(part is not None and part.verb in _GROWING_OPERATIONS for part in parts)
@@ -166,4 +163,5 @@ def _needs_space(command: c.Command) -> bool:
         case c.RegisterMany():
             return True
         case _:
-            return False
+            feature = schema.owners.get(type(command))
+            return bool(feature and feature.needs_space and feature.needs_space(command))

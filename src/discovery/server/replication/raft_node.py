@@ -85,7 +85,7 @@ class RaftNode:
         self.addresses.update_from_configuration(raft.configuration)
         self.peer_access = PeerAccess(raft, self.addresses, create_token=lambda: secrets.token_hex(16))
         self.log_writer = LogWriter(loop)
-        self._space = DiskSpace(directory, space_reserve, metrics, log)
+        self._space = DiskSpace(storage.store.schema, directory, space_reserve, metrics, log)
         self.replica = Replica(
             raft=raft,
             timings=options.timings(),
