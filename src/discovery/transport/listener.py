@@ -40,14 +40,6 @@ Protocols = Mapping[int, CreateConnection]
 """Functions that create the protocol of a new connection, by type byte."""
 
 
-class _Refused(Exception):
-    """Reason to refuse a connection. `setting` is the configuration option that decides, or empty."""
-
-    def __init__(self, reason: str, setting: str = "") -> None:
-        super().__init__(reason)
-        self.setting = setting
-
-
 class _Slot:
     """Place of one connection among those of its client. `connection` is None during the handshake."""
 
@@ -173,7 +165,7 @@ class Listener:
         try:
             async with asyncio.timeout(self._handshake_timeout):
                 connection = await self._complete_handshake(sock)
-        except _Refused as refusal:
+        except HandshakeRefused as refusal:
             setting = {"setting": refusal.setting} if refusal.setting else {}
             self._limited_log.warning("refusing connection", peer=peer, reason=refusal, **setting)
         except TimeoutError:
@@ -195,7 +187,7 @@ class Listener:
                 connection.await_first_message(self._first_message_timeout)
 
     async def _complete_handshake(self, sock: socket.socket) -> Connection:
-        """Read the type byte and create the connection. Raises `_Refused` and `OSError`."""
+        """Read the type byte and create the connection. Raises `HandshakeRefused` and `OSError`."""
         loop = asyncio.get_running_loop()
         try:
             configure_socket(sock)
@@ -217,10 +209,7 @@ class Listener:
 
     async def _complete_tls_handshake(self, sock: socket.socket, context: ssl.SSLContext) -> Connection:
         reader = _TlsTypeReader(self._select_protocol)
-        try:
-            await accept_tls(sock, lambda: reader, context)
-        except HandshakeRefused as refusal:
-            raise _Refused(str(refusal), refusal.setting) from None
+        await accept_tls(sock, lambda: reader, context)
         try:
             return await reader.connection
         except BaseException:
@@ -230,23 +219,25 @@ class Listener:
     def _get_tls_context(self) -> ssl.SSLContext:
         context = self._tls.incoming if self._tls else None
         if context is None:
-            raise _Refused("this server has no TLS certificate", "cert_file")
+            raise HandshakeRefused("this server has no TLS certificate", "cert_file")
         return context
 
     def _select_protocol(self, type_byte: int, tls_session: ssl.SSLObject | None) -> CreateConnection:
-        """Return the function that creates the connection. `tls_session` is None outside TLS. Raises `_Refused`."""
+        """Return the function that creates the connection. `tls_session` is None outside TLS. Raises `HandshakeRefused`."""
         if tls_session is None and self._tls and self._tls.requires_tls:
-            raise _Refused("connection without TLS, which is required", "verify_incoming or verify_incoming_rpc")
+            raise HandshakeRefused("connection without TLS, which is required", "verify_incoming or verify_incoming_rpc")
         if tls_session is not None and type_byte == TLS:
-            raise _Refused("TLS inside TLS")
+            raise HandshakeRefused("TLS inside TLS")
         if tls_session is not None and self._tls and not self._tls.is_agent(tls_session):
-            raise _Refused("certificate of a service, expected that of an agent", "verify_incoming or verify_incoming_rpc")
+            raise HandshakeRefused(
+                "certificate of a service, expected that of an agent", "verify_incoming or verify_incoming_rpc"
+            )
         if type_byte == RAFT and tls_session is not None and self._tls and not self._tls.is_authorized_server(tls_session):
             reason = f"Raft connection with a certificate that does not contain the name {self._tls.server_name()}"
-            raise _Refused(reason, self._tls.server_name_setting)
+            raise HandshakeRefused(reason, self._tls.server_name_setting)
         create = self._protocols.get(type_byte)
         if create is None:
-            raise _Refused(f"unsupported connection type {type_byte:#04x} ({UNSUPPORTED.get(type_byte, 'unknown')})")
+            raise HandshakeRefused(f"unsupported connection type {type_byte:#04x} ({UNSUPPORTED.get(type_byte, 'unknown')})")
         return create
 
     def _on_closed(self, connection: Connection, client: str, slot: _Slot) -> None:
@@ -273,7 +264,7 @@ class _TlsTypeReader(Connection):
             return
         try:
             connection = self._select_protocol(data[0], self.transport.get_extra_info("ssl_object"))()
-        except _Refused as refusal:
+        except HandshakeRefused as refusal:
             self.connection.set_exception(refusal)
             return
         self.connection.set_result(connection)

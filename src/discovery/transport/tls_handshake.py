@@ -55,11 +55,11 @@ _REASONS: Final = {
 
 
 class HandshakeRefused(Exception):
-    """Failed handshake of a client."""
+    """Reason to refuse a connection. `setting` is the configuration option that decides, or empty."""
 
-    def __init__(self, failure: TlsFailure) -> None:
-        super().__init__(failure.reason)
-        self.setting = failure.setting
+    def __init__(self, reason: str, setting: str = "") -> None:
+        super().__init__(reason)
+        self.setting = setting
 
 
 _accepted: ContextVar[socket.socket] = ContextVar("accepted")
@@ -108,7 +108,7 @@ async def accept_tls(sock: socket.socket, create: Callable[[], asyncio.BaseProto
     try:
         await asyncio.get_running_loop().connect_accepted_socket(create, sock, ssl=context)
     except ssl.SSLError as error:
-        raise HandshakeRefused(describe_tls_error(error, verified_by="verify_incoming")) from None
+        raise HandshakeRefused(*describe_tls_error(error, verified_by="verify_incoming")) from None
 
 
 def load_issued_certificate(context: ssl.SSLContext, certificate: str, key: str) -> None:

@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from discovery.http.request.http_request import HttpRequest
 from discovery.tasks import BackgroundTasks, load_module
-from discovery.transport.listeners.waiting_protocol import WaitingProtocol
 
 if TYPE_CHECKING:
     from aiohttp.web import BaseRequest, Server
@@ -49,16 +48,41 @@ class LazyServer:
         self.loaded: Server | None = None
 
     async def load(self) -> Server:
-        await load_module(f"{__package__}.aiohttp_server")
-        from .aiohttp_server import create_server
-
+        module = await load_module(f"{__package__}.aiohttp_server")
         if self.loaded is None:
-            self.loaded = create_server(_respond, self._idle_timeout)
+            self.loaded = module.create_server(_respond, self._idle_timeout)
         return self.loaded
 
     async def shutdown(self, timeout: float) -> None:
         if self.loaded is not None:
             await self.loaded.shutdown(timeout)
+
+
+class _WaitingProtocol(asyncio.Protocol):
+    """Buffer for events while aiohttp is being imported. It pauses reading after the first data, which limits its size."""
+
+    def __init__(self, transport: asyncio.Transport) -> None:
+        self._transport = transport
+        self._received = bytearray()
+        self._writing_paused = False
+
+    def data_received(self, data: bytes) -> None:
+        self._received += data
+        self._transport.pause_reading()
+
+    def pause_writing(self) -> None:
+        self._writing_paused = True
+
+    def resume_writing(self) -> None:
+        self._writing_paused = False
+
+    def replay(self, protocol: asyncio.Protocol) -> None:
+        """Pass the events to the protocol that has taken over the transport, and continue reading."""
+        if self._writing_paused:
+            protocol.pause_writing()
+        if self._received and not self._transport.is_closing():
+            self._transport.resume_reading()
+            protocol.data_received(bytes(self._received))
 
 
 class AiohttpBridge(asyncio.Transport):
@@ -73,15 +97,14 @@ class AiohttpBridge(asyncio.Transport):
         if server.loaded is not None:
             self._connect(server.loaded)
         else:
-            self._protocol = waiting = WaitingProtocol()
-            waiting.connection_made(self)
+            self._protocol = waiting = _WaitingProtocol(self)
             server.tasks.spawn(self._connect_later(server, waiting))
 
     def _connect(self, server: Server) -> None:
         self._protocol = server()
         self._protocol.connection_made(self)
 
-    async def _connect_later(self, server: LazyServer, waiting: WaitingProtocol) -> None:
+    async def _connect_later(self, server: LazyServer, waiting: _WaitingProtocol) -> None:
         try:
             loaded = await server.load()
         except BaseException:

@@ -195,7 +195,7 @@ class GrpcConnection(asyncio.Protocol):
     # --- Keepalive ----------------------------------------------------------------------------------------------------
 
     def ping_received(self, payload: bytes) -> None:
-        """Acknowledge a ping. Limit those of an idle connection; on a busy one, clients use them to estimate the bandwidth."""
+        """Acknowledge a ping. Raises `Http2Error` for too many on an idle connection; busy clients estimate the bandwidth."""
         progress = self._sender.data_frames + self._receiver.last_stream_id
         is_idle = progress == self._progress_at_ping
         interval = self._received_at - self._pinged_at

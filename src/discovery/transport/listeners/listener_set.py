@@ -1,21 +1,17 @@
 """Open listeners of one interface."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from discovery.model.limits import ClientQuota
 
 from .options import Listener
 from .socket_file import bind_socket_file
-
-if TYPE_CHECKING:
-    from .tls_listener import TlsListener
+from .tls_listener import TlsListener
 
 _BACKLOG: Final = 1024
 
@@ -68,7 +64,5 @@ class ListenerSet:
             bound = socket.create_server((listener.host, listener.port), family=family, backlog=_BACKLOG)
         if listener.tls_context is None:
             return await loop.create_unix_server(factory, sock=bound, backlog=_BACKLOG)
-        from .tls_listener import TlsListener
-
         bound.listen(_BACKLOG)
         return TlsListener(bound, factory, listener.tls_context, listener.handshake_timeout, self._tls_name, quota)

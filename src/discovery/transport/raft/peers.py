@@ -111,7 +111,10 @@ class RaftPeers:
             peer.dial = start_task(keep_running(self._dial, peer))
 
     def send(self, address: Address, frame: bytes) -> None:
-        """Send an encoded message without waiting. If that is not possible soon, drop it and report the peer as unreachable."""
+        """Send an encoded message without waiting. If that is not possible soon, drop it and report the peer as unreachable.
+
+        Raises `AssertionError` if it has more than `MAX_FRAME_BYTES`.
+        """
         if len(frame) > MAX_FRAME_BYTES:
             raise AssertionError(f"Raft message has {len(frame)} bytes, the limit is {MAX_FRAME_BYTES}")
         if self._closed:

@@ -86,7 +86,7 @@ class BatchClient:
         self._tasks = BackgroundTasks()
 
     async def call(self, address: str, method: Method[Any, Any], request: object) -> Any:
-        """Execute a write like `RpcPool.call`. It continues if the caller is cancelled."""
+        """Execute a write like `RpcPool.call`. It continues if the caller is cancelled. Raises `RpcError` and `NoReply`."""
         (outcome,) = await self.call_many(address, method, (request,))
         if isinstance(outcome, Exception):
             try:

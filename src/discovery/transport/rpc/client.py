@@ -83,7 +83,7 @@ class RpcPool:
         return await self.call_encoded(address, method, go_msgpack.encode(request), timeout)
 
     async def call_encoded(self, address: str, method: Method[Request, Reply], body: bytes, timeout: float | None) -> Reply:
-        """Call a method like `call`, with a request that is already encoded."""
+        """Call a method like `call`, with a request that is already encoded. Raises `RpcError` and `NoReply`."""
         connection = self._connections.get(address)
         try:
             async with asyncio.timeout(timeout):

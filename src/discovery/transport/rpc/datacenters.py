@@ -16,6 +16,7 @@ from discovery.transport.dialer import Dialer
 
 from .client import NoReply, RpcError, RpcPool
 from .forwarder import ServerList, compute_timeout, parse_error
+from .snapshots import restore_snapshot, save_snapshot
 
 T = TypeVar("T")
 
@@ -62,8 +63,6 @@ class DatacenterForwarder:
 
     async def save_snapshot(self, sink: ArchiveSink, datacenter: str, *, token: str, stale: bool) -> None:
         """Write a snapshot archive to `sink`, like `model.delegate.Delegate.save_snapshot`."""
-        from .snapshots import save_snapshot
-
         route = self._get_route(datacenter)
 
         def save(address: str) -> Awaitable[None]:
@@ -73,8 +72,6 @@ class DatacenterForwarder:
 
     async def restore_snapshot(self, archive: AsyncIterable[bytes], datacenter: str, *, token: str) -> None:
         """Replace the state of another datacenter by that of an archive."""
-        from .snapshots import restore_snapshot
-
         route = self._get_route(datacenter)
 
         def restore(address: str) -> Awaitable[None]:

@@ -180,7 +180,7 @@ class Forwarder(_Sender):
         """Execute a read once on each server until one replies, without regard to the hold time.
 
         A server that does not reply soon, for example because its process is suspended, costs only `LOOKUP_ATTEMPT_SECONDS`: the
-        lookup is then sent to the next server as well.
+        lookup is then sent to the next server as well. Raises `DiscoveryError` if none replies.
         """
         request = _set_datacenter(request, self._datacenter)
         untried = self._servers.in_order()
@@ -306,7 +306,7 @@ def parse_error(text: str, status: int = 0) -> DiscoveryError:
 
 
 async def as_discovery_errors(call: Awaitable[T]) -> T:
-    """Await a call to another server, and convert its errors to `DiscoveryError`."""
+    """Await a call to another server, and return its result. Raises its errors as `DiscoveryError`."""
     try:
         return await call
     except RpcError as error:

@@ -23,6 +23,7 @@ from discovery.transport.connection import Connection
 from discovery.transport.connection_types import SNAPSHOT
 from discovery.transport.dialer import Dialer
 from discovery.wire import go_msgpack, msgpack_rpc
+from discovery.wire.archive import EndFinder
 
 from .client import NoReply, RpcError
 
@@ -176,8 +177,6 @@ async def _read_reply(connection: "_ClientConnection", address: str, timeout: fl
 
 async def _read_to_end(chunks: AsyncIterable[bytes]) -> AsyncIterator[bytes]:
     """Yield the chunks up to the end of the archive. Raises `RequestFailed` if it is damaged, or if they end before."""
-    from discovery.wire.archive import EndFinder
-
     end = EndFinder()
     async for chunk in chunks:
         is_last = await asyncio.to_thread(end.is_in, chunk)

@@ -24,10 +24,9 @@ from .options import EtcdOptions
 from .services.auth import AuthService
 from .services.cluster import ClusterService
 from .services.context import Context
-from .services.election import ElectionService
+from .services.election import LockAndElectionService
 from .services.kv import KvService
 from .services.lease import LeaseService
-from .services.lock import LockService
 from .services.maintenance import MaintenanceService
 from .services.queues import Queues
 from .services.snapshots import SnapshotService
@@ -63,9 +62,7 @@ class EtcdServer:
         MaintenanceService(context).add_to(router)
         SnapshotService(context).add_to(router)
         watches.add_to(router)
-        queues = Queues(context, watches.dispatcher)
-        LockService(context, queues).add_to(router)
-        ElectionService(context, queues).add_to(router)
+        LockAndElectionService(context, Queues(context, watches.dispatcher)).add_to(router)
 
     async def listen(self, listener: Listener) -> None:
         """Open a further listener. Raises `OSError`."""

@@ -1,6 +1,7 @@
 """Conversion of requests from JSON to protobuf. Source: the protobuf guide "ProtoJSON Format".
 
-`google.protobuf.json_format` inspects the descriptors for each value, which is too slow. Here, this happens once per type.
+`google.protobuf.json_format` drops invalid characters from base64, so it would write or delete other keys than the client means.
+It also needs four times as long.
 """
 
 import functools

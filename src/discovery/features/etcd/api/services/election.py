@@ -1,4 +1,4 @@
-"""The Election service. "Leader" here means the winner of a client's election, not the leader of the servers."""
+"""The services Lock and Election. "Leader" here means the winner of a client's election, not the leader of the servers."""
 
 from discovery.features.etcd.api import messages as m
 from discovery.features.etcd.state import operations as o
@@ -10,17 +10,31 @@ from .context import Context, parse
 from .queues import Queues, queue_range
 
 
-class ElectionService:
+class LockAndElectionService:
     def __init__(self, context: Context, queues: Queues) -> None:
         self._context = context
         self._queues = queues
 
     def add_to(self, router: Router) -> None:
+        router.add_unary("/v3lockpb.Lock/Lock", self._lock)
+        router.add_unary("/v3lockpb.Lock/Unlock", self._unlock)
         router.add_unary("/v3electionpb.Election/Campaign", self._campaign)
         router.add_unary("/v3electionpb.Election/Proclaim", self._proclaim)
         router.add_unary("/v3electionpb.Election/Leader", self._leader)
         router.add_server_stream("/v3electionpb.Election/Observe", self._observe)
         router.add_unary("/v3electionpb.Election/Resign", self._resign)
+
+    async def _lock(self, data: bytes, call: Call) -> bytes:
+        request = parse(m.LockRequest, data)
+        own = await self._queues.acquire(call, request.name, request.lease, b"")
+        if own is None:
+            raise GrpcError(Status.UNKNOWN, "mutex: session is expired")
+        return self._context.encode(m.LockResponse(key=own.key))
+
+    async def _unlock(self, data: bytes, call: Call) -> bytes:
+        self._context.admit(call)
+        result = await self._queues.execute(o.Txn(success=[o.DeleteRange(parse(m.UnlockRequest, data).key)]), call.caller)
+        return self._context.header(result.revision)
 
     async def _campaign(self, data: bytes, call: Call) -> bytes:
         request = parse(m.CampaignRequest, data)

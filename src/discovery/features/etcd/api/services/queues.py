@@ -10,8 +10,8 @@ from contextlib import ExitStack
 from typing import Final
 
 from discovery.features.etcd.api import messages as m
-from discovery.features.etcd.api.watching.dispatcher import Dispatcher
-from discovery.features.etcd.api.watching.waiting import wait_for_change
+from discovery.features.etcd.api.watching.dispatcher import Dispatcher, Subscriber, Watcher
+from discovery.features.etcd.api.watching.events import Selection
 from discovery.features.etcd.state import errors
 from discovery.features.etcd.state import operations as o
 from discovery.features.etcd.state.backend import Tracker
@@ -86,7 +86,7 @@ class Queues:
 
     async def wait_for_change(self, name: bytes, after: int) -> int:
         """Wait for the first change of a queue after a revision, and return its revision."""
-        return await wait_for_change(self._dispatcher, after, queue_range(name))
+        return await _wait_for_change(self._dispatcher, after, queue_range(name))
 
     async def _read_one(self, request: o.Range) -> tuple[m.KeyValue | None, int]:
         result = await run_in_steps(self._context.backend.store.read(request))
@@ -121,7 +121,7 @@ class Queues:
             predecessor, revision = await self._find_predecessor(name, own)
             if predecessor is None:
                 break
-            await wait_for_change(self._dispatcher, revision, (predecessor.key, b""), (own.key, b""))
+            await _wait_for_change(self._dispatcher, revision, (predecessor.key, b""), (own.key, b""))
             has_waited = True
         if has_waited:
             # A follower may not know yet that the caller's lease has ended.
@@ -168,3 +168,44 @@ class Queues:
                     _log.warning("the key of a cancelled etcd lock or campaign stays until its lease ends: %s", error)
                     return
             await asyncio.sleep(self._context.options.election_timeout)
+
+
+class _FirstChange(Subscriber):
+    revision = 0
+
+    @property
+    def is_writable(self) -> bool:
+        return True
+
+    async def drain(self) -> None:
+        """Return at once, because only a revision is kept."""
+
+    def deliver(self, watcher: Watcher, selection: Selection, revision: int) -> None:
+        self._finish(watcher, selection.first_revision)
+
+    def report_compaction(self, watcher: Watcher, compact_revision: int) -> None:
+        self._finish(watcher, compact_revision)
+
+    def _finish(self, watcher: Watcher, revision: int) -> None:
+        self.discard(watcher)
+        self.revision = self.revision or revision
+        self.has_lagging.set()  # Wakes `_wait_for_change`.
+
+
+async def _wait_for_change(dispatcher: Dispatcher, after: int, *ranges: tuple[bytes, bytes]) -> int:
+    """Wait until one of the ranges changes after a revision, and return the revision of its first change.
+
+    If the history no longer tells, return the oldest revision that can be read.
+    """
+    subscriber = _FirstChange(dispatcher)
+    watchers = [Watcher(subscriber, key, range_end, after + 1) for key, range_end in ranges]
+    try:
+        for watcher in watchers:
+            subscriber.add(watcher)
+        while not subscriber.revision:
+            await subscriber.has_lagging.wait()
+            await subscriber.catch_up()
+        return subscriber.revision
+    finally:
+        for watcher in watchers:
+            subscriber.discard(watcher)
