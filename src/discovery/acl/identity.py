@@ -72,7 +72,10 @@ class Identity(msgspec.Struct, frozen=True):
             raise self.denial(Permission(resource, access, name))
 
     def require_stored(self, resource: str, access: Access, name: str, requested: str = "") -> None:
-        """Like `require`, for a name that was looked up. The error contains it only if it equals the `requested` name."""
+        """Like `require`, for a name that was looked up. The error contains it only if it equals the `requested` name.
+
+        Raises `PermissionDenied`.
+        """
         if not self.authorizer.allows(resource, access, name):
             raise self.denial(Permission(resource, access, name), hides_name=name != requested)
 

@@ -100,6 +100,7 @@ def create_key() -> ec.EllipticCurvePrivateKey:
 
 
 def create_name(name: str) -> x509.Name:
+    """Return the subject of a certificate. Raises `CommandError`."""
     try:
         return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
     except ValueError as error:
@@ -224,7 +225,10 @@ def write_new_file(path: Path, data: bytes, mode: int) -> None:
 
 
 def replace_file(path: Path, data: bytes) -> None:
-    """Replace the content of a file in one step, and keep its owner and mode. A running agent never sees half of it."""
+    """Replace the content of a file in one step, and keep its owner and mode. A running agent never sees half of it.
+
+    Raises `CommandError`.
+    """
     target = path.resolve()
     try:
         atomic_write(target, data, like=target.stat())

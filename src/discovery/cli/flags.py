@@ -99,6 +99,7 @@ LoadSchema: TypeAlias = Callable[[], "Schema"]
 
 
 def lack_schema() -> "Schema":
+    """Raise `RuntimeError`. This is the default for callers of commands that need no schema."""
     raise RuntimeError("only the arguments of a running command have a schema")
 
 
@@ -187,7 +188,7 @@ def _format_name(name: str) -> str:
 
 
 def exit_with_usage(error: str, flags: Sequence[Flag]) -> NoReturn:
-    """Print an error with the list of flags, and end the program with exit code 1."""
+    """Print an error with the list of flags, and end the program with exit code 1. Raises `SystemExit`."""
     print(f"{error}\n{format_flag_list(flags)}", file=sys.stderr)
     raise SystemExit(1)
 

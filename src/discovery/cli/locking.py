@@ -166,6 +166,7 @@ class Semaphore:
         self.acquired_at = 0.0
 
     def acquire(self, deadline: Deadline) -> bool:
+        """Wait for a place in the semaphore. Return False if the deadline passes. Raises `LockError`."""
         if not self._client.put(self._contender, b"", {"acquire": self._session, "flags": str(SEMAPHORE_FLAGS)}).json():
             raise LockError("failed to make contender entry")
         index, wait = 0, max(_MIN_WAIT_SECONDS, deadline.remaining_seconds())

@@ -13,7 +13,7 @@ NODE_FLAGS: Final = (
 
 
 def create_node_client(args: Arguments) -> Client:
-    """Return the client for a command with `NODE_FLAGS`."""
+    """Return the client for a command with `NODE_FLAGS`. Raises `CommandError`."""
     if args.text("datacenter") and not args.text("node"):
         raise CommandError("-datacenter may only be provided with -node")
     return create_client(args)

@@ -8,6 +8,8 @@ from typing import Any, Final
 from .errors import CommandError
 from .flags import Arguments, Flag
 
+_STATUSES: Final = ("none", "alive", "leaving", "left", "failed")
+_TYPES: Final = {"consul": "server", "node": "client"}
 FORMAT: Final = Flag(
     "format",
     help='Output format: "pretty" for people, "json" for programs.',
@@ -22,7 +24,7 @@ _COLUMN_GAP: Final = "  "
 
 
 def validate_format(args: Arguments, flags: Iterable[Flag]) -> None:
-    """Refuse a value of `-format` that the flag does not list as its `metavar`."""
+    """Refuse a value of `-format` that the flag does not list as its `metavar`. Raises `CommandError`."""
     if any(flag.name == FORMAT.name and args.text(flag.name) not in flag.metavar.split("|") for flag in flags):
         raise CommandError(f"Unknown format: {args.text('format')}")
 
@@ -70,6 +72,17 @@ def write_bytes(data: bytes) -> None:
 
 def format_pairs(pairs: dict[str, Any] | None) -> str:
     return ", ".join(f"{key}={value}" for key, value in sorted((pairs or {}).items()))
+
+
+def get_status(member: dict[str, Any]) -> str:
+    """Return the name for the status of a member of `/v1/agent/members`."""
+    number: int = member["Status"]
+    return _STATUSES[number] if number < len(_STATUSES) else _STATUSES[0]
+
+
+def get_type(member: dict[str, Any]) -> str:
+    """Return `server`, `client` or `unknown`."""
+    return _TYPES.get(member["Tags"].get("role", ""), "unknown")
 
 
 def escape_unprintable(text: str) -> str:

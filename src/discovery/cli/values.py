@@ -1,9 +1,18 @@
-"""Values of arguments that can refer to other sources: `@FILE` is the content of a file, `-` is stdin."""
+"""Values of arguments: their number, regular expressions, and other sources (`@FILE`, and `-` for stdin)."""
 
+import re
 import sys
 from pathlib import Path
+from typing import Final
 
 from .errors import CommandError, format_file_error
+
+_GO_MESSAGES: Final = {
+    "unterminated character set": "missing closing ]: `{rest}`",
+    "missing ), unterminated subpattern": "missing closing ): `{whole}`",
+    "unbalanced parenthesis": "unexpected ): `{whole}`",
+    "nothing to repeat": "missing argument to repetition operator: `{rest}`",
+}
 
 
 def read_value(argument: str) -> bytes:
@@ -16,14 +25,28 @@ def read_value(argument: str) -> bytes:
 
 
 def read_file(path: str, error_text: str) -> bytes:
+    """Return the content of a file. Raises `CommandError`, whose text begins with `error_text`."""
     try:
         return Path(path).read_bytes()
     except OSError as error:
         raise CommandError(f"{error_text}: {format_file_error('open', error)}") from None
 
 
+def compile_pattern(name: str, text: str) -> re.Pattern[str]:
+    """Compile `text`. Raise `CommandError`, in Go's words if the message is known. `name` describes the pattern."""
+    try:
+        return re.compile(text)
+    except re.error as error:
+        message = _GO_MESSAGES.get(error.msg.partition(" at ")[0], f"{error.msg}: `{{whole}}`")
+        reason = message.format(rest=text[error.pos or 0 :], whole=text)
+        raise CommandError(f"Failed to compile {name} regexp: error parsing regexp: {reason}") from None
+
+
 def require_arguments(count: int, arguments: tuple[str, ...], missing: str = "") -> None:
-    """Refuse other numbers of arguments than `count`. `missing` is the error text if there are too few."""
+    """Refuse other numbers of arguments than `count`. `missing` is the error text if there are too few.
+
+    Raises `CommandError`.
+    """
     if len(arguments) > count:
         raise CommandError(f"Too many arguments (expected {count}, got {len(arguments)})")
     if len(arguments) < count:

@@ -1,8 +1,10 @@
 """`acl token`, `policy` and `role`: objects of the access control lists."""
 
 import sys
+import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from datetime import UTC, datetime
 from typing import Any, Final, TypeAlias
 
 from discovery.acl.lint import find_warnings
@@ -22,9 +24,9 @@ from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError, UsageError
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import FORMAT, print_result
-from discovery.cli.token_use import select_unused
 from discovery.cli.values import read_value
 from discovery.model.duration import Duration
+from discovery.model.timestamp import Timestamp
 
 _UUID_LENGTH: Final = 36
 
@@ -88,7 +90,7 @@ def _read_rules(args: Arguments, flag: str, client: Client) -> object:
 
 
 def find_id(client: Client, noun: str, objects: str, text: str, field: str = "ID") -> str:
-    """Return the ID that begins with `text`. A complete ID needs no request."""
+    """Return the ID that begins with `text`. A complete ID needs no request. Raises `CommandError`."""
     if len(text) == _UUID_LENGTH:
         return text
     with error_context(f"Error determining {noun} ID"):
@@ -97,6 +99,26 @@ def find_id(client: Client, noun: str, objects: str, text: str, field: str = "ID
         reason = f"No such {noun} ID with prefix: {text}" if not found else f"Partial {noun} ID is not unique: {text}"
         raise CommandError(f"Error determining {noun} ID: {reason}")
     return str(found[0])
+
+
+def _select_unused(client: Client, tokens: list[dict[str, Any]], age: Duration) -> list[dict[str, Any]]:
+    """Return the tokens that are older than `age` and were not used since, in any datacenter."""
+    limit = time.time() - age.seconds
+    used: set[str] = set()
+    for datacenter in client.get("/v1/catalog/datacenters").json():
+        record = client.get("/v1/internal/acl/token-use", {"dc": datacenter}).json()
+        used.update(accessor for accessor, last in record["LastUses"].items() if last >= limit)
+        _warn_about_gaps(datacenter, record, limit)
+    return [token for token in tokens if token["AccessorID"] not in used and Timestamp.parse(token["CreateTime"]) < limit * 1e9]
+
+
+def _warn_about_gaps(datacenter: str, record: Mapping[str, Any], limit: float) -> None:
+    """Tell if the list may contain tokens that are in use."""
+    if record["RecordedSince"] > limit:
+        since = datetime.fromtimestamp(record["RecordedSince"], UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
+        print(f"Warning: {datacenter} has recorded the use of tokens only since {since}.", file=sys.stderr)
+    if record["Unreachable"]:
+        print(f"Warning: these servers did not respond: {', '.join(record['Unreachable'])}", file=sys.stderr)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -135,7 +157,7 @@ class Resource:
         return {field: value for field, value in values.items() if value is not None}
 
     def find_path(self, args: Arguments) -> tuple[str, str, str]:
-        """Return the path for reads, and the kind and the text of what selects the object."""
+        """Return the path for reads, and the kind and the text of what selects the object. Raises `CommandError`."""
         selected = args.text(self.key)
         if selected and self.key == "name":
             return f"{self.path}/{selected}", "name", selected
@@ -155,7 +177,7 @@ class Resource:
         with error_context(f"Failed to retrieve the {self.display_name} list"):
             items = create_client(args).get(f"/v1/acl/{self.plural}").json() or []
             if "unused" in args.explicit:
-                items = select_unused(create_client(args), items, args.duration("unused"))
+                items = _select_unused(create_client(args), items, args.duration("unused"))
         print_result(args, self.format_list(items, args.flag("meta")), items)
 
     def read(self, args: Arguments) -> None:
@@ -167,6 +189,7 @@ class Resource:
         self.print_object(args, self.fetch(create_client(args), path, kind, selected))
 
     def fetch(self, client: Client, path: str, kind: str, selected: str) -> dict[str, Any]:
+        """Return the object that `find_path` selected. Raises `CommandError`."""
         with error_context(f'Error reading {self.display_name} "{selected}"'):
             try:
                 item: dict[str, Any] = client.get(path).json()
@@ -177,6 +200,7 @@ class Resource:
         return item
 
     def create(self, args: Arguments) -> None:
+        """Create an object and print it. Raises `CommandError`."""
         for flag in self.required:
             if not args.text(flag):
                 raise UsageError(f"Missing required '-{flag}' flag")

@@ -1,11 +1,11 @@
 """`agent`: starts an agent with the options of the command line. Most flags set a configuration key."""
 
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from discovery.cli.action import Action
+from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.config.load import Sources, load
 from discovery.config.schema import known_keys
@@ -158,13 +158,8 @@ def _run(parsed: Arguments) -> int:
         sources = create_sources(parsed)
         loaded = load(parsed.load_schema().features, sources)
     except ConfigError as error:
-        return _print_error(str(error))
+        raise CommandError(f"==> {error}") from None
     return run_agent(parsed.load_schema(), sources, loaded)
-
-
-def _print_error(text: str) -> int:
-    print(f"==> {text}", file=sys.stderr)
-    return 1
 
 
 def create_sources(parsed: Arguments) -> Sources:

@@ -8,7 +8,7 @@ from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError, UsageError
 from discovery.cli.flags import Arguments, Flag
 from discovery.cli.output import FORMAT, print_result
-from discovery.cli.patterns import compile_pattern
+from discovery.cli.values import compile_pattern
 
 
 def _fire_event(args: Arguments) -> None:

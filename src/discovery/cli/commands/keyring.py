@@ -8,11 +8,11 @@ from discovery.cli.action import Action
 from discovery.cli.client import Client, RequestError, create_client, error_context
 from discovery.cli.endpoint import AGENT_FLAGS
 from discovery.cli.errors import CommandError, UsageError
-from discovery.cli.failed_members import find_failed_members
 from discovery.cli.flags import Arguments, Flag, FlagType
-from discovery.cli.output import FORMAT, is_json, print_json, print_result
+from discovery.cli.output import FORMAT, get_status, is_json, print_json, print_result
 from discovery.cli.terminal import Progress
 from discovery.cli.values import require_arguments
+from discovery.model.records import SERF_CHECK_ID
 
 _KEY_BYTES: Final = 32
 _MAX_RELAYS: Final = 5
@@ -25,6 +25,19 @@ _PROGRESS_TEXTS: Final = {
     "use": "==> Changing primary gossip encryption key...",
     "remove": "==> Removing gossip encryption key...",
 }
+
+
+def _find_failed_members(client: Client) -> list[str]:
+    """Return the names of the failed agents. Raises `RequestError` if a datacenter cannot be read."""
+    members = client.get("/v1/agent/members").json()
+    if not members:
+        raise RequestError('no member is visible, the token needs node_prefix "" { policy = "read" }')
+    failed = [member["Name"] for member in members if get_status(member) == "failed"]
+    for datacenter in client.get("/v1/catalog/datacenters").json():
+        if datacenter != members[0]["Tags"].get("dc"):
+            checks = client.get("/v1/health/state/critical", {"dc": datacenter}).json()
+            failed += [f"{check['Node']} in {datacenter}" for check in checks if check["CheckID"] == SERF_CHECK_ID]
+    return sorted(failed)
 
 
 def _create_key() -> str:
@@ -60,7 +73,7 @@ def _rotate(args: Arguments) -> None:
 def _run_rotation_step(client: Client, action: str, key: str, params: dict[str, str]) -> None:
     try:
         # Keyring operations ignore failed members, which could not join again without the new key.
-        if failed := find_failed_members(client):
+        if failed := _find_failed_members(client):
             raise RequestError(f"failed members cannot confirm it: {', '.join(failed)}")
         _change_keys(client, action, key, params)
     except RequestError as error:

@@ -8,9 +8,8 @@ from discovery.cli.client import RequestError, create_client, error_context
 from discovery.cli.endpoint import AGENT_FLAGS
 from discovery.cli.errors import CommandError, UsageError
 from discovery.cli.flags import Arguments, Flag, FlagType
-from discovery.cli.member_fields import get_status, get_type
-from discovery.cli.output import FORMAT, format_table, is_json, print_json, print_result
-from discovery.cli.patterns import compile_pattern
+from discovery.cli.output import FORMAT, format_table, get_status, get_type, is_json, print_json, print_result
+from discovery.cli.values import compile_pattern
 from discovery.model.identifiers import join_host_port
 
 _NO_MEMBERS_EXIT_CODE: Final = 2

@@ -5,6 +5,7 @@ from pathlib import Path
 from typing import Final
 
 from discovery.cli.action import Action
+from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.config.load import Sources, load
 from discovery.config.tree import ConfigError
@@ -21,24 +22,19 @@ def _run(parsed: Arguments) -> int:
     """Validate the configuration and return the exit code. Warnings are printed to stderr."""
     paths, etcd_file = tuple(map(Path, parsed.positional)), parsed.text("etcd-config")
     if not all(parsed.positional) or not (paths or etcd_file):
-        return _print_error("Must specify at least one config file or directory")
+        raise CommandError("Must specify at least one config file or directory")
     try:
         loaded = load(
             parsed.load_schema().features, Sources(paths=paths, etcd_file=etcd_file, format=parsed.text("config-format"))
         )
         read_certificates(loaded)
     except ConfigError as error:
-        return _print_error(f"Config validation failed: {error}")
+        raise CommandError(f"Config validation failed: {error}") from None
     if not parsed.flag("quiet"):
         for warning in loaded.warnings:
             print(warning, file=sys.stderr)
         print("Configuration is valid!")
     return 0
-
-
-def _print_error(text: str) -> int:
-    print(text, file=sys.stderr)
-    return 1
 
 
 VALIDATE: Final = Action(

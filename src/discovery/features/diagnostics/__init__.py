@@ -12,5 +12,4 @@ FEATURE: Final = Feature(
         "doctor": "Finds problems of an agent and its cluster",
         "troubleshoot": "Diagnoses network problems",
     },
-    requires=("mesh",),
 )

@@ -1,4 +1,4 @@
-"""`discovery sql`: queries on a copy of the cluster's data."""
+"""`discovery sql`: queries on a copy of the cluster's data, which is read over HTTP into an in-memory SQLite."""
 
 from typing import Final
 

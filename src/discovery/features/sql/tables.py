@@ -8,7 +8,7 @@ from functools import cached_property
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from discovery.cli.client import Client
-from discovery.cli.member_fields import get_status, get_type
+from discovery.cli.output import get_status, get_type
 from discovery.model.duration import Duration
 from discovery.model.identifiers import fold
 

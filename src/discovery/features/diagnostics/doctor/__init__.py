@@ -1,1 +1,1 @@
-"""Diagnosis of an agent and its cluster. `examine.py` runs the checks of the other modules."""
+"""Diagnosis of an agent and its cluster. Each check takes a `Target` and yields findings; `examine.py` lists them."""

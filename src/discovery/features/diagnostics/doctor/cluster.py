@@ -3,9 +3,9 @@
 from typing import Any, Final
 
 from discovery.cli.client import RequestError, StatusError
-from discovery.cli.connections import try_connections
-from discovery.cli.member_fields import get_status
+from discovery.cli.output import get_status
 from discovery.config.options import Ports
+from discovery.features.diagnostics.connections import try_connections
 from discovery.membership.pool import split_address
 from discovery.model.records import COMMITS_STALLED
 

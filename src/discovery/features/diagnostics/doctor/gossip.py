@@ -6,11 +6,11 @@ import socket
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
-from discovery.cli.connections import try_connection
 from discovery.config.cloud_join import is_cloud_join
 from discovery.config.options import Options
 from discovery.daemon import keyring
 from discovery.daemon.pools import keyring_file
+from discovery.features.diagnostics.connections import try_connection
 from discovery.gossip.codec import encode
 from discovery.gossip.messages import Ping
 from discovery.gossip.security import Keyring

@@ -5,9 +5,9 @@ import socket
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-from discovery.cli.connections import try_connections
 from discovery.config.addresses import UNIX_PREFIX
 from discovery.config.options import Options
+from discovery.features.diagnostics.connections import try_connections
 from discovery.model.identifiers import join_host_port
 
 from .findings import Finding, Findings, Level

@@ -9,7 +9,7 @@ from discovery.cli.commands import agent
 from discovery.cli.endpoint import AGENT_FLAGS, resolve_endpoint
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType
-from discovery.cli.member_fields import get_status, get_type
+from discovery.cli.output import get_status, get_type
 from discovery.config.addresses import UNIX_PREFIX, is_unspecified
 from discovery.config.load import LoadedConfig, load
 from discovery.config.options import Options

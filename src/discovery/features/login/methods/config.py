@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Callable
+from types import ModuleType
 from typing import Final, TypeVar
 
 import msgspec
@@ -72,16 +73,16 @@ class KubernetesConfig(
         return (self.host if "://" in self.host else f"https://{self.host}").rstrip("/")
 
 
-async def load_libraries() -> None:
-    """Import the libraries for cryptography and HTTP in a thread. Most agents never need them."""
-    await load_module(f"{__package__}.signing_keys")
+async def load_signing_keys() -> ModuleType:
+    """Import `signing_keys` with the libraries for cryptography and HTTP in a thread. Most agents never need them."""
+    return await load_module(f"{__package__}.signing_keys")
 
 
 async def check_method(method: AuthMethod) -> None:
     """Raise `InvalidRequest` if the type or the settings of an auth method are invalid. No other system is contacted."""
-    await load_libraries()
+    signing_keys = await load_signing_keys()
     if method.type == JWT:
-        _check_jwt(read_jwt_config(method))
+        _check_jwt(read_jwt_config(method), signing_keys.load_public_key)
     elif method.type == KUBERNETES:
         _check_kubernetes(read_kubernetes_config(method))
     elif method.type == "oidc":
@@ -111,7 +112,7 @@ def _invalid(reason: str) -> InvalidRequest:
     return InvalidRequest(f"Invalid Auth Method: {reason}")
 
 
-def _check_jwt(config: JwtConfig) -> None:
+def _check_jwt(config: JwtConfig, load_public_key: Callable[[bytes], object]) -> None:
     if sum(map(bool, (config.public_keys, config.jwks_url, config.discovery_url))) != 1:
         raise _invalid("exactly one of 'JWTValidationPubKeys', 'JWKSURL', or 'OIDCDiscoveryURL' must be set for type \"jwt\"")
     for ca, url, names in (
@@ -129,8 +130,6 @@ def _check_jwt(config: JwtConfig) -> None:
             if targets.count(target) > 1:
                 raise _invalid(f'{name} contains multiple mappings for key "{target}"')
     from cryptography.x509 import load_pem_x509_certificates
-
-    from .signing_keys import load_public_key
 
     for number, pem in enumerate(config.public_keys):
         _check_pem(f"error parsing public key JWTValidationPubKeys[{number}]", load_public_key, pem)

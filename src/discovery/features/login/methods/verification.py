@@ -11,10 +11,11 @@ from discovery.acl.identity import PermissionDenied
 from discovery.http.filters.syntax import load_parser
 from discovery.model.acl import AuthMethod
 from discovery.model.errors import DiscoveryError
+from discovery.tasks import load_module
 
 from .attributes import JWT, KUBERNETES, Attributes, ServiceAccount, from_service_account
 from .claims import InvalidClaim, check_claims, map_claims
-from .config import ALGORITHMS, JwtConfig, check_method, read_jwt_config, read_kubernetes_config
+from .config import ALGORITHMS, JwtConfig, check_method, load_signing_keys, read_jwt_config, read_kubernetes_config
 
 if TYPE_CHECKING:
     from .signing_keys import KeySet, PublicKey, RemoteKeys
@@ -58,14 +59,14 @@ class LoginVerifier:
         return map_claims(claims, config)
 
     async def _load_keys(self, config: JwtConfig, key_id: str, algorithm: str) -> "KeySet":
-        from .signing_keys import KeySet, RemoteKeys, load_public_key
-
+        module = await load_signing_keys()
         if config.public_keys:
-            return KeySet(tuple(("", load_public_key(pem.encode())) for pem in config.public_keys))
+            keys: KeySet = module.KeySet(tuple(("", module.load_public_key(pem.encode())) for pem in config.public_keys))
+            return keys
         url, ca = (config.jwks_url, config.jwks_ca) if config.jwks_url else (config.discovery_url, config.discovery_ca)
         remote = self._remote_keys.get((url, ca))
         if remote is None:
-            remote = self._remote_keys[url, ca] = RemoteKeys(url, ca, is_discovery=not config.jwks_url)
+            remote = self._remote_keys[url, ca] = module.RemoteKeys(url, ca, is_discovery=not config.jwks_url)
             if len(self._remote_keys) > _MAX_KEY_SETS:
                 self._remote_keys.popitem(last=False)
         return await remote.get(key_id, algorithm)
@@ -99,8 +100,7 @@ def _check_signature(bearer: str, keys: list["PublicKey"], algorithm: str) -> di
 
 async def _verify_kubernetes(method: AuthMethod, bearer: str) -> Attributes:
     """Let the API server review the token, and read the service account that it belongs to."""
-    from .json_client import request_json
-
+    request_json = (await load_module(f"{__package__}.json_client")).request_json
     config = read_kubernetes_config(method)
     review = {"kind": "TokenReview", "apiVersion": "authentication.k8s.io/v1", "spec": {"token": bearer}}
     reply = await request_json(f"{config.url}/apis/authentication.k8s.io/v1/tokenreviews", config.ca, config.token, review)
