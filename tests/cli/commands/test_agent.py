@@ -50,7 +50,7 @@ def start(started: StartRecorder, *arguments: str) -> tuple[Sources, LoadedConfi
 
 
 def read_error(capsys: pytest.CaptureFixture[str], *arguments: str) -> str:
-    assert agent.AGENT(arguments) == 1
+    assert agent.AGENT(arguments, load_schema) == 1
     out, err = capsys.readouterr()
     assert out == ""
     return err

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from discovery.__main__ import load_schema
 from discovery.cli.commands import validate
 from tests.transport.certificates import Authority
 
@@ -13,7 +14,7 @@ SERVER = 'data_dir = "/d"\nbind_addr = "127.0.0.1"\nnode_name = "n"\nserver = tr
 
 
 def run(capsys: pytest.CaptureFixture[str], *arguments: str) -> tuple[int, str, str]:
-    code = validate.VALIDATE(arguments)
+    code = validate.VALIDATE(arguments, load_schema)
     out, err = capsys.readouterr()
     return code, out, err
 
