@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from discovery.cli.commands.validate import VALIDATE
+from discovery.__main__ import main
 from tests.transport.certificates import Authority
 
 from .agents import Agent, until
@@ -22,7 +22,7 @@ def run(*arguments: str) -> str:
 
 def run_validate(folder: Path, settings: str) -> int:
     (folder / "agent.hcl").write_text(f'data_dir = "{folder}" bind_addr = "127.0.0.1" {settings}')
-    return VALIDATE([str(folder / "agent.hcl")])
+    return main(["validate", str(folder / "agent.hcl")])
 
 
 @pytest.fixture(scope="module")
