@@ -1,0 +1,71 @@
+"""A fixed log with every type of command always gives the same bytes, as blocks and as snapshots.
+
+The digests are those of revision 7e88579. Change them only together with a format, as docs/changing-formats.md describes.
+"""
+
+from collections.abc import Iterable
+from hashlib import sha256
+
+from discovery.features.agent_commands import schema as agent_commands
+from discovery.features.etcd.schema import Etcd
+from discovery.features.etcd.state import operations as o
+from discovery.features.mesh import schema as mesh
+from discovery.model import acl as a
+from discovery.model import commands as c
+from discovery.model import records as m
+from discovery.model import requests as r
+from discovery.state.snapshot import read_rows
+from discovery.state.store import StateStore
+from tests.schema import SCHEMA
+
+from .store_helpers import check, config_entry, coordinates, intention, kv_op, query, registration, serf, service, session, uuid
+
+BLOCKS = "a228b06c2fbe0dc290f5834a82b186b93205baf7ba4a29c3cbce200ffb98de5a"
+SNAPSHOT = "42d342a904a448552158c499ded0db0e283c238c33e4fd6ec9689f8f5945e1f3"
+SNAPSHOT_AFTER_RESTORE = "d43a450ee11aff5b9c9ffa1bbd17b4e63d023c0794895f540ce14b4872f36e1f"
+
+TIME = "2026-01-02T03:04:05Z"
+POLICY = a.AclPolicy(id=uuid(31), name="policy", rules='operator = "read"')
+AUTHORITY = mesh.CaAuthority(cluster_id=uuid(41), provider="consul", config={"LeafCertTTL": "72h"}, private_key="key")
+STORED = agent_commands.StoredCommand(id="1", node="n1", command=agent_commands.AgentCommand(action="drain", service_id="web"))
+LOG: list[list[c.Command]] = [
+    [c.KV("set", key, key.encode(), flags=7) for key in ("a", "b", "d/x", "d/y", "é")],
+    [c.KV("delete", "a"), c.ReapTombstones(6), c.KV("delete", "b"), c.KV("delete-tree", "d/"), c.Skipped()],
+    [registration("n1", service=service("web", tags=["v1"]), checks=[serf(), check("c", m.WARNING, service_id="web")])],
+    [c.RegisterMany([c.encode_registration(r.RegisterRequest(node=name, address="10.0.0.2")) for name in ("n2", "n3")], TIME)],
+    [c.Deregister(r.DeregisterRequest(node="n3")), session(1, "n1"), c.KV("lock", "lock", b"1", session=uuid(1))],
+    [c.Txn(r.TxnRequest(ops=[kv_op("set", "txn", b"1")]), TIME), query(51, "q"), coordinates(n1=1.5)],
+    [c.AutopilotChange(m.AutopilotConfig(min_quorum=2))],
+    [
+        c.AclBootstrap(a.TokenRow(uuid(21), uuid(22))),
+        c.AclSet(policies=[POLICY], roles=[a.AclRole(id=uuid(32), name="role")], tokens=[a.TokenRow(uuid(23), uuid(24))]),
+        c.AclSet(auth_methods=[a.AuthMethod(name="jwt", type="jwt")]),
+        c.AclSet(binding_rules=[a.BindingRule(id=uuid(33), auth_method="jwt")]),
+        c.AclDelete(tokens=[uuid(23)]),
+    ],
+    [config_entry("service-defaults", "web", Protocol="http"), intention(61, "a", "db"), mesh.ReplicationStart("dc2")],
+    [config_entry("service-intentions", "web", Sources=[{"Name": "a", "Action": "deny"}])],
+    [mesh.CaChange(AUTHORITY, [mesh.CaRoot(id="root", active=True)], 0), mesh.CaSerial()],
+    [Etcd(o.encode(o.Request(operation))) for operation in (o.LeaseGrant(5, 60), o.Put(b"k", b"1"), o.Put(b"k", b"2"))],
+    [agent_commands.AgentCommandChange([], STORED)],
+]
+
+
+def digest(parts: Iterable[bytes]) -> str:
+    return sha256(b"".join(sha256(part).digest() for part in parts)).hexdigest()
+
+
+def test_fixed_log_gives_the_recorded_blocks_and_snapshots() -> None:
+    store = StateStore(SCHEMA)
+    for block in LOG:
+        results = store.apply(SCHEMA.decode_block(c.encode_block(block)))
+        assert not [result for result in results if isinstance(result, Exception)]
+    snapshot = list(store.capture().chunks())
+    restore: list[c.Command] = [c.RestoreChunk("id", b"".join(snapshot), last=True)]
+    assert store.apply(restore) == [None]
+
+    found = digest(map(c.encode_block, [*LOG, restore])), digest(snapshot), digest(store.capture().chunks())
+    assert found == (BLOCKS, SNAPSHOT, SNAPSHOT_AFTER_RESTORE)
+    assert {type(command) for block in [*LOG, restore] for command in block} == set(SCHEMA.commands.values())
+    written = {name for name, _ in read_rows(SCHEMA, snapshot)}
+    assert {name for name, _ in SCHEMA.sections.values()} - written == {"restore", "scope"}
