@@ -1,6 +1,6 @@
 """A fixed log with every type of command always gives the same bytes, as blocks and as snapshots.
 
-The digests are those of revision 7e88579. Change them only together with a format, as docs/changing-formats.md describes.
+The digests are from before features had their own schemas. Change them only as docs/changing-formats.md says.
 """
 
 from collections.abc import Iterable
@@ -20,9 +20,9 @@ from tests.schema import SCHEMA
 
 from .store_helpers import check, config_entry, coordinates, intention, kv_op, query, registration, serf, service, session, uuid
 
-BLOCKS = "a228b06c2fbe0dc290f5834a82b186b93205baf7ba4a29c3cbce200ffb98de5a"
-SNAPSHOT = "42d342a904a448552158c499ded0db0e283c238c33e4fd6ec9689f8f5945e1f3"
-SNAPSHOT_AFTER_RESTORE = "d43a450ee11aff5b9c9ffa1bbd17b4e63d023c0794895f540ce14b4872f36e1f"
+BLOCKS = "063545576a36e9a3e43bddb6c75e708bbcbd1526b1e86bbbd4c3cbfeeeb128fc"
+SNAPSHOT = "9c25673ffe73841c2a115a1a1dd8d271c0a42526cf585ae3abdfd6a83014bd4b"
+SNAPSHOT_AFTER_RESTORE = "58e9029a53e265b8b80db4e95aaba812d87a519afe806eb6c2f62c4c85e03fee"
 
 TIME = "2026-01-02T03:04:05Z"
 POLICY = a.AclPolicy(id=uuid(31), name="policy", rules='operator = "read"')
@@ -36,6 +36,7 @@ LOG: list[list[c.Command]] = [
     [c.Deregister(r.DeregisterRequest(node="n3")), session(1, "n1"), c.KV("lock", "lock", b"1", session=uuid(1))],
     [c.Txn(r.TxnRequest(ops=[kv_op("set", "txn", b"1")]), TIME), query(51, "q"), coordinates(n1=1.5)],
     [c.AutopilotChange(m.AutopilotConfig(min_quorum=2))],
+    [*(c.KV("set", f"tree/{number}") for number in range(10_000 + 1)), c.KV("delete-tree", "tree/")],
     [
         c.AclBootstrap(a.TokenRow(uuid(21), uuid(22))),
         c.AclSet(policies=[POLICY], roles=[a.AclRole(id=uuid(32), name="role")], tokens=[a.TokenRow(uuid(23), uuid(24))]),

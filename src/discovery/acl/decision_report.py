@@ -5,7 +5,7 @@ from typing import Any
 
 import msgspec
 
-from discovery.model.access_decisions import AccessDecisions, NeededPermission, RefusedPermission
+from discovery.model.acl import AccessDecisions, NeededPermission, RefusedPermission
 
 from .decision_log import DecisionLog
 from .permissions import Permission

@@ -10,7 +10,7 @@ import msgspec
 
 from .acl_explanation import Explanation
 from .duration import Duration
-from .naming import always, new_list, null
+from .naming import always, new_dict, new_list, null
 from .records import Record
 from .requests import QueryMeta, QueryOptions, Request
 from .timestamp import Timestamp
@@ -453,3 +453,55 @@ class Permissions(QueryMeta, frozen=True, kw_only=True):
     description: str = always(str)
     expiration_time: int = always(int)
     policies: list[PolicyText] | None = always(new_list)
+
+
+class TokenUseRequest(Request, frozen=True, kw_only=True):
+    """Request for the records of all servers. `forwarded` marks a request from another server."""
+
+    forwarded: bool = always(bool)
+
+
+class TokenUse(Record, frozen=True):
+    """Last use of tokens by accessor. Times are seconds since 1970.
+
+    Uses from before `recorded_since` may be missing, and so may those that only the `unreachable` servers know.
+    """
+
+    recorded_since: float = always(float)
+    last_uses: dict[str, float] | None = always(new_dict)
+    unreachable: list[str] | None = always(new_list)
+
+
+class AccessDecisionsRequest(Request, frozen=True, kw_only=True):
+    """Request for the latest refusals, and for the permissions that requests with the token `accessor_id` have needed.
+
+    `forwarded` marks a request from another server.
+    """
+
+    accessor_id: str = always(str)
+    forwarded: bool = always(bool)
+
+
+class NeededPermission(Record, frozen=True):
+    """Permission that requests need. `access` is the word in a policy. `is_prefix`: for all names that begin with `name`."""
+
+    resource: str = always(str)
+    access: str = always(str)
+    name: str = always(str)
+    is_prefix: bool = False
+
+
+class RefusedPermission(NeededPermission, frozen=True):
+    """Permission that a token lacks, with the number of refused requests. `time` is that of the last one, in Unix seconds."""
+
+    accessor_id: str = always(str)
+    count: int = always(int)
+    time: int = always(int)
+
+
+class AccessDecisions(Record, frozen=True):
+    """Reply of all servers. `unreachable` names the servers whose decisions are missing."""
+
+    refused: list[RefusedPermission] | None = always(new_list)
+    needed: list[NeededPermission] | None = always(new_list)
+    unreachable: list[str] | None = always(new_list)

@@ -93,7 +93,10 @@ def remove_mapped_prefix(host: str) -> str:
 
 
 def compute_event_index(event_id: str) -> int:
-    """Return the index that Consul derives from an event ID: the XOR of its two halves, or 1 if that is 0."""
+    """Return the index that Consul derives from an event ID: the XOR of its two halves, or 1 if that is 0.
+
+    Raises `DiscoveryError`.
+    """
     digits = event_id.replace("-", "")
     try:
         return (int(digits[:16], 16) ^ int(digits[16:32], 16)) or 1

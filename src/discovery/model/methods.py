@@ -4,12 +4,12 @@ from typing import Any, Final, Generic, TypeVar
 
 import msgspec
 
+from discovery.model.acl import AccessDecisions, AccessDecisionsRequest, TokenUse, TokenUseRequest
+from discovery.model.requests import IndexedUsage
+
 from . import acl as a
 from . import requests as r
-from .access_decisions import AccessDecisions, AccessDecisionsRequest
 from .records import AutopilotConfig
-from .token_use import TokenUse, TokenUseRequest
-from .usage import IndexedUsage
 
 Request = TypeVar("Request", bound=msgspec.Struct)
 Reply = TypeVar("Reply")

@@ -39,7 +39,7 @@ _MAX_MINIMUM_RING_SIZE: Final = 2**18
 
 
 def check_entry(kind: str, entry: _Fields) -> None:
-    """Check the fields that reach Envoy in an entry that is about to be written."""
+    """Check the fields that reach Envoy in an entry that is about to be written. Raises `ValueError`."""
     owners = []
     if kind == "service-router":
         for route in entry.get("Routes") or ():
@@ -96,7 +96,7 @@ def check_split(split: _Fields) -> None:
 
 
 def check_header_changes(owner: _Fields) -> None:
-    """Check `RequestHeaders` and `ResponseHeaders`, except for their variables."""
+    """Check `RequestHeaders` and `ResponseHeaders`, except for their variables. Raises `ValueError`."""
     for changes in _list_changes(owner):
         added = _list_new_headers(changes)
         names = [*(name for name, _ in added), *(changes.get("Remove") or ())]

@@ -3,7 +3,7 @@
 import re
 import struct
 from datetime import UTC, datetime, timedelta
-from typing import Any, Final, Self
+from typing import Final, Self
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _SECONDS_BEFORE_EPOCH: Final = 62_135_596_800
@@ -60,8 +60,3 @@ class Timestamp(int):
         return f"{whole}{f'.{nanoseconds:09}'.rstrip('0') if nanoseconds else ''}Z"
 
     __repr__ = __str__
-
-
-def decode_timestamp(value_type: type, value: Any) -> Any:
-    """Convert times given as text. Use this as `dec_hook` of msgspec. Raises `ValueError`."""
-    return Timestamp.parse(value) if value_type is Timestamp and isinstance(value, str) else value_type(value)

@@ -108,7 +108,7 @@ class AccessControl:
     # --- Writes -------------------------------------------------------------------------------------------------------
 
     def set(self, command: AclSet) -> Steps[tuple[AclRow, ...]]:
-        """Create or replace objects, and return them as they are stored."""
+        """Create or replace objects, and return them as they are stored. Raises `InvalidRequest`."""
         stored: list[AclRow] = []
         for policy in command.policies:
             stored.append(self._set_policy(policy))
@@ -200,7 +200,7 @@ class AccessControl:
         self._remove(self.auth_methods, (key,), AUTH_METHODS)
 
     def create_first_token(self, command: AclBootstrap) -> Steps[tuple[AclRow, ...]]:
-        """Create a management token if there was no bootstrap yet, or if the request names its index."""
+        """Create a management token if there was no bootstrap yet, or if the request names its index. Raises `InvalidRequest`."""
         index = self.bootstrap_index
         if command.reset_index != index and command.reset_index:
             raise InvalidRequest(f"Invalid bootstrap reset index (specified {command.reset_index}, reset index: {index})")

@@ -34,10 +34,10 @@ from discovery.model.records import (
 )
 from discovery.model.requests import DeregisterRequest, RegisterRequest
 from discovery.model.service_rules import validate_weights
+from discovery.state.lookup import error_context
 
 from .catalog_tables import CheckTable, Key, NodeTable, ServiceTable
 from .coordinate import Coordinates
-from .error_context import error_context
 from .node_rows import NodeRowsCache
 from .service_summaries import ServiceSummaries
 from .services import connect_name, fill_default_port, validate_meta, validate_service
@@ -261,6 +261,7 @@ class Catalog:
     # --- Services -----------------------------------------------------------------------------------------------------
 
     def put_service(self, node: str, service: NodeService) -> None:
+        """Insert or update an instance. Raises `InvalidRequest`."""
         key = (fold(node), fold(service.id))
         if service.meta:
             with error_context(f"Invalid Service Meta for node {node} and serviceID {service.id}: "):
@@ -309,7 +310,7 @@ class Catalog:
     # --- Checks -------------------------------------------------------------------------------------------------------
 
     def put_check(self, check: HealthCheck, node_name: str) -> HealthCheck:
-        """Insert or update a check. If it is critical, destroy the sessions that depend on it."""
+        """Insert or update a check. If it is critical, destroy the sessions that depend on it. Raises `InvalidRequest`."""
         node_key = fold(node_name)
         node = self.nodes.rows.get(node_key)
         if node is None:

@@ -7,6 +7,7 @@ The health of each service is cached until the service changes, because DNS and 
 """
 
 import re
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final, TypeVar
 
@@ -15,6 +16,7 @@ from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult, Topic
 from discovery.model.records import (
     ANY,
+    CONSUL_SERVICE,
     PASSING,
     CheckServiceNode,
     HealthCheck,
@@ -24,8 +26,8 @@ from discovery.model.records import (
     ServiceSummary,
     build_service_node,
 )
-from discovery.model.requests import NodeInfo, NodeServiceList, NodeServices
-from discovery.model.service_rules import INGRESS_GATEWAY, TERMINATING_GATEWAY
+from discovery.model.requests import NodeInfo, NodeServiceList, NodeServices, ServiceUsage
+from discovery.model.service_rules import CONNECT_PROXY, GATEWAYS, INGRESS_GATEWAY, TERMINATING_GATEWAY
 
 from .catalog import (
     CHECKS,
@@ -306,3 +308,34 @@ def _build_node_info(rows: NodeRows) -> NodeInfo:
         services=list(rows.services),
         checks=list(rows.checks),
     )
+
+
+def read_usage(reads: CatalogReads) -> QueryResult[Chunks[ServiceUsage]]:
+    """Count in steps. The result is the only item of the last chunk."""
+    nodes, instances = reads.nodes(None), reads.service_dump(None, with_times=False)
+    topics = tuple(dict.fromkeys((*nodes.topics, *instances.topics)))
+    return QueryResult(max(nodes.index, instances.index), _count(nodes.value, instances.value), topics)
+
+
+def _count(nodes: Chunks[Node], instances: Chunks[CheckServiceNode]) -> Chunks[ServiceUsage]:
+    kinds: Counter[str] = Counter()
+    names: set[str] = set()
+    node_count = native = billable = 0
+    for size in map(len, nodes):
+        node_count += size
+        yield []
+    for chunk in instances:
+        services = [instance.service for instance in chunk]
+        kinds.update(service.kind for service in services)
+        names.update(fold(service.service) for service in services)
+        native += sum(service.connect.native for service in services)
+        billable += sum(not service.kind and service.service != CONSUL_SERVICE for service in services)
+        yield []
+    usage = ServiceUsage(
+        nodes=node_count,
+        services=len(names),
+        service_instances=kinds.total(),
+        connect_service_instances={**{kind: kinds[kind] for kind in (CONNECT_PROXY, *GATEWAYS)}, "connect-native": native},
+        billable_service_instances=billable,
+    )
+    yield [usage]

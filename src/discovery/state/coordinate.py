@@ -52,6 +52,3 @@ class Coordinates:
 
     def _rows(self, keys: Iterable[tuple[str, str]]) -> list[NodeCoordinate]:
         return [self.table.rows[key] for key in sorted(keys)]
-
-    def load(self, rows: Iterable[NodeCoordinate]) -> None:
-        self.table.load({(fold(row.node), row.segment): row for row in rows})

@@ -8,6 +8,7 @@ from itertools import chain
 from typing import Any, Final, TypeVar, cast
 
 from discovery.model.feature import Schema
+from discovery.model.identifiers import fold
 from discovery.model.snapshot_rows import IndexRow, RestoreRow, ScopeRow, ServiceRow, TopicRow
 
 from .acl import AccessControl
@@ -74,8 +75,8 @@ class Database:
         return {
             "nodes": Section(self.catalog.nodes, self.catalog.load_nodes),
             "sessions": table_section(self.sessions.table, lambda row: row.id),
-            "coordinates": Section(self.coordinates.table, self.coordinates.load),
-            "queries": Section(self.queries.table, self.queries.load),
+            "coordinates": table_section(self.coordinates.table, lambda row: (fold(row.node), row.segment)),
+            "queries": table_section(self.queries.table, lambda row: row.id),
             "autopilot": Section(self.autopilot.table, self.autopilot.load),
             **self.acl.sections(),
         }

@@ -6,8 +6,11 @@ service-router, service-splitter, service-resolver and the discovery chain API; 
 of Consul 1.8.7.
 """
 
+import struct
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import reduce
 from itertools import islice
+from operator import xor
 from typing import Any, Final
 
 import msgspec
@@ -27,8 +30,6 @@ from discovery.model.discovery_chain import (
 from discovery.model.duration import Duration, decode_duration
 from discovery.model.errors import InvalidRequest
 from discovery.model.records import MeshGateway
-
-from .chain_hash import customization_hash
 
 ConfigEntry = Mapping[str, Any]
 """Config entry with Consul's field names."""
@@ -165,6 +166,7 @@ class _Compiler:
         self._targets: dict[str, ChainTarget] = {}
 
     def compile(self) -> Chain:
+        """Return the compiled chain. Raises `InvalidRequest`."""
         if not self._service:
             raise InvalidRequest("serviceName is required")
         start = self._add_start_node()
@@ -462,3 +464,37 @@ def _default_route(service: str) -> ServiceRoute:
     """Return the last route, which matches all requests that no other route matches."""
     match = RouteMatch(http=RouteHTTP(path_prefix="/"))
     return ServiceRoute(match=match, destination=RouteDestination(service=service, namespace=_NAMESPACE))
+
+
+# Hash of the overrides of a discovery chain, identical to Consul's `CustomizationHash`.
+#
+# Source: observed on Consul 1.8.7. The algorithm is that of the Go library hashstructure: 64-bit FNV-1. The hash of a record is
+# the hash of its name, combined by exclusive or with the hash of each field's name and value.
+
+_OFFSET: Final = 0xCBF29CE484222325
+_PRIME: Final = 0x100000001B3
+_MASK: Final = 2**64 - 1
+_HASH_DIGITS: Final = 8
+"""Number of hexadecimal digits in the result."""
+
+
+def customization_hash(overrides: ChainOverrides) -> str:
+    """Return the hash of `overrides`, which must only have values that changed the chain."""
+    gateway = _hash_record("MeshGatewayConfig", Mode=_hash_text(overrides.override_mesh_gateway.mode))
+    timeout = _fnv(struct.pack("<q", int(overrides.override_connect_timeout or 0)))
+    protocol = _hash_text(overrides.override_protocol)
+    whole = _hash_record("", OverrideMeshGateway=gateway, OverrideProtocol=protocol, OverrideConnectTimeout=timeout)
+    return f"{whole:x}"[:_HASH_DIGITS]
+
+
+def _fnv(data: bytes) -> int:
+    return reduce(lambda value, byte: (value * _PRIME & _MASK) ^ byte, data, _OFFSET)
+
+
+def _hash_text(text: str) -> int:
+    return _fnv(text.encode())
+
+
+def _hash_record(name: str, **fields: int) -> int:
+    pairs = (_fnv(struct.pack("<QQ", _hash_text(field), value)) for field, value in fields.items())
+    return reduce(xor, pairs, _hash_text(name))

@@ -92,7 +92,7 @@ class KVStore:
     # --- Writes -------------------------------------------------------------------------------------------------------
 
     def apply(self, command: KV) -> bool | Steps[bool]:
-        """Execute an operation. Return False if its condition (index or lock) does not hold."""
+        """Execute an operation. Return False if its condition (index or lock) does not hold. Raises `InvalidRequest`."""
         operation = self._operations.get(command.op)
         if operation is not None:
             return bool(operation(command))
@@ -120,7 +120,7 @@ class KVStore:
         return self.set(key, value, flags)
 
     def lock(self, key: str, value: bytes | None, flags: int, session: str) -> DirEntry | None:
-        """Lock a key for `session` and write it. Return None if a different session holds the lock."""
+        """Lock a key for `session` and write it. Return None if a different session holds the lock. Raises `InvalidRequest`."""
         if not session:
             raise InvalidRequest("missing session")
         require_uuid(session, "session")
@@ -137,7 +137,7 @@ class KVStore:
         return self._write_if_changed(old, DirEntry(lock_index, old.key, flags, value, session, old.create_index, index))
 
     def unlock(self, key: str, value: bytes | None, flags: int, session: str) -> DirEntry | None:
-        """Write a key and release its lock. Return None if `session` does not hold the lock."""
+        """Write a key and release its lock. Return None if `session` does not hold the lock. Raises `InvalidRequest`."""
         if not session:
             raise InvalidRequest("missing session")
         old = self.rows.get(key)

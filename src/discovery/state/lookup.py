@@ -5,7 +5,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from string import hexdigits
 from typing import Final
 
-from discovery.model.errors import InvalidRequest
+from discovery.model.errors import InvalidRequest, RequestFailed
 from discovery.model.identifiers import fold
 
 _UUID_LENGTH: Final = 36
@@ -14,13 +14,13 @@ _UUID: Final = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9
 
 
 def require_uuid(text: str, noun: str) -> None:
-    """Refuse a text that does not have the length of a UUID, with the error of Consul's tables."""
+    """Refuse a text that does not have the length of a UUID, with the error of Consul's tables. Raises `InvalidRequest`."""
     if len(text) != _UUID_LENGTH:
         raise InvalidRequest(f"failed {noun} lookup: index error: UUID must be 36 characters")
 
 
 def validate_node_id(node_id: str) -> None:
-    """Refuse an id that is not a UUID, with Consul's errors. An empty id is valid."""
+    """Refuse an id that is not a UUID, with Consul's errors. An empty id is valid. Raises `InvalidRequest`."""
     if node_id and len(node_id) != _UUID_LENGTH:
         raise InvalidRequest("Bad node ID: uuid string is wrong length")
     if node_id and not is_uuid(node_id):
@@ -75,3 +75,20 @@ class PrefixLengths:
         """Yield the prefixes of `key` that have the length of a prefix in the collection."""
         size = len(key)
         return (key[:length] for length in tuple(self._counts) if length <= size)
+
+
+class error_context:
+    """Context manager that adds text before and after the text of a `RequestFailed`."""
+
+    __slots__ = ("_after", "_before")
+
+    def __init__(self, before: str, after: str = "") -> None:
+        self._before = before
+        self._after = after
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        if isinstance(error, RequestFailed):
+            raise RequestFailed(f"{self._before}{error.text}{self._after}", status=error.status) from None

@@ -1,6 +1,6 @@
 """Prepared queries: stored service lookups with a name. A template serves all names with a common prefix."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from typing import Final
 
 from msgspec.structs import replace
@@ -10,8 +10,8 @@ from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult, Topic
 from discovery.model.records import PreparedQuery, Session
 from discovery.model.requests import PreparedQueryRequest
+from discovery.state.lookup import error_context
 
-from .error_context import error_context
 from .lookup import is_uuid, require_uuid
 from .tables import Changes, Index, Steps, Table, Topics
 from .templates import is_template, render, validate_template
@@ -46,6 +46,7 @@ class PreparedQueries:
     # --- Writes -------------------------------------------------------------------------------------------------------
 
     def apply(self, request: PreparedQueryRequest) -> str:
+        """Create, update or delete a query. Raises `InvalidRequest`."""
         query = request.query
         if query is None or not query.id:
             raise InvalidRequest("missing query ID")
@@ -124,6 +125,3 @@ class PreparedQueries:
             return self.table.rows[min(exact_matches)]
         prefix = max((prefix for prefix in self._templates_by_prefix if name.startswith(prefix)), key=len, default=None)
         return None if prefix is None else self.table.rows[min(self._templates_by_prefix[prefix])]
-
-    def load(self, rows: Iterable[PreparedQuery]) -> None:
-        self.table.load({row.id: row for row in rows})

@@ -25,7 +25,7 @@ def connect_name(service: NodeService) -> str | None:
 
 
 def validate_service(service: NodeService) -> NodeService:
-    """Refuse an invalid service. Return it with its name as the id if it has no id."""
+    """Refuse an invalid service. Return it with its name as the id if it has no id. Raises `InvalidRequest`."""
     service = fill_default_port(service)
     problems = list(validate_mesh_service(service.kind, service.port, service.proxy, service.connect, service.socket_path))
     if problems:
@@ -36,7 +36,10 @@ def validate_service(service: NodeService) -> NodeService:
 
 
 def fill_default_port(service: NodeService) -> NodeService:
-    """Refuse invalid named ports. Return the service with the default one as `port`, which is all that older clients read."""
+    """Refuse invalid named ports. Return the service with the default one as `port`, which is all that older clients read.
+
+    Raises `InvalidRequest`.
+    """
     if not service.ports:
         return service
     if problems := list(validate_ports(service.ports)):
@@ -50,12 +53,13 @@ def fill_default_port(service: NodeService) -> NodeService:
 
 
 def require_name(service: NodeService) -> None:
+    """Refuse a service without a name. Raises `InvalidRequest`."""
     if service.id and not service.service:
         raise InvalidRequest("Must provide service name with ID")
 
 
 def require_address(service: NodeService) -> None:
-    """Refuse a wildcard address: a service can listen on it, but clients cannot connect to it."""
+    """Refuse a wildcard address: a service can listen on it, but clients cannot connect to it. Raises `InvalidRequest`."""
     if service.address in ("0.0.0.0", "::", "[::]"):
         raise InvalidRequest("Invalid service address")
 

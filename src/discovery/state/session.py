@@ -90,7 +90,7 @@ class Sessions:
     # --- Writes -------------------------------------------------------------------------------------------------------
 
     def apply(self, request: SessionRequest, catalog: CatalogLookup) -> Steps[str]:
-        """Create or destroy a session, and return its id."""
+        """Create or destroy a session, and return its id. Raises `InvalidRequest`."""
         if request.op == "create":
             session_id = self.create(request.session, catalog)
             yield from catalog.pass_session_checks(request.session)
@@ -103,6 +103,7 @@ class Sessions:
         raise InvalidRequest(f"Invalid session operation '{request.op}'")
 
     def create(self, session: Session, catalog: CatalogLookup) -> str:
+        """Create a session. Raises `InvalidRequest`."""
         if not session.id:
             raise InvalidRequest("Missing session ID")
         if catalog.find_node(session.node) is None:

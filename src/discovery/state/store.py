@@ -149,7 +149,7 @@ class StateStore:
     def apply_in_steps(self, commands: Sequence[c.Command], results: list[Result]) -> Iterator[None]:
         """Execute a block like `apply`, append the results to `results`, and yield so that the caller can pause.
 
-        The result of a transaction is a `TxnOutcome`.
+        The result of a transaction is a `TxnOutcome`. Raises what `apply` raises, such as `StateLost`.
 
         The caller must not read from the store until the iterator has ended, because a command may be half executed.
         """

@@ -30,7 +30,7 @@ def is_template(query: PreparedQuery) -> bool:
 
 
 def validate_template(query: PreparedQuery) -> None:
-    """Refuse a template that cannot be rendered."""
+    """Refuse a template that cannot be rendered. Raises `InvalidRequest`."""
     template = query.template
     if template.type != NAME_PREFIX_MATCH:
         raise InvalidRequest(f"Bad Template.Type '{template.type}'")
@@ -44,7 +44,10 @@ def validate_template(query: PreparedQuery) -> None:
 
 
 def validate_template_syntax(query: PreparedQuery) -> None:
-    """Refuse large patterns, and empty and unclosed variables. Call this before the log: such entries must still be applied."""
+    """Refuse large patterns, and empty and unclosed variables. Call this before the log: such entries must still be applied.
+
+    Raises `InvalidRequest`.
+    """
     _require_pattern(query.template.regexp, "failed compiling template: Bad Regexp", is_stored=False)
     for path, text in _iterate_texts("Service", msgspec.to_builtins(query.service)):
         if any(found[0] != "$${" and not (found[1] or "").strip() for found in _VARIABLE.finditer(text)):

@@ -5,7 +5,7 @@ from discovery.acl.identity import ANONYMOUS_ACCESSOR
 from discovery.acl.permissions import Access, Permission
 from discovery.http.options import HttpOptions
 from discovery.model import methods
-from discovery.model.access_decisions import AccessDecisions, NeededPermission
+from discovery.model.acl import AccessDecisions, NeededPermission
 from tests.http.conftest import ApiHarness
 from tests.http.identities import FakeIdentities
 

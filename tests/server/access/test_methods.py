@@ -56,7 +56,7 @@ from discovery.features.ui.schema import (
 )
 from discovery.model import methods
 from discovery.model import requests as r
-from discovery.model.access_decisions import AccessDecisionsRequest
+from discovery.model.acl import AccessDecisionsRequest, TokenUseRequest
 from discovery.model.methods import Method
 from discovery.model.records import (
     AutopilotConfig,
@@ -68,7 +68,6 @@ from discovery.model.records import (
     QueryService,
     Session,
 )
-from discovery.model.token_use import TokenUseRequest
 from discovery.server.access.call import OPEN, Rule
 from discovery.server.context import answer
 from tests.schema import METHODS, SCHEMA

@@ -8,7 +8,7 @@ from discovery.acl.decision_report import merge
 from discovery.acl.identity import PermissionDenied
 from discovery.acl.settings import AccessOptions
 from discovery.model import methods
-from discovery.model.access_decisions import AccessDecisions, AccessDecisionsRequest, NeededPermission
+from discovery.model.acl import AccessDecisions, AccessDecisionsRequest, NeededPermission
 from discovery.model.requests import KeyRequest
 from tests.server.rig import Node
 

@@ -8,7 +8,7 @@ import pytest
 
 from discovery.model import acl as a
 from discovery.model import methods
-from discovery.model.token_use import TokenUseRequest
+from discovery.model.acl import TokenUseRequest
 from discovery.server.access.token_use import TokenUseLog
 from tests.server.endpoints.test_acl import MANAGED, SECRET, create_token
 from tests.server.rig import start_cluster

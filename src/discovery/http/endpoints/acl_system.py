@@ -17,11 +17,10 @@ from discovery.http.response.reply import NO_TYPE, Reply
 from discovery.http.routes import Route
 from discovery.model import acl as a
 from discovery.model import methods
-from discovery.model.access_decisions import AccessDecisions, AccessDecisionsRequest
+from discovery.model.acl import AccessDecisions, AccessDecisionsRequest, TokenUse, TokenUseRequest
 from discovery.model.errors import DiscoveryError, InvalidRequest
 from discovery.model.naming import always
 from discovery.model.records import Record
-from discovery.model.token_use import TokenUse, TokenUseRequest
 
 from .access import server_decides
 from .acl import require_name, requires_acl, unknown_reply

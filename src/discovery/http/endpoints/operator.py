@@ -23,10 +23,10 @@ from discovery.model.requests import (
     QueryOptions,
     RaftConfigurationResponse,
     RaftRemovePeerRequest,
+    ServiceUsage,
     TransferLeaderRequest,
     TransferLeaderResponse,
 )
-from discovery.model.usage import ServiceUsage
 
 from .access import server_decides
 

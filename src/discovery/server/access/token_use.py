@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-from discovery.model.token_use import TokenUse
+from discovery.model.acl import TokenUse
 from discovery.storage.files import atomic_write
 from discovery.telemetry import fields
 

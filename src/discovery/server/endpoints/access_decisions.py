@@ -9,11 +9,10 @@ import msgspec
 from discovery.acl.decision_report import merge, report
 from discovery.acl.permissions import ACL
 from discovery.model import methods
-from discovery.model.access_decisions import AccessDecisions, AccessDecisionsRequest
+from discovery.model.acl import AccessDecisions, AccessDecisionsRequest, TokenUse, TokenUseRequest
 from discovery.model.errors import DiscoveryError
 from discovery.model.methods import Method, Reply, Request
 from discovery.model.server_members import ServerMember
-from discovery.model.token_use import TokenUse, TokenUseRequest
 from discovery.server.access.call import READ, Rule, requires
 from discovery.server.context import ServerContext
 from discovery.tasks import Pauses

@@ -17,13 +17,12 @@ from discovery.server.access import catalog_reads, catalog_writes, entries
 from discovery.server.access.call import OPERATOR_READ, Rule, keep, when_selecting
 from discovery.server.context import ServerContext
 from discovery.server.timestamps import current_time
-from discovery.state.catalog_reads import CatalogReads
+from discovery.state.catalog_reads import CatalogReads, read_usage
 from discovery.state.chunks import Chunks
 from discovery.state.lookup import validate_node_id
 from discovery.state.services import validate_service
 from discovery.state.store import StateStore
 from discovery.state.tables import Steps
-from discovery.state.usage import read_usage
 
 from .store_reads import LongRead, as_list
 

@@ -4,13 +4,14 @@ from bisect import bisect_right
 from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
 
+from discovery.state.tables import Steps
+
 from . import errors
 from . import operations as o
 from .auth import ROOT, AuthState, User
 from .errors import EtcdError
 from .leases import Lease
 from .ranges import find_stop
-from .steps import Steps
 
 _KEYS_PER_STEP: Final = 512
 _MAX_CACHED_LEASES: Final = 10_000

@@ -8,8 +8,9 @@ from collections.abc import Iterator, Sequence
 from itertools import chain
 from typing import Final
 
+from discovery.state.tables import Steps
+
 from .pairs import VERSION_OVERHEAD_BYTES, Pair, revision_of
-from .steps import Steps
 
 _CHUNK_SIZE: Final = 512
 

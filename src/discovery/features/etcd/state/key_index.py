@@ -5,13 +5,15 @@ how many of its keys exist, so counting a range looks at its runs and not at its
 """
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import cache
+from importlib.util import find_spec
 from operator import attrgetter
-from typing import Final
+from typing import Final, TypeVar
+
+from discovery.state.tables import Steps
 
 from .pairs import Pair, revision_of
-from .steps import Steps
-from .untracked import untrack
 
 _RUN_SIZE: Final = 128
 """Number of keys in a run after a split. A run is split when it reaches twice this number."""
@@ -177,3 +179,30 @@ class KeyIndex:
             del self._runs[-1], self._bounds[-1]
             yield
         self._runs = [_Run([], [], 0)]
+
+
+# Lists that the garbage collector does not visit, like a Struct with `gc=False`.
+#
+# A full collection reads every element of every list. With a million keys it would stop the server for half a second, which is as
+# long as the leader's lease. Tuples are not visited, but each write would have to copy them.
+#
+# Source: Python/C API, "Supporting Cyclic Garbage Collection".
+
+T = TypeVar("T")
+
+
+def untrack(items: list[T]) -> list[T]:
+    """Hide a list from the garbage collector, and return it. A reference cycle through the list would never be freed."""
+    _load_untrack()(items)
+    return items
+
+
+@cache
+def _load_untrack() -> Callable[[object], None]:
+    # Python can be built without ctypes. The collections then only take longer.
+    if find_spec("_ctypes") is None:
+        return lambda _: None
+    # Imported here, because an agent starts without ctypes.
+    import ctypes
+
+    return ctypes.PYFUNCTYPE(None, ctypes.py_object)(("PyObject_GC_UnTrack", ctypes.pythonapi))

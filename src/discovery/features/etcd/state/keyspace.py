@@ -3,13 +3,14 @@
 from collections.abc import Iterable, Mapping
 from typing import Final
 
+from discovery.state.tables import Steps
+
 from . import errors
 from .errors import EtcdError
 from .history import History
 from .key_index import KeyIndex
 from .leases import Lease
 from .pairs import Pair, make_deletion
-from .steps import Steps
 
 _KEYS_PER_STEP: Final = 128
 _FIRST_CLEANUP_STEPS: Final = 128

@@ -6,10 +6,11 @@ from itertools import islice
 from operator import attrgetter
 from typing import Any, Final
 
+from discovery.state.tables import Steps
+
 from . import operations as o
 from .keyspace import Keyspace
 from .pairs import Pair
-from .steps import Steps
 
 _SORT_BATCH: Final = 2048
 _PAIRS_PER_STEP: Final = 512

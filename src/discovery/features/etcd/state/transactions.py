@@ -5,13 +5,14 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Final
 
+from discovery.state.tables import Steps
+
 from . import errors
 from . import operations as o
 from .errors import EtcdError
 from .keyspace import Keyspace
 from .pairs import Pair, make_pair
 from .ranges import find_stop, read_range
-from .steps import Steps
 
 _RELATIONS: Final[dict[int, Callable[[Any, Any], bool]]] = {
     o.EQUAL: operator.eq,

@@ -20,8 +20,7 @@ from discovery.model.query import QueryResult, Topic
 from discovery.model.service_rules import format_errors
 from discovery.state.config_entries import ConfigEntries, entry_topic, kind_topic
 from discovery.state.discovery_chain import ConfigEntry
-from discovery.state.error_context import error_context
-from discovery.state.lookup import require_uuid
+from discovery.state.lookup import error_context, require_uuid
 from discovery.state.tables import Changes, Index, Table, Topics
 
 INTENTIONS: Final = ("intentions",)

@@ -9,7 +9,8 @@ from msgspec import inspect
 
 from discovery.model.timestamp import Timestamp
 from discovery.wire.go_msgpack import make_fallback_decoder
-from discovery.wire.go_time import ZERO_TIME
+
+_ZERO_TIME: Final = Timestamp().to_go()
 
 T = TypeVar("T")
 GoStruct = dict[bytes, Any]
@@ -83,4 +84,4 @@ def _has_meaningful_zero(info: inspect.Type) -> bool:
 def _is_unset(name: bytes, value: Any) -> bool:
     if type(value) is dict:
         return all(_is_unset(*item) for item in value.items())
-    return not value or value == ZERO_TIME or (value == b"default" and name.endswith((b"Namespace", b"Partition")))
+    return not value or value == _ZERO_TIME or (value == b"default" and name.endswith((b"Namespace", b"Partition")))

@@ -9,7 +9,7 @@ import struct
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 
-from discovery.features.etcd.state.steps import Steps
+from discovery.state.tables import Steps
 
 Row = tuple[bytes, bytes]
 Buckets = Mapping[bytes, Callable[[], Iterable[Row]]]

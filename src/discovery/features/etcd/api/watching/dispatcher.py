@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from typing import Final
 
 from discovery.features.etcd.state.errors import STATE_REPLACED, EtcdError
-from discovery.features.etcd.state.steps import Steps
 from discovery.features.etcd.state.store import EtcdStore
+from discovery.state.tables import Steps
 from discovery.tasks import Pauses, run_in_steps
 
 from .events import Batch, EventOptions, Selection, read_batch

@@ -9,9 +9,9 @@ from typing import Final, Generic, NamedTuple, TypeVar
 import msgspec
 
 from discovery.features.etcd.state.pairs import Pair
-from discovery.features.etcd.state.steps import Steps
 from discovery.features.etcd.state.store import EtcdStore
 from discovery.model.varint import encode_varint
+from discovery.state.tables import Steps
 
 from .range_index import Group, RangeIndex
 
