@@ -14,6 +14,8 @@ from packaging.requirements import Requirement
 from PyInstaller.utils.hooks import collect_submodules, copy_metadata
 
 DEVELOPMENT_MODULES = ["distutils", "doctest", "pdb", "pydoc", "pytest", "setuptools", "tkinter", "unittest"]
+AWS_SERVICES = {"ec2", "ecs", "sso", "sso-oidc", "sts"}
+"""Those that cloud join and its credentials need. botocore describes about 400."""
 BUILD_SUFFIXES = {".c", ".h", ".pxd", ".pxi", ".pyc", ".pyx"}
 
 
@@ -25,6 +27,14 @@ def list_files() -> list[metadata.PackagePath]:
     return [file for file in files if file.parts[0].isidentifier() and file.suffix not in BUILD_SUFFIXES]
 
 
+def is_needed(target: str) -> bool:
+    """Return whether the folder gets a data file."""
+    match Path(target).parts:
+        case ("botocore", "data", service, _, *_):
+            return service in AWS_SERVICES
+    return True
+
+
 # The analysis creates millions of syntax tree nodes, which the collector would visit again and again.
 gc.disable()
 
@@ -32,7 +42,8 @@ gc.disable()
 modules = ["bcrypt", "google._upb._message", *collect_submodules("google.protobuf.internal")]
 # The metadata contains the licenses of the libraries.
 data_files = copy_metadata("discovery", recursive=True)
-data_files += copy_metadata("bcrypt") + copy_metadata("protobuf") + copy_metadata("xds-protos")
+for name in ("bcrypt", "botocore", "jmespath", "kubernetes-asyncio", "protobuf", "python-dateutil", "six", "urllib3", "xds-protos"):
+    data_files += copy_metadata(name)
 data_files += [(str(file), "python-license") for file in Path(sysconfig.get_path("stdlib")).glob("LICENSE.txt")]
 for file in list_files():
     if module := getmodulename(file.name):
@@ -52,4 +63,4 @@ analysis = Analysis(
 # Services and containers often have no locale. Names of files and arguments are then still UTF-8.
 options = [("X utf8", None, "OPTION")]
 program = EXE(PYZ(analysis.pure), analysis.scripts, options, exclude_binaries=True, name="discovery")
-COLLECT(program, analysis.binaries, analysis.datas, name="discovery")
+COLLECT(program, analysis.binaries, [entry for entry in analysis.datas if is_needed(entry[0])], name="discovery")

@@ -1,5 +1,6 @@
 """The files of `scripts/release`, installed as docs/install.md describes. All tests share one build and one Debian system."""
 
+import asyncio
 import json
 import os
 import platform
@@ -15,10 +16,13 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
+from aiohttp import test_utils, web
 
 from discovery import __version__
 from discovery.features.mesh.xds.messages import LISTENERS
 from tests.cluster.agents import Agent, until
+from tests.features.cloud_join.fake_aws import REGION, SECRET, FakeAws, Instance
+from tests.features.cloud_join.test_kubernetes import write_kubeconfig
 from tests.features.mesh.xds.proxies import subscribe
 from tests.namespaces import package_registries
 
@@ -138,6 +142,27 @@ def test_archive_runs_without_python(dist: Path, root: DebianRoot, tmp_path: Pat
             assert next(responses).resources
         assert not re.search("LD_LIBRARY_PATH|_PYI_", run_check(agent, "environment", Args=["env"]))
         assert f"Revision {__version__} (discovery)" in run_check(agent, "link", Args=["consul", "version"])
+
+
+async def test_archive_joins_through_both_cloud_providers(dist: Path, root: DebianRoot, tmp_path: Path) -> None:
+    run("tar", "-C", root.path / "opt", "-xzf", dist / ARCHIVE)
+    aws = FakeAws()
+    aws.app.router.add_get("/api/v1/namespaces/default/pods", list_one_pod)
+    async with test_utils.TestServer(aws.app) as server:
+        url = f"http://127.0.0.1:{server.port}"
+        shutil.copy(write_kubeconfig(tmp_path, 0, {}, {"server": url}), root.path / "kubeconfig")
+        entry = f"provider=aws tag_key=role tag_value=server region={REGION} access_key_id=AKIA secret_access_key={SECRET}"
+        aws.instances = [Instance("127.0.0.2")]
+        entries = (f"{entry} endpoint={url}", f"{entry} service=ecs endpoint={url}/ecs", "provider=k8s kubeconfig=/kubeconfig")
+        agent = Agent(tmp_path, "cloud", "-dev", *(f"-retry-join={each}" for each in entries))
+        with started(agent, *root.prefix(), "/opt/discovery/discovery"):
+            await asyncio.to_thread(until, lambda: re.search("servers=127.0.0.3|Cannot discover", agent.log()), "the lookups")
+            assert "Cannot discover" not in agent.log()
+            assert agent.log().count("servers=127.0.0.2") >= 2
+
+
+async def list_one_pod(_request: web.Request) -> web.Response:
+    return web.json_response({"items": [{"metadata": {}, "status": {"phase": "Running", "podIP": "127.0.0.3"}}]})
 
 
 def test_package_runs_a_server_and_preserves_its_data(dist: Path, root: DebianRoot, tmp_path: Path) -> None:

@@ -18,6 +18,7 @@ SECRET = "secret/of+the/key"
 SESSION_TOKEN = "session/token=="
 """Required for keys that begin with ASIA, and refused for all others."""
 ROLE = "arn:aws:iam::123456789012:role/join"
+_EXPIRATION = "2100-01-01T00:00:00Z"
 _AUTHORIZATION = re.compile(r"AWS4-HMAC-SHA256 Credential=(\w+)/(\S+), ?SignedHeaders=(\S+), ?Signature=([0-9a-f]{64})")
 
 
@@ -138,7 +139,8 @@ class FakeAws:
         return web.Response(
             text=f'<{action}Response xmlns="https://sts.amazonaws.com/doc/2011-06-15/"><{action}Result><Credentials>'
             f"<AccessKeyId>ASIAWEB</AccessKeyId><SecretAccessKey>{SECRET}</SecretAccessKey>"
-            f"<SessionToken>{SESSION_TOKEN}</SessionToken></Credentials></{action}Result></{action}Response>"
+            f"<SessionToken>{SESSION_TOKEN}</SessionToken><Expiration>{_EXPIRATION}</Expiration>"
+            f"</Credentials></{action}Result></{action}Response>"
         )
 
     async def _metadata_token(self, request: web.Request) -> web.Response:
@@ -149,7 +151,7 @@ class FakeAws:
         if self.has_imds_v2 and request.headers.get("X-aws-ec2-metadata-token") != "imds-session":
             raise web.HTTPUnauthorized
         documents = {
-            "dynamic/instance-identity/document": json.dumps({"region": REGION}),
+            "meta-data/placement/availability-zone/": f"{REGION}-dub-1a",
             "meta-data/iam/security-credentials/": "join",
             "meta-data/iam/security-credentials/join": _format_credentials("ASIAINSTANCE"),
         }
@@ -164,4 +166,5 @@ class FakeAws:
 
 
 def _format_credentials(key_id: str) -> str:
-    return json.dumps({"Code": "Success", "AccessKeyId": key_id, "SecretAccessKey": SECRET, "Token": SESSION_TOKEN})
+    key = {"AccessKeyId": key_id, "SecretAccessKey": SECRET, "Token": SESSION_TOKEN}
+    return json.dumps({"Code": "Success", "Expiration": _EXPIRATION, **key})

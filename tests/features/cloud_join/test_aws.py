@@ -1,17 +1,18 @@
 """`provider=aws` against a fake that verifies signatures, headers and paging."""
 
 import asyncio
+import json
 from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
 from aiohttp import test_utils
 
-from discovery.features.cloud_join.lookup import find_addresses
-from discovery.features.cloud_join.requests import LookupFailed
+from discovery.model.errors import RequestFailed
 from tests.cluster.agents import Agent, until
 
 from .fake_aws import REGION, ROLE, SECRET, SESSION_TOKEN, FakeAws, Instance
+from .lookups import find_addresses
 
 ENTRY = {"provider": "aws", "tag_key": "role", "tag_value": "server"}
 KEY = {"access_key_id": "AKIAENTRY", "secret_access_key": SECRET}
@@ -58,7 +59,7 @@ async def test_address_type_selects_the_address(aws: FakeAws, environment: dict[
 
 async def test_credentials_have_the_order_of_the_sdks(aws: FakeAws, environment: dict[str, str], tmp_path: Path) -> None:
     token = tmp_path / "token"
-    token.write_text("identity\n")
+    token.write_text("identity")
     (tmp_path / ".aws/credentials").write_text(f"[join]\naws_access_key_id = AKIAFILE\naws_secret_access_key={SECRET}\n")
     for variables in (
         {},
@@ -73,6 +74,13 @@ async def test_credentials_have_the_order_of_the_sdks(aws: FakeAws, environment:
     assert aws.used_keys == ["ASIAINSTANCE", "ASIACONTAINER", "AKIAFILE", "ASIAWEB", "ASIAVARIABLE", "AKIAENTRY"]
 
 
+async def test_profile_may_name_a_credential_process(aws: FakeAws, environment: dict[str, str], tmp_path: Path) -> None:
+    (tmp_path / "key").write_text(json.dumps({"Version": 1, "AccessKeyId": "AKIAPROCESS", "SecretAccessKey": SECRET}))
+    (tmp_path / ".aws/config").write_text(f"[default]\ncredential_process = cat {tmp_path / 'key'}\n")
+    assert await find_addresses(ENTRY, environment) == ["10.0.0.1"]
+    assert aws.used_keys == ["AKIAPROCESS"]
+
+
 async def test_region_comes_from_task_metadata(aws: FakeAws, environment: dict[str, str]) -> None:
     environment |= {"ECS_CONTAINER_METADATA_URI_V4": aws.url, "AWS_EC2_METADATA_DISABLED": "true"}
     assert await find_addresses(ENTRY | KEY, environment) == ["10.0.0.1"]
@@ -81,7 +89,7 @@ async def test_region_comes_from_task_metadata(aws: FakeAws, environment: dict[s
 async def test_metadata_falls_back_to_version_1_unless_disabled(aws: FakeAws, environment: dict[str, str]) -> None:
     aws.has_imds_v2 = False
     assert await find_addresses(ENTRY, environment) == ["10.0.0.1"]
-    with pytest.raises(LookupFailed, match="status 403"):
+    with pytest.raises(RequestFailed, match="IMDSv1 has been disabled"):
         await find_addresses(ENTRY, environment | {"AWS_EC2_METADATA_V1_DISABLED": "true"})
 
 
@@ -97,14 +105,15 @@ async def test_metadata_falls_back_to_version_1_unless_disabled(aws: FakeAws, en
         ({}, {"AWS_WEB_IDENTITY_TOKEN_FILE": "/missing", "AWS_ROLE_ARN": ROLE}, "", "/missing"),
         ({}, {"AWS_PROFILE": "other"}, "", "Check AWS_PROFILE"),
         ({}, {}, SECRET, "credentials is invalid"),
-        ({}, {}, "[default]\nrole_arn = x", "role_arn .* is not supported"),
+        ({}, {}, "[default]\nrole_arn = x", "Partial credentials found in assume-role"),
+        ({}, {}, f"[default]\ncredential_process = sh -c 'echo {SECRET} >&2; exit 1'", "custom-process"),
     ],
 )
 async def test_failure_has_a_reason_and_no_secret(
     environment: dict[str, str], tmp_path: Path, parameters: dict[str, str], variables: dict[str, str], profile: str, message: str
 ) -> None:
     (tmp_path / ".aws/credentials").write_text(profile)
-    with pytest.raises(LookupFailed, match=message) as caught:
+    with pytest.raises(RequestFailed, match=message) as caught:
         await find_addresses(ENTRY | parameters, environment | variables)
     assert SECRET not in caught.value.text
     assert SESSION_TOKEN not in caught.value.text

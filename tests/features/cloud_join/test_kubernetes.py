@@ -10,19 +10,23 @@ from typing import Any
 import pytest
 import yaml
 from aiohttp import test_utils, web
+from kubernetes_asyncio.config import incluster_config
 
-from discovery.features.cloud_join import kubeconfig
-from discovery.features.cloud_join.lookup import find_addresses
-from discovery.features.cloud_join.requests import LookupFailed
+from discovery.model.errors import RequestFailed
 from tests.transport.certificates import Authority
+
+from .lookups import find_addresses
 
 TOKEN = "token-of-the-account"
 ENTRY = {"provider": "k8s", "namespace": "infra", "label_selector": "app=discovery,role=server"}
+PLUGIN_API = "client.authentication.k8s.io/v1"
 PLUGIN = {
-    "apiVersion": "client.authentication.k8s.io/v1",
+    "apiVersion": PLUGIN_API,
     "command": "/bin/sh",
     "args": ["-c", 'test -n "$KUBERNETES_EXEC_INFO" && echo "$OUTPUT"'],
-    "env": [{"name": "OUTPUT", "value": json.dumps({"status": {"token": TOKEN}})}],
+    "env": [
+        {"name": "OUTPUT", "value": json.dumps({"apiVersion": PLUGIN_API, "kind": "ExecCredential", "status": {"token": TOKEN}})}
+    ],
 }
 
 
@@ -101,12 +105,13 @@ def write_kubeconfig(folder: Path, port: int, user: dict[str, Any], cluster: dic
 
 
 async def test_service_account_finds_ready_pods_on_all_pages(port: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(kubeconfig, "SERVICE_ACCOUNT_FOLDER", tmp_path)
+    monkeypatch.setattr(incluster_config, "SERVICE_TOKEN_FILENAME", str(tmp_path / "token"))
+    monkeypatch.setattr(incluster_config, "SERVICE_CERT_FILENAME", str(tmp_path / "ca.crt"))
     environment = {"HOME": str(tmp_path), "KUBERNETES_SERVICE_HOST": "127.0.0.1", "KUBERNETES_SERVICE_PORT": str(port)}
     assert await find_addresses(ENTRY, environment) == ADDRESSES
     one_host = {"host_network": "true", "field_selector": "metadata.name=pod-6"}
     assert await find_addresses(ENTRY | one_host, environment) == ["10.1.0.6:7001"]
-    with pytest.raises(LookupFailed, match=r"403: pods is forbidden: .* cannot list pods"):
+    with pytest.raises(RequestFailed, match=r"403: pods is forbidden: .* cannot list pods"):
         await find_addresses({"provider": "k8s"}, environment)
 
 
@@ -133,19 +138,21 @@ async def test_kubeconfig_may_embed_certificates(port: int, tmp_path: Path) -> N
         ({"token": "wrong"}, {}, "401: Unauthorized"),
         ({"token": TOKEN}, {"certificate-authority": "other.pem"}, "certificate verify failed"),
         ({"token": TOKEN}, {"tls-server-name": "other.example"}, "certificate verify failed"),
-        ({"token": [TOKEN]}, {}, 'user "u" in .* is invalid'),
-        ({"exec": PLUGIN | {"args": ["-c", "exit 1"]}}, {}, "credential plugin /bin/sh failed"),
+        ({"token": [TOKEN]}, {}, "401: Unauthorized"),
+        ({"exec": PLUGIN | {"args": ["-c", f"echo {TOKEN} >&2; exit 1"]}}, {}, "credential plugin in .* failed"),
+        ({"token": TOKEN, "exec": None}, {}, "not a valid kubeconfig"),
     ],
 )
 async def test_unusable_kubeconfig_fails_with_reason(
     port: int, tmp_path: Path, user: dict[str, Any], cluster: dict[str, Any], message: str
 ) -> None:
-    with pytest.raises(LookupFailed, match=message):
+    with pytest.raises(RequestFailed, match=message) as caught:
         await find_addresses(ENTRY | {"kubeconfig": write_kubeconfig(tmp_path, port, user, cluster)}, {})
+    assert TOKEN not in caught.value.text
 
 
 async def test_kubeconfig_syntax_error_quotes_no_secret(tmp_path: Path) -> None:
     (tmp_path / "config").write_text(f"token: [{TOKEN}")
-    with pytest.raises(LookupFailed, match="not a valid kubeconfig") as caught:
+    with pytest.raises(RequestFailed, match="not a valid kubeconfig") as caught:
         await find_addresses(ENTRY | {"kubeconfig": str(tmp_path / "config")}, {})
     assert TOKEN not in caught.value.text

@@ -1,4 +1,7 @@
-"""Addresses for `retry_join` from AWS and Kubernetes."""
+"""Addresses for `retry_join` from AWS (with botocore) and Kubernetes (with kubernetes-asyncio).
+
+A failed lookup, also for a missing library, is only logged: the agent may still join through its other entries.
+"""
 
 from typing import Final
 

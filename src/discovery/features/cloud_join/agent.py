@@ -1,8 +1,13 @@
-"""Adds the cloud providers to `retry_join`."""
+"""Adds the cloud providers to `retry_join`. The library of a provider is loaded with its first entry.
 
-import os
+Source: Consul documentation (cloud auto-join).
+"""
+
+import asyncio
+import logging
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
+from typing import Final
 
 from discovery.daemon.features import AgentContext
 from discovery.model.errors import RequestFailed
@@ -10,18 +15,37 @@ from discovery.tasks import load_module
 
 from . import FEATURE
 
+_MODULES: Final = {"aws": f"{__package__}.aws", "k8s": f"{__package__}.kubernetes"}
+_TIMEOUT_SECONDS: Final = 120.0
+"""Limit for all requests and pages of one lookup."""
+
 
 @asynccontextmanager
 async def run(agent: AgentContext) -> AsyncIterator[None]:
-    agent.gossip.cloud_providers.update(aws=_find_addresses, k8s=_find_addresses)
+    agent.gossip.cloud_providers.update(dict.fromkeys(_MODULES, find_addresses))
     yield
 
 
-async def _find_addresses(parameters: Mapping[str, str]) -> list[str]:
-    """Raise `DiscoveryError`, also for a missing library: the agent may still join through its other entries."""
+async def find_addresses(parameters: Mapping[str, str]) -> list[str]:
+    """Return addresses, each with an optional port, for the validated parameters of an entry.
+
+    Credentials are read again for each call, because they expire. Raises `RequestFailed`, whose text never contains them.
+    """
+    # The messages of these libraries quote requests, responses and the output of credential programs.
+    for library in ("botocore", "kubernetes_asyncio", "urllib3"):
+        logging.getLogger(library).setLevel(logging.CRITICAL)
     try:
-        lookup = await load_module(f"{FEATURE.package}.lookup")
-        addresses: list[str] = await lookup.find_addresses(parameters, os.environ)
+        provider = await load_module(_MODULES[parameters["provider"]])
+        async with asyncio.timeout(_TIMEOUT_SECONDS):
+            return list(await provider.find_addresses(parameters))
+    except RequestFailed:
+        raise
     except ModuleNotFoundError as error:
         raise RequestFailed(FEATURE.describe_missing_library(error)) from None
-    return addresses
+    except TimeoutError:
+        raise RequestFailed("the provider did not respond in time") from None
+    except OSError as error:
+        raise RequestFailed(f"cannot read credentials or certificates: {error}") from None
+    except Exception as error:
+        # The libraries raise many types for malformed input, with texts that may quote it.
+        raise RequestFailed(f"malformed credentials or response ({type(error).__name__}). Check both") from None

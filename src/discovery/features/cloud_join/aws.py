@@ -3,141 +3,105 @@
 Source: API references of EC2 (DescribeInstances) and ECS (ListClusters, ListTasks, DescribeTasks).
 """
 
-import ssl
-from collections.abc import AsyncIterator, Mapping
-from datetime import UTC, datetime
-from typing import Final
-from urllib.parse import urlencode
+import asyncio
+import os
+import re
+from collections.abc import Iterator, Mapping
+from typing import Any, Final
+from urllib.parse import urlsplit
 
-import msgspec
+from botocore import exceptions
+from botocore.config import Config
+from botocore.loaders import Loader
+from botocore.session import Session
+from botocore.utils import ContainerMetadataFetcher, IMDSRegionProvider
 
-from .aws_environment import FORM_HEADERS, find_credentials, find_endpoint, find_region, load_ca_bundle
-from .aws_signature import Signer
-from .requests import decode_json, decode_xml, fetch, parse_url
+from discovery.model.errors import RequestFailed
 
 _ADDRESS_PATHS: Final = {
-    "private_v4": "privateIpAddress",
-    "public_v4": "ipAddress",
-    "public_v6": "networkInterfaceSet/item/ipv6AddressesSet/item/ipv6Address",
+    "private_v4": "PrivateIpAddress",
+    "public_v4": "PublicIpAddress",
+    "public_v6": "NetworkInterfaces[].Ipv6Addresses[].Ipv6Address",
 }
-"""Paths inside the XML element of an instance, by `addr_type`."""
+"""JMESPath expressions inside an instance, by `addr_type`."""
+_MODELS: Final = Loader()
+"""Shared by all lookups, because no other thread runs while the description of EC2 is parsed."""
 
 
-class _Client(msgspec.Struct, frozen=True):
-    url: str
-    signer: Signer
-    tls: ssl.SSLContext | None
-
-    async def post(self, headers: Mapping[str, str], body: bytes) -> bytes:
-        return await fetch(
-            "POST", self.url, self.signer.sign("POST", self.url, headers, body, datetime.now(UTC)), body, tls=self.tls
+async def find_addresses(parameters: Mapping[str, str]) -> list[str]:
+    """Return the IP addresses. Raises `RequestFailed`, and `OSError` for an unreadable file."""
+    find = _find_tasks if parameters.get("service") == "ecs" else _find_instances
+    try:
+        return await asyncio.to_thread(lambda: list(find(_create_client(parameters), parameters)))
+    except exceptions.ClientError as error:
+        # After the first line, AWS quotes the headers of the request.
+        reason = str(error).partition("\n")[0][:400]
+    except exceptions.NoCredentialsError:
+        reason = (
+            "no AWS credentials found. Attach an IAM role to the instance (containers need a metadata hop limit of 2), "
+            "or set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
         )
+    except exceptions.ProfileNotFound as error:
+        reason = f"{error}. Check AWS_PROFILE"
+    except exceptions.ConfigParseError as error:
+        reason = f"{error.kwargs['path']} is invalid, expected [profile] headings and name = value lines"
+    except exceptions.CredentialRetrievalError as error:
+        # The text contains the output of the source.
+        reason = f"the source of AWS credentials failed ({error.kwargs['provider']}). Try it with the AWS CLI to see why"
+    except exceptions.EndpointConnectionError as error:
+        reason = f"request to {urlsplit(error.kwargs['endpoint_url']).netloc} failed: {error.kwargs.get('error')}"
+    except exceptions.BotoCoreError as error:
+        reason = str(error)
+    except ValueError as error:
+        if not str(error).startswith("Unsupported host"):
+            raise
+        reason = "container credentials from another host require HTTPS. Check AWS_CONTAINER_CREDENTIALS_FULL_URI"
+    raise RequestFailed(reason)
 
 
-async def find_addresses(parameters: Mapping[str, str], environment: Mapping[str, str]) -> list[str]:
-    """Return the IP addresses. Raises `LookupFailed`, and `OSError` for an unreadable file."""
-    service = parameters.get("service", "ec2")
-    region = parameters.get("region") or await find_region(environment)
-    endpoint = parameters.get("endpoint") or find_endpoint(service, region, environment)
-    url = parse_url(endpoint if "://" in endpoint else f"https://{endpoint}").geturl()
-    signer = Signer(await find_credentials(parameters, region, environment), region, service)
-    client = _Client(url, signer, await load_ca_bundle(environment))
-    return await (_find_tasks if service == "ecs" else _find_instances)(client, parameters)
+def _create_client(parameters: Mapping[str, str]) -> Any:
+    session = Session()
+    session.register_component("data_loader", _MODELS)
+    session.set_config_variable("metadata_service_timeout", 5)
+    # `retry_join` repeats the whole lookup.
+    session.set_default_client_config(Config(connect_timeout=5, read_timeout=20, retries={"total_max_attempts": 1}))
+    if "access_key_id" in parameters and "secret_access_key" in parameters:
+        session.set_credentials(parameters["access_key_id"], parameters["secret_access_key"], parameters.get("session_token"))
+    if endpoint := parameters.get("endpoint"):
+        endpoint = endpoint if "://" in endpoint else f"https://{endpoint}"
+        if not re.fullmatch(r"https?://([\w.-]+|\[[\w:.]+\])(:\d+)?(/.*)?", endpoint):
+            raise RequestFailed("invalid endpoint, expected https://host[:port] or http://host[:port]")
+    region = parameters.get("region") or os.environ.get("AWS_REGION") or session.get_config_variable("region")
+    return session.create_client(parameters.get("service", "ec2"), region or _fetch_region(session), endpoint_url=endpoint)
 
 
-# --- EC2 ------------------------------------------------------------------------------------------------------------
+def _fetch_region(session: Session) -> str:
+    """Return the region of the ECS task or of the EC2 instance."""
+    if url := os.environ.get("ECS_CONTAINER_METADATA_URI_V4"):
+        return str(ContainerMetadataFetcher().retrieve_full_uri(f"{url}/task")["TaskARN"].split(":")[3])
+    # In a Local Zone, botocore returns more than the region: us-west-2-lax-1.
+    if region := re.match(r"\D+\d+", IMDSRegionProvider(session).provide() or ""):
+        return region[0]
+    raise RequestFailed("cannot find the AWS region. Add region=... to the entry")
 
 
-async def _find_instances(client: _Client, parameters: Mapping[str, str]) -> list[str]:
-    form = {
-        "Action": "DescribeInstances",
-        "Version": "2016-11-15",
-        "MaxResults": "500",
-        "Filter.1.Name": f"tag:{parameters['tag_key']}",
-        "Filter.1.Value.1": parameters.get("tag_value", ""),
-        "Filter.2.Name": "instance-state-name",
-        "Filter.2.Value.1": "running",
-    }
-    path = "reservationSet/item/instancesSet/item/" + _ADDRESS_PATHS[parameters.get("addr_type", "private_v4")]
-    addresses: list[str] = []
-    while True:
-        page = await decode_xml(await client.post(FORM_HEADERS, urlencode(form).encode()), "EC2")
-        addresses += [element.text for element in page.iterfind(path) if element.text]
-        form["NextToken"] = page.findtext("nextToken", "")
-        if not form["NextToken"]:
-            return addresses
+def _find_instances(ec2: Any, parameters: Mapping[str, str]) -> Iterator[str]:
+    wanted = {f"tag:{parameters['tag_key']}": parameters.get("tag_value", ""), "instance-state-name": "running"}
+    filters = [{"Name": name, "Values": [value]} for name, value in wanted.items()]
+    pages = ec2.get_paginator("describe_instances").paginate(Filters=filters, MaxResults=500)
+    return filter(None, pages.search(f"Reservations[].Instances[].{_ADDRESS_PATHS[parameters.get('addr_type', 'private_v4')]}"))
 
 
-# --- ECS ------------------------------------------------------------------------------------------------------------
-
-
-class _Tag(msgspec.Struct):
-    key: str = ""
-    value: str = ""
-
-
-class _Detail(msgspec.Struct):
-    name: str = ""
-    value: str = ""
-
-
-class _Attachment(msgspec.Struct):
-    details: list[_Detail] = []
-
-
-class _Task(msgspec.Struct, rename="camel"):
-    desired_status: str = ""
-    tags: list[_Tag] = []
-    attachments: list[_Attachment] = []
-
-    def list_addresses(self) -> list[str]:
-        return [detail.value for item in self.attachments for detail in item.details if detail.name == "privateIPv4Address"]
-
-
-class _EcsResponse(msgspec.Struct, rename="camel"):
-    """Fields of the responses to all three actions."""
-
-    cluster_arns: list[str] = []
-    task_arns: list[str] = []
-    tasks: list[_Task] = []
-    next_token: str | None = None
-
-
-async def _find_tasks(client: _Client, parameters: Mapping[str, str]) -> list[str]:
-    if "ecs_cluster" in parameters:
-        clusters = [parameters["ecs_cluster"]]
-    else:
-        clusters = [arn async for page in _list_pages(client, "ListClusters", {}) for arn in page.cluster_arns]
-    tag = _Tag(parameters["tag_key"], parameters.get("tag_value", ""))
-    addresses: list[str] = []
-    for cluster in clusters:
-        for task in await _describe_tasks(client, cluster, parameters.get("ecs_family")):
-            if tag in task.tags and task.desired_status == "RUNNING":
-                addresses += task.list_addresses()
-    return addresses
-
-
-async def _describe_tasks(client: _Client, cluster: str, family: str | None) -> list[_Task]:
-    query = {"cluster": cluster, "desiredStatus": "RUNNING"} | ({"family": family} if family else {})
-    tasks: list[_Task] = []
-    # A page has at most 100 tasks, and DescribeTasks accepts 1 to 100.
-    async for page in _list_pages(client, "ListTasks", query):
-        if page.task_arns:
-            tasks += (
-                await _call_ecs(client, "DescribeTasks", {"cluster": cluster, "tasks": page.task_arns, "include": ["TAGS"]})
-            ).tasks
-    return tasks
-
-
-async def _list_pages(client: _Client, action: str, request: Mapping[str, object]) -> AsyncIterator[_EcsResponse]:
-    while True:
-        page = await _call_ecs(client, action, request)
-        yield page
-        if not page.next_token:
-            return
-        request = {**request, "nextToken": page.next_token}
-
-
-async def _call_ecs(client: _Client, action: str, request: Mapping[str, object]) -> _EcsResponse:
-    headers = {"Content-Type": "application/x-amz-json-1.1", "X-Amz-Target": f"AmazonEC2ContainerServiceV20141113.{action}"}
-    return decode_json(await client.post(headers, msgspec.json.encode(request)), _EcsResponse, "ECS")
+def _find_tasks(ecs: Any, parameters: Mapping[str, str]) -> Iterator[str]:
+    only = parameters.get("ecs_cluster")
+    family = {"family": parameters["ecs_family"]} if "ecs_family" in parameters else {}
+    tag = (parameters["tag_key"], parameters.get("tag_value", ""))
+    for cluster in [only] if only else ecs.get_paginator("list_clusters").paginate().search("clusterArns"):
+        # A page has at most 100 tasks, and DescribeTasks accepts 1 to 100.
+        for page in ecs.get_paginator("list_tasks").paginate(cluster=cluster, desiredStatus="RUNNING", **family):
+            arns = page.get("taskArns")
+            for task in ecs.describe_tasks(cluster=cluster, tasks=arns, include=["TAGS"])["tasks"] if arns else ():
+                tags = [(each.get("key"), each.get("value", "")) for each in task.get("tags", ())]
+                if tag in tags and task.get("desiredStatus") == "RUNNING":
+                    details = (detail for item in task.get("attachments", ()) for detail in item.get("details", ()))
+                    yield from (detail["value"] for detail in details if detail["name"] == "privateIPv4Address")

@@ -5,109 +5,116 @@ Source: Kubernetes API reference (list pods, retrieving large result sets in chu
 
 import asyncio
 import logging
+import os
 import re
-from collections.abc import AsyncIterator, Mapping
-from typing import Final
-from urllib.parse import quote, urlencode
+import urllib.request
+from collections.abc import Mapping
+from typing import Any, Final
+from urllib.parse import urlsplit
 
+import aiohttp
 import msgspec
+import yaml
+from kubernetes_asyncio.client import ApiClient, Configuration, CoreV1Api
+from kubernetes_asyncio.config import ConfigException, incluster_config, kube_config
 
+from discovery.model.errors import RequestFailed
 from discovery.model.go_text import parse_bool
 from discovery.model.identifiers import join_host_port
 from discovery.model.limits import MAX_PORT
 from discovery.telemetry import fields
 
-from .kubeconfig import ApiServer, find_api_server
-from .requests import decode_json, fetch
-
 _log = logging.getLogger(__name__)
 
 _PORT_ANNOTATION: Final = "consul.hashicorp.com/auto-join-port"
-_SELECTORS: Final = {"label_selector": "labelSelector", "field_selector": "fieldSelector"}
-_PODS_PER_PAGE: Final = 100
+_MAX_RESPONSE_BYTES: Final = 64 << 20
 
 
-class _Metadata(msgspec.Struct, frozen=True):
-    name: str = ""
-    annotations: dict[str, str] = {}
-    continue_token: str = msgspec.field(default="", name="continue")
-
-
-class _Port(msgspec.Struct, rename="camel"):
-    name: str = ""
-    container_port: int = 0
-    host_port: int = 0
-
-
-class _Container(msgspec.Struct):
-    ports: list[_Port] = []
-
-
-class _Spec(msgspec.Struct, frozen=True):
-    containers: list[_Container] = []
-
-
-class _Condition(msgspec.Struct):
-    type: str
-    status: str
-
-
-class _Status(msgspec.Struct, frozen=True, rename={"pod_ip": "podIP", "host_ip": "hostIP"}):
-    phase: str = ""
-    conditions: list[_Condition] = []
-    pod_ip: str = ""
-    host_ip: str = ""
-
-    def is_ready(self) -> bool:
-        return self.phase == "Running" and all(item.status == "True" for item in self.conditions if item.type == "Ready")
-
-
-class _Pod(msgspec.Struct):
-    metadata: _Metadata = _Metadata()
-    spec: _Spec = _Spec()
-    status: _Status = _Status()
-
-
-class _PodList(msgspec.Struct):
-    items: list[_Pod] | None
-    metadata: _Metadata = _Metadata()
-
-
-async def find_addresses(parameters: Mapping[str, str], environment: Mapping[str, str]) -> list[str]:
-    """Return the addresses, each with an optional port. Raises `LookupFailed`, and `OSError` for an unreadable file."""
-    server = await asyncio.to_thread(find_api_server, parameters.get("kubeconfig", ""), environment)
+async def find_addresses(parameters: Mapping[str, str]) -> list[str]:
+    """Return the addresses, each with an optional port. Raises `RequestFailed`, and `OSError` for an unreadable file."""
     host_network = parse_bool(parameters.get("host_network", "false"))
-    found = [
-        _find_address(pod, host_network=host_network) async for pod in _list_pods(server, parameters) if pod.status.is_ready()
-    ]
-    return [address for address in found if address]
+    query: dict[str, Any] = {name: parameters[name] for name in ("label_selector", "field_selector") if name in parameters}
+    addresses: list[str] = []
+    async with ApiClient(await _configure(parameters.get("kubeconfig", ""))) as client:
+        client.set_default_header("Accept", "application/json")
+        while True:
+            page = await _fetch_page(client, parameters.get("namespace", "default"), query)
+            addresses += filter(None, (_find_address(pod, host_network=host_network) for pod in page["items"] or ()))
+            query["_continue"] = page.get("metadata", {}).get("continue")
+            if not query["_continue"]:
+                return addresses
 
 
-async def _list_pods(server: ApiServer, parameters: Mapping[str, str]) -> AsyncIterator[_Pod]:
-    url = f"{server.url}/api/v1/namespaces/{quote(parameters.get('namespace', 'default'), safe='')}/pods"
-    query = {"limit": str(_PODS_PER_PAGE)} | {name: parameters[key] for key, name in _SELECTORS.items() if key in parameters}
-    headers = {"Accept": "application/json"} | ({"Authorization": f"Bearer {server.token}"} if server.token else {})
-    while True:
-        content = await fetch("GET", f"{url}?{urlencode(query)}", headers, tls=server.tls, server_name=server.tls_name)
-        page = decode_json(content, _PodList, "Kubernetes")
-        for pod in page.items or ():
-            yield pod
-        if not page.metadata.continue_token:
-            return
-        query["continue"] = page.metadata.continue_token
+async def _configure(kubeconfig: str) -> Configuration:
+    """Return the access to the API of `kubeconfig`, else of the default files, else of the pod."""
+    configuration = Configuration()
+    wanted = kubeconfig or os.environ.get("KUBECONFIG") or os.path.expanduser("~/.kube/config")  # noqa: ASYNC240 (no file access)
+    if paths := os.pathsep.join(path for path in wanted.split(os.pathsep) if os.access(path, os.R_OK)):
+        await _load_kubeconfig(paths, configuration)
+    elif kubeconfig or not os.environ.get("KUBERNETES_SERVICE_HOST"):
+        raise RequestFailed(f"cannot read {wanted}. Outside of a pod, the entry needs kubeconfig=PATH with a readable file")
+    else:
+        try:
+            await asyncio.to_thread(incluster_config.load_incluster_config, configuration, try_refresh_token=False)
+        except ConfigException as error:
+            raise RequestFailed(f"cannot use the service account of the pod: {error}") from None
+    # A file with a token may end with a newline, which a header must not contain.
+    configuration.api_key = {name: token.strip() for name, token in configuration.api_key.items()}
+    # A proxy cannot reach the IP address of the own cluster.
+    url, configuration.trust_env = urlsplit(configuration.host), False
+    is_remote = url.scheme == "https" and not re.fullmatch(r"localhost|[\d.]+|.*:.*", url.hostname or "")
+    if is_remote and not configuration.proxy and not urllib.request.proxy_bypass(url.netloc):
+        configuration.proxy = urllib.request.getproxies().get("https")
+    return configuration
 
 
-def _find_address(pod: _Pod, *, host_network: bool) -> str:
-    """Return the address of a pod, or an empty string if it has none."""
-    host = pod.status.host_ip if host_network else pod.status.pod_ip
-    wanted = pod.metadata.annotations.get(_PORT_ANNOTATION)
+async def _load_kubeconfig(paths: str, configuration: Configuration) -> None:
+    try:
+        files = await asyncio.to_thread(kube_config.KubeConfigMerger, paths)
+        # For kubectl the first file with a current context decides, for the library the last one.
+        context = next(filter(None, (file.get("current-context") for file in files.config_files.values())), None)
+        await kube_config.KubeConfigLoader(files.config, context, config_base_path=None).load_and_set(configuration)
+    except (ConfigException, yaml.YAMLError, TypeError, ValueError) as error:
+        # The library's texts quote the user's entry and the plugin's output, which contain secrets.
+        if str(error).startswith("exec:"):
+            raise RequestFailed(f"the credential plugin in {paths} failed. Run it by hand to see why") from None
+        raise RequestFailed(f'{paths} is not a valid kubeconfig file. Check it with "kubectl get pods"') from None
+
+
+async def _fetch_page(client: ApiClient, namespace: str, query: Mapping[str, Any]) -> Any:
+    """Return a list of pods as JSON. To build the library's objects would block the event loop much longer."""
+    host, content = urlsplit(client.configuration.host).hostname, bytearray()
+    try:
+        response: Any = await CoreV1Api(client).list_namespaced_pod(
+            namespace, limit=100, _preload_content=False, _request_timeout=20, **query
+        )
+        async for chunk in response.content.iter_any():
+            content += chunk
+            if len(content) > _MAX_RESPONSE_BYTES:
+                raise RequestFailed(f"response of {host} has more than {_MAX_RESPONSE_BYTES} bytes")
+    except aiohttp.ClientError as error:
+        # Other texts than those of the connection contain URLs, and so the password of a proxy.
+        cause = error if isinstance(error, aiohttp.ClientConnectorError) else type(error).__name__
+        raise RequestFailed(f"request to {host} failed: {cause}") from None
+    if response.status != 200:
+        reason = msgspec.json.decode(content).get("message") if response.content_type == "application/json" else response.reason
+        raise RequestFailed(f"{host} returned status {response.status}: {reason!s:.400}")
+    return msgspec.json.decode(content)
+
+
+def _find_address(pod: Any, *, host_network: bool) -> str:
+    """Return the address of a pod, or an empty string if it has none or is not ready."""
+    status, metadata = pod.get("status", {}), pod["metadata"]
+    is_ready = all(each["status"] == "True" for each in status.get("conditions", ()) if each["type"] == "Ready")
+    host: str = status.get("hostIP" if host_network else "podIP", "") if is_ready and status.get("phase") == "Running" else ""
+    wanted = metadata.get("annotations", {}).get(_PORT_ANNOTATION)
     if not host or not wanted:
         return host
     if re.fullmatch(r"[0-9]{1,5}", wanted) and 0 < int(wanted) <= MAX_PORT:
         return join_host_port(host, int(wanted))
-    for port in (port for container in pod.spec.containers for port in container.ports if port.name == wanted):
-        if number := port.host_port if host_network else port.container_port:
+    for port in (port for container in pod["spec"]["containers"] for port in container.get("ports", ())):
+        if port.get("name") == wanted and (number := port.get("hostPort" if host_network else "containerPort")):
             return join_host_port(host, number)
-    values = fields(pod=pod.metadata.name, annotation=_PORT_ANNOTATION, value=wanted)
+    values = fields(pod=metadata["name"], annotation=_PORT_ANNOTATION, value=wanted)
     _log.warning("pod skipped, set its annotation to a port number or to the name of one of its ports", extra=values)
     return ""
