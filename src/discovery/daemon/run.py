@@ -21,8 +21,8 @@ from discovery.storage.errors import StorageError
 from discovery.storage.files import atomic_write
 from discovery.tasks import BackgroundTasks, load_module, stop_agent_on_failure
 from discovery.telemetry import Logs, fields
-from discovery.telemetry.metrics import PROMETHEUS_MODULE
 from discovery.telemetry.process_memory import configure_heap
+from discovery.telemetry.prometheus import PROMETHEUS_MODULE
 
 from . import open_files, settings, startup_signals
 from .agent import Agent

@@ -7,6 +7,7 @@ import math
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
+from itertools import accumulate
 from typing import Final, Generic, TypeVar
 
 import msgspec
@@ -148,12 +149,7 @@ class Histogram(Sample):
 
     def buckets(self) -> list[tuple[str, float]]:
         """Return each upper bound with the number of values up to it."""
-        result: list[tuple[str, float]] = []
-        total = 0
-        for bound, count in zip((*self._bounds, float("inf")), self._buckets, strict=True):
-            total += count
-            result.append((go_float(bound), float(total)))
-        return result
+        return list(zip((*map(str, self._bounds), "+Inf"), accumulate(self._buckets), strict=True))
 
 
 class Gauge:
@@ -200,10 +196,3 @@ class Family(Generic[T]):
 
     def children(self) -> Iterator[tuple[tuple[str, ...], T]]:
         return iter(self._children.items())
-
-
-def go_float(value: float) -> str:
-    """Format a number for the Prometheus text format."""
-    if math.isinf(value):
-        return "+Inf" if value > 0 else "-Inf"
-    return "NaN" if math.isnan(value) else repr(value)

@@ -18,10 +18,10 @@ from typing import Final
 import msgspec
 
 from .delays import Delays
-from .instruments import MILLISECONDS, PLAIN, QUANTILES, WINDOW, Counter, Family, Gauge, Histogram, Instrument, Sample, go_float
+from .instruments import MILLISECONDS, PLAIN, WINDOW, Counter, Family, Gauge, Histogram, Instrument, Sample
 from .process_memory import read_memory_limit, read_resident_bytes
+from .prometheus import Kind, Series, encode_series, unlabelled
 
-PROMETHEUS_MODULE: Final = f"{__package__}.prometheus"
 _COMMIT_BUCKETS: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
 _UNFIT: Final = re.compile(r"[ .\-=/]")
 
@@ -64,7 +64,7 @@ class RaftObserver:
 
 class _Series(msgspec.Struct, frozen=True):
     name: str
-    kind: str
+    kind: Kind
     help: str
     labels: tuple[str, ...]
     children: Callable[[], Iterable[tuple[tuple[str, ...], Instrument]]]
@@ -302,7 +302,7 @@ class Metrics:
         self.full_gc_freed_objects = self._counter("runtime.full_gc.freed_objects", "Objects freed by full collections")
         self.full_gc_freed_bytes = self._counter("runtime.full_gc.freed_bytes", "Resident memory freed by full collections")
 
-    def _add(self, name: str, kind: str, text: str, instrument: Instrument) -> None:
+    def _add(self, name: str, kind: Kind, text: str, instrument: Instrument) -> None:
         self._series.append(_Series(name, kind, text, (), lambda: (((), instrument),)))
 
     def _counter(self, name: str, text: str) -> Counter:
@@ -346,20 +346,24 @@ class Metrics:
     # --- Output ------------------------------------------------------------------------------------------------------
 
     def as_prometheus(self) -> bytes:
-        """Return all series in the Prometheus text format, version 0.0.4.
+        """Return all series in Prometheus's text format. On the event loop, load `PROMETHEUS_MODULE` first."""
+        allowed = [
+            Series(_UNFIT.sub("_", self._full_name(each)), each.kind, each.help, each.labels, each.children())
+            for each in self._allowed_series()
+        ]
+        return encode_series([*allowed, *self.list_alert_series()])
 
-        Consul's counters lack the suffix `_total`, which the client library always writes, so this method formats them itself.
-        On the event loop, load `PROMETHEUS_MODULE` first.
-        """
-        from .prometheus import encode_series
-
-        lines: list[str] = []
-        for series in self._allowed_series():
-            name = _UNFIT.sub("_", self._full_name(series))
-            lines.append(f"# HELP {name} {series.help}\n# TYPE {name} {series.kind}\n")
-            for labels, instrument in series.each():
-                lines += _sample_lines(name, labels, instrument)
-        return "".join(lines).encode() + encode_series(self)
+    def list_alert_series(self) -> Iterator[Series]:
+        """Yield the series with the names that alerting rules for Raft use. The filter does not apply to them."""
+        yield unlabelled("raft_leader_elections_total", "counter", "Elections that this server won", self.raft_leader_elections)
+        text = "Seconds since the last message from a leader; 0 on the leader"
+        yield unlabelled("raft_leader_last_contact_seconds", "gauge", text, self.raft_leader_last_contact)
+        yield unlabelled(
+            "raft_commit_duration_seconds", "histogram", "Seconds from proposal to commit", self.raft_commit_duration
+        )
+        text = "Mean seconds until followers replied to AppendEntries, over the last window; 0 if none was sent"
+        mean = self.raft_replication_append_entries_rpc.recent_mean()
+        yield unlabelled("raft_replication_append_entries_rpc_duration_seconds", "gauge", text, mean)
 
     def as_json(self) -> dict[str, object]:
         """Return the body of `agent/metrics`: current gauges, and the other series for the last complete window."""
@@ -398,26 +402,6 @@ class Metrics:
     def _full_name(self, series: _Series) -> str:
         host = f"{self._host}." if self._host and series.kind == "gauge" else ""
         return f"{self._prefix}{host}{series.name}"
-
-
-def _sample_lines(name: str, labels: dict[str, str], instrument: Instrument) -> Iterator[str]:
-    if isinstance(instrument, Gauge):
-        yield f"{name}{_label_text(labels)} {go_float(instrument.value)}\n"
-    elif isinstance(instrument, Sample):
-        for quantile, value in zip(QUANTILES, instrument.quantiles(), strict=True):
-            text = _label_text({**labels, "quantile": str(quantile)})
-            yield f"{name}{text} {go_float(value * instrument.scale)}\n"
-        yield f"{name}_sum{_label_text(labels)} {go_float(instrument.total * instrument.scale)}\n"
-        yield f"{name}_count{_label_text(labels)} {instrument.count}\n"
-    else:
-        yield f"{name}{_label_text(labels)} {go_float(instrument.total)}\n"
-
-
-def _label_text(labels: dict[str, str]) -> str:
-    if not labels:
-        return ""
-    escaped = (value.replace("\\", r"\\").replace("\n", r"\n").replace('"', r"\"") for value in labels.values())
-    return "{" + ",".join(f'{key}="{value}"' for key, value in zip(labels, escaped, strict=True)) + "}"
 
 
 def _window_json(name: str, labels: dict[str, str], counter: Counter) -> dict[str, object]:

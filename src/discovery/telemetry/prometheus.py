@@ -1,47 +1,74 @@
-"""Series that the client library of Prometheus encodes. The first scrape loads this module."""
+"""Prometheus's text format, version 0.0.4. prometheus_client writes all of it, and is loaded with the first scrape."""
 
-from collections.abc import Iterator
+import re
+from collections.abc import Iterable, Iterator
+from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
-from prometheus_client import CollectorRegistry, GCCollector, PlatformCollector, ProcessCollector, generate_latest
-from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
-from prometheus_client.registry import Collector
+from .instruments import QUANTILES, Counter, Gauge, Histogram, Instrument, Sample
 
-from .metrics import Metrics
+if TYPE_CHECKING:
+    from prometheus_client import Metric
 
+PROMETHEUS_MODULE: Final = "prometheus_client"
+"""On the event loop, pass this to `load_module` before calling `encode_series`."""
+_COUNTER_HEAD: Final = re.compile(rb"^# HELP (\S+)_total (.*)\n# TYPE \S+ counter$", re.MULTILINE)
 
-def encode_series(metrics: Metrics) -> bytes:
-    """Return the series for alerting rules and those of the process, in the text format."""
-    registry = CollectorRegistry()
-    registry.register(_AlertSeries(metrics))
-    ProcessCollector(registry=registry)
-    PlatformCollector(registry=registry)
-    GCCollector(registry=registry)
-    return generate_latest(registry)
+Kind = Literal["counter", "gauge", "summary", "histogram"]
+Value = Instrument | float
 
 
-class _AlertSeries(Collector):
-    """Series with the names that alerting rules for Raft use."""
+class Series(NamedTuple):
+    """Metric with its exact name. `children` has the values of `labels`, each with an instrument or a number."""
 
-    def __init__(self, metrics: Metrics) -> None:
-        self._metrics = metrics
+    name: str
+    kind: Kind
+    help: str
+    labels: tuple[str, ...]
+    children: Iterable[tuple[tuple[str, ...], Value]]
 
-    def collect(self) -> Iterator[Metric]:
-        metrics = self._metrics
-        elections, commits = metrics.raft_leader_elections, metrics.raft_commit_duration
-        yield CounterMetricFamily("raft_leader_elections", "Elections that this server won", value=elections.total)
-        yield GaugeMetricFamily(
-            "raft_leader_last_contact_seconds",
-            "Seconds since the last message from a leader; 0 on the leader",
-            value=metrics.raft_leader_last_contact.value,
-        )
-        yield HistogramMetricFamily(
-            "raft_commit_duration_seconds",
-            "Seconds from proposal to commit",
-            buckets=commits.buckets(),
-            sum_value=commits.total,
-        )
-        yield GaugeMetricFamily(
-            "raft_replication_append_entries_rpc_duration_seconds",
-            "Mean seconds until followers replied to AppendEntries, over the last window; 0 if none was sent",
-            value=metrics.raft_replication_append_entries_rpc.recent_mean(),
-        )
+
+def unlabelled(name: str, kind: Kind, text: str, value: Value) -> Series:
+    """Return a series that has only one value."""
+    return Series(name, kind, text, (), [((), value)])
+
+
+def encode_series(series: Iterable[Series]) -> bytes:
+    """Return `series`, followed by the library's metrics of the process."""
+    from prometheus_client import CollectorRegistry, GCCollector, PlatformCollector, ProcessCollector, generate_latest
+
+    process = CollectorRegistry()
+    for collector in (ProcessCollector, PlatformCollector, GCCollector):
+        collector(registry=process)
+    # The library appends `_total` in the head of each counter, but those of Consul and some of etcd lack this suffix.
+    own = _COUNTER_HEAD.sub(rb"# HELP \1 \2\n# TYPE \1 counter", generate_latest(_Collector(series)))
+    return own + generate_latest(process)
+
+
+class _Collector(NamedTuple):
+    series: Iterable[Series]
+
+    def collect(self) -> Iterator["Metric"]:
+        from prometheus_client import Metric
+
+        for series in self.series:
+            metric = Metric(series.name, series.help, series.kind)
+            for values, child in series.children:
+                labels = dict(zip(series.labels, values, strict=True))
+                for suffix, more_labels, value in _list_samples(series.kind, child):
+                    metric.add_sample(series.name + suffix, labels | more_labels, value)
+            yield metric
+
+
+def _list_samples(kind: Kind, child: Value) -> Iterator[tuple[str, dict[str, str], float]]:
+    """Yield the suffix of the name, additional labels and the value. Only summaries use the scale of their instrument."""
+    if not isinstance(child, Sample):
+        yield "", {}, child.total if isinstance(child, Counter) else child.value if isinstance(child, Gauge) else child
+        return
+    if kind == "histogram" and isinstance(child, Histogram):
+        yield from (("_bucket", {"le": bound}, count) for bound, count in child.buckets())
+        yield "_sum", {}, child.total
+    else:
+        for quantile, value in zip(QUANTILES, child.quantiles(), strict=True):
+            yield "", {"quantile": str(quantile)}, value * child.scale
+        yield "_sum", {}, child.total * child.scale
+    yield "_count", {}, child.count

@@ -33,7 +33,7 @@ from discovery.model.naming import always
 from discovery.model.records import CRITICAL, PASSING, WARNING, Coordinate, HealthCheck, Record
 from discovery.tasks import load_module
 from discovery.telemetry import parse_level
-from discovery.telemetry.metrics import PROMETHEUS_MODULE
+from discovery.telemetry.prometheus import PROMETHEUS_MODULE
 
 from .access import (
     AGENT_READ,
