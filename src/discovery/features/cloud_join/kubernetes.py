@@ -61,7 +61,7 @@ async def _configure(kubeconfig: str) -> Configuration:
     # A file with a token may end with a newline, which a header must not contain.
     configuration.api_key = {name: token.strip() for name, token in configuration.api_key.items()}
     # A proxy cannot reach the IP address of the own cluster.
-    url, configuration.trust_env = urlsplit(configuration.host), False
+    url, configuration.trust_env = urlsplit(str(configuration.host)), False
     is_remote = url.scheme == "https" and not re.fullmatch(r"localhost|[\d.]+|.*:.*", url.hostname or "")
     if is_remote and not configuration.proxy and not urllib.request.proxy_bypass(url.netloc):
         configuration.proxy = urllib.request.getproxies().get("https")
@@ -83,7 +83,7 @@ async def _load_kubeconfig(paths: str, configuration: Configuration) -> None:
 
 async def _fetch_page(client: ApiClient, namespace: str, query: Mapping[str, Any]) -> Any:
     """Return a list of pods as JSON. To build the library's objects would block the event loop much longer."""
-    host, content = urlsplit(client.configuration.host).hostname, bytearray()
+    host, content = urlsplit(str(client.configuration.host)).hostname, bytearray()
     try:
         response: Any = await CoreV1Api(client).list_namespaced_pod(
             namespace, limit=100, _preload_content=False, _request_timeout=20, **query

@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Collection, Iterator, Mapping
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 from discovery.features.etcd.api.gateway.replies import Query, Reply
 from discovery.features.etcd.api.services.context import Context
@@ -67,8 +67,8 @@ class MetricsPage:
         yield from self._metrics.list_alert_series()
 
 
-def _create_series(kind: Kind, name: str, text: str, values: Value | Mapping[tuple[str, ...], Value], *labels: str) -> Series:
-    """Return a series with one value, or with values by those of `labels`."""
+def _create_series(kind: Kind, name: str, text: str, values: Value | Mapping[Any, Value], *labels: str) -> Series:
+    """Return a series with one value, or with values by tuples of the values of `labels`."""
     return (
         Series(name, kind, text, labels, values.items()) if isinstance(values, Mapping) else unlabelled(name, kind, text, values)
     )
