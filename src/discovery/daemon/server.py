@@ -15,7 +15,7 @@ from discovery.model.identifiers import join_host_port
 from discovery.model.methods import Method, Reply, Request
 from discovery.model.server_members import ALIVE, Member, find_servers
 from discovery.server.context import ServerContext
-from discovery.server.endpoints.datacenters import WanPool
+from discovery.server.execution.datacenters import WanPool
 from discovery.server.replication.raft_node import Storage
 from discovery.server.request_limits import LimitedDelegate
 from discovery.server.server import Gossip, Server

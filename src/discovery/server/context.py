@@ -24,10 +24,10 @@ from discovery.transport.tls import Tls
 
 from .access.call import Rule
 from .access.resolver import ServerIdentityResolver
-from .endpoints.blocking_queries import BlockingQueries
-from .endpoints.datacenters import Datacenters
-from .endpoints.dispatch import Dispatcher, Endpoint, LeaderLink
-from .endpoints.store_reads import LongRead, StoreRead
+from .execution.blocking_queries import BlockingQueries
+from .execution.datacenters import Datacenters
+from .execution.dispatch import Dispatcher, Endpoint, LeaderLink
+from .execution.store_reads import LongRead, StoreRead
 from .leader.access import AccessDuty
 from .leader.autopilot import Autopilot
 from .options import ServerOptions

@@ -12,12 +12,13 @@ from discovery.model.records import AutopilotConfig
 from discovery.model.requests import KeyringRequest, KeyringResponse
 from discovery.model.server_members import Member
 from discovery.raft.core import Options as RaftOptions
-from discovery.server.endpoints.datacenters import WanPool
-from discovery.server.endpoints.dispatch import RPC_HOLD_TIME
 from discovery.server.leader.autopilot import DEFAULTS as AUTOPILOT_DEFAULTS
 from discovery.server.replication.disk_space import SpaceReserve
 from discovery.server.replication.snapshots import SnapshotPolicy
 from discovery.server.request_limits import RequestLimitOptions
+
+from .execution.datacenters import WanPool
+from .execution.dispatch import RPC_HOLD_TIME
 
 COORDINATE_UPDATE_PERIOD: Final = 5.0
 """Seconds between two commands that write the collected coordinates."""

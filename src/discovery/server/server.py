@@ -55,12 +55,11 @@ from .endpoints import (
     status,
 )
 from .endpoints.acl_base import AclService
-from .endpoints.blocking_queries import BlockingQueries
-from .endpoints.datacenters import Datacenters
 from .endpoints.direct_keys import ServerKeys
-from .endpoints.dispatch import Dispatcher
-from .endpoints.follower_reads import FollowerReads
-from .endpoints.lock_delays import LockDelays
+from .execution.blocking_queries import BlockingQueries
+from .execution.datacenters import Datacenters
+from .execution.dispatch import Dispatcher
+from .execution.follower_reads import FollowerReads
 from .features import ServerFeatures
 from .leader.access import AccessDuty
 from .leader.acl_replication import AclReplicator
@@ -166,7 +165,7 @@ class Server:
             max_wait=options.max_query_time,
             finish_entry=self.replica.finish_entry,
         )
-        self._lock_delays = LockDelays(self.replica, self.store)
+        self._lock_delays = kv.LockDelays(self.replica, self.store)
         self._features = ServerFeatures(self.store, lambda module: module.install(self.context))
         self.dispatcher = dispatcher = self._create_dispatcher()
         self.call, self.call_watched, self.read_now = dispatcher.call, dispatcher.call_watched, dispatcher.read_now

@@ -93,6 +93,8 @@ class SnapshotArchive:
         """Write an archive of the state of this server to `sink`. The caller checks permissions and consistency.
 
         The state is encoded twice, because the archive begins with its size. So a backup needs neither memory nor disk space.
+
+        Raises `RequestFailed`.
         """
         position, view = await self._snapshots.capture()
         drops = self._store.drops

@@ -14,7 +14,7 @@ from discovery.model import methods
 from discovery.model import requests as r
 from discovery.model.query import QueryResult
 from discovery.model.records import DirEntry
-from discovery.server.endpoints.blocking_queries import BlockingQueries
+from discovery.server.execution.blocking_queries import BlockingQueries
 from discovery.state.store import StateStore
 from tests.schema import SCHEMA
 from tests.server.rig import Cluster, Node, start_cluster, wait_until

@@ -7,7 +7,7 @@ from unittest import mock
 import pytest
 
 from discovery.model.errors import NoLeader
-from discovery.server.endpoints import follower_reads
+from discovery.server.execution import follower_reads
 from discovery.tasks import BackgroundTasks
 from tests.server.rig import start_cluster, wait_until
 

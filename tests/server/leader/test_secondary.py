@@ -12,7 +12,7 @@ from discovery.acl.settings import AccessOptions
 from discovery.features.mesh.schema import CONFIG_ENTRY_APPLY
 from discovery.model.errors import DiscoveryError, NoPathToDatacenter, RequestFailed
 from discovery.model.requests import ConfigEntryRequest
-from discovery.server.endpoints.datacenters import Datacenters
+from discovery.server.execution.datacenters import Datacenters
 from tests.archives import MemorySink
 from tests.features.mesh.ca.test_certificates import verify
 from tests.server.rig import Node, start_cluster, wait_until

@@ -16,7 +16,7 @@ from discovery.model.server_members import ALIVE, STATUS_NAMES, parse_capabiliti
 from discovery.server.access.call import OPEN, Call, Rule
 from discovery.server.access.catalog_writes import require_on_node
 from discovery.server.context import ServerContext
-from discovery.server.endpoints.blocking_queries import BlockingQueries
+from discovery.server.execution.blocking_queries import BlockingQueries
 
 from . import schema as a
 from .schema import (

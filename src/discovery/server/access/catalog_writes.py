@@ -101,7 +101,7 @@ def require_node_change(call: Call, name: str, node_id: str) -> None:
 
 
 def check_deregistration(call: Call) -> None:
-    """Require the permissions for a deregistration.
+    """Require the permissions for a deregistration. Raises `PermissionDenied` and `InvalidRequest`.
 
     Without permission for the node, an unknown service or check is an error, which agents expect after they have removed one.
     """

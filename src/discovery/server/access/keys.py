@@ -52,6 +52,7 @@ def require_key_read(call: Call, key: str) -> None:
 
 
 def require_key_write(call: Call, verb: str, entry: DirEntry, *, is_in_transaction: bool = False) -> None:
+    """Raise `PermissionDenied` unless the token may execute the operation `verb` on a key."""
     marker = parse_marker_key(entry.key)
     if marker is None:
         call.require(KEY, WRITE, entry.key)

@@ -19,6 +19,8 @@ from discovery.model.errors import DiscoveryError
 from discovery.model.methods import Method, Reply, Request
 from discovery.state.acl import ANONYMOUS_SECRET, GLOBAL_MANAGEMENT_ID, AccessControl
 
+from .sources import list_sources
+
 _CAPACITY: Final = 16_384
 
 
@@ -134,6 +136,4 @@ def _remember(cache: dict[str, _Known], secret: str, known: _Known) -> None:
 
 def _list_grants(token: TokenRow, acl: AccessControl, datacenter: str) -> set[str]:
     """Return the rules of a token. Its links cannot be compared: a copy keeps those to deleted policies and roles."""
-    from .sources import list_sources
-
     return {source.rules for source in list_sources(acl, token, datacenter)}

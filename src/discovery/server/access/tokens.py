@@ -32,7 +32,10 @@ def _check_name(noun: str, name: str) -> None:
 
 
 def create_token(acl: AccessControl, token: AclToken, now: int, *, is_login: bool = False) -> TokenRow:
-    """Return the row of a new token. `now` is nanoseconds since 1970. `is_login`: an auth method creates it."""
+    """Return the row of a new token. `now` is nanoseconds since 1970. `is_login`: an auth method creates it.
+
+    Raises `InvalidRequest`.
+    """
     if token.accessor_id:
         _check_new_id("AccessorID", token.accessor_id, exists=_find_by_accessor(acl, token.accessor_id) is not None)
     if token.secret_id:
@@ -93,7 +96,10 @@ def _find_expiry(token: AclToken, now: int) -> int:
 
 
 def update_token(acl: AccessControl, token: AclToken, now: int) -> TokenRow:
-    """Return the changed row of an existing token. Its secret, its lifetime and its origin cannot change."""
+    """Return the changed row of an existing token. Its secret, its lifetime and its origin cannot change.
+
+    Raises `InvalidRequest`.
+    """
     accessor = token.accessor_id
     row = _find_by_accessor(acl, accessor)
     if row is None or 0 < row.expires <= now:
@@ -191,12 +197,13 @@ def _builtin_name(policy: AclPolicy) -> str:
 
 
 def check_policy_deletion(policy: AclPolicy) -> None:
+    """Raise `InvalidRequest` for a built-in policy."""
     if policy.id.startswith(_RESERVED):
         raise InvalidRequest(f"Delete operation not permitted on the builtin {_builtin_name(policy)} policy")
 
 
 def complete_role(acl: AccessControl, role: AclRole) -> AclRole:
-    """Return a new or changed role as it is to be stored."""
+    """Return a new or changed role as it is to be stored. Raises `InvalidRequest`."""
     if role.id and role.id not in acl.roles.rows:
         raise InvalidRequest(f"cannot find role {role.id}")
     _check_name("Role", role.name)

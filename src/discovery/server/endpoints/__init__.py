@@ -1,1 +1,1 @@
-"""Endpoints of the RPC methods: dispatch, consistency of reads, and validation of writes."""
+"""RPC methods of the core. The function `install` of each module adds its methods with their handlers and access rules."""

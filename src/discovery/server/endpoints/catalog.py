@@ -16,6 +16,7 @@ from discovery.model.records import ANY, CheckServiceNode, HealthCheck, misuses_
 from discovery.server.access import catalog_reads, catalog_writes, entries
 from discovery.server.access.call import OPERATOR_READ, Rule, keep, when_selecting
 from discovery.server.context import ServerContext
+from discovery.server.execution.store_reads import LongRead, as_list
 from discovery.server.timestamps import current_time
 from discovery.state.catalog_reads import CatalogReads, read_usage
 from discovery.state.chunks import Chunks
@@ -23,8 +24,6 @@ from discovery.state.lookup import validate_node_id
 from discovery.state.services import validate_service
 from discovery.state.store import StateStore
 from discovery.state.tables import Steps
-
-from .store_reads import LongRead, as_list
 
 
 def install(server: ServerContext) -> None:
@@ -164,6 +163,7 @@ async def _register(server: ServerContext, request: r.RegisterRequest) -> r.Empt
 
 
 def validate_register(request: r.RegisterRequest) -> c.Register:
+    """Return the command for a registration, with the defaults of its service and checks. Raises `InvalidRequest`."""
     if not request.node:
         raise InvalidRequest("Must provide node")
     if not request.address and not request.skip_node_update:
@@ -190,7 +190,7 @@ def _normalize_check(check: HealthCheck, node: str) -> HealthCheck:
 
 
 def validate_check_id(check: HealthCheck) -> None:
-    """Refuse a reserved ID for another purpose. The leader, for example, removes a node with `serfHealth` that has no agent."""
+    """Raise `InvalidRequest` for a reserved ID with another purpose: the leader removes nodes with `serfHealth` but no agent."""
     check_id = check.check_id or check.name
     if misuses_reserved_id(check_id, check.service_id):
         raise InvalidRequest(f'Check ID "{check_id}" is reserved for the agent. Choose another ID.')

@@ -1,5 +1,13 @@
-"""`KVS.*` and `Txn.*`. The error texts are Consul's."""
+"""`KVS.*` and `Txn.*`. The error texts are Consul's.
 
+Lock-delay: after a session that held a lock is invalidated, the lock cannot be acquired for a while.
+
+The former holder may not know yet that it lost the lock, and gets time to notice. Every server keeps the delays in memory, so
+that they survive a change of leader. (Consul keeps them only on the leader.) They do not survive a restart, because the log does
+not contain the times at which sessions ended. Source: Consul documentation of sessions. The delay is at most 60 seconds.
+"""
+
+import time
 from functools import partial
 from typing import Any, Final
 
@@ -13,15 +21,52 @@ from discovery.model.query import QueryResult
 from discovery.server.access import keys, transactions
 from discovery.server.access.call import Rule
 from discovery.server.context import ServerContext
+from discovery.server.execution.store_reads import LongRead
+from discovery.server.replication.replica import Replica
 from discovery.server.timestamps import current_time
+from discovery.state.store import StateStore
 from discovery.state.txn import TxnOutcome
 from discovery.tasks import join_in_steps
 
 from .catalog import validate_check_id
-from .lock_delays import LockDelays
-from .store_reads import LongRead
 
 KV_OPERATIONS: Final = frozenset({"set", "delete", "delete-cas", "delete-tree", "cas", "lock", "unlock"})
+MAX_DELAY: Final = 60.0
+_MAX_EXPIRED: Final = 10_000
+"""Number of keys at which expired delays are deleted."""
+
+
+class LockDelays:
+    """Keys that cannot be locked at present."""
+
+    def __init__(self, replica: Replica, store: StateStore) -> None:
+        self._replica = replica
+        self._store = store
+        self._until: dict[str, float] = {}
+
+    def update(self) -> None:
+        """Start the delays of the locks that were released since the last call. Call it after each pass of apply."""
+        released = self._store.take_released_locks()
+        if self._replica.replaying:
+            # These sessions ended before this server started, at unknown times.
+            return
+        now = time.monotonic()
+        for key, delay_ns in released:
+            delay = min(delay_ns / 1e9, MAX_DELAY)
+            if delay > 0:
+                self._until[key] = now + delay
+        if len(self._until) > _MAX_EXPIRED:
+            self._until = {key: until for key, until in self._until.items() if until > now}
+
+    def is_delayed(self, key: str) -> bool:
+        self.update()
+        until = self._until.get(key)
+        if until is None:
+            return False
+        if until > time.monotonic():
+            return True
+        del self._until[key]
+        return False
 
 
 def install(server: ServerContext, delays: LockDelays) -> None:
@@ -89,6 +134,7 @@ async def _apply(server: ServerContext, delays: LockDelays, request: r.KVSReques
 
 
 def validate_kv(request: r.KVSRequest) -> c.KV:
+    """Return the command for a write. Raises `InvalidRequest`."""
     entry = request.dir_ent
     if request.op not in KV_OPERATIONS:
         raise InvalidRequest(f"Invalid KVS operation '{request.op}'")

@@ -18,9 +18,8 @@ from discovery.server.access import catalog_reads
 from discovery.server.access.call import OPEN, OPERATOR_READ, OPERATOR_WRITE, READ, WRITE, Call, Rule, keep, requires
 from discovery.server.access.catalog_writes import require_on_node
 from discovery.server.context import ServerContext, answer
+from discovery.server.execution.store_reads import LongRead
 from discovery.tasks import keep_running
-
-from .store_reads import LongRead
 
 COORDINATE_BATCH_SIZE: Final = 640
 COORDINATE_DIMENSIONS: Final = 8

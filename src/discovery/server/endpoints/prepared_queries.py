@@ -13,6 +13,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from discovery.acl.permissions import ACL, QUERY, Access
 from discovery.model import commands as c
 from discovery.model import methods
 from discovery.model import requests as r
@@ -22,19 +23,18 @@ from discovery.model.errors import DiscoveryError, InvalidRequest, NotFound, Req
 from discovery.model.identifiers import fold
 from discovery.model.panic_threshold import Selection, apply_panic_threshold
 from discovery.model.records import CheckServiceNode, PreparedQuery, QueryService
-from discovery.server.access import queries
-from discovery.server.access.call import Rule
+from discovery.server.access.call import Call, Rule, select
 from discovery.server.access.guard import Guard
 from discovery.server.context import ServerContext
+from discovery.server.execution.datacenters import ForwardToDatacenter
 from discovery.state.chunks import join_result
 from discovery.state.lookup import require_uuid
 from discovery.state.store import StateStore
 from discovery.state.templates import is_template, validate_template_syntax
 from discovery.telemetry import fields
 
-from .datacenters import ForwardToDatacenter
-
 _log = logging.getLogger(__name__)
+_HIDDEN: Final = "<hidden>"
 _NEAR_AGENT: Final = "_agent"
 _NEAR_ADDRESS: Final = "_ip"
 _MAX_SEARCHED: Final = 10
@@ -225,17 +225,13 @@ def install(server: ServerContext, guard: Guard | None) -> None:
     server.add_write(
         methods.PREPARED_QUERY_APPLY,
         partial(_validate_change, server),
-        rule=Rule(check=queries.check_apply),
+        rule=Rule(check=_check_apply),
         duration=server.metrics.prepared_query_apply,
     )
-    server.add_read(
-        methods.PREPARED_QUERY_LIST, "queries", lambda s, q: s.queries.list_all(), rule=Rule(filter=queries.filter_list)
-    )
+    server.add_read(methods.PREPARED_QUERY_LIST, "queries", lambda s, q: s.queries.list_all(), rule=Rule(filter=_filter_list))
+    server.add_endpoint(methods.PREPARED_QUERY_GET, partial(_get, server), rule=Rule(filter=_filter_query), allow_stale=True)
     server.add_endpoint(
-        methods.PREPARED_QUERY_GET, partial(_get, server), rule=Rule(filter=queries.filter_query), allow_stale=True
-    )
-    server.add_endpoint(
-        methods.PREPARED_QUERY_EXPLAIN, partial(_explain, server), rule=Rule(filter=queries.filter_explanation), allow_stale=True
+        methods.PREPARED_QUERY_EXPLAIN, partial(_explain, server), rule=Rule(filter=_filter_explanation), allow_stale=True
     )
     # The executor filters the instances itself, before it decides about other datacenters.
     server.add_endpoint(
@@ -338,3 +334,54 @@ def _validate_query_ttl(text: str) -> None:
         raise InvalidRequest(f"Invalid prepared query: Bad DNS TTL '{text}': {error}") from None
     if ttl < 0:
         raise InvalidRequest(f"Invalid prepared query: DNS TTL '{int(ttl)}', must be >=0")
+
+
+# --- Rules: the id of a query without a name is a secret, so it needs no permission ---
+
+
+def _is_named(query: PreparedQuery) -> bool:
+    """Return whether a query has a name, or is a template for all names that begin with its own."""
+    return bool(query.name or query.template.type)
+
+
+def _check_apply(call: Call) -> None:
+    """Require write access to the new name and the present one."""
+    request: r.PreparedQueryRequest = call.request
+    if request.query is None:
+        return
+    present = call.store.queries.get(request.query.id).value if request.query.id else None
+    for query in (request.query, present):
+        if query is not None and _is_named(query):
+            call.require_stored(QUERY, Access.WRITE, query.name, request.query.name)
+
+
+async def _filter_query(call: Call, reply: r.IndexedPreparedQueries) -> r.IndexedPreparedQueries:
+    return replace(reply, queries=[_read(call, query) for query in reply.queries])
+
+
+async def _filter_explanation(call: Call, reply: r.PreparedQueryExplainResponse) -> r.PreparedQueryExplainResponse:
+    return replace(reply, query=_read(call, reply.query))
+
+
+def _read(call: Call, query: PreparedQuery) -> PreparedQuery:
+    if _is_named(query) and not call.allows(ACL, Access.WRITE):
+        call.require_stored(QUERY, Access.READ, query.name)
+    return _hide_token(call, query)
+
+
+def _hide_token(call: Call, query: PreparedQuery) -> PreparedQuery:
+    return query if not query.token or call.allows(ACL, Access.WRITE) else replace(query, token=_HIDDEN)
+
+
+def _sees_query(call: Call, query: PreparedQuery) -> bool:
+    return call.allows(QUERY, Access.READ, query.name)
+
+
+async def _filter_list(call: Call, reply: r.IndexedPreparedQueries) -> r.IndexedPreparedQueries:
+    """Remove hidden queries. Only management tokens see all, including those without a name."""
+    if call.allows(ACL, Access.WRITE):
+        return reply
+    named = [query for query in reply.queries if _is_named(query)]
+    visible = await select(call, named, _sees_query)
+    shown = [_hide_token(call, query) for query in visible]
+    return call.mark_filtered(reply, queries=shown) if len(visible) < len(named) else replace(reply, queries=shown)

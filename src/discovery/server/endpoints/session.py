@@ -17,10 +17,9 @@ from discovery.model.requests import IndexedSessions, SessionSpecificRequest
 from discovery.server.access.call import READ, WRITE, Call, Rule, keep, when_selecting
 from discovery.server.access.catalog_writes import require_on_node
 from discovery.server.context import ServerContext
+from discovery.server.execution.store_reads import LongRead, as_list
 from discovery.server.leader.session_timers import SessionTimers
 from discovery.state.lookup import require_uuid
-
-from .store_reads import LongRead, as_list
 
 SESSION_TTL_MAX: Final = Duration.from_seconds(86400)
 

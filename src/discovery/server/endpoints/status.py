@@ -53,7 +53,7 @@ async def _confirm_read_index(server: ServerContext, request: ReadIndexRequest) 
 
 
 async def remove_leaving(server: ServerContext, request: RaftRemovePeerRequest) -> Empty:
-    """Remove a server from the Raft configuration at its own request."""
+    """Remove a server from the Raft configuration at its own request. Raises `NoLeader`."""
     if not server.replica.leader_ready:
         raise NoLeader
     await server.replica.remove_server(ServerId(request.id))

@@ -13,7 +13,7 @@ from discovery.features.etcd.state.backend import derive_id
 from discovery.features.etcd.state.errors import EtcdError
 from discovery.model.errors import NoLeader
 from discovery.model.identifiers import ServerId
-from discovery.server.endpoints.dispatch import LeaderLink
+from discovery.server.execution.dispatch import LeaderLink
 from discovery.server.leader.autopilot import Autopilot, Observation
 from discovery.server.replication.replica import Replica
 from discovery.telemetry import fields

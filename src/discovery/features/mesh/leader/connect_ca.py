@@ -9,6 +9,7 @@ import time
 import uuid
 from collections.abc import Iterable, Mapping
 from functools import partial
+from types import ModuleType
 from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
@@ -41,11 +42,11 @@ from discovery.features.mesh.schema import (
     IssuedCertificate,
 )
 from discovery.features.mesh.state import State as MeshState
-from discovery.model import commands as c
-from discovery.model.errors import DiscoveryError, InvalidRequest, NoLeader, OutcomeUnknown, RequestFailed
+from discovery.model.errors import InvalidRequest, NoLeader, OutcomeUnknown, RequestFailed
 from discovery.model.redaction import HIDDEN, remove_private_keys
 from discovery.model.server_members import LEFT, find_servers
 from discovery.server.context import ServerContext
+from discovery.tasks import load_module
 from discovery.telemetry import fields
 
 from .primary import PrimaryDatacenter
@@ -79,6 +80,7 @@ class CertificateAuthority:
         self._datacenter = server.options.datacenter
         self.primary = primary
         self._members = server.members
+        self._propose = server.propose
         self._log = server.log
         self._requested = asyncio.Event()
         """Set when a request needs a root, which is then created at once."""
@@ -229,13 +231,15 @@ class CertificateAuthority:
         current, rows = self._read()
         root, previous = _find_active(remote.roots or ()), find_signer(rows)
         config = without_root(current.config)
-        key, csr = await asyncio.to_thread(_create_intermediate_request, parse_settings(config), remote.trust_domain)
+        settings, certificates = parse_settings(config), await load_certificates()
+        key = await asyncio.to_thread(certificates.create_key, settings.key_type, settings.key_bits)
+        csr = await asyncio.to_thread(certificates.create_intermediate_request, key, remote.trust_domain)
         certificate = await primary.call(CONNECT_CA_SIGN_INTERMEDIATE, CaSignRequest(csr=csr))
         cross_signed = root.intermediate_certs or []
         if previous is not None and not is_intermediate(previous):
             # For a moment, some services still trust only the former root of this datacenter.
             cross_signed = [await self._cross_sign(root, previous, current)]
-        signer = await asyncio.to_thread(_describe_intermediate, certificate, key, root, cross_signed)
+        signer = await asyncio.to_thread(certificates.describe_intermediate, certificate, key, root, cross_signed)
         cluster_id = cluster_id_of(remote.trust_domain)
         authority = replace(current, cluster_id=cluster_id, config=config, private_key=key, has_configured_key=False)
         await self._store_signer(authority, signer, remote)
@@ -292,15 +296,20 @@ class CertificateAuthority:
             return self.primary is None
         if not settings.private_key:
             return current.has_configured_key
-        if not await asyncio.to_thread(_is_same_key, settings.private_key, current.private_key):
+        if not await asyncio.to_thread((await load_certificates()).is_same_key, settings.private_key, current.private_key):
             return True
         wanted, present = (remove_private_keys(pem).strip() for pem in (settings.root_cert, active.root_cert))
         return bool(settings.root_cert) and wanted != present
 
     async def _create_root(self, settings: AuthoritySettings, cluster_id: str) -> tuple[str, CaRoot]:
-        """Return the private key and the new root."""
+        """Return the private key and the new root, created as far as the settings do not contain them."""
         serial = await self._propose(CaSerial())
-        return await asyncio.to_thread(_create_root, settings, cluster_id, serial, time.time_ns())
+        certificates = await load_certificates()
+        key = settings.private_key or await asyncio.to_thread(certificates.create_key, settings.key_type, settings.key_bits)
+        if settings.root_cert:
+            return key, await asyncio.to_thread(certificates.describe_root, settings.root_cert, key, cluster_id)
+        lifetime = int(settings.root_ttl)
+        return key, await asyncio.to_thread(certificates.create_root, key, cluster_id, serial, time.time_ns(), lifetime)
 
     async def _rotate(self, roots: list[CaRoot], old: CaRoot, new: CaRoot, current: CaAuthority) -> list[CaRoot]:
         """Return all roots with `new` as the active one. The old root signs it, so that clients accept both at any time."""
@@ -312,36 +321,34 @@ class CertificateAuthority:
 
     async def _cross_sign(self, new: CaRoot, old: CaRoot, current: CaAuthority) -> str:
         serial = await self._propose(CaSerial())
-        return await asyncio.to_thread(_cross_sign, new, old, current.private_key, serial, time.time_ns())
+        cross_sign = (await load_certificates()).cross_sign
+        return await asyncio.to_thread(cross_sign, new.root_cert, old.root_cert, current.private_key, serial, time.time_ns())
 
     # --- Signatures ---------------------------------------------------------------------------------------------------
 
     async def sign(self, request: "SigningRequest") -> IssuedCertificate:
         """Sign a certificate for a checked request. Raises `CertificateRateExceeded`."""
+        sign = (await load_certificates()).sign
         await self._replica.finish_entry()
         settings = _parse_stored(self._read_settings())
         async with self._signing_limit.acquire(settings.csr_max_per_second, settings.csr_max_concurrent):
             serial = await self._propose(CaSerial())
             await self._replica.finish_entry()
             authority, roots = self._read()
-            lifetime = int(settings.leaf_ttl)
-            return await asyncio.to_thread(_sign, request, _find_active(roots), authority, serial, time.time_ns(), lifetime)
+            root, lifetime = _find_active(roots), int(settings.leaf_ttl)
+            return await asyncio.to_thread(sign, request, root, authority.private_key, serial, time.time_ns(), lifetime)
 
     async def sign_intermediate(self, csr: str) -> str:
         """Return the certificate for the authority of a secondary datacenter. Raises `RequestFailed`."""
+        sign = (await load_certificates()).sign_intermediate
         serial = await self._propose(CaSerial())
         await self._replica.finish_entry()
         authority, roots = self._read()
         root = _find_active(roots)
         if is_intermediate(root):
             raise InvalidRequest(_NO_OWN_ROOT)
-        return await asyncio.to_thread(_sign_intermediate, csr, root, authority, serial, time.time_ns())
-
-    async def _propose(self, command: c.Command) -> Any:
-        result = await self._replica.propose(command)
-        if isinstance(result, DiscoveryError):
-            raise result
-        return result
+        lifetime = int(_parse_stored(authority).intermediate_ttl)
+        return await asyncio.to_thread(sign, csr, root, authority, serial, time.time_ns(), lifetime)
 
 
 def _find_active(roots: Iterable[CaRoot]) -> CaRoot:
@@ -355,54 +362,6 @@ def _parse_stored(authority: CaAuthority) -> AuthoritySettings:
     return parse_settings({**authority.config, PRIVATE_KEY: authority.private_key})
 
 
-# --- Work with keys, for threads --------------------------------------------------------------------------------------
-
-
-def _is_same_key(first: str, second: str) -> bool:
-    from discovery.features.mesh.ca import certificates
-
-    return certificates.is_same_key(first, second)
-
-
-def _create_root(settings: AuthoritySettings, cluster_id: str, serial: int, now: int) -> tuple[str, CaRoot]:
-    """Return the private key and the root certificate, created as far as the settings do not contain them."""
-    from discovery.features.mesh.ca import certificates
-
-    key = settings.private_key or certificates.create_key(settings.key_type, settings.key_bits)
-    if settings.root_cert:
-        return key, certificates.describe_root(settings.root_cert, key, cluster_id)
-    return key, certificates.create_root(key, cluster_id, serial, now, int(settings.root_ttl))
-
-
-def _cross_sign(new: CaRoot, old: CaRoot, old_key: str, serial: int, now: int) -> str:
-    from discovery.features.mesh.ca import certificates
-
-    return certificates.cross_sign(new.root_cert, old.root_cert, old_key, serial, now)
-
-
-def _create_intermediate_request(settings: AuthoritySettings, domain: str) -> tuple[str, str]:
-    """Return a new private key, and the request to sign it."""
-    from discovery.features.mesh.ca import certificates
-
-    key = certificates.create_key(settings.key_type, settings.key_bits)
-    return key, certificates.create_intermediate_request(key, domain)
-
-
-def _sign_intermediate(csr: str, root: CaRoot, authority: CaAuthority, serial: int, now: int) -> str:
-    from discovery.features.mesh.ca import certificates
-
-    return certificates.sign_intermediate(csr, root, authority, serial, now, int(_parse_stored(authority).intermediate_ttl))
-
-
-def _describe_intermediate(certificate: str, key: str, root: CaRoot, cross_signed: list[str]) -> CaRoot:
-    from discovery.features.mesh.ca import certificates
-
-    return certificates.describe_intermediate(certificate, key, root, cross_signed)
-
-
-def _sign(
-    request: "SigningRequest", root: CaRoot, authority: CaAuthority, serial: int, now: int, lifetime: int
-) -> IssuedCertificate:
-    from discovery.features.mesh.ca import certificates
-
-    return certificates.sign(request, root, authority.private_key, serial, now, lifetime)
+async def load_certificates() -> ModuleType:
+    """Return the module `ca.certificates`. Call its functions in a thread."""
+    return await load_module("discovery.features.mesh.ca.certificates")

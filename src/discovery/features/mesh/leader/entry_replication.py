@@ -5,7 +5,6 @@ only when it would lose none of them. Until then, writes stay in this datacenter
 """
 
 import asyncio
-import logging
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final
 
@@ -15,8 +14,7 @@ from discovery.model import capabilities as features
 from discovery.model.errors import DiscoveryError, NoLeader, RequestFailed
 from discovery.model.methods import Method
 from discovery.model.requests import ConfigEntryRequest, Request
-from discovery.server.replication.replica import Replica
-from discovery.state.store import StateStore
+from discovery.server.context import ServerContext
 from discovery.telemetry import fields
 
 from .entry_changes import LOCAL_KIND, describe_intention, find_local_only, find_lost_intentions, plan_changes
@@ -29,14 +27,12 @@ _LISTED_PER_SECOND: Final = 5000
 class EntryReplicator:
     """Task of the leader, which also decides where writes of entries and intentions are executed."""
 
-    def __init__(
-        self, primary: PrimaryDatacenter, *, replica: Replica, store: StateStore, datacenter: str, log: logging.Logger
-    ) -> None:
+    def __init__(self, server: ServerContext, primary: PrimaryDatacenter) -> None:
         self._primary = primary
-        self._replica = replica
-        self._store = store
-        self._datacenter = datacenter
-        self._log = log
+        self._replica = server.replica
+        self._store = server.store
+        self._datacenter = server.options.datacenter
+        self._log = server.log
         self._start_lock = asyncio.Lock()
         """Prevents a local write between the comparison with the primary datacenter and the start."""
 

@@ -11,7 +11,7 @@ from discovery.acl.permissions import NODE, SERVICE, Access
 from discovery.features.mesh.ca.identity import AgentIdentity, ServiceIdentity, trust_domain
 from discovery.features.mesh.ca.roots import to_public
 from discovery.features.mesh.ca.settings import hide_private_key
-from discovery.features.mesh.leader.connect_ca import CertificateAuthority
+from discovery.features.mesh.leader.connect_ca import CertificateAuthority, load_certificates
 from discovery.features.mesh.leader.primary import NotPrimary
 from discovery.features.mesh.schema import (
     AUTO_ENCRYPT_SIGN,
@@ -35,7 +35,6 @@ from discovery.model.query import QueryResult
 from discovery.model.requests import DCSpecificRequest, Empty
 from discovery.server.access.call import OPEN, OPERATOR_WRITE, SELF_CHECKED, Rule
 from discovery.server.context import ServerContext
-from discovery.tasks import load_module
 from discovery.transport.tls import Tls
 
 if TYPE_CHECKING:
@@ -196,5 +195,4 @@ def _check_agent_names(names: Iterable[str]) -> None:
 
 
 async def _parse_signing_request(text: str) -> "SigningRequest":
-    certificates = await load_module("discovery.features.mesh.ca.certificates")
-    return await asyncio.to_thread(certificates.parse_signing_request, text)
+    return await asyncio.to_thread((await load_certificates()).parse_signing_request, text)

@@ -44,11 +44,8 @@ _Normalize = Callable[[str, str, Any], tuple[str, dict[str, Any]]]
 
 def install(server: ServerContext, primary: PrimaryDatacenter | None) -> None:
     """Add the methods. `primary` is None in the primary datacenter."""
-    replicator = None
-    if primary is not None:
-        replicator = EntryReplicator(
-            primary, replica=server.replica, store=server.store, datacenter=server.options.datacenter, log=server.log
-        )
+    replicator = None if primary is None else EntryReplicator(server, primary)
+    if replicator is not None:
         server.add_leader_task(replicator.run)
 
     def add_write(method: Method[Any, Any], write: Callable[[ServerContext, Any], Awaitable[Any]], *, rule: Rule) -> None:

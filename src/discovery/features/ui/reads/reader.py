@@ -13,7 +13,7 @@ from discovery.acl.permissions import KEY, NODE, SERVICE, Access
 from discovery.features.ui import schema as ui
 from discovery.model.requests import QueryMeta, QueryOptions
 from discovery.server.context import ServerContext
-from discovery.server.endpoints.store_reads import LongReadLimit
+from discovery.server.execution.store_reads import LongReadLimit
 from discovery.state.tables import Steps
 from discovery.tasks import MAX_WORK_SECONDS, get_scheduler
 

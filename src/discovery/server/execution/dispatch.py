@@ -146,6 +146,7 @@ class Dispatcher:
         return (await self.call_watched(method, request)).reply
 
     async def call_watched(self, method: Method[Request, Reply], request: Request) -> WatchedReply[Reply]:
+        """Execute a request where it belongs. Raises `NoLeader` after the hold time, and any `DiscoveryError` of the method."""
         datacenter = getattr(request, "datacenter", "")
         if datacenter and datacenter != self._datacenter:
             if method.servers_only:
