@@ -23,7 +23,8 @@ from typing import NamedTuple
 from tests.features.etcd.clients.programs import GO_MODULE, run
 from tests.features.etcd.clients.servers import Server, encode, find_leader, run_discovery, run_etcd
 
-from .forwarded_writes import CONNECTIONS, Load, Result, parse_program, parse_report, print_medians, read_processor_seconds
+from .forwarded_writes import CONNECTIONS, Result, parse_program, print_medians, read_processor_seconds
+from .measuring import Load, parse_report
 
 GENERATORS = ("grpc", "client", "gateway")
 TARGETS = ("leader", "follower", "all")

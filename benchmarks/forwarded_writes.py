@@ -22,13 +22,14 @@ from typing import NamedTuple
 
 from tests.cluster.agents import HTTP_PORT, SERVER_PORT, Agent, Cluster, running, until
 
+from .measuring import parse_report, read_cpu_seconds
+
 FOLLOWER, CLIENT_TO_LEADER, CLIENT_TO_FOLLOWER = ROUTES = ("follower", "client to leader", "client to follower")
 CONNECTIONS = 64
 MAX_RESTARTS = 40
 PROBE_BYTES = 100_000
 """Size of the write that reveals the server of a client agent. It exceeds the agent's other traffic by far."""
 FLAGS = ("-log-level=warn", "-hcl=disable_update_check = true")
-MILLISECONDS = {"us": 1e-3, "ms": 1.0, "s": 1e3}
 SCRIPT = """
 local n = 0
 function request()
@@ -36,14 +37,6 @@ function request()
   return wrk.format("PUT", "/v1/kv/bench/0/" .. (n % 10000), nil, string.rep("0123456789abcdef", 4))
 end
 """
-
-
-class Load(NamedTuple):
-    """Report of a load generator."""
-
-    requests: int
-    per_second: float
-    p99_ms: float
 
 
 class Result(NamedTuple):
@@ -58,8 +51,7 @@ class Result(NamedTuple):
 
 def read_processor_seconds(process: "subprocess.Popen[bytes] | None") -> float:
     assert process is not None
-    fields = Path(f"/proc/{process.pid}/stat").read_text().rpartition(") ")[2].split()
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+    return read_cpu_seconds(process.pid)
 
 
 def read_sent_bytes(client: Agent, server: Agent) -> int:
@@ -75,16 +67,6 @@ def find_route(cluster: Cluster, client: Agent) -> str:
     before = read_sent_bytes(client, leader)
     until(lambda: client.put("probe", os.urandom(PROBE_BYTES)), "a write through the client agent")
     return CLIENT_TO_LEADER if read_sent_bytes(client, leader) - before >= PROBE_BYTES else CLIENT_TO_FOLLOWER
-
-
-def parse_report(report: str) -> Load:
-    """Convert the output of `wrk`. Exit if a request has failed."""
-    requests = int(re.findall(r"(\d+) requests in", report)[0])
-    if not requests or "Non-2xx" in report or "Socket errors" in report:
-        raise SystemExit(f"requests failed:\n{report}")
-    rate = re.findall(r"Requests/sec:\s+([\d.]+)", report)[0]
-    p99, unit = re.findall(r"^\s+99%\s+([\d.]+)(\w+)", report, re.MULTILINE)[0]
-    return Load(requests, float(rate), float(p99) * MILLISECONDS[unit])
 
 
 def measure_writes(cluster: Cluster, agent: Agent, script: Path, seconds: int) -> Result:

@@ -23,7 +23,7 @@ from tests.cluster.agents import HTTP_PORT, Agent, until
 from tests.features.mesh.proxy.builtin import DISCOVERY, Host, Proxy, fresh_port
 from tests.transport.peers import find
 
-from benchmarks.startup import read_cpu_seconds
+from benchmarks.measuring import read_cpu_seconds
 from discovery.features.mesh.commands.connect_proxy import PROXY
 
 SETTINGS = """connect { enabled = true } performance { raft_multiplier = 1 }

@@ -6,7 +6,6 @@ as pip does.
 
 import argparse
 import http.client
-import os
 import resource
 import statistics
 import subprocess
@@ -14,6 +13,8 @@ import sys
 import time
 from contextlib import closing
 from pathlib import Path
+
+from benchmarks.measuring import read_cpu_seconds
 
 TIMEOUT_SECONDS = 30.0
 POLL_SECONDS = 0.005
@@ -27,11 +28,6 @@ def try_write(address: str) -> bool:
             return connection.getresponse().status == 200
         except ConnectionError:
             return False
-
-
-def read_cpu_seconds(pid: int) -> float:
-    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
 def measure_command(command: list[str]) -> tuple[float, float]:

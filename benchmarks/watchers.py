@@ -39,6 +39,8 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
+from benchmarks.measuring import read_cpu_seconds
+
 HTTP_PORT = 8500
 TIMEOUT = 60.0
 WRITES = 400
@@ -53,7 +55,6 @@ telemetry { prometheus_retention_time = "1h" }
 """
 _LENGTH = re.compile(rb"\r\ncontent-length: (\d+)", re.IGNORECASE)
 _INDEX = re.compile(rb"\r\nx-consul-index: (\d+)", re.IGNORECASE)
-_TICKS = os.sysconf("SC_CLK_TCK")
 
 SHARES: dict[str, tuple[str, float]] = {
     "service, passing": ("/v1/health/service/web?passing&", 0.05),
@@ -122,8 +123,7 @@ class Server:
 
     def cpu(self) -> float:
         """Return the processor time since the start, in seconds."""
-        fields = Path(f"/proc/{self.process.pid}/stat").read_text().rpartition(") ")[2].split()
-        return (int(fields[11]) + int(fields[12])) / _TICKS
+        return read_cpu_seconds(self.process.pid)
 
     def memory(self) -> int:
         """Return the resident memory in bytes."""

@@ -8,7 +8,7 @@ import asyncio
 import contextlib
 import socket
 import threading
-from collections.abc import Coroutine, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Sequence
 from functools import partial
 from typing import Any
 
@@ -23,6 +23,8 @@ class DelayingProxy:
 
     def __init__(self, round_trip: float) -> None:
         self.round_trip = round_trip
+        self.on_delivery: Callable[[tuple[str, int], int], None] = lambda receiver, size: None
+        """Function that gets the receiver's address and port, and the number of bytes, of all delivered TCP data."""
         self._advertised: dict[str, str] = {}
         self._zones: dict[str, int] = {}
         self._packet_sockets: dict[str, socket.socket] = {}
@@ -107,6 +109,7 @@ class DelayingProxy:
                     writer.close()
                     return
                 writer.write(data)
+                self.on_delivery(writer.get_extra_info("peername"), len(data))
 
         await asyncio.gather(receive(), deliver())
 

@@ -1,0 +1,292 @@
+"""Measures processor time and memory in a large datacenter: three servers, one real client agent and thousands of simulated ones.
+
+Steps:
+  agent    the client agent when idle, and with 20 services that have an HTTP check every 10 s
+  fanout   a service of 2,000 instances: the cost of one change for --watchers blocking queries, by RPC (as from client agents)
+           and by HTTP, and for ten watchers and DNS at the real client agent
+  deploy   a rolling deploy of that service, ten changes a second, with the same watchers spread over the three servers
+  pool     the gossip pool grows to 1,000 and to --members members: idle cost, a changed member, a push/pull, a join
+  idle     all members connect to the servers and make the calls of an idle agent; then SIGKILL of the leader
+Needs three open files for each member.
+"""
+
+import asyncio
+import contextlib
+import http.server
+import itertools
+import resource
+import sys
+import threading
+import time
+import uuid
+from collections.abc import Coroutine, Iterator, Sequence
+from concurrent.futures import Future
+
+from tests.cluster.agents import Agent
+
+from .comparison import Run, add_steps, compare, create_parser
+from .servers import FAILURES, Servers, format_snapshot_settings, read_mebibytes, sum_cpu_seconds, time_until
+from .simulated_gossip import NAME_PREFIX, SimulatedPool
+from .simulated_rpc import IdleAgents, Watchers
+from .writers import Writers, start_loop
+
+INSTANCES = 2000
+ALIVE = 1
+
+
+class HealthyService(http.server.BaseHTTPRequestHandler):
+    def do_GET(self) -> None:
+        self.send_response_only(200)
+        self.send_header("Content-Length", "0")
+        self.end_headers()
+
+
+class CpuMeter:
+    """Processor time of some agents since the creation of the meter."""
+
+    def __init__(self, *agents: Agent) -> None:
+        self._agents, self._before = agents, sum_cpu_seconds(agents)
+
+    def read_ms(self) -> float:
+        return (sum_cpu_seconds(self._agents) - self._before) * 1e3
+
+
+def build_instance_operations(number: int, version: int = 1) -> list[object]:
+    """Return the operations of a transaction that set the node, the service and the check of an instance."""
+    node = f"host-{number}"
+    check = {"Node": node, "CheckID": "up", "Name": "up", "Status": "passing", "ServiceID": "web", "Output": "200 OK"}
+    return [
+        {
+            "Node": {
+                "Verb": "set",
+                "Node": {"Node": node, "ID": str(uuid.UUID(int=10**6 + number)), "Address": f"192.0.2.{number % 250}"},
+            }
+        },
+        {
+            "Service": {
+                "Verb": "set",
+                "Node": node,
+                "Service": {"ID": "web", "Service": "web", "Port": 8000, "Tags": [f"v{version}"]},
+            }
+        },
+        {"Check": {"Verb": "set", "Check": check}},
+    ]
+
+
+class Steps:
+    """Steps of one run. `cleanup` ends the simulated agents."""
+
+    def __init__(self, run: Run, servers: Servers, cleanup: contextlib.ExitStack) -> None:
+        self._add, self._options, self._system = run.add, run.options, run.system
+        self._servers, self._cleanup = servers, cleanup
+        self._client, self._leader = servers.start_client(), servers.find_leader()
+        self._loop, self._pool, self._changes = start_loop(), SimulatedPool(), 0
+        cleanup.callback(lambda: self._start(self._pool.close()).result())
+
+    def _start(self, work: Coroutine[object, None, None]) -> Future[None]:
+        return asyncio.run_coroutine_threadsafe(work, self._loop)
+
+    def _measure_rest(self, label: str, **agents: Agent) -> None:
+        meters = {role: CpuMeter(agent) for role, agent in agents.items()}
+        time.sleep(self._options.seconds)
+        for role, agent in agents.items():
+            self._add(f"{label}: {role}, % of a core", meters[role].read_ms() / self._options.seconds / 10)
+            self._add(f"{label}: {role}, MiB PSS", read_mebibytes(agent, "Pss", "smaps_rollup"))
+            self._add(f"{label}: {role}, MiB anonymous", read_mebibytes(agent, "RssAnon"))
+
+    def measure_agent(self) -> None:
+        client = self._client
+        time.sleep(5)
+        self._measure_rest("idle", client=client, leader=self._servers.find_leader())
+        with http.server.ThreadingHTTPServer((client.address, 8080), HealthyService) as target:
+            threading.Thread(target=target.serve_forever, daemon=True).start()
+            check = {"HTTP": f"http://{client.address}:8080/", "Interval": "10s"}
+            for number in range(20):
+                client.http("PUT", "/v1/agent/service/register", {"Name": f"app-{number}", "Check": check})
+            time.sleep(12)
+            self._measure_rest("20 checks", client=client)
+            for number in range(20):
+                client.http("PUT", f"/v1/agent/service/deregister/app-{number}")
+            target.shutdown()
+
+    def _change_instance(self) -> None:
+        self._changes += 1
+        self._leader.http(
+            "PUT", "/v1/txn", build_instance_operations(self._changes % INSTANCES, 1 + self._changes)[1:], timeout=30
+        )
+
+    def _read_index(self) -> int:
+        return int(self._leader.exchange("GET", "/v1/health/service/web", timeout=60)[1]["X-Consul-Index"])
+
+    @contextlib.contextmanager
+    def _watch(self, agents: Sequence[Agent], count: int, protocol: str) -> Iterator[Watchers]:
+        self._leader = self._servers.find_leader()
+        if not self._changes:
+            for first in range(0, INSTANCES, 20):
+                operations = [each for number in range(first, first + 20) for each in build_instance_operations(number)]
+                self._leader.http("PUT", "/v1/txn", operations, timeout=30)
+            self._change_instance()
+        watchers = Watchers(agents, count, self._read_index(), protocol)
+        running = self._start(watchers.run())
+        try:
+            time_until(lambda: watchers.connected >= count, 30)
+            time.sleep(2)
+            if protocol == "HTTP":
+                # discovery shares a response only among watchers that have received one before.
+                self._change_instance()
+                time_until(lambda: watchers.replies >= count, self._options.timeout)
+                time.sleep(2)
+                watchers.replies = 0
+            yield watchers
+        finally:
+            running.cancel()
+
+    def measure_fanout(self) -> None:
+        follower = self._servers.find_follower()
+        self._measure_change("fanout, RPC", follower, self._options.watchers, "RPC")
+        self._measure_change("fanout, HTTP", follower, self._options.watchers, "HTTP")
+        self._measure_change("fanout, client agent", self._client, 10, "HTTP")
+        client, servers = CpuMeter(self._client), CpuMeter(*self._servers.all)
+        for _ in range(20):
+            self._client.dns("web.service.consul")
+        self._add("fanout, DNS at the client agent: its CPU ms per query", client.read_ms() / 20)
+        self._add("fanout, DNS at the client agent: servers' CPU ms per query", servers.read_ms() / 20)
+
+    def _measure_change(self, label: str, agent: Agent, count: int, protocol: str) -> None:
+        with self._watch([agent], count, protocol) as watchers:
+            before, started, meter = min(watchers.indexes), time.monotonic(), CpuMeter(agent)
+            self._change_instance()
+            write_seconds = time.monotonic() - started
+            wait_seconds = time_until(lambda: min(watchers.indexes) > before, self._options.timeout, 0.02)
+            self._add(f"{label}: s until all {count} have it", write_seconds + wait_seconds)
+            self._add(f"{label}: CPU ms per reply", meter.read_ms() / max(watchers.replies, 1))
+            self._add(f"{label}: KiB per reply", watchers.reply_bytes / 1024)
+            self._add(f"{label}: failed queries", watchers.errors)
+            self._add(f"{label}: MiB, peak so far", read_mebibytes(agent, "VmHWM"))
+
+    def measure_deploy(self) -> None:
+        self._measure_deploy("RPC")
+        self._measure_deploy("HTTP")
+
+    def _measure_deploy(self, protocol: str) -> None:
+        label, servers, seconds = f"deploy, {protocol}", self._servers, self._options.seconds
+        with self._watch(servers.all, self._options.watchers, protocol) as watchers:
+            term, first, meter = servers.read_term(), self._changes, CpuMeter(*servers.all)
+            others = Writers(servers, itertools.repeat(("other", b"1")), seconds, connections=1, rate=10)
+            deadline = time.monotonic() + seconds
+            while (started := time.monotonic()) < deadline:
+                try:
+                    self._change_instance()
+                except FAILURES:
+                    self._leader = servers.find_leader()
+                time.sleep(max(0, started + 0.1 - time.monotonic()))
+            cpu_ms, replies, last = meter.read_ms(), watchers.replies, self._read_index()
+            self._add(f"{label}: changes per second", (self._changes - first) / seconds)
+            self._add(f"{label}: replies per second", replies / seconds)
+            self._add(f"{label}: CPU ms per reply", cpu_ms / max(replies, 1))
+            self._add(f"{label}: slowest other write ms", others.join().compute_percentile_ms(1))
+            self._add(
+                f"{label}: s until all have the last change",
+                time_until(lambda: min(watchers.indexes) >= last, self._options.timeout),
+            )
+            self._add(f"{label}: failed queries", watchers.errors)
+            self._add(
+                f"{label}: MiB of the largest server, peak so far", max(read_mebibytes(each, "VmHWM") for each in servers.all)
+            )
+            self._add(f"{label}: new Raft terms", servers.read_term() - term)
+
+    def measure_pool(self) -> None:
+        members, client, leader = self._options.members, self._client, self._servers.find_leader()
+        self._cleanup.callback(self._start(self._pool.probe()).cancel)
+        for size in sorted({min(1000, members), members}):
+            self._measure_growth(size, leader)
+        meter = CpuMeter(client)
+        self._start(self._pool.push_pull(client)).result(60)
+        time.sleep(1)
+        self._add(f"{members} members: client, CPU ms per full push/pull", meter.read_ms())
+        meters = {"client": CpuMeter(client), "leader": CpuMeter(leader)}
+        self._start(self._pool.change_tags(100, per_second=20)).result()
+        for role, meter in meters.items():
+            self._add(f"{members} members: {role}, CPU ms per changed member", meter.read_ms() / 100)
+
+    def _measure_growth(self, size: int, leader: Agent) -> None:
+        def is_registered() -> bool:
+            return sum(NAME_PREFIX in node["Node"] for node in leader.http("GET", "/v1/catalog/nodes?stale")) >= size
+
+        label, pool, client, meter = f"{size} members", self._pool, self._client, CpuMeter(leader)
+        while pool.size < size:
+            # discovery refuses a pool that is more than four times as large as its own.
+            self._start(pool.grow(min(size, max(1000, 3 * pool.size)))).result()
+            pool.real_agents = [*self._servers.running, client]
+            for agent in pool.real_agents:
+                self._start(pool.push_pull(agent)).result(60)
+        self._add(f"{label}: s until the catalog has all", time_until(is_registered, self._options.timeout, 3))
+        self._add(f"{label}: leader, CPU s to add them", meter.read_ms() / 1e3)
+        # The real agents now pass on each new member, which takes minutes. An agent that joins later has nothing to pass on.
+        client.kill()
+        client.start()
+        time_until(lambda: int(client.http("GET", "/v1/agent/self")["Stats"]["serf_lan"]["members"]) >= size, 60, 1)
+        self._add(f"{label}: client, CPU s to start and join", sum_cpu_seconds([client]))
+        self._measure_rest(label, client=client, leader=leader)
+        failed = sum(member["Status"] != ALIVE for member in client.http("GET", "/v1/agent/members"))
+        self._add(f"{label}: client, members that it considers failed", failed)
+
+    def measure_idle(self) -> None:
+        servers, members, timeout_seconds = self._servers, self._options.members, self._options.timeout
+        agents, meter = IdleAgents(servers.all, members, commands=self._system == "discovery"), CpuMeter(*servers.all)
+        self._cleanup.callback(self._start(agents.run()).cancel)
+        time_until(lambda: len(agents.connected) == members, timeout_seconds)
+        self._add("connected: servers' CPU ms per agent to connect", meter.read_ms() / members)
+        self._add("connected: agents", len(agents.connected))
+        self._measure_rest("connected", leader=servers.find_leader(), follower=servers.find_follower())
+        self._add("connected: failed calls", agents.errors)
+        if agents.last_error:
+            print(f"last error: {agents.last_error!r}", file=sys.stderr)
+        term, leader, started = servers.read_term(), servers.find_leader(), time.monotonic()
+        leader.kill()
+        meter = CpuMeter(*servers.running)
+        time.sleep(1)
+        time_until(lambda: servers.write("after"), 60)
+        self._add("leader killed: s until a write", time.monotonic() - started)
+        time_until(lambda: len(agents.connected) == members, timeout_seconds)
+        self._add("leader killed: s until all are connected", time.monotonic() - started)
+        time.sleep(10)
+        self._add("leader killed: survivors' CPU s until 10 s after that", meter.read_ms() / 1e3)
+        self._add("leader killed: new Raft terms", servers.read_term() - term)
+
+
+STEPS = {
+    "agent": Steps.measure_agent,
+    "fanout": Steps.measure_fanout,
+    "deploy": Steps.measure_deploy,
+    "pool": Steps.measure_pool,
+    "idle": Steps.measure_idle,
+}
+
+
+def measure(run: Run) -> None:
+    with (
+        Servers(run.system, run.program, run.folder, settings=format_snapshot_settings()) as servers,
+        contextlib.ExitStack() as cleanup,
+    ):
+        servers.start()
+        steps = Steps(run, servers, cleanup)
+        for name, step in STEPS.items():
+            if name in run.options.only:
+                step(steps)
+
+
+def main() -> None:
+    parser = create_parser(__doc__)
+    add_steps(parser, list(STEPS))
+    parser.add_argument("--seconds", type=int, default=15, help="Duration of each measurement.")
+    parser.add_argument("--members", type=int, default=5000, help="Number of simulated agents.")
+    parser.add_argument("--watchers", type=int, default=300, help="Number of blocking queries.")
+    parser.add_argument("--timeout", type=int, default=90, help="Seconds for a step.")
+    _, limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit))
+    compare(parser.parse_args(), measure)
+
+
+if __name__ == "__main__":
+    main()
