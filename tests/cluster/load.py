@@ -130,7 +130,7 @@ class KvLoad(Load[Operation]):
 def _exchange(agent: Agent, method: str, path: str, body: bytes = b"") -> tuple[int, bytes]:
     """Send a request and return the status and the body. Raises `HTTPException` for any status except 200 and 404."""
     with socket.create_connection((agent.address, HTTP_PORT), TIMEOUT) as connection:
-        # Only a request that arrives in one piece takes the short path. `http.client` would send the body separately.
+        # Only a request that arrives in one piece takes the fast path. `http.client` would send the body separately.
         connection.sendall(f"{method} {path} HTTP/1.1\r\nHost: a\r\nContent-Length: {len(body)}\r\n\r\n".encode() + body)
         with http.client.HTTPResponse(connection) as response:
             response.begin()

@@ -62,7 +62,7 @@ def suspended(*agents: Agent) -> Iterator[None]:
 
 
 def send(agent: Agent, request: str) -> socket.socket:
-    """Send a request in a form that the short paths accept."""
+    """Send a request in a form that the fast path accepts."""
     connection = socket.create_connection((agent.address, HTTP_PORT), timeout=30)
     connection.sendall(f"{request} HTTP/1.1\r\nHost: a\r\n\r\n".encode())
     return connection

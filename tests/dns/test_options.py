@@ -12,7 +12,7 @@ from tests.dns.helpers import Client, running_server
 
 
 async def test_ttl_options_apply_to_records() -> None:
-    ttls = {"*": 5, "we*": 6, "web": 90, "w*": 7}
+    ttls = {"*": 5.0, "we*": 6, "web": 90, "w*": 7}
     async with running_server(options=DnsOptions(service_ttl=ttls, node_ttl=11)) as client:
         assert await get_ttls(client, "web.service.consul", "SRV") == {90}
         assert await get_ttls(client, "WEB6.service.consul", "AAAA") == {6}

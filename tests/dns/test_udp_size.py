@@ -8,9 +8,8 @@ import dns.message
 import dns.rrset
 import pytest
 
-from discovery.dns.options import DnsOptions
+from discovery.dns.options import DnsOptions, is_public
 from discovery.dns.server import DnsServer
-from discovery.dns.udp_size import is_public
 from tests.dns.catalog import FakeCatalog, reference_catalog
 from tests.dns.helpers import running_server
 from tests.dns.test_recursors import make_response, running_upstream, server_with_recursors

@@ -58,7 +58,6 @@ class FakeDelegate:
             methods.INTERNAL_SERVICE_SUMMARIES: RemoteError("rpc: can't find method Internal.ServiceSummaries"),
         }
         self.calls: list[tuple[str, Any]] = []
-        self.replies_late = False
         self.has_lease = True
         self.contact: LeaderContact | None = LeaderContact(True, 0)
         self.confirmed = True
@@ -82,13 +81,8 @@ class FakeDelegate:
     async def call_watched(self, method: str, request: Any) -> WatchedReply[Any]:
         return WatchedReply(await self.call(method, request), self.watch)
 
-    def read_now(self, method: str, request: Any, *, watched: bool) -> WatchedReply[Any] | None:
-        """Return the reply at once if it is set, so that only tests with `replies_late` or functions wait."""
-        reply = self.replies[method]
-        if self.replies_late or callable(reply) or isinstance(reply, Exception):
-            return None
-        self.calls.append((method, request))
-        return WatchedReply(reply, self.watch if watched else None)
+    def read_now(self, method: str, request: Any, *, watched: bool) -> None:
+        """Have no reply at once."""
 
     def holds_lease(self) -> bool:
         return self.has_lease

@@ -63,11 +63,6 @@ class KeyValueStore(FakeDelegate):
         entries = None if value is None else [DirEntry(key=key, value=value)]
         return IndexedDirEntries(entries=entries, **META | {"index": 1 + self.writes})
 
-    def read_now(self, method: str, request: Any, *, watched: bool) -> WatchedReply | None:
-        if request.require_consistent:
-            return None
-        return WatchedReply(self._read(request.key), self.watch if watched else None)
-
     async def call_watched(self, method: str, request: Any) -> WatchedReply:
         watch = self.watch
         return WatchedReply(await self.call(method, request), watch)

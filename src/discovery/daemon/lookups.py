@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Final
 
-from discovery.dns.catalog import QueryT
+from discovery.dns.interfaces import QueryT
 from discovery.model.delegate import WatchedReply
 from discovery.model.errors import RequestFailed
 from discovery.model.methods import Method, Reply

@@ -62,7 +62,7 @@ from .answers import (
     select_endpoints,
     soa_record,
 )
-from .catalog import Catalog, QueryT
+from .interfaces import Catalog, QueryT
 from .names import (
     AddressLookup,
     AliasLookup,

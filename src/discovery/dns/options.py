@@ -1,6 +1,7 @@
 """Options of the DNS server: Consul's `dns_config` and the related top-level options."""
 
 import ipaddress
+from functools import lru_cache
 
 from discovery.model.dns_name import Name, parse_name
 from discovery.model.duration import Duration
@@ -32,6 +33,15 @@ class DnsOptions(DnsConfig, frozen=True, kw_only=True):
         """Whether any server may execute the lookups."""
         return self.allow_stale or self.use_cache
 
+    def find_udp_limit(self, client: str) -> int:
+        """Return the size in bytes of the largest response over UDP to the IP address `client`.
+
+        An attacker can send queries with the address of a victim as their source, who then receives the larger responses. So
+        clients with a public address receive at most the size that RFC 9715 recommends. Others may receive more, because some
+        of them, such as HAProxy, do not repeat a truncated query over TCP.
+        """
+        return self.udp_size_limit if is_public(client) else self.udp_size_limit_private
+
     def zone(self) -> Name:
         return parse_name(self.domain)
 
@@ -50,6 +60,12 @@ class DnsOptions(DnsConfig, frozen=True, kw_only=True):
             if pattern.endswith("*") and service.startswith(pattern[:-1]) and len(pattern) > best:
                 best, ttl = len(pattern), to_ttl(duration)
         return ttl
+
+
+@lru_cache(4096)
+def is_public(client: str) -> bool:
+    """Return whether an IP address is public: not a loopback, private, link-local or shared (RFC 6598) address."""
+    return ipaddress.ip_address(client).is_global
 
 
 def to_ttl(seconds: float) -> int:

@@ -22,7 +22,7 @@ from discovery.model.methods import Method, Reply
 from discovery.model.requests import DCSpecificRequest, QueryOptions
 from discovery.tasks import cancel_task, start_task
 
-from .catalog import Catalog, CatalogReply, QueryT
+from .interfaces import Catalog, CatalogReply, QueryT
 
 CACHED_METHODS: Final = frozenset({methods.HEALTH_SERVICE_NODES, methods.CATALOG_NODE_SERVICES})
 REPEAT_SECONDS: Final = 1.0

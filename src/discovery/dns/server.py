@@ -16,15 +16,13 @@ from discovery.tasks import BackgroundTasks
 from discovery.telemetry import Metrics, fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
-from . import udp_size
 from .answers import REJECTED, UNRESOLVED, UNSUPPORTED, RecordSet
 from .cache import MAX_AGE_SECONDS, CachedResponse, ResponseCache
 from .cache_key import NormalizedQuery, normalize_query, restore_case
-from .catalog import Catalog, DnsDelegate
+from .interfaces import Catalog, DnsDelegate, Send
 from .lookups import LookupResult, Resolver
 from .names import AliasLookup, Lookup, NoData, NodeLookup, OutOfZone, ReverseLookup, ServiceLookup, ZoneApex, Zones, classify
 from .options import DnsOptions, to_ttl
-from .query_handler import Send
 from .recursor import NoResponse, Recursors
 from .refresh_cache import RefreshCache
 from .response_builder import build_response, response_limits
@@ -214,7 +212,7 @@ class DnsServer:
             response = restore_case(response, normalized.name)
         response = packet[:2] + response
         size = len(response)
-        if size > config.lowest_udp_limit and not tcp and size > udp_size.get_limit(client, config.options):
+        if size > config.lowest_udp_limit and not tcp and size > config.options.find_udp_limit(client):
             return None
         self.hits += 1
         self._metrics.dns_domain_query.inc(0.0)
@@ -296,7 +294,7 @@ class DnsServer:
         self, config: _Configuration, packet: bytes, query: Query, lookup: Lookup, client: str, *, tcp: bool
     ) -> bytes:
         if not tcp:
-            query = msgspec.structs.replace(query, udp_size_limit=udp_size.get_limit(client, config.options))
+            query = msgspec.structs.replace(query, udp_size_limit=config.options.find_udp_limit(client))
         if isinstance(lookup, OutOfZone):
             return await self._forward(config, packet, query, client, tcp=tcp)
         if query.type == AXFR:

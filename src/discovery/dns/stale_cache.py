@@ -20,7 +20,7 @@ from discovery.model.requests import (
     QueryOptions,
 )
 
-from .catalog import Catalog, CatalogReply, QueryT
+from .interfaces import Catalog, CatalogReply, QueryT
 from .refresh_cache import lookup_key
 
 MAX_REPLIES: Final = 4096

@@ -5,7 +5,7 @@ from typing import Final, cast
 
 from discovery.model.limits import ClientQuota
 
-from .query_handler import QueryHandler
+from .interfaces import QueryHandler
 from .wire import HEADER, MAX_MESSAGE_BYTES
 
 IDLE_TIMEOUT_SECONDS: Final = 10.0

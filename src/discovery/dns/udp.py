@@ -13,7 +13,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
-from .query_handler import QueryHandler
+from .interfaces import QueryHandler
 from .wire import MAX_MESSAGE_BYTES
 
 MAX_BATCH: Final = 64

@@ -14,8 +14,7 @@ from discovery.acl.resolver import UNRESTRICTED, Identities
 from discovery.acl.settings import AccessOptions
 from discovery.http.connection.connection import ConnectionFactory, ConnectionLimits, EncodedResponse, Response
 from discovery.http.connection.parser import create_get_request
-from discovery.http.fastpath.cached_queries import FastPath
-from discovery.http.fastpath.permissions import RequestPermissions
+from discovery.http.fastpath.cached_queries import FastPath, RequestPermissions
 from discovery.http.fastpath.response_cache import CachedResponse, ResponseCache
 from discovery.http.openapi.operation import Handler, find_operation
 from discovery.http.request.context import ApiServices, RequestContext
@@ -76,7 +75,7 @@ class HttpServer:
         write_audit_event: Callable[[str], None] | None = None,
         report_slow: ReportSlowRequest | None = None,
     ) -> None:
-        """Create the server. With `write_audit_event`, each request causes a call of it, and no response is cached."""
+        """Create the server, with the routes of the features of `schema`. With `write_audit_event`, there is no fast path."""
         self.api = ApiServices(schema, delegate, services, agent, metrics, options, identities=identities, access=access)
         self._router = Router(schema.features)
         self._audit = AuditLog(self.api, write_audit_event) if write_audit_event else None
@@ -94,26 +93,22 @@ class HttpServer:
         )
         self._connections: ConnectionFactory | None = None
         self._listeners = ListenerSet("HTTPS")
-        self._configure(options)
+        self.reconfigure(options)
 
     # --- Start, stop and configuration -------------------------------------------------------------------------------
 
     async def start(self, listeners: Sequence[Listener]) -> None:
         """Open the listeners. If one fails, close all and raise its `OSError`."""
         if self._connections is None:
-            self._connections = ConnectionFactory(
-                self._respond, self._fast_path, self._limits, self._create_rate_limit(), self._request_log
-            )
+            rate = self.api.options.limits.client_request_rate
+            rate_limit = ClientRateLimit(rate) if rate > 0 else None
+            self._connections = ConnectionFactory(self._respond, self._fast_path, self._limits, rate_limit, self._request_log)
             self._renew_key_requests()
         try:
             await self._listeners.open(listeners, self._connections, self._limits.quota)
         except OSError:
             await self.stop()
             raise
-
-    def _create_rate_limit(self) -> ClientRateLimit | None:
-        rate = self.api.options.limits.client_request_rate
-        return ClientRateLimit(rate) if rate > 0 else None
 
     async def stop(self) -> None:
         """Close the listeners, wait briefly for requests in progress, and close all connections."""
@@ -122,10 +117,6 @@ class HttpServer:
             await self._connections.shutdown(_STOP_TIMEOUT_SECONDS)
             self._connections = None
         self.api.close()
-
-    def reconfigure(self, options: HttpOptions) -> None:
-        """Use `options` for all further requests, including those on open connections."""
-        self._configure(options)
 
     def set_delegate(self, delegate: Delegate, direct_keys: DirectKeys | None) -> None:
         """Execute further requests through these objects, which change when request limits are enabled or disabled."""
@@ -148,7 +139,8 @@ class HttpServer:
         """Number of blocking queries that wait for a cached response to change."""
         return self._fast_path.blocking_queries
 
-    def _configure(self, options: HttpOptions) -> None:
+    def reconfigure(self, options: HttpOptions) -> None:
+        """Use `options` for all further requests, including those on open connections."""
         self.api.options = options
         self._limits.quota.per_client = options.limits.http_max_conns_per_client
         self._limits.budget.max_bytes = options.body_budget

@@ -48,7 +48,7 @@ class KeyDelegate(FakeDelegate):
 
 
 class Server:
-    """HTTP server on its own event loop. With `direct_keys`, it has the short path for keys."""
+    """HTTP server on its own event loop. With `direct_keys`, it has the fast path for keys."""
 
     def __init__(self, delegate: FakeDelegate, direct_keys: DirectKeys | None = None) -> None:
         # Blocking queries end at once, so that the result does not depend on the clock.

@@ -1,4 +1,4 @@
-"""Short path for single keys. The second implementation is the normal path. `SEPARATOR` divides the packets of a connection.
+"""Fast path for single keys. The second implementation is the normal path. `SEPARATOR` divides the packets of a connection.
 
 - Both paths return the same responses and execute the same writes, also with the templates of earlier requests.
 - Both read with the same key, token and consistency, which the fake cluster returns as the value.

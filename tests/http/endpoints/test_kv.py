@@ -6,7 +6,6 @@ from typing import Any
 
 import pytest
 
-from discovery.http.options import HttpOptions
 from discovery.model import methods
 from discovery.model.records import DirEntry
 from discovery.model.requests import IndexedDirEntries, IndexedKeyList
@@ -34,22 +33,6 @@ async def test_get_missing_key_returns_empty_404(api: ApiHarness) -> None:
     response = await api.get("/v1/kv/a")
     assert (response.status, response.body, response.headers["X-Consul-Index"]) == (404, b"", "7")
     assert "Content-Type" not in response.headers
-
-
-@pytest.mark.parametrize("target", ["/v1/kv/a", "/v1/kv/a?raw", "/v1/kv/a?stale&pretty", "/v1/kv/a?max_stale=1s"])
-@pytest.mark.parametrize("entries", [[ENTRY], None])
-async def test_late_reply_gives_same_response(target: str, entries: list[DirEntry] | None) -> None:
-    responses = []
-    for is_late in (False, True):
-        api = ApiHarness(HttpOptions())
-        api.delegate.replies_late = is_late
-        api.delegate.replies[methods.KVS_GET] = IndexedDirEntries(entries=entries, **META)
-        await api.start()
-        response = await api.get(target)
-        del response.headers["Date"]
-        responses.append((response, api.delegate.calls, api.metrics.api_http.of("GET", "v1_kv_").count))
-        await api.stop()
-    assert responses[0] == responses[1]
 
 
 async def test_stale_reply_that_is_too_old_is_read_again_from_leader(api: ApiHarness) -> None:

@@ -1,4 +1,4 @@
-"""The short path for keys returns the same responses as the normal path. Both run on one real server."""
+"""The fast path for keys returns the same responses as the normal path. Both run on one real server."""
 
 import asyncio
 import gzip
@@ -43,7 +43,7 @@ HEADERS: tuple[dict[str, str], ...] = (
 
 
 class Paths:
-    """HTTP servers with and without the short path. `keys` records the calls of the short path."""
+    """HTTP servers with and without the fast path. `keys` records the calls of the fast path."""
 
     def __init__(self, node: Node) -> None:
         self.node = node

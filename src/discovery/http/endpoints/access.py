@@ -2,6 +2,7 @@
 
 Servers decide about everything that they execute. The agent itself decides about its own endpoints, and looks up which service
 currently owns an ID: the name in a request proves nothing. A rule is called before the handler, and only if ACLs are enabled.
+It raises `TokenUnknown` or `PermissionDenied`.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sized
@@ -74,14 +75,14 @@ async def on_service_and_sidecars(context: RequestContext) -> None:
 
 
 async def on_removed_service(context: RequestContext) -> None:
-    """Require the permission to remove the service with the ID in the path, which must exist."""
+    """Require the permission to remove the service with the ID in the path. Raises `NotFound` if there is none."""
     await on_service_and_sidecars(context)
     if _refuses_unknown(context) and context.subpath not in context.api.services.services():
         raise NotFound(f"Unknown service {{{go_quote(context.subpath)} {{}}}}")
 
 
 async def on_removed_check(context: RequestContext) -> None:
-    """Require the permission to write the check with the ID in the path, which must exist."""
+    """Require the permission to write the check with the ID in the path. Raises `NotFound` if there is none."""
     await on_check_id(context)
     if _refuses_unknown(context) and context.subpath not in context.api.services.checks():
         raise NotFound(f"Unknown check {go_quote(context.subpath)}")

@@ -19,7 +19,7 @@ AclHandler = Callable[[RequestContext], Awaitable[Reply]]
 
 
 def requires_acl(handler: AclHandler) -> AclHandler:
-    """Refuse requests to the decorated handler while ACLs are disabled, whatever they contain."""
+    """Let the decorated handler raise `DiscoveryError` (401) while ACLs are disabled, whatever the request contains."""
 
     @wraps(handler)
     async def guarded(context: RequestContext) -> Reply:
@@ -87,7 +87,7 @@ class AclObjects:
         return read
 
     def creator(self, summary: str, method: Method[Any, Any], refusal: str = "") -> AclHandler:
-        """Return a handler that creates an object. Servers choose IDs; `refusal` is the error for a body with one."""
+        """Return a handler that creates an object. Servers choose IDs; `refusal` is the 400 for a body with one."""
 
         @documented(summary, params=COMMON, body=self._kind, reply=self._kind)
         @requires_acl

@@ -40,7 +40,7 @@ from discovery.tasks import in_batches
 
 from .access import server_decides
 from .gateway_services import GatewayService, read_gateway_services
-from .sort_by_distance import sort_by_distance
+from .results import sort_by_distance
 
 _register_body: Final = Decoder(RegisterRequest, CATALOG_RULES)
 

@@ -64,7 +64,7 @@ async def stream(context: RequestContext) -> StreamResponse:
 
 
 def parse_change_filters(context: RequestContext) -> dict[str, Any]:
-    """Return the fields of `ChangesRequest` that select changes."""
+    """Return the fields of `ChangesRequest` that select changes. Raises `InvalidRequest`."""
     kinds = context.params.get_all("kind")
     for kind in kinds:
         if kind not in KINDS:

@@ -28,7 +28,7 @@ from discovery.tasks import Pauses, in_batches
 
 from .access import server_decides
 from .catalog import build_service_request
-from .sort_by_distance import sort_by_distance
+from .results import sort_by_distance
 
 
 @documented("Lists the checks of a node.", subpath="{node}", params=(*READ, "filter", "status-times"), reply=list[HealthCheck])

@@ -29,7 +29,7 @@ from discovery.tasks import in_batches, join_in_steps
 
 from .access import server_decides
 from .gateway_services import INGRESS, GatewayService, read_gateway_services
-from .null_lists import nullify_check_lists, nullify_service_lists
+from .results import nullify_check_lists, nullify_service_lists
 
 
 @documented("Lists the nodes with their services and checks.", params=(*READ, "filter"), reply=list[NodeInfo])

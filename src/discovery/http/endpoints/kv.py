@@ -89,7 +89,7 @@ async def write(context: RequestContext) -> Reply:
 
 
 def require_addressable_key(context: RequestContext, key: str) -> None:
-    """Refuse to write a key that clients could not address. Commands and Go's client remove a slash at the start."""
+    """Raise `InvalidRequest` for a key that clients could not address. Commands and Go's client remove a slash at the start."""
     if key.startswith("/"):
         raise InvalidRequest(f"Invalid key {go_quote(key)}: it must not begin with a slash")
     context.require_addressable(key)

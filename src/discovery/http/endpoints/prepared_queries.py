@@ -24,7 +24,7 @@ from discovery.model.requests import (
 )
 
 from .access import server_decides
-from .null_lists import InstanceWithNullLists, nullify_instance_lists
+from .results import InstanceWithNullLists, nullify_instance_lists
 
 
 class QueryExecuteReply(Record, frozen=True, kw_only=True):

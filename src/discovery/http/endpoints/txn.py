@@ -28,7 +28,7 @@ from discovery.tasks import find_long_lists, in_batches
 
 from .access import server_decides
 from .kv import require_addressable_key
-from .null_lists import nullify_check_lists, nullify_service_lists
+from .results import nullify_check_lists, nullify_service_lists
 
 MAX_OPERATIONS: Final = 64
 MAX_OPERATIONS_NEWER_API: Final = 128

@@ -20,14 +20,15 @@ from typing import Final, Protocol
 import msgspec
 from msgspec.structs import replace
 
+from discovery.acl.resolver import Identities
+from discovery.acl.settings import TokenSlots
 from discovery.http.request.http_request import HttpRequest
 from discovery.http.request.query_string import parse_wait
 from discovery.http.response.cache_policy import leader_headers
 from discovery.http.response.reply import date_header
 from discovery.model.delegate import LeaderContact
-from discovery.model.errors import InvalidRequest
+from discovery.model.errors import DiscoveryError, InvalidRequest
 
-from .permissions import RequestPermissions
 from .response_cache import CachedResponse, ResponseCache, Subscribers
 
 _MAX_INDEX_DIGITS: Final = 19
@@ -38,6 +39,34 @@ _REPEATED_LENGTH: Final = 1024
 """Length in bytes of the requests that `FastPath.repeated` stores."""
 _TOKEN: Final = "token="
 _ESCAPES: Final = re.compile("[%+]")
+
+
+class RequestPermissions:
+    """Finds the permissions of a request, as of now: a changed, expired or deleted token no longer finds its former responses.
+
+    They are a part of the cache key, so requests share a response only if their tokens have the same permissions.
+    """
+
+    def __init__(self, identities: Identities, tokens: TokenSlots) -> None:
+        self._identities = identities
+        self._tokens = tokens
+
+    def find_key(self, token: str) -> str | None:
+        """Return a text that is equal for equal permissions. `token` is that of the request, or empty.
+
+        Return None if a handler has to decide. Responses to requests without a token differ from others with the same
+        permissions, because they do not tell whether results were filtered.
+        """
+        secret = token or self._tokens.default
+        try:
+            key = self._identities.find(secret).authorizer.key
+        except DiscoveryError:
+            return None
+        return key if secret else f"anonymous {key}"
+
+    def on_change(self, token: str, callback: Callable[[], None]) -> Callable[[], None]:
+        """Call `callback` when the permissions of a request change. Return a function that cancels this."""
+        return self._identities.on_change(token or self._tokens.default, callback)
 
 
 class FastPath(msgspec.Struct):

@@ -1,4 +1,4 @@
-"""Short path for GET, PUT and DELETE of single keys, from the received bytes to the response.
+"""Fast path for GET, PUT and DELETE of single keys, from the received bytes to the response.
 
 The requests of a client differ only in key and value. The rest of such a request is parsed once, by the parser and the rules of
 all other requests, and cached as a template. This is safe for keys that consist of characters without a meaning in HTTP and URLs.
@@ -89,7 +89,7 @@ _Write = tuple[KeyClient, _Template, KVSRequest]
 
 
 class KeyRequests:
-    """Short path for one configuration of the HTTP server. `common_headers` are those of all responses."""
+    """Fast path for one configuration of the HTTP server. `common_headers` are those of all responses."""
 
     def __init__(
         self,

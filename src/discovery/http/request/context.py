@@ -297,6 +297,7 @@ class RequestContext:
     # --- Calls to the cluster ----------------------------------------------------------------------------------------
 
     def call(self, method: Method[Request, ReplyT], request: Request) -> Awaitable[ReplyT]:
+        """Call an RPC method, and return its reply. Raises `DiscoveryError`."""
         if isinstance(request, QueryOptions):
             return self._query(method, request)
         return self.wait_for_servers(self.api.delegate.call(method, request))
@@ -315,7 +316,7 @@ class RequestContext:
     async def read(self, method: Method[QueryT, ReplyT], request: QueryT) -> tuple[ReplyT, CachePolicy | None]:
         """Call a read method. Return its reply, and the cache policy of the response or None if it must not be cached.
 
-        Responses sorted by distance are not cached: no watch covers the network coordinates.
+        Responses sorted by distance are not cached: no watch covers the network coordinates. Raises `DiscoveryError`.
         """
         watched = await self._call(method, request)
         reply, watch = self.apply_peer_filter(watched.reply) if self.params else watched.reply, watched.watch

@@ -336,7 +336,7 @@ def _bytes(value: Any, name: str) -> bytes:
 
 
 def decode_duration(value: Any, name: str) -> Duration:
-    """Convert text such as `10s`, or a number of nanoseconds."""
+    """Convert text such as `10s`, or a number of nanoseconds. Raises `DecodeError`."""
     if value is None:
         return Duration(0)
     if type(value) is str:

@@ -100,7 +100,7 @@ def parse_uint(text: str) -> int:
 def consistency_options(params: Params, cache_control: str, *, use_cache: bool, max_stale: int) -> dict[str, Any]:
     """Return the fields of `QueryOptions` that set the consistency mode and the use of the agent's cache.
 
-    `max_stale` (nanoseconds) applies if the request does not select a consistency mode.
+    `max_stale` (nanoseconds) applies if the request does not select a consistency mode. Raises `InvalidRequest`.
     """
     fields: dict[str, Any] = {}
     if "stale" in params:
@@ -160,7 +160,7 @@ def _parse_cache_seconds(text: str) -> int:
 
 
 def blocking_options(params: Params) -> dict[str, Any]:
-    """Return the fields of `QueryOptions` that make a query block: the known index and the time to wait."""
+    """Return the fields of `QueryOptions` that make a query block: known index and time to wait. Raises `InvalidRequest`."""
     fields: dict[str, Any] = {}
     if text := params.get("wait"):
         fields["max_query_time"] = parse_wait(text)

@@ -1,11 +1,17 @@
-"""Sorting of results by network distance (`?near=`)."""
+"""Changes to results that several endpoints share: the order for `?near=`, and `null` for empty lists.
+
+Consul's endpoints for transactions, prepared queries and the UI return `null` instead of an empty list of tags or checks.
+"""
 
 from collections.abc import Callable
 from typing import TypeVar
 
+from msgspec.structs import replace
+
 from discovery.http.request.context import RequestContext
 from discovery.model import methods
 from discovery.model.distance import measure_from
+from discovery.model.records import CheckServiceNode, HealthCheck, Node, NodeService, Record
 from discovery.model.requests import DCSpecificRequest
 from discovery.tasks import in_batches, join_in_steps
 
@@ -26,3 +32,25 @@ async def sort_by_distance(context: RequestContext, items: list[T], node_of: Cal
         for item in batch:
             by_distance.setdefault(distance_to(node_of(item)), []).append(item)
     return await join_in_steps(by_distance[distance] for distance in sorted(by_distance))
+
+
+def nullify_service_lists(service: NodeService) -> NodeService:
+    return service if service.tags else replace(service, tags=None)
+
+
+def nullify_check_lists(check: HealthCheck) -> HealthCheck:
+    return check if check.service_tags else replace(check, service_tags=None)
+
+
+class InstanceWithNullLists(Record, frozen=True):
+    """Service instance with its node and checks. Empty lists are null."""
+
+    node: Node
+    service: NodeService
+    checks: list[HealthCheck] | None
+
+
+def nullify_instance_lists(item: CheckServiceNode) -> InstanceWithNullLists:
+    return InstanceWithNullLists(
+        item.node, nullify_service_lists(item.service), [nullify_check_lists(check) for check in item.checks] or None
+    )
