@@ -19,7 +19,7 @@ from discovery.tasks import start_task
 from discovery.telemetry.instruments import Histogram
 from discovery.wire.grpc import GrpcError, Status
 
-_log = logging.getLogger("discovery.grpc")
+_log = logging.getLogger(__name__)
 
 _OK: Final = Status.OK
 

@@ -12,7 +12,7 @@ class GrpcOptions(msgspec.Struct, frozen=True, kw_only=True):
 
     name: str = "gRPC"
     """Name of the port in log lines."""
-    log: RateLimitedLog = RateLimitedLog(logging.getLogger("discovery.grpc"))
+    log: RateLimitedLog = RateLimitedLog(logging.getLogger(__name__))
     quota_setting: str = "limits.grpc_max_conns_per_client"
     """Configuration key that the log names when a client has too many connections."""
     stop_text: str = "the agent stops"
