@@ -41,7 +41,10 @@ def agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
     """
     member = Member(folder, "member", text, address)
     with run_members([member]):
-        yield member.ready()
+        # A member from etcd's file has no HTTP port.
+        member.wait_for_log("Consul agent running")
+        until(lambda: fetch(address, "/readyz")[0] == 200, "the member to be ready")
+        yield member
 
 
 @pytest.fixture(scope="module")
