@@ -28,6 +28,7 @@ def _translate(entry: Entry) -> Iterator[str]:
         yield f"{word} = {quote(str(entry.node.value))}"
         return
     resource = word if word in UNNAMED or word.endswith(_PREFIX) else word + _PREFIX
+    assert isinstance(entry.node, Table)
     for named in entry.node.entries:
         fields = named.node.entries if isinstance(named.node, Table) else ()
         lines = [f"  {field.key} = {quote(str(field.node.value))}\n" for field in fields if isinstance(field.node, Scalar)]

@@ -1,28 +1,60 @@
 """`snapshot`: snapshots of the server state as files."""
 
+import hashlib
+import io
 import os
 import secrets
 import sys
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
+from functools import partial
+from importlib import import_module
+from itertools import chain, islice
 from pathlib import Path
-from typing import BinaryIO, Final
+from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
 from discovery.cli.action import Action, Group
-from discovery.cli.archive_file import open_archive
-from discovery.cli.client import create_client, error_context
+from discovery.cli.bulk_keys import KeyChange, decode_value, read_pairs, write_changes
+from discovery.cli.client import Client, create_client, error_context
 from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError, format_file_error
 from discovery.cli.flags import Arguments, Flag, FlagType
-from discovery.cli.output import FORMAT, format_fields, print_result
+from discovery.cli.output import FORMAT, escape_unprintable, format_fields, print_result
 from discovery.cli.terminal import Progress
 from discovery.cli.values import require_arguments
 from discovery.model.errors import RequestFailed
+from discovery.model.feature import Schema
+from discovery.model.records import DirEntry
+from discovery.state.snapshot import read_rows
 from discovery.storage.files import LargeFile, fsync_dir
-from discovery.wire.archive import ArchiveMeta, is_from_consul, verify
+from discovery.wire.archive import ArchiveMeta, is_from_consul, read_state, verify
+
+if TYPE_CHECKING:
+    from _typeshed import WriteableBuffer
+
 
 _MISSING_FILE: Final = "Missing FILE argument"
 _GAP: Final = 6
+
+
+def _open_archive(path: str, progress: Progress | None = None) -> BinaryIO:
+    """Open a snapshot file. `progress` counts the bytes that are read from it. Raises `CommandError`."""
+    try:
+        return io.BufferedReader(_CountingFile(path, progress))
+    except OSError as error:
+        raise CommandError(f"Error opening snapshot file: {format_file_error('open', error)}") from None
+
+
+class _CountingFile(io.FileIO):
+    def __init__(self, path: str, progress: Progress | None) -> None:
+        super().__init__(path)
+        self._progress = progress
+
+    def readinto(self, buffer: "WriteableBuffer") -> int:
+        size = super().readinto(buffer)
+        if self._progress is not None:
+            self._progress.advance(size)
+        return size
 
 
 def _save(args: Arguments) -> None:
@@ -44,7 +76,7 @@ def _write_verified(path: Path, chunks: Iterable[bytes], progress: Progress) -> 
             file.write(chunk)
         file.finish()
         progress.restart("Verifying snapshot")
-        with open_archive(str(file.path), progress) as written:
+        with _open_archive(str(file.path), progress) as written:
             meta = _verify(written)
         file.path.replace(path)
         with suppress(PermissionError):
@@ -58,26 +90,28 @@ def _write_verified(path: Path, chunks: Iterable[bytes], progress: Progress) -> 
 
 def _inspect(args: Arguments) -> None:
     require_arguments(1, args.positional, _MISSING_FILE)
-    with Progress("Verifying snapshot", "bytes read") as progress, open_archive(args.positional[0], progress) as file:
+    with Progress("Verifying snapshot", "bytes read") as progress, _open_archive(args.positional[0], progress) as file:
         meta = _verify(file)
-        report, text = _describe_conversion(file)
+        report, text = _describe_conversion(args, file)
     print(text, end="", file=sys.stderr)
     fields = {"ID": meta.id, "Size": meta.size, "Index": meta.index, "Term": meta.term, "Version": meta.version}
     print_result(args, format_fields(((name, str(value)) for name, value in fields.items()), _GAP) + "\n", fields | report)
 
 
-def _describe_conversion(file: BinaryIO) -> tuple[dict[str, object], str]:
+def _convert(schema: Schema, file: BinaryIO) -> Any:
+    """Return the `Conversion` of an archive that Consul wrote. Raises `RequestFailed`."""
+    return import_module(schema.find_conversion()).Conversion(file)
+
+
+def _describe_conversion(args: Arguments, file: BinaryIO) -> tuple[dict[str, object], str]:
     """Return what a restore takes over from an archive of Consul, as fields and as text. Empty for ours, and for pipes."""
     try:
         if not file.seekable() or not is_from_consul(file):
             return {}, ""
-        from discovery.features.migration.snapshot.conversion import Conversion
-        from discovery.features.migration.takeover.report import format_conversion
-
-        conversion = Conversion(file)
+        conversion = _convert(args.load_schema(), file)
     except RequestFailed as error:
         raise CommandError(f"Error verifying snapshot: {error}") from None
-    text = f"Consul wrote this snapshot. Our servers convert it in a restore.\n{format_conversion(conversion)}\n\n"
+    text = f"Consul wrote this snapshot. Our servers convert it in a restore.\n{conversion.describe()}\n\n"
     return {"TakenOver": conversion.count_rows(), "NotTakenOver": conversion.describe_losses()}, text
 
 
@@ -92,10 +126,8 @@ def _restore(args: Arguments) -> None:
     require_arguments(1, args.positional, _MISSING_FILE)
     name = args.positional[0]
     if args.texts("only"):
-        from discovery.cli.key_restore import restore_keys
-
         with error_context("Error restoring keys"):
-            restore_keys(args, name)
+            _restore_keys(args, name)
     elif args.flag("dry-run"):
         raise CommandError('-dry-run requires -only. Use "snapshot inspect" to verify a whole snapshot.')
     else:
@@ -103,12 +135,86 @@ def _restore(args: Arguments) -> None:
 
 
 def _restore_all(args: Arguments, name: str) -> None:
-    with open_archive(name) as archive, error_context("Error restoring snapshot"):
+    with _open_archive(name) as archive, error_context("Error restoring snapshot"):
         with Progress("Restoring snapshot", "bytes sent", os.fstat(archive.fileno()).st_size) as progress:
             create_client(args).with_progress(progress.advance).put("/v1/snapshot", archive)
-        report, text = _describe_conversion(archive)
+        report, text = _describe_conversion(args, archive)
     print(text, end="", file=sys.stderr)
     print_result(args, "Restored snapshot", {"File": name} | report)
+
+
+def _restore_keys(args: Arguments, path: str) -> None:
+    """Make the keys that `-only` selects equal to those in the archive. Raises `CommandError` and `RequestError`."""
+    prefixes = tuple(map(_parse_prefix, args.texts("only")))
+    # A comparison with stale values could skip keys that have changed.
+    client = create_client(args)._replace(stale=False)
+    comparing = Progress("Comparing keys with the snapshot", "bytes read")
+    with _open_archive(path, comparing) as file:
+        with comparing:
+            read_entries, saved = _read_saved_keys(args.load_schema(), file, prefixes)
+            current = _read_current_keys(client.with_progress(comparing.advance), prefixes)
+        written = [key for key, digest in saved.items() if current.get(key) != digest]
+        deleted = sorted(current.keys() - saved.keys())
+        if not args.flag("dry-run"):
+            _write(client, read_entries(), set(written), deleted)
+    result = {"Written": written, "Deleted": deleted, "Unchanged": len(saved) - len(written), "Done": not args.flag("dry-run")}
+    print_result(args, _format_result(result), result)
+
+
+def _parse_prefix(part: str) -> str:
+    section, _, prefix = part.partition("/")
+    if section != "kv":
+        raise CommandError(f'Invalid -only "{part}": expected kv/PREFIX, such as kv/app/ for the keys that begin with app/')
+    return prefix
+
+
+def _read_saved_keys(
+    schema: Schema, file: BinaryIO, prefixes: tuple[str, ...]
+) -> tuple[Callable[[], Iterator[DirEntry]], dict[str, bytes]]:
+    """Verify the archive. Return a function that reads all its keys again, and the digests of the selected ones."""
+    if not file.seekable():
+        raise CommandError("Error opening snapshot file: -only cannot read from a pipe. Save the snapshot to a file first.")
+    try:
+        verify(file)
+        read_entries = partial(_read_entries, schema, file, _convert(schema, file) if is_from_consul(file) else None)
+        saved = {each.key: _digest(each.flags, each.value or b"") for each in read_entries() if each.key.startswith(prefixes)}
+    except RequestFailed as error:
+        raise CommandError(f"Error verifying snapshot: {error}") from None
+    for prefix in prefixes:
+        if not any(key.startswith(prefix) for key in saved):
+            raise CommandError(f'The snapshot has no keys that begin with "{prefix}". Check the prefix. Nothing was changed.')
+    return read_entries, saved
+
+
+def _read_entries(schema: Schema, file: BinaryIO, conversion: Any) -> Iterator[DirEntry]:
+    file.seek(0)
+    state = conversion.encode() if conversion else read_state(file)
+    return (row for section, rows in read_rows(schema, state) if section == "kv" for row in rows)
+
+
+def _read_current_keys(client: Client, prefixes: tuple[str, ...]) -> dict[str, bytes]:
+    pairs = (pair for prefix in prefixes for pair in read_pairs(client, prefix))
+    return {pair["Key"]: _digest(pair["Flags"], decode_value(pair)) for pair in pairs}
+
+
+def _digest(flags: int, value: bytes) -> bytes:
+    """Return a digest of the content of a key. The values may not fit into memory."""
+    return hashlib.sha256(b"%d %b" % (flags, value)).digest()
+
+
+def _write(client: Client, entries: Iterator[DirEntry], written: set[str], deleted: list[str]) -> None:
+    changes = (KeyChange(entry.key, entry.flags, entry.value or b"") for entry in entries if entry.key in written)
+    with Progress("Restoring keys", "keys", len(written) + len(deleted)) as progress:
+        for batch in write_changes(client, chain(islice(changes, len(written)), map(KeyChange, deleted))):
+            progress.advance(len(batch))
+
+
+def _format_result(result: dict[str, Any]) -> str:
+    written, deleted = result["Written"], result["Deleted"]
+    if result["Done"]:
+        return f"Restored keys: {len(written)} written, {len(deleted)} deleted, {result['Unchanged']} unchanged"
+    lines = [*(f"Would write: {key}" for key in written), *(f"Would delete: {key}" for key in deleted), "Nothing was changed"]
+    return "\n".join(map(escape_unprintable, lines))
 
 
 SNAPSHOT: Final = Group(

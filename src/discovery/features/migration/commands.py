@@ -21,7 +21,7 @@ from .takeover.consul import ConsulAgent
 from .takeover.new_server import NewServer
 from .takeover.plan import Plan, create_plan
 from .takeover.polling import TIMEOUT_SECONDS
-from .takeover.report import format_conversion, print_detail, print_step
+from .takeover.report import print_detail, print_step
 from .takeover.server_process import RUN_SERVER
 from .takeover.steps import FAILURES, Choices, Migration
 from .takeover.takeover import ConsulCommands
@@ -64,7 +64,7 @@ def _review(args: Arguments, plan: Plan, conversion: Conversion) -> None:
     """Show what the migration does, and refuse it if it would lose something that the operator has not accepted."""
     names = {server.node for server in plan.servers}
     kind = "take over their addresses" if plan.replaced else "have addresses of their own"
-    print_detail(f"Consul's servers: {', '.join(sorted(names))}. The new servers {kind}.\n{format_conversion(conversion)}")
+    print_detail(f"Consul's servers: {', '.join(sorted(names))}. The new servers {kind}.\n{conversion.describe()}")
     used_servers = [] if plan.replaced else [node.node for node in conversion.sections["nodes"] if node.node in names]
     if used_servers:
         print_detail(

@@ -1,6 +1,7 @@
 """Conversion of a whole snapshot. All rows keep their indexes, so that check-and-set continues to work."""
 
 import hashlib
+import textwrap
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
@@ -10,6 +11,7 @@ from msgspec.structs import replace
 
 from discovery.acl.identities import BUILTIN_POLICIES
 from discovery.acl.rules import InvalidRules, parse
+from discovery.cli.output import format_fields
 from discovery.features import mesh
 from discovery.features.mesh.ca.settings import PROVIDER, InvalidSettings, parse_settings, without_private_key
 from discovery.features.mesh.schema import CaAuthority, CaConfiguration
@@ -78,6 +80,16 @@ class Conversion:
         counts = {name: len(self.sections[name]) for name in _LABELS}
         counts["kv"] += self._key_count or 0
         return {label: counts[name] for name, label in _LABELS.items() if counts[name]}
+
+    def describe(self) -> str:
+        """Describe what is taken over from the snapshot, and what is not."""
+        counts = [(label, str(count)) for label, count in self.count_rows().items()]
+        parts = {
+            "Taken over": format_fields(counts, 2) if counts else "nothing, the cluster is empty",
+            "NOT taken over": "\n".join(self.describe_losses()),
+            "Failed nodes, which are missing in the catalog until they join again": ", ".join(self.failed_nodes),
+        }
+        return "\n".join(f"{title}:\n{textwrap.indent(text, '  ')}" for title, text in parts.items() if text)
 
     def describe_losses(self) -> list[str]:
         return [text if count == 1 else f"{text}, {count} times" for text, count in sorted(self.losses.items())]

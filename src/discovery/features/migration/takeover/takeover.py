@@ -20,12 +20,11 @@ from discovery.features.migration.snapshot.difference import encode_difference
 from discovery.model.records import RaftServer
 from discovery.wire import archive
 
-from .consul import RaftStatus, find_host
+from .consul import RaftStatus, find_host, store_temporarily
 from .new_server import NewServer
 from .plan import Plan
 from .polling import is_closed
 from .report import print_detail
-from .temporary_files import store_temporarily
 
 _FINAL_COPY_SECONDS: Final = 20.0
 """Time for which the final copy is repeated if Consul's state has changed meanwhile."""
