@@ -12,7 +12,6 @@ from discovery.__main__ import load_schema
 from discovery.config import schema
 from discovery.http.openapi.document import build_document
 from discovery.http.router import list_routes
-from tests.schema import SCHEMA
 
 from .pages import DOCS, ROOT
 
@@ -41,11 +40,11 @@ def test_navigation_and_readme_list_every_page(name: str) -> None:
 
 def test_configuration_reference_lists_every_key(site: Path) -> None:
     keys = {*schema.known_keys(), *schema.KEY_ALIASES, *schema.REMOVED_KEYS}
-    assert keys - read_rows(SCHEMA, site / "configuration.html").keys() == set()
+    assert keys - read_rows(site / "configuration.html").keys() == set()
 
 
 def test_configuration_reference_shows_type_default_and_reload(site: Path) -> None:
-    rows = read_rows(SCHEMA, site / "configuration.html")
+    rows = read_rows(site / "configuration.html")
     assert rows["dns_config.max_stale"][:3] == ["duration", '"87600h"', "yes"]
     assert rows["client_addr"][:3] == ["addresses", '"127.0.0.1"', "no"]
     assert rows["server"][:3] == ["boolean", "false", "no"]

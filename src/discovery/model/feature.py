@@ -105,14 +105,14 @@ class Schema:
         """All log commands by tag."""
         self.capabilities = _unique("capability", ((c.name, c) for f in whole for c in f.capabilities))
         """All capabilities by name."""
-        self.capability_of: dict[type | str, Capability] = {
+        self.capability_of: dict[object, Capability] = {
             part: each for each in self.capabilities.values() for part in (*each.commands, *each.methods)
         }
         """The capability that a type of command or an RPC method needs. Those of release 0.2.0 need none."""
         self.sections = dict(sorted(_unique("section number", (pair for f in whole for pair in f.sections.items())).items()))
         """Name and row type of each snapshot section by its number, in the order of the snapshot."""
         _unique("section", self.sections.values())
-        self.owners: Mapping[type | str, Feature] = {
+        self.owners: Mapping[object, Feature] = {
             part: f for f in self.features for part in (*f.commands, *(name for name, _ in f.sections.values()))
         }
         """The feature that declares a type of command or the name of a section."""

@@ -90,8 +90,9 @@ class RandomOperations:
 
 
 def etcd_of(store: StateStore) -> EtcdStore:
-    assert store.feature(EtcdState).store is not None
-    return store.feature(EtcdState).store
+    etcd = store.feature(EtcdState).store
+    assert etcd is not None
+    return etcd
 
 
 def count_keys(store: StateStore) -> int:
