@@ -8,8 +8,7 @@ from discovery.features.mesh.schema import ConfigEntryChange
 from discovery.features.mesh.state import State as MeshState
 from discovery.state.store import StateStore
 from tests.schema import SCHEMA
-
-from .store_helpers import StoreHarness, config_entry, intention, uuid
+from tests.state.store_helpers import StoreHarness, config_entry, intention, uuid
 
 KIND = "service-intentions"
 PERMISSIONS = [{"Action": "allow", "HTTP": {"PathPrefix": "/"}}]

@@ -5,8 +5,7 @@ import pytest
 from discovery.features.mesh.schema import Intention, IntentionChange, IntentionRequest
 from discovery.features.mesh.state import State as MeshState
 from discovery.model import commands as c
-
-from .store_helpers import StoreHarness, intention, uuid
+from tests.state.store_helpers import StoreHarness, intention, uuid
 
 
 @pytest.fixture
