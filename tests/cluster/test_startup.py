@@ -59,9 +59,9 @@ def test_kv_get_loads_few_modules(agent: Agent) -> None:
     result = subprocess.run(command, capture_output=True, text=True, check=True, timeout=TIMEOUT_SECONDS)
     assert result.stdout == "value\n"
     packages = set(re.findall(r"imported (\w+)", result.stderr))
-    assert (packages & packages_distributions().keys()) - {"discovery"} == {"httptools"}
-    assert not packages & {"asyncio", "dataclasses", "email", "http", "inspect", "logging", "ssl"}
-    assert set(re.findall(r"imported discovery\.(\w+)", result.stderr)) == {"cli", "model"}
+    assert packages & packages_distributions().keys() == {"discovery"}
+    assert not packages & {"asyncio", "dataclasses", "inspect", "logging"}
+    assert set(re.findall(r"imported discovery\.(\w+)", result.stderr)) == {"__main__", "cli", "model"}
 
 
 def test_plain_agent_loads_only_the_declarations_of_unused_features(agent: Agent) -> None:

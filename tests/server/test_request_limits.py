@@ -5,17 +5,17 @@ import time
 
 import pytest
 
-from discovery.model import methods
+from discovery.model import methods, sections
 from discovery.model.errors import RequestLimitExceeded
 from discovery.model.rate_limit import ClientRateLimit
-from discovery.server.request_limits import RequestLimitOptions, RequestLimits, wait_for_client
+from discovery.server.request_limits import RequestLimits, wait_for_client
 from discovery.telemetry import Metrics
 from discovery.transport.rpc.forwarder import parse_error
 
 
-def create_limits(**options: float | bool) -> RequestLimits:
+def create_limits(mode: str = "enforcing", **rates: float) -> RequestLimits:
     metrics = Metrics()
-    return RequestLimits(RequestLimitOptions(**options), metrics.rpc_rate_limit_exceeded, logging.getLogger("test"))  # type: ignore[arg-type]
+    return RequestLimits(sections.RequestLimits(mode=mode, **rates), metrics.rpc_rate_limit_exceeded, logging.getLogger("test"))
 
 
 def test_reads_and_writes_have_separate_limits() -> None:
@@ -31,7 +31,7 @@ def test_reads_and_writes_have_separate_limits() -> None:
 
 
 def test_permissive_mode_only_logs(caplog: pytest.LogCaptureFixture) -> None:
-    limits = create_limits(read_rate=0.1, is_enforced=False)
+    limits = create_limits(read_rate=0.1, mode="permissive")
     for _ in range(10):
         limits.check(methods.KVS_GET, is_leader=False)
     assert "request above the limit" in caplog.text

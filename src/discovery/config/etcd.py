@@ -38,7 +38,8 @@ def complete_etcd(options: Options, errors: ErrorCollector) -> Options:
     default = (str(Url(bool(etcd.cert_file), host, _CLIENT_PORT)) for host in options.client_addr)
     etcd = replace(etcd, listen_client_urls=tuple(dict.fromkeys(etcd.listen_client_urls or default)))
     problems = [*_check_agent(options), *_check_numbers(etcd), *_check_timing(etcd), *_check_compaction(etcd)]
-    problems += _check_metrics(etcd)
+    if etcd.metrics not in ("basic", "extensive"):
+        problems.append(("metrics", f'expected "basic" or "extensive", got "{etcd.metrics}"'))
     problems += [*_check_urls(etcd)] or _check_tls(etcd)
     for name, problem in problems:
         errors.add(f"etcd.{name}: {problem}", f"etcd.{name}")
@@ -85,11 +86,6 @@ def _check_compaction(etcd: Etcd) -> Iterator[tuple[str, str]]:
     except ValueError:
         expected = 'a duration such as "30m"' if etcd.auto_compaction_mode == "periodic" else "a number of revisions"
         yield "auto_compaction_retention", f'expected {expected}, got "{etcd.auto_compaction_retention}"'
-
-
-def _check_metrics(etcd: Etcd) -> Iterator[tuple[str, str]]:
-    if etcd.metrics not in ("basic", "extensive"):
-        yield "metrics", f'expected "basic" or "extensive", got "{etcd.metrics}"'
 
 
 def _check_urls(etcd: Etcd) -> Iterator[tuple[str, str]]:

@@ -262,19 +262,9 @@ def _list_option_keys(section: Section, prefix: str) -> Iterator[Key]:
         if isinstance(value, Section):
             yield from _list_option_keys(value, f"{path}.")
         elif path not in _FLAGS_ONLY:
-            value_type, effect = _get_value_type(annotation), _get_option_effect(path)
+            value_type = get_args(annotation)[1] if get_origin(annotation) is Annotated else _TYPES_BY_ANNOTATION[annotation]
+            effect = Effect.NONE if path in _OPTIONS_WITHOUT_EFFECT_YET else Effect.APPLIED
             yield Key(path=path, value_type=value_type, default=value, effect=effect, reloadable=_is_reloadable(path))
-
-
-def _get_option_effect(path: str) -> Effect:
-    return Effect.NONE if path in _OPTIONS_WITHOUT_EFFECT_YET else Effect.APPLIED
-
-
-def _get_value_type(annotation: Any) -> ValueType:
-    if get_origin(annotation) is Annotated:
-        value_type: ValueType = get_args(annotation)[1]
-        return value_type
-    return _TYPES_BY_ANNOTATION[annotation]
 
 
 def _is_reloadable(path: str) -> bool:

@@ -73,7 +73,8 @@ def validate(options: Options, settings: Settings, errors: ErrorCollector) -> No
     _validate_numbers(settings, errors)
     _validate_log_levels(options, errors)
     _validate_enumerations(options, errors)
-    _validate_intention_policy(options.default_intention_policy, errors)
+    if (policy := options.default_intention_policy) and policy not in _ACL_POLICIES:
+        errors.add(f"Unsupported default_intention_policy: {policy}; expected allow or deny", "default_intention_policy")
     _validate_acl(options.acl, settings, errors)
     validate_tls(options, errors)
     _validate_ui(options, errors)
@@ -85,17 +86,13 @@ def validate(options: Options, settings: Settings, errors: ErrorCollector) -> No
         errors.add(str(error), "audit.sink")
     _validate_addresses(options, errors)
     _validate_ports(options, errors)
-    _validate_collectors(options, errors)
-    _validate_gossip_key(options.encrypt, errors)
-    _validate_weights(options, errors)
-
-
-def _validate_collectors(options: Options, errors: ErrorCollector) -> None:
     for protocol, key in COLLECTOR_KEYS.items():
         try:
             read_collector(options.telemetry, protocol)
         except ValueError as error:
             errors.add(str(error), f"telemetry.{key}")
+    _validate_gossip_key(options.encrypt, errors)
+    _validate_weights(options, errors)
 
 
 # --- Identity -------------------------------------------------------------------------------------------------------
@@ -237,11 +234,6 @@ def _validate_enumerations(options: Options, errors: ErrorCollector) -> None:
                 f"allowed_origins: invalid origin: {origin}; expected a scheme and a host, such as https://ui.example.com, or *",
                 "http_config.allowed_origins",
             )
-
-
-def _validate_intention_policy(policy: str, errors: ErrorCollector) -> None:
-    if policy and policy not in _ACL_POLICIES:
-        errors.add(f"Unsupported default_intention_policy: {policy}; expected allow or deny", "default_intention_policy")
 
 
 def _validate_acl(acl: Acl, settings: Settings, errors: ErrorCollector) -> None:

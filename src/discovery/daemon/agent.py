@@ -144,7 +144,7 @@ class Agent:
         self._features.prepare(self)
         self.mode = await self._create_mode(data_dir)
         self.delegate = self.mode.delegate
-        self.server = self.mode.server if isinstance(self.mode, ServerMode) else None
+        self.server = self.mode.server
         self.local = LocalState(
             settings.local_settings(options, self.certificates.checks(), self.tokens),
             self.delegate,
@@ -225,7 +225,10 @@ class Agent:
     async def _create_mode(self, data_dir: Path | None) -> AgentMode:
         options, tls, metrics, rng = self.options, self.certificates.rpc, self.metrics, self.rng
         if options.server:
-            directory = data_dir / "raft" if data_dir is not None else self._create_temporary_dir()
+            if data_dir is None:
+                directory = Path(self._cleanup.enter_context(tempfile.TemporaryDirectory(prefix="discovery-dev-")))
+            else:
+                directory = data_dir / "raft"
             return ServerMode(
                 self._schema,
                 options,
@@ -251,11 +254,6 @@ class Agent:
             rng=rng,
             on_new_server=lambda: self.syncer.request_full_sync(),
         )
-
-    def _create_temporary_dir(self) -> Path:
-        directory = tempfile.TemporaryDirectory(prefix="discovery-dev-")
-        self._cleanup.callback(directory.cleanup)
-        return Path(directory.name)
 
     def _create_syncer(self) -> Syncer:
         options = self.options
@@ -293,19 +291,16 @@ class Agent:
         self._certificate_monitor.start()
         self._cleanup.push_async_callback(self._certificate_monitor.stop)
         self.tasks.spawn(stop_agent_on_failure(self.gossip.join_configured))
-        self._start_metric_exporters()
+        telemetry = self.options.telemetry
+        for protocol in COLLECTOR_KEYS:
+            if address := read_collector(telemetry, protocol):
+                self.tasks.spawn(keep_running(export_metrics, self.metrics, protocol, address, telemetry.dogstatsd_tags))
         self._start_auto_reload()
         self.tasks.spawn(keep_running(collect_when_grown, self.metrics))
         if self.options.server:
             self.tasks.spawn(keep_running(warn_of_low_memory))
         if not self.options.disable_coordinates:
             self.tasks.spawn(keep_running(self._send_coordinates))
-
-    def _start_metric_exporters(self) -> None:
-        telemetry = self.options.telemetry
-        for protocol in COLLECTOR_KEYS:
-            if address := read_collector(telemetry, protocol):
-                self.tasks.spawn(keep_running(export_metrics, self.metrics, protocol, address, telemetry.dogstatsd_tags))
 
     def _start_local_state(self) -> None:
         try:
@@ -382,18 +377,16 @@ class Agent:
         _log.info("leaving the cluster")
         await self.syncer.stop()
         try:
-            await asyncio.wait_for(self._leave_cluster(), _LEAVE_TIMEOUT_SECONDS)
+            async with asyncio.timeout(_LEAVE_TIMEOUT_SECONDS):
+                await self.mode.hand_over_leadership()
+                await self.gossip.leave()
+                await self.mode.drain()
         except TimeoutError:
             _log.warning(
                 "graceful leave timed out, use force-leave on another agent if this node is listed as failed",
                 extra=fields(node=self.options.node_name, timeout_seconds=_LEAVE_TIMEOUT_SECONDS),
             )
         asyncio.get_running_loop().call_soon(self.finish, 0)
-
-    async def _leave_cluster(self) -> None:
-        await self.mode.hand_over_leadership()
-        await self.gossip.leave()
-        await self.mode.drain()
 
     async def _leave_consul_cluster(self) -> None:
         """Exit with an error. Leave the gossip pools first, so that Consul's leader removes this server from its peers."""

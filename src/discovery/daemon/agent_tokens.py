@@ -75,7 +75,8 @@ class AgentTokens:
         changed = {key: value for key, value in {**self._set, name: secret}.items() if value}
         if self._file is not None:
             try:
-                _write(self._file, changed)
+                stored = {_STORED_NAMES.get(name, name): secret for name, secret in changed.items()}
+                atomic_write(self._file, msgspec.json.encode(stored))
             except OSError as error:
                 raise RequestFailed(f"failed to store the token in {self._file}: {error.strerror}") from None
         self._set = changed
@@ -92,10 +93,6 @@ def _read(file: Path) -> dict[str, str]:
     except msgspec.DecodeError:
         raise ValueError(f"{file} is damaged. Delete it, start the agent, and set its tokens again") from None
     return {_SLOTS[name]: secret for name, secret in stored.items() if name in _SLOTS}
-
-
-def _write(file: Path, tokens: dict[str, str]) -> None:
-    atomic_write(file, msgspec.json.encode({_STORED_NAMES.get(name, name): secret for name, secret in tokens.items()}))
 
 
 class AgentIdentities:

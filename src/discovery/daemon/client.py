@@ -12,7 +12,7 @@ from discovery.acl.settings import AccessOptions
 from discovery.config.options import Options
 from discovery.model import methods
 from discovery.model.acl import Permissions, PermissionsRequest
-from discovery.model.delegate import ArchiveSink, Delegate, DirectKeys, WatchedReply
+from discovery.model.delegate import ArchiveSink, Delegate, WatchedReply
 from discovery.model.errors import DiscoveryError, NoServers, RateExceeded, is_unknown_method
 from discovery.model.methods import Method, Reply, Request
 from discovery.model.rate_limit import TokenBucket
@@ -40,6 +40,9 @@ class ClientMode:
     `members` returns the members of the LAN pool. `on_new_server` is called when a server joins.
     """
 
+    server = None
+    blocking_queries = 0
+
     def __init__(
         self,
         options: Options,
@@ -51,6 +54,8 @@ class ClientMode:
         rng: random.Random,
         on_new_server: Callable[[], object],
     ) -> None:
+        self.delegate: Delegate = self
+        self.client_delegate = self.direct_keys = self
         self._datacenter = options.datacenter
         self._acl = "enabled" if options.acl.enabled else "disabled"
         self._members = members
@@ -75,24 +80,8 @@ class ClientMode:
         """Servers that gossip has just reported as failed or left, by name. They are still used until the timer ends."""
 
     @property
-    def delegate(self) -> Delegate:
-        return self
-
-    @property
-    def client_delegate(self) -> Delegate:
-        return self
-
-    @property
-    def direct_keys(self) -> DirectKeys:
-        return self
-
-    @property
     def connect_seconds(self) -> float:
         return self._dialer.connect_seconds
-
-    @property
-    def blocking_queries(self) -> int:
-        return 0
 
     def stats(self) -> Mapping[str, Mapping[str, str]]:
         servers = find_servers(self._members(), self._datacenter)

@@ -105,6 +105,7 @@ class ClientIdentityResolver:
         return await asyncio.shield(lookup)
 
     def find(self, secret: str) -> Identity:
+        """Return the identity of a token without waiting. Raises `TokenUnknown` if `resolve` must look it up first."""
         if not self.enabled:
             return EVERYONE
         known = self._known.get(secret)

@@ -88,6 +88,7 @@ class Control:
         return member_to_api(self._agent.gossip.lan.local_member())
 
     async def join(self, address: str, *, wan: bool) -> None:
+        """Join a pool. Raises `InvalidRequest` if this agent has no WAN pool, and `DiscoveryError` if no agent responds."""
         pool = self._agent.gossip.wan if wan else self._agent.gossip.lan
         if pool is None:
             raise InvalidRequest("Must be a server to join WAN cluster")
@@ -97,6 +98,7 @@ class Control:
         await self._agent.leave()
 
     async def force_leave(self, node: str, *, prune: bool, wan: bool) -> None:
+        """Mark a member as left. Raises `InvalidRequest` for an unknown member, or if this agent has no WAN pool."""
         pool = self._agent.gossip.wan if wan else self._agent.gossip.lan
         if pool is None:
             raise InvalidRequest("This agent is not in the WAN pool. Send the request to a server.")

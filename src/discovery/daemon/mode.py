@@ -11,10 +11,15 @@ from discovery.config.options import Options
 from discovery.model.delegate import Delegate, DirectKeys, WatchedReply
 from discovery.model.methods import Method, Reply, Request
 from discovery.model.server_members import Member
+from discovery.server.context import ServerContext
 
 
 class AgentMode(Protocol):
     """Everything that differs between server agents and client agents."""
+
+    @property
+    def server(self) -> ServerContext | None:
+        """What the server offers to features. None on a client."""
 
     @property
     def delegate(self) -> Delegate:

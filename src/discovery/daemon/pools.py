@@ -110,20 +110,14 @@ class MergeRules:
         for member in members:
             if member.status is MemberStatus.LEFT:
                 continue
-            self._check_datacenter(member)
-            self._check_cluster_name(member)
+            datacenter, segment = member.tags.get("dc", ""), member.tags.get("segment", "")
+            if datacenter != self._datacenter:
+                raise RefusedMerge(f"Member '{member.name}' part of wrong datacenter '{datacenter}'")
+            if segment:
+                raise RefusedMerge(f"Member '{member.name}' part of wrong segment '{segment}' (expected '')")
+            if self._cluster_tag and member.tags.get(CLUSTER_NAME_TAG, self._cluster_tag) != self._cluster_tag:
+                raise RefusedMerge(f"Member '{member.name}' has a different initial-cluster-token (etcd.cluster_name)")
             self._check_id(member, owners)
-
-    def _check_cluster_name(self, member: Member) -> None:
-        if self._cluster_tag and member.tags.get(CLUSTER_NAME_TAG, self._cluster_tag) != self._cluster_tag:
-            raise RefusedMerge(f"Member '{member.name}' has a different initial-cluster-token (etcd.cluster_name)")
-
-    def _check_datacenter(self, member: Member) -> None:
-        datacenter, segment = member.tags.get("dc", ""), member.tags.get("segment", "")
-        if datacenter != self._datacenter:
-            raise RefusedMerge(f"Member '{member.name}' part of wrong datacenter '{datacenter}'")
-        if segment:
-            raise RefusedMerge(f"Member '{member.name}' part of wrong segment '{segment}' (expected '')")
 
     def _check_id(self, member: Member, owners: dict[str, Member]) -> None:
         node_id = member.tags.get("id", "")

@@ -14,7 +14,6 @@ from discovery.model.feature import Schema
 from discovery.model.identifiers import join_host_port
 from discovery.model.methods import Method, Reply, Request
 from discovery.model.server_members import ALIVE, Member, find_servers
-from discovery.server.context import ServerContext
 from discovery.server.execution.datacenters import WanPool
 from discovery.server.replication.raft_node import Storage
 from discovery.server.request_limits import LimitedDelegate
@@ -73,6 +72,9 @@ class ServerMode:
             log=logging.getLogger("discovery.server"),
             failed=on_failure,
         )
+        self.server = self._server.context
+        self.delegate: Delegate = self._server
+        self.identities: Identities = self._server.identities
         self._consul_servers = ConsulServerDetector(
             probe=self._server.probe, has_cluster=lambda: not self._server.replica.is_uninitialized, leave=on_consul_cluster
         )
@@ -90,24 +92,12 @@ class ServerMode:
         metrics.members_clients.read = lambda: gossip.count_alive(servers=False)
 
     @property
-    def server(self) -> ServerContext:
-        return self._server.context
-
-    @property
-    def delegate(self) -> Delegate:
-        return self._server
-
-    @property
     def client_delegate(self) -> Delegate:
         return self._server if self._server.limits is None else LimitedDelegate(self._server, self._server.limits)
 
     @property
     def direct_keys(self) -> DirectKeys | None:
         return self._server.direct_keys if self._server.limits is None else None
-
-    @property
-    def identities(self) -> Identities:
-        return self._server.identities
 
     async def call_unmetered(self, method: Method[Request, Reply], request: Request) -> Reply:
         return await self.delegate.call(method, request)
@@ -137,7 +127,7 @@ class ServerMode:
 
     def reconfigure(self, options: Options) -> None:
         self._server.set_snapshot_policy(settings.snapshot_policy(options))
-        self._server.set_request_limits(settings.request_limits(options))
+        self._server.set_request_limits(options.limits.request_limits)
         self._server.set_connection_limit(options.limits.rpc_max_conns_per_client)
         for callback in self.server.on_reload:
             callback(options)

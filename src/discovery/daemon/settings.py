@@ -5,7 +5,7 @@ import re
 import ssl
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 from msgspec.structs import replace
@@ -30,7 +30,6 @@ from discovery.model.server_members import CAPABILITIES_TAG, CONNECT_CA_TAG, EXT
 from discovery.raft.core import Options as RaftOptions
 from discovery.server.options import COORDINATE_UPDATE_PERIOD
 from discovery.server.replication.snapshots import SnapshotPolicy
-from discovery.server.request_limits import RequestLimitOptions
 from discovery.server.server import ServerOptions
 from discovery.telemetry import LogOptions
 from discovery.transport.listeners.options import Listener
@@ -165,10 +164,7 @@ def server_options(options: Options, node_id: str, directory: Path, access: Acce
         default_query_time=options.default_query_time,
         max_query_time=options.max_query_time,
         session_ttl_min=options.session_ttl_min,
-        rpc_handshake_timeout=options.limits.rpc_handshake_timeout,
-        rpc_max_conns_per_client=options.limits.rpc_max_conns_per_client,
-        request_limits=request_limits(options),
-        client_request_rate=options.limits.client_request_rate,
+        limits=options.limits,
         autopilot=autopilot_config(options),
         access=access,
         bootstrap_reset_file=None if options.dev_mode else directory.parent / "acl-bootstrap-reset",
@@ -191,25 +187,10 @@ def raft_options(options: Options) -> RaftOptions:
     )
 
 
-def request_limits(options: Options) -> RequestLimitOptions | None:
-    limits = options.limits.request_limits
-    if limits.mode == "disabled":
-        return None
-    return RequestLimitOptions(read_rate=limits.read_rate, write_rate=limits.write_rate, is_enforced=limits.mode == "enforcing")
-
-
 def autopilot_config(options: Options) -> AutopilotConfig:
-    autopilot = options.autopilot
-    return AutopilotConfig(
-        cleanup_dead_servers=autopilot.cleanup_dead_servers,
-        last_contact_threshold=Duration.from_seconds(autopilot.last_contact_threshold),
-        max_trailing_logs=autopilot.max_trailing_logs,
-        min_quorum=autopilot.min_quorum,
-        server_stabilization_time=Duration.from_seconds(autopilot.server_stabilization_time),
-        redundancy_zone_tag=autopilot.redundancy_zone_tag,
-        disable_upgrade_migration=autopilot.disable_upgrade_migration,
-        upgrade_version_tag=autopilot.upgrade_version_tag,
-    )
+    values = msgspec.structs.asdict(options.autopilot)
+    durations = {key: Duration.from_seconds(values[key]) for key in ("last_contact_threshold", "server_stabilization_time")}
+    return AutopilotConfig(**values | durations)
 
 
 def snapshot_policy(options: Options) -> SnapshotPolicy:
@@ -268,8 +249,8 @@ def _listeners(options: Options, addresses: Sequence[str], port: int, context: G
     )
     paths = [address.removeprefix(_UNIX) for address in addresses if address.startswith(_UNIX)]
     hosts = [address for address in addresses if port > 0 and not address.startswith(_UNIX)]
-    found = [msgspec.structs.replace(common, host=host, port=port) for host in expand_wildcard(hosts)]
-    found += [msgspec.structs.replace(common, unix_path=path) for path in paths]
+    found = [replace(common, host=host, port=port) for host in expand_wildcard(hosts)]
+    found += [replace(common, unix_path=path) for path in paths]
     return found
 
 
@@ -328,15 +309,11 @@ def find_remote_refusal(options: Options, route_path: str, subpath: str = "") ->
 
 
 def service_specs(options: Options) -> list[ServiceSpec]:
-    return [_convert(each, ServiceSpec) for each in options.services]
+    return [msgspec.convert(each, ServiceSpec, dec_hook=decode_duration) for each in options.services]
 
 
 def check_specs(options: Options) -> list[CheckSpec]:
-    return [_convert(each, CheckSpec) for each in options.checks]
-
-
-def _convert(document: dict[str, object], kind: Any) -> Any:
-    return msgspec.convert(document, kind, dec_hook=decode_duration)
+    return [msgspec.convert(each, CheckSpec, dec_hook=decode_duration) for each in options.checks]
 
 
 def log_options(options: Options) -> LogOptions:

@@ -270,7 +270,7 @@ class LocalState:
             self._store.services.save(entry.service.id, saved)
 
     def remove_service(self, service_id: str) -> None:
-        """Remove a service, its checks and its automatic sidecar. Ignore an unknown service."""
+        """Remove a service, its checks and its automatic sidecar. Ignore an unknown one. Raises `InvalidRequest` for no ID."""
         if not service_id:
             raise InvalidRequest("ServiceID missing")
         if service_id not in self._registry.services:
@@ -298,7 +298,7 @@ class LocalState:
         return service_id in self._refused
 
     def set_refused(self, service_id: str, is_refused: bool) -> None:
-        """Store the result of `is_refused`. Ignore an unknown service."""
+        """Store the result of `is_refused`. Ignore an unknown one. Raises `InvalidRequest` for no ID."""
         entry = self._registry.services.get(service_id)
         if entry is None or is_refused == self.is_refused(service_id):
             return
@@ -464,7 +464,7 @@ class LocalState:
         self._registry.set_result(check_id, status, output, asyncio.get_running_loop().time())
 
     def remove_check(self, check_id: str) -> None:
-        """Remove a check. Ignore an unknown one."""
+        """Remove a check. Ignore an unknown one. Raises `InvalidRequest` for no ID."""
         if not check_id:
             raise InvalidRequest("CheckID missing")
         entry = self._find_check(check_id)

@@ -10,12 +10,12 @@ from discovery.acl.settings import AccessOptions
 from discovery.model.identifiers import ServerId
 from discovery.model.records import AutopilotConfig
 from discovery.model.requests import KeyringRequest, KeyringResponse
+from discovery.model.sections import Limits
 from discovery.model.server_members import Member
 from discovery.raft.core import Options as RaftOptions
 from discovery.server.leader.autopilot import DEFAULTS as AUTOPILOT_DEFAULTS
 from discovery.server.replication.disk_space import SpaceReserve
 from discovery.server.replication.snapshots import SnapshotPolicy
-from discovery.server.request_limits import RequestLimitOptions
 
 from .execution.datacenters import WanPool
 from .execution.dispatch import RPC_HOLD_TIME
@@ -43,17 +43,12 @@ class ServerOptions(msgspec.Struct, frozen=True, kw_only=True):
     default_query_time: float = 300.0
     max_query_time: float = 600.0
     session_ttl_min: float = 10.0
-    rpc_handshake_timeout: float = 5.0
-    rpc_max_conns_per_client: int = 100
+    limits: Limits = Limits()
     autopilot: AutopilotConfig = AUTOPILOT_DEFAULTS
     """Initial configuration of autopilot. The first leader stores it in the state, which then takes precedence."""
     server_health_interval: float = 2.0
     autopilot_interval: float = 10.0
     coordinate_update_period: float = COORDINATE_UPDATE_PERIOD
-    request_limits: RequestLimitOptions | None = None
-    """Limits for the requests of all clients together. None: no limits."""
-    client_request_rate: float = -1.0
-    """Requests per second from one agent, beyond which they wait. A negative value means no limit."""
     access: AccessOptions = AccessOptions()
     bootstrap_reset_file: Path | None = None
     """File in the data directory that allows another ACL bootstrap."""

@@ -9,8 +9,7 @@ import time
 from collections.abc import AsyncIterable
 from typing import Any, Final
 
-import msgspec
-
+from discovery.model import sections
 from discovery.model.delegate import ArchiveSink, Delegate, LeaderContact, WatchedReply
 from discovery.model.errors import RequestLimitExceeded
 from discovery.model.methods import Method, Reply, Request
@@ -23,14 +22,6 @@ _BURST_FACTOR: Final = 10
 """Requests that may arrive at once, as a multiple of the rate. Consul has the same factor."""
 _MODERATE_SHARE: Final = 0.25
 """Part of the rate up to which a client may use the reserve."""
-
-
-class RequestLimitOptions(msgspec.Struct, frozen=True, kw_only=True):
-    """Requests per second. A negative value means no limit. `is_enforced`: requests above it are refused, and not only logged."""
-
-    read_rate: float = -1.0
-    write_rate: float = -1.0
-    is_enforced: bool = True
 
 
 class _SharedRate:
@@ -50,17 +41,17 @@ class _SharedRate:
 class RequestLimits:
     """Limits for all clients together. `exceeded` counts the requests above them."""
 
-    def __init__(self, options: RequestLimitOptions, exceeded: Counter, log: logging.Logger) -> None:
+    def __init__(self, options: sections.RequestLimits, exceeded: Counter, log: logging.Logger) -> None:
         self._exceeded = exceeded
         self._log = RateLimitedLog(log)
         self._reset(options)
 
-    def reconfigure(self, options: RequestLimitOptions) -> None:
+    def reconfigure(self, options: sections.RequestLimits) -> None:
         """Apply new limits. Unchanged ones do not allow a new burst."""
         if options != self._options:
             self._reset(options)
 
-    def _reset(self, options: RequestLimitOptions) -> None:
+    def _reset(self, options: sections.RequestLimits) -> None:
         now = time.monotonic()
         self._options = options
         self._reads = _SharedRate(options.read_rate, now)
@@ -74,8 +65,9 @@ class RequestLimits:
             return
         self._exceeded.inc()
         setting = f"limits.request_limits.{'write' if method.write else 'read'}_rate"
-        self._log.warning("request above the limit", method=method, setting=setting, refused=self._options.is_enforced)
-        if self._options.is_enforced:
+        is_enforced = self._options.mode == "enforcing"
+        self._log.warning("request above the limit", method=method, setting=setting, refused=is_enforced)
+        if is_enforced:
             raise RequestLimitExceeded(needs_leader=method.write and is_leader)
 
 

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from discovery.acl.decision_log import DecisionLog
 from discovery.config.options import Options
-from discovery.model import methods
+from discovery.model import methods, sections
 from discovery.model.delegate import ArchiveSink
 from discovery.model.errors import DiscoveryError, NoLeader
 from discovery.model.feature import Schema
@@ -76,7 +76,7 @@ from .replication.catch_up import CatchUpMonitor, StallMonitor
 from .replication.quorum_monitor import QuorumMonitor
 from .replication.raft_node import RaftNode, Storage
 from .replication.snapshots import SnapshotPolicy
-from .request_limits import RequestLimitOptions, RequestLimits, wait_for_client
+from .request_limits import RequestLimits, wait_for_client
 from .snapshot_archive import RemoteSnapshots, SnapshotArchive
 
 __all__ = ["Gossip", "Server", "ServerOptions"]
@@ -175,11 +175,12 @@ class Server:
         self._add_endpoints()
         self.direct_keys = ServerKeys(self.context, self._guard, self._leader_link)
         self._listener = self._create_listener(tls)
-        self._request_limits = RequestLimits(RequestLimitOptions(), metrics.rpc_rate_limit_exceeded, log)
+        self._request_limits = RequestLimits(sections.RequestLimits(), metrics.rpc_rate_limit_exceeded, log)
         self.limits: RequestLimits | None = None
         """Limits for the requests of clients. None: there are none."""
-        self.set_request_limits(options.request_limits)
-        self._client_limit = ClientRateLimit(options.client_request_rate) if options.client_request_rate > 0 else None
+        self.set_request_limits(options.limits.request_limits)
+        rate = options.limits.client_request_rate
+        self._client_limit = ClientRateLimit(rate) if rate > 0 else None
 
         self.replica.hooks.leadership_acquired = self.duties.start
         self.replica.hooks.leadership_lost = self.duties.stop
@@ -214,7 +215,7 @@ class Server:
             space_reserve=options.space_reserve,
             storage=storage,
             dialer=self._dialer,
-            hello_timeout=options.rpc_handshake_timeout,
+            hello_timeout=options.limits.rpc_handshake_timeout,
             rng=self._rng,
             metrics=self._metrics,
             log=self._log.getChild("raft"),
@@ -412,8 +413,8 @@ class Server:
             accept_uncertified=None
             if tls is None or tls.incoming_uncertified is None
             else lambda: self._uncertified_rpc.accept_single_stream(),
-            handshake_timeout=self._options.rpc_handshake_timeout,
-            max_per_client=self._options.rpc_max_conns_per_client,
+            handshake_timeout=self._options.limits.rpc_handshake_timeout,
+            max_per_client=self._options.limits.rpc_max_conns_per_client,
         )
 
     @cached_property
@@ -528,10 +529,11 @@ class Server:
         """Change the snapshot policy. It applies from the next check on."""
         self.raft_node.snapshots.policy = policy
 
-    def set_request_limits(self, limits: RequestLimitOptions | None) -> None:
-        """Change the limits for the requests of clients. None removes them, also for callers that hold the former `limits`."""
-        self._request_limits.reconfigure(limits or RequestLimitOptions())
-        self.limits = None if limits is None else self._request_limits
+    def set_request_limits(self, limits: sections.RequestLimits) -> None:
+        """Change the limits for the requests of clients, also for callers that hold the former `limits`."""
+        is_disabled = limits.mode == "disabled"
+        self._request_limits.reconfigure(sections.RequestLimits() if is_disabled else limits)
+        self.limits = None if is_disabled else self._request_limits
 
     def set_connection_limit(self, max_per_client: int) -> None:
         """Change the limit for the connections of one address to the server port. Open connections stay open."""

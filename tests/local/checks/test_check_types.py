@@ -15,12 +15,10 @@ from aiohttp import web
 
 from discovery.local.checks.docker import DockerProbe
 from discovery.local.checks.http import HttpClient, HttpProbe
-from discovery.local.checks.os_service import OsServiceProbe
+from discovery.local.checks.ports import TcpProbe, UdpProbe
 from discovery.local.checks.result import Result
-from discovery.local.checks.script import ScriptProbe
-from discovery.local.checks.tcp import TcpProbe
+from discovery.local.checks.script import OsServiceProbe, ScriptProbe
 from discovery.local.checks.tls import AgentTls, TlsContexts
-from discovery.local.checks.udp import UdpProbe
 from discovery.model.definitions import CheckSpec
 from discovery.model.errors import RequestFailed
 from tests.transport.certificates import Authority

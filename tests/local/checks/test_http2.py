@@ -12,7 +12,7 @@ import h2.events
 import pytest
 
 from discovery.local.checks.grpc import GrpcProbe
-from discovery.local.checks.h2ping import H2PingProbe
+from discovery.local.checks.http2 import H2PingProbe
 from discovery.local.checks.tls import AgentTls, TlsContexts
 from discovery.model.definitions import CheckSpec
 from tests.transport.certificates import Authority

@@ -1,11 +1,17 @@
 """Validation of the settings of the certificate authority, and of `config_entries.bootstrap`."""
 
+import msgspec
+
 from discovery.config.error_collector import ErrorCollector
 from discovery.config.options import Connect, Options
 from discovery.config.tree import ConfigError
+from discovery.http.request.json_body import DecodeError
+from discovery.model.errors import RequestFailed
+from discovery.model.requests import ConfigEntryRequest
 
 from .ca.settings import PROVIDER, InvalidSettings, parse_settings, refuse_misplaced_key, to_api_names
-from .configured_entries import read_bootstrap_entries
+from .entries.body import decode_entry
+from .entries.rules import normalize_config_entry
 
 
 def validate(options: Options, errors: ErrorCollector) -> None:
@@ -27,3 +33,18 @@ def _validate_authority(connect: Connect, errors: ErrorCollector) -> None:
         parse_settings(config)
     except InvalidSettings as error:
         errors.add(f"connect.ca_config: {error.text}", "connect.ca_config")
+
+
+def read_bootstrap_entries(options: Options) -> tuple[ConfigEntryRequest, ...]:
+    """Return a request for each entry, which creates it unless it exists. Raises `ConfigError`."""
+    requests = []
+    for number, document in enumerate(options.config_entries.bootstrap):
+        try:
+            given = decode_entry(msgspec.json.encode(document))
+            name, entry = normalize_config_entry(given["Kind"], given["Name"], given)
+        except (DecodeError, RequestFailed) as error:
+            raise ConfigError(f"config_entries.bootstrap[{number}]: {str(error).strip()}") from None
+        requests.append(
+            ConfigEntryRequest(op="upsert-cas", kind=given["Kind"], name=name, entry=entry, datacenter=options.datacenter)
+        )
+    return tuple(requests)

@@ -147,11 +147,8 @@ class RemoteAlias:
                 except DiscoveryError as error:
                     self._publish(CRITICAL, f"Failure checking alias: {error.text}")
             index, failures = 0, failures + 1
-            await asyncio.sleep(self._pause_after(failures))
-
-    def _pause_after(self, failures: int) -> float:
-        excess = max(0, failures - _FAILURES_BEFORE_BACKOFF)
-        return min(_REFRESH_SECONDS, 2.0**excess) * (0.5 + self._rng.random() / 2)
+            excess = max(0, failures - _FAILURES_BEFORE_BACKOFF)
+            await asyncio.sleep(min(_REFRESH_SECONDS, 2.0**excess) * (0.5 + self._rng.random() / 2))
 
     async def _update(self, index: int) -> int:
         """Wait until the catalog is newer than `index`, publish the status, and return the new index."""

@@ -22,14 +22,12 @@ from ..sidecar import LISTENING_CHECK_NAME
 from .alias import Checks, LocalAlias, RemoteAlias
 from .damping import Damping
 from .http import SESSION_MODULE, HttpClient, HttpProbe
-from .os_service import OsServiceProbe
 from .periodic import Periodic, Schedule
+from .ports import TcpProbe, UdpProbe
 from .result import Probe, Publish, Result, Spawn, critical
-from .script import ScriptProbe
-from .tcp import TcpProbe
+from .script import OsServiceProbe, ScriptProbe
 from .tls import TlsContexts
 from .ttl import TtlCheck
-from .udp import UdpProbe
 
 _SIDECAR_PAUSES: Final = (0.5, 0.5, 1.0, 1.0, 2.0, 2.0)
 """Seconds between the first runs of a sidecar's default check. The sidecar gets no connections until it passes."""
@@ -37,7 +35,7 @@ _LIBRARY_MODULES: Final = {
     "http": SESSION_MODULE,
     "docker": f"{__package__}.docker",
     "grpc": f"{__package__}.grpc",
-    "h2ping": f"{__package__}.h2ping",
+    "h2ping": f"{__package__}.http2",
 }
 """Modules that need aiohttp or h2, which are slow to import, by check type."""
 _TIMEOUT: Final = Duration.from_seconds(10)

@@ -1,4 +1,4 @@
-"""HTTP/2 client for health checks. The library `h2` implements the protocol."""
+"""HTTP/2 client for health checks, and the ping check (RFC 9113 section 6.7). The library `h2` implements the protocol."""
 
 import asyncio
 import ssl as tls
@@ -12,7 +12,8 @@ import h2.events
 import h2.exceptions
 import msgspec
 
-from .open_connection import connect
+from .open_connection import DialError, connect
+from .result import Result, critical, passing
 
 MAX_RESPONSE_BYTES: Final = 4 << 20
 """Limit for the body of a response, same as in gRPC, and for its headers."""
@@ -20,6 +21,7 @@ _READ_BYTES: Final = 64 * 1024
 _HTTP1_PREFIX: Final = b"HTTP/1."
 
 Headers = Sequence[tuple[str, str]]
+_PING_PAYLOAD: Final = b"checking"
 
 
 class ProtocolError(Exception):
@@ -60,6 +62,7 @@ class Connection:
                     return
 
     async def request(self, headers: Headers, body: bytes) -> Response:
+        """Send a request and return the whole response. Raises `ProtocolError` if it is too large or the stream is reset."""
         stream = self._h2.get_next_available_stream_id()
         self._h2.send_headers(stream, headers)
         self._h2.send_data(stream, body, end_stream=True)
@@ -108,3 +111,30 @@ class Connection:
 
 def _error_name(code: object) -> str:
     return code.name if isinstance(code, h2.errors.ErrorCodes) else f"code {code}"
+
+
+class H2PingProbe:
+    """Probe that sends an HTTP/2 ping, over TLS if there is a `context`. `timeout` is in seconds."""
+
+    def __init__(self, address: str, timeout: float, context: tls.SSLContext | None, server_name: str = "") -> None:
+        self._address = address
+        self._timeout = timeout
+        self._context = context
+        self._server_name = server_name
+
+    async def run(self) -> Result:
+        try:
+            async with asyncio.timeout(self._timeout):
+                await self._ping()
+        except TimeoutError:
+            return critical("HTTP2 ping failed: context deadline exceeded")
+        except (DialError, ProtocolError, OSError, EOFError) as error:
+            return critical(f"HTTP2 ping failed: {error}")
+        return passing("HTTP2 ping was successful")
+
+    async def _ping(self) -> None:
+        connection = await Connection.open(self._address, self._timeout, self._context, self._server_name)
+        try:
+            await connection.ping(_PING_PAYLOAD)
+        finally:
+            connection.close()

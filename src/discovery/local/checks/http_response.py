@@ -30,7 +30,9 @@ class HeadReader:
             line, start = bytes(self._pending + data[start:end]).removesuffix(b"\r"), end + 1
             self._pending.clear()
             if self._status is None:
-                self._read_status(line)
+                self._status = _STATUS_LINE.fullmatch(line)
+                if self._status is None and line:
+                    raise HttpError(f"malformed HTTP response {_show(line)}")
             elif line:
                 self._read_header(line)
             elif self._status[2].startswith(b"1") and self._status[2] != b"101":
@@ -42,11 +44,6 @@ class HeadReader:
         if self._received > MAX_HEAD_BYTES:
             raise HttpError(f"server response headers exceeded {MAX_HEAD_BYTES} bytes")
         return None
-
-    def _read_status(self, line: bytes) -> None:
-        self._status = _STATUS_LINE.fullmatch(line)
-        if self._status is None and line:
-            raise HttpError(f"malformed HTTP response {_show(line)}")
 
     def _read_header(self, line: bytes) -> None:
         is_continuation = line.startswith((b" ", b"\t"))

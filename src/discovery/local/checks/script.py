@@ -2,9 +2,14 @@
 
 import os
 from collections.abc import Sequence
+from typing import Final
 
 from .program import ProgramTimeout, run_program
 from .result import Result, critical, passing, warning
+
+_COMMAND: Final = ("systemctl", "show", "--property=ActiveState", "--value", "--")
+_MAX_OUTPUT_BYTES: Final = 1024
+_TRANSITIONAL_STATES: Final = ("activating", "reloading", "deactivating", "refreshing", "maintenance")
 
 
 def result_of_exit_code(code: int | None, output: str) -> Result:
@@ -41,3 +46,29 @@ class ScriptProbe:
             return f'exec: "{program}": executable file not found in $PATH'
         reason = os.strerror(error.errno).lower() if isinstance(error, OSError) and error.errno else str(error)
         return f"fork/exec {program}: {reason}"
+
+
+class OsServiceProbe:
+    """Probe of the systemd unit `name`. The default suffix is `.service`. `timeout` is in seconds.
+
+    Consul has this check type for Windows only. Source: systemd's documentation of `systemctl show` and of `ActiveState`.
+    """
+
+    def __init__(self, name: str, timeout: float) -> None:
+        self._name = name
+        self._timeout = timeout
+
+    async def run(self) -> Result:
+        try:
+            code, output = await run_program((*_COMMAND, self._name), self._timeout, _MAX_OUTPUT_BYTES)
+        except ProgramTimeout:
+            return critical(f"{self._name}: systemctl timed out")
+        except (OSError, ValueError) as error:
+            return critical(f"OS service checks need systemd: {error}")
+        state = output.text.strip()
+        if code != 0:
+            return critical(f"{self._name}: {state}")
+        text = f"Service {self._name} is {state}"
+        if state == "active":
+            return passing(text)
+        return warning(text) if state in _TRANSITIONAL_STATES else critical(text)

@@ -1,15 +1,17 @@
 """RPC endpoints of the mesh with their access rules, and the start of its leader tasks."""
 
 import time
+from importlib import import_module
 
+from discovery.config.options import Options
 from discovery.features.mesh.ca.roots import find_signer, is_intermediate, renewal_time, to_public
 from discovery.features.mesh.ca.settings import to_api_names
-from discovery.features.mesh.configured_entries import read_bootstrap_entries
 from discovery.features.mesh.leader.bootstrap_entries import EntryBootstrap
 from discovery.features.mesh.leader.connect_ca import CertificateAuthority
 from discovery.features.mesh.leader.primary import PrimaryDatacenter
 from discovery.features.mesh.schema import CaRoot
 from discovery.features.mesh.state import State as MeshState
+from discovery.model.requests import ConfigEntryRequest
 from discovery.server.context import ServerContext
 from discovery.state.store import StateStore
 from discovery.telemetry import Metrics
@@ -29,10 +31,17 @@ def install(server: ServerContext) -> CertificateAuthority | None:
         _report_expiry(server.metrics, server.store)
     ConnectCaEndpoints(server, authority)
     entries.install(server, primary)
-    bootstrap = EntryBootstrap(server, read_bootstrap_entries(server.agent_options), is_primary=is_primary)
+    bootstrap = EntryBootstrap(server, _read_bootstrap_entries(server.agent_options), is_primary=is_primary)
     server.add_leader_task(bootstrap.run)
-    server.on_reload.append(lambda options: bootstrap.reconfigure(read_bootstrap_entries(options)))
+    server.on_reload.append(lambda options: bootstrap.reconfigure(_read_bootstrap_entries(options)))
     return authority
+
+
+def _read_bootstrap_entries(options: Options) -> tuple[ConfigEntryRequest, ...]:
+    if not options.config_entries.bootstrap:
+        return ()
+    # This large module is loaded already, because it has validated the entries.
+    return tuple(import_module("discovery.features.mesh.validation").read_bootstrap_entries(options))
 
 
 def _report_expiry(metrics: Metrics, store: StateStore) -> None:

@@ -1,13 +1,34 @@
-"""UDP checks: they fail only if the port is closed, because a UDP service need not respond to an unknown packet."""
+"""Checks of TCP and UDP ports."""
 
 import asyncio
 import socket
+import ssl as tls
 
-from .open_connection import DialError, dial_error, error_text, resolve
+from .open_connection import DialError, connect, dial_error, error_text, resolve
 from .result import Result, critical, passing
 
 
+class TcpProbe:
+    """Probe that passes if a connection can be opened, with TLS if there is a `context`. `timeout` is in seconds."""
+
+    def __init__(self, address: str, timeout: float, context: tls.SSLContext | None = None, server_name: str = "") -> None:
+        self._address = address
+        self._timeout = timeout
+        self._context = context
+        self._server_name = server_name
+
+    async def run(self) -> Result:
+        try:
+            _, writer = await connect(self._address, self._timeout, self._context, self._server_name)
+        except DialError as error:
+            return critical(str(error))
+        writer.close()
+        return passing(f"TCP connect {self._address}: Success")
+
+
 class UdpProbe:
+    """Probe that fails only if the port is closed, because a UDP service need not respond to an unknown packet."""
+
     def __init__(self, address: str, timeout: float) -> None:
         self._address = address
         self._timeout = timeout
