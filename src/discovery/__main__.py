@@ -1,7 +1,4 @@
-"""The program `discovery`: the core with all features. No other module of the core imports them.
-
-The imports are inside the functions, so that an agent handles signals before them. They take long.
-"""
+"""The program `discovery`: the core with all features. No other module of the core imports them."""
 
 import atexit
 import gc
@@ -33,10 +30,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         # Collections during the imports and at the exit find almost nothing. An agent sets its own thresholds later.
         gc.set_threshold(200_000)
         atexit.register(gc.freeze)
-    if arguments and arguments[0] == "agent":
-        from discovery.daemon import startup_signals
-
-        startup_signals.hold()
+    # Imported here, because it uses signals that Windows lacks.
     from discovery.cli.main import run_program
 
     return run_program(load_schema, arguments)

@@ -194,7 +194,7 @@ def create_client(args: Arguments) -> Client:
 
 @contextlib.contextmanager
 def error_context(text: str, code: int = 1) -> Iterator[None]:
-    """Convert a `RequestError` to a `CommandError` whose text starts with `text`."""
+    """Catch `RequestError`. Raises a `CommandError` instead, whose text starts with `text`."""
     try:
         yield
     except RequestError as error:
@@ -225,7 +225,7 @@ def _encode_body(body: object) -> bytes | IO[bytes]:
 
 class _LineReader(io.BufferedReader):
     def readline(self, size: int | None = -1, /) -> bytes:
-        """Read a line. `http.client` alone would take the end of the connection for the end of the headers."""
+        """Read a line. Raises `ProtocolError` at the end, which `http.client` would take for the end of the headers."""
         if line := super().readline(size):
             return line
         raise ProtocolError("EOF")

@@ -7,6 +7,8 @@ import sys
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
+from discovery.daemon import startup_signals
+
 from .action import Action, Group, LazyCommand, format_command_list
 from .flags import HELP_FLAGS, LoadSchema, program_name
 
@@ -46,6 +48,9 @@ _UNKNOWN_COMMAND: Final = 127
 
 def run_program(load_schema: LoadSchema, arguments: Sequence[str]) -> int:
     """Run a command and return the exit code. Raises `SystemExit` after a help page or an invalid flag."""
+    if arguments and arguments[0] == "agent":
+        # Importing the agent takes long.
+        startup_signals.hold()
     for stream in (sys.stdout, sys.stderr):
         # Like Consul, use UTF-8 for every locale. Invalid bytes in names and values are passed through unchanged.
         if isinstance(stream, io.TextIOWrapper):
