@@ -1,0 +1,31 @@
+"""Table of notes. Servers without the feature skip it, so it stores nothing in the core's `Topics`."""
+
+from collections.abc import Mapping
+
+from discovery.model.identifiers import fold
+from discovery.model.query import QueryResult
+from discovery.state.features import CoreTables, FeatureState, Handler, Section, table_section
+from discovery.state.tables import Table
+
+from .schema import Note, NoteChange
+
+
+class State(FeatureState):
+    def __init__(self, core: CoreTables) -> None:
+        super().__init__(core)
+        self._table: Table[str, Note] = Table(core.changes)
+
+    def handlers(self) -> Mapping[type, Handler]:
+        return {NoteChange: self._set}
+
+    def sections(self) -> Mapping[str, Section]:
+        return {"notes": table_section(self._table, key=lambda note: fold(note.node))}
+
+    def _set(self, change: NoteChange) -> None:
+        self._table.put(fold(change.node), Note(node=change.node, text=change.text, modify_index=self.changes.index))
+        self.changes.topics.append(("note", fold(change.node)))
+
+    def get(self, node: str) -> QueryResult[Note | None]:
+        """Return the note of a node, with the topic that a blocking query watches."""
+        note = self._table.rows.get(fold(node))
+        return QueryResult(note.modify_index if note else 1, note, (("note", fold(node)),))
