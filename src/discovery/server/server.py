@@ -50,7 +50,6 @@ from .endpoints import (
     kv,
     operator,
     prepared_queries,
-    register_bulk,
     session,
     status,
 )
@@ -358,7 +357,6 @@ class Server:
         context.add_endpoint(methods.STATUS_BOOTSTRAP, self._handle_bootstrap_proposal, rule=SERVERS_ONLY, any_server=True)
         status.install(context)
         catalog.install(context)
-        register_bulk.install(context)
         kv.install(context, self._lock_delays)
         session.install(context, self.duties.sessions)
         prepared_queries.install(context, self._guard)

@@ -19,15 +19,6 @@ from discovery.server.context import ServerContext
 from discovery.server.execution.blocking_queries import BlockingQueries
 
 from . import schema as a
-from .schema import (
-    AGENT_COMMAND_REPORT,
-    AGENT_COMMAND_SEND,
-    AGENT_COMMAND_TAKE,
-    AGENT_COMMAND_WAIT,
-    AGENT_COMMANDS,
-    AgentCommandChange,
-    SendRequest,
-)
 from .state import State as CommandState
 
 _MAX_PENDING: Final = 1024
@@ -54,11 +45,11 @@ class _PendingCommand:
 
 def install(server: ServerContext) -> None:
     commands = _Commands(server)
-    server.add_endpoint(AGENT_COMMAND_SEND, commands.send, rule=Rule(check=_check_send, prepare=_add_owner))
+    server.add_endpoint(a.AGENT_COMMAND_SEND, commands.send, rule=Rule(check=_check_send, prepare=_add_owner))
     # The reply has only an index. Agents without a token would otherwise be refused all the time.
-    server.add_endpoint(AGENT_COMMAND_WAIT, commands.wait, rule=OPEN, allow_stale=True)
-    server.add_endpoint(AGENT_COMMAND_TAKE, commands.take, rule=Rule(check=_check_node))
-    server.add_endpoint(AGENT_COMMAND_REPORT, commands.report, rule=Rule(check=_check_node))
+    server.add_endpoint(a.AGENT_COMMAND_WAIT, commands.wait, rule=OPEN, allow_stale=True)
+    server.add_endpoint(a.AGENT_COMMAND_TAKE, commands.take, rule=Rule(check=_check_node))
+    server.add_endpoint(a.AGENT_COMMAND_REPORT, commands.report, rule=Rule(check=_check_node))
 
 
 class _Commands:
@@ -85,7 +76,7 @@ class _Commands:
         abandoned = [each for each in self._store.feature(CommandState).table.rows if each not in self._pending]
         pending = self._pending[row.id] = _PendingCommand(request.node)
         try:
-            await self._replica.propose(AgentCommandChange(abandoned, row))
+            await self._replica.propose(a.AgentCommandChange(abandoned, row))
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(pending.deadline - time.monotonic()):
                     return await pending.result
@@ -105,7 +96,7 @@ class _Commands:
         if member.status != ALIVE:
             status = STATUS_NAMES.get(member.status, "unknown")
             raise DiscoveryError(f'The agent of node "{node}" has the status "{status}". Start it and try again.', status=503)
-        if AGENT_COMMANDS.name not in parse_capabilities(member):
+        if a.AGENT_COMMANDS.name not in parse_capabilities(member):
             raise InvalidRequest(
                 f'Node "{node}" runs Consul or an older release, which takes no commands through other agents. '
                 "Run the command on that node, or upgrade its agent."
@@ -120,7 +111,7 @@ class _Commands:
     async def take(self, request: a.TakeRequest) -> a.TakenCommands:
         rows = self._store.feature(CommandState).list_for_node(request.node).value
         if rows:
-            await self._replica.propose(AgentCommandChange([row.id for row in rows]))
+            await self._replica.propose(a.AgentCommandChange([row.id for row in rows]))
         taken = []
         for row in rows:
             pending = self._pending.get(row.id)
@@ -150,15 +141,15 @@ def _check_send(call: Call) -> None:
         _check_node(call)
 
 
-def _add_owner(call: Call) -> SendRequest:
+def _add_owner(call: Call) -> a.SendRequest:
     """Tell the agent what `_check_send` has permitted, because the catalog may differ from the agent's own services."""
-    request: SendRequest = call.request
+    request: a.SendRequest = call.request
     return replace(request, owner=_find_owner(call))
 
 
 def _find_owner(call: Call) -> str:
     """Return the name of the service that the command applies to. Empty: the catalog has none."""
-    request: SendRequest = call.request
+    request: a.SendRequest = call.request
     check = call.store.catalog.find_check(request.node, request.command.check_id)
     service = call.store.catalog.find_service(request.node, (check or request.command).service_id)
     return service.service if service is not None else ""

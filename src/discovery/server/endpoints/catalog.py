@@ -1,29 +1,38 @@
 """`Catalog.*`, `Health.*` and the other reads of nodes, services and checks. The error texts are Consul's."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
+import msgspec
 from msgspec.structs import replace
 
 from discovery.acl.permissions import NODE, SERVICE
 from discovery.model import commands as c
 from discovery.model import methods
 from discovery.model import requests as r
-from discovery.model.errors import InvalidRequest
+from discovery.model.commands import RegisterMany, encode_registration
+from discovery.model.errors import InvalidRequest, RequestFailed
+from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult
 from discovery.model.records import ANY, CheckServiceNode, HealthCheck, misuses_reserved_id
+from discovery.model.requests import RegisterManyRequest, RegisterManyResponse, RegisterRequest, TxnError
 from discovery.server.access import catalog_reads, catalog_writes, entries
 from discovery.server.access.call import OPERATOR_READ, Rule, keep, when_selecting
 from discovery.server.context import ServerContext
 from discovery.server.execution.store_reads import LongRead, as_list
 from discovery.server.timestamps import current_time
+from discovery.state.catalog import CHECKS, NODES, SERVICES
 from discovery.state.catalog_reads import CatalogReads, read_usage
 from discovery.state.chunks import Chunks
 from discovery.state.lookup import validate_node_id
 from discovery.state.services import validate_service
 from discovery.state.store import StateStore
 from discovery.state.tables import Steps
+from discovery.tasks import Pauses, in_batches
+
+CATALOG_TOPICS: Final = (NODES, SERVICES, CHECKS)
+_MAX_COMPARISONS: Final = 3
 
 
 def install(server: ServerContext) -> None:
@@ -32,6 +41,11 @@ def install(server: ServerContext) -> None:
         partial(_register, server),
         rule=Rule(find_refusals=catalog_writes.check_registration),
         is_write=True,
+    )
+    server.add_endpoint(
+        methods.CATALOG_REGISTER_MANY,
+        partial(_register_many, server),
+        rule=Rule(find_refusals=catalog_writes.find_refused_registrations),
     )
     server.add_write(
         methods.CATALOG_DEREGISTER,
@@ -153,7 +167,7 @@ def install(server: ServerContext) -> None:
 
 async def _register(server: ServerContext, request: r.RegisterRequest) -> r.Empty:
     """Write a registration, unless it would change nothing: agents repeat theirs regularly."""
-    command = validate_register(request)
+    command = _validate_register(request)
     # The comparison is a read.
     await server.dispatcher.wait_until_readable()
     await server.replica.finish_entry()
@@ -162,7 +176,7 @@ async def _register(server: ServerContext, request: r.RegisterRequest) -> r.Empt
     return r.Empty()
 
 
-def validate_register(request: r.RegisterRequest) -> c.Register:
+def _validate_register(request: r.RegisterRequest) -> c.Register:
     """Return the command for a registration, with the defaults of its service and checks. Raises `InvalidRequest`."""
     if not request.node:
         raise InvalidRequest("Must provide node")
@@ -194,6 +208,67 @@ def validate_check_id(check: HealthCheck) -> None:
     check_id = check.check_id or check.name
     if misuses_reserved_id(check_id, check.service_id):
         raise InvalidRequest(f'Check ID "{check_id}" is reserved for the agent. Choose another ID.')
+
+
+# --- Many registrations in one command: all of them are applied, or none ---
+
+
+async def _register_many(server: ServerContext, request: RegisterManyRequest) -> RegisterManyResponse:
+    """Validate all registrations, then write those that change the catalog in one command."""
+    registrations: list[RegisterRequest] = []
+    errors: list[TxnError] = []
+    pauses = Pauses()
+    for number, registration in enumerate(request.registrations):
+        await pauses.pause_if_due()
+        try:
+            registrations.append(_validate_register(registration).request)
+        except RequestFailed as error:
+            errors.append(TxnError(op_index=number, what=error.text))
+    if errors:
+        return RegisterManyResponse(errors=errors)
+    await server.dispatcher.wait_until_readable()
+    positions = await _find_changes(server, registrations)
+    if not positions:
+        return RegisterManyResponse()
+    encoded = [encode_registration(registrations[each]) async for batch in in_batches(positions) for each in batch]
+    result = await server.propose(RegisterMany(encoded, current_time()))
+    # The command contains only some of the registrations. Errors must refer to the positions in the request.
+    errors = [msgspec.structs.replace(error, op_index=positions[error.op_index]) for error in result.errors or ()]
+    return RegisterManyResponse(changed=result.changed, errors=errors or None)
+
+
+async def _find_changes(server: ServerContext, registrations: Sequence[RegisterRequest]) -> Sequence[int]:
+    """Return the positions of the registrations that must be written.
+
+    If the catalog changes during the comparison, repeat it. If it changes again and again, write all registrations.
+    """
+    for _ in range(_MAX_COMPARISONS):
+        watch = server.store.watches.watch(CATALOG_TOPICS)
+        positions = await _compare(server, registrations)
+        if not watch.fired:
+            return positions
+    return range(len(registrations))
+
+
+async def _compare(server: ServerContext, registrations: Sequence[RegisterRequest]) -> list[int]:
+    """Return the positions of the registrations that must be written if the catalog does not change.
+
+    These are the registrations that differ from the catalog, and those that follow a written registration of the same node. A
+    registration with a node id may rename a node and thus affect any other node. Everything after it must be written.
+    """
+    pauses = Pauses()
+    positions: list[int] = []
+    changed_nodes: set[str] = set()
+    write_all = False
+    for position, registration in enumerate(registrations):
+        await pauses.pause_if_due()
+        await server.replica.finish_entry()
+        node = fold(registration.node)
+        if write_all or node in changed_nodes or not server.store.is_registered(registration):
+            positions.append(position)
+            changed_nodes.add(node)
+            write_all = write_all or bool(registration.id)
+    return positions
 
 
 # --- Reads ---

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
 
+from discovery.features.mesh import schema
 from discovery.features.mesh.ca.identity import cluster_id_of, trust_domain
 from discovery.features.mesh.ca.roots import find_signer, is_intermediate, merge, needs_intermediate, retire, without_unused
 from discovery.features.mesh.ca.settings import (
@@ -27,19 +28,6 @@ from discovery.features.mesh.ca.settings import (
     refuse_misplaced_key,
     without_private_key,
     without_root,
-)
-from discovery.features.mesh.schema import (
-    CONNECT_CA_ROOTS,
-    CONNECT_CA_SIGN_INTERMEDIATE,
-    INTERMEDIATES,
-    CaAuthority,
-    CaChange,
-    CaConfiguration,
-    CaRoot,
-    CaRoots,
-    CaSerial,
-    CaSignRequest,
-    IssuedCertificate,
 )
 from discovery.features.mesh.state import State as MeshState
 from discovery.model.errors import InvalidRequest, NoLeader, OutcomeUnknown, RequestFailed
@@ -157,10 +145,10 @@ class CertificateAuthority:
         config = {**SHOWN_DEFAULTS, **self._config}
         cluster_id = str(config.pop(_CLUSTER_ID, "") or uuid.uuid4())
         has_key = bool(parse_settings(config).private_key)
-        authority = CaAuthority(
+        authority = schema.CaAuthority(
             cluster_id=cluster_id, provider=PROVIDER, config=without_private_key(config), has_configured_key=has_key
         )
-        await self._propose(CaChange(authority, [], 0))
+        await self._propose(schema.CaChange(authority, [], 0))
 
     async def _create_first_root(self) -> None:
         async with self._change_lock:
@@ -169,7 +157,7 @@ class CertificateAuthority:
             settings = parse_settings({**authority.config, PRIVATE_KEY: self._config.get(PRIVATE_KEY, "")})
             private_key, root = await self._create_root(settings, authority.cluster_id)
             authority = replace(authority, private_key=private_key, has_configured_key=bool(settings.private_key))
-            await self._propose(CaChange(authority, [root], authority.version))
+            await self._propose(schema.CaChange(authority, [root], authority.version))
         self._log.info(
             "certificate authority created", extra=fields(root=root.id, trust_domain=trust_domain(authority.cluster_id))
         )
@@ -194,24 +182,24 @@ class CertificateAuthority:
             authority, roots = self._read()
             remaining = without_unused(roots, _parse_stored(authority).leaf_ttl, time.time_ns())
             if len(remaining) < len(roots):
-                await self._propose(CaChange(authority, remaining, authority.version))
+                await self._propose(schema.CaChange(authority, remaining, authority.version))
                 self._log.info("old root certificates removed", extra=fields(count=len(roots) - len(remaining)))
 
-    def _read_settings(self) -> CaAuthority:
+    def _read_settings(self) -> schema.CaAuthority:
         authority = self._store.feature(MeshState).connect_ca.authority().value
         if authority is None:
             raise RequestFailed("cluster has no CA bootstrapped yet")
         return authority
 
-    def _read(self) -> tuple[CaAuthority, list[CaRoot]]:
+    def _read(self) -> tuple[schema.CaAuthority, list[schema.CaRoot]]:
         return self._read_settings(), self._store.feature(MeshState).connect_ca.roots().value
 
     # --- Secondary datacenter -----------------------------------------------------------------------------------------
 
     async def _follow_roots(self, primary: PrimaryDatacenter, index: int) -> int:
         """Wait for roots after `index`, store them, and renew the intermediate if it is due. Return their index."""
-        self._replica.hooks.require_capability(INTERMEDIATES)
-        remote = await primary.read(CONNECT_CA_ROOTS, index)
+        self._replica.hooks.require_capability(schema.INTERMEDIATES)
+        remote = await primary.read(schema.CONNECT_CA_ROOTS, index)
         root = find_signer(remote.roots or ())
         if root is None:
             raise RequestFailed("the primary datacenter has no active root")
@@ -226,7 +214,7 @@ class CertificateAuthority:
                 await self._renew_intermediate(primary, remote)
         return remote.index
 
-    async def _renew_intermediate(self, primary: PrimaryDatacenter, remote: CaRoots) -> None:
+    async def _renew_intermediate(self, primary: PrimaryDatacenter, remote: schema.CaRoots) -> None:
         await self._replica.finish_entry()
         current, rows = self._read()
         root, previous = _find_active(remote.roots or ()), find_signer(rows)
@@ -234,7 +222,7 @@ class CertificateAuthority:
         settings, certificates = parse_settings(config), await load_certificates()
         key = await asyncio.to_thread(certificates.create_key, settings.key_type, settings.key_bits)
         csr = await asyncio.to_thread(certificates.create_intermediate_request, key, remote.trust_domain)
-        certificate = await primary.call(CONNECT_CA_SIGN_INTERMEDIATE, CaSignRequest(csr=csr))
+        certificate = await primary.call(schema.CONNECT_CA_SIGN_INTERMEDIATE, schema.CaSignRequest(csr=csr))
         cross_signed = root.intermediate_certs or []
         if previous is not None and not is_intermediate(previous):
             # For a moment, some services still trust only the former root of this datacenter.
@@ -248,16 +236,16 @@ class CertificateAuthority:
             extra=fields(root=root.id, trust_domain=remote.trust_domain, valid_until=signer.not_after),
         )
 
-    async def _store_signer(self, authority: CaAuthority, signer: CaRoot, remote: CaRoots) -> None:
+    async def _store_signer(self, authority: schema.CaAuthority, signer: schema.CaRoot, remote: schema.CaRoots) -> None:
         await self._replica.finish_entry()
         rows, now = self._store.feature(MeshState).connect_ca.roots().value, time.time_ns()
         merged = without_unused(merge(rows, remote.roots or (), signer, now), _parse_stored(authority).leaf_ttl, now)
         if merged != rows:
-            await self._propose(CaChange(authority, merged, authority.version))
+            await self._propose(schema.CaChange(authority, merged, authority.version))
 
     # --- Settings and rotation ----------------------------------------------------------------------------------------
 
-    async def configure(self, configuration: CaConfiguration) -> None:
+    async def configure(self, configuration: schema.CaConfiguration) -> None:
         """Replace the settings. If they result in a different root, rotate to it. Raises `RequestFailed`."""
         refuse_misplaced_key(configuration.provider, configuration.config or {})
         if configuration.provider != PROVIDER:
@@ -281,7 +269,7 @@ class CertificateAuthority:
                 private_key, root = await self._create_root(settings, current.cluster_id)
                 authority = replace(authority, private_key=private_key)
                 roots = await self._rotate(roots, active, root, current)
-            await self._propose(CaChange(authority, roots, current.version))
+            await self._propose(schema.CaChange(authority, roots, current.version))
             if (new := _find_active(roots)).id != active.id:
                 self._log.info(
                     "root certificate replaced, agents renew their certificates", extra=fields(old=active.id, new=new.id)
@@ -289,7 +277,7 @@ class CertificateAuthority:
         if unknown := find_unknown(config):
             self._log.warning("unknown settings of the certificate authority stored", extra=fields(settings=", ".join(unknown)))
 
-    async def _needs_new_root(self, settings: AuthoritySettings, current: CaAuthority, active: CaRoot) -> bool:
+    async def _needs_new_root(self, settings: AuthoritySettings, current: schema.CaAuthority, active: schema.CaRoot) -> bool:
         if is_intermediate(active):
             if self.primary is not None and settings.private_key:
                 raise InvalidSettings(f"a secondary datacenter has no root of its own: set PrivateKey in {self.primary.name}")
@@ -301,9 +289,9 @@ class CertificateAuthority:
         wanted, present = (remove_private_keys(pem).strip() for pem in (settings.root_cert, active.root_cert))
         return bool(settings.root_cert) and wanted != present
 
-    async def _create_root(self, settings: AuthoritySettings, cluster_id: str) -> tuple[str, CaRoot]:
+    async def _create_root(self, settings: AuthoritySettings, cluster_id: str) -> tuple[str, schema.CaRoot]:
         """Return the private key and the new root, created as far as the settings do not contain them."""
-        serial = await self._propose(CaSerial())
+        serial = await self._propose(schema.CaSerial())
         certificates = await load_certificates()
         key = settings.private_key or await asyncio.to_thread(certificates.create_key, settings.key_type, settings.key_bits)
         if settings.root_cert:
@@ -311,7 +299,9 @@ class CertificateAuthority:
         lifetime = int(settings.root_ttl)
         return key, await asyncio.to_thread(certificates.create_root, key, cluster_id, serial, time.time_ns(), lifetime)
 
-    async def _rotate(self, roots: list[CaRoot], old: CaRoot, new: CaRoot, current: CaAuthority) -> list[CaRoot]:
+    async def _rotate(
+        self, roots: list[schema.CaRoot], old: schema.CaRoot, new: schema.CaRoot, current: schema.CaAuthority
+    ) -> list[schema.CaRoot]:
         """Return all roots with `new` as the active one. The old root signs it, so that clients accept both at any time."""
         if any(root.id == new.id for root in roots):
             raise InvalidSettings("this root certificate was used before: create a new one")
@@ -319,20 +309,20 @@ class CertificateAuthority:
         cross_signed = None if is_intermediate(old) else [await self._cross_sign(new, old, current)]
         return [*(retire(root, time.time_ns()) for root in roots), replace(new, intermediate_certs=cross_signed)]
 
-    async def _cross_sign(self, new: CaRoot, old: CaRoot, current: CaAuthority) -> str:
-        serial = await self._propose(CaSerial())
+    async def _cross_sign(self, new: schema.CaRoot, old: schema.CaRoot, current: schema.CaAuthority) -> str:
+        serial = await self._propose(schema.CaSerial())
         cross_sign = (await load_certificates()).cross_sign
         return await asyncio.to_thread(cross_sign, new.root_cert, old.root_cert, current.private_key, serial, time.time_ns())
 
     # --- Signatures ---------------------------------------------------------------------------------------------------
 
-    async def sign(self, request: "SigningRequest") -> IssuedCertificate:
+    async def sign(self, request: "SigningRequest") -> schema.IssuedCertificate:
         """Sign a certificate for a checked request. Raises `CertificateRateExceeded`."""
         sign = (await load_certificates()).sign
         await self._replica.finish_entry()
         settings = _parse_stored(self._read_settings())
         async with self._signing_limit.acquire(settings.csr_max_per_second, settings.csr_max_concurrent):
-            serial = await self._propose(CaSerial())
+            serial = await self._propose(schema.CaSerial())
             await self._replica.finish_entry()
             authority, roots = self._read()
             root, lifetime = _find_active(roots), int(settings.leaf_ttl)
@@ -341,7 +331,7 @@ class CertificateAuthority:
     async def sign_intermediate(self, csr: str) -> str:
         """Return the certificate for the authority of a secondary datacenter. Raises `RequestFailed`."""
         sign = (await load_certificates()).sign_intermediate
-        serial = await self._propose(CaSerial())
+        serial = await self._propose(schema.CaSerial())
         await self._replica.finish_entry()
         authority, roots = self._read()
         root = _find_active(roots)
@@ -351,13 +341,13 @@ class CertificateAuthority:
         return await asyncio.to_thread(sign, csr, root, authority, serial, time.time_ns(), lifetime)
 
 
-def _find_active(roots: Iterable[CaRoot]) -> CaRoot:
+def _find_active(roots: Iterable[schema.CaRoot]) -> schema.CaRoot:
     root = find_signer(roots)
     assert root is not None
     return root
 
 
-def _parse_stored(authority: CaAuthority) -> AuthoritySettings:
+def _parse_stored(authority: schema.CaAuthority) -> AuthoritySettings:
     """Return the settings in use. The key is stored apart from them, but a `RootCert` is valid only together with it."""
     return parse_settings({**authority.config, PRIVATE_KEY: authority.private_key})
 

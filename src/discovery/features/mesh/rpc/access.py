@@ -6,14 +6,7 @@ from typing import Any, Final
 
 from discovery.acl.permissions import INTENTION, MESH, OPERATOR, SERVICE, Access, Permission
 from discovery.acl.registrations import find_raw_settings
-from discovery.features.mesh.schema import (
-    DiscoveryChainResponse,
-    IndexedIntentionMatches,
-    IndexedIntentions,
-    Intention,
-    IntentionQueryCheck,
-    IntentionQueryMatch,
-)
+from discovery.features.mesh import schema
 from discovery.features.mesh.state import State as MeshState
 from discovery.model import requests as r
 from discovery.model.config_entries import SERVICE_INTENTIONS
@@ -74,7 +67,7 @@ def _find_services(value: Any) -> Iterator[str]:
             yield from _find_services(item)
 
 
-async def filter_chain(call: Call, reply: DiscoveryChainResponse) -> DiscoveryChainResponse:
+async def filter_chain(call: Call, reply: schema.DiscoveryChainResponse) -> schema.DiscoveryChainResponse:
     """Require read access to the stored names of the service's entries, which may have been written while the query blocked."""
     for kind in sorted(SERVICE_KINDS):
         stored = call.store.config_entries.get(kind, call.request.name).value
@@ -113,7 +106,7 @@ def _require_destination_write(call: Call, destination: str) -> None:
 
 def check_intention_change(call: Call) -> None:
     """Require write access to the new destination and the present one. The store refuses to delete an unknown intention."""
-    intention: Intention | None = call.request.intention
+    intention: schema.Intention | None = call.request.intention
     if intention is None:
         return
     present = call.store.feature(MeshState).intentions.get(intention.id).value if intention.id else None
@@ -123,14 +116,14 @@ def check_intention_change(call: Call) -> None:
         _require_destination_write(call, intention.destination_name)
 
 
-def sees_intention(call: Call, intention: Intention) -> bool:
+def sees_intention(call: Call, intention: schema.Intention) -> bool:
     """Return whether the token may read the intentions of the destination or the source."""
     return call.allows(INTENTION, READ, intention.destination_name) or (
         intention.has_local_source and call.allows(INTENTION, READ, intention.source_name)
     )
 
 
-async def filter_intention(call: Call, reply: IndexedIntentions) -> IndexedIntentions:
+async def filter_intention(call: Call, reply: schema.IndexedIntentions) -> schema.IndexedIntentions:
     for intention in reply.intentions:
         if not sees_intention(call, intention):
             call.require_stored(INTENTION, READ, intention.destination_name)
@@ -138,14 +131,14 @@ async def filter_intention(call: Call, reply: IndexedIntentions) -> IndexedInten
 
 
 def check_match(call: Call) -> None:
-    match: IntentionQueryMatch | None = call.request.match
+    match: schema.IntentionQueryMatch | None = call.request.match
     for entry in match.entries if match is not None else ():
         _require_intention(call, READ, entry.name, entry.name)
 
 
-async def filter_matches(call: Call, reply: IndexedIntentionMatches) -> IndexedIntentionMatches:
+async def filter_matches(call: Call, reply: schema.IndexedIntentionMatches) -> schema.IndexedIntentionMatches:
     """Refuse a reply with a hidden intention that matches in another letter case. Omitting it could remove a denial."""
-    match: IntentionQueryMatch = call.request.match
+    match: schema.IntentionQueryMatch = call.request.match
     for entry, intentions in zip(match.entries, reply.matches, strict=True):
         for intention in intentions:
             name = intention.source_name if match.type == "source" else intention.destination_name
@@ -155,6 +148,6 @@ async def filter_matches(call: Call, reply: IndexedIntentionMatches) -> IndexedI
 
 
 def check_connection(call: Call) -> None:
-    check: IntentionQueryCheck | None = call.request.check
+    check: schema.IntentionQueryCheck | None = call.request.check
     if check is not None:
         call.require(SERVICE, READ, check.destination_name)

@@ -8,26 +8,12 @@ from typing import TYPE_CHECKING, Any, Final
 from msgspec.structs import replace
 
 from discovery.acl.permissions import NODE, SERVICE, Access
+from discovery.features.mesh import schema
 from discovery.features.mesh.ca.identity import AgentIdentity, ServiceIdentity, trust_domain
 from discovery.features.mesh.ca.roots import to_public
 from discovery.features.mesh.ca.settings import hide_private_key
 from discovery.features.mesh.leader.connect_ca import CertificateAuthority, load_certificates
 from discovery.features.mesh.leader.primary import NotPrimary
-from discovery.features.mesh.schema import (
-    AUTO_ENCRYPT_SIGN,
-    CONNECT_CA_CONFIGURATION_GET,
-    CONNECT_CA_CONFIGURATION_SET,
-    CONNECT_CA_ROOTS,
-    CONNECT_CA_SIGN,
-    CONNECT_CA_SIGN_INTERMEDIATE,
-    AgentCertificate,
-    CaAuthority,
-    CaConfiguration,
-    CaConfigurationRequest,
-    CaRoots,
-    CaSignRequest,
-    IssuedCertificate,
-)
 from discovery.features.mesh.state import State as MeshState
 from discovery.model.errors import InvalidRequest, RequestFailed
 from discovery.model.methods import Method
@@ -64,26 +50,28 @@ class ConnectCaEndpoints:
         ) -> None:
             server.add_endpoint(method, _refuse if authority is None else handler, rule=rule, allow_stale=allow_stale)
 
-        add(CONNECT_CA_ROOTS, self.read_roots, OPEN, allow_stale=True)
+        add(schema.CONNECT_CA_ROOTS, self.read_roots, OPEN, allow_stale=True)
         # The handler finds the name of the service or the agent in the certificate.
-        add(CONNECT_CA_SIGN, self._sign, SELF_CHECKED)
-        add(CONNECT_CA_SIGN_INTERMEDIATE, self._sign_intermediate, OPERATOR_WRITE)
+        add(schema.CONNECT_CA_SIGN, self._sign, SELF_CHECKED)
+        add(schema.CONNECT_CA_SIGN_INTERMEDIATE, self._sign_intermediate, OPERATOR_WRITE)
         # Consul requires this also for reads, because the settings may contain a private key.
-        add(CONNECT_CA_CONFIGURATION_GET, self._read_configuration, OPERATOR_WRITE)
-        add(CONNECT_CA_CONFIGURATION_SET, self._configure, OPERATOR_WRITE)
+        add(schema.CONNECT_CA_CONFIGURATION_GET, self._read_configuration, OPERATOR_WRITE)
+        add(schema.CONNECT_CA_CONFIGURATION_SET, self._configure, OPERATOR_WRITE)
         if server.tls is not None:
-            server.uncertified_endpoints[AUTO_ENCRYPT_SIGN] = partial(self.issue_to_agent, tls=server.tls)
+            server.uncertified_endpoints[schema.AUTO_ENCRYPT_SIGN] = partial(self.issue_to_agent, tls=server.tls)
 
-    async def read_roots(self, request: DCSpecificRequest) -> CaRoots:
+    async def read_roots(self, request: DCSpecificRequest) -> schema.CaRoots:
         """Return the roots. As in Consul, the reply does not tell the contact to the leader."""
         authority = await self._read_authority()
         result = await self._blocking_queries.run_request(request, lambda: self._store.feature(MeshState).connect_ca.roots())
         # The trust domain may have changed while the query waited.
         authority, roots = self._read_settings().value or authority, to_public(result.value)
         active = next((root.id for root in roots if root.active), "")
-        return CaRoots(index=result.index, active_root_id=active, trust_domain=trust_domain(authority.cluster_id), roots=roots)
+        return schema.CaRoots(
+            index=result.index, active_root_id=active, trust_domain=trust_domain(authority.cluster_id), roots=roots
+        )
 
-    async def _read_authority(self) -> CaAuthority:
+    async def _read_authority(self) -> schema.CaAuthority:
         """Return the authority. Right after the first election, wait until it has a root."""
         assert self._authority is not None
         found = await self._blocking_queries.run(self._read_settings, 0, 0.0)
@@ -100,12 +88,12 @@ class ConnectCaEndpoints:
             found = await self._blocking_queries.run(self._read_settings, found.index, remaining)
         return found.value
 
-    def _read_settings(self) -> QueryResult[CaAuthority | None]:
+    def _read_settings(self) -> QueryResult[schema.CaAuthority | None]:
         return self._store.feature(MeshState).connect_ca.authority()
 
-    async def _read_configuration(self, _request: DCSpecificRequest) -> CaConfiguration:
+    async def _read_configuration(self, _request: DCSpecificRequest) -> schema.CaConfiguration:
         authority = await self._read_authority()
-        return CaConfiguration(
+        return schema.CaConfiguration(
             cluster_id=authority.cluster_id,
             provider=authority.provider,
             config=hide_private_key(authority.config, is_set=authority.has_configured_key),
@@ -114,7 +102,7 @@ class ConnectCaEndpoints:
             modify_index=authority.modify_index,
         )
 
-    async def _configure(self, request: CaConfigurationRequest) -> Empty:
+    async def _configure(self, request: schema.CaConfigurationRequest) -> Empty:
         if request.config is None:
             raise InvalidRequest("must provide the configuration of the certificate authority")
         await self._read_authority()
@@ -122,7 +110,7 @@ class ConnectCaEndpoints:
         await self._authority.configure(request.config)
         return Empty()
 
-    async def _sign(self, request: CaSignRequest) -> IssuedCertificate:
+    async def _sign(self, request: schema.CaSignRequest) -> schema.IssuedCertificate:
         authority = await self._read_authority()
         parsed = await _parse_signing_request(request.csr)
         subject, domain = parsed.identity, trust_domain(authority.cluster_id)
@@ -143,7 +131,7 @@ class ConnectCaEndpoints:
         assert self._authority is not None
         return await self._authority.sign(parsed)
 
-    async def _sign_intermediate(self, request: CaSignRequest) -> str:
+    async def _sign_intermediate(self, request: schema.CaSignRequest) -> str:
         assert self._authority is not None
         if self._authority.primary is not None:
             raise NotPrimary(self._authority.primary.name)
@@ -160,15 +148,15 @@ class ConnectCaEndpoints:
         # In a datacenter named `ingress`, the wildcard would match its servers.
         return tuple(name for name in names if name in hosts or (name.startswith("*.ingress.") and self._datacenter != "ingress"))
 
-    async def issue_to_agent(self, request: CaSignRequest, tls: Tls) -> AgentCertificate:
+    async def issue_to_agent(self, request: schema.CaSignRequest, tls: Tls) -> schema.AgentCertificate:
         """Issue the certificate of a client agent that has none yet."""
         if self._authority is None:
             raise RequestFailed("AutoEncrypt.AllowTLS must be enabled in order to use this endpoint")
         parsed = await _parse_signing_request(request.csr)
         if not isinstance(parsed.identity, AgentIdentity):
             raise InvalidRequest("SPIFFE ID in CSR must be an agent ID")
-        issued = await self._call(CONNECT_CA_SIGN, replace(request, datacenter=self._datacenter))
-        return AgentCertificate(
+        issued = await self._call(schema.CONNECT_CA_SIGN, replace(request, datacenter=self._datacenter))
+        return schema.AgentCertificate(
             issued_cert=issued,
             connect_ca_roots=await self.read_roots(DCSpecificRequest()),
             manual_ca_roots=tls.authorities,
