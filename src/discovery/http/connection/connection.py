@@ -88,13 +88,13 @@ class ConnectionLimits:
 class ConnectionFactory:
     """Creates the connections of all listeners, and holds what they share.
 
-    `respond` processes a request. It returns the encoded response, or an awaitable if it has to wait, whose result may also be a
+    `respond` processes a request. It returns an awaitable, whose result is the encoded response or a
     `StreamResponse` that was sent already. None: the request must be handed to aiohttp first.
     """
 
     def __init__(
         self,
-        respond: Callable[[HttpRequest], EncodedResponse | Awaitable[Response] | None],
+        respond: Callable[[HttpRequest], Awaitable[Response] | None],
         fast_path: FastPath,
         limits: ConnectionLimits,
         rate_limit: ClientRateLimit | None = None,
@@ -389,9 +389,6 @@ class Connection(BaseConnection):
         response = self._shared.respond(request)
         if response is None:
             self._pass_to_aiohttp(request)
-        elif isinstance(response, EncodedResponse) and not response.parts and subscribers is None:
-            self._send(request, response)
-            self._end_response(response.keep_alive)
         else:
             self._task = start_task(self._respond(request, response))
 
@@ -401,12 +398,12 @@ class Connection(BaseConnection):
             self._cache(request.cache_key, response.cached)
         self.write(response.data)
 
-    async def _respond(self, request: HttpRequest, pending: EncodedResponse | Awaitable[Response] | None) -> bool:
+    async def _respond(self, request: HttpRequest, pending: Awaitable[Response] | None) -> bool:
         """Wait for the response to `request`, and send it. Return whether the connection remains open."""
         client_address.set(self.remote)
         try:
             assert pending is not None, "aiohttp processes the request already"
-            response = pending if isinstance(pending, EncodedResponse) else await pending
+            response = await pending
             if not isinstance(response, EncodedResponse):
                 await response.write_eof()
             else:
