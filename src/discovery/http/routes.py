@@ -6,14 +6,18 @@ key `a/b`. What follows the path of the route is a name, and is never cleaned: `
 
 import posixpath
 from collections.abc import Awaitable, Callable
-from typing import Final
+from typing import TYPE_CHECKING, Final
 from urllib.parse import unquote_to_bytes
 
 import msgspec
 
-from discovery.http.openapi.operation import Handler
 from discovery.http.request.context import RequestContext
+from discovery.http.response.reply import Reply
 
+if TYPE_CHECKING:
+    from aiohttp.web import StreamResponse
+
+Handler = Callable[[RequestContext], Awaitable["Reply | StreamResponse"]]
 Rule = Callable[[RequestContext], Awaitable[None]]
 """Raises `PermissionDenied` or `TokenUnknown` unless the request may be handled. See `endpoints/access.py`."""
 

@@ -16,12 +16,13 @@ from discovery.http.connection.connection import ConnectionFactory, ConnectionLi
 from discovery.http.connection.parser import create_get_request
 from discovery.http.fastpath.cached_queries import FastPath, RequestPermissions
 from discovery.http.fastpath.response_cache import CachedResponse, ResponseCache
-from discovery.http.openapi.operation import Handler, find_operation
+from discovery.http.openapi.operation import find_operation
 from discovery.http.request.context import ApiServices, RequestContext
 from discovery.http.request.http_request import HttpRequest
 from discovery.http.request.query_string import BAD_ESCAPE
 from discovery.http.response.errors import error_reply, internal_error_reply, text_reply
 from discovery.http.response.reply import Reply, compress_in_thread, date_header, encode_response, header, is_compressed_in_thread
+from discovery.http.routes import Handler
 from discovery.model.agent import AgentControl, LocalServices
 from discovery.model.delegate import Delegate, DirectKeys
 from discovery.model.errors import DiscoveryError, InvalidRequest

@@ -1,11 +1,13 @@
 """Interfaces between the agent's HTTP API and the agent itself: local services, members, control."""
 
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
-from typing import Any, Protocol
+from typing import Any, Final, Protocol
 
 import msgspec
 
 from .definitions import CheckSpec, ServiceSpec
+from .duration import Duration, InvalidDuration
+from .errors import InvalidRequest
 from .naming import always, go_name, new_dict, new_list, null
 from .records import (
     AiRole,
@@ -21,6 +23,8 @@ from .records import (
     Upstream,
     Weights,
 )
+
+_DEFAULT_DRAIN_SECONDS: Final = 30.0
 
 
 class AgentUpstream(Upstream, frozen=True):
@@ -189,3 +193,14 @@ class AgentControl(Protocol):
 
     def stream_logs(self, level: str, *, as_json: bool) -> AsyncIterator[str]:
         """Yield new log lines at `level` (a name from `logging`) or above, until the iterator is closed."""
+
+
+def parse_drain_seconds(text: str) -> float:
+    """Return the time between the removal from health results and DNS and the deregistration. Raises `InvalidRequest`."""
+    try:
+        seconds = Duration.parse(text).seconds if text else _DEFAULT_DRAIN_SECONDS
+    except InvalidDuration as error:
+        raise InvalidRequest(f"Invalid wait: {error}") from None
+    if seconds < 0:
+        raise InvalidRequest(f"Invalid wait: {text} is negative")
+    return seconds

@@ -11,7 +11,7 @@ from discovery.acl.identity import is_refusal
 from discovery.daemon.features import AgentContext
 from discovery.daemon.settings import find_remote_refusal
 from discovery.features.agent_commands.schema import AGENT_COMMAND_REPORT, AGENT_COMMAND_TAKE, AGENT_COMMAND_WAIT, AGENT_COMMANDS
-from discovery.model.agent import CheckRun
+from discovery.model.agent import CheckRun, parse_drain_seconds
 from discovery.model.errors import DiscoveryError
 from discovery.model.requests import NodeSpecificRequest
 from discovery.model.server_members import ALIVE, find_servers
@@ -128,7 +128,7 @@ class CommandReceiver:
         if command.action == a.RUN_CHECK:
             return await self._services.run_check(command.check_id)
         if command.action == a.DRAIN:
-            self._services.drain_service(command.service_id, a.parse_drain_seconds(command.wait), command.reason)
+            self._services.drain_service(command.service_id, parse_drain_seconds(command.wait), command.reason)
         elif command.service_id:
             self._services.set_service_maintenance(command.service_id, command.action == a.ENABLE_MAINTENANCE, command.reason)
         else:

@@ -13,9 +13,8 @@ from typing import Final
 
 import msgspec
 
-from discovery.model.agent import CheckRun
+from discovery.model.agent import CheckRun, parse_drain_seconds
 from discovery.model.capabilities import Capability
-from discovery.model.duration import Duration, InvalidDuration
 from discovery.model.errors import InvalidRequest
 from discovery.model.methods import Method
 from discovery.model.naming import always, new_list
@@ -36,7 +35,6 @@ _ACTIONS: Final = (RUN_CHECK, ENABLE_MAINTENANCE, DISABLE_MAINTENANCE, DRAIN)
 MAX_AGE_SECONDS: Final = 30.0
 NO_COMMANDS_INDEX: Final = 1
 """Index of `AgentCommand.Wait` for a node without commands."""
-_DEFAULT_DRAIN_SECONDS: Final = 30.0
 _MAX_TEXT_LENGTH: Final = 4096
 
 
@@ -119,17 +117,6 @@ def validate_command(command: AgentCommand) -> None:
     if action != DRAIN and command.wait:
         raise InvalidRequest(f'Action "{action}" takes no Wait')
     parse_drain_seconds(command.wait)
-
-
-def parse_drain_seconds(text: str) -> float:
-    """Return the time between the removal from health results and DNS and the deregistration. Raises `InvalidRequest`."""
-    try:
-        seconds = Duration.parse(text).seconds if text else _DEFAULT_DRAIN_SECONDS
-    except InvalidDuration as error:
-        raise InvalidRequest(f"Invalid wait: {error}") from None
-    if seconds < 0:
-        raise InvalidRequest(f"Invalid wait: {text} is negative")
-    return seconds
 
 
 class AgentCommandChange(msgspec.Struct, array_like=True, tag=130, frozen=True):

@@ -10,8 +10,8 @@ from discovery.model.errors import RequestFailed
 from discovery.model.requests import ConfigEntryRequest
 
 from .ca.settings import PROVIDER, InvalidSettings, parse_settings, refuse_misplaced_key, to_api_names
-from .entries.body import decode_entry
 from .entries.rules import normalize_config_entry
+from .entry_body import decode_entry
 
 
 def validate(options: Options, errors: ErrorCollector) -> None:

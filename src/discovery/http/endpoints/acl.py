@@ -87,7 +87,7 @@ class AclObjects:
         return read
 
     def creator(self, summary: str, method: Method[Any, Any], refusal: str = "") -> AclHandler:
-        """Return a handler that creates an object. Servers choose IDs; `refusal` is the 400 for a body with one."""
+        """Return a handler that creates an object. It raises `InvalidRequest` with `refusal` for a body with an ID."""
 
         @documented(summary, params=COMMON, body=self._kind, reply=self._kind)
         @requires_acl

@@ -13,9 +13,6 @@ import msgspec
 
 from discovery import __version__
 from discovery.acl.permissions import NODE, SERVICE
-from discovery.features.agent_commands.schema import (
-    parse_drain_seconds,
-)
 from discovery.http.filters.evaluation import compile_filter
 from discovery.http.filters.syntax import load_parser
 from discovery.http.openapi.operation import documented
@@ -25,7 +22,7 @@ from discovery.http.request.query_string import blocking_options, parse_wait
 from discovery.http.response.errors import bad_request, text_reply
 from discovery.http.response.reply import Reply, header, to_json
 from discovery.http.routes import Route, without_namespaces
-from discovery.model.agent import AgentService, CheckRun, MemberInfo
+from discovery.model.agent import AgentService, CheckRun, MemberInfo, parse_drain_seconds
 from discovery.model.definitions import CheckSpec, ServiceSpec
 from discovery.model.errors import DiscoveryError, InvalidRequest, NotFound
 from discovery.model.go_text import parse_bool

@@ -1,18 +1,12 @@
 """Decorator that documents an API handler. `/v1/openapi.json` is generated from this documentation."""
 
-from collections.abc import Awaitable, Callable, Mapping
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from collections.abc import Callable, Mapping
+from typing import Any, Final, TypeVar
 
 import msgspec
 
-from discovery.http.request.context import RequestContext
-from discovery.http.response.reply import Reply
+from discovery.http.routes import Handler
 
-if TYPE_CHECKING:
-    from aiohttp.web import StreamResponse
-
-
-Handler = Callable[[RequestContext], Awaitable["Reply | StreamResponse"]]
 H = TypeVar("H", bound=Handler)
 
 # Names of query parameters that several operations share.

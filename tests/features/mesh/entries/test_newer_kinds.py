@@ -5,9 +5,9 @@ from typing import Any
 
 import pytest
 
-from discovery.features.mesh.entries.body import decode_entry
 from discovery.features.mesh.entries.kinds import KINDS
 from discovery.features.mesh.entries.rules import normalize_config_entry
+from discovery.features.mesh.entry_body import decode_entry
 from discovery.http.request.json_body import DecodeError
 from discovery.model.errors import RequestFailed
 

@@ -5,7 +5,7 @@ from typing import Any, Final
 
 import msgspec
 
-from discovery.features.mesh.entries import body as entry_body
+from discovery.features.mesh import entry_body
 from discovery.features.mesh.entries.kinds import KINDS
 from discovery.features.mesh.schema import CONFIG_ENTRY_APPLY, CONFIG_ENTRY_LIST
 from discovery.http.endpoints.access import server_decides

@@ -9,7 +9,7 @@ from discovery.http.request.json_body import DecodeError, Decoder, FieldRules, f
 from discovery.model.go_text import go_quote
 from discovery.model.service_rules import format_errors
 
-from .kinds import KINDS
+from .entries.kinds import KINDS
 from .loose_types import coerce
 
 
