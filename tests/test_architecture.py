@@ -28,7 +28,7 @@ PACKAGES: dict[str, set[str]] = {
     "storage": {"model", "raft"},
     "membership": {"gossip", "model", "storage", "tasks", "telemetry"},
     "transport": {"model", "tasks", "telemetry", "wire"},
-    "server": {"acl", "model", "raft", "state", "storage", "tasks", "telemetry", "transport", "wire"},
+    "server": {"acl", "config", "model", "raft", "state", "storage", "tasks", "telemetry", "transport", "wire"},
     "local": {"acl", "model", "storage", "tasks", "telemetry"},
     "dns": {"acl", "model", "tasks", "telemetry"},
     "http": {"acl", "model", "tasks", "telemetry", "transport"},
@@ -40,18 +40,18 @@ PACKAGES: dict[str, set[str]] = {
         "acl", "config", "daemon", "gossip", "local", "membership", "model", "server", "state", "storage", "tasks", "telemetry",
         "transport", "wire",
     },
-    "__main__": {"cli", "features", "model"},
+    "__main__": {"cli", "daemon", "features", "model"},
 }  # fmt: skip
 """Packages of the core, and the packages that each of them may import. Features may import all but `__main__`."""
 
 LAYERS: dict[str, tuple[str, ...]] = {
     "http": (
-        "server", "audit", "browser_requests", "routes", "connection", "fastpath", "endpoints", "openapi", "request", "response",
-        "request_log", "request_metrics", "options", "filters",
+        "server", "audit", "browser_requests", "router", "connection", "fastpath", "endpoints", "routes", "openapi", "request",
+        "response", "request_log", "request_metrics", "options", "filters",
     ),
     "server": (
-        "server", "context", "snapshot_archive", "archive_receiver", "options", "request_limits", "endpoints", "leader", "access",
-        "replication", "timestamps",
+        "server", "endpoints", "context", "features", "snapshot_archive", "archive_receiver", "options", "request_limits",
+        "execution", "leader", "access", "replication", "timestamps",
     ),
 }  # fmt: skip
 """Modules and folders inside a package. Each may import only those to its right."""
