@@ -398,7 +398,7 @@ def _level_name(level: int) -> str:
 
 @lru_cache(maxsize=512)
 def _shorten(logger: str) -> str:
-    """Return the name of a logger as `LogOptions.sublevels` has it: `discovery.backups` for `discovery.features.backups`."""
+    """Return the name of a logger as `LogOptions.sublevels` has it: without the folder `features`, for example."""
     return _FOLDER.sub("discovery.", logger)
 
 

@@ -24,7 +24,7 @@ from discovery.model.identifiers import join_host_port
 from discovery.model.limits import MAX_PORT
 from discovery.telemetry import fields
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("discovery.cloud")
 
 _PORT_ANNOTATION: Final = "consul.hashicorp.com/auto-join-port"
 _MAX_RESPONSE_BYTES: Final = 64 << 20
