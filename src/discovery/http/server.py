@@ -13,7 +13,6 @@ from urllib.parse import quote
 from discovery.acl.resolver import UNRESTRICTED, Identities
 from discovery.acl.settings import AccessOptions
 from discovery.http.connection.connection import ConnectionFactory, ConnectionLimits, EncodedResponse, Response
-from discovery.http.connection.parser import create_get_request
 from discovery.http.fastpath.cached_queries import FastPath, RequestPermissions
 from discovery.http.fastpath.response_cache import CachedResponse, ResponseCache
 from discovery.http.openapi.operation import find_operation
@@ -37,6 +36,7 @@ from .audit import AuditLog
 from .browser_requests import BrowserRequests
 from .fastpath.key_requests import KeyRequests
 from .options import HttpOptions
+from .request.parser import create_get_request
 from .request_log import FAILURES, RequestLog
 from .request_metrics import Metrics, RequestMetrics
 from .router import NotLoaded, Router

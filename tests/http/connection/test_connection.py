@@ -12,9 +12,9 @@ import pytest
 
 from discovery.http.connection import base
 from discovery.http.connection import connection as connection_module
-from discovery.http.connection.parser import ChunkedBody
 from discovery.http.endpoints import kv
 from discovery.http.options import HttpOptions
+from discovery.http.request.parser import ChunkedBody
 from discovery.http.response.reply import Reply
 from discovery.model import methods
 from discovery.model.requests import ChangesReply

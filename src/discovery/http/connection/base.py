@@ -8,11 +8,10 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterable
 from typing import Final, cast
 
+from discovery.http.request.parser import RequestParser
 from discovery.model.limits import MemoryBudget
 from discovery.tasks import Pauses
 from discovery.telemetry import fields
-
-from .parser import RequestParser
 
 _log = logging.getLogger(__name__)
 

@@ -26,6 +26,7 @@ from discovery.http.fastpath.cached_queries import BlockingQuery, FastPath, pars
 from discovery.http.fastpath.key_requests import KeyRequests
 from discovery.http.fastpath.response_cache import CachedResponse, Subscribers
 from discovery.http.request.http_request import HttpRequest
+from discovery.http.request.parser import ChunkedBody, MalformedRequest, RequestParser, SizedBody
 from discovery.http.request_log import RequestLog, read_status
 from discovery.http.response.errors import text_reply
 from discovery.http.response.reply import date_header, encode_response
@@ -38,7 +39,6 @@ from discovery.telemetry.rate_limited_log import RateLimitedLog
 
 from .aiohttp_bridge import AiohttpBridge, LazyServer, encode_part, encode_start
 from .base import IDLE_TIMEOUT_SECONDS, BaseConnection
-from .parser import ChunkedBody, MalformedRequest, RequestParser, SizedBody
 
 if TYPE_CHECKING:
     from aiohttp.web import BaseRequest, StreamResponse

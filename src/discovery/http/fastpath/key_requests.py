@@ -16,10 +16,10 @@ from typing import Final, Protocol
 
 import msgspec
 
-from discovery.http.connection.parser import MalformedRequest, RequestParser
 from discovery.http.endpoints.kv import RAW_HEADERS, RAW_TYPE
 from discovery.http.request.context import ApiServices, RequestContext
 from discovery.http.request.http_request import HttpRequest
+from discovery.http.request.parser import MalformedRequest, RequestParser
 from discovery.http.request_log import FAILURES, RequestLog, read_status
 from discovery.http.request_metrics import RequestMetrics
 from discovery.http.response.cache_policy import leader_headers

@@ -10,7 +10,7 @@ from typing import Final
 
 from discovery.features.etcd.state.errors import STOPPED, EtcdError
 from discovery.http.connection.base import BaseConnection
-from discovery.http.connection.parser import MAX_HEAD_BYTES, ChunkedBody, MalformedRequest, SizedBody
+from discovery.http.request.parser import MAX_HEAD_BYTES, ChunkedBody, MalformedRequest, SizedBody
 from discovery.http.response.reply import date_header
 from discovery.model.limits import MemoryBudget
 from discovery.tasks import cancel_task, start_task

@@ -11,8 +11,8 @@ from discovery.features.etcd.api.methods import METHODS, Method
 from discovery.features.etcd.api.options import EtcdOptions
 from discovery.features.etcd.api.version import CLUSTER_VERSION, SERVER_VERSION
 from discovery.http.browser_requests import BrowserRequests
-from discovery.http.connection.parser import RequestParser
 from discovery.http.request.http_request import Headers, HttpRequest
+from discovery.http.request.parser import RequestParser
 from discovery.http.routes import split_target
 from discovery.model.go_text import clean_text
 from discovery.transport.grpc.calls import Metadata, Route, Router

@@ -16,9 +16,10 @@ from typing import Final
 from httptools import HttpParserError, HttpParserInvalidMethodError, HttpParserUpgrade, HttpRequestParser
 from multidict import CIMultiDict, CIMultiDictProxy
 
-from discovery.http.request.http_request import Headers, HttpRequest
 from discovery.http.response.reply import accepts_gzip
 from discovery.model.go_text import clean_text
+
+from .http_request import Headers, HttpRequest
 
 MAX_LINE_BYTES: Final = 64 * 1024
 """Maximum size of the request line and of each header. Keys and filters may be long."""
