@@ -36,12 +36,6 @@ FEATURE: Final = Feature(
         schema.CONNECT_CA_CONFIGURATION_GET,
         schema.CONNECT_CA_CONFIGURATION_SET,
     ),
-    sections={
-        11: ("config_entries", dict[str, Any]),
-        12: ("intentions", schema.Intention),
-        22: ("ca_roots", schema.CaRoot),
-        23: ("ca_authority", schema.CaAuthority),
-        131: ("replication_source", str),
-    },
+    sections=schema.SECTIONS,
     capabilities=(schema.INTERMEDIATES, schema.ENTRY_REPLICATION),
 )

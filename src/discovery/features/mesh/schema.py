@@ -318,3 +318,11 @@ ENTRY_REPLICATION: Final = Capability(
     sections=("replication_source",),
     disposable=True,
 )
+
+SECTIONS: Final[dict[int, tuple[str, Any]]] = {
+    11: ("config_entries", dict[str, Any]),
+    12: ("intentions", Intention),
+    22: ("ca_roots", CaRoot),
+    23: ("ca_authority", CaAuthority),
+    131: ("replication_source", str),
+}

@@ -12,10 +12,10 @@ from msgspec.structs import replace
 from discovery.acl.identities import BUILTIN_POLICIES
 from discovery.acl.rules import InvalidRules, parse
 from discovery.cli.output import format_fields
-from discovery.features import mesh
 from discovery.features.mesh.ca.settings import PROVIDER, InvalidSettings, parse_settings, without_private_key
+from discovery.features.mesh.schema import SECTIONS as MESH_SECTIONS
 from discovery.features.mesh.schema import CaAuthority, CaConfiguration
-from discovery.model.feature import Schema
+from discovery.model.feature import Feature, Schema
 from discovery.model.identifiers import fold
 from discovery.model.records import CONSUL_SERVICE, CRITICAL, SERF_CHECK_ID
 from discovery.model.snapshot_rows import IndexRow, TopicRow
@@ -27,7 +27,7 @@ from discovery.wire import archive
 from .records import RecordType, identify_record, split_records
 from .rows import CA_KEYS, CA_SETTINGS, ConvertedRecord, convert_record
 
-SCHEMA: Final = Schema([mesh.FEATURE])
+SCHEMA: Final = Schema([Feature("mesh", sections=MESH_SECTIONS)])
 """Schema with all sections that a snapshot of Consul can fill."""
 
 _INDEX_MARGIN: Final = 1000
