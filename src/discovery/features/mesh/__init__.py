@@ -1,6 +1,6 @@
 """Service mesh: certificate authority, intentions, configuration entries, built-in proxy, Envoy and xDS."""
 
-from typing import Any, Final
+from typing import Final
 
 from discovery.model.feature import Feature
 
