@@ -46,7 +46,7 @@ PACKAGES: dict[str, set[str]] = {
 
 LAYERS: dict[str, tuple[str, ...]] = {
     "http": (
-        "server", "audit", "browser_requests", "router", "connection", "fastpath", "endpoints", "routes", "openapi", "request",
+        "server", "router", "audit", "browser_requests", "connection", "fastpath", "endpoints", "openapi", "routes", "request",
         "response", "request_log", "request_metrics", "options", "filters",
     ),
     "server": (

@@ -77,7 +77,7 @@ def parse(text: str) -> Table:
 
 # mypy refuses base classes without types, and pyhcl ships none. Inheriting is how its token rules are reused.
 class Lexer(PyhclLexer):  # type: ignore[misc]
-    """Token rules of HCL 1. The docstrings of the methods are their patterns."""
+    """Token rules of HCL 1. The docstrings of the methods are their patterns. They raise `SyntaxFault`."""
 
     unused_rules: ClassVar = {"t_EPLUS", "t_EMINUS", "t_tabbedheredoc"}
     t_DIVIDE = r"/(?!\*)"
