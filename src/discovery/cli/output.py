@@ -56,13 +56,6 @@ def format_table(rows: Iterable[Sequence[str]]) -> str:
     return "\n".join(_COLUMN_GAP.join([*map(str.ljust, line[:-1], widths), line[-1]]) for line in lines)
 
 
-def format_fields(rows: Iterable[tuple[str, str]], gap: int) -> str:
-    """Return one line for each name and value. The values begin `gap` columns after the longest name."""
-    pairs = list(rows)
-    width = max(len(name) for name, _ in pairs) + gap
-    return "\n".join(f"{name.ljust(width)}{value}".rstrip() for name, value in pairs)
-
-
 def write_bytes(data: bytes) -> None:
     """Write bytes to stdout unchanged, after the text that was printed before."""
     sys.stdout.flush()

@@ -2,6 +2,7 @@
 
 import json
 import re
+from collections.abc import Iterable
 from typing import Final
 
 _TRUE: Final = frozenset({"1", "t", "T", "true", "TRUE", "True"})
@@ -26,3 +27,10 @@ def clean_text(text: str) -> str:
 def go_quote(text: str) -> str:
     """Return `text` in double quotes with escapes, as the `%q` verb prints it."""
     return json.dumps(clean_text(text), ensure_ascii=False)
+
+
+def format_fields(rows: Iterable[tuple[str, str]], gap: int) -> str:
+    """Return one line for each name and value. The values begin `gap` columns after the longest name."""
+    pairs = list(rows)
+    width = max(len(name) for name, _ in pairs) + gap
+    return "\n".join(f"{name.ljust(width)}{value}".rstrip() for name, value in pairs)

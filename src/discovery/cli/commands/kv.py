@@ -11,10 +11,11 @@ from discovery.cli.client import Client, create_client, error_context
 from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType
-from discovery.cli.output import FORMAT, JSON_FORMAT, format_fields, is_json, print_json, print_result, write_bytes
+from discovery.cli.output import FORMAT, JSON_FORMAT, is_json, print_json, print_result, write_bytes
 from discovery.cli.terminal import Progress
 from discovery.cli.values import read_value, require_arguments
 from discovery.model import base64_text
+from discovery.model.go_text import format_fields
 
 _QUERY_FAILED: Final = "Error querying Consul agent"
 _MISSING_KEY: Final = "Error! Missing KEY argument"

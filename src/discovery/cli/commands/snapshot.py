@@ -19,11 +19,12 @@ from discovery.cli.client import Client, create_client, error_context
 from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError, format_file_error
 from discovery.cli.flags import Arguments, Flag, FlagType
-from discovery.cli.output import FORMAT, escape_unprintable, format_fields, print_result
+from discovery.cli.output import FORMAT, escape_unprintable, print_result
 from discovery.cli.terminal import Progress
 from discovery.cli.values import require_arguments
 from discovery.model.errors import RequestFailed
 from discovery.model.feature import Schema
+from discovery.model.go_text import format_fields
 from discovery.model.records import DirEntry
 from discovery.state.snapshot import read_rows
 from discovery.storage.files import LargeFile, fsync_dir

@@ -10,8 +10,9 @@ from discovery.cli.client import Client, create_client, error_context
 from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType
-from discovery.cli.output import FORMAT, format_fields, is_json, print_json, print_result
+from discovery.cli.output import FORMAT, is_json, print_json, print_result
 from discovery.cli.values import read_file
+from discovery.model.go_text import format_fields
 
 _PATH: Final = "/v1/connect/intentions"
 _NAMESPACE: Final = "default/"

@@ -11,11 +11,11 @@ from msgspec.structs import replace
 
 from discovery.acl.identities import BUILTIN_POLICIES
 from discovery.acl.rules import InvalidRules, parse
-from discovery.cli.output import format_fields
 from discovery.features.mesh.ca.settings import PROVIDER, InvalidSettings, parse_settings, without_private_key
 from discovery.features.mesh.schema import SECTIONS as MESH_SECTIONS
 from discovery.features.mesh.schema import CaAuthority, CaConfiguration
 from discovery.model.feature import Feature, Schema
+from discovery.model.go_text import format_fields
 from discovery.model.identifiers import fold
 from discovery.model.records import CONSUL_SERVICE, CRITICAL, SERF_CHECK_ID
 from discovery.model.snapshot_rows import IndexRow, TopicRow
