@@ -40,6 +40,7 @@ def agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
         quota-backend-bytes: {QUOTA_BYTES}
     """
     member = Member(folder, "member", text, address)
+    member.flags += ("-http-port=8500",)
     with run_members([member]):
         # A member from etcd's file has no HTTP port.
         member.wait_for_log("Consul agent running")
