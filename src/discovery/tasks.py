@@ -4,7 +4,7 @@ No task dies unnoticed: start each with `start_task` or `BackgroundTasks.spawn`,
 a task that the agent needs with `keep_running`, or with `stop_agent_on_failure` if it cannot be repeated.
 
 Raft shares the event loop, so no callback may take more than 50 ms of processor time. Long work is a generator that this module
-runs with pauses; `python -m benchmarks.loop_callbacks` finds callbacks that take longer. Large libraries and the parts of features
+runs with pauses; `python -m benchmarks.loop_callbacks` finds callbacks that take longer. Large libraries and features
 are imported in a thread (`load_module`), so restart an agent after upgrading its files.
 """
 
