@@ -1,12 +1,14 @@
 """Settings of the process that all tests run in."""
 
 import signal
+from collections.abc import Iterator
 
 import pytest
 from hypothesis import settings
 
 from tests.namespaces import isolate_process
 from tests.skips import SkipCheck
+from tests.steady_clock import use_steady_clock
 
 # Every run tests the same examples, and `pytest --hypothesis-profile=explore` new ones. They have no
 # deadline, because the machine may be busy.
@@ -17,6 +19,13 @@ settings.load_profile("same")
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     # A shell has started the tests in the background. Programs that tests start would inherit this, and ignore interrupts.
     signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+@pytest.fixture
+def steady_clock() -> Iterator[None]:
+    """Keep a busy machine from causing timeouts in a test that runs on one asyncio loop."""
+    with use_steady_clock():
+        yield
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

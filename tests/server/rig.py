@@ -1,4 +1,7 @@
-"""Clusters of real servers for tests. Sockets, disks and timers are those of production. Only the gossip pool is simulated."""
+"""Clusters of real servers for tests. Sockets and disks are those of production. Only the gossip pool is simulated.
+
+The servers use the steady clock, so that a busy machine causes no elections despite their short timeouts.
+"""
 
 import asyncio
 import contextlib
@@ -27,6 +30,7 @@ from discovery.server.replication.snapshots import SnapshotPolicy
 from discovery.server.server import Gossip, Server, ServerOptions
 from discovery.telemetry import Metrics
 from tests.schema import SCHEMA
+from tests.steady_clock import use_steady_clock
 
 PORT = 8300
 RAFT = Options(heartbeat_timeout=0.3, election_timeout=0.3, lease_timeout=0.15)
@@ -298,13 +302,15 @@ async def start_cluster(folder: Path, size: int = 0, **options: Any) -> AsyncIte
     cluster = Cluster(folder, **options)
     # A collection that visits the objects of all tests would pause the servers for longer than the leader's lease.
     gc.freeze()
-    try:
-        if size:
-            await cluster.bootstrap(size)
-        yield cluster
-    finally:
-        await cluster.stop()
-        gc.unfreeze()
+    is_uvloop = not isinstance(asyncio.get_running_loop(), asyncio.BaseEventLoop)
+    with contextlib.nullcontext() if is_uvloop else use_steady_clock():
+        try:
+            if size:
+                await cluster.bootstrap(size)
+            yield cluster
+        finally:
+            await cluster.stop()
+            gc.unfreeze()
     assert not [failure for node in cluster.nodes for failure in node.failures]
 
 
