@@ -37,7 +37,10 @@ def until(probe: Callable[[], T], what: str, timeout: float = TIMEOUT_SECONDS) -
     """
     deadline = time.monotonic() + timeout
     last: object = None
-    while time.monotonic() < deadline:
+    is_last = False
+    while not is_last:
+        # The last call begins after the deadline, so that a pause of this process cannot use up the time.
+        is_last = time.monotonic() >= deadline
         try:
             result = probe()
             if result:

@@ -82,4 +82,4 @@ def test_stored_data_is_closed_from_the_first_response_after_a_start(agent: Agen
 
     until(is_readable, "the stored value")
     assert found <= {403, 500}
-    assert agent.http("GET", f"/v1/kv/secret?raw&token={MANAGEMENT}") == b"x"
+    assert until(lambda: agent.http("GET", f"/v1/kv/secret?raw&token={MANAGEMENT}"), "a read from the leader") == b"x"

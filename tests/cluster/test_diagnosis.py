@@ -96,10 +96,11 @@ def test_finding_10_all_paths_log_requests_without_tokens(cluster: Cluster) -> N
     for method, path in (("PUT", "/v1/kv/logged"), ("GET", "/v1/kv/key"), ("GET", "/v1/catalog/services")):
         for _ in range(4):
             finish(send(leader, f"{method} {path}?token=a-secret"))
-        assert len(re.findall(rf"request finished: method={method} path={path} client=127\S+ status=200", leader.log())) == 4
+        line = re.compile(rf"request finished: method={method} path={path} client=127\S+ status=200")
+        until(lambda: len(line.findall(leader.log())) == 4, f"four lines about {path}")  # noqa: B023 (called at once)
     leader.status_of("GET", "/v1/acl//%69nfo/a-secret")
     leader.status_of("GET", "/v1/kv/key?dc=unknown")
-    assert re.search(r'request failed: method=GET path=/v1/kv/key .* status=500 error="No path', leader.log())
+    until(lambda: re.search(r'request failed: method=GET path=/v1/kv/key .* status=500 error="No path', leader.log()), "the line")
     assert "a-secret" not in leader.log()
 
 

@@ -79,7 +79,7 @@ def write_during_flood(leader: Agent, has_reached_limit: Callable[[], bool], cou
     flood = subprocess.Popen([sys.executable, "-c", FLOOD, leader.address, fresh_address()])
     try:
         until(has_reached_limit, "the client to reach its limit")
-        connection = http.client.HTTPConnection(leader.address, HTTP_PORT, timeout=5, source_address=(fresh_address(), 0))
+        connection = http.client.HTTPConnection(leader.address, HTTP_PORT, timeout=30, source_address=(fresh_address(), 0))
         for number in range(count):
             connection.request("PUT", f"/v1/kv/other/{number}", body=b"1")
             response = connection.getresponse()

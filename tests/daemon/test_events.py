@@ -66,4 +66,4 @@ async def test_next_event_wakes_all_waiters() -> None:
     waiters = [asyncio.create_task(events.wait_for_event()) for _ in range(2)]
     await asyncio.sleep(0)
     events.receive(EVENT_PREFIX + "x", encode_event(UserEvent(name="x")), 1)
-    await asyncio.wait_for(asyncio.gather(*waiters), 5)
+    await asyncio.wait_for(asyncio.gather(*waiters), 30)

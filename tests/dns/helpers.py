@@ -22,7 +22,7 @@ from discovery.telemetry import Metrics
 from tests.dns.catalog import FakeCatalog, reference_catalog
 
 HOST = "127.0.0.1"
-TIMEOUT_SECONDS = 5.0
+TIMEOUT_SECONDS = 30.0
 
 
 class Response(msgspec.Struct):

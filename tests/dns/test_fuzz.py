@@ -43,7 +43,7 @@ async def get_response(packet: bytes, *, tcp: bool) -> bytes:
     server = make_server(reference_catalog(), DnsOptions())
     future: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
     server.handle_query(packet, "127.0.0.1", future.set_result, tcp=tcp)
-    response = await asyncio.wait_for(future, 5)
+    response = await asyncio.wait_for(future, 30)
     again = server.find_cached_response(packet, "127.0.0.1", 0.0, tcp=tcp)
     assert again is None or again[:2] == packet[:2]
     return response

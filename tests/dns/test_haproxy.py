@@ -127,7 +127,7 @@ def test_haproxy_requests_succeed_while_agents_restart(tmp_path: Path, signal_nu
         for agent in cluster.agents:
             wait_for_instances(agent)
         address = stack.enter_context(running_haproxy(tmp_path, cluster.agents))
-        until(lambda: urllib.request.urlopen(f"http://{address}/", timeout=5).status == 200, "HAProxy to respond")
+        until(lambda: urllib.request.urlopen(f"http://{address}/", timeout=30).status == 200, "HAProxy to respond")
         load = LoadGenerator(address)
         load.start()
         until(lambda: len(load.responses) == 3, "all backends to respond")

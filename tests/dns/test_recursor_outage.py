@@ -82,7 +82,7 @@ def test_flood_of_foreign_names_does_not_affect_other_requests(agent: Agent) -> 
 def test_idle_tcp_connections_to_dns_leave_descriptors_for_http(agent: Agent) -> None:
     with ExitStack() as stack:
         for _ in range(OPEN_FILES):
-            stack.enter_context(socket.create_connection((agent.address, DNS_PORT), timeout=5))
+            stack.enter_context(socket.create_connection((agent.address, DNS_PORT), timeout=30))
         for number in range(20):
             assert agent.put(f"key{number}", b"1")
     assert "Too many open files" not in agent.log()

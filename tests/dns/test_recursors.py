@@ -20,6 +20,7 @@ from discovery.dns.sockets import bind
 from discovery.telemetry import Counter
 from tests.dns.catalog import reference_catalog
 from tests.dns.helpers import HOST, Client, running_server, wait_until
+from tests.steady_clock import use_steady_clock
 
 TTL5 = {"*": 5}
 CreateResponses = Callable[[dns.message.Message], list[bytes]]
@@ -113,8 +114,10 @@ async def running_upstream(create_responses: CreateResponses) -> AsyncIterator[U
 async def server_with_recursors(*upstreams: Upstream, **options: Any) -> AsyncIterator[Client]:
     settings: dict[str, Any] = {"service_ttl": TTL5, "recursor_timeout": 0.2, **options}
     addresses = tuple(server.address for server in upstreams)
-    async with running_server(options=DnsOptions(recursors=addresses, **settings)) as client:
-        yield client
+    # Silent and working recursors have the same short timeout.
+    with use_steady_clock():
+        async with running_server(options=DnsOptions(recursors=addresses, **settings)) as client:
+            yield client
 
 
 @pytest.mark.parametrize("tcp", [False, True], ids=["udp", "tcp"])
@@ -306,6 +309,7 @@ async def test_concurrent_equal_queries_are_forwarded_once() -> None:
         assert len(server.queries) == 2
 
 
+@pytest.mark.usefixtures("steady_clock")
 async def test_forwarding_loop_between_agents_ends() -> None:
     async with running_server(reference_catalog()) as first, running_server(reference_catalog()) as second:
         for client, other in ((first, second), (second, first)):
@@ -316,6 +320,7 @@ async def test_forwarding_loop_between_agents_ends() -> None:
         assert first.server.dropped == second.server.dropped == 0
 
 
+@pytest.mark.usefixtures("steady_clock")
 async def test_reconfiguration_changes_recursors() -> None:
     async with running_upstream(respond) as server, running_server() as client:
         assert (await client.query("www.example.org")).rcode == "REFUSED"
@@ -344,6 +349,7 @@ def encode_query(name: str) -> bytes:
     return dns.message.make_query(name, "A").to_wire()
 
 
+@pytest.mark.usefixtures("steady_clock")
 async def test_client_over_its_limit_does_not_affect_other_clients() -> None:
     exceeded = Counter()
     async with running_upstream(respond) as server:

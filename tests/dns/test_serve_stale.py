@@ -2,6 +2,8 @@
 
 import asyncio
 
+import pytest
+
 from discovery.dns.options import DnsOptions
 from discovery.dns.stale_cache import CLIENT_RESPONSE_SECONDS, FAILURE_RECHECK_SECONDS, NotCached, StaleCache
 from discovery.model import methods
@@ -82,6 +84,7 @@ async def test_fresh_data_is_returned_after_recovery() -> None:
         raise AssertionError("responses are still stale")
 
 
+@pytest.mark.usefixtures("steady_clock")
 async def test_slow_catalog_read_returns_stale_data_if_available() -> None:
     catalog = reference_catalog()
     async with running_server(catalog, SERVE_STALE) as client:

@@ -15,7 +15,7 @@ import pytest
 
 from discovery.dns.options import DnsOptions
 from discovery.dns.sockets import bind_all, close_all
-from discovery.dns.tcp import MAX_PIPELINED, Connections, TcpConnection
+from discovery.dns.tcp import IDLE_TIMEOUT_SECONDS, MAX_PIPELINED, Connections, TcpConnection
 from discovery.dns.wire import MAX_MESSAGE_BYTES
 from discovery.model.errors import DiscoveryError, NoLeader, NoPathToDatacenter, NoServers, RemoteError, RequestFailed
 from tests.dns.catalog import FakeCatalog, reference_catalog
@@ -38,7 +38,7 @@ async def exchange_raw_udp(client: Client, packet: bytes) -> bytes:
         sender.connect(client.address)
         await loop.sock_sendall(sender, packet)
         await loop.sock_sendall(sender, encode_query(number=0xFFFF))
-        return await asyncio.wait_for(loop.sock_recv(sender, 65535), 5)
+        return await asyncio.wait_for(loop.sock_recv(sender, 65535), 30)
 
 
 # --- Catalog failures ------------------------------------------------------------------------------------------------
@@ -192,11 +192,12 @@ async def connect(client: Client) -> tuple[asyncio.StreamReader, asyncio.StreamW
 
 
 async def read_response(reader: asyncio.StreamReader) -> dns.message.Message:
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(IDLE_TIMEOUT_SECONDS / 2):
         size = int.from_bytes(await reader.readexactly(2))
         return dns.message.from_wire(await reader.readexactly(size))
 
 
+@pytest.mark.usefixtures("steady_clock")
 async def test_pipelined_tcp_queries_get_all_responses() -> None:
     async with running_server() as client:
         reader, writer = await connect(client)
@@ -207,6 +208,7 @@ async def test_pipelined_tcp_queries_get_all_responses() -> None:
         writer.close()
 
 
+@pytest.mark.usefixtures("steady_clock")
 async def test_tcp_query_may_arrive_in_single_bytes() -> None:
     async with running_server() as client:
         reader, writer = await connect(client)
@@ -219,6 +221,7 @@ async def test_tcp_query_may_arrive_in_single_bytes() -> None:
         writer.close()
 
 
+@pytest.mark.usefixtures("steady_clock")
 async def test_pending_tcp_query_does_not_delay_cached_response() -> None:
     catalog = reference_catalog()
     async with running_server(catalog) as client:
@@ -234,6 +237,7 @@ async def test_pending_tcp_query_does_not_delay_cached_response() -> None:
         writer.close()
 
 
+@pytest.mark.usefixtures("steady_clock")
 async def test_pending_queries_of_tcp_connection_are_limited() -> None:
     catalog = reference_catalog()
     catalog.gate = asyncio.Event()
@@ -251,6 +255,7 @@ async def test_pending_queries_of_tcp_connection_are_limited() -> None:
 
 
 @pytest.mark.parametrize("size", [0, 11, MAX_MESSAGE_BYTES + 1, 65535])
+@pytest.mark.usefixtures("steady_clock")
 async def test_invalid_tcp_message_size_closes_connection(size: int) -> None:
     async with running_server() as client:
         reader, writer = await connect(client)
@@ -261,6 +266,7 @@ async def test_invalid_tcp_message_size_closes_connection(size: int) -> None:
         assert client.server.dropped == 1
 
 
+@pytest.mark.usefixtures("steady_clock")
 async def test_tcp_connection_continues_after_malformed_query() -> None:
     async with running_server() as client:
         reader, writer = await connect(client)
@@ -281,6 +287,7 @@ async def listen(connections: Connections) -> tuple[asyncio.Server, Callable[[],
     return server, lambda: asyncio.open_connection(*address)
 
 
+@pytest.mark.usefixtures("steady_clock")
 async def test_idle_tcp_connection_is_closed() -> None:
     connections = Connections(make_server(reference_catalog(), DnsOptions()), limit=10, idle_timeout=0.05)
     server, connect_to_server = await listen(connections)
@@ -292,6 +299,7 @@ async def test_idle_tcp_connection_is_closed() -> None:
     server.close()
 
 
+@pytest.mark.usefixtures("steady_clock")
 async def test_tcp_connections_are_limited() -> None:
     dns_server = make_server(reference_catalog(), DnsOptions())
     connections = Connections(dns_server, limit=1)
@@ -375,6 +383,6 @@ async def test_wildcard_socket_responds_from_queried_address(wildcard: str, dest
         sender.connect((destination, server.addresses[0][1]))
         for number in (1, 2):
             await loop.sock_sendall(sender, encode_query(number=number))
-            response = await asyncio.wait_for(loop.sock_recv(sender, 65535), 5)
+            response = await asyncio.wait_for(loop.sock_recv(sender, 65535), 30)
             assert response[:2] == number.to_bytes(2)
     await server.stop()

@@ -243,7 +243,7 @@ async def test_excess_connection_returns_429(api: ApiHarness) -> None:
     assert await second.is_closed()
     assert api.metrics.client_http_exceeded.count == 1
     first.writer.close()
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(30):
         while (await (await api.connect()).request("GET", "/v1/status/leader")).status == 429:
             pass
 
@@ -273,9 +273,9 @@ async def test_disconnect_cancels_blocking_query(api: ApiHarness) -> None:
     api.delegate.replies[methods.KVS_GET] = lambda _request: wait_forever()
     client = await api.connect()
     client.send(encode_request("GET", "/v1/kv/a?index=7"))
-    await asyncio.wait_for(started.wait(), 5)
+    await asyncio.wait_for(started.wait(), 30)
     client.writer.close()
-    await asyncio.wait_for(ended.wait(), 5)
+    await asyncio.wait_for(ended.wait(), 30)
 
 
 async def test_server_stop_cancels_blocking_queries(api: ApiHarness) -> None:
@@ -288,8 +288,8 @@ async def test_server_stop_cancels_blocking_queries(api: ApiHarness) -> None:
     api.delegate.replies[methods.KVS_GET] = lambda _request: wait_forever()
     client = await api.connect()
     client.send(encode_request("GET", "/v1/kv/a?index=7"))
-    await asyncio.wait_for(started.wait(), 5)
-    await asyncio.wait_for(api.server.stop(), 5)
+    await asyncio.wait_for(started.wait(), 30)
+    await asyncio.wait_for(api.server.stop(), 30)
     assert await client.is_closed()
 
 

@@ -64,7 +64,7 @@ async def test_stopped_member_fails_and_leaving_member_has_left(pools: PoolFacto
 
 async def test_leave_of_only_member_returns_immediately(pools: PoolFactory) -> None:
     alone = await pools.start("alone", leave_propagate_delay=60.0)
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(30):
         await alone.gossip.leave()
     assert alone.statuses() == {"alone": MemberStatus.LEFT}
 

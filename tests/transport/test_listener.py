@@ -80,13 +80,13 @@ def test_connection_ends_if_the_handshake_times_out_during_a_stall() -> None:
     created: list[Connection] = []
 
     def create() -> Connection:
-        time.sleep(0.1)
+        time.sleep(1.1)
         created.append(Connection())
         return created[0]
 
     async def connect() -> None:
         async with (
-            start_listener(Listener({RPC: create}, handshake_timeout=0.05)) as address,
+            start_listener(Listener({RPC: create}, handshake_timeout=1.0)) as address,
             RawConnection.open(address, bytes([RPC])) as connection,
         ):
             assert await connection.read_until_closed() == b""
@@ -95,6 +95,7 @@ def test_connection_ends_if_the_handshake_times_out_during_a_stall() -> None:
     uvloop.run(connect())
 
 
+@pytest.mark.usefixtures("steady_clock")
 async def test_idle_connection_stays_open_after_type_byte() -> None:
     async with (
         start_listener(Listener(rpc_protocols(), handshake_timeout=0.05)) as address,

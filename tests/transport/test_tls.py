@@ -68,7 +68,7 @@ async def start_tls_server(tls: Tls, **options: Any) -> AsyncIterator[str]:
 
 
 async def call_server(address: str, tls: Tls | None) -> object:
-    async with open_pool(dialer=Dialer(tls, timeout=5)) as pool:
+    async with open_pool(dialer=Dialer(tls, timeout=30)) as pool:
         return await pool.call(address, helpers.STATUS_PEERS, v.Empty())
 
 
@@ -189,6 +189,7 @@ async def test_tls_inside_tls_is_refused(certificates: Certificates, caplog: pyt
     assert first_refusal(caplog)["reason"] == "TLS inside TLS"
 
 
+@pytest.mark.usefixtures("steady_clock")
 async def test_tls_handshake_and_type_byte_inside_tls_time_out(certificates: Certificates) -> None:
     async with start_tls_server(certificates.tls(certificates.server), handshake_timeout=0.3) as address:
         async with RawConnection.open(address, bytes([TLS])) as connection:

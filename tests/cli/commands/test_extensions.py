@@ -139,11 +139,13 @@ def test_drain_removes_instances_then_deregisters_them(agent: Agent, address: st
 
 
 def test_detached_drain_continues_in_the_agent(agent: Agent, address: str) -> None:
-    agent.http("PUT", "/v1/agent/service/register", {"Name": "api", "Port": 80})
-    result = run("services", "drain", "-wait=1s", "-detach", "-format=json", "api", address=address)
-    assert json.loads(result.out) == [{"ID": "api", "Deregistered": False}]
-    assert "api" in agent.http("GET", "/v1/agent/services")
+    for name, wait in (("slow", "10m"), ("api", "1s")):
+        agent.http("PUT", "/v1/agent/service/register", {"Name": name, "Port": 80})
+        result = run("services", "drain", f"-wait={wait}", "-detach", "-format=json", name, address=address)
+        assert json.loads(result.out) == [{"ID": name, "Deregistered": False}]
     until(lambda: "api" not in agent.http("GET", "/v1/agent/services"), "the service to go")
+    assert "slow" in agent.http("GET", "/v1/agent/services")
+    agent.http("PUT", "/v1/agent/service/deregister/slow")
 
 
 def test_check_run_prints_result_and_sets_exit_code(agent: Agent, address: str) -> None:

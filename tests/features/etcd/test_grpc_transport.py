@@ -205,6 +205,7 @@ async def test_invalid_gzip_requests_are_processed_one_per_iteration(message: by
     assert transport.write.call_args.args[0].count(b"grpc-status") == 1
 
 
+@pytest.mark.usefixtures("steady_clock")
 async def test_pings_are_limited_only_without_calls(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("discovery.transport.grpc.connection._PING_DELAY_SECONDS", 0.02)
     client = await server.connect(HANDSHAKE)
@@ -223,6 +224,7 @@ async def test_only_one_of_the_frequent_pings_is_delayed(server: Server, monkeyp
     assert [int.from_bytes(await client.read_frame(frames.PING)) for _ in range(2)] == [1, 5]
 
 
+@pytest.mark.usefixtures("steady_clock")
 async def test_client_that_ignores_a_ping_is_disconnected(start: Start) -> None:
     server = await start(grpc_keepalive_interval=0.05, grpc_keepalive_timeout=0.2)
     client = await server.connect(HANDSHAKE + encode_call(1, b"Wait"))
@@ -259,6 +261,7 @@ async def test_shutdown_ends_streams_and_completes_unary_calls(server: Server, m
     await closing
 
 
+@pytest.mark.usefixtures("steady_clock")
 async def test_idle_connection_is_closed_and_one_with_a_stream_is_not() -> None:
     closed: asyncio.Queue[bytes] = asyncio.Queue()
     connections = []

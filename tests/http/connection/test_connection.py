@@ -176,8 +176,7 @@ async def test_body_must_keep_arriving(api: ApiHarness, monkeypatch: pytest.Monk
 
 @pytest.mark.parametrize("requests", [0, 1])
 async def test_idle_connection_is_closed(api: ApiHarness, monkeypatch: pytest.MonkeyPatch, requests: int) -> None:
-    monkeypatch.setattr(base, "FIRST_REQUEST_TIMEOUT_SECONDS", 0.1)
-    monkeypatch.setattr(base, "IDLE_TIMEOUT_SECONDS", 0.1)
+    monkeypatch.setattr(base, "IDLE_TIMEOUT_SECONDS" if requests else "FIRST_REQUEST_TIMEOUT_SECONDS", 0.1)
     client = await api.connect()
     for _ in range(requests):
         assert (await client.request("GET", "/v1/status/leader")).status == 200
@@ -242,7 +241,7 @@ async def test_long_response_is_released_when_its_client_disconnects(api: ApiHar
         await client.reader.readuntil(b"\r\n\r\n")
         assert sys.getrefcount(body) > references
         client.writer.transport.abort()
-        async with asyncio.timeout(5):
+        async with asyncio.timeout(30):
             while sys.getrefcount(body) > references:  # noqa: ASYNC110
                 await asyncio.sleep(0.01)
     finally:
@@ -282,7 +281,7 @@ async def test_stream_ends_with_its_client(api: ApiHarness) -> None:
     assert b"Transfer-Encoding: chunked" in head
     assert b"event: ready" in await client.reader.readuntil(b"\n\n")
     client.writer.close()
-    await asyncio.wait_for(ended.wait(), 5)
+    await asyncio.wait_for(ended.wait(), 30)
 
 
 async def test_https_connection_serves_all_kinds_of_requests(api: ApiHarness, tmp_path: Path) -> None:

@@ -103,7 +103,7 @@ async def test_service_with_known_hash_waits_for_change(api: ApiHarness) -> None
     assert not waiting.done()
     api.services.by_id = {"w1": AgentService(id="w1", content_hash="h2")}
     api.services.change.set()
-    assert (await asyncio.wait_for(waiting, 5)).headers["X-Consul-Contenthash"] == "h2"
+    assert (await asyncio.wait_for(waiting, 30)).headers["X-Consul-Contenthash"] == "h2"
     assert (await api.get("/v1/agent/service/w1?hash=other")).status == 200
 
 
@@ -119,7 +119,7 @@ async def test_service_removed_during_wait_returns_404(api: ApiHarness) -> None:
     await (await api.connect()).request("GET", "/v1/nothing")
     api.services.by_id = {}
     api.services.change.set()
-    assert (await asyncio.wait_for(waiting, 5)).status == 404
+    assert (await asyncio.wait_for(waiting, 30)).status == 404
 
 
 async def test_register_service_accepts_snake_case_fields(api: ApiHarness) -> None:

@@ -288,7 +288,7 @@ async def test_cached_query_is_refreshed_in_background(api: ApiHarness) -> None:
     other = await api.connect()
     waiting = asyncio.create_task(other.request("GET", "/v1/health/service/w?cached&index=7"))
     changed.set()
-    response = await asyncio.wait_for(waiting, 5)
+    response = await asyncio.wait_for(waiting, 30)
     assert (response.headers["X-Consul-Index"], len(response.json())) == ("9", 1)
     assert (await api.get("/v1/health/service/other?cached")).headers["X-Cache"] == "MISS"
 
@@ -323,7 +323,7 @@ async def test_cached_blocking_query_returns_when_index_decreases(api: ApiHarnes
     waiting = asyncio.create_task(other.request("GET", "/v1/health/service/w?cached&index=7"))
     await api.get("/v1/status/leader")
     restored.set()
-    assert (await asyncio.wait_for(waiting, 5)).headers["X-Consul-Index"] == "2"
+    assert (await asyncio.wait_for(waiting, 30)).headers["X-Consul-Index"] == "2"
 
 
 async def test_cached_reply_ages_only_after_refresh_fails() -> None:

@@ -104,7 +104,7 @@ async def test_event_list_with_index_waits_for_next_event(api: ApiHarness) -> No
     other = await api.connect()
     await other.request("GET", "/v1/nothing")
     await other.request("PUT", "/v1/event/fire/two")
-    response = await asyncio.wait_for(waiting, 5)
+    response = await asyncio.wait_for(waiting, 30)
     assert len(response.json()) == 2
     assert response.headers["X-Consul-Index"] != index
     again = await api.get(f"/v1/event/list?index={response.headers['X-Consul-Index']}&wait=10ms")

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from discovery.http.endpoints import kv
+from discovery.http.fastpath.cached_queries import BlockingQuery
 from discovery.http.options import HttpOptions
 from discovery.http.response.reply import to_json
 from discovery.model import methods
@@ -111,18 +112,25 @@ async def test_newer_index_takes_normal_path(api: ApiHarness) -> None:
 
 
 async def test_wait_timeout_returns_unchanged_response(api: ApiHarness) -> None:
-    client = await _start_query(api, "/v1/kv/a?index=7&wait=50ms")
+    client = await api.connect()
+    assert _index(await client.request("GET", "/v1/kv/a")) == INDEX
     started = asyncio.get_running_loop().time()
-    assert _index(await client.receive()) == INDEX
+    assert _index(await client.request("GET", "/v1/kv/a?index=7&wait=50ms")) == INDEX
     assert asyncio.get_running_loop().time() - started > 0.03
     assert (len(api.delegate.calls), api.server.blocking_queries) == (1, 0)
     assert _index(await client.request("GET", "/v1/kv/a")) == INDEX
 
 
-async def test_wait_timeout_without_lease_takes_normal_path(api: ApiHarness) -> None:
-    client = await _start_query(api, "/v1/kv/a?index=7&wait=50ms")
-    api.delegate.has_lease = False
-    assert _index(await client.receive()) == INDEX
+async def test_wait_timeout_without_lease_takes_normal_path(api: ApiHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    start = BlockingQuery.__init__
+
+    def start_and_lose_lease(*arguments: Any) -> None:
+        start(*arguments)
+        api.delegate.has_lease = False
+
+    monkeypatch.setattr(BlockingQuery, "__init__", start_and_lose_lease)
+    assert _index(await api.get("/v1/kv/a")) == INDEX
+    assert _index(await api.get("/v1/kv/a?index=7&wait=50ms")) == INDEX
     assert len(api.delegate.calls) == 2
     assert api.delegate.last_request.min_query_index == 0
 

@@ -217,7 +217,7 @@ async def test_request_waits_for_previous_one_on_connection(api: ApiHarness, cli
 
     api.delegate.replies[methods.STATUS_LEADER] = lambda _request: slow()
     client.send(encode_request("GET", "/v1/status/leader"))
-    await asyncio.wait_for(entered.wait(), 5)
+    await asyncio.wait_for(entered.wait(), 30)
     client.send(GET)
     other = await api.connect()
     assert await _get(other) == "b25l"

@@ -9,10 +9,12 @@ import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
+from typing import Any
 
 import pytest
 from aiohttp import web
 
+from discovery.local.checks import program
 from discovery.local.checks.docker import DockerProbe
 from discovery.local.checks.http import HttpClient, HttpProbe
 from discovery.local.checks.ports import TcpProbe, UdpProbe
@@ -24,7 +26,7 @@ from discovery.model.errors import RequestFailed
 from tests.transport.certificates import Authority
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
-TIMEOUT = 5.0
+TIMEOUT = 30.0
 
 
 def closed_port(kind: socket.SocketKind = socket.SOCK_STREAM) -> int:
@@ -128,6 +130,7 @@ async def test_http_check_output_has_only_end_of_long_body() -> None:
     assert result.output == f"HTTP GET {url}: 200 OK Output: xxxxxxxend"
 
 
+@pytest.mark.usefixtures("steady_clock")
 async def test_http_check_is_critical_after_timeout() -> None:
     never = asyncio.Event()
 
@@ -281,6 +284,7 @@ class _Echo(asyncio.DatagramProtocol):
 
 
 @pytest.mark.parametrize("protocol", [_Echo, asyncio.DatagramProtocol])
+@pytest.mark.usefixtures("steady_clock")
 async def test_udp_check_passes_with_and_without_response(protocol: type[asyncio.DatagramProtocol]) -> None:
     transport, _ = await asyncio.get_running_loop().create_datagram_endpoint(protocol, local_addr=("127.0.0.1", 0))
     port = transport.get_extra_info("sockname")[1]
@@ -331,23 +335,40 @@ async def test_script_check_is_critical_if_program_cannot_start() -> None:
     assert missing == ("critical", 'exec: "no-such-program": executable file not found in $PATH')
 
 
-async def test_script_timeout_kills_program_and_children(tmp_path: Path) -> None:
+def start_timeout_after(file: Path, lines: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let the timeout of a script begin when it has written these lines, however slowly it starts."""
+    start = program._start
+    file.touch()
+
+    async def start_and_wait(*arguments: Any) -> Any:
+        started = await start(*arguments)
+        async with asyncio.timeout(TIMEOUT):
+            while file.read_text().count("\n") < lines:  # noqa: ASYNC110, ASYNC240
+                await asyncio.sleep(0.01)
+        return started
+
+    monkeypatch.setattr(program, "_start", start_and_wait)
+
+
+async def test_script_timeout_kills_program_and_children(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     pids = tmp_path / "pids"
-    code = f"sleep 1000 & echo $! >> {pids}; echo $$ >> {pids}; echo hi; wait"
+    code = f"sleep 1000 & echo $! >> {pids}; echo hi; echo $$ >> {pids}; wait"
+    start_timeout_after(pids, 2, monkeypatch)
     result = await script("sh", "-c", code, timeout=0.5).run()
     assert result == ("critical", "Timed out (1s) running check\n\nhi\n")
     for pid in map(int, pids.read_text().split()):
         await _wait_until_ended(pid)
 
 
-async def test_child_outside_process_group_does_not_block_check(tmp_path: Path) -> None:
+async def test_child_outside_process_group_does_not_block_check(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     pid_file = tmp_path / "pid"
     code = (
         "import os, time\n"
         "if os.fork() == 0:\n"
-        f" os.setsid(); open({str(pid_file)!r}, 'w').write(str(os.getpid())); time.sleep(1000)"
+        f" os.setsid(); print(os.getpid(), file=open({str(pid_file)!r}, 'w'), flush=True); time.sleep(1000)"
     )
-    result = await script(sys.executable, "-c", code, timeout=1.0).run()
+    start_timeout_after(pid_file, 1, monkeypatch)
+    result = await script(sys.executable, "-c", code, timeout=0.2).run()
     assert result.status == "critical"
     os.kill(int(pid_file.read_text()), signal.SIGKILL)
 
@@ -424,7 +445,7 @@ async def test_os_service_check_status_depends_on_systemd_state(
     systemctl.write_text(f"#!/bin/sh\n{script}\n")
     systemctl.chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
-    assert await OsServiceProbe("web", 1.0).run() == expected
+    assert await OsServiceProbe("web", 1.0 if script == "sleep 1000" else TIMEOUT).run() == expected
 
 
 async def test_os_service_check_is_critical_without_systemd(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -126,12 +126,14 @@ async def close_connection(reader: asyncio.StreamReader, writer: asyncio.StreamW
         (close_connection, "the connection was closed"),
     ],
 )
+@pytest.mark.usefixtures("steady_clock")
 async def test_http2_checks_are_critical_without_http2(handle: ConnectionHandler, reason: str) -> None:
+    timeout = 0.2 if handle is send_nothing else TIMEOUT
     async with tcp_server(handle) as address:
-        pinged = await H2PingProbe(address, 0.5, None).run()
+        pinged = await H2PingProbe(address, timeout, None).run()
         assert pinged.status == "critical"
         assert pinged.output.startswith(f"HTTP2 ping failed: {reason}")
-        checked = await GrpcProbe(address, 0.5, None).run()
+        checked = await GrpcProbe(address, timeout, None).run()
         assert checked.status == "critical"
         assert f" desc = {reason}" in checked.output
 

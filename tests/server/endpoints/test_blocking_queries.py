@@ -47,7 +47,7 @@ async def start_waiting(query: Awaitable[Any]) -> "asyncio.Task[Any]":
 async def test_older_index_returns_at_once(store: StateStore) -> None:
     blocking_queries = queries(store)
     for index in (0, store.index - 1):
-        assert (await asyncio.wait_for(blocking_queries.run(lambda: store.kv.get("b"), index, 60), 1)).index == 2
+        assert (await asyncio.wait_for(blocking_queries.run(lambda: store.kv.get("b"), index, 60), 30)).index == 2
 
 
 async def test_only_changes_of_the_result_repeat_the_query(store: StateStore) -> None:
@@ -63,7 +63,7 @@ async def test_only_changes_of_the_result_repeat_the_query(store: StateStore) ->
     await asyncio.sleep(0)
     assert len(runs) == 1
     put(store, "a")
-    read = await asyncio.wait_for(task, 1)
+    read = await asyncio.wait_for(task, 30)
     assert read.value is not None
     assert read.index == store.index
     assert (len(runs), blocking_queries.waiting) == (2, 0)
@@ -73,11 +73,11 @@ async def test_deletion_and_creation_end_the_query(store: StateStore) -> None:
     blocking_queries = queries(store)
     task = await start_waiting(blocking_queries.run(lambda: store.kv.get("a"), store.kv.get("a").index, 60))
     store.apply([c.KV("delete", "a")])
-    read = await asyncio.wait_for(task, 1)
+    read = await asyncio.wait_for(task, 30)
     assert read.value is None
     task = await start_waiting(blocking_queries.run(lambda: store.kv.get("a"), read.index, 60))
     put(store, "a")
-    assert (await asyncio.wait_for(task, 1)).value is not None
+    assert (await asyncio.wait_for(task, 30)).value is not None
 
 
 async def test_block_with_several_changes_repeats_the_query_once(store: StateStore) -> None:
@@ -89,7 +89,7 @@ async def test_block_with_several_changes_repeats_the_query_once(store: StateSto
 
     task = await start_waiting(blocking_queries.run(query, store.kv.list_under("").index, 60))
     put(store, "x", "y", "z")
-    read = await asyncio.wait_for(task, 1)
+    read = await asyncio.wait_for(task, 30)
     assert read.index == store.index
     assert len(runs) == 2
 
@@ -111,7 +111,7 @@ async def test_restore_ends_all_queries(store: StateStore) -> None:
         for key, index in (("a", 8), ("z", 1), ("b", 99))
     ]
     store.restore(snapshot)
-    assert [(await asyncio.wait_for(task, 1)).index for task in tasks] == [1, 1, 2]
+    assert [(await asyncio.wait_for(task, 30)).index for task in tasks] == [1, 1, 2]
 
 
 async def test_wait_is_limited_and_has_jitter() -> None:
@@ -156,7 +156,7 @@ async def test_leadership_is_confirmed_before_each_repetition(store: StateStore)
 
     task = await start_waiting(queries(store).run(query, 1, 60, confirm))
     put(store, "a")
-    await asyncio.wait_for(task, 1)
+    await asyncio.wait_for(task, 30)
     assert order == ["query", "confirm", "query"]
 
 
@@ -181,7 +181,7 @@ async def check_write_ends_query(cluster: Cluster, node: Node, **options: Any) -
     index = await get_index(node)
     task = await start_blocking_read(node, index, **options)
     await node.put("a", str(index).encode())
-    reply = await asyncio.wait_for(task, 5)
+    reply = await asyncio.wait_for(task, 30)
     assert reply.index > index
     assert reply.entries is not None
     assert reply.entries[0].value == str(index).encode()

@@ -99,6 +99,6 @@ async def test_any_server_returns_changes(tmp_path: Path) -> None:
 async def test_index_from_the_future_returns_at_once(tmp_path: Path) -> None:
     async with start_cluster(tmp_path, 1) as cluster:
         leader = await cluster.leader()
-        ahead = r.ChangesRequest(min_query_index=10**6, max_query_time=20 * 10**9)
-        reply = await asyncio.wait_for(leader.call(methods.INTERNAL_CHANGES, ahead), 5)
+        ahead = r.ChangesRequest(min_query_index=10**6, max_query_time=300 * 10**9)
+        reply = await asyncio.wait_for(leader.call(methods.INTERNAL_CHANGES, ahead), 30)
         assert (reply.changes, reply.complete) == ([], False)

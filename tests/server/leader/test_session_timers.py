@@ -54,17 +54,18 @@ async def test_session_expires_after_twice_its_ttl(tmp_path: Path) -> None:
     async with start_cluster(tmp_path, 1, **OPTIONS) as cluster:
         (only,) = cluster.nodes
         loop = asyncio.get_running_loop()
-        session = await create_session(only, ttl=SHORT)
+        await only.register("worker")
         started = loop.time()
+        session = await create_session(only, ttl=SHORT)
         await wait_until(lambda: not exists(only, session), "the session to end")
-        assert loop.time() - started >= 2 * 0.3 - 0.1
+        assert loop.time() - started >= 2 * 0.3
 
 
 async def test_renewed_session_does_not_expire(tmp_path: Path) -> None:
     async with start_cluster(tmp_path, 3, **OPTIONS) as cluster:
         follower = (await cluster.followers())[0]
-        session = await create_session(follower, ttl=SHORT)
-        for _ in range(8):
+        session = await create_session(follower, ttl="1s")
+        for _ in range(15):
             assert [each.id for each in await renew(follower, session)] == [session]
             await asyncio.sleep(0.2)
         assert exists(await cluster.leader(), session)
@@ -94,14 +95,13 @@ async def test_session_without_ttl_has_no_timer(tmp_path: Path) -> None:
 async def test_new_leader_restarts_session_timers(tmp_path: Path) -> None:
     async with start_cluster(tmp_path, 3, **OPTIONS) as cluster:
         old = await cluster.leader()
-        session = await create_session(old, ttl="2s")
+        session = await create_session(old, ttl="60s")
         await wait_until(lambda: count_timers(old) == 1, "the timer")
-        await asyncio.sleep(1)
+        stopped = asyncio.get_running_loop().time()
         await old.stop()
         new = await cluster.leader()
-        loop = asyncio.get_running_loop()
         (timer,) = new.server.duties.sessions._timers.values()
-        assert timer.when() - loop.time() > 3
+        assert timer.when() >= stopped + 2 * 60
         assert exists(new, session)
         await old.start()
         assert count_timers(old) == 0
@@ -137,13 +137,14 @@ async def test_lock_of_destroyed_session_cannot_be_acquired_during_delay(tmp_pat
         loop = asyncio.get_running_loop()
         assert await lock(follower, first)
         assert not await lock(follower, second)
+        before = loop.time()
         await destroy_session(follower, first)
-        lost = loop.time()
-        for _ in range(100):
-            if await lock(follower, second):
-                break
+        lost = asked = loop.time()
+        while not await lock(follower, second):
+            assert asked - lost < 2, "the delay has not ended"
             await asyncio.sleep(0.02)
-        assert 0.3 <= loop.time() - lost < 2
+            asked = loop.time()
+        assert loop.time() - before >= DELAY / 1e9
 
 
 async def test_lock_delay_does_not_affect_plain_writes(tmp_path: Path) -> None:

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import threading
 import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
@@ -219,6 +220,7 @@ async def test_slow_follower_disk_causes_no_election(tmp_path: Path, monkeypatch
         append = LogStore.append
 
         def append_slowly(self: LogStore, *arguments: Any) -> None:
+            assert threading.current_thread() is not threading.main_thread()
             if self is slow.server.raft_node.log_store:
                 time.sleep(1.0)
             append(self, *arguments)

@@ -160,6 +160,7 @@ async def test_message_to_unreachable_peer_is_dropped_and_reported() -> None:
     await sender.peers.close()
 
 
+@pytest.mark.usefixtures("steady_clock")
 async def test_restarted_peer_is_reached_after_back_off() -> None:
     sender, receiver = Server("sender", max_back_off=0.1), Server("receiver")
     async with AsyncExitStack() as stack:
@@ -280,6 +281,7 @@ async def test_limit_of_hello_does_not_apply_to_next_frame() -> None:
         await receiver.wait_until(lambda: receiver.received == [bytes(10_000)])
 
 
+@pytest.mark.usefixtures("steady_clock")
 async def test_peer_without_hello_is_disconnected(caplog: pytest.LogCaptureFixture) -> None:
     receiver = Server("receiver", hello_timeout=0.05)
     async with start_server(receiver) as address:

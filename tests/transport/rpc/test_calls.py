@@ -223,6 +223,7 @@ async def test_cancelled_call_is_cancelled_on_server() -> None:
         assert await pool.call(address, helpers.STATUS_PEERS, v.Empty()) == []
 
 
+@pytest.mark.usefixtures("steady_clock")
 async def test_timed_out_call_is_cancelled_on_server() -> None:
     store = Store()
     async with start_rpc_server(store) as address, open_pool() as pool:
@@ -498,6 +499,7 @@ async def test_large_request_header_is_refused(size: int) -> None:
         assert await connection.read_until_closed() == b""
 
 
+@pytest.mark.usefixtures("steady_clock")
 async def test_incomplete_request_times_out(caplog: pytest.LogCaptureFixture) -> None:
     request = msgpack_rpc.encode_request(1, "Status.Peers", b"\xc0")
     async with (

@@ -34,6 +34,8 @@ from tests.archives import MemorySink
 from tests.schema import METHODS
 from tests.transport.certificates import Authority
 
+pytestmark = pytest.mark.usefixtures("steady_clock")
+
 READ = r.KeyRequest(key="a")
 WRITE = r.KVSRequest(op="set", dir_ent=DirEntry(key="a", value=b"1"))
 REPLY = r.IndexedDirEntries(index=7, entries=[DirEntry(key="a", value=b"1")])

@@ -119,6 +119,7 @@ async def test_save_from_closed_port_fails() -> None:
         await save_snapshot(Dialer(), address, MemorySink(), stale=False, **ARGUMENTS)
 
 
+@pytest.mark.usefixtures("steady_clock")
 async def test_incomplete_archive_on_open_connection_is_refused() -> None:
     """With TLS, a client cannot close only its direction of the connection."""
     request = go_msgpack.encode(SnapshotRequest(op=1)) + ARCHIVE[:4000]
@@ -140,6 +141,7 @@ async def test_refused_restore_is_reported_while_the_archive_is_sent() -> None:
             await restore_snapshot(Dialer(), address, iterate(gzip.compress(bytes(40 << 20), 0)), **ARGUMENTS)
 
 
+@pytest.mark.usefixtures("steady_clock")
 async def test_restore_without_reply_times_out() -> None:
     class Hanging(FakeSnapshotDelegate):
         async def restore_snapshot(self, archive: AsyncIterable[bytes], *, datacenter: str, token: str) -> None:
@@ -177,6 +179,7 @@ async def test_archive_is_not_received_faster_than_it_is_stored() -> None:
     assert int(reply.error.removeprefix("sent ")) < 50 << 20
 
 
+@pytest.mark.usefixtures("steady_clock")
 async def test_restore_may_take_longer_than_the_reply_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     class Slow(FakeSnapshotDelegate):
         async def restore_snapshot(self, archive: AsyncIterable[bytes], *, datacenter: str, token: str) -> None:
