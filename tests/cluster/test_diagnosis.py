@@ -149,9 +149,17 @@ def test_slow_consistent_read_names_the_followers(cluster: Cluster) -> None:
     assert find_causes(suspended(*cluster.followers()), [leader], cached, "GET /v1/kv/key?consistent") == {"followers"}
 
 
-def test_finding_11_restart_leaves_the_service_in_the_catalog(cluster: Cluster) -> None:
+@pytest.fixture
+def patient_cluster(tmp_path: Path) -> Iterator[Cluster]:
+    """Yield a server and a client that count as failed only after minutes, however long a restart takes on this machine."""
+    settings = "-hcl=leave_on_terminate = false gossip_lan { suspicion_mult = 300 }"
+    with running(Cluster(tmp_path, 1, clients=1, flags=[settings])) as started:
+        yield started
+
+
+def test_finding_11_restart_leaves_the_service_in_the_catalog(patient_cluster: Cluster) -> None:
     """The client has `leave_on_terminate = false`, like `config/client.hcl`."""
-    client, leader = cluster.clients[0], cluster.leader()
+    client, leader = patient_cluster.clients[0], patient_cluster.leader()
     check = {"TCP": f"{leader.address}:{HTTP_PORT}", "Interval": "1h", "Status": "passing"}
     client.http("PUT", "/v1/agent/service/register", {"Name": "web", "Check": check})
     client.http("PUT", "/v1/agent/check/run/service:web")
