@@ -13,7 +13,7 @@ import pytest
 
 from discovery.config.load import Sources, load
 from discovery.features import FEATURES
-from discovery.features.external_checks.local_addresses import LocalAddresses
+from discovery.features.external_checks.agent import LocalAddresses
 from tests.cluster.agents import Agent, fresh_address, until
 from tests.cluster.network import can_create_namespaces, network
 from tests.features.external_checks.test_with_agents import read_checks, register

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from discovery.features.ui.reads.health_rows import NodeRowCache, RowCache, ServiceRowCache
-from discovery.features.ui.reads.key_search import search_keys
+from discovery.features.ui.reads.reader import search_keys
 from discovery.features.ui.reads.recent_changes import list_changes
 from discovery.features.ui.schema import HealthRow, KeySearchRequest, RecentChangesRequest
 from discovery.model import commands as c

@@ -5,18 +5,18 @@ import functools
 import logging
 import random
 import time
-from collections.abc import Awaitable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
 import msgspec
 
 from discovery.acl.resolver import UNRESTRICTED, Identities
 from discovery.model.errors import DiscoveryError
-from discovery.tasks import BackgroundTasks
+from discovery.tasks import BackgroundTasks, cancel_task, start_task
 from discovery.telemetry import Metrics, fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
-from .answers import REJECTED, UNRESOLVED, UNSUPPORTED, RecordSet
+from .answers import LOOKUP_FAILED, REJECTED, UNRESOLVED, UNSUPPORTED, RecordGroup, RecordSet
 from .cache import MAX_AGE_SECONDS, CachedResponse, ResponseCache
 from .cache_key import NormalizedQuery, normalize_query, restore_case
 from .interfaces import Catalog, DnsDelegate, Send
@@ -26,10 +26,9 @@ from .options import DnsOptions, to_ttl
 from .recursor import NoResponse, Recursors
 from .refresh_cache import RefreshCache
 from .response_builder import build_response, response_limits
-from .serve_stale import ServeStaleResolver
 from .shuffled_response import shuffle_response
 from .sockets import Sockets
-from .stale_cache import StaleCache
+from .stale_cache import CLIENT_RESPONSE_SECONDS, FAILURE_RECHECK_SECONDS, StaleCache
 from .tcp import Connections, TcpConnection
 from .udp import UdpListener, create_listener
 from .wire import (
@@ -47,6 +46,7 @@ from .wire import (
     SERVFAIL,
     MalformedMessage,
     Query,
+    Record,
     encode_error,
     encode_name,
     encode_truncated,
@@ -58,12 +58,54 @@ from .wire import (
 )
 
 _log = logging.getLogger(__name__)
+_limited_log = RateLimitedLog(_log)
 
 _CACHEABLE: Final = (NodeLookup, ServiceLookup, ZoneApex, NoData)
 """Lookups whose response does not depend on the client. `AddressLookup` is missing, because it is faster than the cache."""
 _ID_BYTES: Final = 2
 MAX_IN_FLIGHT: Final = 4096
 """Lookups in progress. Further queries get SERVFAIL at once."""
+
+
+class ServeStaleResolver:
+    """Resolver that uses `stale_resolver` if `resolver` fails or takes too long. Stale records have the TTL `ttl`, in seconds."""
+
+    def __init__(self, resolver: Resolver, stale_resolver: Resolver, *, ttl: int, clock: Callable[[], float]) -> None:
+        self._resolver = resolver
+        self._stale_resolver = stale_resolver
+        self._ttl = ttl
+        self._clock = clock
+        self._recheck_at = 0.0
+
+    async def resolve(self, query: Query, lookup: Lookup, client: str) -> LookupResult:
+        if self._clock() < self._recheck_at:
+            stale_result = await self._resolve_stale(query, lookup, client)
+            if stale_result is not None:
+                return stale_result
+        fresh = start_task(self._resolver.resolve(query, lookup, client))
+        try:
+            done, _ = await asyncio.wait([fresh], timeout=CLIENT_RESPONSE_SECONDS)
+            if done and fresh.result().record_set is not LOOKUP_FAILED:
+                return fresh.result()
+            stale_result = await self._resolve_stale(query, lookup, client)
+            if stale_result is None:
+                return await fresh
+            self._recheck_at = self._clock() + FAILURE_RECHECK_SECONDS
+            _limited_log.warning("catalog cannot be read, DNS response contains stale data", name=format_name(query.name))
+            return stale_result
+        finally:
+            cancel_task(fresh)
+
+    async def _resolve_stale(self, query: Query, lookup: Lookup, client: str) -> LookupResult | None:
+        record_set = (await self._stale_resolver.resolve(query, lookup, client)).record_set
+        return LookupResult(self._with_short_ttl(record_set)) if record_set.rcode == NOERROR and record_set.groups else None
+
+    def _with_short_ttl(self, record_set: RecordSet) -> RecordSet:
+        groups = [RecordGroup(self._with_ttl(group.records), self._with_ttl(group.additional)) for group in record_set.groups]
+        return msgspec.structs.replace(record_set, groups=groups, additional=self._with_ttl(record_set.additional))
+
+    def _with_ttl(self, records: Sequence[Record]) -> tuple[Record, ...]:
+        return tuple(msgspec.structs.replace(record, ttl=self._ttl) for record in records)
 
 
 class _Configuration(msgspec.Struct, frozen=True):

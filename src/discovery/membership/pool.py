@@ -10,6 +10,7 @@ import logging
 import random
 import socket
 import time
+from collections import Counter
 from collections.abc import Callable, Sequence
 from ipaddress import ip_address
 from pathlib import Path
@@ -55,7 +56,6 @@ from discovery.tasks import BackgroundTasks, Guard
 from discovery.telemetry import Metrics, fields
 
 from .allowed_networks import AllowedNetworks
-from .metrics import PoolMetrics
 from .snapshot_file import SnapshotFile
 from .sockets import InboundConnection, UdpSocket, bind_sockets, run_stream
 from .stream_worker import StreamWorker
@@ -102,6 +102,43 @@ _MAX_RECONNECTS: Final = 16
 _METRICS_INTERVAL_SECONDS: Final = 1.0
 _WARNINGS_INTERVAL_SECONDS: Final = 10.0
 _WARNINGS_PER_INTERVAL: Final = 20
+
+
+class PoolMetrics:
+    """Periodic transfer of the counters of one pool to the agent's metrics.
+
+    The pools of an agent share the metrics that have no labels.
+    """
+
+    def __init__(self, core: Serf, metrics: Metrics) -> None:
+        self._core = core
+        self._metrics = metrics
+        self._last_counts: Counter[str] = Counter()
+        self._counters = {
+            "alive messages": metrics.memberlist_msg_alive,
+            "suspect messages": metrics.memberlist_msg_suspect,
+            "dead messages": metrics.memberlist_msg_dead,
+            "degraded probes": metrics.memberlist_degraded_probe,
+            "queries": metrics.serf_queries,
+            "query responses": metrics.serf_query_responses,
+            "bad packets": metrics.memberlist_msg_bad,
+            "bad streams": metrics.memberlist_msg_bad,
+            "bad push/pulls": metrics.memberlist_msg_bad,
+        }
+
+    def update(self) -> None:
+        swim, metrics = self._core.swim, self._metrics
+        for name, counter in self._counters.items():
+            for _ in range(swim.counters[name] - self._last_counts[name]):
+                counter.inc()
+        self._last_counts = Counter(swim.counters)
+        metrics.memberlist_health_score.set(swim.awareness.score)
+        for duration in swim.take_probe_durations():
+            metrics.memberlist_probe_node.observe(duration)
+        intents, queries, events = self._core.queue_lengths()
+        metrics.serf_queue_intent.observe(intents)
+        metrics.serf_queue_query.observe(queries)
+        metrics.serf_queue_event.observe(events)
 
 
 class JoinFailed(RequestFailed):

@@ -2,9 +2,11 @@
 
 import asyncio
 import time
-from collections.abc import AsyncIterable, Awaitable, Callable
+import uuid
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Final
+from typing import BinaryIO, Final, ParamSpec, TypeVar
 
 from discovery.acl.permissions import ACL, Access
 from discovery.model.delegate import ArchiveSink
@@ -16,6 +18,7 @@ from discovery.server.replication.replica import Replica
 from discovery.server.replication.snapshots import Snapshots
 from discovery.state.snapshot import Snapshot
 from discovery.state.store import StateStore
+from discovery.storage.archive_file import ArchiveFile, require_space
 from discovery.tasks import MinimumRate, Pauses, run_in_steps
 from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.datacenters import DatacenterForwarder
@@ -24,11 +27,64 @@ from discovery.transport.rpc.snapshots import restore_snapshot, save_snapshot
 from discovery.wire import archive
 
 from .access.guard import Guard
-from .archive_receiver import ArchiveReceiver
 
 _MAX_DOWNLOADS: Final = 4
 """Archives that clients receive at once. Each keeps the rows in memory that are changed or deleted meanwhile."""
 _QUEUE_SECONDS: Final = 60.0
+P = ParamSpec("P")
+T = TypeVar("T")
+
+_MAX_CONCURRENT: Final = 4
+
+
+class ArchiveReceiver:
+    """Stores archives in `directory` and verifies them before their use. Only a few at a time, because they need disk space."""
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self._receiving = 0
+
+    @asynccontextmanager
+    async def receive(self, chunks: AsyncIterable[bytes]) -> AsyncIterator[BinaryIO]:
+        """Yield a file with a complete and verified archive. It is deleted afterwards. Raises `RequestFailed`."""
+        if self._receiving >= _MAX_CONCURRENT:
+            raise RequestFailed(f"{_MAX_CONCURRENT} other snapshots are being restored, try again later")
+        self._receiving += 1
+        try:
+            writer, file = await self._run(self._create_file)
+            try:
+                async for chunk in chunks:
+                    await self._run(writer.write, chunk)
+                await self._run(writer.finish)
+                meta = await self._run(archive.verify, file)
+                # The state is written to the log, on the same disk.
+                await self._run(require_space, self._directory, meta.size)
+                yield file
+            finally:
+                # The file system needs time to free gigabytes.
+                await asyncio.shield(asyncio.to_thread(_close, writer, file))
+        finally:
+            self._receiving -= 1
+
+    def _create_file(self) -> tuple[ArchiveFile, BinaryIO]:
+        """Return both ends of a file without a name, so that not even a crash leaves it behind."""
+        writer = ArchiveFile(self._directory / f"restore-{uuid.uuid4()}.tmp")
+        try:
+            return writer, writer.path.open("rb")
+        finally:
+            writer.path.unlink()
+
+    async def _run(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+        """Run an operation on the file in a thread. Raises `RequestFailed`."""
+        try:
+            return await asyncio.to_thread(function, *args, **kwargs)
+        except OSError as error:
+            raise RequestFailed(f"cannot store the snapshot in {self._directory}: {error.strerror}") from None
+
+
+def _close(writer: ArchiveFile, file: BinaryIO) -> None:
+    writer.discard()
+    file.close()
 
 
 class SnapshotArchive:

@@ -155,7 +155,7 @@ class LogFile(logging.Handler):
         """Write a line. Raises `OSError`. If the next file cannot be created, the present one continues."""
         line = self.format(record) + "\n"
         try:
-            if self._is_full() or record.created - self._opened_at >= self._max_age > 0:
+            if 0 < self._max_bytes <= self._written or record.created - self._opened_at >= self._max_age > 0:
                 previous = self._file
                 self._open_next()
                 previous.close()
@@ -163,9 +163,6 @@ class LogFile(logging.Handler):
             self._file.write(line)
             self._file.flush()
             self._written += len(line.encode())
-
-    def _is_full(self) -> bool:
-        return 0 < self._max_bytes <= self._written
 
     def _prune(self, current: Path) -> None:
         """Delete the oldest files of this log. Other files may have similar names, and the clock may have been set back."""

@@ -12,7 +12,7 @@ import bcrypt
 import grpc
 import pytest
 
-from discovery.features.etcd.api.access.rules import RULES
+from discovery.features.etcd.api.access.guard import RULES
 from discovery.features.etcd.api.methods import METHODS
 from tests.cluster.agents import TIMEOUT_SECONDS, Agent, Cluster, running, until
 from tests.cluster.network import can_create_namespaces, network

@@ -1,27 +1,33 @@
 """Execution of this agent's share of the external checks. It uses only RPC methods that Consul has too."""
 
 import asyncio
+import ipaddress
 import logging
 import math
+import random
 import time
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
 from typing import Any, Final
 
+from msgspec.structs import replace
+
+from discovery.config.interfaces import list_interfaces
 from discovery.daemon.features import AgentContext
 from discovery.local.checks.open_connection import address_rule
+from discovery.local.checks.periodic import Periodic, Schedule
+from discovery.local.checks.result import Probe, Result, Spawn
 from discovery.model import methods
 from discovery.model import requests as r
 from discovery.model.duration import Duration
 from discovery.model.errors import DiscoveryError
-from discovery.model.records import ANY, EXTERNAL_NODE_META, PASSING
+from discovery.model.records import ANY, CRITICAL, EXTERNAL_NODE_META, PASSING, NodeService
+from discovery.model.requests import TxnCheckOp, TxnOp, TxnServiceOp
 from discovery.tasks import BackgroundTasks, Pauses, keep_running
 from discovery.telemetry import fields
 
 from .assignment import CheckKey, choose_agent, find_agents
-from .local_addresses import LocalAddresses
 from .ping import PingProbe
-from .running_check import RunningCheck
 from .targets import Target, find_targets
 
 _log = logging.getLogger(__name__)
@@ -34,6 +40,91 @@ _WARNING_PAUSE_SECONDS: Final = 600.0
 _CONCURRENT_WRITES: Final = 32
 _ESM_SERVICE: Final = "consul-esm"
 _CONFLICT: Final = "index is stale"
+_LOCAL_NETWORKS: Final = tuple(
+    ipaddress.ip_network(text)
+    for text in (
+        "0.0.0.0/8", "127.0.0.0/8", "::/96",  # unspecified and loopback
+        "169.254.0.0/16", "fe80::/10",  # link-local
+        "224.0.0.0/4", "255.255.255.255/32", "ff00::/8",  # multicast and broadcast, which this machine receives too
+        "100.100.100.200/32", "168.63.129.16/32", "fd00:ec2::/32", "fd20:ce::254/128",  # metadata services of clouds
+    )
+)  # fmt: skip
+
+
+class RunningCheck:
+    """Check that runs from its creation until `stop`."""
+
+    def __init__(self, target: Target, probe: Probe, rng: random.Random, spawn: Spawn) -> None:
+        self.target = target
+        self.result: Result | None = None
+        self.written_at = -math.inf
+        self._critical_since = math.inf
+        self._critical_seconds = 0.0
+        """Time from the first to the latest of the consecutive critical results."""
+        schedule = Schedule(target.spec.interval.seconds)
+        self._runner = Periodic(probe, schedule, lambda result: result, self._record, rng, spawn)
+        self._runner.start()
+
+    def stop(self) -> None:
+        self._runner.stop()
+
+    def can_continue_as(self, target: Target) -> bool:
+        """Return whether the results so far are valid for a newer version of the check."""
+        old = self.target
+        is_same_check = old.check.create_index in (0, target.check.create_index)
+        return is_same_check and (old.spec, old.ping_host) == (target.spec, target.ping_host)
+
+    def _record(self, status: str, output: str) -> None:
+        now = time.monotonic()
+        self.result = Result(status, output)
+        self._critical_since = min(self._critical_since, now) if status == CRITICAL else math.inf
+        self._critical_seconds = max(now - self._critical_since, 0.0)
+
+    def build_transaction(self, *, output_interval_seconds: float, discard_output: bool) -> list[TxnOp]:
+        """Return the operations that bring the catalog up to date, if any.
+
+        They use check-and-set, so that a late result neither restores a removed check nor overwrites a new definition.
+        """
+        if self.result is None:
+            return []
+        check = self.target.check
+        if check.service_id and 0 < self.target.spec.deregister_critical_service_after.seconds <= self._critical_seconds:
+            service = NodeService(id=check.service_id, service=check.service_name)
+            return [TxnOp(check=TxnCheckOp("delete-cas", check)), TxnOp(service=TxnServiceOp("delete", check.node, service))]
+        status, output = self.result.status, "" if discard_output else self.result.output
+        is_output_due = output != check.output and time.monotonic() - self.written_at >= output_interval_seconds
+        if status == check.status and not is_output_due:
+            return []
+        return [TxnOp(check=TxnCheckOp("cas", replace(check, status=status, output=output)))]
+
+
+class LocalAddresses:
+    """Addresses of this machine, including the `advertised` ones. `allowed_networks` are exceptions in CIDR notation.
+
+    External checks must not reach them, because programs there trust requests from this machine.
+    """
+
+    def __init__(self, advertised: Iterable[str], allowed_networks: Iterable[str]) -> None:
+        self._advertised = set(map(_parse_address, advertised))
+        self._allowed = [ipaddress.ip_network(text, strict=False) for text in allowed_networks]
+
+    def find_refusal(self, ip: str) -> str | None:
+        """Return why an external check may not connect to the IP address `ip`, or None if it may."""
+        address = _parse_address(ip)
+        if any(address in network for network in self._allowed):
+            return None
+        if (
+            any(address in network for network in _LOCAL_NETWORKS)
+            or address in self._advertised
+            or any(address == interface.address for interface in list_interfaces())
+        ):
+            return f"{address} is local to the agent that runs this check, and is not in its external_checks_allow_local"
+        return None
+
+
+def _parse_address(ip: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
+    address = ipaddress.ip_address(ip.partition("%")[0])
+    return (address.ipv4_mapped or address) if isinstance(address, ipaddress.IPv6Address) else address
 
 
 @asynccontextmanager

@@ -14,7 +14,7 @@ from discovery.acl.rules import InvalidRules, parse
 from discovery.acl.settings import AccessOptions
 from discovery.model import commands as c
 from discovery.model.acl import TokenRow
-from discovery.model.errors import DiscoveryError, RequestFailed
+from discovery.model.errors import RequestFailed
 from discovery.model.server_members import LEFT, Member, find_servers
 from discovery.server.access.tokens import create_management_token
 from discovery.server.replication.replica import Replica
@@ -22,6 +22,8 @@ from discovery.state.acl import ANONYMOUS_SECRET, with_hash
 from discovery.state.store import StateStore
 from discovery.tasks import Pauses
 from discovery.telemetry import fields
+
+from . import propose
 
 _RETRY_SECONDS: Final = 0.1
 _WARN_AFTER_SECONDS: Final = 60.0
@@ -107,10 +109,10 @@ class AccessDuty:
             if (stored := acl.policies.rows.get(policy.id)) is None or stored.rules != policy.rules
         ]
         if policies:
-            await self._propose(c.AclSet(policies=policies))
+            await propose(self._replica, c.AclSet(policies=policies))
         if ANONYMOUS_ACCESSOR not in self._store.acl.tokens.rows:
             anonymous = TokenRow(ANONYMOUS_ACCESSOR, ANONYMOUS_SECRET, "Anonymous Token", created=time.time_ns())
-            await self._propose(c.AclSet(tokens=[anonymous]))
+            await propose(self._replica, c.AclSet(tokens=[anonymous]))
         # This comes last, because clients conclude from a working management token that everything is ready.
         await self._create_management_token()
 
@@ -121,7 +123,7 @@ class AccessDuty:
         token = create_management_token(secret, "Initial Management Token", time.time_ns())
         # The first one replaces the bootstrap, which is then no longer possible.
         command = c.AclSet(tokens=[token]) if acl.bootstrap_index else c.AclBootstrap(token)
-        await self._propose(command)
+        await propose(self._replica, command)
         self._log.info("management token created from the configuration", extra=fields(accessor=token.accessor))
 
     async def report_unreadable_policies(self) -> None:
@@ -146,9 +148,4 @@ class AccessDuty:
         expired = [accessor for accessor, expires in acl.expiring.items() if expires <= now]
         own = [accessor for accessor in expired if is_primary or acl.tokens.rows[accessor].local]
         for start in range(0, len(own), _BATCH):
-            await self._propose(c.AclDelete(tokens=own[start : start + _BATCH]))
-
-    async def _propose(self, command: c.Command) -> None:
-        result = await self._replica.propose(command)
-        if isinstance(result, DiscoveryError):
-            raise result
+            await propose(self._replica, c.AclDelete(tokens=own[start : start + _BATCH]))

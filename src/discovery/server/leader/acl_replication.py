@@ -23,6 +23,8 @@ from discovery.state.store import StateStore
 from discovery.tasks import BackgroundTasks, in_batches
 from discovery.telemetry import fields
 
+from . import propose
+
 _BATCH: Final = 200
 _WAIT: Final = 60 * 10**9
 """Duration of a blocking query in nanoseconds."""
@@ -135,7 +137,7 @@ class AclReplicator:
         for batch in self._find_changes(remote, local):
             request = a.PolicyBatchRequest(policy_ids=batch, **self._request())
             reply = await self._call(self._primary, methods.ACL_POLICY_BATCH_READ, request)
-            await self._write(AclSet(policies=reply.policies or []))
+            await propose(self._replica, AclSet(policies=reply.policies or []))
         await self._delete(local.keys() - remote.keys(), lambda ids: AclDelete(policies=ids))
         self._finish("policies", listed.index, remote)
 
@@ -145,7 +147,7 @@ class AclReplicator:
         acl = await self._read_state()
         local = {role.id: role.hash for role in acl.roles.rows.values()}
         for batch in self._find_changes(remote, local):
-            await self._write(AclSet(roles=[remote[role_id] for role_id in batch]))
+            await propose(self._replica, AclSet(roles=[remote[role_id] for role_id in batch]))
         await self._delete(local.keys() - remote.keys(), lambda ids: AclDelete(roles=ids))
         self._finish("roles", listed.index, remote)
 
@@ -162,7 +164,7 @@ class AclReplicator:
             )
             if reply.redacted:
                 raise RequestFailed(_HIDDEN)
-            await self._write(AclSet(tokens=[a.build_token_row(token) for token in reply.tokens or ()]))
+            await propose(self._replica, AclSet(tokens=[a.build_token_row(token) for token in reply.tokens or ()]))
         await self._delete(local.keys() - remote.keys(), lambda ids: AclDelete(tokens=ids))
         self._finish("tokens", listed.index, remote)
         # Each change sends the whole list, so there are fewer rounds if it is long.
@@ -188,9 +190,4 @@ class AclReplicator:
     async def _delete(self, keys: Iterable[str], make_command: Callable[[list[str]], Command]) -> None:
         deleted: Sequence[str] = sorted(keys)
         for start in range(0, len(deleted), _BATCH):
-            await self._write(make_command(list(deleted[start : start + _BATCH])))
-
-    async def _write(self, command: Command) -> None:
-        result = await self._replica.propose(command)
-        if isinstance(result, DiscoveryError):
-            raise result
+            await propose(self._replica, make_command(list(deleted[start : start + _BATCH])))

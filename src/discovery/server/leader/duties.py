@@ -9,7 +9,7 @@ from typing import Final
 
 from discovery.model import commands as c
 from discovery.model import requests as r
-from discovery.model.errors import DiscoveryError, NoLeader, OutcomeUnknown
+from discovery.model.errors import NoLeader, OutcomeUnknown
 from discovery.model.records import Session
 from discovery.model.server_members import Member
 from discovery.server.replication.replica import Replica
@@ -17,6 +17,7 @@ from discovery.state.store import StateStore
 from discovery.tasks import BackgroundTasks, keep_running
 from discovery.telemetry import Metrics
 
+from . import propose
 from .autopilot import Autopilot
 from .cluster_id import ClusterIdCreator
 from .reconcile import Reconciler
@@ -130,7 +131,7 @@ class LeaderDuties:
 
     async def _destroy_session(self, session_id: str) -> None:
         started = time.monotonic()
-        await self._propose(c.SessionChange(r.SessionRequest(op="destroy", session=Session(id=session_id))))
+        await propose(self._replica, c.SessionChange(r.SessionRequest(op="destroy", session=Session(id=session_id))))
         self._metrics.session_ttl_invalidate.observe(time.monotonic() - started)
 
     async def reap_tombstones(self) -> None:
@@ -152,10 +153,5 @@ class LeaderDuties:
             await self._replica.finish_entry()
             if self._store.has_tombstones(expired) and self._replica.leader_ready:
                 started = time.monotonic()
-                await self._propose(c.ReapTombstones(expired))
+                await propose(self._replica, c.ReapTombstones(expired))
                 self._metrics.leader_reap_tombstones.observe(time.monotonic() - started)
-
-    async def _propose(self, command: c.Command) -> None:
-        result = await self._replica.propose(command)
-        if isinstance(result, DiscoveryError):
-            raise result

@@ -52,6 +52,7 @@ from discovery.tasks import Pauses, join_in_steps
 from discovery.telemetry import Metrics, fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
+from . import propose
 from .member_queue import DRAIN_TIME, MemberQueue
 from .new_servers import NewServers
 
@@ -193,7 +194,7 @@ class Reconciler:
         if self._is_registered(request):
             return
         self._log.info("member joined, marking health alive", extra=fields(member=member.name))
-        await self._propose(c.Register(request, current_time()))
+        await propose(self._replica, c.Register(request, current_time()))
 
     def _awaits_sync(self, member: Member) -> bool:
         """Return whether a member that has failed must stay critical, because its checks have results from before that."""
@@ -275,7 +276,8 @@ class Reconciler:
         if not self._owns_node(member) or self._serf_status(member.name) == CRITICAL:
             return
         self._log.info("member failed, marking health critical", extra=fields(member=member.name))
-        await self._propose(
+        await propose(
+            self._replica,
             c.Register(
                 r.RegisterRequest(
                     datacenter=self._datacenter,
@@ -286,7 +288,7 @@ class Reconciler:
                     checks=[_serf_check(member.name, CRITICAL, _DEAD_OUTPUT)],
                 ),
                 current_time(),
-            )
+            ),
         )
 
     async def _remove(self, member: Member, reason: str) -> None:
@@ -303,7 +305,7 @@ class Reconciler:
             self.queue.postpone(member, DRAIN_TIME)
 
     async def _deregister_node(self, name: str) -> None:
-        await self._propose(c.Deregister(r.DeregisterRequest(datacenter=self._datacenter, node=name)))
+        await propose(self._replica, c.Deregister(r.DeregisterRequest(datacenter=self._datacenter, node=name)))
 
     def _find_node(self, name: str) -> Node | None:
         stored = self._store.catalog_reads.node_services(name).value
@@ -407,11 +409,6 @@ class Reconciler:
         self._log.info("removing server from the cluster", extra=fields(server=server.name, id=server.id))
         await self._replica.remove_server(server.id)
         return True
-
-    async def _propose(self, command: c.Command) -> None:
-        result = await self._replica.propose(command)
-        if isinstance(result, DiscoveryError):
-            raise result
 
 
 def _id_of(member: Member) -> str:

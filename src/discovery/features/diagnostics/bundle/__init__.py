@@ -1,1 +1,1 @@
-"""Bundle for bug reports: `recording` collects its files, and `scrubbing` removes what may be secret."""
+"""Bundle for bug reports: `recording` collects its files, and removes what may be secret."""

@@ -1,7 +1,7 @@
 """Server side of the etcd API. A server installs it if the API is enabled, if its state has etcd data, or if another one calls.
 
-`backend.py` finds the leader for the API, and `leader.py` executes what arrives there. `lease_timers.py` and `compaction.py`
-decide when leases and history end.
+`backend.py` finds the leader for the API, and `leader.py` executes what arrives there and ends leases. `compaction.py` decides
+when history ends.
 """
 
 from discovery.acl.identity import PermissionDenied

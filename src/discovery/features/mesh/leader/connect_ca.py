@@ -7,7 +7,8 @@ the first use, because it takes long. A secondary datacenter has no root of its 
 import asyncio
 import time
 import uuid
-from collections.abc import Iterable, Mapping
+from collections.abc import AsyncIterator, Iterable, Mapping
+from contextlib import asynccontextmanager
 from functools import partial
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, Final
@@ -30,7 +31,7 @@ from discovery.features.mesh.ca.settings import (
     without_root,
 )
 from discovery.features.mesh.state import State as MeshState
-from discovery.model.errors import InvalidRequest, NoLeader, OutcomeUnknown, RequestFailed
+from discovery.model.errors import CertificateRateExceeded, InvalidRequest, NoLeader, OutcomeUnknown, RequestFailed
 from discovery.model.redaction import HIDDEN, remove_private_keys
 from discovery.model.server_members import LEFT, find_servers
 from discovery.server.context import ServerContext
@@ -38,7 +39,6 @@ from discovery.tasks import load_module
 from discovery.telemetry import fields
 
 from .primary import PrimaryDatacenter
-from .signing_limit import SigningLimit
 
 if TYPE_CHECKING:
     from discovery.features.mesh.ca.certificates import SigningRequest
@@ -54,6 +54,47 @@ _NO_OWN_ROOT: Final = (
     "this datacenter has only an intermediate certificate: correct primary_datacenter, or create a root with "
     '"PUT /v1/connect/ca/configuration" in the primary datacenter'
 )
+_MAX_DELAY_SECONDS: Final = 0.5
+"""Time for which a request above the limit waits before it is refused."""
+
+
+class SigningLimit:
+    """Limit for signatures per second or else for concurrent ones, so that a rotation leaves processor time. 0 means none."""
+
+    def __init__(self) -> None:
+        self._next_start = 0.0
+        self._running = 0
+        self._finished = asyncio.Condition()
+
+    @asynccontextmanager
+    async def acquire(self, max_per_second: float, max_concurrent: int) -> AsyncIterator[None]:
+        """Wait until the next signature may start. Raises `CertificateRateExceeded`."""
+        if max_per_second > 0:
+            await self._wait_for_start(max_per_second)
+        elif max_concurrent > 0:
+            await self._wait_for_others(max_concurrent)
+        self._running += 1
+        try:
+            yield
+        finally:
+            self._running -= 1
+            async with self._finished:
+                self._finished.notify()
+
+    async def _wait_for_start(self, max_per_second: float) -> None:
+        now = asyncio.get_running_loop().time()
+        start = max(now, self._next_start)
+        if start - now > _MAX_DELAY_SECONDS:
+            raise CertificateRateExceeded
+        self._next_start = start + 1 / max_per_second
+        await asyncio.sleep(start - now)
+
+    async def _wait_for_others(self, max_concurrent: int) -> None:
+        try:
+            async with asyncio.timeout(_MAX_DELAY_SECONDS), self._finished:
+                await self._finished.wait_for(lambda: self._running < max_concurrent)
+        except TimeoutError:
+            raise CertificateRateExceeded from None
 
 
 class CertificateAuthority:

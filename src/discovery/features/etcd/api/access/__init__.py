@@ -1,1 +1,1 @@
-"""Authentication of calls. `guard.py` applies the table in `rules.py` before any handler runs."""
+"""Authentication of calls. `guard.py` applies its table of rules before any handler runs."""

@@ -4,6 +4,7 @@ import asyncio
 import ipaddress
 from collections.abc import Callable
 from dataclasses import replace
+from enum import Enum, auto
 from functools import partial
 from typing import Final
 
@@ -13,12 +14,56 @@ from discovery.features.etcd.state.errors import EtcdError
 from discovery.features.etcd.state.operations import Caller
 from discovery.transport.grpc.calls import Call, DirectHandler, Router
 
-from .rules import RULES, Rule
 from .tokens import read_login_revision
 
 _STATUS: Final = "/etcdserverpb.Maintenance/Status"
 _MAX_WAITING_BYTES: Final = 64 << 20
 """Limit for the requests that wait until this server has caught up."""
+
+
+class Rule(Enum):
+    """Callers that may start a method while authentication is on. A method without a rule stops the start of the agent."""
+
+    PUBLIC = auto()
+    """Any client."""
+    PER_REQUEST = auto()
+    """Any client. The handler authenticates each request of the stream."""
+    USER = auto()
+    """Any user. The store checks the permissions for writes, and the handler those for reads."""
+    ROOT = auto()
+    """Users with the role root."""
+
+
+_METHODS: Final = {
+    Rule.PUBLIC: {"grpc.health.v1.Health": "Check Watch", "etcdserverpb.Auth": "Authenticate"},
+    Rule.PER_REQUEST: {"etcdserverpb.Watch": "Watch"},
+    Rule.USER: {
+        "etcdserverpb.KV": "Range Put DeleteRange Txn",
+        "etcdserverpb.Lease": "LeaseGrant LeaseRevoke LeaseKeepAlive LeaseTimeToLive LeaseLeases",
+        "etcdserverpb.Cluster": "MemberList",
+        "etcdserverpb.Maintenance": "Alarm",
+        "etcdserverpb.Auth": "UserGet RoleGet",
+        "v3lockpb.Lock": "Lock Unlock",
+        "v3electionpb.Election": "Campaign Proclaim Leader Observe Resign",
+    },
+    Rule.ROOT: {
+        "etcdserverpb.KV": "Compact",
+        "etcdserverpb.Cluster": "MemberAdd MemberRemove MemberUpdate MemberPromote",
+        "etcdserverpb.Maintenance": "Status Defragment Hash HashKV Snapshot Downgrade MoveLeader",
+        "etcdserverpb.Auth": (
+            "AuthEnable AuthDisable AuthStatus UserAdd UserList UserDelete UserChangePassword UserGrantRole UserRevokeRole "
+            "RoleAdd RoleList RoleDelete RoleGrantPermission RoleRevokePermission"
+        ),
+    },
+}
+
+RULES: Final = {
+    f"/{service}/{name}": rule
+    for rule, services in _METHODS.items()
+    for service, names in services.items()
+    for name in names.split()
+}
+"""Rules by the path in gRPC."""
 
 
 class Guard:
