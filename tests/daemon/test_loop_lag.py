@@ -7,7 +7,7 @@ from typing import cast
 
 import pytest
 
-from discovery.daemon.loop_lag import INTERVAL_SECONDS, LOG_THRESHOLD_SECONDS, LoopLagMonitor
+from discovery.daemon.agent import LAG_INTERVAL_SECONDS, LAG_WARNING_SECONDS, LoopLagMonitor
 from discovery.telemetry import Sample
 from discovery.telemetry.delays import Delays
 
@@ -37,8 +37,8 @@ def test_blocked_event_loop_is_measured_and_logged(caplog: pytest.LogCaptureFixt
     with caplog.at_level(logging.WARNING):
         loop.run_timer(late=0.0)
         assert caplog.text == ""
-        loop.run_timer(late=LOG_THRESHOLD_SECONDS + 0.1)
-    assert sample.total == pytest.approx(LOG_THRESHOLD_SECONDS + 0.1)
+        loop.run_timer(late=LAG_WARNING_SECONDS + 0.1)
+    assert sample.total == pytest.approx(LAG_WARNING_SECONDS + 0.1)
     assert "event loop was blocked" in caplog.text
     assert caplog.records[0].__dict__["fields"] == {"lag": "350ms"}
-    assert loop.due == pytest.approx(loop.now + INTERVAL_SECONDS)
+    assert loop.due == pytest.approx(loop.now + LAG_INTERVAL_SECONDS)

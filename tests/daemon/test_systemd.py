@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from discovery.daemon.systemd import SystemdNotifier
+from discovery.daemon.agent import SystemdNotifier
 from tests.cluster.agents import TIMEOUT_SECONDS, Agent
 
 

@@ -6,11 +6,13 @@ features, and the gRPC and HTTP listeners. They stop in reverse order.
 
 import asyncio
 import logging
+import os
 import random
 import socket
 import tempfile
-from collections.abc import Awaitable, Callable, Iterable
-from contextlib import AsyncExitStack
+import time
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from contextlib import AsyncExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -18,8 +20,9 @@ from typing import Final
 from msgspec.structs import replace
 
 from discovery.config.audit import read_audit_sinks
-from discovery.config.load import LoadedConfig, Sources, find_keys_requiring_restart, load
+from discovery.config.load import LoadedConfig, Sources, find_changed_keys, find_keys_requiring_restart, load
 from discovery.config.options import Options
+from discovery.config.read import FileVersions, read_config_versions
 from discovery.config.statsd import COLLECTOR_KEYS, read_collector
 from discovery.config.tree import ConfigError
 from discovery.dns.server import DnsServer
@@ -37,7 +40,8 @@ from discovery.model.requests import CoordinateUpdateRequest
 from discovery.model.server_members import SYNCED_TAG
 from discovery.server.replication.raft_node import open_storage
 from discovery.tasks import BackgroundTasks, keep_running, stop_agent_on_failure, supervise
-from discovery.telemetry import Logs, Metrics, fields
+from discovery.telemetry import Logs, Metrics, Sample, fields
+from discovery.telemetry.delays import Delays
 from discovery.telemetry.statsd import export_metrics
 from discovery.transport.grpc.calls import StreamHandler
 from discovery.transport.grpc.server import GrpcServer
@@ -46,7 +50,6 @@ from discovery.transport.listeners.options import Listener
 from . import open_files, settings
 from .agent_tokens import AgentIdentities, AgentTokens
 from .audit import open_audit_files
-from .auto_reload import reload_on_changes, require_same_verification
 from .certificate_monitor import CertificateMonitor
 from .certificates import Certificates, Contexts, read_certificates
 from .client import ClientMode
@@ -61,12 +64,10 @@ from .identity import DataDirectory, create_volatile_node_id
 from .info import COMPATIBLE_VERSION
 from .keyring import KeyringError
 from .lookups import LookupDelegate
-from .loop_lag import LoopLagMonitor
 from .memory_limit import MemoryLimitMonitor, warn_of_low_memory
 from .mode import AgentMode
 from .server import ServerMode
 from .slow_requests import SlowRequestLog
-from .systemd import SystemdNotifier
 
 _log = logging.getLogger(__name__)
 
@@ -74,6 +75,121 @@ _LEAVE_TIMEOUT_SECONDS: Final = 15.0
 _MIN_COORDINATE_SECONDS: Final = 15.0
 _COORDINATES_PER_SECOND: Final = 64.0
 """Updates of coordinates that all agents send together, at most."""
+_POLL_SECONDS: Final = 0.5
+_VERIFICATION_KEYS: Final = ("verify_incoming", "verify_outgoing", "verify_server_hostname", "ca_file", "ca_path")
+LAG_INTERVAL_SECONDS: Final = 0.1
+LAG_WARNING_SECONDS: Final = 0.25
+"""Lag from which a warning is logged: half of the leader's lease at `raft_multiplier = 1`."""
+
+
+class SystemdNotifier:
+    """Sender of notifications. It does nothing unless the agent runs in a unit that expects them.
+
+    Source: sd_notify(3).
+    """
+
+    def __init__(self) -> None:
+        # Script checks and handlers must not inherit the variable, or they would send notifications for this unit.
+        self._address = os.environ.pop("NOTIFY_SOCKET", "")
+        self._is_ready = False
+        self._is_stopping = False
+
+    @property
+    def is_enabled(self) -> bool:
+        return bool(self._address)
+
+    def report_ready(self) -> None:
+        self._is_ready = True
+        self._send("READY=1")
+
+    @contextmanager
+    def report_reload(self) -> Iterator[None]:
+        """Report the beginning and the end of a reload. After a failed reload, the agent is ready too."""
+        self._send(f"RELOADING=1\nMONOTONIC_USEC={time.monotonic_ns() // 1000}")
+        try:
+            yield
+        finally:
+            self._send("READY=1")
+
+    def report_stopping(self) -> None:
+        self._send("STOPPING=1")
+        self._is_stopping = True
+
+    def _send(self, message: str) -> None:
+        # A reload during the start or the shutdown must not report the agent as ready.
+        if not self.is_enabled or not self._is_ready or self._is_stopping:
+            return
+        address = "\0" + self._address[1:] if self._address.startswith("@") else self._address
+        try:
+            with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
+                sender.setblocking(False)
+                sender.sendto(message.encode(), address)
+        except OSError as error:
+            _log.warning("cannot notify systemd, check NOTIFY_SOCKET", extra=fields(socket=self._address, error=error))
+
+
+class LoopLagMonitor:
+    """Timer that is due every `LAG_INTERVAL_SECONDS` and records in `sample` and `delays` how late the event loop runs it.
+
+    All parts of the agent share one event loop. If it is blocked for long, Raft and gossip miss their deadlines.
+    """
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, sample: Sample, delays: Delays) -> None:
+        self._loop = loop
+        self._sample = sample
+        self._delays = delays
+        self._due = 0.0
+        self._timer: asyncio.TimerHandle | None = None
+
+    def start(self) -> None:
+        self._due = self._loop.time() + LAG_INTERVAL_SECONDS
+        self._timer = self._loop.call_at(self._due, self._on_timer)
+
+    def stop(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def _on_timer(self) -> None:
+        lag = max(0.0, self._loop.time() - self._due)
+        self.start()
+        self._sample.observe(lag)
+        now = time.monotonic()
+        self._delays.add(now - lag, now)
+        if lag >= LAG_WARNING_SECONDS:
+            _log.warning(
+                "event loop was blocked, check whether this machine is short of CPU or memory",
+                extra=fields(lag=f"{lag * 1000:.0f}ms"),
+            )
+
+
+async def reload_on_changes(sources: Sources, current: Callable[[], LoadedConfig], reload: Callable[[], Awaitable[None]]) -> None:
+    """Call `reload` whenever the files differ from the `current` configuration. Return when that disables the option.
+
+    For invalid files, `reload` logs the error and raises `RequestFailed`. It is called again after their next change.
+    The files are polled, which also notices replaced symbolic links (Kubernetes) and changes on network file systems.
+    Source: Consul documentation (reloadable configuration).
+    """
+    previous = current().file_versions
+    refused: FileVersions | None = None
+    while current().options.auto_reload_config:
+        found = await asyncio.to_thread(read_config_versions, sources.paths, sources.format)
+        # Files may be written in several steps, so wait until no file changes any more.
+        if found == previous and found not in (current().file_versions, refused):
+            _log.info("configuration files changed, reloading")
+            try:
+                await reload()
+                refused = None
+            except RequestFailed:
+                refused = found
+        previous = found
+        await asyncio.sleep(_POLL_SECONDS)
+
+
+def require_same_verification(old: Options, new: Options) -> None:
+    """Raise `ConfigError` if the options verify TLS peers differently. A file that is removed by mistake must not open a port."""
+    keys = (*find_changed_keys(old.tls, new.tls, "tls."), *find_changed_keys(old.etcd, new.etcd, "etcd."))
+    if changed := [key for key in keys if key.endswith(_VERIFICATION_KEYS)]:
+        raise ConfigError(f'auto_reload_config does not change {", ".join(changed)}. Run "discovery reload" if this is intended')
 
 
 class Agent:

@@ -7,12 +7,15 @@ from functools import partial
 from itertools import chain
 from typing import Any, Final, TypeVar, cast
 
+from msgspec.structs import replace
+
 from discovery.model.feature import Schema
 from discovery.model.identifiers import fold
+from discovery.model.query import QueryResult
+from discovery.model.records import AutopilotConfig
 from discovery.model.snapshot_rows import IndexRow, RestoreRow, ScopeRow, ServiceRow, TopicRow
 
 from .acl import AccessControl
-from .autopilot import Autopilot
 from .catalog import Catalog
 from .catalog_reads import CatalogReads
 from .catalog_tables import with_status_time
@@ -24,13 +27,46 @@ from .ordered_map import OrderedMap
 from .prepared_queries import PreparedQueries
 from .session import Sessions, SessionTable
 from .snapshot import InvalidSnapshot, Releasable, Snapshot, SnapshotReader, iterate_sorted
-from .tables import Changes, Steps, Topics, release_dict
+from .tables import Changes, Steps, Table, Topics, release_dict
 from .watches import PREFIX
 
 S = TypeVar("S", bound=FeatureState)
 
 ALL_KEYS: Final = (PREFIX, "")
 """Topic that stores `KVStore.latest_index` in a snapshot."""
+AUTOPILOT: Final = ("autopilot",)
+_AUTOPILOT_KEY: Final = "autopilot"
+
+
+class Autopilot:
+    """Table with a single row, the configuration of autopilot."""
+
+    def __init__(self, changes: Changes, topics: Topics) -> None:
+        self.table: Table[str, AutopilotConfig] = Table(changes)
+        self._changes = changes
+        self._topics = topics
+
+    @property
+    def _existing(self) -> AutopilotConfig | None:
+        return self.table.rows.get(_AUTOPILOT_KEY)
+
+    def set(self, config: AutopilotConfig, *, cas: bool) -> bool:
+        """Store the configuration. With `cas`, do so only if its modify index matches the stored one, else return False."""
+        existing = self._existing
+        if cas and (existing is None or existing.modify_index != config.modify_index):
+            return False
+        index = self._changes.index
+        created = existing.create_index if existing is not None else index
+        self.table.put(_AUTOPILOT_KEY, replace(config, create_index=created, modify_index=index))
+        self._topics.touch(AUTOPILOT)
+        return True
+
+    def get(self) -> QueryResult[AutopilotConfig | None]:
+        return self._topics.read(self._existing, AUTOPILOT)
+
+    def load(self, rows: Iterable[AutopilotConfig]) -> None:
+        for row in rows:
+            self.table.load({_AUTOPILOT_KEY: row})
 
 
 class Database:

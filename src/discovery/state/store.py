@@ -31,15 +31,14 @@ from discovery.model.requests import (
     TxnError,
     TxnOp,
 )
-from discovery.model.snapshot_rows import RestoreRow
+from discovery.model.snapshot_rows import RestoreRow, ScopeRow
 
-from .catalog import CHECKS, NODES, SERVICES
+from .catalog import CHECKS, NODES, SERVICES, Catalog
 from .change_feed import ChangeBatch, ChangeFeed, to_change, watched_topics
 from .database import ALL_KEYS, Database, SnapshotLoader, SnapshotVerifier
 from .features import FeatureState, Handler
-from .partial_restore import restore_scope
 from .snapshot import InvalidSnapshot, Snapshot
-from .tables import Changes, Steps
+from .tables import START, Changes, Steps, Table
 from .txn import Txn, TxnOutcome
 from .watches import Watches
 
@@ -59,6 +58,53 @@ _KV_STEP_MASK: Final = 0x7F
 _MAX_CHECKS: Final = 100
 """Number of checks up to which a registration is applied in one step."""
 _NO_TOPICS: Final = ()
+
+
+def restore_scope(target: Database, source: Database, scope: ScopeRow, index: int) -> Steps[None]:
+    """Replace the rows in `scope` by those of `source`. All reads of lists then have `index`, that of the current command.
+
+    `source` is a partial snapshot with the last changes of a Consul cluster. Its rows keep their indexes.
+    This cannot fail, so it uses `revert`, which sets a row without a journal.
+    """
+    for key in scope.keys:
+        entry = source.kv.rows.get(key)
+        if entry != target.kv.rows.get(key):
+            target.kv.revert(key, entry)
+        yield
+    for node in scope.nodes:
+        yield from _replace_node(target.catalog, source.catalog, node)
+    yield from _replace_table(target.sessions.table, source.sessions.table)
+    yield from _replace_table(target.queries.table, source.queries.table)
+    yield from _replace_table(target.coordinates.table, source.coordinates.table)
+    target.catalog.health_cache.clear()
+    target.topics.touch(START)
+    target.kv.graveyard.trees.put("")
+    target.kv.revert(None, index)
+
+
+def _replace_node(target: Catalog, source: Catalog, name: str) -> Steps[None]:
+    for key in list(target.checks.by_node[name]):
+        target.status_times.revert(key, None)
+        target.checks.revert(key, None)
+        yield
+    for key in list(target.services.by_node[name]):
+        target.services.revert(key, None)
+        yield
+    if target.nodes.rows.get(name) != source.nodes.rows.get(name):
+        target.nodes.revert(name, source.nodes.rows.get(name))
+    for key in source.services.by_node[name]:
+        target.services.revert(key, source.services.rows[key])
+        yield
+    for key in source.checks.by_node[name]:
+        target.checks.revert(key, source.checks.rows[key])
+        yield
+
+
+def _replace_table(target: Table[Any, Any], source: Table[Any, Any]) -> Steps[None]:
+    for key in [*target.rows, *source.rows]:
+        if target.rows.get(key) != source.rows.get(key):
+            target.revert(key, source.rows.get(key))
+        yield
 
 
 class StateLost(Exception):

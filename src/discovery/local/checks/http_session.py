@@ -2,6 +2,8 @@
 
 import asyncio
 import functools
+import ipaddress
+import os
 import socket
 import ssl as tls
 from typing import Final
@@ -15,15 +17,67 @@ from discovery.model.definitions import CheckSpec
 from discovery.model.identifiers import join_host_port
 from discovery.model.limits import MAX_PORT
 
-from .http_proxy import find_proxy
-from .http_request import REDIRECTS, HttpError, Request, Url, create_request
+from .http_request import REDIRECTS, HttpError, Request, Url, create_request, parse_url
 from .http_response import MAX_HEAD_BYTES, HeadReader
-from .open_connection import DialError, address_rule, dial_error, resolve
+from .open_connection import DialError, address_rule, dial_error, resolve, split_address
 from .result import Tail
 
 _MAX_REQUESTS: Final = 10
 _MAX_BODY_BYTES: Final = 16 << 20
 """Size at which reading stops, so that an endless body does not occupy the agent until the timeout."""
+_Address = ipaddress.IPv4Address | ipaddress.IPv6Address
+
+
+def find_proxy(url: Url) -> Url | None:
+    """Return the proxy for `url`, or None for a direct connection. Raises `HttpError` if the variable is invalid.
+
+    `HTTP_PROXY`, `HTTPS_PROXY` and `NO_PROXY` decide, by the rules of Go's `httpproxy`.
+    """
+    variable = f"{url.scheme.upper()}_PROXY"
+    proxy = _read_variable(variable)
+    if not proxy:
+        return None
+    host = url.host.lower().removesuffix(".")
+    address = _parse_address(host)
+    if f".{host}".endswith(".localhost") or (address is not None and (address.is_loopback or address.is_unspecified)):
+        return None
+    if any(_is_excluded(entry.strip(), host, address, url.port) for entry in _read_variable("NO_PROXY").lower().split(",")):
+        return None
+    try:
+        return parse_url(proxy if "://" in proxy else f"http://{proxy}")
+    except HttpError as error:
+        raise HttpError(f"invalid proxy address in {variable}: {error}") from None
+
+
+def _read_variable(name: str) -> str:
+    return os.environ.get(name) or os.environ.get(name.lower(), "")
+
+
+def _parse_address(host: str) -> _Address | None:
+    try:
+        address = ipaddress.ip_address(host)
+    except ValueError:
+        return None
+    return (address.ipv4_mapped or address) if isinstance(address, ipaddress.IPv6Address) else address
+
+
+def _is_excluded(entry: str, host: str, address: _Address | None, port: int) -> bool:
+    """Return whether an entry of `NO_PROXY` matches: `*`, a network, an address, `domain`, or `.domain` for subdomains only."""
+    if entry == "*":
+        return True
+    try:
+        entry, entry_port = split_address(entry)
+    except DialError:
+        entry_port = port
+    if not entry or entry_port != port:
+        return False
+    if address is not None:
+        try:
+            return address in ipaddress.ip_network(entry, strict=False)
+        except ValueError:
+            return False
+    entry = entry.removeprefix("*").removesuffix(".") if entry.startswith("*.") else entry.removesuffix(".")
+    return host.endswith(entry) if entry.startswith(".") else f".{host}".endswith(f".{entry}")
 
 
 class _Protocol(ResponseHandler):
