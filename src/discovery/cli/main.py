@@ -7,8 +7,6 @@ import sys
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from discovery.daemon import startup_signals
-
 from .action import Action, Group, LazyCommand, format_command_list
 from .flags import HELP_FLAGS, LoadSchema, program_name
 
@@ -49,8 +47,7 @@ _UNKNOWN_COMMAND: Final = 127
 def run_program(load_schema: LoadSchema, arguments: Sequence[str]) -> int:
     """Run a command and return the exit code. Raises `SystemExit` after a help page or an invalid flag."""
     if arguments and arguments[0] == "agent":
-        # Importing the agent takes long.
-        startup_signals.hold()
+        _hold_signals()
     for stream in (sys.stdout, sys.stderr):
         # Like Consul, use UTF-8 for every locale. Invalid bytes in names and values are passed through unchanged.
         if isinstance(stream, io.TextIOWrapper):
@@ -65,6 +62,18 @@ def run_program(load_schema: LoadSchema, arguments: Sequence[str]) -> int:
         # The reader closed the pipe. Replace stdout, so that the interpreter does not fail when it flushes the rest at exit.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return 128 + signal.SIGPIPE
+
+
+def _hold_signals() -> None:
+    """Handle the signals of an agent until its event loop runs, while it imports modules and reads its configuration.
+
+    - SIGINT ends the process. A shell starts background programs of a script with SIGINT ignored, and Python keeps that.
+    - SIGTERM ends the process too, by default.
+    - SIGHUP and SIGUSR1 stay pending until `daemon/run.py` has installed their handlers. By default, they would end the process.
+    """
+    signal.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGHUP, signal.SIGUSR1))
+    # An exception could be lost in a module that is being imported. There is nothing to clean up yet.
+    signal.signal(signal.SIGINT, lambda number, _: os._exit(128 + number))
 
 
 def _run_command(load_schema: LoadSchema, arguments: Sequence[str]) -> int:

@@ -24,7 +24,7 @@ from discovery.telemetry import Logs, fields
 from discovery.telemetry.process_memory import configure_heap
 from discovery.telemetry.prometheus import PROMETHEUS_MODULE
 
-from . import open_files, settings, startup_signals
+from . import open_files, settings
 from .agent import Agent
 from .errors import StartFailed
 from .garbage_collection import configure_collector
@@ -72,7 +72,8 @@ class _Process:
         open_files.raise_limit()
         agent = self._agent = Agent(self._schema, self._sources, self._loaded, self._logs, is_standby=is_standby)
         self._handle_signals()
-        startup_signals.release()
+        # `cli/main.py` has blocked these until their handlers are installed.
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, (signal.SIGHUP, signal.SIGUSR1))
         try:
             await agent.start()
         except (StartFailed, IdentityError, KeyringError, ConfigError, StorageError, ValueError) as error:
