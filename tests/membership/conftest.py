@@ -9,6 +9,6 @@ from tests.membership.pools import PoolFactory
 
 
 @pytest.fixture
-async def pools() -> AsyncIterator[PoolFactory]:
+async def pools(steady_clock: None) -> AsyncIterator[PoolFactory]:
     async with AsyncExitStack() as stack:
         yield PoolFactory(stack)

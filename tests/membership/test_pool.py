@@ -283,14 +283,16 @@ async def test_idle_stream_is_closed_after_timeout(pools: PoolFactory) -> None:
     writer.close()
 
 
-async def test_stalled_event_loop_causes_no_failures(pools: PoolFactory) -> None:
-    a, b, c = await pools.start_joined("a", "b", "c")
-    time.sleep(2.5)  # noqa: ASYNC251  simulates the stall
-    a.gossip.send_user_event("awake", b"", False)
-    for pool in (b, c):
-        await pool.wait_for(lambda event: isinstance(event, UserEvent))
-    for pool in (a, b, c):
-        assert not [event for event in pool.events if isinstance(event, MemberFailed)]
+async def test_stalled_event_loop_causes_no_failures() -> None:
+    """The fixture `pools` would hide the stall with its steady clock."""
+    async with AsyncExitStack() as stack:
+        a, b, c = await PoolFactory(stack).start_joined("a", "b", "c")
+        time.sleep(2.5)  # noqa: ASYNC251  simulates the stall
+        a.gossip.send_user_event("awake", b"", False)
+        for pool in (b, c):
+            await pool.wait_for(lambda event: isinstance(event, UserEvent))
+        for pool in (a, b, c):
+            assert not [event for event in pool.events if isinstance(event, MemberFailed)]
 
 
 async def test_coordinates_are_learned_from_acks(pools: PoolFactory) -> None:
