@@ -28,4 +28,6 @@ async def write(context: RequestContext) -> Reply:
     return context.boolean_reply(True)
 
 
-ROUTES: Final = (Route("/v1/notes/", {"GET": read, "PUT": write}, server_decides),)
+ROUTES: Final = (
+    Route("/v1/notes/", {"GET": read, "PUT": write}, server_decides, originals=("/v1/catalog/node/", "/v1/catalog/register")),
+)
