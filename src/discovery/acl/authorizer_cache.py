@@ -18,7 +18,6 @@ class AuthorizerCache:
     def __init__(self, *, allow_by_default: bool, capacity: int = _CAPACITY) -> None:
         self._allow_by_default = allow_by_default
         self._compile = lru_cache(capacity)(self._create)
-        self._parse = lru_cache(capacity)(_parse_stored)
 
     def get(self, policies: Iterable[str]) -> Authorizer:
         """Return the authorizer for the text of all policies that apply to a token.
@@ -32,10 +31,11 @@ class AuthorizerCache:
         for text in policies:
             digest.update(b"\0%d\0" % len(text))
             digest.update(text.encode())
-        rules = (rule for text in policies for rule in self._parse(text))
+        rules = (rule for text in policies for rule in parse_stored(text))
         return Authorizer(rules, allow_by_default=self._allow_by_default, key=digest.hexdigest())
 
 
-def _parse_stored(text: str) -> tuple[Rule, ...]:
-    """Return the rules of a stored policy. It may come from Consul, which ignores unknown words."""
+@lru_cache(_CAPACITY)
+def parse_stored(text: str) -> tuple[Rule, ...]:
+    """Return the rules of a stored policy. It may come from Consul, which ignores unknown words. Raises `InvalidRules`."""
     return parse(text, strict=False).rules

@@ -21,8 +21,9 @@ from .authorizer import (
     matches_pattern,
     stronger,
 )
+from .authorizer_cache import parse_stored
 from .permissions import ACL, INTENTION, SERVICE, Access, Permission
-from .rules import Match, Rule, granting_rule, parse, quote
+from .rules import Match, Rule, granting_rule, quote
 
 _EXACT: Final = float("inf")
 _PATTERN: Final = 1e9
@@ -60,7 +61,7 @@ class _Sourced(NamedTuple):
 
 def explain(sources: Iterable[Source], permission: Permission, *, allow_by_default: bool) -> Explanation:
     """Return the decision about a permission, with its cause. Raises `InvalidRules` if a policy cannot be read."""
-    rules = [(rule, source) for source in sources for rule in parse(source.rules, strict=False).rules]
+    rules = [(rule, source) for source in sources for rule in parse_stored(source.rules)]
     candidates = _select(rules, permission.resource)
     if permission.resource == INTENTION and permission.name == ALL_SERVICES:
         decisive = _decide_for_all_services(candidates, permission.access)

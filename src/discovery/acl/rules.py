@@ -59,7 +59,7 @@ _WITHOUT_EFFECT: Final = frozenset(
 )
 """Resources of other editions and later releases of Consul, which protect nothing here."""
 MAX_LENGTH: Final = 65_536
-"""Characters of the rules of a policy. They are parsed on the event loop, which takes about 100 ms at this length."""
+"""Characters of the rules of a policy. The first use of a policy parses it on the event loop: 200 ms at this length."""
 _POLICY, _INTENTIONS, _SENTINEL = "policy", "intentions", "sentinel"
 _FIELDS: Final = {KEY: (_POLICY, _SENTINEL), SERVICE: (_POLICY, _INTENTIONS, _SENTINEL)}
 

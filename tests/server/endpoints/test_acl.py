@@ -1,12 +1,14 @@
 """Tests of the ACL methods that need servers: bootstrap, the duties of the leader, and permissions for client agents."""
 
 import asyncio
+import threading
 from pathlib import Path
 from typing import Any
 
 import pytest
 from msgspec.structs import replace
 
+from discovery.acl import syntax
 from discovery.acl.identity import ANONYMOUS_ACCESSOR, TokenUnknown
 from discovery.acl.rules import InvalidRules
 from discovery.acl.settings import AccessOptions
@@ -14,6 +16,7 @@ from discovery.model import acl as a
 from discovery.model import commands as c
 from discovery.model import methods
 from discovery.model.errors import RequestFailed
+from discovery.model.hcl import Table
 from discovery.server.leader import access
 from tests.server.rig import Node, start_cluster, wait_until
 
@@ -151,3 +154,33 @@ async def test_leader_names_stored_policies_that_refuse_everything(tmp_path: Pat
         await node.server.context.access_duty.report_unreadable_policies()
         (record,) = [record for record in caplog.records if "its rules cannot be read" in record.message]
         assert "unfinished" in str(vars(record))
+
+
+async def test_only_the_first_use_of_a_policy_parses_it_on_the_event_loop(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    text = f'key "{tmp_path}" {{ policy = "read" }}'
+    loop_thread, on_loop = threading.current_thread(), []
+
+    def read(rules: str) -> Table:
+        if rules == text and threading.current_thread() is loop_thread:
+            on_loop.append(rules)
+        return syntax.read(rules)
+
+    monkeypatch.setattr("discovery.acl.rules.read", read)
+    monkeypatch.setattr("discovery.acl.legacy.read", read)
+    async with start_cluster(tmp_path, 1, access=MANAGED) as cluster:
+        node = await cluster.leader()
+        policy = await create_policy(node, text)
+        legacy = a.LegacyToken(type="client", rules=text)
+        await node.call(methods.ACL_LEGACY_APPLY, a.LegacyApplyRequest(op="set", acl=legacy, token=SECRET))
+        await node.server.context.access_duty.report_unreadable_policies()
+        assert on_loop == []
+
+        token = await create_token(node, policies=[a.AclLink(policy.id)])
+        queries = [a.AuthorizationQuery("key", str(tmp_path), "read")] * a.MAX_AUTHORIZATIONS
+        results = await node.call(
+            methods.ACL_AUTHORIZE, a.AuthorizeRequest(requests=queries, explain=True, token=token.secret_id)
+        )
+        assert [result.explanation and result.explanation.allow for result in results] == [True] * len(queries)
+        assert on_loop == [text]

@@ -1,5 +1,6 @@
 """`/v1/acl/bootstrap`, `/v1/acl/replication`, `/v1/internal/acl/authorize`, and the endpoints of Consul before version 1.4."""
 
+import asyncio
 from typing import Final, TypeVar
 
 import msgspec
@@ -137,7 +138,7 @@ async def translate_rules(context: RequestContext) -> Reply:
     await context.call(methods.ACL_POLICY_LIST, a.PolicyListRequest(**context.request_fields()))
     try:
         check_length(rules)
-        return Reply(200, translate(rules).encode(), NO_TYPE)
+        return Reply(200, (await asyncio.to_thread(translate, rules)).encode(), NO_TYPE)
     except InvalidRules as error:
         raise bad_request(error.text) from None
 
@@ -152,7 +153,7 @@ async def translate_token(context: RequestContext) -> Reply:
         return unknown_reply(reply)
     if not reply.token.rules:
         raise InvalidRequest("The specified token does not have any rules set")
-    return Reply(200, translate(reply.token.rules).encode(), NO_TYPE)
+    return Reply(200, (await asyncio.to_thread(translate, reply.token.rules)).encode(), NO_TYPE)
 
 
 # --- Endpoints of Consul before version 1.4 ------------------------------------------------------------------------

@@ -8,7 +8,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from discovery.acl.identities import GLOBAL_MANAGEMENT, check_identities
-from discovery.acl.rules import parse, quote
+from discovery.acl.rules import quote
 from discovery.model.acl import AclLink, AclPolicy, AclRole, AclToken, ServiceIdentity, TokenRow
 from discovery.model.duration import Duration
 from discovery.model.errors import InvalidRequest, RequestFailed
@@ -164,7 +164,7 @@ def _merge_services(identities: Iterable[ServiceIdentity]) -> tuple[ServiceIdent
 
 
 def complete_policy(acl: AccessControl, policy: AclPolicy) -> AclPolicy:
-    """Return a new or changed policy as it is to be stored. Raises `InvalidRules` if its text is not valid."""
+    """Return a new or changed policy as it is to be stored. The caller checks its rules. Raises `InvalidRequest`."""
     existing = None
     if policy.id:
         if not is_uuid(policy.id):
@@ -180,8 +180,6 @@ def complete_policy(acl: AccessControl, policy: AclPolicy) -> AclPolicy:
         raise InvalidRequest(f"Invalid Policy: {article} {quote(policy.name)} already exists")
     if policy.id.startswith(_RESERVED) and existing is not None:
         _check_builtin(policy, existing)
-    elif existing is None or policy.rules != existing.rules:
-        parse(policy.rules)
     return replace(policy, id=policy.id or str(uuid.uuid4()), datacenters=policy.datacenters or None)
 
 

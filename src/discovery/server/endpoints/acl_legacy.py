@@ -1,5 +1,6 @@
 """`ACL.Apply`, `ACL.Get` and `ACL.List`: tokens with rules of their own, as in Consul before version 1.4."""
 
+import asyncio
 import time
 import uuid
 from typing import Final
@@ -48,15 +49,17 @@ def _show(row: TokenRow) -> LegacyToken | None:
 async def _apply(service: AclService, request: a.LegacyApplyRequest) -> str:
     """Create, change or delete a token, and return its secret."""
     given = request.acl
+    if request.op != "delete":
+        if given.type not in (CLIENT, MANAGEMENT):
+            raise InvalidRequest("Invalid ACL Type")
+        check_length(given.rules)
+        await asyncio.to_thread(translate, given.rules)
+        await service.server.replica.finish_entry()
     existing = service.acl.find_token(given.id) if given.id else None
     if request.op == "delete":
         if existing is not None:
             await service.server.propose(AclDelete(tokens=[existing.accessor]))
         return given.id
-    if given.type not in (CLIENT, MANAGEMENT):
-        raise InvalidRequest("Invalid ACL Type")
-    check_length(given.rules)
-    translate(given.rules)
     row = TokenRow(
         existing.accessor if existing is not None else str(uuid.uuid4()),
         given.id or str(uuid.uuid4()),

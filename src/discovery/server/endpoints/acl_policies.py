@@ -1,9 +1,11 @@
 """`ACL.Policy*` and `ACL.Role*`. They belong to the primary datacenter, and the others replicate them."""
 
+import asyncio
 from collections.abc import Iterable
 from functools import partial
 
 from discovery.acl.permissions import ACL
+from discovery.acl.rules import parse
 from discovery.model import acl as a
 from discovery.model import methods
 from discovery.model.acl import AclPolicy, AclRole, TokenRow
@@ -55,8 +57,14 @@ def _resolve_policies(service: AclService, acl: AccessControl, request: a.Policy
 
 
 async def _set_policy(service: AclService, request: a.PolicySetRequest) -> AclPolicy:
-    policy: AclPolicy
-    (policy,) = await service.server.propose(AclSet(policies=[with_hash(complete_policy(service.acl, request.policy))]))
+    policy: AclPolicy = complete_policy(service.acl, request.policy)
+    existing = service.acl.policies.rows.get(policy.id)
+    if existing is None or existing.rules != policy.rules:
+        await asyncio.to_thread(parse, policy.rules)
+        await service.server.replica.finish_entry()
+        # It may have been deleted meanwhile.
+        policy = complete_policy(service.acl, request.policy)
+    (policy,) = await service.server.propose(AclSet(policies=[with_hash(policy)]))
     return policy
 
 

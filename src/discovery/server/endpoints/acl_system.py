@@ -18,6 +18,7 @@ from discovery.server.access.resolver import is_expired
 from discovery.server.access.sources import list_sources
 from discovery.server.access.tokens import create_token
 from discovery.state.acl import ANONYMOUS_SECRET
+from discovery.tasks import Pauses
 from discovery.telemetry import fields
 
 from .acl_base import AclDisabled, AclService
@@ -86,16 +87,13 @@ async def _authorize(service: AclService, request: a.AuthorizeRequest) -> list[a
         token = service.acl.find_token(request.token or ANONYMOUS_SECRET)
     sources = list(list_sources(service.acl, token, service.datacenter)) if request.explain and token is not None else []
     authorizer = identity.authorizer.actual
-    return [
-        a.AuthorizationResult(
-            query.resource,
-            query.segment,
-            query.access,
-            authorizer.allows(permission.resource, permission.access, permission.name),
-            explain(sources, permission, allow_by_default=authorizer.allows_by_default) if request.explain else None,
-        )
-        for query, permission in zip(queries, permissions, strict=True)
-    ]
+    results, pauses = [], Pauses()
+    for query, permission in zip(queries, permissions, strict=True):
+        await pauses.pause_if_due()
+        is_allowed = authorizer.allows(permission.resource, permission.access, permission.name)
+        explanation = explain(sources, permission, allow_by_default=authorizer.allows_by_default) if request.explain else None
+        results.append(a.AuthorizationResult(query.resource, query.segment, query.access, is_allowed, explanation))
+    return results
 
 
 def parse_permission(query: a.AuthorizationQuery) -> Permission:

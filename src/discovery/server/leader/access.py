@@ -20,7 +20,6 @@ from discovery.server.access.tokens import create_management_token
 from discovery.server.replication.replica import Replica
 from discovery.state.acl import ANONYMOUS_SECRET, with_hash
 from discovery.state.store import StateStore
-from discovery.tasks import Pauses
 from discovery.telemetry import fields
 
 from . import propose
@@ -128,11 +127,9 @@ class AccessDuty:
 
     async def report_unreadable_policies(self) -> None:
         """Name the policies that refuse all requests. Only Consul accepts them, and a restored snapshot may contain them."""
-        pauses = Pauses()
         for policy in list(self._store.acl.policies.rows.values()):
-            await pauses.pause_if_due()
             try:
-                parse(policy.rules, strict=False)
+                await asyncio.to_thread(parse, policy.rules, strict=False)
             except InvalidRules as error:
                 self._log.error(
                     "all requests with tokens of this policy are refused, because its rules cannot be read: correct them with"
