@@ -15,6 +15,7 @@ import threading
 from collections import Counter
 from collections.abc import Iterable
 from pathlib import Path
+from types import FunctionType, GeneratorType
 
 import msgspec
 
@@ -42,6 +43,8 @@ def collect() -> HeapReport:
     gc.collect()
     gc.set_debug(0)
     garbage = count_types(gc.garbage)
+    # These names show where a cycle comes from.
+    garbage |= Counter(each.__qualname__ for each in gc.garbage if isinstance(each, FunctionType | GeneratorType))
     gc.garbage.clear()
     gc.collect()
     live = count_types(gc.get_objects())

@@ -99,7 +99,8 @@ def test_mixed_activity_leaves_no_garbage(cluster: ProtectedCluster, activity: A
                 step(agent)
         activity.disconnect()
 
-    assert find_garbage(cluster, run_all_steps) == {}
+    garbage = find_garbage(cluster, run_all_steps)
+    assert not garbage, str(garbage)
 
 
 def test_closed_rpc_connections_leave_no_garbage(cluster: ProtectedCluster, activity: Activity) -> None:

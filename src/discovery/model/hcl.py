@@ -234,7 +234,11 @@ class Parser(HclParser):  # type: ignore[misc]
         brackets: list[int] = []
         parser.errorfunc = lambda token: _refuse(token, text, parser.symstack, brackets)
         tokens = _match_brackets(self.read_tokens(lexer, brackets), text, brackets)
-        return Table(parser.parse(lexer=SimpleNamespace(token=partial(next, tokens, None))), 0)
+        try:
+            return Table(parser.parse(lexer=SimpleNamespace(token=partial(next, tokens, None))), 0)
+        finally:
+            # This reference cycle would keep the whole tree in memory until a full garbage collection.
+            del parser.errorfunc
 
     def read_tokens(self, lexer: Any, brackets: list[int]) -> Iterator[Any]:
         """Yield the tokens for the grammar. `brackets` has the offsets of the brackets that are open before the next one."""
