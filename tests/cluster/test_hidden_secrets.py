@@ -124,7 +124,7 @@ def test_a_failed_start_shows_no_secret(agent: Agent, tmp_path: Path) -> None:
 
 def test_a_crash_shows_no_secret(agent: Agent, tmp_path: Path) -> None:
     crashing = Agent(tmp_path, "crashing", *agent.flags)
-    fault = "from discovery.daemon.agent import Agent; Agent._create_syncer = lambda self: {}[self._options.acl.tokens.default]"
+    fault = "from discovery.daemon.agent import Agent; Agent._create_syncer = lambda self: {}[self.options.acl.tokens.default]"
     crashing.program = [sys.executable, "-c", f"{fault}; from discovery.__main__ import main; raise SystemExit(main())"]
     assert crashing.start().wait() == 1
     assert "KeyError" in crashing.log()
