@@ -5,7 +5,6 @@ They listen on a free port of 127.0.0.1. BIND supports no other loopback address
 
 import os
 import shutil
-import socket
 import subprocess
 import sys
 import time
@@ -16,21 +15,10 @@ import dns.exception
 import dns.message
 import dns.query
 
+from tests.ports import free_port
+
 HOST = "127.0.0.1"
 TIMEOUT_SECONDS = 20.0
-
-
-def free_port() -> int:
-    """Return a port that is free for UDP and TCP."""
-    while True:
-        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as udp, socket.socket() as tcp:
-            udp.bind((HOST, 0))
-            port: int = udp.getsockname()[1]
-            try:
-                tcp.bind((HOST, port))
-            except OSError:
-                continue
-            return port
 
 
 class Resolver:

@@ -14,7 +14,8 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.agents import DNS_PORT, Agent, Cluster, running, until
-from tests.dns.resolvers import HOST, free_port
+from tests.dns.resolvers import HOST
+from tests.ports import free_port
 
 BACKEND_PORT = 9000
 

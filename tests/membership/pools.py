@@ -5,7 +5,6 @@ import json
 import logging
 import random
 import signal
-import socket
 import sys
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
@@ -105,15 +104,6 @@ class PoolFactory:
             for name in names:
                 await pool.wait_for_event_about(MemberJoined, name)
         return pools
-
-
-def free_port(host: str) -> int:
-    """Return a port that is free for both UDP and TCP."""
-    with socket.socket() as tcp, socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as udp:
-        tcp.bind((host, 0))
-        port: int = tcp.getsockname()[1]
-        udp.bind((host, port))
-        return port
 
 
 class MemberProcess:

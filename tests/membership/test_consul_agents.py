@@ -16,9 +16,10 @@ import msgpack
 import pytest
 
 from discovery.membership.pool import LOCAL, JoinFailed, KeyringChanged, MemberFailed, MemberJoined, MemberLeft, UserEvent
+from tests.ports import free_port
 from tests.transport.peers import find, needs
 
-from .pools import TIMEOUT_SECONDS, MemberProcess, PoolFactory, RecordingPool, free_port
+from .pools import TIMEOUT_SECONDS, MemberProcess, PoolFactory, RecordingPool
 
 CONSUL = find("consul")
 pytestmark = needs("consul")
@@ -40,7 +41,7 @@ class ConsulAgent:
     def __init__(self, host: str, directory: Path, **options: Any) -> None:
         self.host = host
         self._directory = directory
-        ports = {name: free_port(host) for name in ("http", "server", "serf_lan", "serf_wan")}
+        ports = {name: free_port() for name in ("http", "server", "serf_lan", "serf_wan")}
         self.address = f"{host}:{ports['serf_lan']}"
         self._http = f"http://{host}:{ports['http']}"
         self._configuration = {

@@ -36,8 +36,9 @@ from discovery.membership.pool import (
     UserEventTooLarge,
 )
 from discovery.telemetry import Metrics
+from tests.ports import free_port
 
-from .pools import TIMEOUT_SECONDS, PoolFactory, RecordingPool, free_port, member_of, wait_until
+from .pools import TIMEOUT_SECONDS, PoolFactory, RecordingPool, member_of, wait_until
 
 
 async def test_joined_members_see_each_other_with_tags(pools: PoolFactory) -> None:
@@ -198,7 +199,7 @@ async def test_pool_on_wildcard_address_accepts_ipv4_and_ipv6(pools: PoolFactory
 
 async def test_restarted_member_rejoins_without_old_events(pools: PoolFactory, tmp_path: Path) -> None:
     snapshot = tmp_path / "serf" / "local.snapshot"
-    port = free_port("127.0.0.1")
+    port = free_port()
     a, b = await pools.start("a"), await pools.start("b", snapshot_path=snapshot, port=port)
     await b.gossip.join([a.address])
     b.gossip.send_user_event("before", b"", False)

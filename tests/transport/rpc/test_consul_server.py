@@ -4,7 +4,6 @@ import asyncio
 import json
 import os
 import signal
-import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
@@ -16,6 +15,7 @@ from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.client import NoReply, RpcError, RpcPool
 from discovery.transport.tls import Tls, TlsOptions
 from discovery.wire import go_msgpack, msgpack_rpc
+from tests.ports import free_port
 from tests.transport.certificates import Authority
 from tests.transport.peers import find, needs
 from tests.transport.rpc import helpers
@@ -27,12 +27,6 @@ CONSUL = find("consul")
 HOST = "127.0.24.91"
 
 pytestmark = needs("consul")
-
-
-def free_port() -> int:
-    with socket.create_server((HOST, 0)) as listener:
-        port: int = listener.getsockname()[1]
-        return port
 
 
 @asynccontextmanager
