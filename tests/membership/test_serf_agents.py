@@ -6,9 +6,11 @@ import json
 import random
 import signal
 import socket
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
+from typing import TypeVar
 
 import pytest
 from msgspec.structs import replace
@@ -21,6 +23,7 @@ from discovery.gossip.serf_messages import encode_tags
 from discovery.membership.pool import (
     LOCAL,
     JoinFailed,
+    KeyResult,
     KeyringChanged,
     MemberFailed,
     MemberJoined,
@@ -28,10 +31,12 @@ from discovery.membership.pool import (
     MemberUpdated,
     UserEvent,
 )
+from tests.ports import free_port
 from tests.transport.peers import find, needs
 
-from .pools import TIMEOUT_SECONDS, MemberProcess, PoolFactory, free_port, wait_until
+from .pools import TIMEOUT_SECONDS, MemberProcess, PoolFactory, wait_until
 
+T = TypeVar("T")
 SERF = find("serf")
 pytestmark = needs("serf")
 
@@ -43,8 +48,8 @@ class SerfAgent:
         self.name = name
         self._directory = directory
         self._flags = flags
-        self.address = f"{host}:{free_port(host)}"
-        self._rpc = f"{host}:{free_port(host)}"
+        self.address = f"{host}:{free_port()}"
+        self._rpc = f"{host}:{free_port()}"
         self._process: asyncio.subprocess.Process | None = None
 
     async def start(self) -> None:
@@ -164,7 +169,7 @@ async def test_leave_of_serf_agent_is_not_a_failure(pools: PoolFactory, create_s
 async def test_serf_agent_detects_our_failure_and_return(pools: PoolFactory, create_serf: Callable[..., SerfAgent]) -> None:
     theirs = create_serf("theirs", "127.0.24.14")
     await theirs.start()
-    port = free_port("127.0.0.1")
+    port = free_port()
     ours = await pools.start("ours", port=port)
     await ours.gossip.join([theirs.address])
     await theirs.wait_for(lambda members: _status(members, "ours") == "alive")
@@ -205,7 +210,7 @@ async def test_large_compressed_push_pull_with_serf_agent(pools: PoolFactory, cr
     await theirs.start()
     # The fake members do not respond to pings, so disable probes.
     ours = await pools.start("ours", compress=True, timing=replace(LOCAL, probe_interval=60.0))
-    vsn, port = bytes((1, 5, 2, 2, 5, 4)), free_port("127.0.0.1")
+    vsn, port = bytes((1, 5, 2, 2, 5, 4)), free_port()
     codec = PacketCodec(Protection(rng))
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as udp:
         me = ours.gossip.local_member()
@@ -269,6 +274,14 @@ async def test_killed_member_is_reported_as_failed(create_serf: Callable[..., Se
         await first.wait_for(lambda members: _status(members, "b") == "left")
 
 
+async def repeat_until_complete(query: Callable[[], Awaitable[T]], is_complete: Callable[[T], bool]) -> T:
+    """Return the first complete result of a query, or the third. Gossip goes to random members, and sometimes misses one."""
+    for _ in range(3):
+        if is_complete(result := await query()):
+            break
+    return result
+
+
 async def test_key_rotation_in_mixed_pool_causes_no_failures(pools: PoolFactory, create_serf: Callable[..., SerfAgent]) -> None:
     keys = [bytes(range(start, start + 32)) for start in (0, 50, 100)]
     texts = [base64.b64encode(key).decode() for key in keys]
@@ -285,19 +298,29 @@ async def test_key_rotation_in_mixed_pool_causes_no_failures(pools: PoolFactory,
         await agent.wait_for(lambda members: {name for name in members if _status(members, name) == "alive"} == names)
 
     # Rotate the key from our side, with relayed responses.
-    await a.gossip.install_key(keys[1], relay_factor=2)
-    await a.gossip.use_key(keys[1])
-    result = await a.gossip.remove_key(keys[0])
-    assert (result.nodes, result.responses, result.errors) == (4, 4, 0)
+    def has_all(result: KeyResult) -> bool:
+        return result.responses == 4
+
+    for operation in (
+        partial(a.gossip.install_key, keys[1], relay_factor=2),
+        partial(a.gossip.use_key, keys[1]),
+        partial(a.gossip.remove_key, keys[0]),
+    ):
+        result = await repeat_until_complete(operation, has_all)
+        assert (result.nodes, result.responses, result.errors) == (4, 4, 0)
     await b.wait_for(lambda event: event == KeyringChanged([keys[1]]))
 
     # Rotate the key from the side of serf.
     for step in (f"-install={texts[2]}", f"-use={texts[2]}", f"-remove={texts[1]}"):
-        assert "Successfully" in await first.run("keys", step)
+        assert "Successfully" in await repeat_until_complete(partial(first.run, "keys", step), lambda text: "Success" in text)
     await b.wait_for(lambda event: event == KeyringChanged([keys[2]]))
-    listed = await b.gossip.list_keys()
+    listed = await repeat_until_complete(b.gossip.list_keys, has_all)
     assert (listed.nodes, listed.keys, listed.primary_keys) == (4, {texts[2]: 4}, {texts[2]: 4})
-    assert (await second.run("keys", "-remove=" + texts[2])).lower().count("removing the primary key is not allowed") == 4
+
+    def is_refused_by_all(text: str) -> bool:
+        return text.lower().count("removing the primary key is not allowed") == 4
+
+    assert is_refused_by_all(await repeat_until_complete(partial(second.run, "keys", f"-remove={texts[2]}"), is_refused_by_all))
 
     b.gossip.send_user_event("rotated", b"", False)
     for agent in (first, second):
@@ -349,7 +372,7 @@ async def test_restarted_members_rejoin_from_snapshots(
 ) -> None:
     theirs = create_serf("theirs", "127.0.24.117", f"-snapshot={tmp_path / 'theirs.snapshot'}")
     await theirs.start()
-    port = free_port("127.0.0.1")
+    port = free_port()
     ours = await pools.start("ours", port=port, snapshot_path=tmp_path / "ours.snapshot")
     await ours.gossip.join([theirs.address])
     await theirs.wait_for(lambda members: _status(members, "ours") == "alive")
