@@ -71,7 +71,9 @@ def test_snapshots_need_the_socket_file_of_a_server(members: list[Member], tmp_p
             subprocess.run([sys.executable, "-m", "discovery", "snapshot", action, address, file], check=True, timeout=120)
     with run_agent(tmp_path, "intruder", f"-retry-join={members[0].address}") as intruder:
         for agent in (*members[1:], intruder):
-            for method, target, body in (("GET", "", None), ("GET", "?stale&dc=dc1", None), ("PUT", "?token=a", b"x")):
+            # The archive is valid, because a client agent may notice damage before the server has refused the request.
+            requests = (("GET", "", None), ("GET", "?stale&dc=dc1", None), ("PUT", "?token=a", file.read_bytes()))
+            for method, target, body in requests:
                 status, _, text = agent.status_of(method, f"/v1/snapshot{target}", body)
                 assert (status, b"Unix socket" in text) == (403, True)
 
