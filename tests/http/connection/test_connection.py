@@ -32,6 +32,27 @@ def keys_written(api: ApiHarness) -> list[str]:
     return [request.dir_ent.key for method, request in api.delegate.calls if method == methods.KVS_APPLY]
 
 
+# --- Requests that Go's server accepts -------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("name", ["Content-Type", "User-Agent", "Accept", "ETag", "Authorization", "X-Consul-Token"])
+@pytest.mark.parametrize(("query", "size"), [("", 1), ("?flags=1", 1), ("", 200_000)], ids=["fast", "handler", "aiohttp"])
+async def test_repeated_header_is_accepted_and_first_token_counts(api: ApiHarness, name: str, query: str, size: int) -> None:
+    client = await api.connect()
+    head = f"PUT /v1/kv/a{query} HTTP/1.1\r\nHost: a\r\n{name}: Bearer 1\r\n{name}: Bearer 2\r\nContent-Length: {size}\r\n\r\n"
+    client.send(head.encode() + b"x" * size)
+    assert (await client.receive()).status == 200
+    tokens = [request.token for method, request in api.delegate.calls if method == methods.KVS_APPLY]
+    assert tokens == [{"Authorization": "1", "X-Consul-Token": "Bearer 1"}.get(name, "")]
+
+
+async def test_target_may_contain_unescaped_utf8(api: ApiHarness) -> None:
+    client = await api.connect()
+    client.send("PUT /v1/kv/größe?note=ä HTTP/1.1\r\nHost: a\r\n\r\n".encode())
+    assert (await client.receive()).status == 200
+    assert keys_written(api) == ["größe"]
+
+
 # --- Malformed requests ----------------------------------------------------------------------------------------------
 
 
@@ -55,6 +76,7 @@ async def test_hidden_header_does_not_smuggle_a_request(api: ApiHarness, separat
     [
         (b"GET / HTTP/1.1\r\n\r\n", 400),
         (b"GET / HTTP/1.1\r\nHost: a\r\nHost: b\r\n\r\n", 400),
+        (b"PUT /v1/kv/a HTTP/1.1\r\nHost: a\r\nOrigin: http://a\r\nOrigin: http://b\r\n\r\n", 400),
         (b"PUT /v1/kv/a HTTP/1.1\r\nHost: a\r\nContent-Length: 1\r\nContent-Length: 1\r\n\r\nx", 400),
         (b"PUT /v1/kv/a HTTP/1.1\r\nHost: a\r\nContent-Length: 1\r\nTransfer-Encoding: chunked\r\n\r\nx", 400),
         (b"PUT /v1/kv/a HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: gzip, chunked\r\n\r\n0\r\n\r\n", 400),

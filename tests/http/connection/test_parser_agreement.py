@@ -1,4 +1,7 @@
-"""Comparison with aiohttp's parser: both understand the same requests, or the connection refuses them."""
+"""Comparison with aiohttp's parser: both understand the same requests, or the connection refuses them.
+
+`test_connection.py` has the requests that only aiohttp refuses: repeated descriptive headers, and targets that are not ASCII.
+"""
 
 import asyncio
 import logging
@@ -118,7 +121,7 @@ LINES: Final = st.sampled_from(
         b"DELETE /v1/kv/a?recurse HTTP/1.0", b"PUT /v1/kv/a#b HTTP/1.1",
         b"PUT  /v1/kv/a HTTP/1.1", b"PUT /v1/kv/a  HTTP/1.1", b"PUT /v1/kv/a HTTP/1.1 ", b"PUT\t/v1/kv/a HTTP/1.1",
         b"put /v1/kv/a HTTP/1.1", b"PUT /v1/kv/a HTTP/1.2", b"PUT /v1/kv/a", b"PUT /v1/kv/a HTTP/1.1\nX: y",
-        b"GET /v1/kv/\xc3\xa4 HTTP/1.1", b"OPTIONS * HTTP/1.1", b"GET http://a/v1/kv/a HTTP/1.1",
+        b"GET /v1/kv/%C3%A4 HTTP/1.1", b"OPTIONS * HTTP/1.1", b"GET http://a/v1/kv/a HTTP/1.1",
         b"CONNECT a:1 HTTP/1.1",
     ]
 )  # fmt: skip
@@ -136,7 +139,7 @@ OTHERS: Final = st.sampled_from(
     [
         b"Host: a", b"Host: b", b"Connection: close", b"Connection: keep-alive", b"Connection: upgrade\r\nUpgrade: h2c",
         b"Upgrade: websocket\r\nConnection: Upgrade", b"Expect: 100-continue", b"X-Consul-Token: t", b"X: a\r\n b", b"X: a\0b",
-        b"X: a\rb", b"X: a\nb", b"X", b": x", b"X\xff: y", b"X: \xff\x80", b"X: y\t ", b"User-Agent: a", b"Content-Type: b", b"",
+        b"X: a\rb", b"X: a\nb", b"X", b": x", b"X\xff: y", b"X: \xff\x80", b"X: y\t ", b"Accept: a", b"Cookie: b", b"",
     ]
 )  # fmt: skip
 CHUNKED: Final = [

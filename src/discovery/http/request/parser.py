@@ -8,6 +8,7 @@ The lines of the headers are often the same in many requests. They are parsed on
 """
 
 import functools
+import re
 from collections.abc import Iterator
 from itertools import islice
 from types import SimpleNamespace
@@ -30,15 +31,14 @@ _MAX_HEADERS: Final = 128
 _CACHED_HEADERS_BYTES: Final = 4096
 """Size up to which parsed headers are cached."""
 _END_OF_HEAD: Final = b"\r\n\r\n"
+_NOT_ASCII: Final = re.compile(rb"[\x80-\xff]")
 _MAX_ENDS: Final = 2048
 """Number of possible ends of a body in chunks that are tried at once."""
-_SINGLE_HEADERS: Final = frozenset(
-    {
-        "content-length", "content-location", "content-range", "content-type", "etag", "host", "max-forwards", "origin", "server",
-        "transfer-encoding", "user-agent",
-    }
-)  # fmt: skip
-"""Headers with one value. If they are repeated, programs disagree on which one counts."""
+_SINGLE_HEADERS: Final = frozenset({"content-length", "transfer-encoding", "host", "origin"})
+"""Headers that must not be repeated: they decide where a request ends, or which web page may send it.
+
+Of any other repeated header the first value counts, as in Go. Terraform's provider sends `Content-Type` twice.
+"""
 _NEUTRAL_HEADERS: Final = frozenset(
     {
         "host", "user-agent", "accept", "accept-encoding", "accept-language", "connection", "content-type", "content-length",
@@ -78,6 +78,9 @@ class RequestParser:
         if b"\n" in line:
             # llhttp would take the rest for a header of an HTTP/0.9 request.
             raise MalformedRequest("line feed in the request line")
+        if not line.isascii():
+            # Go accepts such bytes in the target, and curl sends them in the query string. llhttp needs them escaped.
+            line = _NOT_ASCII.sub(lambda byte: b"%%%02X" % ord(byte[0]), line)
         self._target.clear()
         try:
             self._parser.feed_data(line + _END_OF_HEAD)
