@@ -152,7 +152,7 @@ Services and checks:
   enable_script_checks: Whether checks may run programs, even checks from the HTTP API. Dangerous without ACLs.
   enable_local_script_checks: Whether checks from configuration files may run programs.
   enable_central_service_config:
-    Whether `proxy-defaults` and `service-defaults` are [merged into proxies](mesh.md#settings). Defaults to `true` with `api_version` 2.1.
+    Whether `proxy-defaults` and `service-defaults` are [merged into proxies](mesh.md#settings).
   enable_external_checks:
     Whether this agent may run the checks of [nodes without an agent](external-services.md).
   external_checks_allow_local:
@@ -190,9 +190,6 @@ DNS:
   dns_config.soa.min_ttl: Seconds for which resolvers may cache that a name does not exist.
 
 HTTP:
-  http_config.api_version:
-    Release of Consul whose responses apply where releases differ, `"1.8"` or `"2.1"`.
-    Defaults to `"2.1"` if a file has a key of a release after 1.8, otherwise `"1.8"`.
   http_config.block_endpoints: Path prefixes that get status 403.
   http_config.response_headers: Headers that are added to every response.
   http_config.allow_write_http_from: Networks in CIDR notation from which writes are accepted. Defaults to all.

@@ -18,7 +18,7 @@ ConsulInstance = collections.namedtuple("ConsulInstance", ["container", "port", 
 
 PORT = 8500
 START_TIMEOUT_SECONDS = 30.0
-CONFIG = 'enable_script_checks = true performance { raft_multiplier = 1 } http_config { api_version = "2.1" }'
+CONFIG = "enable_script_checks = true performance { raft_multiplier = 1 }"
 MASTER_TOKEN = "e95b599e-166e-7d80-08ad-aee76e7ddf19"
 ACL_CONFIG = f'acl {{ enabled = true tokens {{ initial_management = "{MASTER_TOKEN}" }} }}'
 

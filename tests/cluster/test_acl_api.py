@@ -64,17 +64,17 @@ def call(agent: Agent, method: str, path: str, body: Any = None, token: str = MA
     [
         ("PUT", "policy", {}, 400, "Invalid Policy: no Name is set"),
         ("PUT", "policy", {"Name": "present"}, 400, 'Invalid Policy: A Policy with Name "present" already exists'),
-        ("PUT", "policy", "", 400, "Bad request: Policy decoding failed: EOF"),
+        ("PUT", "policy", "", 400, "Policy decoding failed: EOF"),
         ("PUT", "policy/xx", {"Name": "p"}, 400, "Policy ID invalid UUID"),
         ("PUT", f"policy/{UNKNOWN}", {"Name": "p"}, 400, f"cannot find policy {UNKNOWN}"),
-        ("PUT", f"policy/{UNKNOWN}", {"ID": BUILTIN}, 400, "Bad request: Policy ID in URL and payload do not match"),
+        ("PUT", f"policy/{UNKNOWN}", {"ID": BUILTIN}, 400, "Policy ID in URL and payload do not match"),
         (
             *("PUT", f"policy/{BUILTIN}", {"Name": "global-management"}, 400),
             "Changing the Rules for the builtin global-management policy is not permitted",
         ),
         ("GET", "policy/xx", None, 400, "failed acl policy lookup: index error: UUID must be 36 characters"),
         ("GET", "policy/name/unknown", None, 403, "ACL not found"),
-        ("GET", "policy/", None, 400, "Bad request: Missing policy ID"),
+        ("GET", "policy/", None, 400, "Missing policy ID"),
         ("PUT", "role", {"Name": "a b"}, 400, "Invalid Role: invalid Name. Only alphanumeric characters, "),
         ("PUT", "role", {"Name": "present"}, 400, 'Invalid Role: A Role with Name "present" already exists'),
         ("PUT", "role", {"Name": "r", "Policies": [{"Name": "zz"}]}, 400, 'No such ACL policy with name "zz"'),
@@ -167,8 +167,8 @@ def test_old_endpoints_create_tokens_with_rules(server: Agent) -> None:
     assert call(server, "GET", f"acl/info/{secret}") == (200, [])
 
 
-def test_newer_api_lists_secrets_only_for_acl_write(server: Agent, tmp_path: Path) -> None:
-    flags = (f"-retry-join={server.address}", f"-hcl={SETTINGS}", '-hcl=http_config { api_version = "2.1" }')
+def test_secrets_are_listed_only_for_acl_write(server: Agent, tmp_path: Path) -> None:
+    flags = (f"-retry-join={server.address}", f"-hcl={SETTINGS}")
     client = Agent(tmp_path, "c1", *flags)
     try:
         client.start().ready()
@@ -176,8 +176,7 @@ def test_newer_api_lists_secrets_only_for_acl_write(server: Agent, tmp_path: Pat
         reader = call(client, "PUT", "acl/token", {"Policies": [{"Name": "auditor"}]})[1]["SecretID"]
         assert {MANAGEMENT, reader} <= {token["SecretID"] for token in call(client, "GET", "acl/tokens")[1]}
         assert {token["SecretID"] for token in call(client, "GET", "acl/tokens", token=reader)[1]} == {"<hidden>"}
-        assert not any("SecretID" in token for token in call(server, "GET", "acl/tokens")[1])
-        assert [call(agent, "GET", f"acl/policy/{UNKNOWN}")[0] for agent in (client, server)] == [404, 403]
+        assert [call(agent, "GET", f"acl/policy/{UNKNOWN}")[0] for agent in (client, server)] == [404, 404]
         call(client, "PUT", "acl/auth-method", {"Name": "brief", "Type": "jwt", "Config": JWT, "MaxTokenTTL": "5m"})
         assert [call(agent, "GET", "acl/auth-methods")[1][0].get("MaxTokenTTL") for agent in (client, server)] == ["5m0s", None]
     finally:

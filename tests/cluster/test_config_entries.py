@@ -11,7 +11,6 @@ from .test_acl_api import MANAGEMENT, SETTINGS, call
 
 BOOTSTRAP = """
 connect { enabled = true }
-http_config { api_version = "2.1" }
 config_entries {
   bootstrap = [
     { kind = "service-router", name = "needs-http" },

@@ -10,7 +10,7 @@ from tests.cli.programs import run_in_process
 from .agents import HTTP_PORT, Agent, until
 from .test_acl_api import BEARER, JWT, MANAGEMENT, UNKNOWN, call
 
-SETTINGS = 'acl { enabled = true default_policy = "deny" } http_config { api_version = "2.1" }'
+SETTINGS = 'acl { enabled = true default_policy = "deny" }'
 
 
 @pytest.fixture(scope="module")

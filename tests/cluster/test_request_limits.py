@@ -69,7 +69,6 @@ def test_reload_enables_changes_and_disables_limits(tmp_path: Path) -> None:
                 response = connection.getresponse()
                 response.read()
             assert response.status == status
-            assert "X-Consul-Query-Backend" not in response.headers, "the reload must not change the version of the API"
         connection.close()
         assert "option=limits" not in server.log()
 

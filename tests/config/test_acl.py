@@ -83,18 +83,7 @@ def test_invalid_setting_is_refused(text: str, message: str) -> None:
     assert read_error(f"acl {{ {text} }}").startswith(message)
 
 
-@pytest.mark.parametrize(
-    ("text", "version"),
-    [
-        ('acl { tokens { master = "m" } }', "1.8"),
-        ('acl { tokens { initial_management = "m" } }', "2.1"),
-        ('acl { tokens { agent_recovery = "r" } } http_config { api_version = "1.8" }', "1.8"),
-        ('http_config { api_version = "2.1" }', "2.1"),
-        ("peering { enabled = true }", "2.1"),
-        ("ui_config { enabled = false }", "2.1"),
-        ('tls { defaults { tls_min_version = "TLSv1_2" } }', "2.1"),
-        ('ui = false tls_min_version = "tls12" dns_config { serve_stale_for = "1m" }', "1.8"),
-    ],
-)
-def test_api_version_follows_the_keys_of_the_files(text: str, version: str) -> None:
-    assert load_fragments(BASE, text).options.http_config.api_version == version
+def test_api_version_gets_a_warning_and_changes_nothing() -> None:
+    loaded = load_fragments(BASE, 'http_config { api_version = "1.8" }')
+    assert loaded.options == load_fragments(BASE).options
+    assert any(warning.startswith("http_config.api_version has no effect") for warning in loaded.warnings)

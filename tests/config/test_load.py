@@ -40,7 +40,7 @@ def find_changed(before: str, after: str) -> list[str]:
         ("", "gossip_lan { gossip_nodes = 4 }", ["gossip_lan.gossip_nodes"]),
         ("", "verify_server_hostname = true", []),
         ("tls { https { verify_incoming = false } }", "tls { https { verify_incoming = true } }", []),
-        ("", "tls { https { verify_incoming = true } }", ["enable_central_service_config", "http_config.api_version"]),
+        ("", "tls { https { verify_incoming = true } }", []),
         ("", 'retry_join = ["a"]', ["retry_join"]),
         ("", 'log_level = "warn"', []),
         ("", 'service { name = "a" }', []),

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from .client import Server
 from .scenario_files import FOLDER, SETS, Scenario, ScenarioError, load_scenarios
-from .suite import DEFAULT_RELEASE, DIFFERENCES_FILE, check, read_intended_differences, record, run_server
+from .suite import DIFFERENCES_FILE, check, read_intended_differences, record, run_server
 
 OUTPUT = FOLDER.parent.parent / "build/conformance"
 
@@ -24,7 +24,6 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--set", action="append", choices=SETS, help="Set of scenarios. Repeatable. Default: all.")
     parser.add_argument("--only", action="append", metavar="PATTERN", help="Shell pattern for names or topics. Repeatable.")
     parser.add_argument("--fast", action="store_true", help="Leave out the scenarios that are marked as slow.")
-    parser.add_argument("--release", default=DEFAULT_RELEASE, help="Release of Consul that was recorded: 1.8 or 1.16.")
     parser.add_argument("--program", type=shlex.split, default=[], help="Program to start. Default: this checkout.")
     parser.add_argument("--hcl", action="append", default=[], help="Further settings of the agent. Repeatable.")
     parser.add_argument("--list", action="store_true", help="List the scenarios instead of running them.")
@@ -41,19 +40,19 @@ def is_selected(scenario: Scenario, options: argparse.Namespace) -> bool:
     return any(fnmatch.filter((scenario.name, scenario.topic), pattern) for pattern in options.only or ["*"])
 
 
-def check_all(server: Server, scenarios: list[Scenario], release: str, folder: Path) -> Counter[str]:
+def check_all(server: Server, scenarios: list[Scenario], folder: Path) -> Counter[str]:
     """Print each unexpected result, and return the number of scenarios for each outcome."""
     intended, outcomes = read_intended_differences(), Counter[str]()
     with (folder / "differences.log").open("w") as log:
         for scenario in scenarios:
-            lines = check(server, scenario, release)
+            lines = check(server, scenario)
             print(f"{'DIFFERS' if lines else 'PASSED'} {scenario.name}", *lines, sep="\n", file=log)
             if lines and scenario.name in intended:
                 outcomes["intended"] += 1
             elif lines:
                 outcomes["failed"] += 1
                 print(f"{scenario.name} failed", *lines, sep="\n", flush=True)
-            elif scenario.name in intended and release == DEFAULT_RELEASE:
+            elif scenario.name in intended:
                 outcomes["failed"] += 1
                 print(f"{scenario.name} passed: remove it from {DIFFERENCES_FILE.name}", flush=True)
             else:
@@ -77,10 +76,10 @@ def main() -> int:
         with run_server(folder, name, options.program, [f"-hcl={text}" for text in options.hcl]) as server:
             if options.record:
                 for scenario in scenarios:
-                    missing = record(server, scenario, options.release)
+                    missing = record(server, scenario)
                     print(f"recorded {scenario.name}", *(f"  nothing to save in {each}" for each in missing), sep="\n")
                 continue
-            counts = check_all(server, scenarios, options.release, folder)
+            counts = check_all(server, scenarios, folder)
         print(
             f"{name}: {counts['passed']} passed, {counts['intended']} differ as intended, {counts['failed']} failed", flush=True
         )

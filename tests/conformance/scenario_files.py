@@ -63,8 +63,8 @@ class Scenario:
     def name(self) -> str:
         return str(self.definition["name"])
 
-    def get_recording_file(self, release: str) -> Path:
-        return FOLDER / f"recordings-{release}" / self.file.relative_to(SETS["main"]).with_suffix(".json")
+    def get_recording_file(self) -> Path:
+        return FOLDER / "recordings" / self.file.relative_to(SETS["main"]).with_suffix(".json")
 
 
 def load_scenarios(set_name: str) -> list[Scenario]:

@@ -14,7 +14,6 @@ from .runner import Runner
 from .scenario_files import FOLDER, SETS, Scenario, ScenarioError, compute_digest, load_scenarios
 
 DIFFERENCES_FILE = FOLDER / "differences.txt"
-DEFAULT_RELEASE = "1.8"
 MAX_DIFFERENCES_PER_STEP = 25
 REFUSED = re.compile(r"Permission denied\b")
 
@@ -59,7 +58,7 @@ def brief(value: Any) -> str:
 
 
 def read_intended_differences() -> set[str]:
-    """Return the names of the scenarios that must differ from the recordings of `DEFAULT_RELEASE`."""
+    """Return the names of the scenarios that must differ from the recordings."""
     return {line.partition(":")[0] for line in DIFFERENCES_FILE.read_text().splitlines() if not line.startswith("#")}
 
 
@@ -75,9 +74,9 @@ def run_server(folder: Path, set_name: str, program: Sequence[str] = (), flags: 
         agent.kill()
 
 
-def check(server: Server, scenario: Scenario, release: str = DEFAULT_RELEASE) -> list[str]:
+def check(server: Server, scenario: Scenario) -> list[str]:
     """Run a scenario, and return lines that describe how the responses differ from the recording."""
-    path = scenario.get_recording_file(release)
+    path = scenario.get_recording_file()
     recording = json.loads(path.read_text(encoding="utf-8"))["scenarios"].get(scenario.name) if path.exists() else None
     if recording is None or recording["digest"] != compute_digest(scenario.definition):
         raise ScenarioError(f"{scenario.name} is new or has changed. Record it with scripts/conformance --record.")
@@ -95,9 +94,9 @@ def check(server: Server, scenario: Scenario, release: str = DEFAULT_RELEASE) ->
     return lines
 
 
-def record(server: Server, scenario: Scenario, release: str) -> list[str]:
+def record(server: Server, scenario: Scenario) -> list[str]:
     """Run a scenario and replace its recording. Return the values that its steps could not save."""
-    path, runner = scenario.get_recording_file(release), Runner(server)
+    path, runner = scenario.get_recording_file(), Runner(server)
     recorded = json.loads(path.read_text(encoding="utf-8"))["scenarios"] if path.exists() else {}
     recorded[scenario.name] = {"digest": compute_digest(scenario.definition), "steps": runner.run(scenario.definition)}
     content = {"format": 1, "product": "Consul", "version": server.product_version, "scenarios": recorded}

@@ -1,4 +1,4 @@
-"""The recordings of Consul 1.8.7, without the scenarios that are slow or need a fast machine. `scripts/conformance` runs all."""
+"""The recordings of Consul 1.16.4, without the scenarios that are slow or need a fast machine. `scripts/conformance` runs all."""
 
 import contextlib
 from collections.abc import Iterator

@@ -9,7 +9,7 @@ from discovery.model.discovery_chain import Chain, ChainOverrides
 from discovery.model.duration import Duration
 from discovery.model.errors import RequestFailed
 from discovery.model.records import MeshGateway
-from discovery.state.discovery_chain import ChainFormat, compile_chain
+from discovery.state.discovery_chain import compile_chain
 
 Entries = list[dict[str, Any]]
 
@@ -24,9 +24,7 @@ def http(*names: str, **fields: Any) -> Entries:
 
 def compile_entries(entries: Entries, overrides: ChainOverrides | None = None, service: str = "web") -> Chain:
     known = {(entry["Kind"], entry["Name"]): entry for entry in entries}
-    return compile_chain(
-        lambda kind, name: known.get((kind, name)), service, "dc1", overrides or ChainOverrides(), ChainFormat("td.consul")
-    )
+    return compile_chain(lambda kind, name: known.get((kind, name)), service, "dc1", overrides or ChainOverrides(), "td.consul")
 
 
 def nodes_as_json(compiled: Chain) -> dict[str, Any]:

@@ -57,8 +57,6 @@ class AccessOptions(msgspec.Struct, frozen=True, kw_only=True):
     primary_datacenter: str = ""
     """Empty: the own datacenter."""
     replicate_tokens: bool = False
-    reports_missing_bootstrap: bool = False
-    """Whether the refusal of an unknown token says that there was no bootstrap yet, as in Consul 1.15 and later."""
     tokens: TokenSlots = msgspec.field(default_factory=TokenSlots)
 
     @property

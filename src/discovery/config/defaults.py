@@ -49,25 +49,6 @@ _PLACEHOLDER_ADDRESS: Final = "127.0.0.1"
 _ADVERTISED_TAGS: Final = (("lan", "advertise_addr"), ("wan", "advertise_addr_wan"))
 _FAMILIES: Final = (("ipv4", _IPV4), ("ipv6", _IPV6))
 _HOST_KEYS: Final = ("retry_join", "retry_join_wan", "start_join", "start_join_wan")
-_NEWER_KEYS: Final = (
-    "acl.tokens.agent_recovery", "acl.tokens.config_file_service_registration", "acl.tokens.dns", "acl.tokens.initial_management",
-    "addresses.grpc_tls", "advertise_reconnect_timeout", "auto_reload_config", "cloud", "connect.enable_serverless_plugin",
-    "default_intention_policy", "disable_kv_key_validation", "dns_config.recursor_strategy", "enable_xds_load_balancing",
-    "experiments", "http_config.max_header_bytes", "license_path", "limits.request_limits", "limits.rpc_client_timeout",
-    "locality", "log_sublevels", "partition", "peering", "performance.grpc_keepalive_interval",
-    "performance.grpc_keepalive_timeout", "ports.grpc_tls", "raft_boltdb", "raft_logstore", "read_replica", "reporting", "rpc",
-    "server_rejoin_age_max", "telemetry.disable_compat_1.9", "telemetry.disable_per_tenancy_usage_metrics",
-    "telemetry.enable_host_metrics", "telemetry.retry_failed_connection", "tls", "ui_config", "use_streaming_backend", "xds",
-    "audit.rpc_enabled", "connect.virtual_ip_cidr_v4", "connect.virtual_ip_cidr_v6", "feature_gates",
-    "federation_state_anti_entropy_sync_interval", "http_config.idle_timeout", "http_config.read_header_timeout",
-    "http_config.read_timeout", "http_config.write_timeout", "limits.grpc_max_conns_per_client",
-    "performance.enable_xds_load_balancing", "raft_prevote_disabled", "telemetry.certificate", "token_dirs",
-)  # fmt: skip
-"""Keys and whole sections that Consul introduced after 1.8.7. Source: its agent configuration reference, 1.9 to 2.1.
-
-Keys that only this program has say nothing about the clients, so they are not listed.
-"""
-_NEWER_PREFIXES: Final = tuple(f"{path}." for path in _NEWER_KEYS)
 
 
 def apply_defaults(settings: Settings, errors: ErrorCollector, resolver: AddressResolver, *, dev: bool) -> Options:
@@ -91,11 +72,8 @@ def apply_defaults(settings: Settings, errors: ErrorCollector, resolver: Address
         alt_domain=_normalize_domain(raw.alt_domain) if raw.alt_domain else "",
         ports=_normalize_ports(raw.ports, errors),
         connect=msgspec.structs.replace(raw.connect, enabled=_is_connect_enabled(raw, settings, dev=dev)),
-        http_config=msgspec.structs.replace(raw.http_config, api_version=_find_api_version(raw, settings)),
         autopilot=msgspec.structs.replace(raw.autopilot, min_quorum=_find_min_quorum(raw, settings)),
     )
-    if "enable_central_service_config" not in settings:
-        options = msgspec.structs.replace(options, enable_central_service_config=options.http_config.has_newer_api)
     options = _resolve_addresses(complete_tls(options, settings), errors, resolver)
     options = _complete_etcd(options, errors)
     return _resolve_hosts(protect_grpc_port(options, settings), resolver)
@@ -111,12 +89,6 @@ def _complete_etcd(options: Options, errors: ErrorCollector) -> Options:
 def _is_connect_enabled(raw: Options, settings: Settings, *, dev: bool) -> bool:
     """Certificates for client agents need the certificate authority."""
     return raw.auto_encrypt.allow_tls or (raw.connect.enabled if "connect.enabled" in settings else dev)
-
-
-def _find_api_version(raw: Options, settings: Settings) -> str:
-    """Return the release whose API the clients expect. Files with a key of a later release never ran on 1.8."""
-    has_newer_keys = any(is_newer_key(setting.alias or key) for key, setting in settings.items())
-    return "2.1" if has_newer_keys and "http_config.api_version" not in settings else raw.http_config.api_version
 
 
 def _apply_settings(section: S, settings: Settings, prefix: str) -> S:
@@ -261,8 +233,3 @@ def _resolve_hosts(options: Options, resolver: AddressResolver) -> Options:
     hosts = {key: resolver.resolve_hosts(key) for key in _HOST_KEYS}
     recursors = [word for text in resolver.resolve_hosts("recursors") for word in text.split()]
     return msgspec.structs.replace(options, recursors=tuple(dict.fromkeys(recursors)), **hosts)
-
-
-def is_newer_key(path: str) -> bool:
-    """Return whether only releases after 1.8 know the key. `path` is the name in the file, which may be an alias."""
-    return f"{path}.".startswith(_NEWER_PREFIXES)

@@ -420,7 +420,7 @@ class Options(Section, frozen=True, kw_only=True):
     watches: Annotated[tuple[dict[str, object], ...], ValueType.OBJECTS] = ()
     enable_script_checks: bool = False
     enable_local_script_checks: bool = False
-    enable_central_service_config: bool = False
+    enable_central_service_config: bool = True
     enable_external_checks: bool = False
     """Whether this agent may run the checks of nodes without an agent."""
     external_checks_allow_local: tuple[str, ...] = ()

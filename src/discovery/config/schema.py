@@ -133,6 +133,7 @@ _FIXED: Final[Mapping[ValueType, str]] = {
     ValueType.TEXT: """
         segment ae_interval check_reap_interval check_deregister_interval_min sync_coordinate_interval_min acl.disabled_ttl
         version version_prerelease version_metadata revision build_date connect.test_ca_leaf_root_change_spread
+        http_config.api_version
     """,
     ValueType.OBJECT: "snapshot_agent",
 }

@@ -226,8 +226,6 @@ def _validate_enumerations(options: Options, errors: ErrorCollector) -> None:
         for cidr in getattr(options, key):
             if not _is_network(cidr):
                 errors.add(f"{key}: invalid cidr: {cidr}", key)
-    if (version := options.http_config.api_version) not in ("1.8", "2.1"):
-        errors.add(f'http_config.api_version cannot be "{version}". Must be "1.8" or "2.1"', "http_config.api_version")
     for origin in options.http_config.allowed_origins:
         if not re.fullmatch(r"\*|https?://[^/?#@\s]+", origin):
             errors.add(

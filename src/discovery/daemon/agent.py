@@ -17,8 +17,6 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from msgspec.structs import replace
-
 from discovery.config.audit import read_audit_sinks
 from discovery.config.load import LoadedConfig, Sources, find_changed_keys, find_keys_requiring_restart, load
 from discovery.config.options import Options
@@ -605,8 +603,7 @@ class Agent:
         self.logs.set_level(options.log_level)
         self.logs.set_sublevels(settings.log_options(options).sublevels)
         self.metrics.set_filter(options.telemetry.prefix_filter, default=options.telemetry.filter_default)
-        # A key of a newer Consul release changes the default of `api_version`, which must not affect running clients.
-        self.http.reconfigure(replace(settings.http_options(options), api_version=self.http.api.options.api_version))
+        self.http.reconfigure(settings.http_options(options))
         self._tokens.configure(settings.token_slots(options))
         self._dns.reconfigure(settings.dns_options(options, self.tokens))
         self.syncer.set_identity(settings.node_identity(options, self.node_id))

@@ -36,7 +36,7 @@ class Control:
         options = self._agent.options
         return {
             "Datacenter": self.datacenter,
-            **({"PrimaryDatacenter": options.primary_datacenter} if options.http_config.has_newer_api else {}),
+            "PrimaryDatacenter": options.primary_datacenter,
             "NodeName": self.node_name,
             "NodeID": self.node_id,
             "Revision": "",

@@ -49,7 +49,6 @@ GetTlsContext = Callable[[], ssl.SSLContext | None]
 
 
 def node_identity(options: Options, node_id: str) -> NodeIdentity:
-    version = {"consul-version": COMPATIBLE_VERSION} if options.http_config.has_newer_api else {}
     region, zone = options.locality.region, options.locality.zone
     return NodeIdentity(
         name=options.node_name,
@@ -57,7 +56,7 @@ def node_identity(options: Options, node_id: str) -> NodeIdentity:
         address=options.advertise_addr,
         datacenter=options.datacenter,
         tagged_addresses=dict(options.tagged_addresses),
-        meta={**options.node_meta, "consul-network-segment": "", **version},
+        meta={**options.node_meta, "consul-network-segment": "", "consul-version": COMPATIBLE_VERSION},
         locality=Locality(region, zone) if region or zone else None,
     )
 
@@ -139,7 +138,6 @@ def access_options(options: Options, tokens: TokenSlots) -> AccessOptions:
         initial_management=acl.tokens.master,
         primary_datacenter=options.primary_datacenter,
         default_intention_policy=options.default_intention_policy,
-        reports_missing_bootstrap=options.http_config.has_newer_api,
         replicate_tokens=acl.enable_token_replication,
         tokens=tokens,
     )
@@ -281,7 +279,6 @@ def local_settings(options: Options, check_tls: CheckContexts, tokens: TokenSlot
     return LocalSettings(
         node_name=options.node_name,
         datacenter=options.datacenter,
-        has_newer_api=options.http_config.has_newer_api,
         enable_script_checks=options.enable_script_checks,
         enable_central_service_config=options.enable_central_service_config,
         enable_local_script_checks=options.enable_local_script_checks,

@@ -158,11 +158,8 @@ class HttpServer:
         headers += [header(name, value) for name, value in options.response_headers.items()]
         if options.translate_wan_addrs:
             headers.append(b"X-Consul-Translate-Addresses: true\r\n")
-        if self.api.identities.enabled or options.has_newer_api:
-            policy = self.api.access.default_policy if self.api.identities.enabled else "allow"
-            headers.append(header("X-Consul-Default-ACL-Policy", policy))
-        if options.has_newer_api:
-            headers.append(b"X-Consul-Query-Backend: blocking-query\r\n")
+        policy = self.api.access.default_policy if self.api.identities.enabled else "allow"
+        headers.append(header("X-Consul-Default-ACL-Policy", policy))
         self._common_headers = b"".join(headers)
         self._renew_key_requests()
 

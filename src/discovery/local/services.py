@@ -106,7 +106,7 @@ class LocalState:
         self._store = RegistrationStore(data_dir)
         self._states = CheckStates(self._store, wall_clock)
         self._http = HttpClient()
-        self._registry = Registry(settings.datacenter if settings.has_newer_api else "")
+        self._registry = Registry(settings.datacenter)
         self._drains = DrainTimers(self._store.drains, self, wall_clock)
         self._registered_at: FoldedDict[float] = FoldedDict()
         self._refused: FoldedDict[None] = FoldedDict()

@@ -12,8 +12,6 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
 
     node_name: str
     datacenter: str = "dc1"
-    has_newer_api: bool = False
-    """Whether services name their datacenter, as in releases after Consul 1.8."""
     enable_script_checks: bool = False
     """Whether files and the API may define script checks."""
     enable_local_script_checks: bool = False

@@ -62,14 +62,8 @@ class HttpConfig(Section, frozen=True, kw_only=True):
     allow_write_http_from: tuple[str, ...] = ()
     """Networks in CIDR notation."""
     use_cache: bool = True
-    api_version: str = "1.8"
-    """Release of Consul whose responses apply where releases contradict each other: 1.8 or 2.1. Consul lacks this option."""
     allowed_origins: tuple[str, ...] = ()
     """Origins whose web pages may write. Consul has no such option."""
-
-    @property
-    def has_newer_api(self) -> bool:
-        return self.api_version != "1.8"
 
 
 class RequestLimits(Section, frozen=True, kw_only=True):

@@ -18,7 +18,6 @@ from .discovery_chain import (
     CHAIN_KINDS,
     HTTP_PROTOCOLS,
     PROTOCOL_KINDS,
-    ChainFormat,
     ConfigEntry,
     affected_services,
     compile_chain,
@@ -161,9 +160,9 @@ class ConfigEntries:
         entry = self._find(kind, name)
         return self._topics.read(entry and _hide_private_key(entry), entry_topic(kind, fold(name)))
 
-    def chain(self, service: str, datacenter: str, overrides: ChainOverrides, chain_format: ChainFormat) -> QueryResult[Chain]:
+    def chain(self, service: str, datacenter: str, overrides: ChainOverrides, trust_domain: str) -> QueryResult[Chain]:
         """Return the discovery chain of a service for clients in `datacenter`."""
-        return self._topics.read(compile_chain(self._find, service, datacenter, overrides, chain_format), CONFIG_ENTRIES)
+        return self._topics.read(compile_chain(self._find, service, datacenter, overrides, trust_domain), CONFIG_ENTRIES)
 
     def list_kind(self, kind: str) -> QueryResult[list[ConfigEntry]]:
         """Return all entries of a kind. An empty `kind` selects all entries."""

@@ -46,6 +46,7 @@ NO_TRUST_DOMAIN: Final = "00000000-0000-0000-0000-000000000000.consul"
 HTTP_PROTOCOLS: Final = frozenset({"http", "http2", "grpc"})
 _DEFAULT_PROTOCOL: Final = "tcp"
 _NAMESPACE: Final = "default"
+_PARTITION: Final = "default"
 _CONNECT_TIMEOUT: Final = Duration.from_seconds(5)
 _MAX_SPLITTERS: Final = 100
 _MAX_SPLITS: Final = 10_000
@@ -66,21 +67,14 @@ _OLDER_DEFAULTS: Final = frozenset(
 """Fields of service-defaults in Consul 1.8."""
 
 
-class ChainFormat(msgspec.Struct, frozen=True):
-    """Presentation of a chain. `is_newer`: with the partition in all IDs, and with the other additions of Consul 1.11 to 2.1."""
-
-    trust_domain: str = NO_TRUST_DOMAIN
-    is_newer: bool = False
-
-
-def compile_chain(find: FindEntry, service: str, datacenter: str, overrides: ChainOverrides, chain_format: ChainFormat) -> Chain:
+def compile_chain(find: FindEntry, service: str, datacenter: str, overrides: ChainOverrides, trust_domain: str) -> Chain:
     """Return the chain of a service for clients in `datacenter`. Raises `InvalidRequest` if the chain is invalid."""
-    return _Compiler(find, service, datacenter, overrides, chain_format).compile()
+    return _Compiler(find, service, datacenter, overrides, trust_domain).compile()
 
 
 def validate_chain(find: FindEntry, service: str, datacenter: str) -> None:
     """Refuse an invalid chain."""
-    compile_chain(find, service, datacenter, ChainOverrides(), ChainFormat())
+    compile_chain(find, service, datacenter, ChainOverrides(), NO_TRUST_DOMAIN)
 
 
 def related_services(entry: ConfigEntry) -> set[str]:
@@ -145,16 +139,13 @@ class _Target(msgspec.Struct, frozen=True):
 class _Compiler:
     """Compiler of one chain. It adds each node once, so it also terminates if the entries form a cycle."""
 
-    def __init__(
-        self, find: FindEntry, service: str, datacenter: str, overrides: ChainOverrides, chain_format: ChainFormat
-    ) -> None:
+    def __init__(self, find: FindEntry, service: str, datacenter: str, overrides: ChainOverrides, trust_domain: str) -> None:
         self._find = find
         self._service = service
         self._datacenter = datacenter
         self._overrides = overrides
-        self._format = chain_format
-        self._partition = "default" if chain_format.is_newer else ""
-        self._scope = _join(_NAMESPACE, self._partition)
+        self._trust_domain = trust_domain
+        self._scope = _join(_NAMESPACE, _PARTITION)
         self._protocol = ""
         self._needs_http = False
         self._effective_overrides = ChainOverrides()
@@ -188,13 +179,10 @@ class _Compiler:
             nodes=nodes,
             targets=self._used_targets(nodes),
         )
-        return self._add_newer_fields(chain) if self._format.is_newer else chain
-
-    def _add_newer_fields(self, chain: Chain) -> Chain:
         resolver = chain.nodes[chain.start_node].resolver
         return replace(
             chain,
-            partition=self._partition,
+            partition=_PARTITION,
             default=resolver is not None and resolver.default and resolver.target == self._target(self._service).id,
             service_meta=(self._find("service-defaults", self._service) or {}).get("Meta"),
         )
@@ -311,16 +299,16 @@ class _Compiler:
         external_sni = str((self._find("service-defaults", target.service) or {}).get("ExternalSNI") or "")
         if external_sni:
             _validate_external_service(target.service, entry)
-        name = "" if target.peer else f"{replace(target, scope=_NAMESPACE).id}.internal.{self._format.trust_domain}"
+        name = "" if target.peer else f"{replace(target, scope=_NAMESPACE).id}.internal.{self._trust_domain}"
         self._targets[target.id] = ChainTarget(
             id=target.id,
             service=target.service,
             service_subset=target.subset,
             namespace=_NAMESPACE,
-            partition=self._partition,
+            partition=_PARTITION,
             datacenter=target.datacenter,
             peer=target.peer,
-            connect_timeout=self._connect_timeout(entry) if self._format.is_newer else None,
+            connect_timeout=self._connect_timeout(entry),
             mesh_gateway=self._mesh_gateway(target, external=bool(external_sni)),
             subset=msgspec.convert((entry.get("Subsets") or {}).get(target.subset) or {}, ResolverSubset),
             external=bool(external_sni),
@@ -329,8 +317,8 @@ class _Compiler:
         )
 
     def _mesh_gateway(self, target: _Target, *, external: bool) -> MeshGateway:
-        """Return the gateway mode. External services have none, and in Consul 1.8 neither have those in the same datacenter."""
-        if external or (target.datacenter == self._datacenter and not self._format.is_newer):
+        """Return the gateway mode. External services have none."""
+        if external:
             return MeshGateway()
         mode = ""
         for kind, name in (("service-defaults", target.service), ("proxy-defaults", GLOBAL)):

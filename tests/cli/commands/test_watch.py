@@ -178,7 +178,7 @@ def test_monitor_prints_json_lines(flags: tuple[str, ...], agent: Agent, address
 
 
 def test_monitor_refuses_unknown_log_levels(address: str) -> None:
-    text = "Error starting monitor: Unexpected response code: 400 (Bad request: Unknown log level: bogus)\n"
+    text = "Error starting monitor: Unexpected response code: 400 (Unknown log level: bogus)\n"
     assert run("monitor", "-log-level=bogus", address=address) == (1, "", text)
 
 

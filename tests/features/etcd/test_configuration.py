@@ -76,7 +76,6 @@ def test_all_keys_of_a_production_file_apply_in_both_forms(tmp_path: Path) -> No
     flat = load_file(tmp_path, PRODUCTION)
     assert not [warning for warning in flat.warnings if "no effect" in warning]
     assert flat.options.etcd.quota_backend_bytes == 8 << 30
-    assert flat.options.http_config.api_version == "1.8"
     values = yaml.safe_load(PRODUCTION)
     for section, prefix in (("client", ""), ("peer", "peer-")):
         files = {key: values.pop(prefix + key) for key in ("cert-file", "key-file", "trusted-ca-file")}

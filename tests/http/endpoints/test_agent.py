@@ -73,7 +73,7 @@ async def test_monitor_streams_log_lines_in_chunks(api: ApiHarness) -> None:
     assert head.headers["Transfer-Encoding"] == "chunked"
     assert await client.reader.readuntil(b"0\r\n\r\n") == b"4\r\none\n\r\n4\r\ntwo\n\r\n0\r\n\r\n"
     assert api.agent.calls == [("stream_logs", "WARNING", True)]
-    assert (await api.get("/v1/agent/monitor?loglevel=zap")).text == "Bad request: Unknown log level: zap"
+    assert (await api.get("/v1/agent/monitor?loglevel=zap")).text == "Unknown log level: zap"
 
 
 async def test_services_and_checks_can_be_filtered(api: ApiHarness) -> None:
@@ -286,7 +286,7 @@ async def test_health_of_unknown_service_returns_404(api: ApiHarness, target: st
 @pytest.mark.parametrize(("target", "text"), [("id/", "Missing serviceID"), ("name/", "Missing service Name")])
 async def test_health_without_service_name_returns_error(api: ApiHarness, target: str, text: str) -> None:
     response = await api.get(f"/v1/agent/health/service/{target}")
-    assert (response.status, response.text) == (400, f"Bad request: {text}")
+    assert (response.status, response.text) == (400, text)
 
 
 async def test_json_is_indented_in_dev_mode(api: ApiHarness) -> None:

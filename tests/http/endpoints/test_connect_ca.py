@@ -49,8 +49,8 @@ async def test_configuration_is_read_and_replaced(api: ApiHarness) -> None:
 @pytest.mark.parametrize(
     ("body", "text"),
     [
-        (b"", "Bad request: Request decode failed: EOF"),
-        ({"State": {"a": "b"}}, "Bad request: Provider State is read-only. It must be omitted or identical to the current value"),
+        (b"", "Request decode failed: EOF"),
+        ({"State": {"a": "b"}}, "Provider State is read-only. It must be omitted or identical to the current value"),
     ],
 )
 async def test_invalid_configuration_is_refused(api: ApiHarness, body: Any, text: str) -> None:

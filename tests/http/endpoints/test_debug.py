@@ -9,7 +9,7 @@ from tests.http.conftest import ApiHarness
 
 
 async def test_profiles_need_enable_debug(api: ApiHarness) -> None:
-    for options, status in ((HttpOptions(), 401), (HttpOptions(api_version="2.1"), 404), (HttpOptions(enable_debug=True), 200)):
+    for options, status in ((HttpOptions(), 404), (HttpOptions(enable_debug=True), 200)):
         api.server.reconfigure(options)
         assert (await api.get("/debug/pprof/goroutine")).status == status
 

@@ -177,7 +177,7 @@ async def test_all_services_are_filtered_by_parameters(api: ApiHarness, target: 
 async def test_all_services_reject_invalid_filter_with_400(api: ApiHarness) -> None:
     api.delegate.replies[methods.INTERNAL_SERVICE_DUMP] = IndexedCheckServiceNodes(nodes=DUMP, **META)
     response = await api.get("/v1/health/services?filter=Service")
-    assert (response.status, response.text[:58]) == (400, "Bad request: Failed to create boolean expression evaluator")
+    assert (response.status, response.text[:45]) == (400, "Failed to create boolean expression evaluator")
 
 
 async def test_all_services_support_blocking_queries(api: ApiHarness) -> None:

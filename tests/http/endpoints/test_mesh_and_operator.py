@@ -92,7 +92,7 @@ async def test_invalid_keyring_request_returns_consul_error(
     api: ApiHarness, method: str, target: str, body: Any, text: str
 ) -> None:
     response = await api.request(method, f"/v1/operator/keyring{target}", body)
-    assert (response.status, response.text) == (400, f"Bad request: {text}")
+    assert (response.status, response.text) == (400, text)
 
 
 # --- Raft and autopilot --------------------------------------------------------------------------------------------
@@ -290,8 +290,8 @@ async def test_discovery_chain_accepts_overrides(api: ApiHarness) -> None:
 @pytest.mark.parametrize(
     ("method", "target", "body", "text"),
     [
-        ("GET", "", b"", "Bad request: Missing chain name"),
-        ("POST", "web", b"", "Bad request: Request decoding failed: EOF"),
+        ("GET", "", b"", "Missing chain name"),
+        ("POST", "web", b"", "Request decoding failed: EOF"),
         ("POST", "web", {"OverrideMeshGateway": {"Mode": "zap"}}, "Invalid OverrideMeshGateway.Mode parameter"),
     ],
 )
@@ -316,7 +316,7 @@ async def test_certificate_authority_endpoints_return_consul_error(api: ApiHarne
 @pytest.mark.parametrize(("target", "is_rejected"), [("kv/a?ns=x", True), ("kv/a?ns=", False), ("status/leader?ns=x", False)])
 async def test_namespace_parameter_is_rejected_where_consul_uses_it(api: ApiHarness, target: str, is_rejected: bool) -> None:
     response = await api.get(f"/v1/{target}")
-    text = 'Bad request: Invalid query parameter: "ns" - Namespaces are a Consul Enterprise feature'
+    text = 'Invalid query parameter: "ns" - Namespaces are a Consul Enterprise feature'
     assert ((response.status, response.text) == (400, text)) is is_rejected
 
 

@@ -164,8 +164,8 @@ async def test_disabled_coordinates_return_consul_error(api: ApiHarness) -> None
 @pytest.mark.parametrize(
     ("query", "text"),
     [
-        ("", "Bad request: Must specify either ?id with the server's ID or ?address with IP:port of peer to remove"),
-        ("?id=a&address=b", "Bad request: Must specify only one of ?id or ?address"),
+        ("", "Must specify either ?id with the server's ID or ?address with IP:port of peer to remove"),
+        ("?id=a&address=b", "Must specify only one of ?id or ?address"),
     ],
 )
 async def test_remove_peer_requires_either_id_or_address(api: ApiHarness, query: str, text: str) -> None:
@@ -188,9 +188,9 @@ async def test_autopilot_configuration_is_read_and_updated(api: ApiHarness) -> N
     bad = await api.put("/v1/operator/autopilot/configuration?cas=x", {})
     assert (bad.status, bad.text) == (
         400,
-        'Bad request: Error parsing cas value: strconv.ParseUint: parsing "x": invalid syntax',
+        'Error parsing cas value: strconv.ParseUint: parsing "x": invalid syntax',
     )
-    assert (await api.put("/v1/operator/autopilot/configuration", b"")).text == "Bad request: Error parsing autopilot config: EOF"
+    assert (await api.put("/v1/operator/autopilot/configuration", b"")).text == "Error parsing autopilot config: EOF"
 
 
 @pytest.mark.parametrize(("healthy", "status"), [(True, 200), (False, 429)])
@@ -368,7 +368,7 @@ async def test_config_entry_values_are_converted_to_field_types(
 )
 async def test_config_entry_with_inconvertible_value_is_rejected(api: ApiHarness, fields: dict[str, Any]) -> None:
     response = await api.put("/v1/config", {"Kind": "service-defaults", "Name": "w"} | fields)
-    assert (response.status, response.text.startswith("Bad request: Request decoding failed: ")) == (400, True)
+    assert (response.status, response.text.startswith("Request decoding failed: ")) == (400, True)
 
 
 async def test_config_entry_check_and_set_accepts_index_zero(api: ApiHarness) -> None:
@@ -395,7 +395,7 @@ async def test_config_entry_check_and_set_accepts_index_zero(api: ApiHarness) ->
 )
 async def test_invalid_config_entry_returns_consul_error(api: ApiHarness, body: Any, text: str) -> None:
     response = await api.put("/v1/config", body)
-    assert (response.status, response.text) == (400, f"Bad request: Request decoding failed: {text}")
+    assert (response.status, response.text) == (400, f"Request decoding failed: {text}")
 
 
 async def test_config_entries_are_read_and_listed(api: ApiHarness) -> None:
@@ -438,13 +438,13 @@ async def test_intention_with_unknown_field_is_rejected(api: ApiHarness) -> None
     response = await api.request("POST", "/v1/connect/intentions", {"Bogus": 1})
     assert (response.status, response.text) == (400, 'Failed to decode request body: json: unknown field "Bogus"')
     response = await api.put(f"/v1/connect/intentions/{ID}", {"Bogus": 1})
-    assert (response.status, response.text) == (400, 'Bad request: Request decode failed: json: unknown field "Bogus"')
+    assert (response.status, response.text) == (400, 'Request decode failed: json: unknown field "Bogus"')
 
 
 async def test_invalid_intention_id_returns_400(api: ApiHarness) -> None:
     api.delegate.replies[INTENTION_GET] = RequestFailed("failed intention lookup: index error: UUID must be 36 characters")
     response = await api.get("/v1/connect/intentions/x")
-    assert (response.status, response.text[:29]) == (400, "Bad request: failed intention")
+    assert (response.status, response.text[:16]) == (400, "failed intention")
 
 
 @pytest.mark.parametrize(
@@ -500,7 +500,7 @@ async def test_authorize_applies_matching_intention_from_cache(
 )
 async def test_invalid_authorize_request_returns_consul_error(api: ApiHarness, body: Any, text: str) -> None:
     response = await api.request("POST", "/v1/agent/connect/authorize", body)
-    assert (response.status, response.text) == (400, f"Bad request: {text}")
+    assert (response.status, response.text) == (400, text)
 
 
 # --- UI, ACLs ------------------------------------------------------------------------------------------------------

@@ -21,9 +21,7 @@ _DISABLED: Final = "Profiles are disabled. Set enable_debug = true and reload th
 @documented("Records a profile of the agent's process.", subpath="{profile}", params=("seconds", "debug"), reply=_BINARY)
 async def read_profile(context: RequestContext) -> Reply:
     if not context.api.options.enable_debug:
-        if context.api.options.has_newer_api or context.api.identities.enabled:
-            return text_reply(404, _DISABLED)
-        return text_reply(401, "ACL support disabled", headers=header("X-Consul-Reason", _DISABLED))
+        return text_reply(404, _DISABLED)
     if not context.subpath:
         return text_reply(200, describe_profiles())
     as_text = parse_uint(context.params.get("debug") or "0") > 0

@@ -2,8 +2,6 @@
 
 from typing import Final
 
-from msgspec.structs import replace
-
 from discovery.features.login.schema import (
     ACL_AUTH_METHOD_DELETE,
     ACL_AUTH_METHOD_LIST,
@@ -40,10 +38,7 @@ _login_body: Final = Decoder(LoginParams)
 @requires_acl
 async def list_methods(context: RequestContext) -> Reply:
     reply = await context.call(ACL_AUTH_METHOD_LIST, AuthMethodListRequest(**context.query_options()))
-    stubs = reply.auth_methods or []
-    if not context.api.options.has_newer_api:
-        stubs = [replace(stub, max_token_ttl=None, token_locality="") for stub in stubs]
-    return await context.query_reply(stubs, reply)
+    return await context.query_reply(reply.auth_methods or [], reply)
 
 
 _methods: Final = AclObjects(a.AuthMethod, "auth_method", "{name}", key="name")
@@ -76,7 +71,7 @@ delete_rule = _rules.deleter("Deletes a binding rule.", ACL_BINDING_RULE_DELETE)
 @requires_acl
 async def log_in(context: RequestContext) -> Reply:
     """Log in. The token of the request, if there is one, has no effect."""
-    params = await context.decode_body(_login_body, "Bad request: Failed to decode request body: ")
+    params = await context.decode_body(_login_body, "Failed to decode request body: ")
     request = LoginRequest(auth=params, datacenter=context.datacenter)
     return context.json_reply(await context.call(ACL_LOGIN, request))
 

@@ -184,6 +184,7 @@ class DiscoveryChainRequest(QueryOptions, frozen=True, kw_only=True):
     override_protocol: str = always(str)
     override_connect_timeout: int = always(int)
     has_newer_format: bool = False
+    """Read only by servers of release 0.2.0, which otherwise reply in the format of Consul 1.8."""
 
 
 class DiscoveryChainResponse(QueryMeta, frozen=True, kw_only=True):

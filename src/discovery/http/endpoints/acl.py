@@ -9,9 +9,8 @@ from msgspec.structs import replace
 from discovery.http.openapi.operation import COMMON, READ, documented
 from discovery.http.request.context import RequestContext, raw_query_reply
 from discovery.http.request.json_body import Decoder
-from discovery.http.response.errors import bad_request
 from discovery.http.response.reply import ERROR_TEXT, Reply
-from discovery.model.errors import DiscoveryError
+from discovery.model.errors import DiscoveryError, InvalidRequest
 from discovery.model.methods import Method
 from discovery.model.requests import QueryMeta
 
@@ -38,14 +37,14 @@ def unknown_reply(meta: QueryMeta) -> Reply:
 def require_name(context: RequestContext, what: str) -> str:
     """Return the last part of the path. Raises `InvalidRequest`, which calls it `what`, if it is missing."""
     if not context.subpath:
-        raise bad_request(f"Missing {what}")
+        raise InvalidRequest(f"Missing {what}")
     return context.subpath
 
 
 def match_id(context: RequestContext, given: str, what: str) -> str:
     """Return the id in the path, or raise `InvalidRequest` if `given`, that in the body, contradicts it."""
     if given not in ("", context.subpath):
-        raise bad_request(f"{what} in URL and payload do not match")
+        raise InvalidRequest(f"{what} in URL and payload do not match")
     return context.subpath
 
 
@@ -94,7 +93,7 @@ class AclObjects:
         async def create(context: RequestContext) -> Reply:
             value = await self._decode(context)
             if self._key == "id" and value.id:
-                raise bad_request(refusal or f"{self._title} ID in URL and payload do not match")
+                raise InvalidRequest(refusal or f"{self._title} ID in URL and payload do not match")
             return await self._write(context, method, value)
 
         return create
@@ -125,7 +124,7 @@ class AclObjects:
         return delete
 
     async def _decode(self, context: RequestContext) -> Any:
-        return await context.decode_body(self._decoder, f"Bad request: {self._title} decoding failed: ")
+        return await context.decode_body(self._decoder, f"{self._title} decoding failed: ")
 
     async def _write(self, context: RequestContext, method: Method[Any, Any], value: Any) -> Reply:
         request = method.request_type(**{self._field: value}, **context.request_fields())

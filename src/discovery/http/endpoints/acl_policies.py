@@ -6,7 +6,6 @@ from discovery.acl.identities import TEMPLATES, check_templated_policy, create_s
 from discovery.http.openapi.operation import COMMON, READ, documented
 from discovery.http.request.context import RequestContext, raw_query_reply
 from discovery.http.request.json_body import Decoder
-from discovery.http.response.errors import bad_request
 from discovery.http.response.reply import ERROR_TEXT, Reply
 from discovery.http.routes import Route
 from discovery.model import acl as a
@@ -17,7 +16,7 @@ from discovery.model.records import Record
 from discovery.model.requests import QueryMeta
 
 from .access import ACL_READ, server_decides
-from .acl import AclObjects, require_name, requires_acl, unknown_reply
+from .acl import AclObjects, require_name, requires_acl
 
 _variables_body: Final = Decoder(a.TemplateVariables)
 _NAME_SCHEMA: Final = '{"type": "object", "properties": {"name": {"type": "string", "minLength": 1}}, "required": ["name"]}'
@@ -33,9 +32,7 @@ async def list_policies(context: RequestContext) -> Reply:
 
 
 def _unknown_policy_reply(context: RequestContext, meta: QueryMeta) -> Reply:
-    if context.api.options.has_newer_api:
-        return raw_query_reply(b"Requested policy does not exist: ACL not found", ERROR_TEXT, meta, status=404)
-    return unknown_reply(meta)
+    return raw_query_reply(b"Requested policy does not exist: ACL not found", ERROR_TEXT, meta, status=404)
 
 
 _policies: Final = AclObjects(a.AclPolicy, "policy", "{policy}")
@@ -112,11 +109,11 @@ async def read_template(context: RequestContext) -> Reply:
 @requires_acl
 async def preview_template(context: RequestContext) -> Reply:
     template = _require_template(context)
-    variables = await context.decode_body(_variables_body, "Bad request: Failed to decode request body: ")
+    variables = await context.decode_body(_variables_body, "Failed to decode request body: ")
     try:
         check_templated_policy(a.TemplatedPolicy(template, variables))
     except RequestFailed as error:
-        raise bad_request(error.text) from None
+        raise InvalidRequest(error.text) from None
     policy = create_synthetic_policy(f"templated policy: {template}", TEMPLATES[template].write_rules(variables.name))
     return context.json_reply(policy)
 

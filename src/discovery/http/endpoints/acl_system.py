@@ -13,7 +13,6 @@ from discovery.acl.rules import InvalidRules, check_length
 from discovery.http.openapi.operation import COMMON, READ, documented
 from discovery.http.request.context import RequestContext
 from discovery.http.request.json_body import DecodeError, Decoder
-from discovery.http.response.errors import bad_request
 from discovery.http.response.reply import NO_TYPE, Reply
 from discovery.http.routes import Route
 from discovery.model import acl as a
@@ -63,7 +62,7 @@ async def _decode_optional(context: RequestContext, decoder: Decoder[T], prefix:
 @documented("Creates the first management token.", params=COMMON, body=BootstrapBody, reply=BootstrapToken)
 @requires_acl
 async def bootstrap(context: RequestContext) -> Reply:
-    body = await _decode_optional(context, _bootstrap_body, "Bad request: Failed to decode request body: ")
+    body = await _decode_optional(context, _bootstrap_body, "Failed to decode request body: ")
     request = a.BootstrapTokensRequest(bootstrap_secret=body.bootstrap_secret, datacenter=context.datacenter)
     try:
         token = await context.call(methods.ACL_BOOTSTRAP_TOKENS, request)
@@ -89,9 +88,9 @@ async def read_replication(context: RequestContext) -> Reply:
 )
 @requires_acl
 async def authorize(context: RequestContext) -> Reply:
-    queries = await context.decode_body(_queries_body, "Bad request: Failed to decode request body: ")
+    queries = await context.decode_body(_queries_body, "Failed to decode request body: ")
     if len(queries) > a.MAX_AUTHORIZATIONS:
-        raise bad_request(f"Refusing to process more than {a.MAX_AUTHORIZATIONS} authorizations at once")
+        raise InvalidRequest(f"Refusing to process more than {a.MAX_AUTHORIZATIONS} authorizations at once")
     request = a.AuthorizeRequest(
         requests=queries,
         explain="explain" in context.params,
@@ -103,7 +102,7 @@ async def authorize(context: RequestContext) -> Reply:
     except DiscoveryError as error:
         # Errors of other servers have no status.
         if "Invalid access level" in error.text or "Invalid ACL resource" in error.text:
-            raise bad_request(error.text) from None
+            raise InvalidRequest(error.text) from None
         raise
 
 
@@ -140,7 +139,7 @@ async def translate_rules(context: RequestContext) -> Reply:
         check_length(rules)
         return Reply(200, (await asyncio.to_thread(translate, rules)).encode(), NO_TYPE)
     except InvalidRules as error:
-        raise bad_request(error.text) from None
+        raise InvalidRequest(error.text) from None
 
 
 @documented("Translates the old rules of a token.", subpath="{accessor}", params=READ, reply=bytes)

@@ -30,7 +30,7 @@ class ExpandedToken(a.AclToken, frozen=True, kw_only=True):
 
 
 _body: Final = Decoder(a.AclToken)
-_DECODING_FAILED: Final = "Bad request: Token decoding failed: "
+_DECODING_FAILED: Final = "Token decoding failed: "
 
 
 async def _read(context: RequestContext, token_id: str, kind: str) -> Reply:
@@ -89,7 +89,7 @@ async def list_all(context: RequestContext) -> Reply:
         role=params.get("role"),
         auth_method=params.get("authmethod"),
         service_name=params.get("servicename"),
-        include_secrets=context.api.options.has_newer_api,
+        include_secrets=True,
         **context.query_options(),
     )
     reply = await context.call(methods.ACL_TOKEN_LIST, request)

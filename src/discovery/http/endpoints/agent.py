@@ -19,7 +19,6 @@ from discovery.http.openapi.operation import documented
 from discovery.http.request.context import DONE, RequestContext
 from discovery.http.request.json_body import PROXY_RULES, Decoder, FieldRules
 from discovery.http.request.query_string import blocking_options, parse_wait
-from discovery.http.response.errors import bad_request, text_reply
 from discovery.http.response.reply import Reply, header, to_json
 from discovery.http.routes import Route, without_namespaces
 from discovery.model.agent import AgentService, CheckRun, MemberInfo, parse_drain_seconds
@@ -159,9 +158,7 @@ async def read_metrics(context: RequestContext) -> Reply:
         return context.json_reply(context.api.metrics.as_json())
     if not context.api.options.prometheus:
         reason = "Prometheus is not enabled since its retention time is not positive"
-        if context.api.options.has_newer_api:
-            return Reply(200, b"", _PROMETHEUS_TYPE, header("X-Consul-Reason", reason))
-        return text_reply(415, reason)
+        return Reply(200, b"", _PROMETHEUS_TYPE, header("X-Consul-Reason", reason))
     await load_module(PROMETHEUS_MODULE)
     return Reply(200, context.api.metrics.as_prometheus(), _PROMETHEUS_TYPE)
 
@@ -184,7 +181,7 @@ async def stream_logs(context: RequestContext) -> StreamResponse:
     try:
         name = logging.getLevelName(parse_level(level))
     except ValueError:
-        raise bad_request(f"Unknown log level: {level}") from None
+        raise InvalidRequest(f"Unknown log level: {level}") from None
     response = await context.start_stream("", {})
     async for line in context.api.agent.stream_logs(name, as_json="logjson" in context.params):
         if context.api.identities.enabled:

@@ -82,7 +82,7 @@ class ServiceHealth(Record, frozen=True, kw_only=True):
 )
 async def read_by_id(context: RequestContext) -> Reply:
     if not context.subpath:
-        raise InvalidRequest("Bad request: Missing serviceID")
+        raise InvalidRequest("Missing serviceID")
     service = context.api.services.services().get(context.subpath)
     if service is None:
         reason = f"ServiceId {context.subpath} not found"
@@ -102,7 +102,7 @@ async def read_by_id(context: RequestContext) -> Reply:
 )
 async def read_by_name(context: RequestContext) -> Reply:
     if not context.subpath:
-        raise InvalidRequest("Bad request: Missing service Name")
+        raise InvalidRequest("Missing service Name")
     services = [service for service in context.api.services.services().values() if fold(service.service) == fold(context.subpath)]
     if not services:
         reason = f"ServiceName {context.subpath} Not Found"

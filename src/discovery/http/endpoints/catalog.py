@@ -177,12 +177,10 @@ async def read_node_services(context: RequestContext) -> Reply:
     return await context.query_reply(node_services, reply, consistency=True, cache_policy=cache_policy)
 
 
-@documented("Lists the services that a gateway exposes.", subpath="{gateway}", params=READ, reply=list[GatewayService] | None)
+@documented("Lists the services that a gateway exposes.", subpath="{gateway}", params=READ, reply=list[GatewayService])
 async def list_gateway_services(context: RequestContext) -> Reply:
     services, meta = await read_gateway_services(context, context.require_subpath("Missing gateway name"))
-    if context.api.options.has_newer_api:
-        services = services or []
-    return await context.query_reply(services, meta, consistency=True)
+    return await context.query_reply(services or [], meta, consistency=True)
 
 
 def _build_datacenter_request(context: RequestContext) -> DCSpecificRequest:

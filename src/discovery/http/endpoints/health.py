@@ -11,10 +11,10 @@ from discovery.http.openapi.operation import CHECKS, INSTANCES, READ, documented
 from discovery.http.request.cached_reads import read_cached
 from discovery.http.request.context import QueryT, RequestContext
 from discovery.http.request.query_string import parse_key_value_pairs
-from discovery.http.response.errors import bad_request
 from discovery.http.response.reply import Reply
 from discovery.http.routes import Route, without_namespaces
 from discovery.model import methods
+from discovery.model.errors import InvalidRequest
 from discovery.model.panic_threshold import Selection, apply_panic_threshold
 from discovery.model.records import PASSING, CheckServiceNode, HealthCheck
 from discovery.model.requests import (
@@ -130,7 +130,7 @@ async def list_services(context: RequestContext) -> Reply:
     try:
         items = await apply_filter(context.params.get("filter"), CheckServiceNode, reply.nodes)
     except FilterError as error:
-        raise bad_request(str(error)) from None
+        raise InvalidRequest(str(error)) from None
     matching = [item async for batch in in_batches(items) for item in batch if _matches(item, tags, filters or {})]
     by_name: dict[str, list[CheckServiceNode]] = {}
     async for batch in in_batches(await sort_by_distance(context, matching, lambda item: item.node.node)):

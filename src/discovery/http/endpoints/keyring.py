@@ -6,11 +6,10 @@ from typing import Final
 from discovery.http.openapi.operation import COMMON, documented
 from discovery.http.request.context import DONE, RequestContext
 from discovery.http.request.json_body import Decoder
-from discovery.http.response.errors import bad_request
 from discovery.http.response.reply import Reply
 from discovery.http.routes import Route
 from discovery.model import methods
-from discovery.model.errors import RequestFailed
+from discovery.model.errors import InvalidRequest, RequestFailed
 from discovery.model.naming import always
 from discovery.model.records import Record
 from discovery.model.requests import KeyringRequest, KeyringResponse
@@ -53,15 +52,15 @@ async def remove(context: RequestContext) -> Reply:
 
 
 async def _change(context: RequestContext, operation: str) -> Reply:
-    body = await context.decode_body(_body, "Bad request: Request decode failed: ")
+    body = await context.decode_body(_body, "Request decode failed: ")
     if "local-only" in context.params:
-        raise bad_request("Invalid use of local-only: local-only can only be set for list requests")
+        raise InvalidRequest("Invalid use of local-only: local-only can only be set for list requests")
     try:
         size = len(base64.b64decode(body.key.strip(), validate=True))
     except ValueError:
         size = 0
     if size not in _KEY_SIZES:
-        raise bad_request("key size must be 16, 24 or 32 bytes, encoded in base64. Create a key with: discovery keygen")
+        raise InvalidRequest("key size must be 16, 24 or 32 bytes, encoded in base64. Create a key with: discovery keygen")
     await _operate(context, operation, key=body.key)
     return DONE
 
@@ -82,10 +81,10 @@ def _parse_relay_factor(context: RequestContext) -> int:
     if not text:
         return 0
     if not (text.removeprefix("-").isdecimal() and text.isascii() and len(text) < 10):
-        raise bad_request(f'Error parsing relay factor: strconv.Atoi: parsing "{text}": invalid syntax')
+        raise InvalidRequest(f'Error parsing relay factor: strconv.Atoi: parsing "{text}": invalid syntax')
     factor = int(text)
     if not 0 <= factor <= _MAX_RELAY_FACTOR:
-        raise bad_request(f"Invalid relay-factor: Relay factor must be in range: [0, {_MAX_RELAY_FACTOR}]")
+        raise InvalidRequest(f"Invalid relay-factor: Relay factor must be in range: [0, {_MAX_RELAY_FACTOR}]")
     return factor
 
 

@@ -8,7 +8,6 @@ from discovery.http.openapi.operation import COMMON, CONSISTENCY, READ, document
 from discovery.http.request.context import DONE, RequestContext
 from discovery.http.request.json_body import Decoder
 from discovery.http.request.query_string import parse_uint
-from discovery.http.response.errors import bad_request
 from discovery.http.response.reply import Reply
 from discovery.http.routes import Route
 from discovery.model import methods
@@ -46,9 +45,9 @@ async def read_raft_configuration(context: RequestContext) -> Reply:
 async def remove_raft_peer(context: RequestContext) -> Reply:
     by_id, by_address = "id" in context.params, "address" in context.params
     if not by_id and not by_address:
-        raise bad_request("Must specify either ?id with the server's ID or ?address with IP:port of peer to remove")
+        raise InvalidRequest("Must specify either ?id with the server's ID or ?address with IP:port of peer to remove")
     if by_id and by_address:
-        raise bad_request("Must specify only one of ?id or ?address")
+        raise InvalidRequest("Must specify only one of ?id or ?address")
     method = methods.OPERATOR_RAFT_REMOVE_PEER_BY_ID if by_id else methods.OPERATOR_RAFT_REMOVE_PEER_BY_ADDRESS
     request = RaftRemovePeerRequest(
         id=context.params.get("id"), address=context.params.get("address"), **context.request_fields()
@@ -70,13 +69,13 @@ async def read_autopilot_configuration(context: RequestContext) -> Reply:
 
 @documented("Updates the autopilot settings.", params=(*COMMON, "cas"), body=AutopilotConfig, reply=bool)
 async def update_autopilot_configuration(context: RequestContext) -> Reply:
-    config = await context.decode_body(_autopilot_body, "Bad request: Error parsing autopilot config: ")
+    config = await context.decode_body(_autopilot_body, "Error parsing autopilot config: ")
     cas = "cas" in context.params
     if cas:
         try:
             index = parse_uint(context.params.get("cas"))
         except InvalidRequest as error:
-            raise bad_request(f"Error parsing cas value: {error.text}") from None
+            raise InvalidRequest(f"Error parsing cas value: {error.text}") from None
         config = msgspec.structs.replace(config, modify_index=index)
     request = AutopilotSetRequest(config=config, cas=cas, **context.request_fields())
     return context.boolean_reply(await context.call(methods.OPERATOR_AUTOPILOT_SET_CONFIGURATION, request))

@@ -30,8 +30,7 @@ from .access import server_decides
 from .kv import require_addressable_key
 from .results import nullify_check_lists, nullify_service_lists
 
-MAX_OPERATIONS: Final = 64
-MAX_OPERATIONS_NEWER_API: Final = 128
+MAX_OPERATIONS: Final = 128
 _KV_WRITES: Final = frozenset({"set", "delete", "delete-cas", "delete-tree", "cas", "lock", "unlock"})
 _CREATING: Final = ("set", "cas")
 _ERROR_PREFIX: Final = "Failed to parse body: "
@@ -99,9 +98,8 @@ async def apply(context: RequestContext) -> Reply:
     options = context.api.options
     limit = max(options.limits.txn_max_req_len, options.limits.kv_max_value_size)
     decoded = await run_decoder(_decode, await context.read_body(limit, _TOO_LARGE))
-    max_operations = MAX_OPERATIONS_NEWER_API if options.has_newer_api else MAX_OPERATIONS
-    if len(decoded) > max_operations:
-        raise TooLarge(f"Transaction contains too many operations ({len(decoded)} > {max_operations})")
+    if len(decoded) > MAX_OPERATIONS:
+        raise TooLarge(f"Transaction contains too many operations ({len(decoded)} > {MAX_OPERATIONS})")
     operations = [converted for item in decoded if (converted := _convert(item, options.limits.kv_max_value_size)) is not None]
     if any(_is_write(operation) for operation in operations):
         for operation in operations:

@@ -22,7 +22,7 @@ from discovery.http.request.http_request import HttpRequest
 from discovery.http.request.parser import MalformedRequest, RequestParser
 from discovery.http.request_log import FAILURES, RequestLog, read_status
 from discovery.http.request_metrics import RequestMetrics
-from discovery.http.response.cache_policy import leader_headers
+from discovery.http.response.cache_policy import INDEX_FORMAT, leader_headers
 from discovery.http.response.errors import error_reply, internal_error_reply
 from discovery.http.response.reply import GZIP_ENCODING, JSON, Reply, date_header, encode_response, gzip, to_json
 from discovery.model.delegate import DirectKeys, LeaderContact
@@ -290,4 +290,4 @@ class KeyRequests:
     def _create_format(self, request: HttpRequest, *, raw: bool) -> bytes:
         before = (RAW_TYPE if raw else JSON) + self._common_headers.replace(b"%", b"%%")
         after = (RAW_HEADERS if raw else b"") + (GZIP_ENCODING if request.head.accepts_gzip else b"")
-        return before + b"X-Consul-Index: %d\r\n" + after + b"Content-Length: %d\r\n\r\n%b"
+        return before + INDEX_FORMAT + after + b"Content-Length: %d\r\n\r\n%b"

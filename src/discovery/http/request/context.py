@@ -18,7 +18,6 @@ from discovery.acl.settings import AccessOptions
 from discovery.http.options import DEFAULT_BODY_SIZE, HttpOptions
 from discovery.http.request_metrics import Metrics
 from discovery.http.response.cache_policy import CachePolicy, index_headers, is_too_old, leader_headers
-from discovery.http.response.errors import bad_request
 from discovery.http.response.long_json import encode_json
 from discovery.http.response.reply import JSON, NO_TYPE, Reply, to_json
 from discovery.model.agent import AgentControl, LocalServices
@@ -177,11 +176,11 @@ class RequestContext:
         The open-source edition has neither, and the reply must not contain data from outside the requested one.
         """
         if self.params.get("ns"):
-            raise bad_request(f'Invalid query parameter: "ns" - {_ENTERPRISE}')
+            raise InvalidRequest(f'Invalid query parameter: "ns" - {_ENTERPRISE}')
         if self.request.head.namespace:
-            raise bad_request(f'Invalid header: "X-Consul-Namespace" - {_ENTERPRISE}')
-        if self.api.options.has_newer_api and self.params.get("partition").lower() not in ("", "default"):
-            raise bad_request('Invalid query parameter: "partition" - Partitions are a Consul Enterprise feature')
+            raise InvalidRequest(f'Invalid header: "X-Consul-Namespace" - {_ENTERPRISE}')
+        if self.params.get("partition").lower() not in ("", "default"):
+            raise InvalidRequest('Invalid query parameter: "partition" - Partitions are a Consul Enterprise feature')
 
     @property
     def near(self) -> str:

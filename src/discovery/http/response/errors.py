@@ -3,18 +3,13 @@
 import logging
 
 from discovery.acl.identity import add_token_source, is_refusal
-from discovery.model.errors import DiscoveryError, InvalidRequest, NoLeader
+from discovery.model.errors import DiscoveryError, NoLeader
 from discovery.telemetry import fields
 
 from .cache_policy import EMPTY_META_HEADERS
 from .reply import ERROR_TEXT, NO_TYPE, Reply, header
 
 _log = logging.getLogger(__name__)
-
-
-def bad_request(text: str) -> InvalidRequest:
-    """Return an error with the prefix that Consul 1.8 puts before some texts of its HTTP layer."""
-    return InvalidRequest(f"Bad request: {text}")
 
 
 def text_reply(status: int, text: str, *, headers: bytes = b"", close: bool = False) -> Reply:

@@ -145,7 +145,7 @@ class ServerIdentityResolver:
             if self._options.report_only:
                 # Clients may have sent any token before ACLs were enabled.
                 return Identity(self.authorize(UNKNOWN_ACCESSOR, []), UNKNOWN_ACCESSOR, log=self.log)
-            raise TokenUnknown(needs_bootstrap=self._options.reports_missing_bootstrap and self._needs_bootstrap())
+            raise TokenUnknown(needs_bootstrap=self._needs_bootstrap())
         identity = self.identify(token)
         self.uses.last_uses[token.accessor] = now
         # Entries of deleted tokens remain until they are the oldest, so the limit follows the number of existing tokens.

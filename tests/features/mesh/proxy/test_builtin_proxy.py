@@ -144,7 +144,7 @@ def test_intention_with_http_permissions_denies_connections(host: Host) -> None:
 @pytest.mark.parametrize("uri", ["spiffe://a.consul", "spiffe://a.consul/agent/client/dc/dc1/id/web"])
 def test_authorize_refuses_identities_that_are_not_services(host: Host, uri: str) -> None:
     status, _, text = host.agent.status_of("POST", "/v1/agent/connect/authorize", {"Target": "api", "ClientCertURI": uri})
-    assert (status, text) == (400, b"Bad request: ClientCertURI not a valid Service identifier")
+    assert (status, text) == (400, b"ClientCertURI not a valid Service identifier")
 
 
 def test_pitfall_wildcard_destination_is_matched_and_watched(host: Host) -> None:

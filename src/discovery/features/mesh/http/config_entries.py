@@ -27,7 +27,7 @@ async def decode_entry(body: bytes) -> dict[str, Any]:
     try:
         return await asyncio.to_thread(entry_body.decode_entry, body)
     except DecodeError as error:
-        raise InvalidRequest(f"Bad request: Request decoding failed: {error}") from None
+        raise InvalidRequest(f"Request decoding failed: {error}") from None
 
 
 @documented(
@@ -77,7 +77,7 @@ async def read(context: RequestContext) -> Reply:
     reply, cache_policy = await context.read(methods.CONFIG_ENTRY_GET if slash else CONFIG_ENTRY_LIST, request)
     if not slash:
         records = [_to_record(entry) for entry in reply.entries or ()]
-        if kind and context.api.options.has_newer_api:
+        if kind:
             records = await apply_filter(context.params.get("filter"), KINDS[kind], records)
         return await context.query_reply(records, reply, cache_policy=cache_policy)
     if not reply.entries:

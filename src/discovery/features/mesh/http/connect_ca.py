@@ -20,7 +20,6 @@ from discovery.http.endpoints.access import anyone, handler_decides, server_deci
 from discovery.http.openapi.operation import COMMON, READ, documented
 from discovery.http.request.context import RequestContext
 from discovery.http.request.json_body import Decoder
-from discovery.http.response.errors import bad_request
 from discovery.http.response.reply import Reply
 from discovery.http.routes import Route
 from discovery.model.errors import InvalidRequest
@@ -85,9 +84,9 @@ async def read_configuration(context: RequestContext) -> Reply:
 
 @documented("Replaces the settings of the authority. A new private key rotates its root.", params=COMMON, body=Configuration)
 async def update_configuration(context: RequestContext) -> Reply:
-    body = await context.decode_body(_configuration_body, "Bad request: Request decode failed: ")
+    body = await context.decode_body(_configuration_body, "Request decode failed: ")
     if body.state:
-        raise bad_request("Provider State is read-only. It must be omitted or identical to the current value")
+        raise InvalidRequest("Provider State is read-only. It must be omitted or identical to the current value")
     configuration = CaConfiguration(
         provider=body.provider, config=body.config, force_without_cross_signing=body.force_without_cross_signing
     )

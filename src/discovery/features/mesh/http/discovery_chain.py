@@ -8,7 +8,6 @@ from discovery.http.openapi.operation import READ, documented
 from discovery.http.request.cached_reads import read_cached
 from discovery.http.request.context import RequestContext
 from discovery.http.request.json_body import DecodeError, Decoder, FieldRules, run_decoder
-from discovery.http.response.errors import bad_request
 from discovery.http.response.reply import Reply
 from discovery.http.routes import Route
 from discovery.model.discovery_chain import Chain, ChainOverrides
@@ -56,14 +55,14 @@ async def read_with_overrides(context: RequestContext) -> Reply:
 
 def _require_name(context: RequestContext) -> None:
     if not context.subpath:
-        raise bad_request("Missing chain name")
+        raise InvalidRequest("Missing chain name")
 
 
 async def _decode_overrides(context: RequestContext) -> ChainOverrides:
     try:
         overrides = await run_decoder(_body.decode, await context.read_body())
     except DecodeError as error:
-        raise InvalidRequest(f"Bad request: Request decoding failed: {error}") from None
+        raise InvalidRequest(f"Request decoding failed: {error}") from None
     mode = overrides.override_mesh_gateway.mode
     if mode not in _GATEWAY_MODES:
         raise InvalidRequest("Invalid OverrideMeshGateway.Mode parameter")
@@ -77,7 +76,7 @@ async def _read_chain(context: RequestContext, overrides: ChainOverrides) -> Rep
         override_mesh_gateway=overrides.override_mesh_gateway,
         override_protocol=overrides.override_protocol,
         override_connect_timeout=int(overrides.override_connect_timeout or 0),
-        has_newer_format=context.api.options.has_newer_api,
+        has_newer_format=True,
         **context.query_options(),
     )
     result = await read_cached(context, DISCOVERY_CHAIN_GET, request)

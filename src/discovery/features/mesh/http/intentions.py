@@ -27,7 +27,6 @@ from discovery.http.openapi.operation import COMMON, READ, documented
 from discovery.http.request.cached_reads import read_cached
 from discovery.http.request.context import RequestContext
 from discovery.http.request.json_body import DecodeError, Decoder, run_decoder
-from discovery.http.response.errors import bad_request
 from discovery.http.response.reply import Reply
 from discovery.http.routes import Route
 from discovery.model.config_entries import SERVICE_INTENTIONS
@@ -69,18 +68,16 @@ async def list_all(context: RequestContext) -> Reply:
     reply: IndexedIntentions
     reply, cache_policy = await context.read(INTENTION_LIST, DCSpecificRequest(**context.query_options()))
     intentions = await apply_filter(context.params.get("filter"), Intention, reply.intentions)
-    return await context.query_reply(await _list_to_api(context, intentions), reply, cache_policy=cache_policy)
+    return await context.query_reply(await _list_to_api(intentions), reply, cache_policy=cache_policy)
 
 
-def _to_api(context: RequestContext, intention: Intention) -> Intention | dict[str, Any]:
-    """Omit empty fields as Consul 1.9 and later do. Only these releases have intentions without an ID."""
-    if intention.id and not context.api.options.has_newer_api:
-        return intention
+def _to_api(intention: Intention) -> dict[str, Any]:
+    """Omit empty fields, as Consul does."""
     return {field: value for field, value in msgspec.to_builtins(intention).items() if value}
 
 
-async def _list_to_api(context: RequestContext, intentions: list[Intention]) -> list[Intention | dict[str, Any]]:
-    return [_to_api(context, intention) async for batch in in_batches(intentions) for intention in batch]
+async def _list_to_api(intentions: list[Intention]) -> list[dict[str, Any]]:
+    return [_to_api(intention) async for batch in in_batches(intentions) for intention in batch]
 
 
 @documented("Creates an intention.", params=COMMON, body=Intention, reply=dict[str, str])
@@ -98,16 +95,16 @@ async def read(context: RequestContext) -> Reply:
         reply = await context.call(INTENTION_GET, IntentionQueryRequest(intention_id=context.subpath, **context.query_options()))
     except RequestFailed as error:
         if "UUID must be" in error.text:
-            raise bad_request(error.text) from None
+            raise InvalidRequest(error.text) from None
         raise
     if not reply.intentions:
         raise NotFound("Intention not found")
-    return context.json_reply(_to_api(context, reply.intentions[0]))
+    return context.json_reply(_to_api(reply.intentions[0]))
 
 
 @documented("Updates an intention.", subpath="{intention}", params=COMMON, body=Intention, reply=dict[str, str])
 async def update(context: RequestContext) -> Reply:
-    body = await context.decode_body(_body, "Bad request: Request decode failed: ")
+    body = await context.decode_body(_body, "Request decode failed: ")
     intention = msgspec.structs.replace(body, id=context.subpath)
     await _apply(context, "update", intention)
     return context.json_reply({"ID": context.subpath})
@@ -147,10 +144,8 @@ async def list_matches(context: RequestContext) -> Reply:
     query = IntentionQueryMatch(type=by, entries=[_parse_service("name", name) for name in names])
     result = await read_cached(context, INTENTION_MATCH, IntentionQueryRequest(match=query, **context.query_options()))
     reply: IndexedIntentionMatches = result.reply
-    found = {name: await _list_to_api(context, matches) for name, matches in zip(names, reply.matches, strict=True)}
-    if context.api.options.has_newer_api or "cached" in context.params or "index" in context.params:
-        return await context.query_reply(found, reply, headers=result.cache_headers)
-    return context.json_reply({name: matches or None for name, matches in found.items()})
+    found = {name: await _list_to_api(matches) for name, matches in zip(names, reply.matches, strict=True)}
+    return await context.query_reply(found, reply, headers=result.cache_headers)
 
 
 @documented("Checks whether a service may connect to another.", params=(*READ, "source", "destination"), reply=dict[str, bool])
@@ -189,7 +184,7 @@ async def read_exact(context: RequestContext) -> Reply:
     reply = await context.call(INTENTION_LIST, DCSpecificRequest(**context.query_options()))
     for intention in reply.intentions:
         if intention.has_local_source and all(getattr(intention, field) == name for field, name in wanted.items()):
-            return await context.query_reply(_to_api(context, intention), reply)
+            return await context.query_reply(_to_api(intention), reply)
     raise NotFound("Intention not found")
 
 
@@ -200,7 +195,7 @@ async def read_exact(context: RequestContext) -> Reply:
     reply=bool,
 )
 async def write_exact(context: RequestContext) -> Reply:
-    body = await context.decode_body(_body, "Bad request: Request decode failed: ")
+    body = await context.decode_body(_body, "Request decode failed: ")
     if body.permissions:
         entry = await decode_entry(
             msgspec.json.encode({"Kind": SERVICE_INTENTIONS, "Sources": [{"Permissions": body.permissions}]})
@@ -235,14 +230,14 @@ def _read_names(context: RequestContext) -> dict[str, Any]:
 )
 async def authorize(context: RequestContext) -> Reply:
     """Decide from the agent's cache, because proxies call this endpoint for each connection."""
-    body = await context.decode_body(_authorization_body, "Bad request: Request decode failed: ")
+    body = await context.decode_body(_authorization_body, "Request decode failed: ")
     if not body.target:
-        raise bad_request("Target service must be specified")
+        raise InvalidRequest("Target service must be specified")
     source = parse_uri(body.client_cert_uri)
     if source is None and not is_authority_uri(body.client_cert_uri):
-        raise bad_request("ClientCertURI not a valid Connect identifier")
+        raise InvalidRequest("ClientCertURI not a valid Connect identifier")
     if not isinstance(source, ServiceIdentity):
-        raise bad_request("ClientCertURI not a valid Service identifier")
+        raise InvalidRequest("ClientCertURI not a valid Service identifier")
     identity = await context.identify()
     identity.require(SERVICE, Access.WRITE, body.target)
     query = IntentionQueryMatch(type="destination", entries=[IntentionMatchEntry(_NAMESPACE, body.target)])
@@ -250,8 +245,7 @@ async def authorize(context: RequestContext) -> Reply:
         context.api.cache.get_refreshed(INTENTION_MATCH, IntentionQueryRequest(match=query, **context.request_fields()))
     )
     reply: IndexedIntentionMatches = cached.reply
-    is_newer = context.api.options.has_newer_api
-    decision = _find_decision(source, reply.matches[0] if reply.matches else [], is_newer=is_newer)
+    decision = _find_decision(source, reply.matches[0] if reply.matches else [])
     if decision is None:
         allowed = context.api.access.connects_by_default(identity.authorizer)
         decision = AuthorizationReply(authorized=allowed, reason=_describe_default(context))
@@ -261,12 +255,10 @@ async def authorize(context: RequestContext) -> Reply:
 def _describe_default(context: RequestContext) -> str:
     if context.api.access.default_intention_policy:
         return "Default intention policy"
-    if context.api.identities.enabled or context.api.options.has_newer_api:
-        return "Default behavior configured by ACLs"
-    return "ACLs disabled, access is allowed by default"
+    return "Default behavior configured by ACLs"
 
 
-def _find_decision(source: ServiceIdentity, matches: list[Intention], *, is_newer: bool) -> AuthorizationReply | None:
+def _find_decision(source: ServiceIdentity, matches: list[Intention]) -> AuthorizationReply | None:
     """Return the decision of the first intention that matches, or None."""
     for intention in matches:
         if (
@@ -274,19 +266,17 @@ def _find_decision(source: ServiceIdentity, matches: list[Intention], *, is_newe
             and intention.source_ns in (source.namespace, _WILDCARD)
             and intention.source_name in (source.service, _WILDCARD)
         ):
-            return AuthorizationReply(authorized=intention.action == "allow", reason=_format_reason(intention, is_newer=is_newer))
+            return AuthorizationReply(authorized=intention.action == "allow", reason=_format_reason(intention))
     return None
 
 
-def _format_reason(intention: Intention, *, is_newer: bool) -> str:
+def _format_reason(intention: Intention) -> str:
     source = f"{intention.source_ns or _NAMESPACE}/{intention.source_name}"
     destination = f"{intention.destination_ns or _NAMESPACE}/{intention.destination_name}"
     details = (f"ID: {intention.id}, " if intention.id else "") + f"Precedence: {intention.precedence}"
     if intention.permissions:
         return f"Matched L7 intention: {source} => {destination} ({details}, Permissions: {len(intention.permissions)})"
-    if is_newer or not intention.id:
-        return f"Matched L4 intention: {source} => {destination} ({details}, Action: {intention.action.upper()})"
-    return f"Matched intention: {intention.action.upper()} {source} => {destination} ({details})"
+    return f"Matched L4 intention: {source} => {destination} ({details}, Action: {intention.action.upper()})"
 
 
 ROUTES: Final = (

@@ -28,7 +28,7 @@ from discovery.model.requests import DCSpecificRequest
 from discovery.model.service_rules import format_errors
 from discovery.server.access.call import OPERATOR_WRITE, READ, Rule, keep, requires
 from discovery.server.context import ServerContext
-from discovery.state.discovery_chain import NO_TRUST_DOMAIN, ChainFormat
+from discovery.state.discovery_chain import NO_TRUST_DOMAIN
 from discovery.state.lookup import require_uuid
 from discovery.state.store import StateStore
 from discovery.tasks import load_module
@@ -168,8 +168,7 @@ def _normalize_named_intention(normalize: _Normalize, intention: schema.Intentio
 def _read_chain(store: StateStore, q: schema.DiscoveryChainRequest) -> QueryResult[Chain]:
     authority = store.feature(MeshState).connect_ca.authority()
     domain = NO_TRUST_DOMAIN if authority.value is None else trust_domain(authority.value.cluster_id)
-    chain_format = ChainFormat(domain, q.has_newer_format)
-    chain = store.config_entries.chain(q.name, q.evaluate_in_datacenter or q.datacenter, _overrides(q), chain_format)
+    chain = store.config_entries.chain(q.name, q.evaluate_in_datacenter or q.datacenter, _overrides(q), domain)
     return QueryResult(max(chain.index, authority.index), chain.value, (*chain.topics, *authority.topics))
 
 
