@@ -458,12 +458,17 @@ def find_long_lists(reply: object) -> list[list[Any]]:
 async def interrupted_by(subscribe: Callable[[Callable[[], None]], Callable[[], None]]) -> AsyncIterator[None]:
     """Cancel the work in this context when an event occurs, and continue after the context.
 
-    `subscribe` takes a function to call once at the event, and returns one that ends the subscription.
+    `subscribe` takes a function to call at the event, and returns one that ends the subscription.
     """
     timeout = asyncio.timeout(None)
+
+    def interrupt() -> None:
+        if not timeout.expired():
+            timeout.reschedule(0)
+
     try:
         async with timeout:
-            unsubscribe = subscribe(partial(timeout.reschedule, 0))
+            unsubscribe = subscribe(interrupt)
             try:
                 yield
             finally:

@@ -278,7 +278,7 @@ async def test_disconnect_cancels_blocking_query(api: ApiHarness) -> None:
     await asyncio.wait_for(ended.wait(), 30)
 
 
-async def test_server_stop_cancels_blocking_queries(api: ApiHarness) -> None:
+async def test_server_stop_cancels_queries_that_get_no_reply(api: ApiHarness) -> None:
     started = asyncio.Event()
 
     async def wait_forever() -> None:

@@ -47,7 +47,7 @@ if TYPE_CHECKING:
 
 
 _SAFE_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS"})
-_STOP_TIMEOUT_SECONDS: Final = 1.0
+_STOP_TIMEOUT_SECONDS: Final = 3.0
 """Time that requests in progress have to finish when the server stops."""
 _INDEX_HEADER: Final = re.compile(rb"X-Consul-Index: (\d+)")
 _AGENT_SERVICE: Final = "/v1/agent/service/"
@@ -93,6 +93,8 @@ class HttpServer:
             permissions=RequestPermissions(self.api.identities, self.api.access.tokens) if self.api.identities.enabled else None,
         )
         self._connections: ConnectionFactory | None = None
+        self._waiting: set[Callable[[], None]] = set()
+        """For each blocking query in a handler, the function that ends its wait."""
         self._listeners = ListenerSet("HTTPS")
         self.reconfigure(options)
 
@@ -112,9 +114,11 @@ class HttpServer:
             raise
 
     async def stop(self) -> None:
-        """Close the listeners, wait briefly for requests in progress, and close all connections."""
+        """Close the listeners, answer blocking queries, wait briefly for requests in progress, and close all connections."""
         self._listeners.close()
         if self._connections is not None:
+            for end_wait in list(self._waiting):
+                end_wait()
             await self._connections.shutdown(_STOP_TIMEOUT_SECONDS)
             self._connections = None
         self.api.close()
@@ -279,7 +283,9 @@ class HttpServer:
                 context.refuse_namespace()
             if query and request.method not in _SAFE_METHODS:
                 _refuse_unknown_conditions(context, handler)
-            reply = await (_check_and_handle(route, handler, context) if self.api.identities.enabled else handler(context))
+            if self.api.identities.enabled:
+                await route.rule(context)
+            reply = await (self._wait(route, handler, context) if query and _is_blocking(route, context) else handler(context))
             for long_reply in context.long_replies:
                 assert self._connections is not None
                 self._connections.tasks.spawn(release_in_steps(long_reply))
@@ -297,6 +303,28 @@ class HttpServer:
             # The status was sent already. Only a closed connection tells the client that the response is incomplete.
             raise ConnectionAbortedError(f"{path} failed after the start of its response")
         return self._record(reply, request, route, context, started)
+
+    async def _wait(self, route: Route, handler: Handler, context: RequestContext) -> Reply | StreamResponse:
+        """Execute a blocking query. Return the current value as soon as its permissions change or the server stops."""
+        if self._connections is None or not self._connections.is_stopping:
+            # Some blocking queries wait in this agent, where the server does not end them.
+            async with interrupted_by(partial(self._on_end_of_wait, context.token)):
+                return await handler(context)
+        context.params["wait"] = ["1ns"]
+        if self.api.identities.enabled:
+            await route.rule(context)
+        return await handler(context)
+
+    def _on_end_of_wait(self, token: str, callback: Callable[[], None]) -> Callable[[], None]:
+        """Call `callback` at a stop, and when the permissions of `token` change. Return a function that cancels this."""
+        unwatch = self.api.identities.on_change(token, callback)
+        self._waiting.add(callback)
+
+        def cancel() -> None:
+            self._waiting.discard(callback)
+            unwatch()
+
+        return cancel
 
     def _record(self, reply: Reply, request: HttpRequest, route: Route, context: RequestContext | None, started: float) -> Reply:
         """Update the metrics and the log for a finished request."""
@@ -399,17 +427,8 @@ def _refuse_unknown_conditions(context: RequestContext, handler: Handler) -> Non
             raise InvalidRequest(f"This request does not support the condition ?{name}, and was not executed")
 
 
-async def _check_and_handle(route: Route, handler: Handler, context: RequestContext) -> Reply | StreamResponse:
-    """Call `handler` if the request has the permissions that its route requires. End a blocking query when they change."""
-    await route.rule(context)
-    params = context.params
-    if not route.streams and context.method == "GET" and (params.get("index") or params.get("hash")):
-        # Some blocking queries wait in this agent, where the server does not end them.
-        async with interrupted_by(partial(context.api.identities.on_change, context.token)):
-            return await handler(context)
-        params["wait"] = ["1ns"]
-        await route.rule(context)
-    return await handler(context)
+def _is_blocking(route: Route, context: RequestContext) -> bool:
+    return not route.streams and context.method == "GET" and bool(context.params.get("index") or context.params.get("hash"))
 
 
 def _failure_reply(error: Exception, request: HttpRequest, route: Route, context: RequestContext | None) -> Reply:

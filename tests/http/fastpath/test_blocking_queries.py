@@ -205,9 +205,10 @@ async def test_disconnected_clients_are_unsubscribed(api: ApiHarness) -> None:
     assert _index(await (await api.connect()).request("GET", "/v1/kv/a")) == 8
 
 
-async def test_server_stop_closes_waiting_connections(api: ApiHarness) -> None:
+async def test_server_stop_answers_and_closes_waiting_connections(api: ApiHarness) -> None:
     clients = await _start_queries(api)
     await api.server.stop()
+    assert [_index(await client.receive()) for client in clients] == [INDEX] * len(clients)
     assert all([await client.is_closed() for client in clients])
     assert api.server.blocking_queries == 0
 

@@ -53,6 +53,9 @@ _MAX_BUFFERED_BYTES: Final = 64 * 1024
 """Maximum size of the data that is buffered during a request, and of a body that is completed before its request is processed."""
 _MAX_BATCH_BYTES: Final = 16 * 1024
 """Size of the requests that are answered at once. Other callbacks run before the following ones."""
+_STOP_POLL_SECONDS: Final = 0.01
+_STREAM_STOP_SECONDS: Final = 1.0
+"""Time that streams, and writes whose client has left, get at a stop."""
 _END_OF_HEAD: Final = b"\r\n\r\n"
 _CARRIAGE_RETURN: Final = 0x0D
 _EMPTY_LINES: Final = re.compile(rb"(?:\r\n)+")
@@ -119,9 +122,16 @@ class ConnectionFactory:
         """Close idle connections, wait up to `timeout` seconds for requests in progress, and close all connections."""
         self.is_stopping = True
         for connection in list(self.connections):
-            connection.close_if_idle()
+            connection.prepare_stop()
+        clock = asyncio.get_running_loop().time
+        deadline = clock() + timeout
+        # Polling keeps the end of each request free of work that only a stop needs.
+        while clock() < deadline and any(connection.owes_response for connection in self.connections):  # noqa: ASYNC110
+            await asyncio.sleep(_STOP_POLL_SECONDS)
+        for connection in self.connections:
             connection.hand_over_task()
-        await asyncio.gather(self.aiohttp.shutdown(timeout), self.tasks.wait(timeout))
+        rest = min(max(deadline - clock(), _STOP_POLL_SECONDS), _STREAM_STOP_SECONDS)
+        await asyncio.gather(self.aiohttp.shutdown(rest), self.tasks.wait(rest))
         await self.tasks.cancel_all()
         for connection in list(self.connections):
             connection.close()
@@ -203,9 +213,18 @@ class Connection(BaseConnection):
         # A cancelled task refers to its frames, and thereby to this connection. Together they would remain in memory.
         self._task = None
 
-    def close_if_idle(self) -> None:
-        if self._request is None or self._blocking_query is not None:
+    def prepare_stop(self) -> None:
+        """Close the connection if it is idle, and end the wait of a blocking query."""
+        if self._request is None:
             self.close()
+        elif self._blocking_query is not None:
+            self._blocking_query.expire()
+
+    @property
+    def owes_response(self) -> bool:
+        """Whether a client waits for a response. A stream does not count once it has started, because it may have no end."""
+        is_stream = self._aiohttp_busy and self._response_started
+        return self._request is not None and not is_stream and not self._transport.is_closing()
 
     def hand_over_task(self) -> None:
         """Let the server hold the running handler, because a write continues without its client."""

@@ -237,11 +237,11 @@ class BlockingQuery:
         self._subscribers = cached.subscribe(self)
         self._timer = asyncio.get_running_loop().call_later(fast_path.wait_seconds(query.wait_ns), self._on_timeout)
         permissions = fast_path.permissions
-        self._unwatch = None if permissions is None else permissions.on_change(query.token, self._expire)
+        self._unwatch = None if permissions is None else permissions.on_change(query.token, self.expire)
         fast_path.blocking_queries += 1
 
-    def _expire(self) -> None:
-        """Let the time be over, because the permissions have changed. The query is repeated when the change is complete."""
+    def expire(self) -> None:
+        """Let the time be over. The query is repeated in a later iteration, when a change of its permissions is complete."""
         self._timer.cancel()
         self._timer = asyncio.get_running_loop().call_later(0, self._on_timeout)
 
