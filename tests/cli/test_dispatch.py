@@ -81,7 +81,7 @@ def test_version_prints_all_versions(arguments: tuple[str, ...]) -> None:
     assert (result.code, result.err) == (0, "")
     assert result.out.splitlines() == [
         f"Discovery v{__version__}",
-        "Compatible with Consul v1.8.7",
+        "Compatible with Consul v1.16.4",
         "Protocol 2 spoken by default, understands 2 to 3 "
         "(agent will automatically use protocol >2 when speaking to compatible agents)",
         "",
@@ -90,7 +90,7 @@ def test_version_prints_all_versions(arguments: tuple[str, ...]) -> None:
 
 def test_version_prints_consuls_json_fields() -> None:
     assert run("version", "-format=json").out == (
-        f'{{\n   "Version": "1.8.7",\n   "Revision": "{__version__}",\n   "Prerelease": "",\n'
+        f'{{\n   "Version": "1.16.4",\n   "Revision": "{__version__}",\n   "Prerelease": "",\n'
         '   "RPC": {\n      "Default": 2,\n      "Min": 2,\n      "Max": 3\n   }\n}\n'
     )
     assert run("version", "-format=xx") == (1, "", "Unknown format: xx\n")
@@ -124,7 +124,7 @@ def test_program_called_consul_uses_this_name(tmp_path: Path) -> None:
             [link, *arguments], capture_output=True, text=True, timeout=TIMEOUT_SECONDS, env=environment(), check=False
         )
 
-    assert run_link("version").stdout.startswith("Consul v1.8.7\n")
+    assert run_link("version").stdout.startswith("Consul v1.16.4\n")
     assert run_link("kv", "get", "-h").stdout.startswith("Usage: consul kv get [options] [KEY_OR_PREFIX]\n")
     assert run_link("kv").stderr.startswith("Usage: consul kv <subcommand>")
     unknown = run_link("bogus")

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from discovery import __version__
 from tests.cluster.agents import HTTP_PORT, Agent, until
 
 from .programs import Result, run
@@ -20,12 +21,13 @@ def expect_output(out: str) -> Result:
 def test_members_and_info_describe_the_agent(agent: Agent, address: str) -> None:
     host = agent.address
     node = f"{host}:8301".ljust(15)
-    heading = "Node   Address".ljust(7 + len(node)) + "  Status  Type    Build  Protocol  DC   Segment\n"
+    build = f"discovery-{__version__}"
+    heading = "Node   Address".ljust(7 + len(node)) + f"  Status  Type    {'Build':{len(build)}}  Protocol  DC   Segment\n"
     assert run("members", address=address) == expect_output(
-        f"{heading}node1  {node}  alive   server  1.8.7  2         dc1  <all>\n"
+        f"{heading}node1  {node}  alive   server  {build}  2         dc1  <all>\n"
     )
     detailed = run("members", "-detailed", address=address).out.splitlines()[1]
-    assert re.fullmatch(rf"node1  {node}  alive   acls=0,.*build=1\.8\.7:.*,dc=dc1,.*role=consul,.*segment=<all>,.*", detailed)
+    assert re.fullmatch(rf"node1  {node}  alive   acls=0,.*build=1\.16\.4:.*,dc=dc1,.*role=consul,.*segment=<all>,.*", detailed)
     wan = run("members", "-wan", address=address).out.splitlines()[1]
     assert wan.startswith(f"node1.dc1  {host}:8302")
     info = run("info", address=address).out

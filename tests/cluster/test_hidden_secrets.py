@@ -98,7 +98,7 @@ def test_no_endpoint_log_line_or_metric_shows_a_configured_secret(agent: Agent) 
             _, headers, body = agent.status_of("GET", f"{path}?token={MARK}&format=prometheus")
             assert_hidden(f"{headers}{body.decode(errors='replace')}", path)
     shown = agent.http("GET", "/v1/agent/self")["DebugConfig"]
-    assert shown["ACL"]["Tokens"]["Default"] == shown["Encrypt"] == shown["Services"][0]["Token"] == "hidden"
+    assert shown["ACLTokens"]["ACLDefaultToken"] == shown["EncryptKey"] == shown["Services"][0]["Token"] == "hidden"
 
     agent.http("PUT", SHOWS_KEYS, {"Key": GOSSIP_KEY})
     agent.http("PUT", "/v1/agent/reload")

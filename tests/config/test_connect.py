@@ -8,14 +8,14 @@ from .helpers import load_fragments, load_options, read_error
 @pytest.mark.parametrize(
     ("text", "dev", "is_enabled"),
     [
-        ("", False, False),
+        ("", False, True),
         ("", True, True),
         ("connect { enabled = false }", True, False),
         ("connect { enabled = true }", False, True),
-        ("server = true auto_encrypt { allow_tls = true }", False, True),
+        ("connect { enabled = false } server = true auto_encrypt { allow_tls = true }", False, True),
     ],
 )
-def test_connect_is_enabled_if_something_needs_it(text: str, dev: bool, is_enabled: bool) -> None:
+def test_connect_is_enabled_unless_it_is_turned_off(text: str, dev: bool, is_enabled: bool) -> None:
     assert load_options(text, dev=dev).connect.enabled == is_enabled
 
 
@@ -31,7 +31,7 @@ def test_connect_is_enabled_if_something_needs_it(text: str, dev: bool, is_enabl
 )
 def test_settings_that_cannot_take_effect_stop_the_start(text: str, message: str) -> None:
     assert read_error(f"connect {{ enabled = true {text} }}").startswith(message)
-    assert load_options(f"connect {{ {text} }}")
+    assert load_options(f"connect {{ enabled = false {text} }}")
 
 
 def test_private_key_of_the_authority_is_a_secret() -> None:

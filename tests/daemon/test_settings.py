@@ -5,6 +5,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from discovery import __version__
 from discovery.acl.settings import AccessOptions, TokenSlots
 from discovery.config.options import Autopilot, InternalRpcTls, ListenAddresses, Options, Performance, Ports, Tls, UnixSockets
 from discovery.daemon import certificates, settings
@@ -29,7 +30,8 @@ def test_client_gossip_tags_are_those_of_consul_and_features() -> None:
         "vsn": "2",
         "vsn_min": "2",
         "vsn_max": "3",
-        "build": "1.8.7:",
+        "build": "1.16.4:",
+        "release": __version__,
         "acls": "0",
         "features": SCHEMA.encode_capabilities(),
     }

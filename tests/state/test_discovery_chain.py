@@ -44,20 +44,26 @@ SUBSETS = entry(
 
 def test_chain_without_config_entries_is_one_resolver() -> None:
     compiled = compile_entries([])
-    assert (compiled.protocol, compiled.start_node, compiled.customization_hash) == ("tcp", "resolver:web.default.dc1", "")
+    assert (compiled.protocol, compiled.start_node, compiled.customization_hash) == (
+        "tcp",
+        "resolver:web.default.default.dc1",
+        "",
+    )
     assert nodes_as_json(compiled) == {
-        "resolver:web.default.dc1": {
+        "resolver:web.default.default.dc1": {
             "Type": "resolver",
-            "Name": "web.default.dc1",
-            "Resolver": {"ConnectTimeout": "5s", "Default": True, "Target": "web.default.dc1"},
+            "Name": "web.default.default.dc1",
+            "Resolver": {"ConnectTimeout": "5s", "Default": True, "Target": "web.default.default.dc1"},
         }
     }
-    assert msgspec.to_builtins(compiled.targets) == {
-        "web.default.dc1": {
-            "ID": "web.default.dc1",
+    assert msgspec.to_builtins(compiled.targets, enc_hook=str) == {
+        "web.default.default.dc1": {
+            "ID": "web.default.default.dc1",
             "Service": "web",
             "Namespace": "default",
+            "Partition": "default",
             "Datacenter": "dc1",
+            "ConnectTimeout": "5s",
             "MeshGateway": {},
             "Subset": {},
             "SNI": "web.default.dc1.internal.td.consul",
@@ -71,56 +77,56 @@ def test_chain_leads_from_router_to_splitter_to_resolvers() -> None:
     router = entry("service-router", Routes=[{"Match": match, "Destination": {"Service": "web", "ServiceSubset": "v1"}}])
     splitter = entry("service-splitter", Splits=[{"Weight": 33.33, "Service": "api"}, {"Weight": 66.67, "ServiceSubset": "v2"}])
     compiled = compile_entries([*http("web", "api", MeshGateway={"Mode": "local"}), SUBSETS, splitter, router])
-    assert (compiled.protocol, compiled.start_node) == ("http", "router:web.default")
+    assert (compiled.protocol, compiled.start_node) == ("http", "router:web.default.default")
     destination = {"Service": "web", "ServiceSubset": "v1"}
     rest = {"Match": {"HTTP": {"PathPrefix": "/"}}, "Destination": {"Service": "web", "Namespace": "default"}}
     assert nodes_as_json(compiled) == {
-        "router:web.default": {
+        "router:web.default.default": {
             "Type": "router",
-            "Name": "web.default",
+            "Name": "web.default.default",
             "Routes": [
-                {"Definition": {"Match": match, "Destination": destination}, "NextNode": "resolver:v1.web.default.dc1"},
-                {"Definition": rest, "NextNode": "splitter:web.default"},
+                {"Definition": {"Match": match, "Destination": destination}, "NextNode": "resolver:v1.web.default.default.dc1"},
+                {"Definition": rest, "NextNode": "splitter:web.default.default"},
             ],
         },
-        "splitter:web.default": {
+        "splitter:web.default.default": {
             "Type": "splitter",
-            "Name": "web.default",
+            "Name": "web.default.default",
             "Splits": [
-                {"Weight": 33.33, "NextNode": "resolver:api.default.dc1"},
-                {"Weight": 66.67, "NextNode": "resolver:v2.web.default.dc1"},
+                {"Weight": 33.33, "NextNode": "resolver:api.default.default.dc1"},
+                {"Weight": 66.67, "NextNode": "resolver:v2.web.default.default.dc1"},
             ],
         },
-        "resolver:api.default.dc1": {
+        "resolver:api.default.default.dc1": {
             "Type": "resolver",
-            "Name": "api.default.dc1",
-            "Resolver": {"ConnectTimeout": "5s", "Default": True, "Target": "api.default.dc1"},
+            "Name": "api.default.default.dc1",
+            "Resolver": {"ConnectTimeout": "5s", "Default": True, "Target": "api.default.default.dc1"},
         },
-        "resolver:v1.web.default.dc1": {
+        "resolver:v1.web.default.default.dc1": {
             "Type": "resolver",
-            "Name": "v1.web.default.dc1",
+            "Name": "v1.web.default.default.dc1",
             "Resolver": {
                 "ConnectTimeout": "7s",
-                "Target": "v1.web.default.dc1",
-                "Failover": {"Targets": ["api.default.dc2", "api.default.dc3"]},
+                "Target": "v1.web.default.default.dc1",
+                "Failover": {"Targets": ["api.default.default.dc2", "api.default.default.dc3"]},
             },
         },
-        "resolver:v2.web.default.dc1": {
+        "resolver:v2.web.default.default.dc1": {
             "Type": "resolver",
-            "Name": "v2.web.default.dc1",
+            "Name": "v2.web.default.default.dc1",
             "Resolver": {
                 "ConnectTimeout": "7s",
-                "Target": "v2.web.default.dc1",
-                "Failover": {"Targets": ["v2.web.default.dc4"]},
+                "Target": "v2.web.default.default.dc1",
+                "Failover": {"Targets": ["v2.web.default.default.dc4"]},
             },
         },
     }
     gateways = {name: target.mesh_gateway.mode for name, target in compiled.targets.items()}
     assert gateways == {
-        "api.default.dc1": "", "api.default.dc2": "local", "api.default.dc3": "local",
-        "v1.web.default.dc1": "", "v2.web.default.dc1": "", "v2.web.default.dc4": "local",
+        "api.default.default.dc1": "local", "api.default.default.dc2": "local", "api.default.default.dc3": "local",
+        "v1.web.default.default.dc1": "local", "v2.web.default.default.dc1": "local", "v2.web.default.default.dc4": "local",
     }  # fmt: skip
-    assert compiled.targets["v1.web.default.dc1"].subset.only_passing
+    assert compiled.targets["v1.web.default.default.dc1"].subset.only_passing
 
 
 def test_nested_splitters_are_merged_into_the_first() -> None:
@@ -129,20 +135,20 @@ def test_nested_splitters_are_merged_into_the_first() -> None:
     compiled = compile_entries([*http("web", "api", "db", "cache"), outer, inner])
     (splitter,) = [node for node in compiled.nodes.values() if node.type == "splitter"]
     assert [(split.weight, split.next_node) for split in splitter.splits or ()] == [
-        (15, "resolver:api.default.dc1"),
-        (45, "resolver:cache.default.dc1"),
-        (40, "resolver:db.default.dc1"),
+        (15, "resolver:api.default.default.dc1"),
+        (45, "resolver:cache.default.default.dc1"),
+        (40, "resolver:db.default.default.dc1"),
     ]
 
 
 def test_resolver_redirect_changes_the_start_node() -> None:
     compiled = compile_entries([entry("service-resolver", Redirect={"Service": "api", "Datacenter": "dc2"})])
-    assert (compiled.start_node, list(compiled.targets)) == ("resolver:api.default.dc2", ["api.default.dc2"])
+    assert (compiled.start_node, list(compiled.targets)) == ("resolver:api.default.default.dc2", ["api.default.default.dc2"])
 
 
 def test_external_service_uses_its_own_sni() -> None:
     entries = [entry("service-defaults", ExternalSNI="web.example.org")]
-    target = compile_entries(entries).targets["web.default.dc1"]
+    target = compile_entries(entries).targets["web.default.default.dc1"]
     assert (target.external, target.sni) == (True, "web.example.org")
     with pytest.raises(RequestFailed, match='service "web" has an external SNI set; cannot define subsets for external'):
         compile_entries([*entries, entry("service-resolver", Subsets={"v1": {}})])
@@ -156,11 +162,11 @@ def test_overrides_change_the_chain_and_its_hash() -> None:
     )
     splitter = entry("service-splitter", Splits=[{"Weight": 100, "Service": "api"}])
     compiled = compile_entries([*http("web", "api"), SUBSETS, splitter], overrides)
-    assert (compiled.protocol, compiled.start_node) == ("tcp", "resolver:v1.web.default.dc1")
+    assert (compiled.protocol, compiled.start_node) == ("tcp", "resolver:v1.web.default.default.dc1")
     resolver = compiled.nodes[compiled.start_node].resolver
     assert resolver is not None
     assert resolver.connect_timeout == Duration.from_seconds(9)
-    assert compiled.targets["api.default.dc2"].mesh_gateway.mode == "remote"
+    assert compiled.targets["api.default.default.dc2"].mesh_gateway.mode == "remote"
     assert len(compiled.customization_hash) == 8
     assert compile_entries(http("web"), ChainOverrides(override_protocol="grpc")).customization_hash == "ef15b5b5"
     seven = ChainOverrides(override_connect_timeout=Duration.from_seconds(7))

@@ -71,7 +71,7 @@ def apply_defaults(settings: Settings, errors: ErrorCollector, resolver: Address
         domain=_normalize_domain(raw.domain),
         alt_domain=_normalize_domain(raw.alt_domain) if raw.alt_domain else "",
         ports=_normalize_ports(raw.ports, errors),
-        connect=msgspec.structs.replace(raw.connect, enabled=_is_connect_enabled(raw, settings, dev=dev)),
+        connect=msgspec.structs.replace(raw.connect, enabled=_is_connect_enabled(raw, settings)),
         autopilot=msgspec.structs.replace(raw.autopilot, min_quorum=_find_min_quorum(raw, settings)),
     )
     options = _resolve_addresses(complete_tls(options, settings), errors, resolver)
@@ -86,9 +86,9 @@ def _complete_etcd(options: Options, errors: ErrorCollector) -> Options:
     return complete_etcd(options, errors)
 
 
-def _is_connect_enabled(raw: Options, settings: Settings, *, dev: bool) -> bool:
+def _is_connect_enabled(raw: Options, settings: Settings) -> bool:
     """Certificates for client agents need the certificate authority."""
-    return raw.auto_encrypt.allow_tls or (raw.connect.enabled if "connect.enabled" in settings else dev)
+    return raw.auto_encrypt.allow_tls or raw.connect.enabled or "connect.enabled" not in settings
 
 
 def _apply_settings(section: S, settings: Settings, prefix: str) -> S:

@@ -137,7 +137,8 @@ _FIXED: Final[Mapping[ValueType, str]] = {
     """,
     ValueType.OBJECT: "snapshot_agent",
 }
-"""Keys with the effect `FIXED`. `segment` is included because `validate` refuses it with Consul's message.
+"""Keys with the effect `FIXED`. `segment` is included because `validate` refuses it with Consul's message, and
+`http_config.api_version` because it has a warning of its own.
 
 `tls.https.verify_outgoing` concerns requests of `watches`, which do not leave the process.
 """

@@ -27,21 +27,21 @@ _SHAPES: Final = {ValueType.SERVICES: "service", ValueType.CHECKS: "check"}
 Hide = Callable[[str], str]
 
 
-def hide_secrets(options: Options, rename: Callable[[str], str]) -> dict[str, object]:
-    """Return all options by name with secrets hidden, for `agent/self`. `rename` returns the displayed name of a key."""
-    return _hide_in_section(options, "", rename)
+def hide_secrets(options: Options) -> dict[str, Any]:
+    """Return all options by name with secrets hidden, for `agent/self`."""
+    return _hide_in_section(options, "")
 
 
-def _hide_in_section(section: Section, prefix: str, rename: Callable[[str], str]) -> dict[str, object]:
+def _hide_in_section(section: Section, prefix: str) -> dict[str, object]:
     shown: dict[str, object] = {}
     for name in section.__struct_fields__:
         value = getattr(section, name)
         key = known_keys().get(prefix + name)
         if isinstance(value, Section):
-            value = _hide_in_section(value, f"{prefix}{name}.", rename)
+            value = _hide_in_section(value, f"{prefix}{name}.")
         elif key is not None:
             value = _replace(key.value_type, value, lambda _secret: HIDDEN)
-        shown[rename(name)] = value
+        shown[name] = value
     return shown
 
 

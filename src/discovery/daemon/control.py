@@ -2,15 +2,17 @@
 
 from collections.abc import AsyncIterator, Mapping, Sequence
 
+from discovery import __version__
 from discovery.membership.pool import UnknownMember
 from discovery.model import methods
 from discovery.model.agent import MemberInfo, UserEvent
 from discovery.model.errors import InvalidRequest
-from discovery.model.identifiers import fold, join_host_port
+from discovery.model.identifiers import fold
 from discovery.model.records import Coordinate
 from discovery.model.requests import EventFireRequest
 
 from . import info
+from .debug_config import build_debug_config
 from .events import create_event, encode_event
 from .features import AgentContext
 from .pools import member_to_api
@@ -39,16 +41,13 @@ class Control:
             "PrimaryDatacenter": options.primary_datacenter,
             "NodeName": self.node_name,
             "NodeID": self.node_id,
-            "Revision": "",
+            "Revision": __version__,
             "Server": self.server,
             "Version": info.COMPATIBLE_VERSION,
         }
 
     def debug_config(self) -> Mapping[str, object]:
-        pools = {"SerfAdvertiseAddrLAN": self._agent.gossip.lan, "SerfAdvertiseAddrWAN": self._agent.gossip.wan}
-        members = {name: member_to_api(pool.local_member()) for name, pool in pools.items() if pool is not None}
-        addresses = {name: f"tcp://{join_host_port(member.addr, member.port)}" for name, member in members.items()}
-        return {**info.debug_config(self._agent.options), **addresses}
+        return build_debug_config(self._agent.options, self.node_id)
 
     def node_meta(self) -> Mapping[str, str]:
         return node_identity(self._agent.options, self.node_id).meta

@@ -1,23 +1,17 @@
-"""Information about the agent: sections of `consul info`, and the `DebugConfig` of `agent/self`."""
+"""Information about the agent: sections of `consul info`."""
 
 import os
 import platform
 import sys
 import threading
-from collections.abc import Mapping
 
 from discovery import __version__
-from discovery.config.options import Options
-from discovery.config.secrets import hide_secrets
 from discovery.model.agent import LocalServices
-from discovery.model.duration import Duration
 
 from . import open_files
 
-COMPATIBLE_VERSION = "1.8.7"
+COMPATIBLE_VERSION = "1.16.4"
 """Consul release with which this agent is compatible. Clients use it to choose their behaviour."""
-
-_ACRONYMS = {"dns": "DNS", "http": "HTTP", "id": "ID", "ttl": "TTL", "acl": "ACL", "ui": "UI", "tls": "TLS", "ca": "CA"}
 
 
 def agent_section(local: LocalServices) -> dict[str, str]:
@@ -44,13 +38,3 @@ def runtime_section() -> dict[str, str]:
         "version": f"python{platform.python_version()}",
         **open_files.read_stats(),
     }
-
-
-def debug_config(options: Options) -> Mapping[str, object]:
-    """Return all options under their CamelCase names, with secrets hidden."""
-    # Clients read this duration, and expect Consul's text.
-    return {**hide_secrets(options, _to_camel_case), "SessionTTLMin": str(Duration.from_seconds(options.session_ttl_min))}
-
-
-def _to_camel_case(name: str) -> str:
-    return "".join(_ACRONYMS.get(part, part.capitalize()) for part in name.split("_"))

@@ -145,7 +145,7 @@ class _Process:
         rpc_tls = options.tls.internal_rpc
         server = f"{str(options.server).lower()} (Bootstrap: {str(options.bootstrap_expect == 1).lower()})"
         rows = {
-            "Version": f"'{COMPATIBLE_VERSION}' (discovery {__version__})",
+            "Version": f"discovery {__version__} (API of Consul {COMPATIBLE_VERSION})",
             "Node ID": f"'{self._agent.node_id}'",
             "Node name": f"'{options.node_name}'",
             "Datacenter": f"'{options.datacenter}' (Segment: '{'<all>' if options.server else ''}')",

@@ -77,6 +77,7 @@ def gossip_tags(schema: Schema, options: Options, node_id: str, *, wan: bool = F
         "vsn_min": "2",
         "vsn_max": "3",
         "build": f"{COMPATIBLE_VERSION}:",
+        RELEASE_TAG: __version__,
         "acls": str(int(options.acl.enabled)),
         CAPABILITIES_TAG: schema.encode_capabilities(),
     }
@@ -85,7 +86,6 @@ def gossip_tags(schema: Schema, options: Options, node_id: str, *, wan: bool = F
     if not options.server:
         return tags
     tags |= {"raft_vsn": "3", "port": str(options.ports.server), CONNECT_CA_TAG: "1"}
-    tags |= {RELEASE_TAG: __version__}
     if options.ports.serf_wan > 0 and not wan:
         tags["wan_join_port"] = str(options.ports.serf_wan)
     if is_bootstrap_server(options):

@@ -158,7 +158,7 @@ class AgentControl(Protocol):
     def self_config(self) -> Mapping[str, object]:
         """Return the `Config` section of `agent/self`."""
 
-    def debug_config(self) -> Mapping[str, object]:
+    def debug_config(self) -> Mapping[str, Any]:
         """Return the `DebugConfig` section of `agent/self`, with secrets replaced by `hidden`."""
 
     def node_meta(self) -> Mapping[str, str]: ...

@@ -18,7 +18,7 @@ CONNECT_CA_TAG: Final = "ca"
 
 RELEASE_TAG: Final = "release"
 CAPABILITIES_TAG: Final = "features"
-"""Gossip tags with the release of a server and the names of an agent's capabilities. Consul has no such tags."""
+"""Gossip tags with an agent's release and the names of its capabilities. Consul has no such tags."""
 
 EXTERNAL_CHECKS_TAG: Final = "ext_checks"
 """Gossip tag of agents that offer to run the checks of external nodes. Consul has no such tag."""

@@ -65,7 +65,7 @@ def test_bundle_has_all_files_and_no_planted_secret(agent: Agent, address: str, 
 
     files = until(record_handlers, "a recording during which the handlers run", 120)
     assert json.loads(files["index.json"])["Errors"] == {}
-    assert json.loads(files["agent.json"])["DebugConfig"]["ACL"]["DefaultPolicy"] == "deny"
+    assert json.loads(files["agent.json"])["DebugConfig"]["ACLResolverSettings"]["ACLDefaultPolicy"] == "deny"
     assert (tmp_path / "b.tar.gz").stat().st_mode & 0o077 == 0
     files["profile.prof"] = gzip.decompress(files["profile.prof"])
     for name, content in files.items():

@@ -167,7 +167,7 @@ async def test_terminating_gateway_services_are_returned(api: ApiHarness) -> Non
 
 @pytest.mark.usefixtures("gateways")
 async def test_unknown_gateway_has_no_services(api: ApiHarness) -> None:
-    assert (await api.get("/v1/catalog/gateway-services/zz?index=3")).json() is None
+    assert (await api.get("/v1/catalog/gateway-services/zz?index=3")).json() == []
     assert (api.delegate.last_request.kind, api.delegate.last_request.min_query_index) == ("ingress-gateway", 3)
     assert (await api.get("/v1/internal/ui/gateway-services-nodes/zz")).json() == []
     for target in ("catalog/gateway-services/", "internal/ui/gateway-services-nodes/"):

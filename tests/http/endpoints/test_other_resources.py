@@ -469,15 +469,15 @@ async def test_invalid_intention_query_returns_consul_error(api: ApiHarness, tar
 async def test_intentions_can_be_matched_and_checked(api: ApiHarness) -> None:
     match = await api.get("/v1/connect/intentions/match?by=destination&name=b")
     assert list(match.json()) == ["b"]
-    assert "X-Consul-Index" not in match.headers
+    assert "X-Consul-Index" in match.headers
     assert (await api.get("/v1/connect/intentions/check?source=a&destination=b")).json() == {"Allowed": True}
 
 
 @pytest.mark.parametrize(
     ("source", "authorized", "reason"),
     [
-        ("a", False, f"Matched intention: DENY default/a => default/b (ID: {ID}, Precedence: 9)"),
-        ("c", True, "ACLs disabled, access is allowed by default"),
+        ("a", False, f"Matched L4 intention: default/a => default/b (ID: {ID}, Precedence: 9, Action: DENY)"),
+        ("c", True, "Default behavior configured by ACLs"),
     ],
 )
 async def test_authorize_applies_matching_intention_from_cache(

@@ -209,7 +209,7 @@ async def test_transaction_results_contain_null_for_empty_tags(api: ApiHarness) 
         (b"{}", 400, "Failed to parse body: json: cannot unmarshal object into Go value of type api.TxnOps"),
         ([{"Bogus": 1}], 400, 'Failed to parse body: json: unknown field "Bogus"'),
         ([kv_operation("set", Value="!")], 400, "Failed to parse body: illegal base64 data at input byte 0"),
-        ([kv_operation("get")] * 65, 413, "Transaction contains too many operations (65 > 64)"),
+        ([kv_operation("get")] * 129, 413, "Transaction contains too many operations (129 > 128)"),
     ],
 )
 async def test_invalid_transaction_returns_consul_error(api: ApiHarness, body: Any, status: int, text: str) -> None:

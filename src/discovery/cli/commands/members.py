@@ -11,6 +11,7 @@ from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import FORMAT, format_table, get_status, get_type, is_json, print_json, print_result
 from discovery.cli.values import compile_pattern
 from discovery.model.identifiers import join_host_port
+from discovery.model.server_members import RELEASE_TAG
 
 _NO_MEMBERS_EXIT_CODE: Final = 2
 
@@ -45,7 +46,7 @@ def _build_rows(members: list[dict[str, Any]]) -> list[list[str]]:
     rows = [["Node", "Address", "Status", "Type", "Build", "Protocol", "DC", "Segment"]]
     for member in members:
         tags = member["Tags"]
-        build = tags.get("build", "").partition(":")[0]
+        build = f"discovery-{tags[RELEASE_TAG]}" if RELEASE_TAG in tags else tags.get("build", "").partition(":")[0]
         kind = get_type(member)
         columns = [build, tags.get("vsn", ""), tags.get("dc", ""), tags["segment"]]
         rows.append([member["Name"], join_host_port(member["Addr"], member["Port"]), get_status(member), kind, *columns])

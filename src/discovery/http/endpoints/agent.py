@@ -101,14 +101,20 @@ class AgentSelf(msgspec.Struct, frozen=True, kw_only=True):
 @documented("Reads the configuration and state of the agent.", params=("pretty",), reply=AgentSelf)
 async def read_self(context: RequestContext) -> Reply:
     agent = context.api.agent
+    debug_config = dict(agent.debug_config())
+    ports = {"Plaintext": debug_config.get("GRPCPort", -1), "TLS": debug_config.get("GRPCTLSPort", -1)}
     reply = AgentSelf(
         config=dict(agent.self_config()),
-        debug_config=dict(agent.debug_config()),
+        debug_config=debug_config,
         coord=agent.coordinate(),
         member=agent.local_member(),
         stats={name: dict(section) for name, section in agent.stats().items()},
         meta=dict(agent.node_meta()),
-        xds={"SupportedProxies": {"envoy": ["1.40.2"]}},
+        xds={
+            "SupportedProxies": {"envoy": ["1.40.2"]},
+            "Port": ports["TLS"] if ports["TLS"] > 0 else ports["Plaintext"],
+            "Ports": ports,
+        },
     )
     return context.json_reply(reply)
 

@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Final, NoReturn
+from urllib.parse import urlsplit
 
 import msgspec
 
@@ -189,12 +190,13 @@ def _find_grpc_address(client: Client, options: Json) -> str:
     if not options:
         print(f"Warning: the token lacks agent:read, assuming the gRPC port {_GRPC_PORT}. Set -grpc-addr.", file=sys.stderr)
         return join_host_port(host, _GRPC_PORT)
-    for scheme, name in (("https", "GrpcTLS"), ("http", "Grpc")):
-        port, addresses = options.get("Ports", {}).get(name, -1), options.get("Addresses", {}).get(name)
-        if port > 0 and addresses:
-            is_shared = {host, ALL_ADDRESSES, "::"}.intersection(addresses) or addresses == options["Addresses"]["HTTP"]
-            address = host if is_shared and not addresses[0].startswith("unix://") else str(addresses[0])
-            return address if address.startswith("unix://") else f"{scheme}://{join_host_port(address, port)}"
+    for scheme, name in (("https", "GRPCTLS"), ("http", "GRPC")):
+        if urls := options.get(f"{name}Addrs"):
+            if urls[0].startswith("unix://"):
+                return str(urls[0])
+            hosts, http_hosts = ([urlsplit(url).hostname or "" for url in each] for each in (urls, options["HTTPAddrs"]))
+            is_shared = {host, ALL_ADDRESSES, "::"}.intersection(hosts) or hosts == http_hosts
+            return f"{scheme}://{join_host_port(host if is_shared else hosts[0], options[f'{name}Port'])}"
     raise CommandError(
         f"The agent has no gRPC port, which Envoy needs. Add ports {{ grpc = {_GRPC_PORT} }} and restart the agent."
     )
