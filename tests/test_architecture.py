@@ -50,7 +50,7 @@ LAYERS: dict[str, tuple[str, ...]] = {
         "response", "request_log", "request_metrics", "options", "filters",
     ),
     "server": (
-        "server", "endpoints", "context", "features", "snapshot_archive", "options", "request_limits",
+        "server", "endpoints", "subscriptions", "context", "features", "snapshot_archive", "options", "request_limits",
         "execution", "leader", "access", "replication", "timestamps",
     ),
 }  # fmt: skip

@@ -29,6 +29,7 @@ from discovery.server.replication.raft_node import open_storage
 from discovery.server.replication.snapshots import SnapshotPolicy
 from discovery.server.server import Gossip, Server, ServerOptions
 from discovery.telemetry import Metrics
+from discovery.transport.tls import Tls
 from tests.schema import SCHEMA
 from tests.steady_clock import use_steady_clock
 
@@ -123,7 +124,7 @@ class Node:
         options = ServerOptions(
             node_id=self.id,
             node_name=self.name,
-            datacenter="dc1",
+            datacenter=self.cluster.datacenter,
             directory=self.directory,
             bind_address=self.host,
             advertise_address=self.host,
@@ -140,7 +141,7 @@ class Node:
             agent_options=self.cluster.agent_options,
             gossip=self.cluster.pool.gossip(),
             metrics=self.metrics,
-            tls=None,
+            tls=self.cluster.tls,
             rng=random.Random(f"{self.cluster.seed}/{self.name}"),
             log=log,
             failed=self.failures.append,
@@ -155,7 +156,7 @@ class Node:
         expect = {"expect": str(self.expect)} if self.expect else {}
         tags = {
             "role": "consul",
-            "dc": "dc1",
+            "dc": self.cluster.datacenter,
             "id": self.id,
             "port": str(PORT),
             "vsn": "2",
@@ -221,7 +222,7 @@ class Node:
 
 
 class Cluster:
-    """Servers that share a gossip pool. `options` are passed to the `ServerOptions` of each.
+    """Servers that share a gossip pool. `options`, except `tls`, are passed to the `ServerOptions` of each.
 
     `connect_ca` has the initial settings of the certificate authority. None: there is none.
     """
@@ -229,6 +230,8 @@ class Cluster:
     def __init__(self, folder: Path, *, seed: int = 1, connect_ca: dict[str, Any] | None = None, **options: Any) -> None:
         self.folder = folder
         self.seed = seed
+        self.datacenter: str = options.pop("datacenter", "dc1")
+        self.tls: Tls | None = options.pop("tls", None)
         self.agent_options = config.Options(connect=config.Connect(enabled=connect_ca is not None, ca_config=connect_ca or {}))
         self.options: dict[str, Any] = {"snapshots": NO_SNAPSHOTS, "rpc_hold_time": 5.0, **options}
         self.pool = FakePool()

@@ -39,7 +39,6 @@ def rpc_protocols() -> dict[int, Callable[[], Connection]]:
         (0x03, "no TLS certificate"),
         (0x06, "gossip over RPC"),
         (0x07, "TLS without certificate"),
-        (0x08, "gRPC"),
         (0x09, "Raft forwarding"),
         (0x16, "TLS without type byte"),
         (0xD1, "unknown"),

@@ -24,6 +24,7 @@ from discovery.tasks import BackgroundTasks, client_address, keep_running
 from discovery.telemetry import Metrics, fields
 from discovery.transport import connection_types
 from discovery.transport.dialer import Dialer
+from discovery.transport.grpc.server_port import AgentConnections
 from discovery.transport.listener import Listener
 from discovery.transport.rpc.batches import BATCH, BatchServer
 from discovery.transport.rpc.client import RpcPool
@@ -77,6 +78,8 @@ from .replication.raft_node import RaftNode, Storage
 from .replication.snapshots import SnapshotPolicy
 from .request_limits import RequestLimits, wait_for_client
 from .snapshot_archive import RemoteSnapshots, SnapshotArchive
+from .subscriptions.consul_stream import create_router
+from .subscriptions.publisher import Publisher
 
 __all__ = ["Gossip", "Server", "ServerOptions"]
 
@@ -173,6 +176,9 @@ class Server:
         self.context = self._create_context(agent_options)
         self._add_endpoints()
         self.direct_keys = ServerKeys(self.context, self._guard, self._leader_link)
+        self.publisher = publisher = Publisher(self.context)
+        metrics.rpc_subscriptions.read = lambda: float(publisher.count_subscriptions())
+        self._grpc = AgentConnections(create_router(publisher, self._admit_subscription))
         self._listener = self._create_listener(tls)
         self._request_limits = RequestLimits(sections.RequestLimits(), metrics.rpc_rate_limit_exceeded, log)
         self.limits: RequestLimits | None = None
@@ -402,6 +408,7 @@ class Server:
         protocols = {
             connection_types.RPC: rpc.accept_single_stream,
             connection_types.RPC_MULTIPLEXED: rpc.accept_multiplexed,
+            connection_types.GRPC: self._grpc.accept,
             connection_types.RAFT: self.raft_node.transport.accept,
             connection_types.SNAPSHOT: SnapshotServer(RemoteSnapshots(self._archive, self._check_snapshot)).accept,
         }
@@ -455,6 +462,7 @@ class Server:
     async def finish_calls(self) -> None:
         """Reply to the calls in progress, and make the other agents send further ones to other servers. Call `stop` next."""
         await self._listener.stop_listening()
+        self._grpc.shut_down()
         await self._rpc.drain(_DRAIN_TIMEOUT)
 
     async def stop(self) -> None:
@@ -587,6 +595,11 @@ class Server:
         outcomes = await self.direct_keys.write_keys(requests)
         self._metrics.rpc_request_error.inc_many(1.0, len(outcomes) - outcomes.count(True) - outcomes.count(False))
         return outcomes
+
+    async def _admit_subscription(self) -> None:
+        """Count a subscription as one read. Raises `RequestLimitExceeded`."""
+        self._metrics.rpc_request.inc()
+        await self._apply_limits(methods.HEALTH_SERVICE_NODES)
 
     async def _apply_limits(self, method: Method[Any, Any]) -> None:
         """Delay or refuse the present request. Other servers forward the requests of many clients, which they have limited."""

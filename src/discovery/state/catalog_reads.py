@@ -221,6 +221,15 @@ class CatalogReads:
             for key in sorted(keys)
         ]
 
+    def instance_keys(self, name: str, *, connect: bool) -> QueryResult[set[Key]]:
+        """Return the keys of the instances that `check_service_nodes` returns, with the same index and topics."""
+        keys, topics = self._select_instances(name, connect=connect, ingress=False)
+        return self._topics.read(set(keys), *topics)
+
+    def build_instance(self, key: Key) -> CheckServiceNode:
+        """Return an existing instance with its node and checks."""
+        return self._build_health((key,))[0]
+
     def large_service(self, name: str, *, with_times: bool = False) -> QueryResult[Chunks[CheckServiceNode]]:
         """Return the health of all instances of a service with thousands of them."""
         folded = fold(name)

@@ -221,6 +221,7 @@ class Metrics:
         self.rpc_cross_dc = self._counter("rpc.cross-dc", "Requests sent to another datacenter")
         self.rpc_raft_handoff = self._counter("rpc.raft_handoff", "Raft connections accepted")
         self.rpc_queries_blocking = self._gauge("rpc.queries_blocking", "Number of waiting blocking queries")
+        self.rpc_subscriptions = self._gauge("rpc.subscriptions", "Number of open subscriptions to the health of a service")
         self.rpc_consistent_read = self._sample("rpc.consistentRead", "Time to confirm leadership for a consistent read")
         self.client_rpc = self._counter("client.rpc", "Requests from this agent to servers")
         self.client_rpc_exceeded = self._counter("client.rpc.exceeded", "Requests refused by the rate limit of this agent")

@@ -20,6 +20,9 @@ SNAPSHOT: Final = 0x05
 TLS_INSECURE: Final = 0x07
 """TLS for client agents that do not have a certificate yet. Inside is RPC, without another type byte."""
 
+GRPC: Final = 0x08
+"""gRPC, with which Consul's client agents watch the health of services."""
+
 RAFT: Final = 0xD1
 """Raft between our servers."""
 
@@ -28,7 +31,6 @@ UNSUPPORTED: Final = {
     0x02: "RPC with the old multiplexing",
     0x06: "gossip over RPC",
     TLS_INSECURE: "TLS without certificate",
-    0x08: "gRPC",
     0x09: "Raft forwarding",
     0x16: "TLS without type byte",
 }

@@ -67,6 +67,11 @@ class GrpcConnection(asyncio.Protocol):
         self._timer = self._loop.call_later(first_check, self._keep_alive)
         self._schedule_flush()
 
+    @property
+    def has_handshake(self) -> bool:
+        """Whether the client has sent the preface and its settings."""
+        return self._receiver.has_settings
+
     def _read_common_name(self) -> str:
         """Return the user that the client's verified certificate names. As in Go, the last of several names counts."""
         certificate = self._transport.get_extra_info("peercert") if self._options.reads_common_name else None

@@ -1,0 +1,68 @@
+"""The gRPC call with which Consul's client agents, since release 1.10, watch the health of a service.
+
+After ABORTED, a client drops its instances and subscribes again. After other errors, it keeps them and sends their index.
+It finds the cause of an error, such as `ACL not found`, in the text.
+"""
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Final
+
+from discovery.model.errors import DiscoveryError, NoLeader, RequestLimitExceeded
+from discovery.model.requests import ServiceSpecificRequest
+from discovery.tasks import get_scheduler
+from discovery.transport.grpc.calls import Call, Router
+from discovery.wire import health_events
+from discovery.wire.grpc import GrpcError, Status
+from discovery.wire.protobuf import InvalidMessage
+
+from .publisher import Publisher
+from .topics import Format, ViewInvalid
+
+MAX_CHANGE_BYTES = 4 * 2**20
+"""Default limit of gRPC clients for a message. A client would request a larger change again and again."""
+MIN_INSTANCES_TO_RESUME = 100
+"""A smaller service gets a new snapshot. That costs little, and a client forgets its last error only when it gets an event."""
+_FORMAT: Final = Format(health_events.encode_update, health_events.encode_events)
+_STATUSES: Final = {ViewInvalid: Status.ABORTED, NoLeader: Status.UNAVAILABLE, RequestLimitExceeded: Status.RESOURCE_EXHAUSTED}
+_MESSAGES_PER_STEP: Final = 256
+
+
+def create_router(publisher: Publisher, admit: Callable[[], Awaitable[None]]) -> Router:
+    """Return the gRPC methods of the server port. `admit` delays a call, or refuses it with `DiscoveryError`."""
+    router = Router()
+    router.add_server_stream(health_events.SUBSCRIBE_PATH, partial(_subscribe, publisher, admit))
+    return router
+
+
+async def _subscribe(publisher: Publisher, admit: Callable[[], Awaitable[None]], message: bytes, call: Call) -> None:
+    try:
+        await admit()
+        await _send_events(publisher, health_events.decode_request(message), call)
+    except InvalidMessage as error:
+        raise GrpcError(Status.INVALID_ARGUMENT, str(error)) from None
+    except DiscoveryError as error:
+        raise GrpcError(_STATUSES.get(type(error), Status.UNKNOWN), str(error)) from None
+
+
+async def _send_events(publisher: Publisher, request: ServiceSpecificRequest, call: Call) -> None:
+    async with publisher.subscribe(request) as subscription:
+        if subscription.count_instances() < MIN_INSTANCES_TO_RESUME:
+            subscription.index = 0
+        while not call.has_ended:
+            is_first = not subscription.index
+            update, messages = await subscription.receive(_FORMAT)
+            if is_first:
+                if request.min_query_index:
+                    call.send(health_events.NEW_SNAPSHOT_FOLLOWS)
+            elif update.is_snapshot:
+                raise ViewInvalid("the client has read too slowly, subscribe again")
+            elif messages and len(messages[0]) > MAX_CHANGE_BYTES:
+                raise ViewInvalid("the change is too large for one event, subscribe again")
+            for number, message in enumerate(messages, 1):
+                call.send(message)
+                await call.drain()
+                if number % _MESSAGES_PER_STEP == 0 and not get_scheduler().has_time():
+                    await get_scheduler().wait()
+            # An idle subscriber must not keep an old snapshot in memory.
+            del update, messages

@@ -1,0 +1,132 @@
+"""Tasks that keep a topic current. Each runs until it is cancelled or raises `DiscoveryError`."""
+
+import asyncio
+from collections.abc import Iterator
+from typing import Final
+
+from msgspec.structs import replace
+
+from discovery.acl.identity import is_refusal
+from discovery.model import methods
+from discovery.model.errors import DiscoveryError
+from discovery.model.identifiers import fold
+from discovery.model.query import QueryResult
+from discovery.model.records import CheckServiceNode
+from discovery.model.requests import ServiceSpecificRequest
+from discovery.server.context import ServerContext
+from discovery.state.catalog_tables import Key
+from discovery.state.change_feed import CHECK, NODE, SERVICE
+from discovery.state.store import StateStore
+from discovery.tasks import get_scheduler, in_batches
+
+from .topics import Topic, ViewInvalid
+
+INSTANCES_PER_STEP = 1000
+_REMOTE_WAIT_NS: Final = 60 * 10**9
+"""Consul's servers notice that a token has changed only when the wait ends."""
+_RESTORED: Final = "the state of the servers was replaced, subscribe again"
+
+_Changes = dict[Key, CheckServiceNode | None]
+
+
+async def follow_store(server: ServerContext, topic: Topic, name: str, *, connect: bool) -> None:
+    """Publish the instances of a service in the own store. Raises `ViewInvalid` after a restore."""
+    await server.replica.finish_entry()
+    reader, changed = _StoreReader(server.store, topic, name, connect), asyncio.Event()
+
+    def notice_change() -> None:
+        topic.is_current = False
+        changed.set()
+
+    while True:
+        # One write may wake thousands of topics.
+        if not get_scheduler().has_time():
+            await get_scheduler().wait()
+        await server.replica.finish_entry()
+        if (result := reader.read_step()) is None:
+            await get_scheduler().wait()
+            continue
+        topic.publish(result.index, result.value)
+        watch = server.store.watches.watch(result.topics)
+        changed.clear()
+        watch.on_fire(notice_change)
+        try:
+            await changed.wait()
+        finally:
+            watch.cancel()
+
+
+class _StoreReader:
+    """Difference between a topic and the store. The change feed tells which instances have to be read again."""
+
+    def __init__(self, store: StateStore, topic: Topic, name: str, connect: bool) -> None:
+        self._store = store
+        self._topic = topic
+        self._name = name
+        self._connect = connect
+        self._restores = store.watches.restores
+        self._store_index = store.index
+        self._selected: set[Key] = set()
+        self._unread: set[Key] = set()
+        self._changes: _Changes = {}
+
+    def read_step(self) -> QueryResult[_Changes] | None:
+        """Return the difference, or None if another step is needed. The store may change between steps. Raises `ViewInvalid`."""
+        store, unread = self._store, self._unread
+        if store.watches.restores != self._restores:
+            raise ViewInvalid(_RESTORED)
+        selection = store.catalog_reads.instance_keys(self._name, connect=self._connect)
+        selected = selection.value
+        unread |= selected ^ self._selected
+        # To compare a few instances is faster than to search a long part of the feed.
+        uses_feed = store.index - self._store_index < len(selected) and store.feed.is_complete_after(self._store_index)
+        unread |= selected.intersection(self._list_touched()) if uses_feed else selected
+        self._selected, self._store_index = selected, store.index
+        for _ in range(min(len(unread), INSTANCES_PER_STEP)):
+            key = unread.pop()
+            instance = store.catalog_reads.build_instance(key) if key in selected else None
+            if self._topic.has_changed(key, instance):
+                self._changes[key] = instance
+            else:
+                self._changes.pop(key, None)
+        if unread:
+            return None
+        changes, self._changes = self._changes, {}
+        return QueryResult(selection.index, changes, selection.topics)
+
+    def _list_touched(self) -> Iterator[Key]:
+        """Yield the instances of all services whose row, node or checks have changed since the last step."""
+        nodes = set()
+        for record in self._store.feed.iterate_after(self._store_index):
+            kind, node = record.item[:2]
+            if kind == SERVICE:
+                yield node, record.item[2]
+            elif kind == NODE or (kind == CHECK and "" in record.service_ids):
+                nodes.add(node)
+            yield from ((node, fold(service_id)) for service_id in record.service_ids)
+        for node in nodes:
+            yield from self._store.catalog.services.by_node[node]
+
+
+async def follow_datacenter(server: ServerContext, topic: Topic, request: ServiceSpecificRequest) -> None:
+    """Publish what blocking queries at the leader of another datacenter return. Raises `DiscoveryError`."""
+    while True:
+        query = replace(request, min_query_index=topic.index, max_query_time=_REMOTE_WAIT_NS)
+        try:
+            reply = await server.datacenters.call(request.datacenter, methods.HEALTH_SERVICE_NODES, query)
+        except DiscoveryError as error:
+            if topic.index and is_refusal(error):
+                raise ViewInvalid(error.text) from None
+            raise
+        index = reply.index or 1
+        if index < topic.index:
+            raise ViewInvalid(_RESTORED)
+        changes: _Changes = dict.fromkeys(topic.entries)
+        async for batch in in_batches(reply.nodes or ()):
+            for instance in batch:
+                key = (fold(instance.node.node), fold(instance.service.id))
+                if topic.has_changed(key, instance):
+                    changes[key] = instance
+                else:
+                    changes.pop(key, None)
+        topic.publish(index, changes)

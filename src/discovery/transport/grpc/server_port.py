@@ -1,0 +1,76 @@
+"""gRPC on the server port, behind its type byte. The listener of the port checks TLS and limits the connections."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+from discovery.model.limits import MemoryBudget
+from discovery.tasks import client_address
+from discovery.transport.connection import Connection
+
+from .calls import Router
+from .connection import GrpcConnection
+from .options import GrpcOptions
+
+_OPTIONS: Final = GrpcOptions(
+    stop_text="this server stops",
+    # A server of another datacenter sends the calls of all its clients over one connection.
+    max_calls=16_384,
+    max_message_bytes=16 * 1024,
+    budget_bytes=2**30,
+    counts_responses=True,
+    idle_timeout=0.0,
+    keepalive_interval=60.0,
+    keepalive_timeout=20.0,
+)
+
+
+class AgentConnections:
+    """gRPC connections of other agents. `accept` creates the protocol of one."""
+
+    def __init__(self, router: Router) -> None:
+        self._router = router
+        self._budget = MemoryBudget(_OPTIONS.budget_bytes)
+        self._open: set[GrpcConnection] = set()
+
+    def accept(self) -> Connection:
+        return _AgentConnection(GrpcConnection(self._router, _OPTIONS, self._budget), self._open)
+
+    def shut_down(self) -> None:
+        """End all streams and close the connections, so that the agents choose another server."""
+        for connection in list(self._open):
+            connection.shut_down()
+
+
+class _AgentConnection(Connection):
+    sends_first_message = True
+
+    def __init__(self, grpc: GrpcConnection, all_open: set[GrpcConnection]) -> None:
+        super().__init__()
+        self._grpc = grpc
+        self._all_open = all_open
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        super().connection_made(transport)
+        self._grpc.connection_made(transport)
+        self._all_open.add(self._grpc)
+
+    def data_received(self, data: bytes) -> None:
+        client_address.set(self.peer_host)
+        self._grpc.data_received(data)
+        if self._grpc.has_handshake:
+            self.confirm()
+
+    def pause_writing(self) -> None:
+        super().pause_writing()
+        self._grpc.pause_writing()
+
+    def resume_writing(self) -> None:
+        super().resume_writing()
+        self._grpc.resume_writing()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._all_open.discard(self._grpc)
+        self._grpc.connection_lost(exc)
+        super().connection_lost(exc)
