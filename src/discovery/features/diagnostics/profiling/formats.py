@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from discovery.model.varint import encode_varint
+from discovery.wire.protobuf import encode_message
 
 _MAPPING_ID: Final = 1
 
@@ -64,39 +65,30 @@ class _PprofEncoder:
         self._frames: dict[Frame, int] = {}
 
     def encode(self, profile: Profile) -> bytes:
-        value_types = [_encode({1: self._add_string(name), 2: self._add_string(unit)}) for name, unit in profile.value_types]
+        value_types = [
+            encode_message({1: self._add_string(name), 2: self._add_string(unit)}) for name, unit in profile.value_types
+        ]
         samples = [self._encode_sample(sample) for sample in profile.samples]
         locations, functions = [], []
         for frame, number in self._frames.items():
-            line = _encode({1: number, 2: max(frame.line, 0)})
-            locations.append(_encode({1: number, 2: _MAPPING_ID, 4: [line]}))
-            functions.append(_encode({1: number, 2: self._add_string(frame.function), 4: self._add_string(frame.file)}))
+            line = encode_message({1: number, 2: max(frame.line, 0)})
+            locations.append(encode_message({1: number, 2: _MAPPING_ID, 4: [line]}))
+            functions.append(encode_message({1: number, 2: self._add_string(frame.function), 4: self._add_string(frame.file)}))
         # The flags state that functions, files and lines are present, so that pprof does not look for an executable.
-        mapping = _encode({1: _MAPPING_ID, 5: self._add_string("discovery"), 7: True, 8: True, 9: True})
+        mapping = encode_message({1: _MAPPING_ID, 5: self._add_string("discovery"), 7: True, 8: True, 9: True})
         strings = [text.encode(errors="replace") for text in self._strings]
-        times = _encode({9: time.time_ns() - profile.duration_ns, 10: profile.duration_ns})
-        return _encode({1: value_types, 2: samples, 3: [mapping], 4: locations, 5: functions, 6: strings}) + times
+        times = encode_message({9: time.time_ns() - profile.duration_ns, 10: profile.duration_ns})
+        return encode_message({1: value_types, 2: samples, 3: [mapping], 4: locations, 5: functions, 6: strings}) + times
 
     def _encode_sample(self, sample: StackSample) -> bytes:
         locations = b"".join(encode_varint(self._frames.setdefault(frame, len(self._frames) + 1)) for frame in sample.stack)
         values = b"".join(map(encode_varint, sample.values))
         labels = []
         if sample.thread:
-            labels.append(_encode({1: self._add_string("thread"), 2: self._add_string(sample.thread)}))
+            labels.append(encode_message({1: self._add_string("thread"), 2: self._add_string(sample.thread)}))
         if sample.time_ns:
-            labels.append(_encode({1: self._add_string("time"), 3: sample.time_ns, 4: self._add_string("nanoseconds")}))
-        return _encode({1: [locations], 2: [values], 3: labels})
+            labels.append(encode_message({1: self._add_string("time"), 3: sample.time_ns, 4: self._add_string("nanoseconds")}))
+        return encode_message({1: [locations], 2: [values], 3: labels})
 
     def _add_string(self, text: str) -> int:
         return self._strings.setdefault(text, len(self._strings))
-
-
-def _encode(fields: dict[int, int | list[bytes]]) -> bytes:
-    """Encode a message from its fields by number. A list is a repeated field of strings, messages or packed numbers."""
-    parts = []
-    for number, value in fields.items():
-        if isinstance(value, int):
-            parts.append(encode_varint(number << 3) + encode_varint(value))
-        else:
-            parts += [encode_varint(number << 3 | 2) + encode_varint(len(item)) + item for item in value]
-    return b"".join(parts)
