@@ -13,6 +13,7 @@ import grpc
 import pytest
 from google.protobuf import duration_pb2, json_format, struct_pb2
 
+from discovery.acl.settings import AccessOptions
 from discovery.model import commands as c
 from discovery.model import methods, records, sections
 from discovery.model import requests as r
@@ -248,6 +249,21 @@ async def test_expiry_of_the_token_ends_the_stream(tmp_path: Path, monkeypatch: 
         stream = Stream(channel, request("t"))
         await stream.read_snapshot()
         monkeypatch.setattr(server.server.identities, "_clock", lambda: expires + 1)
+        await stream.expect_end(Code.ABORTED)
+
+
+async def test_token_that_the_primary_datacenter_deletes_ends_the_stream(tmp_path: Path) -> None:
+    access = AccessOptions(enabled=True, allow_by_default=False, primary_datacenter="dc1", cache_ttl=0.1)
+    async with (
+        start_protected_cluster(tmp_path / "1") as (first, tokens),
+        start_cluster(tmp_path / "2", 1, datacenter="dc2", access=access) as second,
+        connect(secondary := await second.leader()) as channel,
+    ):
+        secondary.server._forwarder.update({"dc1": [(await first.leader()).address]})
+        await tokens.grant("t", "service:read:web")
+        stream = Stream(channel, request("t", datacenter="dc2"))
+        await stream.read_snapshot()
+        await tokens.revoke("t")
         await stream.expect_end(Code.ABORTED)
 
 
