@@ -121,7 +121,10 @@ def test_invalid_bind_addresses_are_refused(text: str, message: str) -> None:
         ('client_addr = "unix:///x"', "client_addr cannot be a unix socket"),
         ('recursors = ["0.0.0.0"]', "DNS recursor address cannot be 0.0.0.0, :: or [::]"),
         ('recursors = ["unix:///x"]', "DNS Recursors cannot be unix sockets: unix:///x"),
-        ('recursors = ["dns.example"]', "Invalid recursor address: dns.example is not an IP address with an optional :port"),
+        (
+            'recursors = ["8.8.8.888"]',
+            "Invalid recursor address: 8.8.8.888 is not an IP address or a host name, with an optional :port",
+        ),
         ('recursors = ["8.8.8.8:x"]', "Invalid recursor address: 8.8.8.8:x has no valid port"),
         ('recursors = ["8.8.8.8:"]', "Invalid recursor address: 8.8.8.8: has no valid port"),
         ('recursors = ["[::1]:65536"]', "Invalid recursor address: [::1]:65536 has no valid port"),

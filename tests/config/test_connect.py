@@ -30,7 +30,7 @@ def test_connect_is_enabled_unless_it_is_turned_off(text: str, dev: bool, is_ena
     ],
 )
 def test_settings_that_cannot_take_effect_stop_the_start(text: str, message: str) -> None:
-    assert read_error(f"connect {{ enabled = true {text} }}").startswith(message)
+    assert read_error(f"server = true connect {{ enabled = true {text} }}").startswith(message)
     assert load_options(f"connect {{ enabled = false {text} }}")
 
 

@@ -13,10 +13,14 @@ class ErrorCollector:
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
         self._texts: list[str] = []
+        self.by_key: dict[str, str] = {}
+        """First error about each key that is set, with its location and without secrets."""
 
     def add(self, text: str, *keys: str) -> None:
         """Add an error, in Consul's words if Consul has this error. Its location is that of the first of `keys` that was set."""
         self._texts.append(text + self.describe_location(*keys))
+        if key := next((key for key in keys if key in self._settings), ""):
+            self.by_key.setdefault(key, Redactor(find_secrets(self._settings))(self._texts[-1]))
 
     def describe_location(self, *keys: str) -> str:
         """Return ` (file:line:column)`, or an empty string if all keys have their defaults."""

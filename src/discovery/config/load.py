@@ -26,6 +26,7 @@ from .options import Options
 from .read import FORMATS, FileVersions, SourceText, parse, read_config_versions, read_files, read_fragments
 from .schema import known_keys
 from .secrets import find_secrets
+from .tolerance import can_ignore, resolve_recursors
 from .tree import ConfigError
 from .validate import validate
 from .warnings import find_deprecation_warnings, find_warnings
@@ -92,11 +93,18 @@ def load(
         ]
     )
     settings = replace_deprecated_keys(merged)
-    errors = ErrorCollector(settings)
-    options = apply_defaults(settings, errors, AddressResolver(settings, errors, interfaces), dev=sources.dev)
-    errors.raise_if_any()
-    validate(options, settings, errors)
-    validate_features(features, options, settings, errors)
+    secrets = find_secrets(settings)
+    while True:
+        errors = ErrorCollector(settings)
+        options = apply_defaults(settings, errors, AddressResolver(settings, errors, interfaces), dev=sources.dev)
+        errors.raise_if_any()
+        validate(options, settings, errors)
+        validate_features(features, options, settings, errors)
+        ignored = {key: text for key, text in errors.by_key.items() if can_ignore(key, settings[key].value, options)}
+        if not ignored:
+            break
+        warnings += [f"{key} has no effect: {text}" for key, text in ignored.items()]
+        settings = {key: setting for key, setting in settings.items() if key not in ignored}
     errors.raise_if_any()
     refuse_missing_protection(settings, errors)
     warnings += check_missing_features(features, options, settings, errors)
@@ -105,7 +113,8 @@ def load(
     warnings += check_log_subsystems(options, [feature.name for feature in features])
     locations = {key: setting.location for key, setting in settings.items()}
     watched = versions if options.auto_reload_config else {}
-    return LoadedConfig(_select_cloud_joins(options), tuple(dict.fromkeys(warnings)), locations, find_secrets(settings), watched)
+    options = resolve_recursors(_select_cloud_joins(options), warnings)
+    return LoadedConfig(options, tuple(dict.fromkeys(warnings)), locations, secrets, watched)
 
 
 def _decode_all(sources: list[SourceText]) -> list[Decoded]:

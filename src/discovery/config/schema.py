@@ -53,6 +53,7 @@ _NO_EFFECT_YET: Final[Mapping[ValueType, str]] = {
         connect.enable_mesh_gateway_wan_federation connect.enable_serverless_plugin peering.enabled
         telemetry.disable_compat_1.9 telemetry.enable_host_metrics telemetry.retry_failed_connection
         telemetry.disable_per_tenancy_usage_metrics
+        ui_config.hcp_enabled tls.defaults.use_auto_cert tls.https.use_auto_cert tls.internal_rpc.use_auto_cert
         raft_boltdb.nofreelistsync peering.test_allow_peer_registrations
         raft_logstore.disable_log_cache raft_logstore.verification.enabled raft_logstore.boltdb.no_freelist_sync
     """,

@@ -18,7 +18,7 @@ from discovery.model.sections import Limits
 from discovery.model.service_rules import validate_metadata, validate_weights
 from discovery.model.value_types import ValueType
 
-from .addresses import UNIX_PREFIX, is_ip, is_unspecified
+from .addresses import UNIX_PREFIX, is_ip, is_unspecified, split_recursor
 from .audit import read_audit_sinks
 from .decode import Settings
 from .error_collector import ErrorCollector
@@ -28,6 +28,7 @@ from .statsd import COLLECTOR_KEYS, read_collector
 from .tls import validate_tls
 
 _DATACENTER: Final = re.compile(r"[a-z0-9_-]+")
+_HOST_NAME: Final = re.compile(r"(?![\d.]+$)[\w.-]+")
 _UI_PATH: Final = re.compile(r"[A-Za-z0-9/_-]+")
 _UI_VERSION: Final = re.compile(r"/v\d+/")
 _GOSSIP_KEY_BYTES: Final = (16, 24, 32)
@@ -326,22 +327,12 @@ def _validate_addresses(options: Options, errors: ErrorCollector) -> None:
 
 
 def _find_recursor_problem(text: str) -> str:
-    """Return why `text` is not the address of a recursor, or an empty string.
-
-    Host names are refused, because resolving them would need a recursor.
-    """
+    """Return why `text` is not the address of a recursor, or an empty string."""
     if text.startswith(UNIX_PREFIX):
         return f"DNS Recursors cannot be unix sockets: {text}"
-    host, port = text, ""
-    if text.startswith("["):
-        host, _, port = text[1:].partition("]")
-    elif text.count(":") == 1:
-        host, colon, port = text.partition(":")
-        port = colon + port
-    try:
-        ipaddress.ip_address(host)
-    except ValueError:
-        return f"Invalid recursor address: {text} is not an IP address with an optional :port"
+    host, port = split_recursor(text)
+    if not (is_ip(host) or _HOST_NAME.fullmatch(host)):
+        return f"Invalid recursor address: {text} is not an IP address or a host name, with an optional :port"
     if port and not (port[0] == ":" and port[1:].isdecimal() and 0 < int(port[1:]) < 65536):
         return f"Invalid recursor address: {text} has no valid port"
     return ""

@@ -33,6 +33,10 @@ def find_warnings(options: Options, settings: Settings) -> Iterator[str]:
     yield from _check_server_count(options, settings)
     if options.config_entries.bootstrap and not options.server:
         yield "config_entries.bootstrap has no effect on a client agent. Move it to the configuration of the servers."
+    if not options.server and any(key.startswith("connect.ca_") for key in settings):
+        yield "connect.ca_provider and connect.ca_config have no effect on a client agent. Only servers use them."
+    if options.auto_encrypt.allow_tls and not options.tls.internal_rpc.cert_file:
+        yield "auto_encrypt.allow_tls has no effect without cert_file and key_file: clients cannot get a certificate. Set both."
     yield from _check_backup(options, settings)
     if any(key.startswith("etcd.") for key in settings):
         yield from find_etcd_warnings(options, settings)

@@ -177,7 +177,7 @@ def rpc_options(options: Options) -> TlsOptions:
         verify_incoming=rpc.verify_incoming and not is_issued,
         verify_outgoing=rpc.verify_outgoing or is_issued or options.etcd.verify_peer_address,
         verify_server_address=options.etcd.verify_peer_address,
-        issues_certificates=options.auto_encrypt.allow_tls,
+        issues_certificates=options.auto_encrypt.allow_tls and bool(rpc.cert_file),
         verify_server_hostname=rpc.verify_server_hostname,
         verify_raft_hostname=options.verify_raft_hostname,
         has_raft_peers=options.server and options.bootstrap_expect != 1,

@@ -80,8 +80,6 @@ class TlsContexts(msgspec.Struct, frozen=True):
 
 def read_contexts(options: TlsOptions) -> TlsContexts:
     """Read and check all files in `options`, also those that are not used yet. Raises `InvalidTls`."""
-    if options.issues_certificates and not options.cert_file:
-        raise InvalidTls("cert_file", "auto_encrypt.allow_tls is set without cert_file and key_file, set both")
     if options.verify_incoming and not (options.cert_file or options.awaits_certificate):
         raise InvalidTls("verify_incoming", "verify_incoming is set without cert_file and key_file, set both")
     if not _uses_tls(options):
