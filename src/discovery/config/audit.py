@@ -7,6 +7,7 @@ from typing import Final
 import msgspec
 
 from discovery.model.duration import Duration, InvalidDuration, decode_duration
+from discovery.model.naming import match_fields
 
 from .options import Options
 
@@ -40,7 +41,7 @@ def read_audit_sinks(options: Options) -> list[AuditSink]:
 
 def _read_sink(name: str, values: object) -> AuditSink:
     try:
-        sink = msgspec.convert(values, AuditSink, dec_hook=decode_duration, strict=False)
+        sink = msgspec.convert(match_fields(values, AuditSink), AuditSink, dec_hook=decode_duration, strict=False)
     except (msgspec.ValidationError, InvalidDuration) as error:
         raise ValueError(f'audit.sink "{name}": {error}') from None
     for key, expected in _FIXED.items():

@@ -9,6 +9,7 @@ from typing import Any, Final, TypeAlias
 
 import msgspec
 
+from discovery.model.naming import match_names
 from discovery.model.records import MeshGateway, NodeService, Proxy, Upstream
 
 Entry: TypeAlias = Mapping[str, Any]
@@ -44,7 +45,7 @@ def merge_defaults(service: NodeService, entries: Mapping[EntryName, Entry]) -> 
         each for layer in (common, own, registered) for each in layer.get("EnvoyExtensions") or ()
     ] or None
     proxy = msgspec.convert(merged, Proxy)
-    config = {**(common.get("Config") or {}), **_to_config(_select(own, _CONFIG_FIELDS)), **(service.proxy.config or {})}
+    config = _merge_configs(common.get("Config") or {}, _to_config(_select(own, _CONFIG_FIELDS)), service.proxy.config or {})
     upstreams = [_merge_upstream(upstream, service, proxy.mesh_gateway, entries) for upstream in service.proxy.upstreams or ()]
     return msgspec.structs.replace(proxy, config=config or service.proxy.config, upstreams=upstreams or service.proxy.upstreams)
 
@@ -62,7 +63,7 @@ def _merge_upstream(
         own.get("Defaults") or {},
         *(each for each in own.get("Overrides") or () if (each["Name"], each.get("Peer", "")) == destination),
     )
-    config = {**_to_config(_select(central, _UPSTREAM_CONFIG_FIELDS)), **(upstream.config or {})}
+    config = _merge_configs(_to_config(_select(central, _UPSTREAM_CONFIG_FIELDS)), upstream.config or {})
     mode = upstream.mesh_gateway.mode or service.proxy.mesh_gateway.mode or central.get("MeshGateway", {}).get("Mode")
     return msgspec.structs.replace(upstream, config=config or upstream.config, mesh_gateway=MeshGateway(mode or gateway.mode))
 
@@ -88,6 +89,14 @@ def _overlay(*layers: Entry) -> dict[str, Any]:
                 result[name] = _overlay(result[name], value)
             elif value or (value is not None and name not in result):
                 result[name] = value
+    return result
+
+
+def _merge_configs(*layers: Entry) -> dict[str, Any]:
+    """Combine settings of a proxy. A later one replaces an earlier one, also if its name has another letter case."""
+    result: dict[str, Any] = {}
+    for layer in layers:
+        result = {**match_names(result, layer), **layer}
     return result
 
 

@@ -1,6 +1,6 @@
 """Field names and zero values of Consul's Go structs, as they appear in RPC and JSON."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Mapping
 from functools import cache
 from typing import Any
 
@@ -17,6 +17,17 @@ _ACRONYMS = {
 def go_name(name: str) -> str:
     """Convert a Python name: `service_id` to `ServiceID`, `tls_skip_verify` to `TLSSkipVerify`."""
     return "".join(_ACRONYMS.get(part) or part.capitalize() for part in name.split("_"))
+
+
+def match_names(values: Mapping[str, Any], names: Iterable[str]) -> dict[str, Any]:
+    """Return `values` with each key spelled as in `names`, because Go's decoders ignore letter case. Other keys remain."""
+    spellings = {name.lower(): name for name in names}
+    return {spellings.get(key.lower(), key): value for key, value in values.items()}
+
+
+def match_fields(value: Any, record: type[msgspec.Struct]) -> Any:
+    """Apply `match_names` with the fields of `record`, for `msgspec.convert`. Return a value that is no object unchanged."""
+    return match_names(value, record.__struct_encode_fields__) if isinstance(value, Mapping) else value
 
 
 def always(zero: Callable[[], Any], name: str | None = None) -> Any:

@@ -7,6 +7,7 @@ import msgspec
 
 from discovery.http.request.json_body import DecodeError, Decoder, FieldRules, find_unknown_fields, parse_json
 from discovery.model.go_text import go_quote
+from discovery.model.naming import match_names
 from discovery.model.service_rules import format_errors
 
 from .entries.kinds import KINDS
@@ -47,7 +48,7 @@ def decode_entry(body: bytes) -> dict[str, Any]:
 
 
 def _read_kind(value: dict[str, Any]) -> str:
-    kind = value.get("Kind", value.get("kind"))
+    kind = match_names(value, ["Kind"]).get("Kind")
     if kind is None:
         raise DecodeError("Payload does not contain a kind/Kind key at the top level")
     if not isinstance(kind, str):

@@ -57,7 +57,7 @@ def _coerce_values(value: dict[str, Any], kind: Any, rules: Mapping[type, FieldR
         return value
     snake_case = rules[kind].snake_case if kind in rules else ()
     types = find_field_types(kind, tuple(snake_case))
-    value = {_ALIASES[key] if _ALIASES.get(key) in types else key: item for key, item in value.items()}
+    value = {_ALIASES[key.lower()] if _ALIASES.get(key.lower()) in types else key: item for key, item in value.items()}
     return {key: coerce(item, types.get(key.lower(), Any), rules) for key, item in value.items()}
 
 

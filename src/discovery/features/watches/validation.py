@@ -13,6 +13,7 @@ import msgspec
 from discovery.config.error_collector import ErrorCollector
 from discovery.config.options import Options
 from discovery.model.duration import Duration, InvalidDuration
+from discovery.model.naming import match_fields
 from discovery.model.watches import WatchQuery, build_query
 
 _COMMON_KEYS: Final = frozenset({"type", "datacenter", "token", "handler_type", "handler", "args", "http_handler_config"})
@@ -79,7 +80,9 @@ def read_watches(options: Options) -> list[Watch]:
 
 
 def _read_watch(values: Mapping[str, object]) -> Watch:
-    block = msgspec.convert(_unwrap_blocks(values), _Block)
+    values = match_fields(_unwrap_blocks(values), _Block)
+    handler = match_fields(values.get("http_handler_config"), HttpHandler)
+    block = msgspec.convert({**values, "http_handler_config": handler}, _Block)
     query = build_query(block.type, {name: getattr(block, name, None) for name in values.keys() - _COMMON_KEYS})
     params = {**query.params, "dc": block.datacenter, "token": block.token}
     return Watch(query._replace(params={name: value for name, value in params.items() if value}), _read_handler(block))

@@ -10,11 +10,12 @@ import msgspec
 from discovery.model.acl import AuthMethod
 from discovery.model.duration import Duration, InvalidDuration, decode_duration
 from discovery.model.errors import InvalidRequest
+from discovery.model.naming import match_fields
 from discovery.tasks import load_module
 
 from .attributes import JWT, KUBERNETES
 
-T = TypeVar("T")
+T = TypeVar("T", bound=msgspec.Struct)
 
 ALGORITHMS: Final = ("RS256", "RS384", "RS512", "ES256", "ES384", "ES512", "PS256", "PS384", "PS512")
 _JWT_FORMAT: Final = re.compile(r"[\w-]+\.[\w-]+\.[\w-]*")
@@ -103,7 +104,7 @@ def _convert(method: AuthMethod, config_type: type[T]) -> T:
     # Consul stores unset values as null.
     given = {name: value for name, value in (method.config or {}).items() if value is not None}
     try:
-        return msgspec.convert(given, config_type, dec_hook=decode_duration, strict=False)
+        return msgspec.convert(match_fields(given, config_type), config_type, dec_hook=decode_duration, strict=False)
     except (msgspec.ValidationError, InvalidDuration) as error:
         raise _invalid(f"error decoding config: {error}") from None
 

@@ -166,7 +166,7 @@ def _read_config(args: Arguments, client: Client, service: NodeService) -> Json:
             print(f"Warning: config entries not read, their settings for metrics may be missing: {error}", file=sys.stderr)
     if refusals := sorted(set(find_refusals(msgspec.to_builtins(proxy)))):
         raise CommandError(f"Cannot run Envoy for {service.id}: {'; '.join(refusals)}")
-    config = dict(proxy.config or {})
+    config = {name.lower(): value for name, value in (proxy.config or {}).items()}
     if port := args.number("envoy-ready-bind-port"):
         config["envoy_ready_bind_addr"] = join_host_port(args.text("envoy-ready-bind-address"), port)
     elif service.kind == INGRESS and service.port and args.text("gateway"):

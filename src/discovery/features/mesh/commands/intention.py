@@ -13,6 +13,7 @@ from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import FORMAT, is_json, print_json, print_result
 from discovery.cli.values import read_file
 from discovery.model.go_text import format_fields
+from discovery.model.naming import match_names
 
 _PATH: Final = "/v1/connect/intentions"
 _NAMESPACE: Final = "default/"
@@ -106,9 +107,9 @@ def _read_intention(name: str) -> dict[str, Any]:
         intention = json.loads(read_file(name, "Error"))
     except ValueError as error:
         raise CommandError(f"Error: {name}: {error}") from None
-    if not isinstance(intention, dict) or not all(
-        isinstance(intention.get(field), str) for field in ("SourceName", "DestinationName", "Action")
-    ):
+    required = ("SourceName", "DestinationName", "Action")
+    intention = match_names(intention, required) if isinstance(intention, dict) else {}
+    if not all(isinstance(intention.get(field), str) for field in required):
         raise CommandError(f"Error: {name}: expected an object with SourceName, DestinationName and Action")
     return intention
 

@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
 from discovery.model.identifiers import join_host_port
+from discovery.model.naming import match_names
 
 LOOPBACK: Final = "127.0.0.1"
 ANY_HOST: Final = "0.0.0.0"
@@ -84,7 +85,7 @@ def parse_registration(service: Mapping[str, Any]) -> Settings:
 
 def _read_inbound(service: Mapping[str, Any]) -> Inbound:
     proxy = service["Proxy"]
-    config = proxy.get("Config") or {}
+    config = match_names(proxy.get("Config") or {}, ("bind_address", "bind_port", "local_service_address"))
     if service.get("SocketPath"):
         bind = Address(path=service["SocketPath"])
     else:
@@ -118,7 +119,7 @@ def _read_upstream(upstream: Mapping[str, Any]) -> Upstream:
 
 def _read_seconds(config: Mapping[str, Any], key: str) -> float:
     """Return a setting in milliseconds as seconds, or 0 if it is missing."""
-    text = str(config.get(key) or 0)
+    text = str(match_names(config, [key]).get(key) or 0)
     if not text.replace(".", "", 1).isdecimal():
         raise ValueError(f'invalid {key} "{text}": expected a number of milliseconds')
     return float(text) / 1000
