@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 
 from discovery.config.load import Sources, load
-from discovery.config.tree import ConfigError
 from discovery.features import FEATURES
 from discovery.telemetry import Metrics
 from discovery.telemetry.statsd import LineEncoder, join_lines
@@ -60,9 +59,10 @@ def test_packets_contain_whole_lines() -> None:
 
 
 @pytest.mark.parametrize("address", ["host", "host:x", "host:70000", "udp://host:1", "[::1:1"])
-def test_invalid_collector_address_is_refused(address: str) -> None:
-    with pytest.raises(ConfigError, match="expected a host and a port"):
-        load(FEATURES, Sources(dev=True, fragments=(f'telemetry {{ statsd_address = "{address}" }}',)))
+def test_invalid_collector_address_is_ignored_with_a_warning(address: str) -> None:
+    loaded = load(FEATURES, Sources(dev=True, fragments=(f'telemetry {{ statsd_address = "{address}" }}',)))
+    assert not loaded.options.telemetry.statsd_address
+    assert any("expected a host and a port" in warning for warning in loaded.warnings)
 
 
 def receive_until(connection: socket.socket, text: str) -> None:
