@@ -127,3 +127,38 @@ def test_running_cluster_gets_policies_from_report_mode(tmp_path: Path) -> None:
             client.run(*command)
     finally:
         agent.kill()
+
+
+def test_token_flags_of_later_releases(operator: Operator, tmp_path: Path) -> None:
+    for name in ("first", "second"):
+        operator.run("acl", "policy", "create", f"-name={name}", f'-rules=key "{name}" {{ policy = "read" }}')
+    token = operator.read("acl", "token", "create", "-policy-name=first", "-templated-policy=builtin/service", "-var=name:web")
+    selector = f"-accessor-id={token['AccessorID']}"
+    file = tmp_path / "templates.hcl"
+    file.write_text('templated_policy "builtin/node" { name = "a" }\ntemplated_policy "builtin/dns" {}')
+    token = operator.read(
+        "acl", "token", "update", selector, "-append-policy-name=second", f"-append-templated-policy-file={file}"
+    )
+    assert [link["Name"] for link in token["Policies"]] == ["first", "second"]
+    assert {each["TemplateName"] for each in token["TemplatedPolicies"]} == {"builtin/service", "builtin/node", "builtin/dns"}
+    token = operator.read("acl", "token", "update", selector, "-replace-templated-policy=builtin/dns")
+    assert [each["TemplateName"] for each in token["TemplatedPolicies"]] == ["builtin/dns"]
+    assert 'key "second"' in operator.run("acl", "token", "read", selector, "-expanded").out
+    operator.run("acl", "token", "delete", selector)
+
+
+def test_binding_rule_has_variables(operator: Operator) -> None:
+    config = json.dumps({"Jwtvalidationpubkeys": [Signer().pem]})
+    operator.run("acl", "auth-method", "create", "-name=vars", "-type=jwt", f"-config={config}")
+    rule = ("-method=vars", "-bind-type=templated-policy", "-bind-name=builtin/service", "-bind-vars=Name=web")
+    operator.run("acl", "binding-rule", "create", *rule)
+    assert [each["BindVars"] for each in operator.read("acl", "binding-rule", "list", "-method=vars")] == [{"name": "web"}]
+
+
+def test_snapshot_flags_of_later_releases(operator: Operator, tmp_path: Path) -> None:
+    for key in ("size/a/1", "size/a/2", "size/b", "other"):
+        operator.run("kv", "put", key, "xx")
+    operator.run("snapshot", "save", "-append-filename=status,node", str(tmp_path / "a.snap"))
+    inspect = ("snapshot", "inspect", "-format=json", "-kvdetails", "-kvfilter=size/", str(tmp_path / "a-node1-leader.snap"))
+    expected = [{"Name": "size/a", "Count": 2, "Sum": 20}, {"Name": "size/b", "Count": 1, "Sum": 8}]
+    assert json.loads(operator.run(*inspect).out)["StatsKV"] == expected

@@ -63,7 +63,10 @@ def format_token(token: AclObject, with_metadata: bool) -> list[str]:
     rows["Create Time"] = _format_time(token["CreateTime"])
     if token.get("ExpirationTime"):
         rows["Expiration Time"] = _format_time(token["ExpirationTime"])
-    return [*format_rows(_TOKEN_WIDTH, {**rows, **format_metadata(token, with_metadata)}), *_format_permissions(token), ""]
+    lines = [*format_rows(_TOKEN_WIDTH, {**rows, **format_metadata(token, with_metadata)}), *_format_permissions(token), ""]
+    for policy in token.get("ExpandedPolicies") or ():
+        lines += [*format_policy(policy, with_metadata), ""]
+    return lines
 
 
 def format_listed_token(token: AclObject, with_metadata: bool) -> list[str]:

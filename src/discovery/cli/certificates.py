@@ -45,7 +45,7 @@ class Authority(NamedTuple):
 # --- Authorities ----------------------------------------------------------------------------------------------------
 
 
-def create_authority(common_name: str, days: int, permitted_domains: Sequence[str] = ()) -> Authority:
+def create_authority(common_name: str, days: int, permitted_domains: Sequence[str] = (), uri: str = "") -> Authority:
     """Create an authority. It may only sign names in `permitted_domains`, if there are any."""
     key, serial = create_key(), x509.random_serial_number()
     name = create_name(common_name or f"Discovery Agent CA {serial:x}")
@@ -58,6 +58,8 @@ def create_authority(common_name: str, days: int, permitted_domains: Sequence[st
         .add_extension(identifier, critical=False)
         .add_extension(x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(identifier), critical=False)
     )
+    if uri:
+        builder = builder.add_extension(x509.SubjectAlternativeName([x509.UniformResourceIdentifier(uri)]), critical=False)
     if permitted_domains:
         permitted = [x509.DNSName(_validate_dns_name(domain)) for domain in permitted_domains]
         builder = builder.add_extension(x509.NameConstraints(permitted, None), critical=True)

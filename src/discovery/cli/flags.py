@@ -76,6 +76,10 @@ class Flag(NamedTuple):
     """Whether empty text is refused, because the command would act on something else without the flag."""
     can_override: bool = False
     """Whether a later value replaces an earlier one. Otherwise different values are refused."""
+    same_as: str = ""
+    """Flag of which this one is another name. That flag receives the value."""
+    unavailable: str = ""
+    """Why this flag of Consul cannot be used. The command is refused if it is set."""
 
     @property
     def default_value(self) -> object:
@@ -84,6 +88,11 @@ class Flag(NamedTuple):
     @property
     def value_name(self) -> str:
         return "" if self.type is FlagType.BOOL else self.metavar or self.type
+
+
+def unavailable_flags(reason: str, *names: str, type: FlagType = FlagType.TEXT) -> tuple[Flag, ...]:
+    """Return flags of Consul whose feature is missing. `reason` is a clause without a full stop."""
+    return tuple(Flag(name, type, f"Not available: {reason}.", unavailable=reason) for name in names)
 
 
 class CommandHelp(NamedTuple):
@@ -176,6 +185,8 @@ def find_ineffective_flag(args: Arguments, flags: Sequence[Flag]) -> str:
             return f"-{flag.name} is empty. Give it a value, or omit the flag."
         if flag.name not in given:
             continue
+        if flag.unavailable:
+            return f"-{flag.name} is not available: {flag.unavailable}."
         if flag.needs and given.isdisjoint(flag.needs):
             return f"Cannot specify -{flag.name} without {' or '.join(map(_format_name, flag.needs))}!"
         if other := next((name for name in flag.excludes if name in given), ""):
@@ -258,6 +269,8 @@ def _parse(flags: Mapping[str, Flag], arguments: list[str], own_arguments: int |
         flag = flags.get(name)
         if flag is None:
             raise _FlagError(f"flag provided but not defined: -{name}")
+        if flag.same_as:
+            name, flag = flag.same_as, flags[flag.same_as]
         if text is None:
             text = _take_value(flag, arguments)
         previous = values[name] if name in explicit else None

@@ -244,3 +244,10 @@ def test_why_prints_the_deciding_rule(fake_agent: FakeAgent) -> None:
         'Overridden:\n   x (in p2): shorter\nGrant it with:\n   service "web" { policy = "write" }\n'
     )
     assert run("acl", "why", "web").code == 2
+
+
+def test_bootstrap_sends_the_secret_of_a_file(fake_agent: FakeAgent, tmp_path: Path) -> None:
+    (tmp_path / "secret").write_text("abc\n")
+    fake_agent.set_response("PUT /v1/acl/bootstrap", b"", 500)
+    run("acl", "bootstrap", str(tmp_path / "secret"), address=fake_agent.address)
+    assert json.loads(fake_agent.requests[0].body) == {"BootstrapSecret": "abc"}

@@ -172,3 +172,10 @@ def test_certificate_and_key_load_in_openssl(folder: Path) -> None:
     run_tls(folder, "cert", "create", "-server")
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(folder / "dc1-server-consul-0.pem", folder / "dc1-server-consul-0-key.pem")
+
+
+def test_cluster_id_becomes_the_spiffe_id_of_the_ca(tmp_path: Path) -> None:
+    assert run("tls", "ca", "create", "-cluster-id=abc", folder=tmp_path).code == 0
+    certificate = x509.load_pem_x509_certificate((tmp_path / "consul-agent-ca.pem").read_bytes())
+    names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    assert names.get_values_for_type(x509.UniformResourceIdentifier) == ["spiffe://abc.consul"]

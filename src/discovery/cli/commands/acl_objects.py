@@ -19,16 +19,20 @@ from discovery.cli.acl_output import (
     format_token,
 )  # fmt: skip
 from discovery.cli.action import Action, Group
-from discovery.cli.client import Client, StatusError, create_client, error_context
+from discovery.cli.client import Client, Params, StatusError, create_client, error_context
 from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError, UsageError
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import FORMAT, print_result
-from discovery.cli.values import read_value
+from discovery.cli.values import read_file, read_value
+from discovery.config.read import SourceText, parse
+from discovery.config.tree import ConfigError, to_python
 from discovery.model.duration import Duration
 from discovery.model.timestamp import Timestamp
 
 _UUID_LENGTH: Final = 36
+_APPEND: Final = "append-"
+"""Prefix of the flags that add items to a list of a token."""
 
 _FieldReader: TypeAlias = Callable[[Arguments, str, Client], object]
 """Function that returns the value of a field from a flag, or None if the flag is not set."""
@@ -45,7 +49,7 @@ def _link_reader(objects: str) -> _FieldReader:
     """Return a reader of links by ID and by name, for flags such as `-policy-id=a -policy-name=b`."""
 
     def read(args: Arguments, noun: str, client: Client) -> object:
-        ids = [find_id(client, noun, objects, text) for text in args.texts(f"{noun}-id")]
+        ids = [find_id(client, noun.removeprefix(_APPEND), objects, text) for text in args.texts(f"{noun}-id")]
         return [*({"ID": link_id} for link_id in ids), *({"Name": name} for name in args.texts(f"{noun}-name"))] or None
 
     return read
@@ -69,6 +73,38 @@ def _read_node_identities(args: Arguments, flag: str, _client: Client) -> object
             raise CommandError(f'Malformed -{flag} argument: "{text}". Expecting NODENAME:DATACENTER')
         found.append({"NodeName": name, "Datacenter": datacenter})
     return found or None
+
+
+def _read_templated_policies(args: Arguments, flag: str, _client: Client) -> object:
+    """Return templated policies, for flags such as `-templated-policy=builtin/service -var=name:web`, or from a file."""
+    found: list[dict[str, Any]] = []
+    if args.text(flag):
+        variables = [text.partition(":") for text in args.texts("var")]
+        if not all(colon for _, colon, _ in variables):
+            raise CommandError("Malformed -var argument. Expecting NAME:VALUE")
+        values = {name.lower(): value for name, _, value in variables}
+        found.append({"TemplateName": args.text(flag), **({"TemplateVariables": values} if values else {})})
+    if path := args.text(f"{flag}-file"):
+        found += _read_template_file(path)
+    return found or None
+
+
+def _read_template_file(path: str) -> list[dict[str, Any]]:
+    """Return the templated policies in a file with blocks such as `templated_policy "builtin/service" { name = "web" }`."""
+    syntax = "json" if path.endswith(".json") else "hcl"
+    try:
+        root = parse(SourceText(path, syntax, read_file(path, "Error reading file").decode())).root
+    except (ConfigError, UnicodeDecodeError) as error:
+        raise CommandError(f"Error: {error}") from None
+    found = []
+    for block in root.entries:
+        templates = to_python(block.node)
+        if block.key.replace("_", "").lower() != "templatedpolicy" or not isinstance(templates, dict):
+            raise CommandError(f'Error: {path}: expected blocks such as templated_policy "builtin/service" {{ name = "web" }}')
+        for name, uses in templates.items():
+            for variables in uses if isinstance(uses, list) and uses else [uses]:
+                found.append({"TemplateName": name, **({"TemplateVariables": variables} if variables else {})})
+    return found
 
 
 def read_content(args: Arguments, flag: str, _: Client) -> object:
@@ -152,8 +188,15 @@ class Resource:
     def path(self) -> str:
         return f"/v1/acl/{self.name}"
 
-    def build_body(self, args: Arguments, client: Client) -> dict[str, object]:
-        values = {field: read(args, flag, client) for field, (flag, read) in self.fields.items() if _has_flag(args, flag)}
+    def build_body(self, args: Arguments, client: Client, prefix: str = "") -> dict[str, object]:
+        """Return the fields that the flags set. Raises `CommandError`.
+
+        With `prefix`, read the flags that have it before their name.
+        """
+        if args.values.get("var") and not (args.text("templated-policy") or args.values.get("append-templated-policy")):
+            raise CommandError("Cannot specify -var without -templated-policy!")
+        flags = {field: (prefix + flag, read) for field, (flag, read) in self.fields.items()}
+        values = {field: read(args, flag, client) for field, (flag, read) in flags.items() if _has_flag(args, flag)}
         return {field: value for field, value in values.items() if value is not None}
 
     def find_path(self, args: Arguments) -> tuple[str, str, str]:
@@ -175,24 +218,25 @@ class Resource:
 
     def list_all(self, args: Arguments) -> None:
         with error_context(f"Failed to retrieve the {self.display_name} list"):
-            items = create_client(args).get(f"/v1/acl/{self.plural}").json() or []
+            params = {"authmethod": args.text("method")} if args.values.get("method") else {}
+            items = create_client(args).get(f"/v1/acl/{self.plural}", params).json() or []
             if "unused" in args.explicit:
                 items = _select_unused(create_client(args), items, args.duration("unused"))
         print_result(args, self.format_list(items, args.flag("meta")), items)
 
     def read(self, args: Arguments) -> None:
+        params = {"expanded": "true"} if args.values.get("expanded") else {}
         if "self" in args.values and args.flag("self"):
             with error_context(f"Error reading {self.display_name}"):
-                self.print_object(args, create_client(args).get(f"{self.path}/self").json())
+                self.print_object(args, create_client(args).get(f"{self.path}/self", params).json())
             return
-        path, kind, selected = self.find_path(args)
-        self.print_object(args, self.fetch(create_client(args), path, kind, selected))
+        self.print_object(args, self.fetch(create_client(args), *self.find_path(args), params))
 
-    def fetch(self, client: Client, path: str, kind: str, selected: str) -> dict[str, Any]:
+    def fetch(self, client: Client, path: str, kind: str, selected: str, params: Params | None = None) -> dict[str, Any]:
         """Return the object that `find_path` selected. Raises `CommandError`."""
         with error_context(f'Error reading {self.display_name} "{selected}"'):
             try:
-                item: dict[str, Any] = client.get(path).json()
+                item: dict[str, Any] = client.get(path, params).json()
             except StatusError as error:
                 if error.status != 404:
                     raise
@@ -214,13 +258,15 @@ class Resource:
         client = create_client(args)
         path, current = self.resolve(args, client)
         changes = self.build_body(args, client)
+        appended = self.build_body(args, client, _APPEND)
+        changes |= appended
         if _has_flag(args, "no-merge") and args.flag("no-merge"):
             current = {name: current[name] for name in (self.id_field, "Name", "Type", "AuthMethod") if name in current}
         for field, value in changes.items():
-            if isinstance(value, dict) and not args.text("config"):
+            if field == "Config" and isinstance(value, dict) and not args.text("config"):
                 # The flags for Kubernetes change single settings.
                 changes[field] = {**(current.get(field) or {}), **value}
-            if isinstance(value, list) and self.is_merged(args, field):
+            if isinstance(value, list) and (field in appended or self.is_merged(args, field)):
                 present = current.get(field) or []
                 changes[field] = [*present, *(item for item in value if not _contains(present, item))]
         with error_context(f"Error updating {self.display_name} {current.get(self.id_field) or current.get('Name')}"):
@@ -258,10 +304,13 @@ class Resource:
         usage, plural = f"acl {self.name}", self.plural.replace("-", " ")
         one = f"an {self.display_name}" if self.display_name.startswith("a") else f"a {self.display_name}"
         key_flag = Flag(self.key, help=f"Name of the {self.display_name}." if self.key == "name" else _ID_HELP)
-        name_flags = (Flag("name", help=f"Name of the {self.display_name}.", excludes=("id",)),) if self.accepts_name else ()
+        name_flags: tuple[Flag, ...] = (
+            (Flag("name", help=f"Name of the {self.display_name}.", excludes=("id",)),) if self.accepts_name else ()
+        )
+        name_flags += (_ACCESSOR_ID,) if self.name == "token" else ()
         common = (*SERVER_FLAGS, FORMAT, _METADATA)
         body_flags = tuple(flag for flag in self.flags if flag.name != self.key)
-        update_flags = (*common, key_flag, *body_flags, *(_MERGING if self.name == "token" else (_NO_MERGE,)))
+        update_flags = (*common, key_flag, *body_flags, *(_TOKEN_UPDATES if self.name == "token" else (_NO_MERGE,)))
         return Group(
             usage,
             f"Manages ACL {plural}",
@@ -284,7 +333,7 @@ class Resource:
 
 def _has_flag(args: Arguments, flag: str) -> bool:
     """Return whether the command has a flag. Links have two, for the ID and the name."""
-    return flag in args.values or f"{flag}-id" in args.values
+    return flag in args.values or f"{flag}-name" in args.values
 
 
 def _contains(items: Sequence[Mapping[str, Any]], item: Mapping[str, Any]) -> bool:
@@ -310,22 +359,40 @@ _LINKS: Final = (
     Flag("policy-name", FlagType.LIST, "Name of a policy. May be repeated."),
     Flag("service-identity", FlagType.LIST, "Service identity, as name or name:datacenter,... May be repeated."),
     Flag("node-identity", FlagType.LIST, "Node identity, as name:datacenter. May be repeated."),
+    Flag("templated-policy", help="Name of a policy template, such as builtin/service."),
+    Flag("templated-policy-file", help="File in HCL or JSON with policy templates and their variables."),
+)
+_ROLE_LINKS: Final = (
+    Flag("role-id", FlagType.LIST, "ID of a role. May be repeated."),
+    Flag("role-name", FlagType.LIST, "Name of a role. May be repeated."),
+)
+_VARIABLE: Final = Flag("var", FlagType.LIST, "Variable of the policy template, as name:value. May be repeated.")
+_ACCESSOR_ID: Final = Flag("accessor-id", help="Same as -id.", same_as="id")
+
+
+def _create_append_flag(flag: Flag) -> Flag:
+    stem = flag.name.removesuffix("-id").removesuffix("-name").removesuffix("-file")
+    replacing = tuple(other.name for other in (*_LINKS, *_ROLE_LINKS) if other.name.startswith(stem))
+    return Flag(_APPEND + flag.name, flag.type, f"Like -{flag.name}, but keeps the existing ones.", excludes=replacing)
+
+
+_TOKEN_UPDATES: Final = (
+    _ACCESSOR_ID,
+    *_MERGING,
+    *map(_create_append_flag, (*_LINKS, *_ROLE_LINKS)),
+    *(Flag(f"replace-{name}", help=f"Same as -{name}.", same_as=name) for name in ("templated-policy", "templated-policy-file")),
 )
 _LINK_FIELDS: Final[Mapping[str, tuple[str, _FieldReader]]] = {
     "Policies": ("policy", _link_reader("policies")),
     "ServiceIdentities": ("service-identity", _read_service_identities),
     "NodeIdentities": ("node-identity", _read_node_identities),
+    "TemplatedPolicies": ("templated-policy", _read_templated_policies),
 }
 
 _TOKEN: Final = Resource(
     name="token",
     plural="tokens",
-    flags=(
-        DESCRIPTION,
-        *_LINKS,
-        Flag("role-id", FlagType.LIST, "ID of a role. May be repeated."),
-        Flag("role-name", FlagType.LIST, "Name of a role. May be repeated."),
-    ),
+    flags=(DESCRIPTION, *_LINKS, *_ROLE_LINKS, _VARIABLE),
     create_flags=(
         Flag("accessor", help="Accessor ID of the new token, a UUID."),
         Flag("secret", help="Secret ID of the new token, a UUID."),
@@ -371,7 +438,7 @@ _POLICY: Final = Resource(
 _ROLE: Final = Resource(
     name="role",
     plural="roles",
-    flags=(Flag("name", help="Name of the role."), DESCRIPTION, *_LINKS),
+    flags=(Flag("name", help="Name of the role."), DESCRIPTION, *_LINKS, _VARIABLE),
     fields={"Name": ("name", read_flag), "Description": ("description", read_flag), **_LINK_FIELDS},
     format_object=format_role,
     format_list=lambda roles, meta: format_named_list(roles, "Name", format_role, meta),
@@ -385,10 +452,13 @@ TOKEN: Final = _TOKEN.create_group(
             "acl token clone [options]",
             "Creates a copy of a token",
             _TOKEN.clone,
-            (*SERVER_FLAGS, FORMAT, _METADATA, DESCRIPTION, Flag("id", help=_ID_HELP)),
+            (*SERVER_FLAGS, FORMAT, _METADATA, DESCRIPTION, Flag("id", help=_ID_HELP), _ACCESSOR_ID),
         )
     },
-    read_flags=(Flag("self", FlagType.BOOL, "Whether to show the token that authorizes the request.", excludes=("id",)),),
+    read_flags=(
+        Flag("self", FlagType.BOOL, "Whether to show the token that authorizes the request.", excludes=("id",)),
+        Flag("expanded", FlagType.BOOL, "Whether to show the rules of all policies that apply to the token."),
+    ),
 )
 POLICY: Final = _POLICY.create_group()
 ROLE: Final = _ROLE.create_group()

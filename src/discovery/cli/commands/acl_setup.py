@@ -50,8 +50,16 @@ query_prefix "" { policy = "read" }
 
 
 def _bootstrap(args: Arguments) -> None:
+    body = None
+    if args.positional:
+        require_arguments(1, args.positional, "Missing FILE argument")
+        source = args.positional[0]
+        secret = read_value(source if source == "-" else f"@{source}").decode(errors="replace").strip()
+        if not secret:
+            raise CommandError(f"{_BOOTSTRAP_ERROR}: {source} is empty, expected the secret of the token")
+        body = {"BootstrapSecret": secret}
     with error_context(_BOOTSTRAP_ERROR):
-        token = create_client(args).put(_BOOTSTRAP_PATH).json()
+        token = create_client(args).put(_BOOTSTRAP_PATH, body).json()
     print_result(args, "\n".join(format_token(token, False)), token)
 
 
@@ -202,11 +210,11 @@ def _translate_rules(args: Arguments) -> None:
 
 
 BOOTSTRAP: Final = Action(
-    "acl bootstrap [options]",
+    "acl bootstrap [options] [FILE]",
     "Creates the first management token",
     _bootstrap,
     (*SERVER_FLAGS, FORMAT),
-    "This works once in a cluster.",
+    "This works once in a cluster. FILE, or - for stdin, contains the secret, a UUID. Default: a random one.",
 )
 INIT: Final = Action(
     "acl init [options]",

@@ -8,7 +8,7 @@ from discovery.cli.action import Action, Group, LazyCommand
 from discovery.cli.client import create_client, error_context
 from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError
-from discovery.cli.flags import Arguments, Flag, FlagType
+from discovery.cli.flags import Arguments, Flag, FlagType, unavailable_flags
 from discovery.cli.output import FORMAT, format_table, print_result
 from discovery.model.duration import Duration
 
@@ -153,7 +153,18 @@ _RAFT: Final = Group(
     "operator raft",
     "Manages the Raft peers",
     {
-        "list-peers": Action("operator raft list-peers [options]", "Lists the Raft peers", _list_peers, (*SERVER_FLAGS, FORMAT)),
+        "list-peers": Action(
+            "operator raft list-peers [options]",
+            "Lists the Raft peers",
+            _list_peers,
+            (
+                *SERVER_FLAGS,
+                FORMAT,
+                *unavailable_flags(
+                    "`operator autopilot state` shows the last index of each server", "detailed", type=FlagType.BOOL
+                ),
+            ),
+        ),
         "remove-peer": Action(
             "operator raft remove-peer [options]",
             "Removes a failed server from the Raft peers",

@@ -5,6 +5,7 @@ import io
 import os
 import secrets
 import sys
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
@@ -19,7 +20,7 @@ from discovery.cli.client import Client, create_client, error_context
 from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError, format_file_error
 from discovery.cli.flags import Arguments, Flag, FlagType
-from discovery.cli.output import FORMAT, escape_unprintable, print_result
+from discovery.cli.output import FORMAT, escape_unprintable, format_table, print_result
 from discovery.cli.terminal import Progress
 from discovery.cli.values import require_arguments
 from discovery.model.errors import RequestFailed
@@ -61,9 +62,24 @@ class _CountingFile(io.FileIO):
 def _save(args: Arguments) -> None:
     require_arguments(1, args.positional, _MISSING_FILE)
     path = Path(args.positional[0])
+    if args.text("append-filename"):
+        path = path.with_name("-".join((path.stem, *_describe_agent(args))) + path.suffix)
     with error_context("Error saving snapshot"), Progress("Saving snapshot", "bytes") as progress:
         meta = _write_verified(path, create_client(args).with_progress(progress.advance).download("/v1/snapshot"), progress)
     print_result(args, f"Saved and verified snapshot to index {meta.index}", {"File": str(path), "Index": meta.index})
+
+
+def _describe_agent(args: Arguments) -> list[str]:
+    """Return the parts of the file name that `-append-filename` selects, in Consul's order."""
+    with error_context("Error reading the agent"):
+        agent = create_client(args).get("/v1/agent/self").json()
+    config, is_leader = agent["Config"], agent["Stats"]["consul"].get("leader") == "true"
+    parts = {"version": config["Version"], "dc": config["Datacenter"], "node": config["NodeName"]}
+    parts["status"] = "leader" if is_leader else "follower"
+    selected = args.text("append-filename").split(",")
+    if not parts.keys() >= set(selected):
+        raise CommandError(f"Invalid -append-filename: expected some of {','.join(parts)}")
+    return [part.replace("/", "_") for name, part in parts.items() if name in selected]
 
 
 def _write_verified(path: Path, chunks: Iterable[bytes], progress: Progress) -> ArchiveMeta:
@@ -94,9 +110,34 @@ def _inspect(args: Arguments) -> None:
     with Progress("Verifying snapshot", "bytes read") as progress, _open_archive(args.positional[0], progress) as file:
         meta = _verify(file)
         report, text = _describe_conversion(args, file)
+        table = ""
+        if args.flag("kvdetails"):
+            report["StatsKV"] = groups = _measure_keys(args, file)
+            rows = ([escape_unprintable(group["Name"]), str(group["Count"]), str(group["Sum"])] for group in groups)
+            table = "\n" + format_table([["Key Name", "Count", "Bytes"], *rows])
     print(text, end="", file=sys.stderr)
     fields = {"ID": meta.id, "Size": meta.size, "Index": meta.index, "Term": meta.term, "Version": meta.version}
-    print_result(args, format_fields(((name, str(value)) for name, value in fields.items()), _GAP) + "\n", fields | report)
+    print_result(
+        args, format_fields(((name, str(value)) for name, value in fields.items()), _GAP) + "\n" + table, fields | report
+    )
+
+
+def _measure_keys(args: Arguments, file: BinaryIO) -> list[dict[str, Any]]:
+    """Return the number of keys and their size with values in bytes, for each prefix. The largest is first."""
+    if not file.seekable():
+        raise CommandError("Error opening snapshot file: -kvdetails cannot read from a pipe. Save the snapshot to a file first.")
+    schema = args.load_schema()
+    counts: Counter[str] = Counter()
+    sizes: Counter[str] = Counter()
+    try:
+        for entry in _read_entries(schema, file, _convert(schema, file) if is_from_consul(file) else None):
+            if entry.key.startswith(args.text("kvfilter")):
+                prefix = "/".join(entry.key.split("/")[: args.number("kvdepth") or None])
+                counts[prefix] += 1
+                sizes[prefix] += len(entry.key.encode()) + len(entry.value or b"")
+    except RequestFailed as error:
+        raise CommandError(f"Error verifying snapshot: {error}") from None
+    return [{"Name": prefix, "Count": counts[prefix], "Sum": size} for prefix, size in sizes.most_common()]
 
 
 def _convert(schema: Schema, file: BinaryIO) -> Any:
@@ -226,7 +267,7 @@ SNAPSHOT: Final = Group(
             "snapshot save [options] FILE",
             "Saves the state of the servers to a file",
             _save,
-            (*SERVER_FLAGS, FORMAT),
+            (*SERVER_FLAGS, FORMAT, Flag("append-filename", help="Additions to the file name: some of version,dc,node,status.")),
             "The file is written only if the checksums of the snapshot are correct.",
         ),
         "restore": Action(
@@ -250,7 +291,12 @@ SNAPSHOT: Final = Group(
             "snapshot inspect [options] FILE",
             "Verifies a snapshot and shows its metadata, without an agent",
             _inspect,
-            (FORMAT,),
+            (
+                FORMAT,
+                Flag("kvdetails", FlagType.BOOL, "Whether to show the number and size of the keys by prefix."),
+                Flag("kvdepth", FlagType.UINT, "Segments of a prefix, or 0 for whole keys.", default=2, needs=("kvdetails",)),
+                Flag("kvfilter", help="Prefix of the keys to count.", needs=("kvdetails",)),
+            ),
         ),
     },
     examples=("snapshot save backup.snap", "snapshot inspect backup.snap", "snapshot restore backup.snap"),

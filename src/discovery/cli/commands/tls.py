@@ -43,7 +43,10 @@ def _create_ca(args: Arguments) -> None:
         constraints = (*constraints, domain, "localhost")
     elif constraints:
         raise CommandError("-additional-name-constraint requires -name-constraint")
-    authority = create_authority(args.text("common-name"), args.number("days"), constraints)
+    uri = f"spiffe://{args.text('cluster-id')}.{domain}" if args.text("cluster-id") else ""
+    if not uri.isascii():
+        raise CommandError("-cluster-id and -domain must consist of ASCII characters")
+    authority = create_authority(args.text("common-name"), args.number("days"), constraints, uri)
     _save_certificate(args, authority.certificate, authority.key, f"{domain}-agent-ca")
 
 
@@ -101,6 +104,7 @@ _CA: Final = Group(
                 FORMAT,
                 Flag("days", FlagType.INT, "Validity in days.", default=1825),
                 Flag("domain", help="Domain of the agents.", default="consul"),
+                Flag("cluster-id", help="ID of the cluster, for a SPIFFE ID in the certificate."),
                 Flag("common-name", help="Name of the authority. Default: a name with its serial number."),
                 Flag(
                     "name-constraint", FlagType.BOOL, "Whether to restrict the authority to names in the domain, and localhost."

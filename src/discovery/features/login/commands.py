@@ -11,7 +11,7 @@ from discovery.cli.client import Client, create_client, error_context
 from discovery.cli.commands.acl_objects import DESCRIPTION, Resource, read_content, read_flag
 from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError, format_file_error
-from discovery.cli.flags import Arguments, Flag, FlagType
+from discovery.cli.flags import Arguments, Flag, FlagType, unavailable_flags
 from discovery.cli.output import FORMAT, print_result
 from discovery.cli.values import read_file
 from discovery.storage.files import atomic_write
@@ -48,6 +48,7 @@ def _logout(args: Arguments) -> None:
     print_result(args, "", {})
 
 
+_NO_AWS: Final = "there is no auth method of the type aws-iam"
 LOGIN: Final = Action(
     "login [options]",
     "Creates a token for credentials of a different system",
@@ -60,6 +61,10 @@ LOGIN: Final = Action(
         Flag("token-sink-file", help="File to which the secret ID of the new token is written."),
         Flag("meta", FlagType.PAIRS, "Metadata for the description of the token. May be repeated."),
         Flag("type", help="Type of the auth method. It is accepted for compatibility, and has no effect."),
+        *unavailable_flags(_NO_AWS, "aws-auto-bearer-token", "aws-include-entity", type=FlagType.BOOL),
+        *unavailable_flags(_NO_AWS, "aws-sts-endpoint", "aws-region", "aws-server-id-header-value"),
+        *unavailable_flags(_NO_AWS, "aws-access-key-id", "aws-secret-access-key", "aws-session-token"),
+        *unavailable_flags("there is no auth method of the type oidc", "oidc-callback-listen-addr"),
     ),
     "`logout` deletes the token.",
 )
@@ -119,15 +124,13 @@ AUTH_METHOD: Final = Resource(
         DESCRIPTION,
         Flag("display-name", help="Name for user interfaces."),
         Flag("max-token-ttl", FlagType.DURATION, "Lifetime of the tokens that the auth method creates."),
+        Flag("token-locality", help="Where the created tokens are valid: local for this datacenter, or global."),
         Flag("config", help="Settings in JSON as text, @FILE, or - for stdin."),
         Flag("kubernetes-host", help="Address of the Kubernetes API server."),
         Flag("kubernetes-ca-cert", help="CA certificate of the Kubernetes API in PEM, as text, @FILE, or - for stdin."),
         Flag("kubernetes-service-account-jwt", help="Token for requests to the Kubernetes API."),
     ),
-    create_flags=(
-        Flag("type", help="Type of the auth method: jwt or kubernetes."),
-        Flag("token-locality", help="Where the created tokens are valid: local for this datacenter, or global."),
-    ),
+    create_flags=(Flag("type", help="Type of the auth method: jwt or kubernetes."),),
     fields={
         "Name": ("name", read_flag),
         "Type": ("type", read_flag),
@@ -151,14 +154,17 @@ BINDING_RULE: Final = Resource(
         Flag("selector", help="Expression that selects logins by their attributes. Default: all."),
         Flag("bind-type", help="Type of the permission: service, node, role, policy or templated-policy."),
         Flag("bind-name", help="Name of the permission. It may contain attributes, such as ${serviceaccount.name}."),
+        Flag("bind-vars", FlagType.PAIRS, "Variable of a policy template, such as name=${value.team}. May be repeated."),
     ),
     create_flags=(Flag("method", help="Name of the auth method."),),
+    list_flags=(Flag("method", help="Lists only the rules of this auth method."),),
     fields={
         "AuthMethod": ("method", read_flag),
         "Description": ("description", read_flag),
         "Selector": ("selector", read_flag),
         "BindType": ("bind-type", read_flag),
         "BindName": ("bind-name", read_flag),
+        "BindVars": ("bind-vars", read_flag),
     },
     format_object=_format_binding_rule,
     format_list=lambda rules, meta: format_named_list(rules, "ID", _format_binding_rule, meta),

@@ -70,7 +70,8 @@ def _read(args: Arguments) -> None:
 def _list(args: Arguments) -> None:
     kind = _require_kind(args)
     with error_context(f'Error listing config entries for kind "{kind}"'):
-        entries: list[dict[str, Any]] = create_client(args).get(f"/v1/config/{kind}").json() or []
+        params = {"filter": args.text("filter")} if args.text("filter") else {}
+        entries: list[dict[str, Any]] = create_client(args).get(f"/v1/config/{kind}", params).json() or []
     print_result(args, "\n".join(entry["Name"] for entry in entries), entries)
 
 
@@ -101,7 +102,12 @@ CONFIG: Final = Group(
             _read,
             (*SERVER_FLAGS, JSON_FORMAT, _KIND, _NAME),
         ),
-        "list": Action("config list [options] -kind=KIND", "Lists the entries of a kind", _list, (*SERVER_FLAGS, FORMAT, _KIND)),
+        "list": Action(
+            "config list [options] -kind=KIND",
+            "Lists the entries of a kind",
+            _list,
+            (*SERVER_FLAGS, FORMAT, _KIND, Flag("filter", help="Expression that selects entries.")),
+        ),
         "delete": Action(
             "config delete [options] -kind=KIND -name=NAME",
             "Deletes an entry",

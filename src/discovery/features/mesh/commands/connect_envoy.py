@@ -18,7 +18,7 @@ from discovery.cli.action import Action
 from discovery.cli.client import Client, StatusError, create_client, error_context, list_certificates
 from discovery.cli.endpoint import AGENT_FLAGS, resolve_tls_files
 from discovery.cli.errors import CommandError, format_file_error
-from discovery.cli.flags import ARGUMENTS, Arguments, Flag, FlagType
+from discovery.cli.flags import ARGUMENTS, Arguments, Flag, FlagType, unavailable_flags
 from discovery.config.interfaces import list_interfaces
 from discovery.config.templates import expand_addresses
 from discovery.features.mesh.envoy.bootstrap import Bootstrap, build_bootstrap, parse_address, split_address
@@ -258,6 +258,7 @@ _FLAGS_WITHOUT_EFFECT: Final = (
     Flag("envoy-version", help="Version of Envoy. It has no effect."),
     Flag("ignore-envoy-compatibility", FlagType.BOOL, "No effect: the version of Envoy is not checked."),
     Flag("omit-deprecated-tags", FlagType.BOOL, "No effect: metrics never have Consul's deprecated tags."),
+    Flag("enable-config-gen-logging", FlagType.BOOL, "No effect: -bootstrap prints the configuration."),
     Flag("expose-servers", FlagType.BOOL, "No effect: it applies to mesh gateways."),
 )
 
@@ -268,6 +269,10 @@ ENVOY: Final = Action(
     (
         *AGENT_FLAGS,
         *_FLAGS_WITHOUT_EFFECT,
+        *unavailable_flags("metrics are served without TLS", "prometheus-ca-file", "prometheus-ca-path", "prometheus-cert-file",
+                           "prometheus-key-file"),
+        *unavailable_flags("only Envoy's own metrics are served", "prometheus-backend-port"),
+        *unavailable_flags("a proxy must be registered with the local agent", "node-name"),
         Flag("sidecar-for", help="ID of the local service whose registered sidecar to run. Default: CONNECT_SIDECAR_FOR.",
              excludes=("proxy-id",)),
         Flag("proxy-id", help="ID of the registered proxy to run. Default: CONNECT_PROXY_ID."),
