@@ -129,7 +129,8 @@ def test_maint_enables_and_disables_maintenance_mode(agent: Agent, address: str)
         'Service maintenance is now disabled for "m"\n'
     )
     unknown = run("maint", "-enable", "-service=nope", address=address)
-    text = 'Error enabling service maintenance: Unexpected response code: 404 (No service registered with ID "nope")\n'
+    reason = 'Unknown service ID "nope". Ensure that the service ID is passed, not the service name.'
+    text = f"Error enabling service maintenance: Unexpected response code: 404 ({reason})\n"
     assert unknown == (1, "", text)
     agent.http("PUT", "/v1/agent/service/deregister/m")
 

@@ -141,3 +141,31 @@ def test_session_check_shows_whether_session_exists(agent: Agent) -> None:
     agent.http("PUT", f"/v1/session/destroy/{session}")
     assert agent.http("GET", "/v1/health/node/job")[0]["Status"] == "critical"
     assert agent.http("GET", "/v1/session/node/job") == []
+
+
+def test_interval_and_timeout_of_a_check_reach_the_catalog(agent: Agent) -> None:
+    agent.http("PUT", REGISTER, {"Name": "timed", "Check": {"TCP": "127.0.0.1:1", "Interval": "90s", "Timeout": "2s"}})
+    (stored,) = until(lambda: agent.http("GET", "/v1/health/checks/timed"), "the check in the catalog")
+    for check in (stored, agent.http("GET", "/v1/agent/checks")["service:timed"]):
+        assert (check["Interval"], check["Timeout"]) == ("1m30s", "2s")
+
+
+def test_another_interval_alone_does_not_change_a_check(agent: Agent) -> None:
+    """Servers of release 0.2.0 do not see this difference, and all servers must have the same indexes."""
+    versions = []
+    for interval in ("", "10s"):
+        register_in_catalog(agent, "same-index", Check={"Name": "c", "Interval": interval})
+        versions.append(agent.http("GET", "/v1/health/node/same-index"))
+    assert versions[0] == versions[1]
+
+
+def test_entry_can_be_written_back_and_its_hash_follows_its_content(agent: Agent) -> None:
+    def write(entry: dict[str, Any]) -> Any:
+        agent.http("PUT", "/v1/config", entry)
+        return agent.http("GET", "/v1/config/service-defaults/hashed")
+
+    first = write({"Kind": "service-defaults", "Name": "hashed", "UpstreamConfig": {"Defaults": {"Protocol": "http"}}})
+    assert (first["TransparentProxy"], first["UpstreamConfig"]["Defaults"]["MeshGateway"]) == ({}, {})
+    second = write(first)
+    assert write(second)["Hash"] == second["Hash"]
+    assert write(second | {"Protocol": "grpc"})["Hash"] != second["Hash"]

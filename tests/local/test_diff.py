@@ -116,3 +116,8 @@ def test_normalized_records_are_equal_despite_missing_values() -> None:
     assert normalize_service(bare) != normalize_service(tagged)
     stored = HealthCheck(check_id="c", service_tags=None, definition=CheckDefinition(interval=Duration(1)), modify_index=9)
     assert normalize_check(stored) == normalize_check(HealthCheck(check_id="c", service_tags=[]))
+
+
+def test_check_is_not_sent_again_to_servers_that_drop_its_interval() -> None:
+    check = msgspec.structs.replace(CHECK, interval="10s", timeout="2s")
+    assert plan([WEB], [check], {"web": WEB}, {"c": CHECK}) == {}

@@ -141,8 +141,12 @@ def test_refused_registration_changes_nothing() -> None:
         (CheckSpec(ttl=TTL), "Missing check name", 400),
         (CheckSpec(name="c"), "Invalid check: TTL must be > 0 for TTL checks", 400),
         (CheckSpec(name="c", ttl=TTL, status="green"), "Bad check status", 400),
-        (CheckSpec(name="c", http="http://a"), "Invalid check: Interval must be > 0 for Script, HTTP, or TCP checks", 400),
-        (CheckSpec(name="c", ttl=TTL, service_id="nope"), 'ServiceID "nope" does not exist', 400),
+        (
+            CheckSpec(name="c", http="http://a"),
+            "Invalid check: Interval must be > 0 for Script, HTTP, H2PING, TCP, UDP or OSService checks",
+            400,
+        ),
+        (CheckSpec(name="c", ttl=TTL, service_id="nope"), 'ServiceID "nope" does not exist', 404),
     ],
 )
 def test_invalid_checks_are_refused(spec: CheckSpec, text: str, status: int) -> None:
@@ -190,10 +194,12 @@ def test_only_ttl_checks_accept_updates() -> None:
         local, _ = start_local_state()
         local.add_service(ServiceSpec(name="w"))
         local.set_service_maintenance("w", True, "")
-        for check_id in ("nope", "", "_service_maintenance:w"):
-            with pytest.raises(RequestFailed) as caught:
+        for check_id in ("nope", ""):
+            with pytest.raises(NotFound, match=f'^Unknown check ID "{check_id}"'):
                 local.update_ttl(check_id, "passing", "")
-            assert caught.value.text == f'CheckID "{check_id}" does not have associated TTL'
+        with pytest.raises(RequestFailed) as caught:
+            local.update_ttl("_service_maintenance:w", "passing", "")
+        assert (caught.value.status, caught.value.text) == (400, 'CheckID "_service_maintenance:w" does not have associated TTL')
         local.add_check(CheckSpec(name="c", ttl=TTL))
         with pytest.raises(InvalidRequest, match="Invalid check status: 'blue'"):
             local.update_ttl("c", "blue", "")
@@ -229,7 +235,7 @@ def test_maintenance_mode_is_a_critical_check() -> None:
         local.set_node_maintenance(False, "")
         local.set_node_maintenance(False, "")
         assert local.checks() == {}
-        with pytest.raises(NotFound, match='No service registered with ID "nope"'):
+        with pytest.raises(NotFound, match='Unknown service ID "nope"'):
             local.set_service_maintenance("nope", True, "")
         await local.close()
 

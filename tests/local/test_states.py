@@ -132,7 +132,7 @@ async def test_check_runs_on_demand(tmp_path: Path) -> None:
 async def test_only_periodic_checks_run_on_demand(tmp_path: Path) -> None:
     local = start_local_state(tmp_path, WallClock())
     local.add_check(CheckSpec(name="ttl", ttl=SECOND))
-    with pytest.raises(NotFound, match='Unknown check "nope"'):
+    with pytest.raises(NotFound, match='Unknown check ID "nope"'):
         await local.run_check("nope")
     with pytest.raises(RequestFailed, match='CheckID "ttl" is not run by the agent'):
         await local.run_check("ttl")

@@ -190,7 +190,7 @@ def test_service_list_merges_tags_by_case_sensitive_name(harness: StoreHarness) 
 @pytest.mark.parametrize(
     ("given", "text"),
     [
-        (service("", id="x"), "Must provide service name with ID"),
+        (service("", id="x"), "Must provide service name (Service.Service) when service ID is provided"),
         (m.NodeService(), "failed inserting service: failed inserting service: object missing primary index"),
         (service(address="0.0.0.0"), "Invalid service address"),
         (service(address="::"), "Invalid service address"),

@@ -177,8 +177,8 @@ def test_service_verbs_return_the_service(harness: StoreHarness, op: TxnOp, port
         (service_op("delete-cas", "n1", "none"), 'failed to delete service "none" on node "n1", index is stale'),
         (service_op("zap", "n1"), 'unknown Service verb "zap"'),
         (service_op("set", "n9"), "Missing node registration"),
-        (service_op("set", "n1", "", id="x"), "Must provide service name with ID"),
-        (service_op("delete", "n1", "", id="x"), "Must provide service name with ID"),
+        (service_op("set", "n1", "", id="x"), "Must provide service name (Service.Service) when service ID is provided"),
+        (service_op("delete", "n1", "", id="x"), "Must provide service name (Service.Service) when service ID is provided"),
         (service_op("set", "n1", address="0.0.0.0"), "Invalid service address"),
         (service_op("delete", "n1", address="::"), "Invalid service address"),
         (

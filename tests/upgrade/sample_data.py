@@ -10,6 +10,11 @@ FLAGS = (
     f'-hcl=acl {{ enabled = true default_policy = "deny" tokens {{ master = "{_TOKEN}" default = "{_TOKEN}" }} }}',
     "-hcl=connect { enabled = true }",
 )
+_EMPTY_IN_ONE_RELEASE = {
+    *("PeerName", "Mode", "Interval", "Timeout", "ExposedPort", "TransparentProxy", "Peer", "SamenessGroup", "Targets"),
+    *("DefaultAddr", "DefaultPort", "Description", "Meta"),
+}
+"""Fields that one release shows with an empty value and the other omits."""
 
 
 def create_server(folder: Path, *flags: str) -> Agent:
@@ -48,7 +53,7 @@ def verify(agent: Agent, responses: dict[str, Any], *, local: bool = True) -> No
     """Assert that `agent` returns `responses`. `local`: also those about its own services."""
     for path, expected in responses.items():
         if local or not path.startswith("agent/"):
-            assert _select_fields(agent.http("GET", f"/v1/{path}"), expected) == expected, path
+            assert _without_listed_fields(agent.http("GET", f"/v1/{path}")) == _without_listed_fields(expected), path
 
 
 def verify_after_rollback(agent: Agent, responses: dict[str, Any]) -> None:
@@ -56,13 +61,18 @@ def verify_after_rollback(agent: Agent, responses: dict[str, Any]) -> None:
     for path, later in responses.items():
         found = agent.http("GET", f"/v1/{path}")
         assert found, path
-        assert _select_fields(later, found) == found, path
+        assert _without_listed_fields(later) == _without_listed_fields(found), path
 
 
-def _select_fields(later: Any, earlier: Any) -> Any:
-    """Return the response of a later release without the fields that it has added."""
-    if isinstance(later, dict) and isinstance(earlier, dict):
-        return {key: _select_fields(value, earlier[key]) for key, value in later.items() if key in earlier}
-    if isinstance(later, list) and isinstance(earlier, list) and len(later) == len(earlier):
-        return list(map(_select_fields, later, earlier))
-    return later
+def _without_listed_fields(response: Any) -> Any:
+    """Return a response without the fields that only one of the releases shows."""
+    if isinstance(response, list):
+        return list(map(_without_listed_fields, response))
+    if not isinstance(response, dict):
+        return response
+    added = ("Hash",) if "Kind" in response else ("Datacenter",) if "ContentHash" in response else ()
+    return {
+        field: _without_listed_fields(value)
+        for field, value in response.items()
+        if field not in added and (value or field not in _EMPTY_IN_ONE_RELEASE)
+    }

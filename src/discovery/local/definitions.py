@@ -178,7 +178,7 @@ def find_check_error(spec: CheckSpec) -> str:
     if spec.interval > 0 and spec.ttl > 0:
         return "Interval and TTL cannot both be specified"
     if periodic and spec.interval <= 0:
-        return "Interval must be > 0 for Script, HTTP, or TCP checks"
+        return "Interval must be > 0 for Script, HTTP, H2PING, TCP, UDP or OSService checks"
     if alias and periodic:
         return "Interval cannot be set for Alias checks"
     if alias and spec.ttl > 0:

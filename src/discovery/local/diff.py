@@ -26,6 +26,7 @@ from discovery.model.records import (
     Locality,
     Node,
     NodeService,
+    is_same_check,
 )
 
 from .entries import CheckEntry, ServiceEntry
@@ -88,7 +89,7 @@ def plan_sync(
         register_checks=[
             key
             for key, entry in checks.items()
-            if not is_same_check(entry.check, catalog.checks.get(key), ignore_output=key in deferred)
+            if not is_in_catalog(entry.check, catalog.checks.get(key), ignore_output=key in deferred)
         ],
         deregister_checks=[
             key
@@ -99,11 +100,11 @@ def plan_sync(
     )
 
 
-def is_same_check(local: HealthCheck, remote: HealthCheck | None, *, ignore_output: bool) -> bool:
+def is_in_catalog(local: HealthCheck, remote: HealthCheck | None, *, ignore_output: bool) -> bool:
     """Return whether the catalog has the check as the agent does."""
     if ignore_output and remote is not None:
         remote = msgspec.structs.replace(remote, output=local.output)
-    return local == remote
+    return remote is not None and is_same_check(local, remote)
 
 
 def _is_same_node(identity: NodeIdentity, node: Node | None) -> bool:

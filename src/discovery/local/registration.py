@@ -7,7 +7,7 @@ from typing import Final
 import msgspec
 
 from discovery.model.definitions import CheckSpec, ServiceSpec
-from discovery.model.errors import DiscoveryError, InvalidRequest, RequestFailed
+from discovery.model.errors import DiscoveryError, InvalidRequest, NotFound, RequestFailed
 from discovery.model.identifiers import FoldedDict, fold
 from discovery.model.records import CONSUL_SERVICE, is_reserved
 from discovery.telemetry import fields
@@ -74,7 +74,7 @@ def prepare_check(spec: CheckSpec, source: str, settings: Settings, services: Co
     """Validate a check that is registered without its service. Raises `DiscoveryError`."""
     validate_standalone_check(spec, source)
     if spec.service_id and spec.service_id not in services:
-        raise InvalidRequest(f'ServiceID "{spec.service_id}" does not exist')
+        raise NotFound(f'ServiceID "{spec.service_id}" does not exist')
     require_scripts_allowed(spec, source, settings)
     return assign_check_id(spec)
 

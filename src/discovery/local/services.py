@@ -18,7 +18,7 @@ from typing import Final
 
 import msgspec
 
-from discovery.model.agent import AgentService, CheckRun, Permit, permit_all
+from discovery.model.agent import AgentService, CheckRun, Permit, permit_all, unknown_id_error
 from discovery.model.definitions import CheckSpec, ServiceSpec
 from discovery.model.delegate import Delegate
 from discovery.model.errors import DiscoveryError, InvalidRequest, NotFound, RequestFailed
@@ -80,6 +80,8 @@ _MIN_REAP_SECONDS: Final = 60.0
 """Smallest effective value of `deregister_critical_service_after`."""
 _NO_REASON: Final = "Maintenance mode is enabled for this {}, but no reason was provided. This is a default message."
 _MAX_LOGGED_OUTPUT: Final = 256
+_ZERO_DURATION: Final = "0s"
+"""Interval or timeout that Consul shows for a check without one. If the check is part of a service definition, it is empty."""
 _MAINTENANCE_TYPE: Final = "maintenance"
 _LOST_CHECK_OUTPUT: Final = "This critical check replaces one whose file was damaged. Register that again or deregister this."
 
@@ -325,11 +327,11 @@ class LocalState:
         prepared = prepare_check(spec, REMOTE, self._settings, self._registry.services)
         require_free_ids([], [prepared], self._registry.services, self._registry.checks)
         is_new = prepared.check_id not in self._registry.checks
-        self._put_check(prepared, REMOTE)
+        self._put_check(prepared, REMOTE, unset_duration=_ZERO_DURATION)
         if is_new and service is not None:
             self._save_service(service.as_registered)
 
-    def _put_check(self, spec: CheckSpec, source: str, *, restored: bool = False) -> None:
+    def _put_check(self, spec: CheckSpec, source: str, *, restored: bool = False, unset_duration: str = "") -> None:
         previous = self._registry.checks.get(spec.check_id)
         if previous is not None and previous.spec == spec and previous.source == source:
             if isinstance(previous.runner, TtlCheck):
@@ -344,7 +346,7 @@ class LocalState:
         status, output = stored or _find_initial_result(spec, previous, restored)
         if get_check_type(spec) not in ("ttl", "alias") and spec.interval.seconds < MIN_INTERVAL_SECONDS:
             _log.warning("check has interval below minimum", extra=fields(check=spec.check_id, interval=spec.interval))
-        check = self._create_health_check(spec, get_check_type(spec), status, output)
+        check = self._create_health_check(spec, get_check_type(spec), status, output, unset_duration)
         runner = self._create_runner(spec, output, source)
         self._store_check(CheckEntry(check, spec, spec.token, source, runner, is_result_restored=stored is not None))
         if previous is not None and _has_new_target(spec, previous):
@@ -377,7 +379,9 @@ class LocalState:
         with suppress(NotFound, RequestFailed):
             await self.run_check(check_id)
 
-    def _create_health_check(self, spec: CheckSpec, check_type: str, status: str, output: str) -> HealthCheck:
+    def _create_health_check(
+        self, spec: CheckSpec, check_type: str, status: str, output: str, unset_duration: str = ""
+    ) -> HealthCheck:
         entry = self._registry.services.get(spec.service_id)
         return HealthCheck(
             node=self._settings.node_name,
@@ -390,6 +394,8 @@ class LocalState:
             service_name=entry.service.service if entry is not None else "",
             service_tags=entry.service.tags if entry is not None else [],
             type=check_type,
+            interval=str(spec.interval) if spec.interval else unset_duration,
+            timeout=str(spec.timeout) if spec.timeout else unset_duration,
         )
 
     def _create_runner(self, spec: CheckSpec, output: str, source: str) -> Runner:
@@ -488,10 +494,11 @@ class LocalState:
     def update_ttl(self, check_id: str, status: str, output: str) -> None:
         """Store the result that a service reports for its TTL check. Raises `RequestFailed` if it is not a TTL check."""
         entry = self._find_check(check_id)
-        if entry is None or not isinstance(entry.runner, TtlCheck):
+        if entry is None:
             # Clients register their service again after a 404.
-            code = 404 if entry is None else 400
-            raise InvalidRequest(f'CheckID "{check_id}" does not have associated TTL', status=code)
+            raise unknown_id_error("check", check_id)
+        if not isinstance(entry.runner, TtlCheck):
+            raise InvalidRequest(f'CheckID "{check_id}" does not have associated TTL')
         if status not in STATUSES:
             raise InvalidRequest(f"Invalid check status: '{status}'")
         stored_output = entry.runner.update(status, output)
@@ -501,7 +508,7 @@ class LocalState:
         """Run a check now, in addition to its schedule. Raises `NotFound`, or `RequestFailed` if the check has no interval."""
         entry = self._registry.checks.get(check_id)
         if entry is None:
-            raise NotFound(f'Unknown check "{check_id}"')
+            raise unknown_id_error("check", check_id)
         if not isinstance(entry.runner, Periodic):
             raise InvalidRequest(f'CheckID "{check_id}" is not run by the agent: it has no interval')
         result = await entry.runner.run_now()
@@ -514,7 +521,7 @@ class LocalState:
         """Enable or disable maintenance mode for a service. Raises `NotFound`."""
         entry = self._registry.services.get(service_id)
         if entry is None:
-            raise NotFound(f'No service registered with ID "{service_id}"')
+            raise unknown_id_error("service", service_id)
         spec = CheckSpec(
             check_id=SERVICE_MAINTENANCE_PREFIX + entry.service.id,
             name="Service Maintenance Mode",
@@ -571,8 +578,9 @@ class LocalState:
                 self.remove_check(check_id)
         for service in definitions.services.values():
             self._put_service(_create_entry(service, FILE))
+        separate = {assign_check_id(check).check_id for check in checks}
         for check in definitions.checks.values():
-            self._put_check(check, FILE)
+            self._put_check(check, FILE, unset_duration=_ZERO_DURATION if check.check_id in separate else "")
 
     # --- Persisted registrations -------------------------------------------------------------------------------------
 
@@ -649,7 +657,8 @@ class LocalState:
                 failed = self._create_health_check(spec, get_check_type(spec), CRITICAL, error.text)
                 self._registry.put_check(CheckEntry(failed, None, spec.token, REMOTE), asyncio.get_running_loop().time())
             return
-        self._put_check(spec, REMOTE, restored=True)
+        unset_duration = _ZERO_DURATION if _ZERO_DURATION in (check.interval, check.timeout) else ""
+        self._put_check(spec, REMOTE, restored=True, unset_duration=unset_duration)
         if spec.check_id != check.check_id:
             self._store.checks.remove(check.check_id)
 

@@ -58,8 +58,8 @@ from .diff import (
     SyncPlan,
     find_overridden_tags,
     hides_failure,
+    is_in_catalog,
     is_other_instance,
-    is_same_check,
     normalize_check,
     normalize_service,
     plan_sync,
@@ -521,7 +521,7 @@ class Syncer:
         return any(hides_failure(entry.check, checks.get(entry.check.check_id)) for entry in self._list_checks(service_id))
 
     def _is_outdated(self, check: HealthCheck) -> bool:
-        return not is_same_check(check, self._catalog.checks.get(check.check_id), ignore_output=check.check_id in self._deferrals)
+        return not is_in_catalog(check, self._catalog.checks.get(check.check_id), ignore_output=check.check_id in self._deferrals)
 
     async def _update_instance(self, service_id: str, *, with_node: bool = False) -> None:
         """Push a service and its checks. Withdraw the instance if it stays in the catalog as wrongly healthy."""

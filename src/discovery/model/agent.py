@@ -1,13 +1,14 @@
 """Interfaces between the agent's HTTP API and the agent itself: local services, members, control."""
 
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
-from typing import Any, Final, Protocol
+from typing import Any, ClassVar, Final, Protocol
 
 import msgspec
 
 from .definitions import CheckSpec, ServiceSpec
 from .duration import Duration, InvalidDuration
-from .errors import InvalidRequest
+from .errors import InvalidRequest, NotFound
+from .go_text import go_quote
 from .naming import always, go_name, new_dict, new_list, null
 from .records import (
     AiRole,
@@ -42,6 +43,8 @@ class AgentProxy(Proxy, frozen=True):
 
 class AgentService(Record, frozen=True, kw_only=True):
     """Service registered with this agent, as returned by `agent/services`."""
+
+    scope_fields: ClassVar[tuple[str, ...]] = ("peername",)
 
     kind: str = ""
     id: str = always(str)
@@ -193,6 +196,11 @@ class AgentControl(Protocol):
 
     def stream_logs(self, level: str, *, as_json: bool) -> AsyncIterator[str]:
         """Yield new log lines at `level` (a name from `logging`) or above, until the iterator is closed."""
+
+
+def unknown_id_error(kind: str, given_id: str) -> NotFound:
+    """Return Consul's error for the ID of a `service` or `check` that the agent does not have."""
+    return NotFound(f"Unknown {kind} ID {go_quote(given_id)}. Ensure that the {kind} ID is passed, not the {kind} name.")
 
 
 def parse_drain_seconds(text: str) -> float:

@@ -13,7 +13,7 @@ from typing import Any, Final
 import msgspec
 
 from .acl import AclPolicy, AclRole, AuthMethod, BindingRule, TokenRow
-from .records import AutopilotConfig, Coordinate
+from .records import AutopilotConfig, Coordinate, to_stored_check
 from .requests import (
     DeregisterRequest,
     PreparedQueryRequest,
@@ -173,9 +173,13 @@ _encoder: Final = msgspec.msgpack.Encoder(enc_hook=int)
 _registration_decoder: Final = msgspec.msgpack.Decoder(RegisterRequest, dec_hook=convert_field)
 
 
+def _with_stored_checks(request: RegisterRequest) -> RegisterRequest:
+    return msgspec.structs.replace(request, checks=list(map(to_stored_check, request.checks))) if request.checks else request
+
+
 def encode_registration(request: RegisterRequest) -> msgspec.Raw:
     """Encode a registration for `RegisterMany`."""
-    return msgspec.Raw(_encoder.encode(request))
+    return msgspec.Raw(_encoder.encode(_with_stored_checks(request)))
 
 
 def decode_registration(encoded: msgspec.Raw) -> RegisterRequest:
@@ -189,6 +193,8 @@ def encode_command(command: Command) -> bytes:
         buffer = bytearray()
         _encoder.encode_into(command, buffer)
         return bytes(buffer)
+    if type(command) is Register:
+        command = Register(_with_stored_checks(command.request), command.time)
     return _encoder.encode(command)
 
 
@@ -204,4 +210,4 @@ def _array_header(length: int) -> bytes:
 
 
 def encode_block(commands: Sequence[Command]) -> bytes:
-    return _encoder.encode(commands)
+    return join_block(list(map(encode_command, commands)))

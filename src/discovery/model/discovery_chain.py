@@ -1,6 +1,6 @@
 """Compiled discovery chains: the routers, splitters and resolvers that apply to requests for a service.
 
-Source: Consul's documentation of the discovery chain API. Field order and omitted fields are those of Consul 1.8.7.
+Source: Consul's documentation of the discovery chain API. Field order and omitted fields are those of Consul 1.16.4.
 """
 
 from typing import Any
@@ -10,7 +10,7 @@ import msgspec
 from .config_entries import ResolverSubset, ServiceRoute
 from .duration import Duration
 from .naming import always, null
-from .records import MeshGateway, Record
+from .records import MeshGateway, Record, TransparentProxy
 
 
 class ChainTarget(Record, frozen=True, kw_only=True):
@@ -24,6 +24,7 @@ class ChainTarget(Record, frozen=True, kw_only=True):
     datacenter: str
     mesh_gateway: MeshGateway
     subset: ResolverSubset
+    transparent_proxy: TransparentProxy = always(TransparentProxy)
     peer: str = ""
     connect_timeout: Duration | None = None
     external: bool = False
@@ -80,6 +81,8 @@ class Chain(Record, frozen=True, kw_only=True):
     start_node: str
     nodes: dict[str, ChainNode]
     targets: dict[str, ChainTarget]
+    auto_virtual_ips: list[str] | None = always(null, name="AutoVirtualIPs")
+    manual_virtual_ips: list[str] | None = always(null, name="ManualVirtualIPs")
 
 
 class ChainOverrides(Record, frozen=True, kw_only=True):

@@ -2,8 +2,8 @@
 
 JSON, RPC and the replicated state share these definitions. Records are immutable, so a shallow copy of a table is a consistent
 view. Fields with `always` are encoded even if they have their zero value.
-Source: Consul's HTTP API documentation. Field order and omitted fields are those of Consul 1.8.7. Fields of later releases are
-encoded only if they are set.
+Source: Consul's HTTP API documentation. The encoding of stored records does not change, so a new field is encoded only if it is
+set. `http.response.views` adds and omits fields where HTTP responses differ from that.
 """
 
 from typing import Any, ClassVar
@@ -337,6 +337,8 @@ class HealthCheck(Record, frozen=True):
 
     `status_changed_at` is the time (RFC 3339) at which it got this status. Consul does not have this field, so it is set only in
     snapshots and in the replies of our own endpoints. It is empty if the status has not changed since an older version wrote it.
+
+    `interval` and `timeout` are for display, such as `10s`. See `is_same_check`.
     """
 
     scope_fields: ClassVar[tuple[str, ...]] = ("namespace", "partition", "peername")
@@ -356,10 +358,41 @@ class HealthCheck(Record, frozen=True):
     modify_index: int = always(int)
     status_changed_at: str = ""
     exposed_port: int = 0
+    interval: str = ""
+    timeout: str = ""
+
+
+_UntimedCheck = msgspec.defstruct(
+    "_UntimedCheck",
+    [(field.name, Any, msgspec.field(default=field.default)) for field in msgspec.structs.fields(HealthCheck)[:-2]],
+    bases=(Record,),
+    frozen=True,
+)
+
+
+def to_stored_check(check: HealthCheck) -> Any:
+    """Return what the log and snapshots encode. A check without interval and timeout gets the same bytes as in release 0.2.0.
+
+    msgspec writes a longer header for a struct with more than 15 fields, even if some of them are omitted.
+    """
+    return check if check.interval or check.timeout else _UntimedCheck(*msgspec.structs.astuple(check)[:-2])
+
+
+def is_same_check(check: HealthCheck, other: HealthCheck) -> bool:
+    """Return whether two checks are equal apart from `interval` and `timeout`, as Consul compares them.
+
+    Servers of release 0.2.0 and of Consul 1.8 drop these fields. They must arrive at the same indexes as other servers, and
+    agents must not send them the check again and again.
+    """
+    if (check.interval, check.timeout) != (other.interval, other.timeout):
+        other = msgspec.structs.replace(other, interval=check.interval, timeout=check.timeout)
+    return check == other
 
 
 class ServiceNode(Record, frozen=True):
     """Service instance and its node in one flat record, as returned by `catalog/service`."""
+
+    scope_fields: ClassVar[tuple[str, ...]] = ("peername",)
 
     id: str = always(str)
     node: str = always(str)
@@ -593,6 +626,7 @@ class RaftServer(Record, frozen=True):
     leader: bool = always(bool)
     protocol_version: str = always(str)
     voter: bool = always(bool)
+    last_index: int = always(int)
     progress: str = ""
     """How far the server has caught up, if it is behind the leader. Consul does not have this field."""
 

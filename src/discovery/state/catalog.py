@@ -31,6 +31,7 @@ from discovery.model.records import (
     Session,
     Weights,
     find_check_type,
+    is_same_check,
 )
 from discovery.model.requests import DeregisterRequest, RegisterRequest
 from discovery.model.service_rules import validate_weights
@@ -324,7 +325,7 @@ class Catalog:
         check = replace(self._complete_check(check, node), create_index=created, modify_index=modified)
         if check.status == CRITICAL:
             self._sessions.end_with_check(key)
-        if check == existing:
+        if existing is not None and is_same_check(check, existing):
             return existing
         if modified != index:
             check = replace(check, modify_index=index)
@@ -372,6 +373,8 @@ class Catalog:
             service_tags=tags,
             definition=NO_DEFINITION if check.definition == NO_DEFINITION else check.definition,
             status_changed_at="",
+            interval=intern(check.interval),
+            timeout=intern(check.timeout),
         )
 
     def remove_check(self, node: str, check_id: str) -> None:
@@ -493,4 +496,6 @@ def _intern_check(check: HealthCheck, node: str, service: NodeService | None) ->
         service_tags=service.tags if service is not None and service.tags == tags else tags,
         definition=NO_DEFINITION if check.definition == NO_DEFINITION else check.definition,
         status_changed_at="",
+        interval=intern(check.interval),
+        timeout=intern(check.timeout),
     )

@@ -53,7 +53,8 @@ class PreparedQueries:
         if request.op == "delete":
             self._remove(query.id)
         elif request.op in ("create", "update"):
-            self._put(query)
+            with error_context("raft apply failed: "):
+                self._put(query)
         else:
             raise InvalidRequest(f"Unknown prepared query operation: {request.op}")
         return query.id

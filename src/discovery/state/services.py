@@ -55,7 +55,7 @@ def fill_default_port(service: NodeService) -> NodeService:
 def require_name(service: NodeService) -> None:
     """Refuse a service without a name. Raises `InvalidRequest`."""
     if service.id and not service.service:
-        raise InvalidRequest("Must provide service name with ID")
+        raise InvalidRequest("Must provide service name (Service.Service) when service ID is provided")
 
 
 def require_address(service: NodeService) -> None:

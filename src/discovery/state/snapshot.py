@@ -22,6 +22,7 @@ from discovery.model.errors import NEWER_FORMAT_ADVICE, InvalidRequest, NewerFor
 from discovery.model.feature import Schema
 from discovery.model.records import (
     DirEntry,
+    to_stored_check,
 )
 from discovery.model.snapshot_rows import RestoreRow
 
@@ -110,7 +111,7 @@ class Snapshot:
         for number, (name, _) in self._schema.sections.items():
             for rows in _batches(self._sections.get(name, tuple)()):
                 count += len(rows)
-                yield _encode_frame(number, rows)
+                yield _encode_frame(number, list(map(to_stored_check, rows)) if name == "checks" else rows)
         yield _encode_frame(_FOOTER, Footer(count))
 
 

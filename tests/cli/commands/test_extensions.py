@@ -162,7 +162,7 @@ def test_check_run_prints_result_and_sets_exit_code(agent: Agent, address: str) 
     assert again.code == 2
     unknown = run("check", "run", "nope", address=address)
     assert unknown.code == 1
-    assert 'Unknown check "nope"' in unknown.err
+    assert 'Unknown check ID "nope"' in unknown.err
 
 
 def test_deregister_with_node_uses_the_catalog(fake_agent: FakeAgent) -> None:

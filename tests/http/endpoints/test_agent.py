@@ -161,8 +161,8 @@ async def test_register_service_parses_replace_existing_checks(api: ApiHarness, 
          'Request decode failed: json: unknown field "alias_service"'),
         ("check/update/c", {"Status": "bogus"}, 400, "Invalid check status: 'bogus'"),
         ("check/update/c", b"", 400, "Request decode failed: EOF"),
-        ("service/deregister/", b"", 400, "ServiceID missing"),
-        ("check/deregister/", b"", 400, "CheckID missing"),
+        ("service/deregister/", b"", 404, 'Unknown service ID "". Ensure that the service ID is passed, not the service name.'),
+        ("check/deregister/x", b"", 404, 'Unknown check ID "x". Ensure that the check ID is passed, not the check name.'),
         ("service/maintenance/?enable=true", b"", 400, "Missing service ID"),
         ("service/maintenance/x", b"", 400, "Missing value for enable"),
         ("service/maintenance/x?enable=perhaps", b"", 400, 'Invalid value for enable: "perhaps"'),
@@ -199,6 +199,7 @@ async def test_register_service_returns_error_of_the_agent(api: ApiHarness) -> N
     ],
 )  # fmt: skip
 async def test_agent_write_endpoints_call_local_services(api: ApiHarness, target: str, body: Any, call: tuple[Any, ...]) -> None:
+    api.services.by_id, api.services.check_by_id = {"w1": WEB}, {"c1": HealthCheck(check_id="c1")}
     response = await api.put(f"/v1/agent/{target}", body)
     assert (response.status, response.body) == (200, b"")
     assert api.services.calls == [call]
@@ -248,7 +249,8 @@ async def test_service_health_includes_empty_check_fields(api: ApiHarness) -> No
     assert (check["ServiceTags"], check["Type"]) == (None, "")
     assert check["Definition"] == {
         "Interval": "0s", "Timeout": "0s", "DeregisterCriticalServiceAfter": "0s", "HTTP": "", "Header": None, "Method": "",
-        "Body": "", "TLSSkipVerify": False, "TCP": "",
+        "Body": "", "TLSServerName": "", "TLSSkipVerify": False, "TCP": "", "TCPUseTLS": False, "UDP": "", "GRPC": "",
+        "OSService": "", "GRPCUseTLS": False,
     }  # fmt: skip
 
 

@@ -247,7 +247,7 @@ async def test_prepared_query_is_created_updated_and_deleted(api: ApiHarness) ->
 
 async def test_unknown_prepared_query_returns_404(api: ApiHarness) -> None:
     response = await api.get(f"/v1/query/{ID}")
-    assert (response.status, response.text, "X-Consul-Index" in response.headers) == (404, "Query not found", False)
+    assert (response.status, response.text, "X-Consul-Index" in response.headers) == (404, "Query not found", True)
 
 
 async def test_execute_query_parses_its_parameters(api: ApiHarness) -> None:
@@ -258,7 +258,7 @@ async def test_execute_query_parses_its_parameters(api: ApiHarness) -> None:
     response = await api.get("/v1/query/a%2Fb/execute?limit=2&connect=true", X_Forwarded_For="10.1.1.1, 10.2.2.2")
     reply = response.json()
     assert (reply["Nodes"][0]["Service"]["Tags"], reply["Nodes"][0]["Checks"][0]["ServiceTags"]) == (None, None)
-    assert [reply[key] for key in ("Index", "LastContact", "KnownLeader", "ConsistencyLevel")] == [0, 0, True, "leader"]
+    assert [reply[key] for key in ("Index", "LastContact", "KnownLeader", "ConsistencyLevel")] == [1, 0, True, "leader"]
     assert response.headers["X-Consul-Index"] == "1"
     request = api.delegate.last_request
     assert (request.query_id_or_name, request.limit, request.connect, request.source.ip) == ("a/b", 2, True, "10.1.1.1")

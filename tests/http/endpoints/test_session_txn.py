@@ -150,7 +150,8 @@ async def test_write_transaction_returns_results(api: ApiHarness) -> None:
 async def test_read_transaction_returns_query_metadata(api: ApiHarness) -> None:
     response = await api.put("/v1/txn?stale", [kv_operation("get")])
     assert response.json() == {
-        "Results": [], "Errors": None, "Index": 0, "LastContact": 0, "KnownLeader": True, "ConsistencyLevel": "",
+        "Results": [], "Errors": None, "Index": 1, "LastContact": 0, "KnownLeader": True, "ConsistencyLevel": "",
+        "NotModified": False, "Backend": 0, "ResultsFilteredByACLs": False,
     }  # fmt: skip
     assert (api.delegate.calls[-1][0], api.delegate.last_request.allow_stale) == (methods.TXN_READ, True)
     assert response.headers["X-Consul-Knownleader"] == "true"

@@ -39,6 +39,8 @@ def decode_entry(body: bytes) -> dict[str, Any]:
     kind = _read_kind(value or {})
     if kind not in KINDS:
         raise DecodeError(f"invalid config entry kind: {kind}")
+    # Responses have this field, and clients write back what they have read.
+    value = {field: item for field, item in (value or {}).items() if field.lower() != "hash"}
     value = coerce(value, KINDS[kind], _SNAKE_CASE)
     errors = [_unknown_field_error(path) for path in find_unknown_fields(value, KINDS[kind], _SNAKE_CASE)]
     if errors:

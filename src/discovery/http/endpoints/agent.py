@@ -21,7 +21,7 @@ from discovery.http.request.json_body import PROXY_RULES, Decoder, FieldRules
 from discovery.http.request.query_string import blocking_options, parse_wait
 from discovery.http.response.reply import Reply, header, to_json
 from discovery.http.routes import Route, without_namespaces
-from discovery.model.agent import AgentService, CheckRun, MemberInfo, parse_drain_seconds
+from discovery.model.agent import AgentService, CheckRun, MemberInfo, parse_drain_seconds, unknown_id_error
 from discovery.model.definitions import CheckSpec, ServiceSpec
 from discovery.model.errors import DiscoveryError, InvalidRequest, NotFound
 from discovery.model.go_text import parse_bool
@@ -333,8 +333,8 @@ async def register_service(context: RequestContext) -> Reply:
 
 @documented("Deregisters a service from the agent.", subpath="{service}")
 async def deregister_service(context: RequestContext) -> Reply:
-    if not context.subpath:
-        raise InvalidRequest("ServiceID missing")
+    if context.subpath not in context.api.services.services():
+        raise unknown_id_error("service", context.subpath)
     context.api.services.remove_service(context.subpath)
     return await _reply_when_synced(context)
 
@@ -374,8 +374,8 @@ async def register_check(context: RequestContext) -> Reply:
 
 @documented("Deregisters a check from the agent.", subpath="{check}")
 async def deregister_check(context: RequestContext) -> Reply:
-    if not context.subpath:
-        raise InvalidRequest("CheckID missing")
+    if context.subpath not in context.api.services.checks():
+        raise unknown_id_error("check", context.subpath)
     context.api.services.remove_check(context.subpath)
     return await _reply_when_synced(context)
 

@@ -18,7 +18,6 @@ from discovery.model.records import (
     PASSING,
     SERVICE_MAINTENANCE_PREFIX,
     WARNING,
-    CheckDefinition,
     HealthCheck,
     Record,
 )
@@ -35,7 +34,7 @@ ChecksByService = dict[str, dict[int, HealthCheck]]
 
 
 class FullCheckDefinition(Record, frozen=True, kw_only=True):
-    """Check definition that includes empty fields. Only this endpoint returns it in this form."""
+    """Definition in the form of this endpoint. It is always empty, because checks of agents have none."""
 
     interval: str = always(lambda: "0s")
     timeout: str = always(lambda: "0s")
@@ -44,8 +43,14 @@ class FullCheckDefinition(Record, frozen=True, kw_only=True):
     header: dict[str, list[str]] | None = always(null)
     method: str = always(str)
     body: str = always(str)
+    tls_server_name: str = always(str)
     tls_skip_verify: bool = always(bool)
     tcp: str = always(str)
+    tcp_use_tls: bool = always(bool)
+    udp: str = always(str)
+    grpc: str = always(str)
+    os_service: str = always(str)
+    grpc_use_tls: bool = always(bool)
 
 
 class ServiceHealthCheck(Record, frozen=True, kw_only=True):
@@ -61,6 +66,7 @@ class ServiceHealthCheck(Record, frozen=True, kw_only=True):
     service_name: str
     service_tags: list[str] | None
     type: str
+    exposed_port: int
     definition: FullCheckDefinition
     create_index: int
     modify_index: int
@@ -158,22 +164,8 @@ def find_worst_status(statuses: Iterable[str]) -> str:
 
 def _to_service_health_check(check: HealthCheck) -> ServiceHealthCheck:
     fields = {name: getattr(check, name) for name in ServiceHealthCheck.__struct_fields__}
-    fields |= {"service_tags": check.service_tags or None, "type": "", "definition": _to_full_definition(check.definition)}
+    fields |= {"service_tags": check.service_tags or None, "type": "", "definition": FullCheckDefinition()}
     return ServiceHealthCheck(**fields)
-
-
-def _to_full_definition(definition: CheckDefinition) -> FullCheckDefinition:
-    return FullCheckDefinition(
-        interval=str(definition.interval or "0s"),
-        timeout=str(definition.timeout or "0s"),
-        deregister_critical_service_after=str(definition.deregister_critical_service_after or "0s"),
-        http=definition.http,
-        header=definition.header,
-        method=definition.method,
-        body=definition.body,
-        tls_skip_verify=definition.tls_skip_verify,
-        tcp=definition.tcp,
-    )
 
 
 ROUTES: Final = (

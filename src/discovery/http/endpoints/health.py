@@ -164,7 +164,7 @@ ROUTES: Final = without_namespaces(
     Route("/v1/health/node/", {"GET": list_node_checks}, server_decides, meta_on_error=True),
     Route("/v1/health/checks/", {"GET": list_service_checks}, server_decides, meta_on_error=True),
     Route("/v1/health/state/", {"GET": list_checks_in_state}, server_decides, meta_on_error=True),
-    Route("/v1/health/service/", {"GET": list_instances}, server_decides, meta_on_error=True),
+    Route("/v1/health/service/", {"GET": list_instances}, server_decides),
     Route(
         "/v1/health/services",
         {"GET": list_services},
@@ -172,6 +172,6 @@ ROUTES: Final = without_namespaces(
         meta_on_error=True,
         originals=("/v1/catalog/services", "/v1/health/service/"),
     ),
-    Route("/v1/health/connect/", {"GET": list_connect_instances}, server_decides, meta_on_error=True),
-    Route("/v1/health/ingress/", {"GET": list_ingress_instances}, server_decides, meta_on_error=True),
+    Route("/v1/health/connect/", {"GET": list_connect_instances}, server_decides),
+    Route("/v1/health/ingress/", {"GET": list_ingress_instances}, server_decides),
 )

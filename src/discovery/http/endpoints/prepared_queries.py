@@ -12,8 +12,7 @@ from discovery.http.response.reply import JSON, Reply
 from discovery.http.routes import Route
 from discovery.model import methods
 from discovery.model.errors import InvalidRequest
-from discovery.model.naming import always
-from discovery.model.records import PreparedQuery, QueryDNS, Record
+from discovery.model.records import PreparedQuery, QueryDNS
 from discovery.model.requests import (
     DCSpecificRequest,
     IndexedPreparedQueries,
@@ -24,31 +23,24 @@ from discovery.model.requests import (
 )
 
 from .access import server_decides
-from .results import InstanceWithNullLists, nullify_instance_lists
+from .results import InstanceWithNullLists, MetaInBody, list_meta_fields, nullify_instance_lists
 
 
-class QueryExecuteReply(Record, frozen=True, kw_only=True):
-    """Reply of `execute`, with the fields in Consul's order. `Index` is always 0."""
+class QueryExecuteReply(MetaInBody, frozen=True):
+    """Reply of `execute`, with the fields in Consul's order."""
 
     service: str
     nodes: list[InstanceWithNullLists]
     dns: QueryDNS
     datacenter: str
+    peer_name: str
     failovers: int
-    index: int = always(int)
-    last_contact: int
-    known_leader: bool
-    consistency_level: str
 
 
-class QueryExplainReply(Record, frozen=True, kw_only=True):
-    """Reply of `explain`, with the fields in Consul's order. `Index` is always 0."""
+class QueryExplainReply(MetaInBody, frozen=True):
+    """Reply of `explain`, with the fields in Consul's order."""
 
     query: PreparedQuery
-    index: int = always(int)
-    last_contact: int
-    known_leader: bool
-    consistency_level: str
 
 
 _body: Final = Decoder(PreparedQuery)
@@ -151,10 +143,9 @@ async def execute(context: RequestContext) -> Reply:
         nodes=[nullify_instance_lists(item) for item in reply.nodes or ()],
         dns=reply.dns,
         datacenter=reply.datacenter,
+        peer_name="",
         failovers=reply.failovers,
-        last_contact=reply.last_contact,
-        known_leader=reply.known_leader,
-        consistency_level=reply.consistency_level,
+        **list_meta_fields(reply),
     )
     headers = meta_headers(reply, consistency=True) + cache_headers
     if reply.is_panic:
@@ -173,9 +164,7 @@ async def explain(context: RequestContext) -> Reply:
     reply = await context.call(methods.PREPARED_QUERY_EXPLAIN, _build_execute_request(context, context.subpath))
     body = QueryExplainReply(
         query=reply.query,
-        last_contact=reply.last_contact,
-        known_leader=reply.known_leader,
-        consistency_level=reply.consistency_level,
+        **list_meta_fields(reply),
     )
     return context.json_reply(body, headers=meta_headers(reply, consistency=True))
 

@@ -4,15 +4,16 @@ Consul's endpoints for transactions, prepared queries and the UI return `null` i
 """
 
 from collections.abc import Callable
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
 from discovery.http.request.context import RequestContext
 from discovery.model import methods
 from discovery.model.distance import measure_from
+from discovery.model.naming import always
 from discovery.model.records import CheckServiceNode, HealthCheck, Node, NodeService, Record
-from discovery.model.requests import DCSpecificRequest
+from discovery.model.requests import DCSpecificRequest, QueryMeta
 from discovery.tasks import in_batches, join_in_steps
 
 T = TypeVar("T")
@@ -40,6 +41,23 @@ def nullify_service_lists(service: NodeService) -> NodeService:
 
 def nullify_check_lists(check: HealthCheck) -> HealthCheck:
     return check if check.service_tags else replace(check, service_tags=None)
+
+
+class MetaInBody(Record, frozen=True, kw_only=True):
+    """Base of responses that have the metadata of their query as fields. These follow the fields of a subclass."""
+
+    index: int
+    last_contact: int
+    known_leader: bool
+    consistency_level: str
+    not_modified: bool = always(bool)
+    backend: int = always(int)
+    results_filtered_by_acls: bool = always(bool, name="ResultsFilteredByACLs")
+
+
+def list_meta_fields(meta: QueryMeta) -> dict[str, Any]:
+    """Return the fields of `MetaInBody`. As in the header, the index is never 0."""
+    return {name: getattr(meta, name) for name in QueryMeta.__struct_fields__} | {"index": meta.index or 1}
 
 
 class InstanceWithNullLists(Record, frozen=True):

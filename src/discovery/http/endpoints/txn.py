@@ -28,7 +28,7 @@ from discovery.tasks import find_long_lists, in_batches
 
 from .access import server_decides
 from .kv import require_addressable_key
-from .results import nullify_check_lists, nullify_service_lists
+from .results import MetaInBody, list_meta_fields, nullify_check_lists, nullify_service_lists
 
 MAX_OPERATIONS: Final = 128
 _KV_WRITES: Final = frozenset({"set", "delete", "delete-cas", "delete-tree", "cas", "lock", "unlock"})
@@ -77,15 +77,11 @@ class Operation(Record, frozen=True, kw_only=True):
     check: CheckOperation | None = always(null)
 
 
-class TxnReadReply(Record, frozen=True, kw_only=True):
+class TxnReadReply(MetaInBody, frozen=True):
     """Reply to a read-only transaction, with the fields in Consul's order."""
 
     results: list[TxnResult] | None
     errors: list[TxnError] | None
-    index: int = always(int)
-    last_contact: int
-    known_leader: bool
-    consistency_level: str = always(str)
 
 
 _operation: Final = Decoder(Operation, CATALOG_RULES)
@@ -127,8 +123,7 @@ async def _read(context: RequestContext, operations: list[TxnOp]) -> Reply:
     body = TxnReadReply(
         results=await _convert_results(reply),
         errors=reply.errors or None,
-        last_contact=reply.last_contact,
-        known_leader=reply.known_leader,
+        **list_meta_fields(reply) | {"consistency_level": ""},
     )
     known = b"true" if reply.known_leader else b"false"
     extra = b"X-Consul-Knownleader: %s\r\nX-Consul-Lastcontact: %d\r\n" % (known, reply.last_contact // 10**6)

@@ -23,7 +23,7 @@ def error_reply(error: DiscoveryError, *, with_meta: bool, token_source: str = "
     `with_meta`: include the query headers with zero values in errors of servers, as some of Consul's endpoints do.
     A refusal names `token_source`.
     """
-    headers = EMPTY_META_HEADERS if with_meta and error.status in (403, 500) else b""
+    headers = EMPTY_META_HEADERS if with_meta and error.status in (403, 404, 500) else b""
     if isinstance(error, NoLeader) and error.reason:
         return text_reply(500, str(error), headers=headers + header("X-Consul-Reason", error.reason))
     status = 403 if error.status == 500 and is_refusal(error) else error.status

@@ -20,6 +20,7 @@ from discovery.model.timestamp import Timestamp
 from discovery.telemetry import Sample
 
 from .cache_policy import CachePolicy
+from .views import present
 
 JSON: Final = b"Content-Type: application/json\r\n"
 ERROR_TEXT: Final = b"Content-Type: text/plain; charset=utf-8\r\n"
@@ -93,7 +94,7 @@ _encoder: Final = msgspec.json.Encoder(enc_hook=_encode_other_type, order="deter
 
 def to_json(value: Any, *, pretty: bool = False) -> bytes:
     """Encode `value` as Go would."""
-    data = _encoder.encode(value)
+    data = _encoder.encode(present(value))
     if _LESS in data or _GREATER in data or _AMPERSAND in data:
         data = data.replace(b"<", b"\\u003c").replace(b">", b"\\u003e").replace(b"&", b"\\u0026")
     return msgspec.json.format(data, indent=4) + b"\n" if pretty else data

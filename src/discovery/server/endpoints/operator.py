@@ -88,6 +88,7 @@ async def _get_raft_configuration(
                 leader=peer.id == leader,
                 protocol_version="3",
                 voter=peer.voter,
+                last_index=server.replica.follower_state(peer.id)[0],
                 progress=describe_progress(peer.id),
             )
             for peer in server.replica.configuration.servers

@@ -13,7 +13,8 @@ from discovery.model.errors import RequestFailed
 
 
 def read(kind: str, fields: dict[str, Any]) -> dict[str, Any]:
-    entry = decode_entry(json.dumps({"kind": kind, "name": "default", **fields}).encode())
+    name = "global" if kind == "proxy-defaults" else "default"
+    entry = decode_entry(json.dumps({"kind": kind, "name": name, **fields}).encode())
     return normalize_config_entry(kind, entry["Name"], entry)[1]
 
 

@@ -25,7 +25,9 @@ def split(weight: float, service: str = "", **more: Any) -> dict[str, Any]:
 
 
 def test_single_entry_kinds_have_fixed_names() -> None:
-    assert normalize_config_entry("proxy-defaults", "other", {})[0] == "global"
+    assert normalize_config_entry("proxy-defaults", "", {})[0] == "global"
+    with pytest.raises(RequestFailed, match='only "global" is supported'):
+        normalize_config_entry("proxy-defaults", "other", {})
     assert normalize_config_entry("mesh", "", {})[0] == "mesh"
 
 

@@ -16,7 +16,7 @@ PROVIDER: Final = "consul"
 """Name of the built-in authority."""
 
 PRIVATE_KEY: Final = "PrivateKey"
-SHOWN_DEFAULTS: Final = {"IntermediateCertTTL": "8760h", "LeafCertTTL": "72h", "RotationPeriod": "2160h"}
+SHOWN_DEFAULTS: Final = {"IntermediateCertTTL": "8760h", "LeafCertTTL": "72h", "RootCertTTL": "87600h"}
 """Values that a new authority shows, unless the configuration file has others."""
 _NAMES: Final = {
     "leaf_cert_ttl": "LeafCertTTL",

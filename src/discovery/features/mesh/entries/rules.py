@@ -34,6 +34,8 @@ def normalize_config_entry(kind: str, name: str, document: Mapping[str, Any]) ->
     """Return the name and content to store. Raises `InvalidRequest` if the entry is invalid."""
     if kind not in KINDS:
         raise InvalidRequest(f"invalid config entry kind: {kind}")
+    if kind == "proxy-defaults" and name not in ("", "global"):
+        raise InvalidRequest(f'invalid name ("{name}"), only "global" is supported')
     try:
         entry = msgspec.convert(
             {**document, "Kind": kind, "Name": _FIXED_NAMES.get(kind, name)}, KINDS[kind], dec_hook=decode_duration

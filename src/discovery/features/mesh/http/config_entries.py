@@ -1,6 +1,8 @@
 """`/v1/config`: central configuration entries."""
 
 import asyncio
+import hashlib
+from functools import cache
 from typing import Any, Final
 
 import msgspec
@@ -20,6 +22,14 @@ from discovery.model import methods
 from discovery.model.duration import decode_duration
 from discovery.model.errors import InvalidRequest, NotFound
 from discovery.model.requests import ConfigEntryQuery, ConfigEntryRequest, IndexedConfigEntries
+
+_EMPTY_BLOCKS: Final[dict[str, dict[str, Any]]] = {
+    "service-defaults": {"TransparentProxy": {}},
+    "proxy-defaults": {"TransparentProxy": {}, "AccessLogs": {}},
+}
+"""Blocks that Consul returns even if they are empty, by kind. Terraform's provider crashes without them."""
+_HASH_BYTES: Final = 6
+"""Size at which a hash is still exact in programs that read JSON numbers as floats."""
 
 
 async def decode_entry(body: bytes) -> dict[str, Any]:
@@ -54,9 +64,26 @@ async def write(context: RequestContext) -> Reply:
 
 
 def _to_record(entry: dict[str, Any]) -> Any:
-    """Convert an entry to its record type, which sorts the fields like Consul. Return entries of unknown kinds unchanged."""
-    record_type = KINDS.get(entry.get("Kind", ""))
-    return entry if record_type is None else msgspec.convert(entry, record_type, dec_hook=decode_duration)
+    """Convert a stored entry to a record with the fields that Consul shows. Return entries of unknown kinds unchanged."""
+    kind = entry.get("Kind", "")
+    if kind not in KINDS:
+        return entry
+    content = {field: value for field, value in entry.items() if field not in ("CreateIndex", "ModifyIndex")}
+    digest = hashlib.blake2b(msgspec.json.encode(content, order="deterministic"), digest_size=_HASH_BYTES).digest()
+    shown = {**_EMPTY_BLOCKS.get(kind, {}), **entry, "Hash": int.from_bytes(digest)}
+    if upstreams := entry.get("UpstreamConfig"):
+        defaults = upstreams.get("Defaults")
+        shown["UpstreamConfig"] = {
+            "Overrides": [{"MeshGateway": {}, **each} for each in upstreams.get("Overrides") or ()] or None,
+            "Defaults": None if defaults is None else {"MeshGateway": {}, **defaults},
+        }
+    return msgspec.convert(shown, _define_shown_type(kind), dec_hook=decode_duration)
+
+
+@cache
+def _define_shown_type(kind: str) -> type:
+    """Return the record type of a kind with the field `Hash`, which changes with the content and is not stored."""
+    return msgspec.defstruct(KINDS[kind].__name__, [("hash", int, 0)], bases=(KINDS[kind],), frozen=True, kw_only=True)
 
 
 @documented(

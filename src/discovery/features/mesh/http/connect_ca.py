@@ -20,6 +20,7 @@ from discovery.http.endpoints.access import anyone, handler_decides, server_deci
 from discovery.http.openapi.operation import COMMON, READ, documented
 from discovery.http.request.context import RequestContext
 from discovery.http.request.json_body import Decoder
+from discovery.http.request.read_cache import CachedReply
 from discovery.http.response.reply import Reply
 from discovery.http.routes import Route
 from discovery.model.errors import InvalidRequest
@@ -115,6 +116,9 @@ async def read_leaf(context: RequestContext) -> Reply:
     # The token may have been revoked while the request waited.
     (await context.identify()).require(SERVICE, Access.WRITE, service)
     certificate: IssuedCertificate = cached.reply
+    if not options.min_query_index:
+        # Consul reports a miss for every read that does not block.
+        cached = CachedReply(certificate, None)
     headers = b"X-Consul-Index: %d\r\n" % certificate.modify_index + cached.headers()
     return context.json_reply(certificate, headers=headers)
 

@@ -144,8 +144,8 @@ async def list_matches(context: RequestContext) -> Reply:
     query = IntentionQueryMatch(type=by, entries=[_parse_service("name", name) for name in names])
     result = await read_cached(context, INTENTION_MATCH, IntentionQueryRequest(match=query, **context.query_options()))
     reply: IndexedIntentionMatches = result.reply
-    found = {name: await _list_to_api(matches) for name, matches in zip(names, reply.matches, strict=True)}
-    return await context.query_reply(found, reply, headers=result.cache_headers)
+    found = {name: await _list_to_api(matches) or None for name, matches in zip(names, reply.matches, strict=True)}
+    return await context.query_reply(found, reply, consistency=True, headers=result.cache_headers)
 
 
 @documented("Checks whether a service may connect to another.", params=(*READ, "source", "destination"), reply=dict[str, bool])

@@ -43,6 +43,7 @@ class ConnectCaEndpoints:
         self._blocking_queries = server.blocking_queries
         self._resolver = server.identities
         self._datacenter = server.options.datacenter
+        self._build_reply = server.build_reply
         self._call = server.dispatcher.call
 
         def add(
@@ -61,14 +62,19 @@ class ConnectCaEndpoints:
             server.uncertified_endpoints[schema.AUTO_ENCRYPT_SIGN] = partial(self.issue_to_agent, tls=server.tls)
 
     async def read_roots(self, request: DCSpecificRequest) -> schema.CaRoots:
-        """Return the roots. As in Consul, the reply does not tell the contact to the leader."""
+        """Return the roots. Right after the first election, wait until there is one."""
         authority = await self._read_authority()
         result = await self._blocking_queries.run_request(request, lambda: self._store.feature(MeshState).connect_ca.roots())
         # The trust domain may have changed while the query waited.
         authority, roots = self._read_settings().value or authority, to_public(result.value)
         active = next((root.id for root in roots if root.active), "")
-        return schema.CaRoots(
-            index=result.index, active_root_id=active, trust_domain=trust_domain(authority.cluster_id), roots=roots
+        return self._build_reply(
+            schema.CaRoots,
+            request,
+            result.index,
+            active_root_id=active,
+            trust_domain=trust_domain(authority.cluster_id),
+            roots=roots,
         )
 
     async def _read_authority(self) -> schema.CaAuthority:

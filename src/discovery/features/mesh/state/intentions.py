@@ -6,6 +6,7 @@ one namespace); the order of the checks and their errors are those of Consul 1.8
 
 import hashlib
 from collections.abc import Iterable, Iterator, Sequence
+from functools import cache
 from itertools import chain
 from typing import Final
 
@@ -172,7 +173,21 @@ class Intentions:
     # --- Reads --------------------------------------------------------------------------------------------------------
 
     def get(self, intention_id: str) -> QueryResult[Intention | None]:
-        return self._topics.read(self.table.rows.get(intention_id), intention_topic(intention_id))
+        row = self.table.rows.get(intention_id)
+        return self._topics.read(row and self._with_entry_indexes([row])[0], intention_topic(intention_id))
+
+    def _with_entry_indexes(self, intentions: Iterable[Intention]) -> list[Intention]:
+        """Return intentions as Consul shows them: all with the same destination have the indexes of their common entry."""
+
+        @cache
+        def find_indexes(destination: str) -> dict[str, int]:
+            sources = self.list_to(destination)
+            return {
+                "create_index": min(source.create_index for source in sources),
+                "modify_index": max(source.modify_index for source in sources),
+            }
+
+        return [replace(one, **find_indexes(one.destination_name)) if fits_in_entry(one) else one for one in intentions]
 
     def find_with_id(self, intention: Intention) -> Intention | None:
         """Return the row with the same source and destination."""
@@ -199,12 +214,12 @@ class Intentions:
         return chain(self.table.rows.values(), *self._sources.by_destination.values())
 
     def list_all(self) -> QueryResult[list[Intention]]:
-        return self._topics.read(_sort_by_precedence(self._all()), INTENTIONS)
+        return self._topics.read(self._with_entry_indexes(_sort_by_precedence(self._all())), INTENTIONS)
 
     def match(self, by: str, services: Sequence[ServiceName]) -> QueryResult[list[list[Intention]]]:
         """Return the intentions that match each service, by precedence. `by` is "source" or "destination"."""
         matches = [_sort_by_precedence(row for row in self._all() if _matches(row, by, service)) for service in services]
-        return self._topics.read(matches, INTENTIONS)
+        return self._topics.read(list(map(self._with_entry_indexes, matches)), INTENTIONS)
 
     def allows(self, source: ServiceName, destination: ServiceName) -> bool | None:
         """Return whether `source` may connect to `destination`, or None if no intention matches.
