@@ -14,7 +14,7 @@ from pathlib import Path
 
 from .client import Server
 from .scenario_files import FOLDER, SETS, Scenario, ScenarioError, load_scenarios
-from .suite import DIFFERENCES_FILE, check, read_intended_differences, record, run_server
+from .suite import STATUS_REASON, check, judge, read_intended_differences, record, run_server
 
 OUTPUT = FOLDER.parent.parent / "build/conformance"
 
@@ -47,14 +47,11 @@ def check_all(server: Server, scenarios: list[Scenario], folder: Path) -> Counte
         for scenario in scenarios:
             lines = check(server, scenario)
             print(f"{'DIFFERS' if lines else 'PASSED'} {scenario.name}", *lines, sep="\n", file=log)
-            if lines and scenario.name in intended:
-                outcomes["intended"] += 1
+            if failure := judge(scenario, lines):
+                outcomes["failed"] += 1
+                print(f"{scenario.name} failed", failure, sep="\n", flush=True)
             elif lines:
-                outcomes["failed"] += 1
-                print(f"{scenario.name} failed", *lines, sep="\n", flush=True)
-            elif scenario.name in intended:
-                outcomes["failed"] += 1
-                print(f"{scenario.name} passed: remove it from {DIFFERENCES_FILE.name}", flush=True)
+                outcomes["status" if intended[scenario.name] == STATUS_REASON else "intended"] += 1
             else:
                 outcomes["passed"] += 1
     return outcomes
@@ -81,7 +78,9 @@ def main() -> int:
                 continue
             counts = check_all(server, scenarios, folder)
         print(
-            f"{name}: {counts['passed']} passed, {counts['intended']} differ as intended, {counts['failed']} failed", flush=True
+            f"{name}: {counts['passed']} passed, {counts['status']} differ only by 400 in place of 500, "
+            f"{counts['intended']} differ as intended, {counts['failed']} failed",
+            flush=True,
         )
         failed += counts["failed"]
     return 1 if failed else 0

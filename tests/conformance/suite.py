@@ -15,6 +15,10 @@ from .scenario_files import FOLDER, SETS, Scenario, ScenarioError, compute_diges
 
 DIFFERENCES_FILE = FOLDER / "differences.txt"
 MAX_DIFFERENCES_PER_STEP = 25
+STATUS_REASON = "a mistake of the client gets 400, not 500"
+"""Reason in differences.txt that allows no other difference."""
+STATUS_NOTE = ": 400 in place of 500"
+QUERY_HEADERS = ("X-Consul-Index", "X-Consul-Knownleader", "X-Consul-Lastcontact", "X-Consul-Query-Backend")
 REFUSED = re.compile(r"Permission denied\b")
 
 
@@ -57,9 +61,25 @@ def brief(value: Any) -> str:
     return text if len(text) <= 300 else text[:297] + "..."
 
 
-def read_intended_differences() -> set[str]:
-    """Return the names of the scenarios that must differ from the recordings."""
-    return {line.partition(":")[0] for line in DIFFERENCES_FILE.read_text().splitlines() if not line.startswith("#")}
+def read_intended_differences() -> dict[str, str]:
+    """Return the reason for each scenario that must differ from the recordings."""
+    return dict(line.split(": ", 1) for line in DIFFERENCES_FILE.read_text().splitlines() if not line.startswith("#"))
+
+
+def has_only_client_status(want: dict[str, Any], got: dict[str, Any]) -> bool:
+    """Return whether a response differs only by status 400 in place of 500. A 400 has no query headers."""
+    headers = {name: value for name, value in want.get("headers", {}).items() if name not in QUERY_HEADERS}
+    return want.get("status") == 500 and not find_differences({**want, "status": 400, "headers": headers}, got)
+
+
+def judge(scenario: Scenario, lines: list[str]) -> str:
+    """Return why the result of `check` is a failure, or an empty text if differences.txt expects it."""
+    reason = read_intended_differences().get(scenario.name)
+    if reason is None:
+        return "\n".join(lines)
+    if not lines:
+        return f"the responses are Consul's: remove the scenario from {DIFFERENCES_FILE.name}"
+    return "\n".join(line for line in lines if not line.endswith(STATUS_NOTE)) if reason == STATUS_REASON else ""
 
 
 @contextlib.contextmanager
@@ -83,7 +103,9 @@ def check(server: Server, scenario: Scenario) -> list[str]:
     lines = []
     steps = zip(scenario.definition["steps"], recording["steps"], Runner(server).run(scenario.definition), strict=True)
     for number, (step, want, got) in enumerate(steps, 1):
-        if found := find_differences(want, got):
+        if has_only_client_status(want, got):
+            lines.append(f"  step {number}: {want['request']}{STATUS_NOTE}")
+        elif found := find_differences(want, got):
             lines.append(f"  step {number}: {want['request']}")
             if "expect_note" in step:
                 lines.append(f"    note: {step['expect_note']}")

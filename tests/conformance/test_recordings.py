@@ -7,7 +7,7 @@ import pytest
 
 from .client import Server
 from .scenario_files import SETS, Scenario, load_scenarios
-from .suite import DIFFERENCES_FILE, check, read_intended_differences, run_server
+from .suite import check, judge, read_intended_differences, run_server
 
 CASES = [
     pytest.param(name, scenario, id=scenario.name)
@@ -26,12 +26,9 @@ def servers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Serv
 
 @pytest.mark.parametrize(("set_name", "scenario"), CASES)
 def test_responses_differ_from_consul_only_as_intended(servers: dict[str, Server], set_name: str, scenario: Scenario) -> None:
-    lines = check(servers[set_name], scenario)
-    if scenario.name in read_intended_differences():
-        assert lines, f"the responses are Consul's: remove the scenario from {DIFFERENCES_FILE.name}"
-    else:
-        assert not lines, "\n".join(lines)
+    failure = judge(scenario, check(servers[set_name], scenario))
+    assert not failure, failure
 
 
 def test_intended_differences_name_existing_scenarios() -> None:
-    assert read_intended_differences() <= {scenario.name for name in SETS for scenario in load_scenarios(name)}
+    assert read_intended_differences().keys() <= {scenario.name for name in SETS for scenario in load_scenarios(name)}

@@ -16,7 +16,7 @@ from .permissions import ACL, AGENT, EVENT, KEY, MESH, NODE, QUERY, SERVICE, SES
 from .rules import Match, Rule, quote
 
 _VALID_NAME: Final = re.compile(r"[a-z0-9](?:[a-z0-9_-]{0,254}[a-z0-9])?")
-_INVALID_NAME: Final = "has an invalid name. Only alphanumeric characters, '-' and '_' are allowed"
+_INVALID_NAME: Final = "has an invalid name. Only lowercase alphanumeric characters, '-' and '_' are allowed"
 _SERVICE_TEMPLATE: Final = "builtin/service"
 _NODE_TEMPLATE: Final = "builtin/node"
 
@@ -101,13 +101,13 @@ def _write_all(access: Access) -> str:
 GLOBAL_MANAGEMENT: Final = AclPolicy(
     id="00000000-0000-0000-0000-000000000001",
     name="global-management",
-    description="Builtin Policy that grants unlimited access",
+    description="A built-in policy that grants read and write access to all Consul features",
     rules=_write_all(Access.WRITE),
 )
 GLOBAL_READ_ONLY: Final = AclPolicy(
     id="00000000-0000-0000-0000-000000000002",
     name="builtin/global-read-only",
-    description="Builtin Policy that grants unlimited read-only access to all components",
+    description="A built-in policy that grants read-only access to all Consul features",
     rules=_write_all(Access.READ),
 )
 BUILTIN_POLICIES: Final = (GLOBAL_MANAGEMENT, GLOBAL_READ_ONLY)

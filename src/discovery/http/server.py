@@ -409,7 +409,9 @@ class HttpServer:
             return Reply(200, b"Consul Agent", b"Content-Type: text/plain; charset=utf-8\r\n")
         if self._router.lacks_slash(path):
             return _redirect(path + "/", query, method)
-        return Reply(404)
+        if path.startswith("/v1/"):
+            return text_reply(404, "Invalid URL path: not a recognized HTTP API endpoint\n")
+        return text_reply(404, "Invalid URL path: if attempting to use the HTTP API, ensure the path starts with '/v1/'\n")
 
 
 def _classify(context: RequestContext) -> RequestKind:

@@ -20,7 +20,7 @@ from discovery.model.records import DirEntry, Session
 
 from .chunks import Chunks
 from .graveyard import LARGE_TREE, Graveyard
-from .lookup import PrefixLengths, require_uuid
+from .lookup import PrefixLengths, error_context, require_uuid
 from .ordered_map import OrderedMap, View, prefix_end
 from .tables import MIN_INDEX, Changes, Steps, with_shared_index
 from .watches import KEY, PREFIX
@@ -83,7 +83,7 @@ class KVStore:
         self._operations: Final[dict[str, Callable[[KV], Any]]] = {
             "set": lambda c: self.set(c.key, c.value, c.flags),
             "cas": lambda c: self.cas(c.key, c.value, c.flags, c.index),
-            "lock": lambda c: self.lock(c.key, c.value, c.flags, c.session),
+            "lock": self._apply_lock,
             "unlock": lambda c: self.unlock(c.key, c.value, c.flags, c.session),
             "delete": lambda c: self.delete(c.key),
             "delete-cas": lambda c: self.delete_cas(c.key, c.index),
@@ -99,6 +99,10 @@ class KVStore:
         if command.op == "delete-tree":
             return self.delete_tree(command.key)
         raise InvalidRequest(f"Invalid KVS operation '{command.op}'")
+
+    def _apply_lock(self, command: KV) -> DirEntry | None:
+        with error_context("raft apply failed: "):
+            return self.lock(command.key, command.value, command.flags, command.session)
 
     def set(self, key: str, value: bytes | None, flags: int) -> DirEntry:
         """Write an entry. A locked key stays locked, but its lock index becomes 0, as in Consul."""

@@ -107,14 +107,14 @@ class Sessions:
         if not session.id:
             raise InvalidRequest("Missing session ID")
         if catalog.find_node(session.node) is None:
-            raise InvalidRequest("Missing node registration")
+            raise InvalidRequest("apply failed: Missing node registration")
         for check_id in check_ids(session):
             check = catalog.find_check(session.node, check_id)
             if check is None:
-                raise InvalidRequest(f"Missing check '{check_id}' registration")
+                raise InvalidRequest(f"apply failed: Missing check '{check_id}' registration")
             will_pass = is_session_check(check) and check.definition.session_name == session.name
             if check.status == CRITICAL and not will_pass:
-                raise InvalidRequest(f"Check '{check_id}' is in critical state")
+                raise InvalidRequest(f"apply failed: Check '{check_id}' is in critical state")
         index = self._changes.index
         self.table.put(session.id, replace(session, create_index=index, modify_index=index))
         self._topics.touch(SESSIONS, session_topic(session.id), node_sessions_topic(session.node))
@@ -153,7 +153,6 @@ class Sessions:
     # --- Reads --------------------------------------------------------------------------------------------------------
 
     def get(self, session_id: str) -> QueryResult[Session | None]:
-        require_uuid(session_id, "session")
         session_id = fold(session_id)
         return self._topics.read(self.table.rows.get(session_id), session_topic(session_id))
 

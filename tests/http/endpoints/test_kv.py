@@ -146,7 +146,7 @@ async def test_too_large_value_is_rejected_and_connection_closed(api: ApiHarness
     assert response.status == 413
     assert response.text == (
         "Request body(524289 bytes) too large, max size: 524288 bytes. "
-        "See https://www.consul.io/docs/agent/options.html#kv_max_value_size."
+        "See https://www.consul.io/docs/agent/config/config-files#kv_max_value_size."
     )
     assert response.headers["Connection"] == "close"
     assert api.delegate.calls == []

@@ -15,7 +15,7 @@ from discovery.model import acl as a
 from discovery.model.acl import AuthMethod, BindingRule
 from discovery.model.commands import AclDelete, AclSet
 from discovery.model.duration import Duration
-from discovery.model.errors import InvalidRequest
+from discovery.model.errors import DiscoveryError, InvalidRequest
 from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult
 from discovery.server.access.tokens import MAX_LIFETIME, MIN_LIFETIME, create_token
@@ -94,9 +94,10 @@ async def _complete_method(service: AclService, method: AuthMethod) -> AuthMetho
 
 
 async def _delete_method(service: AclService, request: schema.AuthMethodDeleteRequest) -> bool:
-    """Delete a method with its rules and tokens."""
-    if fold(request.auth_method_name) in service.acl.auth_methods.rows:
-        await service.server.propose(AclDelete(auth_methods=[request.auth_method_name]))
+    """Delete a method with its rules and tokens. Return whether it existed."""
+    if fold(request.auth_method_name) not in service.acl.auth_methods.rows:
+        return False
+    await service.server.propose(AclDelete(auth_methods=[request.auth_method_name]))
     return True
 
 
@@ -140,8 +141,9 @@ async def _complete_rule(service: AclService, rule: BindingRule) -> BindingRule:
 
 async def _delete_rule(service: AclService, request: schema.BindingRuleDeleteRequest) -> bool:
     require_uuid(request.binding_rule_id, "acl binding rule")
-    if request.binding_rule_id in service.acl.binding_rules.rows:
-        await service.server.propose(AclDelete(binding_rules=[request.binding_rule_id]))
+    if request.binding_rule_id not in service.acl.binding_rules.rows:
+        return False
+    await service.server.propose(AclDelete(binding_rules=[request.binding_rule_id]))
     return True
 
 
@@ -152,7 +154,7 @@ async def _log_in(verifier: LoginVerifier, service: AclService, request: schema.
         return await service.forward_to_primary(schema.ACL_LOGIN, request)
     method = service.acl.auth_methods.rows.get(fold(login.auth_method))
     if method is None:
-        raise TokenUnknown
+        raise DiscoveryError(f"ACL not found: auth method {quote(login.auth_method)} not found", status=403)
     attributes = await verifier.verify(method, login.bearer_token)
     await service.server.replica.finish_entry()
     bindings = bind(_rules_of(service.acl, method.name), attributes, service.datacenter)

@@ -10,7 +10,7 @@ from discovery.http.openapi.operation import COMMON, READ, documented
 from discovery.http.request.context import RequestContext, raw_query_reply
 from discovery.http.request.json_body import Decoder
 from discovery.http.response.reply import ERROR_TEXT, Reply
-from discovery.model.errors import DiscoveryError, InvalidRequest
+from discovery.model.errors import DiscoveryError, InvalidRequest, NotFound
 from discovery.model.methods import Method
 from discovery.model.requests import QueryMeta
 
@@ -29,9 +29,9 @@ def requires_acl(handler: AclHandler) -> AclHandler:
     return guarded
 
 
-def unknown_reply(meta: QueryMeta) -> Reply:
-    """Return the reply for a token or policy that does not exist."""
-    return raw_query_reply(b"ACL not found", ERROR_TEXT, meta, status=403)
+def unknown_token_reply() -> Reply:
+    """Return the reply for a token that does not exist. As in Consul, the query headers have zero values."""
+    return raw_query_reply(b"token does not exist: ACL not found", ERROR_TEXT, QueryMeta(), status=403)
 
 
 def require_name(context: RequestContext, what: str) -> str:
@@ -62,17 +62,11 @@ class AclObjects:
         self._key = key
         self._decoder: Decoder[Any] = Decoder(kind)
         self._title = field.title().replace("_", "")
-        self._key_text = f"{field.replace('_', ' ')} {'ID' if key == 'id' else key}"
+        self._noun = field.replace("_", " ")
+        self._key_text = f"{self._noun} {'ID' if key == 'id' else key}"
 
-    def reader(
-        self,
-        summary: str,
-        method: Method[Any, Any],
-        missing: Callable[[RequestContext, QueryMeta], Reply] = lambda context, meta: context.not_found_reply(meta, None),
-        *,
-        by_name: bool = False,
-    ) -> AclHandler:
-        """Return a handler that reads an object. `missing` returns the reply if there is none."""
+    def reader(self, summary: str, method: Method[Any, Any], *, by_name: bool = False) -> AclHandler:
+        """Return a handler that reads an object."""
         key, text = ("name", f"{self._field} Name") if by_name else (self._key, self._key_text)
 
         @documented(summary, subpath="{name}" if by_name else self._subpath, params=READ, reply=self._kind)
@@ -81,7 +75,9 @@ class AclObjects:
             request = method.request_type(**{f"{self._field}_{key}": require_name(context, text)}, **context.query_options())
             reply = await context.call(method, request)
             found = getattr(reply, self._field)
-            return missing(context, reply) if found is None else await context.query_reply(found, reply)
+            if found is None:
+                return context.not_found_reply(reply, None, f"Requested {self._noun} does not exist: ACL not found")
+            return await context.query_reply(found, reply)
 
         return read
 
@@ -118,7 +114,15 @@ class AclObjects:
         @requires_acl
         async def delete(context: RequestContext) -> Reply:
             fields = {f"{self._field}_{self._key}": require_name(context, self._key_text)}
-            await context.call(method, method.request_type(**fields, **context.request_fields()))
+            try:
+                has_existed = bool(await context.call(method, method.request_type(**fields, **context.request_fields())))
+            except DiscoveryError as error:
+                # Servers of Consul 1.15 and later report a missing object with an error.
+                if f"{self._noun} does not exist" not in error.text:
+                    raise
+                has_existed = False
+            if not has_existed:
+                raise NotFound(f"Cannot find {self._noun} to delete")
             return context.boolean_reply(True)
 
         return delete

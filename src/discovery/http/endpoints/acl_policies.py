@@ -4,16 +4,15 @@ from typing import Final
 
 from discovery.acl.identities import TEMPLATES, check_templated_policy, create_synthetic_policy
 from discovery.http.openapi.operation import COMMON, READ, documented
-from discovery.http.request.context import RequestContext, raw_query_reply
+from discovery.http.request.context import RequestContext
 from discovery.http.request.json_body import Decoder
-from discovery.http.response.reply import ERROR_TEXT, Reply
+from discovery.http.response.reply import Reply
 from discovery.http.routes import Route
 from discovery.model import acl as a
 from discovery.model import methods
 from discovery.model.errors import InvalidRequest, RequestFailed
 from discovery.model.naming import always
 from discovery.model.records import Record
-from discovery.model.requests import QueryMeta
 
 from .access import ACL_READ, server_decides
 from .acl import AclObjects, require_name, requires_acl
@@ -31,15 +30,9 @@ async def list_policies(context: RequestContext) -> Reply:
     return await context.query_reply(reply.policies or [], reply)
 
 
-def _unknown_policy_reply(context: RequestContext, meta: QueryMeta) -> Reply:
-    return raw_query_reply(b"Requested policy does not exist: ACL not found", ERROR_TEXT, meta, status=404)
-
-
 _policies: Final = AclObjects(a.AclPolicy, "policy", "{policy}")
-read_policy = _policies.reader("Reads a policy.", methods.ACL_POLICY_READ, _unknown_policy_reply)
-read_policy_by_name = _policies.reader(
-    "Reads a policy by its name.", methods.ACL_POLICY_READ, _unknown_policy_reply, by_name=True
-)
+read_policy = _policies.reader("Reads a policy.", methods.ACL_POLICY_READ)
+read_policy_by_name = _policies.reader("Reads a policy by its name.", methods.ACL_POLICY_READ, by_name=True)
 create_policy = _policies.creator("Creates a policy.", methods.ACL_POLICY_SET, "Cannot specify the ID when creating a new policy")
 update_policy = _policies.updater("Replaces a policy.", methods.ACL_POLICY_SET)
 delete_policy = _policies.deleter("Deletes a policy.", methods.ACL_POLICY_DELETE)

@@ -23,7 +23,7 @@ from discovery.model.naming import always
 from discovery.model.records import Record
 
 from .access import server_decides
-from .acl import require_name, requires_acl, unknown_reply
+from .acl import require_name, requires_acl, unknown_token_reply
 
 T = TypeVar("T")
 
@@ -149,7 +149,7 @@ async def translate_token(context: RequestContext) -> Reply:
     request = a.TokenReadRequest(token_id=accessor, token_id_type=a.ACCESSOR, **context.query_options())
     reply = await context.call(methods.ACL_TOKEN_READ, request)
     if reply.token is None:
-        return unknown_reply(reply)
+        return unknown_token_reply()
     if not reply.token.rules:
         raise InvalidRequest("The specified token does not have any rules set")
     return Reply(200, (await asyncio.to_thread(translate, reply.token.rules)).encode(), NO_TYPE)

@@ -16,7 +16,7 @@ from discovery.model import methods
 from discovery.model.naming import always, new_list
 
 from .access import server_decides
-from .acl import AclObjects, match_id, require_name, requires_acl, unknown_reply
+from .acl import AclObjects, match_id, require_name, requires_acl, unknown_token_reply
 
 
 class ExpandedToken(a.AclToken, frozen=True, kw_only=True):
@@ -37,7 +37,7 @@ async def _read(context: RequestContext, token_id: str, kind: str) -> Reply:
     request = a.TokenReadRequest(token_id=token_id, token_id_type=kind, **context.query_options())
     reply = await context.call(methods.ACL_TOKEN_READ, request)
     if reply.token is None:
-        return unknown_reply(reply)
+        return unknown_token_reply()
     token = await _expand(context, reply.token) if "expanded" in context.params else reply.token
     return await context.query_reply(token, reply)
 

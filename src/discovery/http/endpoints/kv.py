@@ -20,7 +20,7 @@ RAW_TYPE: Final = b"Content-Type: text/plain\r\n"
 RAW_HEADERS: Final = b"X-Content-Type-Options: nosniff\r\nContent-Security-Policy: sandbox\r\n"
 _TOO_LARGE: Final = (
     "Request body({size} bytes) too large, max size: {limit} bytes. "
-    "See https://www.consul.io/docs/agent/options.html#kv_max_value_size."
+    "See https://www.consul.io/docs/agent/config/config-files#kv_max_value_size."
 )
 _MISSING_KEY: Final = "Missing key name"
 _CONTROL_CHARACTER: Final = re.compile(r"[\x00-\x1f\x7f-\x9f]")

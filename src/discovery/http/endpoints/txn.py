@@ -36,7 +36,7 @@ _CREATING: Final = ("set", "cas")
 _ERROR_PREFIX: Final = "Failed to parse body: "
 _TOO_LARGE: Final = (
     "Request body({size} bytes) too large, max size: {limit} bytes. "
-    "See https://www.consul.io/docs/agent/options.html#txn_max_req_len."
+    "See https://www.consul.io/docs/agent/config/config-files#txn_max_req_len."
 )
 
 

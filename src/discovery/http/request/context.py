@@ -18,8 +18,9 @@ from discovery.acl.settings import AccessOptions
 from discovery.http.options import DEFAULT_BODY_SIZE, HttpOptions
 from discovery.http.request_metrics import Metrics
 from discovery.http.response.cache_policy import CachePolicy, index_headers, is_too_old, leader_headers
+from discovery.http.response.errors import text_reply
 from discovery.http.response.long_json import encode_json
-from discovery.http.response.reply import JSON, NO_TYPE, Reply, to_json
+from discovery.http.response.reply import ERROR_TEXT, JSON, NO_TYPE, Reply, to_json
 from discovery.model.agent import AgentControl, LocalServices
 from discovery.model.delegate import Delegate, WatchedReply
 from discovery.model.errors import InvalidRequest, TooLarge
@@ -373,14 +374,14 @@ class RequestContext:
         reply.set_body(await encode_json(value, pretty=self.pretty))
         return reply
 
-    def not_found_reply(self, meta: QueryMeta, cache_policy: CachePolicy | None) -> Reply:
+    def not_found_reply(self, meta: QueryMeta, cache_policy: CachePolicy | None, text: str = "") -> Reply:
         """Return the 404 of an endpoint at which Consul sets the query headers after the status.
 
         Only clients that accept gzip receive them: for these, Consul buffers the response until it is complete.
         """
         if self.request.head.accepts_gzip:
-            return raw_query_reply(b"", NO_TYPE, meta, status=404, cache_policy=cache_policy)
-        return Reply(404)
+            return raw_query_reply(text.encode(), ERROR_TEXT if text else NO_TYPE, meta, status=404, cache_policy=cache_policy)
+        return text_reply(404, text)
 
     async def start_stream(self, content_type: str, headers: Mapping[str, str]) -> StreamResponse:
         """Send the head of a response without a fixed length, and return the response to write to."""

@@ -19,13 +19,17 @@ MIN_LIFETIME: Final = Duration.from_seconds(60)
 MAX_LIFETIME: Final = Duration.from_seconds(24 * 3600)
 _RESERVED: Final = "00000000-0000-0000-0000-0000000000"
 _NAME: Final = re.compile(r"[A-Za-z0-9_-]{1,128}")
+_POLICY_NAME: Final = re.compile(r"(?=.{1,128}\Z)[A-Za-z0-9_-]+/?[A-Za-z0-9_-]*")
 
 
 def _check_name(noun: str, name: str) -> None:
     if not name:
         raise InvalidRequest(f"Invalid {noun}: no Name is set")
-    if not _NAME.fullmatch(name):
-        raise InvalidRequest(f"Invalid {noun}: invalid Name. Only alphanumeric characters, '-' and '_' are allowed")
+    pattern, slash = (_POLICY_NAME, "a single '/', ") if noun == "Policy" else (_NAME, "")
+    if not pattern.fullmatch(name):
+        raise InvalidRequest(f"Invalid {noun}: invalid Name. Only alphanumeric characters, {slash}'-' and '_' are allowed")
+    if name.lower().startswith("builtin/"):
+        raise InvalidRequest(f'Invalid {noun}: invalid Name. Names cannot be prefixed with "builtin/"')
 
 
 # --- Tokens --------------------------------------------------------------------------------------------------------

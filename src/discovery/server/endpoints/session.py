@@ -64,7 +64,6 @@ def install(server: ServerContext, timers: SessionTimers) -> None:
 async def _renew(server: ServerContext, timers: SessionTimers, request: SessionSpecificRequest) -> IndexedSessions:
     """Return the renewed session, or no session if it does not exist."""
     session_id = request.session_id or request.session
-    require_uuid(session_id, "session")
     result = server.store.sessions.get(session_id)
     if result.value is not None:
         timers.renew(result.value)

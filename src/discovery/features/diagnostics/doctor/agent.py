@@ -8,6 +8,7 @@ from discovery.config.tree import ConfigError
 from discovery.config.warnings import EXPECTED_SERVERS_NOTICE
 from discovery.daemon.certificate_monitor import WARNING_DAYS, Expiry, read_expiry
 from discovery.daemon.certificates import read_certificates
+from discovery.model.server_members import RELEASE_TAG
 
 from .findings import Finding, Findings, Level
 from .target import OtherNodeError, Target
@@ -29,7 +30,9 @@ def check_agent(target: Target) -> Findings:
     error = target.agent_error
     if error is None:
         config, kind = target.description["Config"], "Server" if target.is_server else "Client"
-        yield Finding(Level.OK, f"{kind} {config['NodeName']} in {config['Datacenter']} responds.")
+        release = target.description["Member"].get("Tags", {}).get(RELEASE_TAG)
+        program = f" It runs discovery {release}." if release else ""
+        yield Finding(Level.OK, f"{kind} {config['NodeName']} in {config['Datacenter']} responds.{program}")
     elif isinstance(error, OtherNodeError):
         yield Finding(Level.ERROR, str(error), "Pass all options of the agent, including -node, or correct -http-addr.")
     elif isinstance(error, StatusError) and error.status == 403:
