@@ -73,8 +73,14 @@ def call(agent: Agent, method: str, path: str, body: Any = None, token: str = MA
             "Changing the Rules for the builtin global-management policy is not permitted",
         ),
         ("GET", "policy/xx", None, 400, "failed acl policy lookup: index error: UUID must be 36 characters"),
-        ("GET", "policy/name/unknown", None, 403, "ACL not found"),
+        ("GET", "policy/name/unknown", None, 404, "Requested policy does not exist: ACL not found"),
         ("GET", "policy/", None, 400, "Missing policy ID"),
+        ("PUT", "policy", {"Name": "a/b/c"}, 400, "Invalid Policy: invalid Name. Only alphanumeric characters, a single '/'"),
+        ("PUT", "policy", {"Name": "builtin/a"}, 400, "Invalid Policy: invalid Name. Names cannot be prefixed"),
+        ("GET", f"binding-rule/{UNKNOWN}", None, 404, "Requested binding rule does not exist: ACL not found"),
+        ("DELETE", f"binding-rule/{UNKNOWN}", None, 404, "Cannot find binding rule to delete"),
+        ("DELETE", "auth-method/unknown", None, 404, "Cannot find auth method to delete"),
+        ("DELETE", f"role/{UNKNOWN}", None, 404, "Cannot find role to delete"),
         ("PUT", "role", {"Name": "a b"}, 400, "Invalid Role: invalid Name. Only alphanumeric characters, "),
         ("PUT", "role", {"Name": "present"}, 400, 'Invalid Role: A Role with Name "present" already exists'),
         ("PUT", "role", {"Name": "r", "Policies": [{"Name": "zz"}]}, 400, 'No such ACL policy with name "zz"'),
@@ -122,7 +128,7 @@ def test_life_of_a_token(server: Agent) -> None:
     assert {accessor, copy["AccessorID"], ANONYMOUS} <= set(listed)
     assert not any("SecretID" in each for each in listed.values())
     assert call(server, "DELETE", f"acl/token/{accessor}") == (200, True)
-    assert call(server, "GET", "acl/token/self", token=secret) == (403, "ACL not found")
+    assert call(server, "GET", "acl/token/self", token=secret) == (403, "token does not exist: ACL not found")
 
 
 def test_secrets_are_hidden_without_write_access(server: Agent) -> None:

@@ -141,7 +141,7 @@ class KVModel(RuleBasedStateMachine):
         old = self.entries.get(key)
         result = self.harness.apply(c.KV("lock", key, value, session=session_id))
         if session_id not in self.sessions:
-            assert str(result) == f'invalid session "{session_id}"'
+            assert str(result) == f'raft apply failed: invalid session "{session_id}"'
         elif old is not None and old.session not in ("", session_id):
             assert result is False
         else:

@@ -70,7 +70,7 @@ def test_locked_key_can_be_deleted(harness: StoreHarness) -> None:
     ],
 )
 def test_lock_with_an_invalid_session_is_refused(harness: StoreHarness, session_id: str, text: str) -> None:
-    assert harness.expect_error(c.KV("lock", "k", session=session_id)) == text
+    assert harness.expect_error(c.KV("lock", "k", session=session_id)) == f"raft apply failed: {text}"
 
 
 def test_unlock_without_the_lock_fails(harness: StoreHarness) -> None:
@@ -116,11 +116,11 @@ def test_destroying_a_missing_session_does_not_change_indexes(harness: StoreHarn
 @pytest.mark.parametrize(
     ("fields", "text"),
     [
-        ({"node": "missing"}, "Missing node registration"),
-        ({"node_checks": ["nope"]}, "Missing check 'nope' registration"),
-        ({"node": "n2", "node_checks": ["serfHealth"]}, "Missing check 'serfHealth' registration"),
-        ({"service_checks": [m.ServiceCheckRef(id="nope")]}, "Missing check 'nope' registration"),
-        ({"checks": ["nope"]}, "Missing check 'nope' registration"),
+        ({"node": "missing"}, "apply failed: Missing node registration"),
+        ({"node_checks": ["nope"]}, "apply failed: Missing check 'nope' registration"),
+        ({"node": "n2", "node_checks": ["serfHealth"]}, "apply failed: Missing check 'serfHealth' registration"),
+        ({"service_checks": [m.ServiceCheckRef(id="nope")]}, "apply failed: Missing check 'nope' registration"),
+        ({"checks": ["nope"]}, "apply failed: Missing check 'nope' registration"),
     ],
 )
 def test_session_with_missing_node_or_check_is_refused(harness: StoreHarness, fields: dict[str, Any], text: str) -> None:
@@ -130,7 +130,7 @@ def test_session_with_missing_node_or_check_is_refused(harness: StoreHarness, fi
 
 def test_session_with_a_critical_check_is_refused(harness: StoreHarness) -> None:
     harness.register("n1", skip_node_update=True, checks=[check("c", m.CRITICAL)])
-    assert harness.expect_error(session(1, node_checks=["c"])) == "Check 'c' is in critical state"
+    assert harness.expect_error(session(1, node_checks=["c"])) == "apply failed: Check 'c' is in critical state"
 
 
 @pytest.mark.parametrize(
