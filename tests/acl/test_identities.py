@@ -106,7 +106,10 @@ def test_recovery_token_is_limited_to_its_agent() -> None:
             {"service_identities": [ServiceIdentity("a", ["dc1"])]},
             'Service identity "a" cannot specify a list of',
         ),
-        ({"node_identities": [NodeIdentity("A", "dc1")]}, "Node identity has an invalid name. Only lowercase alphanumeric characters,"),
+        (
+            {"node_identities": [NodeIdentity("A", "dc1")]},
+            "Node identity has an invalid name. Only lowercase alphanumeric characters,",
+        ),
         ({"node_identities": [NodeIdentity("a")]}, "Node identity is missing the datacenter field on this token"),
         ({"node_identities": [NodeIdentity("", "dc1")]}, "Node identity is missing the node name field on this token"),
         ({"templated_policies": [TemplatedPolicy("builtin/x")]}, 'no such ACL templated policy with Name "builtin/x"'),

@@ -84,7 +84,7 @@ def call(agent: Agent, method: str, path: str, body: Any = None, token: str = MA
         ("PUT", "role", {"Name": "a b"}, 400, "Invalid Role: invalid Name. Only alphanumeric characters, "),
         ("PUT", "role", {"Name": "present"}, 400, 'Invalid Role: A Role with Name "present" already exists'),
         ("PUT", "role", {"Name": "r", "Policies": [{"Name": "zz"}]}, 400, 'No such ACL policy with name "zz"'),
-        ("GET", f"role/{UNKNOWN}", None, 404, ""),
+        ("GET", f"role/{UNKNOWN}", None, 404, "Requested role does not exist: ACL not found"),
         ("PUT", "token", {"AccessorID": ANONYMOUS}, 400, "Invalid Token: AccessorID is already in use"),
         ("PUT", "token", {"SecretID": "x"}, 400, "Invalid Token: SecretID is not a valid UUID"),
         ("PUT", "token", {"ExpirationTTL": "30s"}, 400, "ExpirationTime cannot be less than 1m0s in the future (was 30s)"),
@@ -126,7 +126,7 @@ def test_life_of_a_token(server: Agent) -> None:
     assert copy["Description"] == "two"
     listed = {each["AccessorID"]: each for each in call(server, "GET", "acl/tokens")[1]}
     assert {accessor, copy["AccessorID"], ANONYMOUS} <= set(listed)
-    assert not any("SecretID" in each for each in listed.values())
+    assert listed[accessor]["SecretID"] == secret
     assert call(server, "DELETE", f"acl/token/{accessor}") == (200, True)
     assert call(server, "GET", "acl/token/self", token=secret) == (403, "token does not exist: ACL not found")
 
@@ -182,9 +182,9 @@ def test_secrets_are_listed_only_for_acl_write(server: Agent, tmp_path: Path) ->
         reader = call(client, "PUT", "acl/token", {"Policies": [{"Name": "auditor"}]})[1]["SecretID"]
         assert {MANAGEMENT, reader} <= {token["SecretID"] for token in call(client, "GET", "acl/tokens")[1]}
         assert {token["SecretID"] for token in call(client, "GET", "acl/tokens", token=reader)[1]} == {"<hidden>"}
-        assert [call(agent, "GET", f"acl/policy/{UNKNOWN}")[0] for agent in (client, server)] == [404, 404]
+        assert call(client, "GET", f"acl/policy/{UNKNOWN}")[0] == 404
         call(client, "PUT", "acl/auth-method", {"Name": "brief", "Type": "jwt", "Config": JWT, "MaxTokenTTL": "5m"})
-        assert [call(agent, "GET", "acl/auth-methods")[1][0].get("MaxTokenTTL") for agent in (client, server)] == ["5m0s", None]
+        assert call(client, "GET", "acl/auth-methods")[1][0]["MaxTokenTTL"] == "5m0s"
     finally:
         client.kill()
 

@@ -41,8 +41,8 @@ async def test_options_of_query_returns_empty_object(api: ApiHarness) -> None:
 )
 async def test_unknown_path_returns_404(api: ApiHarness, target: str) -> None:
     response = await api.get(target)
-    assert (response.status, response.body) == (404, b"")
-    assert "Content-Type" not in response.headers
+    assert (response.status, response.text[:18]) == (404, "Invalid URL path: ")
+    assert ("not a recognized" in response.text) == target.startswith("/v1/")
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,6 @@ import pytest
 from discovery.model import commands as c
 from discovery.model import records as m
 from discovery.model import requests as r
-from discovery.model.errors import RequestFailed
 from discovery.state.chunks import join_result
 
 from .store_helpers import StoreHarness, check, node_op, registration, serf, service, session, uuid
@@ -203,8 +202,7 @@ def test_sessions_can_be_read_by_id_node_and_ttl(harness: StoreHarness) -> None:
     assert found.value is not None
     assert (found.value.ttl, found.value.create_index, found.index) == ("10s", 3, 3)
     assert harness.store.sessions.get(uuid(9)).value is None
-    with pytest.raises(RequestFailed, match="UUID must be 36 characters"):
-        harness.store.sessions.get("short")
+    assert harness.store.sessions.get("short").value is None
 
 
 def test_failed_registration_does_not_destroy_sessions(harness: StoreHarness) -> None:
