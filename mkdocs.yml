@@ -41,6 +41,7 @@ nav:
       - access-control.md
       - mesh.md
       - envoy.md
+      - vault.md
   - Use:
       - ui.md
       - checks.md

@@ -284,7 +284,7 @@ Issued certificates:
   auto_encrypt.dns_san: Additional DNS names in the requested certificate.
   auto_encrypt.ip_san: Additional IP addresses in the requested certificate.
   connect.enabled: Whether the servers run a certificate authority. Defaults to `true`.
-  connect.ca_provider: Implementation of the authority. Only `consul`, the built-in one, is available.
+  connect.ca_provider: Implementation of the authority. `consul` is the built-in one, and `vault` needs the extra of that name.
   connect.ca_config: Initial settings of the authority. Later, only the HTTP API changes them.
 
 Logs and metrics:

@@ -50,7 +50,7 @@ def test_lock_files_contain_the_packages_of_the_project() -> None:
         "agent": core,
         "build": build,
         "cloud": core + EXTRAS["cloud"],
-        "release": EXTRAS["etcd"] + EXTRAS["mesh"],
+        "release": EXTRAS["etcd"] + EXTRAS["mesh"] + EXTRAS["vault"],
         "dev": [*core, *build, *chain(*EXTRAS.values())],
     }
     for name, requirements in needed.items():
@@ -75,6 +75,8 @@ def test_agent_imports_only_packages_that_production_installs() -> None:
         for feature, extra in EXTRA_OF_FEATURE.items():
             if path.is_relative_to(source / "features" / feature):
                 allowed |= list_names(EXTRAS[extra])
+        if path == source / "features/mesh/leader/vault.py":
+            allowed |= list_names(EXTRAS["vault"])
         for module in list_imports(path):
             assert allowed & set(map(normalize, distributions[module])), (
                 f"{path} imports {module}, which is not installed with it"

@@ -45,6 +45,7 @@ modules = ["bcrypt", "google._upb._message", *collect_submodules("google.protobu
 data_files = copy_metadata("discovery", recursive=True)
 for name in ("bcrypt", "botocore", "jmespath", "kubernetes-asyncio", "protobuf", "python-dateutil", "six", "urllib3", "xds-protos"):
     data_files += copy_metadata(name)
+data_files += copy_metadata("hvac", recursive=True)
 data_files += [(str(file), "python-license") for file in Path(sysconfig.get_path("stdlib")).glob("LICENSE.txt")]
 for file in list_files():
     if module := getmodulename(file.name):

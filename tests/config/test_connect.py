@@ -22,7 +22,7 @@ def test_connect_is_enabled_unless_it_is_turned_off(text: str, dev: bool, is_ena
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ('ca_provider = "vault"', 'connect.ca_provider "vault" is not supported, expected "consul"'),
+        ('ca_provider = "aws-pca"', 'connect.ca_provider "aws-pca" is not supported, expected "consul" or "vault"'),
         (
             'ca_config { leaf_cert_ttl = "1m" }',
             "connect.ca_config: error configuring provider: leaf cert TTL must be greater or equal than 1h0m0s",

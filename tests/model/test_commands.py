@@ -55,7 +55,7 @@ def test_command_tags_never_change() -> None:
         "KV": 1, "Register": 2, "Deregister": 3, "SessionChange": 4, "Txn": 5, "PreparedQueryChange": 6, "ConfigEntryChange": 7,
         "IntentionChange": 8, "CoordinateBatch": 9, "AutopilotChange": 10, "ReapTombstones": 11, "RestoreChunk": 12,
         "RegisterMany": 13, "AclSet": 14, "AclDelete": 15, "AclBootstrap": 16, "CaChange": 17, "CaSerial": 18,
-        "Etcd": 19, "AgentCommandChange": 130, "ReplicationStart": 131,
+        "Etcd": 19, "VaultCaChange": 20, "AgentCommandChange": 130, "ReplicationStart": 131,
     }  # fmt: skip
 
 

@@ -6,6 +6,8 @@ The digests are from before features had their own schemas. Change them only as 
 from collections.abc import Iterable
 from hashlib import sha256
 
+from msgspec.structs import replace
+
 from discovery.features.agent_commands import schema as agent_commands
 from discovery.features.etcd.schema import Etcd
 from discovery.features.etcd.state import operations as o
@@ -20,9 +22,9 @@ from tests.schema import SCHEMA
 
 from .store_helpers import check, config_entry, coordinates, intention, kv_op, query, registration, serf, service, session, uuid
 
-BLOCKS = "063545576a36e9a3e43bddb6c75e708bbcbd1526b1e86bbbd4c3cbfeeeb128fc"
-SNAPSHOT = "9c25673ffe73841c2a115a1a1dd8d271c0a42526cf585ae3abdfd6a83014bd4b"
-SNAPSHOT_AFTER_RESTORE = "58e9029a53e265b8b80db4e95aaba812d87a519afe806eb6c2f62c4c85e03fee"
+BLOCKS = "01d1ac8c7a71d3d8bd642dbd245a641978d4ef788e7d1383904e29cf547fe0b5"
+SNAPSHOT = "d25dd5e45b26aa8ef3c982f224b1843a051859ac5ac708221f0d7565a5fa8172"
+SNAPSHOT_AFTER_RESTORE = "f31fe3e36a7d34c77c6a82c4961697f26fd4a2506af5e5355da6b694647a0017"
 
 TIME = "2026-01-02T03:04:05Z"
 POLICY = a.AclPolicy(id=uuid(31), name="policy", rules='operator = "read"')
@@ -49,6 +51,7 @@ LOG: list[list[c.Command]] = [
     [mesh.CaChange(AUTHORITY, [mesh.CaRoot(id="root", active=True)], 0), mesh.CaSerial()],
     [Etcd(o.encode(o.Request(operation))) for operation in (o.LeaseGrant(5, 60), o.Put(b"k", b"1"), o.Put(b"k", b"2"))],
     [agent_commands.AgentCommandChange([], STORED)],
+    [mesh.VaultCaChange(replace(AUTHORITY, provider="vault"), [mesh.CaRoot(id="root", active=True)], 10031)],
 ]
 
 

@@ -17,7 +17,7 @@ from .options import Options
 from .schema import known_keys
 
 _SECRET_NAME: Final = re.compile(
-    r"token|secret|passw|encrypt|credential|authorization|cookie|header|api_?key|access_?key|private_?key$", re.IGNORECASE
+    r"token|secret|passw|encrypt|credential|authorization|cookie|header|api_?key|access_?key|private_?key$|^jwt$", re.IGNORECASE
 )
 _BLOCK: Final = re.compile(r"(?:([\w.\"-]+)\s*[=:]?\s*)?\{|\}")
 _KEY: Final = re.compile(r"([\w.-]+)\"?\s*[=:]")

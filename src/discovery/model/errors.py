@@ -111,9 +111,14 @@ class CertificateRateExceeded(DiscoveryError):
         super().__init__("Rate limit reached, try again later")
 
 
+def is_client_status(status: int) -> bool:
+    """Return whether a status tells the client what to do: correct the request, or try again later."""
+    return 400 <= status < 500 or status == 503
+
+
 def get_client_status(error: object) -> int:
-    """Return the status of an error that the client has caused, else 0. RPC replies carry it beside the text."""
-    return error.status if isinstance(error, DiscoveryError) and 400 <= error.status < 500 else 0
+    """Return the status of an error if `is_client_status`, else 0. RPC replies carry it beside the text."""
+    return error.status if isinstance(error, DiscoveryError) and is_client_status(error.status) else 0
 
 
 def is_unknown_method(error: DiscoveryError) -> bool:

@@ -47,7 +47,7 @@ class RequestHeader(msgspec.Struct, frozen=True, omit_defaults=True):
 class ReplyHeader(msgspec.Struct, frozen=True, omit_defaults=True):
     """Header of a reply. `seq` and `service_method` are those of the request, and `error` is empty if it succeeded.
 
-    `status` is the HTTP status of an error that the client has caused. Consul and release 0.2.0 neither send nor read it.
+    `status` is the HTTP status of an error (`is_client_status`). Consul and release 0.2.0 neither send nor read it.
     """
 
     error: str = msgspec.field(name="Error")

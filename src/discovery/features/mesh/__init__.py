@@ -19,7 +19,14 @@ FEATURE: Final = Feature(
         "connect": "Runs proxies of the service mesh and manages its certificate authority",
         "intention": "Manages intentions, which allow or deny connections between services",
     },
-    commands=(schema.ConfigEntryChange, schema.IntentionChange, schema.CaChange, schema.CaSerial, schema.ReplicationStart),
+    commands=(
+        schema.ConfigEntryChange,
+        schema.IntentionChange,
+        schema.CaChange,
+        schema.VaultCaChange,
+        schema.CaSerial,
+        schema.ReplicationStart,
+    ),
     methods=(
         schema.CONFIG_ENTRY_APPLY,
         schema.CONFIG_ENTRY_LIST,
@@ -37,5 +44,5 @@ FEATURE: Final = Feature(
         schema.CONNECT_CA_CONFIGURATION_SET,
     ),
     sections=schema.SECTIONS,
-    capabilities=(schema.INTERMEDIATES, schema.ENTRY_REPLICATION),
+    capabilities=(schema.INTERMEDIATES, schema.VAULT_AUTHORITY, schema.ENTRY_REPLICATION),
 )

@@ -53,7 +53,8 @@ class CaAuthority(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     """Settings of the authority, and the private key of its active root. This is a secret: no reply may contain it.
 
     `config` has the names and values of the HTTP API, without `PrivateKey`. `has_configured_key`: whether `private_key` comes
-    from the settings. The key is empty until the first root is created. `modify_index` is the state index of the last change of
+    from the settings. The key is empty until the first root is created, and with Vault.
+    `modify_index` is the state index of the last change of
     the settings, and `version` that of the last change of anything, also of the key or the roots.
     """
 
@@ -276,6 +277,10 @@ class CaChange(msgspec.Struct, array_like=True, tag=17, frozen=True):
     expected_version: int
 
 
+class VaultCaChange(CaChange, tag=20, frozen=True):
+    """Change to an authority whose keys are in Vault. A server of release 0.2.0 would replace its root by one of its own."""
+
+
 class CaSerial(msgspec.Struct, array_like=True, tag=18, frozen=True):
     """Request for the serial number of a new certificate."""
 
@@ -312,6 +317,7 @@ AUTO_ENCRYPT_SIGN: Final = Method("AutoEncrypt.Sign", CaSignRequest, AgentCertif
 
 
 INTERMEDIATES: Final = Capability("subca", methods=(CONNECT_CA_SIGN_INTERMEDIATE,), disposable=True)
+VAULT_AUTHORITY: Final = Capability("vault", commands=(VaultCaChange,))
 ENTRY_REPLICATION: Final = Capability(
     "entries",
     commands=(ReplicationStart,),

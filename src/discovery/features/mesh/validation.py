@@ -1,5 +1,7 @@
 """Validation of the settings of the certificate authority, and of `config_entries.bootstrap`."""
 
+from importlib.util import find_spec
+
 import msgspec
 
 from discovery.config.error_collector import ErrorCollector
@@ -9,7 +11,7 @@ from discovery.http.request.json_body import DecodeError
 from discovery.model.errors import RequestFailed
 from discovery.model.requests import ConfigEntryRequest
 
-from .ca.settings import PROVIDER, InvalidSettings, parse_settings, refuse_misplaced_key, to_api_names
+from .ca.settings import PROVIDERS, VAULT, VAULT_MISSING, InvalidSettings, parse_settings, refuse_misplaced_key, to_api_names
 from .entries.rules import normalize_config_entry
 from .entry_body import decode_entry
 
@@ -17,6 +19,8 @@ from .entry_body import decode_entry
 def validate(options: Options, errors: ErrorCollector) -> None:
     if options.connect.enabled:
         _validate_authority(options.connect, errors)
+        if options.server and options.connect.ca_provider == VAULT and find_spec("hvac") is None:
+            errors.add(f"connect.ca_provider: {VAULT_MISSING}", "connect.ca_provider")
     try:
         read_bootstrap_entries(options)
     except ConfigError as error:
@@ -24,13 +28,14 @@ def validate(options: Options, errors: ErrorCollector) -> None:
 
 
 def _validate_authority(connect: Connect, errors: ErrorCollector) -> None:
-    if connect.ca_provider != PROVIDER:
-        errors.add(f'connect.ca_provider "{connect.ca_provider}" is not supported, expected "{PROVIDER}"', "connect.ca_provider")
+    if connect.ca_provider not in PROVIDERS:
+        expected = " or ".join(f'"{name}"' for name in PROVIDERS)
+        errors.add(f'connect.ca_provider "{connect.ca_provider}" is not supported, expected {expected}', "connect.ca_provider")
         return
     try:
         config = to_api_names(connect.ca_config)
         refuse_misplaced_key(connect.ca_provider, config)
-        parse_settings(config)
+        parse_settings(config, connect.ca_provider)
     except InvalidSettings as error:
         errors.add(f"connect.ca_config: {error.text}", "connect.ca_config")
 

@@ -10,6 +10,7 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
+from discovery.model.errors import is_client_status
 from discovery.model.methods import Method, Reply, Request
 from discovery.tasks import start_task
 from discovery.telemetry import fields
@@ -35,11 +36,11 @@ _MAX_IDLE_SECONDS: Final = 120.0
 
 
 class RpcError(Exception):
-    """Error that the server returned. `status` is its HTTP status if the server blames the client, else 0."""
+    """Error that the server returned. `status` is its HTTP status if `is_client_status`, else 0."""
 
     def __init__(self, text: str, status: int = 0) -> None:
         super().__init__(text)
-        self.status = status if 400 <= status < 500 else 0
+        self.status = status if is_client_status(status) else 0
         self.text = text
 
 

@@ -9,6 +9,37 @@ from discovery.model.duration import Duration
 
 KEY = "-----BEGIN EC PRIVATE KEY-----\nsecret\n-----END EC PRIVATE KEY-----\n"
 
+VAULT = {"Address": "https://vault:8200", "Token": "s.secret", "RootPKIPath": "root/", "IntermediatePKIPath": "inter"}
+
+
+def test_vault_settings_have_two_spellings() -> None:
+    login = {"type": "userpass", "mount_path": "people", "params": [{"username": "a", "password": "s.secret"}]}
+    config = {"address": "http://v", "root_pki_path": "/a/", "IntermediatePKIPath": "b", "auth_method": [login]}
+    settings = parse_settings({**config, "namespace": "n", "RootPKINamespace": "r", "tls_skip_verify": "true"}, "vault").vault
+    assert settings is not None
+    assert settings.login is not None
+    assert (settings.root, settings.intermediate, settings.skips_verification) == (("a", "r"), ("b", "n"), True)
+    assert (settings.login.path, "s.secret" in repr(settings)) == ("auth/people/login/a", False)
+
+
+@pytest.mark.parametrize(
+    ("change", "text"),
+    [
+        ({"Token": ""}, "must provide a Vault token"),
+        ({"Token": "s.secret\nx"}, "Token must consist of"),
+        ({"AuthMethod": {"Type": "approle"}}, "but not both"),
+        ({"AuthMethod": {"Type": "aws"}}, "AuthMethod.Type must be one of"),
+        ({"AuthMethod": {"Type": "jwt", "Params": {"path": "key.pem"}}}, "cannot name files"),
+        ({"RootPKIPath": "a/../sys"}, "set RootPKIPath"),
+        ({"IntermediatePKIPath": "root"}, "must differ"),
+        ({"Address": "vault:8200"}, "Address must be the URL"),
+    ],
+)
+def test_wrong_vault_settings_are_refused(change: dict[str, object], text: str) -> None:
+    with pytest.raises(InvalidSettings, match=text) as error:
+        parse_settings({**VAULT, **change}, "vault")
+    assert "s.secret" not in error.value.text
+
 
 @pytest.mark.parametrize(
     ("config", "text"),

@@ -103,9 +103,9 @@ def test_intentions_in_entries_keep_their_effect_and_id() -> None:
 
 
 def test_external_certificate_authority_is_named() -> None:
-    records = [record.replace(pack("Provider") + pack("consul"), pack("Provider") + pack("vault")) for record in read_records()]
+    records = [record.replace(pack("Provider") + pack("consul"), pack("Provider") + pack("aws-pca")) for record in read_records()]
     (loss,) = Conversion(build_archive(records)).describe_losses()
-    assert "'vault' is not supported" in loss
+    assert "'aws-pca' is not supported" in loss
 
 
 def test_failed_node_does_not_become_healthy() -> None:

@@ -47,6 +47,7 @@ class SigningRequest(msgspec.Struct, frozen=True):
     ip_addresses: tuple[str, ...] = ()
     gateway_names: tuple[str, ...] = ()
     """DNS names that the server has approved for a service."""
+    csr: str = ""
 
 
 # --- Keys -------------------------------------------------------------------------------------------------------------
@@ -118,9 +119,18 @@ def describe_root(root_cert: str, private_key: str, cluster_id: str) -> CaRoot:
     key = _load_key(private_key)
     if not is_authority or _key_id(_get_public_key(certificate)) != _key_id(key.public_key()):
         raise InvalidSettings("RootCert is not the certificate of an authority with this PrivateKey")
+    return describe_authority(root_cert, cluster_id)
+
+
+def describe_authority(root_cert: str, cluster_id: str, name: str = _ROOT_NAME) -> CaRoot:
+    """Return the record of the first certificate in a text. Raises `RequestFailed` unless it has an EC or an RSA key."""
+    certificate = x509.load_pem_x509_certificate(root_cert.encode())
+    key = certificate.public_key()
+    if not isinstance(key, ec.EllipticCurvePublicKey | rsa.RSAPublicKey):
+        raise InvalidSettings("the certificate of the authority must have an EC or an RSA key")
     return CaRoot(
         id=_format_hex(certificate.fingerprint(hashes.SHA1())),
-        name=_ROOT_NAME,
+        name=name,
         serial_number=certificate.serial_number & 0xFFFF_FFFF_FFFF_FFFF,
         signing_key_id=_format_hex(_get_key_id(certificate)),
         external_trust_domain=cluster_id,
@@ -128,7 +138,7 @@ def describe_root(root_cert: str, private_key: str, cluster_id: str) -> CaRoot:
         not_after=_to_timestamp(certificate.not_valid_after_utc),
         root_cert=root_cert if root_cert.endswith("\n") else f"{root_cert}\n",
         active=True,
-        private_key_type="rsa" if isinstance(key, rsa.RSAPrivateKey) else "ec",
+        private_key_type="rsa" if isinstance(key, rsa.RSAPublicKey) else "ec",
         private_key_bits=key.key_size,
     )
 
@@ -154,6 +164,31 @@ def cross_sign(new_root: str, old_root: str, old_key: str, serial: int, now: int
     domain = uris[0].partition("://")[2] if uris else ""
     builder = _add_authority_extensions(builder, _get_key_id(new), _get_key_id(old), domain)
     return _to_pem(builder.sign(_load_key(old_key), hashes.SHA256()))
+
+
+def select_cross_signed(root: CaRoot) -> list[str]:
+    """Return those intermediate certificates of a root that are for its own key."""
+    key = x509.load_pem_x509_certificate(root.root_cert.encode()).public_key()
+    return [pem for pem in root.intermediate_certs or () if x509.load_pem_x509_certificate(pem.encode()).public_key() == key]
+
+
+def join_certificates(*texts: str) -> str:
+    """Return each certificate in the texts once, in their order. Raises `RequestFailed` if a text has something else."""
+    try:
+        found = [each for text in texts if text for each in x509.load_pem_x509_certificates(text.encode())]
+    except ValueError:
+        raise RequestFailed("the authority has returned something else than a certificate in PEM") from None
+    return "".join(dict.fromkeys(map(_to_pem, found)))
+
+
+def is_issued_by(certificate: str, issuer: str) -> bool:
+    """Return whether `certificate` is one, and has the signature of `issuer`."""
+    try:
+        signed = x509.load_pem_x509_certificate(certificate.encode())
+        signed.verify_directly_issued_by(x509.load_pem_x509_certificate(issuer.encode()))
+    except (ValueError, TypeError, InvalidSignature):
+        return False
+    return True
 
 
 def _has_names(certificate: x509.Certificate) -> bool:
@@ -184,12 +219,18 @@ def create_intermediate_request(private_key: str, domain: str) -> str:
     return builder.sign(_load_key(private_key), hashes.SHA256()).public_bytes(serialization.Encoding.PEM).decode()
 
 
+def check_intermediate_request(request: str, cluster_id: str) -> CertificatePublicKeyTypes:
+    """Return the key in the request of an authority. Raises `RequestFailed` unless it is for this cluster."""
+    public_key, names = _load_signing_request(request)
+    uri = authority_uri(trust_domain(cluster_id))
+    if names.get_values_for_type(x509.UniformResourceIdentifier) != [uri]:
+        raise InvalidRequest(f"incoming CSR is not for our trust domain: expected the URI {uri}")
+    return public_key
+
+
 def sign_intermediate(request: str, root: CaRoot, authority: CaAuthority, serial: int, now: int, lifetime: int) -> str:
     """Return the certificate of an authority that can only sign leaf certificates. Raises `RequestFailed`."""
-    public_key, names = _load_signing_request(request)
-    domain = trust_domain(authority.cluster_id)
-    if names.get_values_for_type(x509.UniformResourceIdentifier) != [authority_uri(domain)]:
-        raise InvalidRequest(f"incoming CSR is not for our trust domain: expected the URI {authority_uri(domain)}")
+    public_key, domain = check_intermediate_request(request, authority.cluster_id), trust_domain(authority.cluster_id)
     issuer, identifier = x509.load_pem_x509_certificate(root.root_cert.encode()), _key_id(public_key)
     name = _create_name(f"sec-{identifier.hex()[:8]}.consul.ca.{authority.cluster_id[:8]}.consul")
     builder = _begin_certificate(issuer, serial, now, lifetime).subject_name(name).public_key(public_key)
@@ -198,15 +239,14 @@ def sign_intermediate(request: str, root: CaRoot, authority: CaAuthority, serial
 
 
 def describe_intermediate(certificate: str, private_key: str, root: CaRoot, cross_signed: Sequence[str]) -> CaRoot:
-    """Return the row of an intermediate (`roots`). Raises `RequestFailed` unless `root` has signed it for this key."""
-    try:
-        issuer = x509.load_pem_x509_certificate(root.root_cert.encode())
-        x509.load_pem_x509_certificate(certificate.encode()).verify_directly_issued_by(issuer)
-    except (ValueError, TypeError, InvalidSignature):
-        raise RequestFailed(
-            f"the intermediate certificate is not from the root {root.id}, which may have been replaced"
-        ) from None
-    row = describe_root(certificate, private_key, root.external_trust_domain)
+    """Return the row of an intermediate (`roots`). Raises `RequestFailed` unless `root` has signed it for this key.
+
+    `private_key` is empty if the key is in Vault.
+    """
+    if not is_issued_by(certificate, root.root_cert):
+        raise RequestFailed(f"the intermediate certificate is not from the root {root.id}, which may have been replaced")
+    domain = root.external_trust_domain
+    row = describe_root(certificate, private_key, domain) if private_key else describe_authority(certificate, domain)
     return msgspec.structs.replace(row, id=intermediate_id(root), intermediate_certs=[*cross_signed, row.root_cert])
 
 
@@ -260,7 +300,16 @@ def parse_signing_request(text: str) -> SigningRequest:
         public_key,
         tuple(names.get_values_for_type(x509.DNSName)),
         tuple(str(address) for address in names.get_values_for_type(x509.IPAddress)),
+        csr=text,
     )
+
+
+def list_names(request: SigningRequest) -> tuple[str, Sequence[str], Sequence[str]]:
+    """Return the URI, the DNS names and the IP addresses that the certificate for a request may have."""
+    identity = request.identity
+    if isinstance(identity, ServiceIdentity):
+        return service_uri(identity.trust_domain, identity.datacenter, identity.service), request.gateway_names, ()
+    return agent_uri(identity.trust_domain, identity.datacenter, identity.node), request.dns_names, request.ip_addresses
 
 
 def sign(request: SigningRequest, root: CaRoot, private_key: str, serial: int, now: int, lifetime: int) -> IssuedCertificate:
@@ -269,37 +318,41 @@ def sign(request: SigningRequest, root: CaRoot, private_key: str, serial: int, n
     After a rotation, `cert_pem` also has the certificates that connect the root with the one before.
     """
     issuer = x509.load_pem_x509_certificate(root.root_cert.encode())
-    identity = request.identity
-    if isinstance(identity, ServiceIdentity):
-        uri = service_uri(identity.trust_domain, identity.datacenter, identity.service)
-        names = _create_alternative_names(uri, request.gateway_names)
-    else:
-        uri = agent_uri(identity.trust_domain, identity.datacenter, identity.node)
-        names = _create_alternative_names(uri, request.dns_names, request.ip_addresses)
     certificate = (
         _begin_certificate(issuer, serial, now, lifetime)
-        .subject_name(_create_name(common_name(identity)))
+        .subject_name(_create_name(common_name(request.identity)))
         .public_key(request.public_key)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(_create_key_usage(is_authority=False), critical=True)
         .add_extension(x509.ExtendedKeyUsage([ExtendedKeyUsageOID.CLIENT_AUTH, ExtendedKeyUsageOID.SERVER_AUTH]), critical=False)
         .add_extension(x509.SubjectKeyIdentifier(_key_id(request.public_key)), critical=False)
         .add_extension(x509.AuthorityKeyIdentifier(_get_key_id(issuer), None, None), critical=False)
-        .add_extension(names, critical=False)
+        .add_extension(_create_alternative_names(*list_names(request)), critical=False)
         .sign(_load_key(private_key), hashes.SHA256())
     )
-    is_service = isinstance(identity, ServiceIdentity)
+    return describe_leaf(_to_pem(certificate) + "".join(root.intermediate_certs or ()), request, serial)
+
+
+def describe_leaf(chain: str, request: SigningRequest, index: int) -> IssuedCertificate:
+    """Return the reply with a signed certificate. Raises `RequestFailed` if that has other names than the approved ones."""
+    certificate, identity, approved = x509.load_pem_x509_certificate(chain.encode()), request.identity, list_names(request)
+    uri, serial, is_service = approved[0], certificate.serial_number, isinstance(identity, ServiceIdentity)
+    names = set(
+        certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value if _has_names(certificate) else ()
+    )
+    if x509.UniformResourceIdentifier(uri) not in names or not names <= set(_create_alternative_names(*approved)):
+        raise RequestFailed(f"the authority has signed other names than those of {uri}: check the requested DNS names")
     return IssuedCertificate(
         serial_number=_format_hex(serial.to_bytes((serial.bit_length() + 7) // 8, "big")),
-        cert_pem=_to_pem(certificate) + "".join(root.intermediate_certs or ()),
+        cert_pem=chain,
         service=identity.service if isinstance(identity, ServiceIdentity) else "",
         service_uri=uri if is_service else "",
         agent=identity.node if isinstance(identity, AgentIdentity) else "",
         agent_uri="" if is_service else uri,
         valid_after=_to_timestamp(certificate.not_valid_before_utc),
         valid_before=_to_timestamp(certificate.not_valid_after_utc),
-        create_index=serial,
-        modify_index=serial,
+        create_index=index,
+        modify_index=index,
     )
 
 

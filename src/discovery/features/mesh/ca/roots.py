@@ -2,7 +2,7 @@
 
 The active row is always the certificate that signs. In a secondary datacenter this is the intermediate certificate, and the
 roots of the primary datacenter are inactive rows. So a server of release 0.2.0, which knows no intermediates, still signs valid
-certificates after a rollback. Times are nanoseconds since 1970.
+certificates after a rollback. With Vault, the primary datacenter has such rows too. Times are nanoseconds since 1970.
 """
 
 from collections.abc import Iterable, Sequence

@@ -1,19 +1,23 @@
-"""Settings of the built-in authority (`ca_config` in files, `Config` in the HTTP API).
+"""Settings of the authority (`ca_config` in files, `Config` in the HTTP API).
 
 Source of the limits and the errors: Consul 1.8.7.
 """
 
+import re
 from collections.abc import Callable, Mapping
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
 from discovery.model.duration import Duration, InvalidDuration
-from discovery.model.errors import InvalidRequest
-from discovery.model.redaction import HIDDEN, has_private_key, remove_private_keys
+from discovery.model.errors import InvalidRequest, RequestFailed
+from discovery.model.redaction import HIDDEN, has_private_key, hide_credentials, remove_private_keys
 
 PROVIDER: Final = "consul"
 """Name of the built-in authority."""
+VAULT: Final = "vault"
+PROVIDERS: Final = (PROVIDER, VAULT)
+VAULT_MISSING: Final = "the provider vault needs the package hvac on all servers: pip install 'discovery[vault]'"
 
 PRIVATE_KEY: Final = "PrivateKey"
 SHOWN_DEFAULTS: Final = {"IntermediateCertTTL": "8760h", "LeafCertTTL": "72h", "RootCertTTL": "87600h"}
@@ -32,6 +36,24 @@ _NAMES: Final = {
     "cluster_id": "ClusterID",
 }
 """Names in the HTTP API, by the names in configuration files."""
+_VAULT_NAMES: Final = {
+    "address": "Address",
+    "token": "Token",
+    "auth_method": "AuthMethod",
+    "namespace": "Namespace",
+    "root_pki_path": "RootPKIPath",
+    "root_pki_namespace": "RootPKINamespace",
+    "intermediate_pki_path": "IntermediatePKIPath",
+    "intermediate_pki_namespace": "IntermediatePKINamespace",
+    "ca_file": "CAFile",
+    "ca_path": "CAPath",
+    "cert_file": "CertFile",
+    "key_file": "KeyFile",
+    "tls_server_name": "TLSServerName",
+    "tls_skip_verify": "TLSSkipVerify",
+}
+_LOGINS_WITH_NAME: Final = ("ldap", "okta", "radius", "userpass")
+_LOGINS: Final = ("approle", "cert", "github", "jwt", "kubernetes", *_LOGINS_WITH_NAME)
 
 _HOUR: Final = 3600 * 10**9
 _MIN_LEAF_TTL: Final = Duration(_HOUR)
@@ -39,6 +61,42 @@ _MAX_LEAF_TTL: Final = Duration(365 * 24 * _HOUR)
 _MIN_INTERMEDIATE_HOURS: Final = 3
 _EC_BITS: Final = (224, 256, 384, 521)
 _RSA_BITS: Final = (2048, 4096)
+
+
+class Mount(NamedTuple):
+    """Path in Vault, without slashes at its ends."""
+
+    path: str
+    namespace: str
+
+
+class VaultLogin(NamedTuple):
+    """Request that returns a token of Vault. `params` are secret."""
+
+    type: str
+    path: str
+    params: dict[str, Any]
+
+
+class VaultSettings(msgspec.Struct, frozen=True, kw_only=True):
+    """Checked settings of the provider `vault`. They have either `token` or `login`."""
+
+    address: str
+    token: str
+    login: VaultLogin | None
+    namespace: str
+    root: Mount
+    intermediate: Mount
+    ca_file: str
+    ca_path: str
+    cert_file: str
+    key_file: str
+    server_name: str
+    skips_verification: bool
+
+    def __repr__(self) -> str:
+        """Return a text without secrets, for logs and errors."""
+        return f"VaultSettings(root={self.root}, intermediate={self.intermediate})"
 
 
 class AuthoritySettings(msgspec.Struct, frozen=True, kw_only=True):
@@ -53,6 +111,7 @@ class AuthoritySettings(msgspec.Struct, frozen=True, kw_only=True):
     csr_max_concurrent: int = 0
     private_key: str = ""
     root_cert: str = ""
+    vault: VaultSettings | None = None
 
     def __repr__(self) -> str:
         """Return a text without the key, for logs and errors."""
@@ -66,15 +125,38 @@ class InvalidSettings(InvalidRequest):
         super().__init__(f"error configuring provider: {text}")
 
 
+class VaultUnavailable(RequestFailed):
+    """Vault that is sealed or does not respond."""
+
+    status = 503
+
+    def __init__(self, address: str, reason: str) -> None:
+        super().__init__(
+            f"Vault at {hide_credentials(address)} is unavailable, so no certificates are signed: {reason}; "
+            "unseal it, or check the connection from the leader"
+        )
+
+
+class VaultRefused(RequestFailed):
+    """Request that Vault has refused, or that the settings do not allow to send."""
+
+
 def to_api_names(config: Mapping[str, object]) -> dict[str, Any]:
     """Return the settings of a configuration file with the names of the HTTP API. Names of the API are accepted too."""
-    return {_NAMES.get(name.lower(), name): value for name, value in config.items()}
+    return {(_NAMES | _VAULT_NAMES).get(name.lower(), name): value for name, value in config.items()}
 
 
-def find_unknown(config: Mapping[str, object]) -> list[str]:
+def find_unknown(config: Mapping[str, object], provider: str = PROVIDER) -> list[str]:
     """Return the names that have no effect."""
     known = {name.lower() for name in _NAMES.values()}
+    if provider == VAULT:
+        known |= {name.lower() for pair in (_NAMES | _VAULT_NAMES).items() for name in pair}
     return sorted(name for name in config if name.lower() not in known)
+
+
+def _fold_names(config: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the settings by names that are equal for both spellings."""
+    return {name.lower().replace("_", ""): value for name, value in config.items()}
 
 
 def hide_private_key(config: Mapping[str, Any], *, is_set: bool) -> dict[str, Any]:
@@ -97,9 +179,9 @@ def without_root(config: Mapping[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in config.items() if name.lower() != "rootcert"}
 
 
-def parse_settings(config: Mapping[str, Any]) -> AuthoritySettings:
+def parse_settings(config: Mapping[str, Any], provider: str = PROVIDER) -> AuthoritySettings:
     """Check settings with the names of the HTTP API, whose case does not matter. Raises `InvalidSettings`."""
-    values = {name.lower(): value for name, value in config.items()}
+    values = _fold_names(config) if provider == VAULT else {name.lower(): value for name, value in config.items()}
     default = AuthoritySettings()
 
     def read(name: str, convert: Callable[[str, Any], Any], fallback: Any) -> Any:
@@ -116,9 +198,81 @@ def parse_settings(config: Mapping[str, Any]) -> AuthoritySettings:
         csr_max_concurrent=int(read("CSRMaxConcurrent", _read_number, default.csr_max_concurrent)),
         private_key=read(PRIVATE_KEY, _read_text, ""),
         root_cert=read("RootCert", _read_text, ""),
+        vault=_parse_vault(values) if provider == VAULT else None,
     )
     _check(settings)
     return settings
+
+
+def _parse_vault(values: Mapping[str, Any]) -> VaultSettings:
+    def read(name: str) -> str:
+        return _read_text(name, values.get(name.lower()) or "").strip()
+
+    def read_word(name: str) -> str:
+        if not re.fullmatch(r"[!-~]*", text := read(name)):
+            raise InvalidSettings(f"{name} must consist of ASCII characters without spaces")
+        return text
+
+    def read_mount(kind: str, missing: str) -> Mount:
+        path = read_word(f"{kind}PKIPath").strip("/")
+        if {"", ".", ".."} & set(path.split("/")):
+            raise InvalidSettings(f"must provide a valid path {missing}: set {kind}PKIPath")
+        return Mount(path, read_word(f"{kind}PKINamespace") or read_word("Namespace"))
+
+    token, login = read_word("Token"), _parse_login(values.get("authmethod"))
+    if not token and login is None:
+        raise InvalidSettings("must provide a Vault token or configure a Vault auth method")
+    if token and login is not None:
+        raise InvalidSettings("only one of Vault token or Vault auth method can be provided, but not both")
+    root = read_mount("Root", "to a root PKI backend")
+    intermediate = read_mount("Intermediate", "for the intermediate PKI backend")
+    if root == intermediate:
+        raise InvalidSettings("RootPKIPath and IntermediatePKIPath must differ, or the intermediate would replace the root")
+    if not re.match(r"https?://[^/]", read_word("Address")):
+        raise InvalidSettings("Address must be the URL of Vault, such as https://vault.example:8200")
+    if read(PRIVATE_KEY) or read("RootCert"):
+        raise InvalidSettings("the root is in Vault: remove PrivateKey and RootCert")
+    skips = str(values.get("tlsskipverify") or "false").lower()
+    if skips not in ("true", "t", "1", "false", "f", "0"):
+        raise InvalidSettings("TLSSkipVerify must be true or false")
+    return VaultSettings(
+        address=read("Address"),
+        token=token,
+        login=login,
+        namespace=read_word("Namespace"),
+        root=root,
+        intermediate=intermediate,
+        ca_file=read("CAFile"),
+        ca_path=read("CAPath"),
+        cert_file=read("CertFile"),
+        key_file=read("KeyFile"),
+        server_name=read_word("TLSServerName"),
+        skips_verification=skips in ("true", "t", "1"),
+    )
+
+
+def _parse_login(value: Any) -> VaultLogin | None:
+    if not value:
+        return None
+    block = _fold_names(_read_block("AuthMethod", value))
+    kind, params = block.get("type"), _read_block("AuthMethod.Params", block.get("params") or {})
+    if kind not in _LOGINS:
+        raise InvalidSettings(f"AuthMethod.Type must be one of {', '.join(_LOGINS)}: for other methods, set Token")
+    if any(name.endswith("path") for name in params):
+        # Each caller with operator:write could send any file of a server to an address of its choice.
+        raise InvalidSettings("AuthMethod.Params cannot name files: set the values themselves, such as role_id or jwt")
+    path = f"auth/{_read_text('AuthMethod.MountPath', block.get('mountpath') or kind).strip('/')}/login"
+    if kind in _LOGINS_WITH_NAME:
+        path += f"/{_read_text('username in AuthMethod.Params', params.get('username'))}"
+    return VaultLogin(kind, path, params)
+
+
+def _read_block(name: str, value: Any) -> dict[str, Any]:
+    # HCL has a list for each block.
+    block = value[0] if isinstance(value, list) and len(value) == 1 else value
+    if not isinstance(block, dict):
+        raise InvalidSettings(f"{name} must be an object")
+    return block
 
 
 def _check(settings: AuthoritySettings) -> None:

@@ -2,13 +2,14 @@
 
 Its state is in the log, so every later leader can continue. Work with keys runs in threads, and the package for it is loaded at
 the first use, because it takes long. A secondary datacenter has no root of its own: the primary one signs its key.
+With the provider `vault`, the keys are in Vault (`vault.py`), and the log has only the settings and the certificates.
 """
 
 import asyncio
 import time
 import uuid
-from collections.abc import AsyncIterator, Iterable, Mapping
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, Final
@@ -17,13 +18,25 @@ from msgspec.structs import replace
 
 from discovery.features.mesh import schema
 from discovery.features.mesh.ca.identity import cluster_id_of, trust_domain
-from discovery.features.mesh.ca.roots import find_signer, is_intermediate, merge, needs_intermediate, retire, without_unused
+from discovery.features.mesh.ca.roots import (
+    find_signer,
+    is_intermediate,
+    merge,
+    needs_intermediate,
+    renewal_time,
+    retire,
+    to_public,
+    without_unused,
+)
 from discovery.features.mesh.ca.settings import (
     PRIVATE_KEY,
-    PROVIDER,
+    PROVIDERS,
     SHOWN_DEFAULTS,
+    VAULT,
+    VAULT_MISSING,
     AuthoritySettings,
     InvalidSettings,
+    VaultRefused,
     find_unknown,
     parse_settings,
     refuse_misplaced_key,
@@ -43,12 +56,18 @@ from .primary import PrimaryDatacenter
 if TYPE_CHECKING:
     from discovery.features.mesh.ca.certificates import SigningRequest
 
+    from .vault import Vault
+
 _CREATION_DELAY_SECONDS: Final = 0.5
 """Time after an election at which the first root is created, so that it does not delay the start. Requests do not wait for it."""
 _RETRY_SECONDS: Final = 0.1
 _RETRY_SETTINGS_SECONDS: Final = 60.0
 _WARN_AFTER_SECONDS: Final = 60.0
 _PRUNE_INTERVAL_SECONDS: Final = 3600.0
+_VAULT_CHECK_SECONDS: Final = 600.0
+_VAULT_RETRY_SECONDS: Final = 2.0
+_VAULT_SIGN_SECONDS: Final = 7.0
+"""Time for a signature of Vault. A client agent waits 10 seconds for its own certificate."""
 _CLUSTER_ID: Final = "ClusterID"
 _NO_OWN_ROOT: Final = (
     "this datacenter has only an intermediate certificate: correct primary_datacenter, or create a root with "
@@ -98,11 +117,14 @@ class SigningLimit:
 
 
 class CertificateAuthority:
-    """The authority, as the leader uses it. `config` has the initial settings, with the names of the HTTP API.
+    """The authority, as the leader uses it. `provider` and `config` are the initial settings, with the names of the HTTP API.
 
     `primary` is None in the primary datacenter."""
 
-    def __init__(self, server: ServerContext, config: Mapping[str, Any], primary: PrimaryDatacenter | None) -> None:
+    def __init__(
+        self, server: ServerContext, provider: str, config: Mapping[str, Any], primary: PrimaryDatacenter | None
+    ) -> None:
+        self._provider = provider
         self._config = config
         self._replica = server.replica
         self._store = server.store
@@ -115,6 +137,13 @@ class CertificateAuthority:
         """Set when a request needs a root, which is then created at once."""
         self._change_lock = asyncio.Lock()
         self._signing_limit = SigningLimit()
+        self._blocking_queries = server.blocking_queries
+        self._vault: Vault | None = None
+        self._check_requested = asyncio.Event()
+        """Set when the mounts in Vault may need a repair."""
+        self.failure: RequestFailed | None = None
+        """Error of the last attempt of this leader to set up Vault."""
+        self._warn_at: dict[str, float] = {}
 
     def request_creation(self) -> None:
         """Create the first root now, if there is none."""
@@ -127,10 +156,17 @@ class CertificateAuthority:
 
         In a secondary datacenter, follow the roots of the primary one instead.
         """
+        try:
+            await self._run()
+        finally:
+            self.failure = None
+
+    async def _run(self) -> None:
         await self._replica.finish_entry()
-        if self._store.feature(MeshState).connect_ca.authority().value is None:
+        while self._needs_initial_settings():
             await self._wait_for_servers()
-            await self._store_initial_settings()
+            if await self._attempt(self._store_initial_settings):
+                break
         self._compare_with_file()
         if self.primary is not None:
             await self.primary.follow(
@@ -138,7 +174,7 @@ class CertificateAuthority:
                 "certificate authority not updated from the primary datacenter, will retry: it must be reachable, upgraded "
                 "and have Connect enabled, and the replication token needs operator:write",
             )
-        while not self._read_settings().private_key:
+        while self._read_settings().provider != VAULT and not self._read()[1]:
             await self._wait_for_request()
             try:
                 await self._create_first_root()
@@ -151,10 +187,51 @@ class CertificateAuthority:
                 )
                 await asyncio.sleep(_RETRY_SETTINGS_SECONDS)
         while True:
+            self._check_requested.clear()
             await self._remove_old_roots()
-            if is_intermediate(_find_active(self._read()[1])):
+            seconds = _PRUNE_INTERVAL_SECONDS
+            if self._read_settings().provider == VAULT:
+                if not await self._attempt(self._check_vault):
+                    continue
+                due = (renewal_time(_find_active(self._read()[1])) - time.time_ns()) / 1e9
+                seconds = due + 1 if 0 < due < _VAULT_CHECK_SECONDS else _VAULT_CHECK_SECONDS
+            elif is_intermediate(_find_active(self._read()[1])):
                 self._log.warning(_NO_OWN_ROOT)
-            await asyncio.sleep(_PRUNE_INTERVAL_SECONDS)
+            self.failure = None
+            with suppress(TimeoutError):
+                async with asyncio.timeout(seconds):
+                    await self._check_requested.wait()
+
+    def _needs_initial_settings(self) -> bool:
+        """Return whether the file decides. It can correct the address or the token of Vault until there is a root."""
+        tables = self._store.feature(MeshState).connect_ca
+        stored = tables.authority().value
+        if stored is None:
+            return True
+        is_changed = (stored.provider, stored.config) != (self._provider, self._build_initial_config())
+        return VAULT in (stored.provider, self._provider) and is_changed and not tables.roots().value
+
+    def _build_initial_config(self) -> dict[str, Any]:
+        return {
+            name: value for name, value in without_private_key({**SHOWN_DEFAULTS, **self._config}).items() if name != _CLUSTER_ID
+        }
+
+    async def _attempt(self, work: Callable[[], Awaitable[None]]) -> bool:
+        """Return whether `work` has succeeded. If not, log the reason and pause."""
+        try:
+            await work()
+        except RequestFailed as error:
+            self.failure = error
+            self._warn("certificate authority not set up, will retry", error)
+            await asyncio.sleep(_VAULT_RETRY_SECONDS)
+            return False
+        self.failure = None
+        return True
+
+    def _warn(self, text: str, error: RequestFailed) -> None:
+        if time.monotonic() >= self._warn_at.get(text, 0.0):
+            self._warn_at[text] = time.monotonic() + _WARN_AFTER_SECONDS
+            self._log.warning(text, extra=fields(error=error, retry_seconds=_VAULT_RETRY_SECONDS))
 
     async def _wait_for_request(self) -> None:
         try:
@@ -183,13 +260,16 @@ class CertificateAuthority:
         return sorted(server.name for server in others if not server.connect_ca)
 
     async def _store_initial_settings(self) -> None:
-        config = {**SHOWN_DEFAULTS, **self._config}
-        cluster_id = str(config.pop(_CLUSTER_ID, "") or uuid.uuid4())
-        has_key = bool(parse_settings(config).private_key)
+        stored = self._store.feature(MeshState).connect_ca.authority().value
         authority = schema.CaAuthority(
-            cluster_id=cluster_id, provider=PROVIDER, config=without_private_key(config), has_configured_key=has_key
+            cluster_id=str(self._config.get(_CLUSTER_ID) or (stored.cluster_id if stored else uuid.uuid4())),
+            provider=self._provider,
+            config=self._build_initial_config(),
+            has_configured_key=bool(parse_settings(self._config).private_key),
+            version=stored.version if stored else 0,
         )
-        await self._propose(schema.CaChange(authority, [], 0))
+        await self._store_change(authority, [])
+        await self._replica.finish_entry()
 
     async def _create_first_root(self) -> None:
         async with self._change_lock:
@@ -210,6 +290,8 @@ class CertificateAuthority:
             self._log.warning("private_key and root_cert of connect.ca_config have no effect in a secondary datacenter")
         ignored = {_CLUSTER_ID, PRIVATE_KEY}
         differing = [name for name, value in self._config.items() if authority.config.get(name) != value]
+        if self._provider == VAULT != authority.provider:
+            differing.append("Provider")
         if differing := sorted(set(differing) - ignored):
             self._log.warning(
                 'connect.ca_config was only used to create the certificate authority: use "PUT /v1/connect/ca/configuration" to '
@@ -223,7 +305,7 @@ class CertificateAuthority:
             authority, roots = self._read()
             remaining = without_unused(roots, _parse_stored(authority).leaf_ttl, time.time_ns())
             if len(remaining) < len(roots):
-                await self._propose(schema.CaChange(authority, remaining, authority.version))
+                await self._store_change(authority, remaining)
                 self._log.info("old root certificates removed", extra=fields(count=len(roots) - len(remaining)))
 
     def _read_settings(self) -> schema.CaAuthority:
@@ -234,6 +316,82 @@ class CertificateAuthority:
 
     def _read(self) -> tuple[schema.CaAuthority, list[schema.CaRoot]]:
         return self._read_settings(), self._store.feature(MeshState).connect_ca.roots().value
+
+    async def _store_change(self, authority: schema.CaAuthority, roots: list[schema.CaRoot]) -> None:
+        """Replace the authority whose `version` the new one still has."""
+        command = schema.VaultCaChange if authority.provider == VAULT else schema.CaChange
+        await self._propose(command(authority, roots, authority.version))
+
+    # --- Vault --------------------------------------------------------------------------------------------------------
+
+    async def _connect(self, authority: schema.CaAuthority) -> "Vault":
+        """Return the client for these settings. Raises `VaultRefused` if its library is missing."""
+        settings = _parse_stored(authority)
+        if self._vault is None or self._vault.settings != settings:
+            try:
+                module = await load_module("discovery.features.mesh.leader.vault")
+            except ModuleNotFoundError:
+                raise VaultRefused(VAULT_MISSING) from None
+            self._vault = module.Vault(settings)
+        assert self._vault is not None
+        return self._vault
+
+    async def renew_vault_token(self) -> None:
+        """Renew the token of the current settings, until cancelled."""
+        while True:
+            await self._replica.finish_entry()
+            found, seconds = self._store.feature(MeshState).connect_ca.authority(), _PRUNE_INTERVAL_SECONDS
+            if found.value is not None and found.value.provider == VAULT:
+                try:
+                    vault = await self._connect(found.value)
+                    seconds = await vault.run(vault.renew_token)
+                except RequestFailed as error:
+                    seconds = _VAULT_RETRY_SECONDS
+                    self._warn("token of Vault not renewed, will retry: if it has expired, set a new one with set-config", error)
+            await self._blocking_queries.run(
+                lambda: self._store.feature(MeshState).connect_ca.authority(), max(found.index, 1), seconds
+            )
+
+    async def _check_vault(self) -> None:
+        """Create what is missing in Vault, renew the intermediate if it is due, and store the certificates."""
+        async with self._change_lock:
+            await self._replica.finish_entry()
+            authority, rows = self._read()
+            if authority.provider == VAULT and (changed := await self._open_vault(authority, authority, rows)) != rows:
+                await self._store_change(authority, changed)
+                signer = _find_active(changed)
+                self._log.info("certificates of Vault stored", extra=fields(signer=signer.id, valid_until=signer.not_after))
+
+    async def _open_vault(
+        self, authority: schema.CaAuthority, current: schema.CaAuthority, rows: list[schema.CaRoot]
+    ) -> list[schema.CaRoot]:
+        """Return the rows of a primary datacenter that signs with the Vault of `authority`."""
+        vault, certificates = await self._connect(authority), await load_certificates()
+        root: schema.CaRoot = await vault.run(vault.open_root, authority.cluster_id)
+        old, cross_signed = find_signer(to_public(rows)), []
+        if old is not None and old.id == root.id:
+            root = replace(next(row for row in rows if row.id == root.id), root_cert=root.root_cert)
+            cross_signed = await asyncio.to_thread(certificates.select_cross_signed, old)
+        elif old is not None and authority is current:
+            self._log.warning("root in Vault was replaced: connections may fail until all agents have new certificates")
+        elif old is not None:
+            cross_signed = await self._cross_sign(root, _find_active(rows), current, authority.force_without_cross_signing)
+        signer = await vault.run(vault.open_intermediate, root, cross_signed, authority.cluster_id)
+        signer = next((row for row in rows if row.active and row.root_cert == signer.root_cert), signer)
+        return merge(rows, [root], signer, time.time_ns())
+
+    async def _sign_with_vault(self, request: "SigningRequest", index: int) -> schema.IssuedCertificate:
+        authority, rows = self._read()
+        vault = await self._connect(authority)
+        return await vault.run(vault.sign, request, to_public(rows), _find_active(rows), index, seconds=_VAULT_SIGN_SECONDS)
+
+    async def _wait_for_repair(self) -> None:
+        """Request a check of Vault, and wait for it or for a change that is in progress."""
+        self._check_requested.set()
+        await asyncio.sleep(_RETRY_SECONDS)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_VAULT_SIGN_SECONDS), self._change_lock:
+                pass
 
     # --- Secondary datacenter -----------------------------------------------------------------------------------------
 
@@ -251,26 +409,39 @@ class CertificateAuthority:
             if signer is not None and is_intermediate(signer):
                 # Services must trust a new root even if it then refuses to sign.
                 await self._store_signer(authority, signer, remote)
-            if needs_intermediate(signer, root, time.time_ns()):
-                await self._renew_intermediate(primary, remote)
+            is_due = needs_intermediate(signer, root, time.time_ns())
+            if not is_due and authority.provider == VAULT:
+                vault = await self._connect(authority)
+                found = await vault.run(vault.find_intermediate, root, ())
+                is_due = found is None or signer is None or found.root_cert != signer.root_cert
+            if is_due:
+                await self._replica.finish_entry()
+                await self._renew_intermediate(primary, remote, self._read_settings())
         return remote.index
 
-    async def _renew_intermediate(self, primary: PrimaryDatacenter, remote: schema.CaRoots) -> None:
+    async def _renew_intermediate(self, primary: PrimaryDatacenter, remote: schema.CaRoots, wanted: schema.CaAuthority) -> None:
+        """Store the settings `wanted` with a new intermediate."""
         await self._replica.finish_entry()
         current, rows = self._read()
         root, previous = _find_active(remote.roots or ()), find_signer(rows)
-        config = without_root(current.config)
+        config, cluster_id = without_root(wanted.config), cluster_id_of(remote.trust_domain)
         settings, certificates = parse_settings(config), await load_certificates()
-        key = await asyncio.to_thread(certificates.create_key, settings.key_type, settings.key_bits)
-        csr = await asyncio.to_thread(certificates.create_intermediate_request, key, remote.trust_domain)
-        certificate = await primary.call(schema.CONNECT_CA_SIGN_INTERMEDIATE, schema.CaSignRequest(csr=csr))
-        cross_signed = root.intermediate_certs or []
-        if previous is not None and not is_intermediate(previous):
+        cross_signed = await asyncio.to_thread(certificates.select_cross_signed, root)
+        if previous is not None and not is_intermediate(previous) and previous.id != root.id:
             # For a moment, some services still trust only the former root of this datacenter.
-            cross_signed = [await self._cross_sign(root, previous, current)]
+            cross_signed = await self._cross_sign(root, previous, current, is_optional=True)
+        vault, key, key_id = await self._connect(wanted) if wanted.provider == VAULT else None, "", ""
+        if vault is not None:
+            await vault.run(vault.find_intermediate, root, ())
+            csr, key_id = await vault.run(vault.create_request, "sec", cluster_id)
+        else:
+            key = await asyncio.to_thread(certificates.create_key, settings.key_type, settings.key_bits)
+            csr = await asyncio.to_thread(certificates.create_intermediate_request, key, remote.trust_domain)
+        certificate = await primary.call(schema.CONNECT_CA_SIGN_INTERMEDIATE, schema.CaSignRequest(csr=csr))
         signer = await asyncio.to_thread(certificates.describe_intermediate, certificate, key, root, cross_signed)
-        cluster_id = cluster_id_of(remote.trust_domain)
-        authority = replace(current, cluster_id=cluster_id, config=config, private_key=key, has_configured_key=False)
+        if vault is not None:
+            await vault.run(vault.set_intermediate, certificate, key_id)
+        authority = replace(wanted, cluster_id=cluster_id, config=config, private_key=key, has_configured_key=False)
         await self._store_signer(authority, signer, remote)
         self._log.info(
             "intermediate certificate received from the primary datacenter",
@@ -282,14 +453,14 @@ class CertificateAuthority:
         rows, now = self._store.feature(MeshState).connect_ca.roots().value, time.time_ns()
         merged = without_unused(merge(rows, remote.roots or (), signer, now), _parse_stored(authority).leaf_ttl, now)
         if merged != rows:
-            await self._propose(schema.CaChange(authority, merged, authority.version))
+            await self._store_change(authority, merged)
 
     # --- Settings and rotation ----------------------------------------------------------------------------------------
 
     async def configure(self, configuration: schema.CaConfiguration) -> None:
         """Replace the settings. If they result in a different root, rotate to it. Raises `RequestFailed`."""
         refuse_misplaced_key(configuration.provider, configuration.config or {})
-        if configuration.provider != PROVIDER:
+        if configuration.provider not in PROVIDERS:
             raise InvalidRequest(f'could not initialize provider: unknown CA provider "{configuration.provider}"')
         async with self._change_lock:
             await self._replica.finish_entry()
@@ -298,30 +469,52 @@ class CertificateAuthority:
             for name in [name for name in config if name.lower() == PRIVATE_KEY.lower()]:
                 if config[name] == HIDDEN and current.has_configured_key:
                     config[name] = current.private_key
-            settings = parse_settings(config)
+            settings = parse_settings(config, configuration.provider)
             authority = replace(
                 current,
+                provider=configuration.provider,
                 config=without_private_key(config),
                 has_configured_key=bool(settings.private_key),
                 force_without_cross_signing=configuration.force_without_cross_signing,
             )
-            active = _find_active(roots)
-            if await self._needs_new_root(settings, current, active):
-                private_key, root = await self._create_root(settings, current.cluster_id)
-                authority = replace(authority, private_key=private_key)
-                roots = await self._rotate(roots, active, root, current)
-            await self._propose(schema.CaChange(authority, roots, current.version))
-            if (new := _find_active(roots)).id != active.id:
-                self._log.info(
-                    "root certificate replaced, agents renew their certificates", extra=fields(old=active.id, new=new.id)
-                )
-        if unknown := find_unknown(config):
+            if authority.provider == VAULT:
+                self._replica.hooks.require_capability(schema.VAULT_AUTHORITY)
+                authority = replace(authority, private_key="")
+            try:
+                await self._replace(authority, settings, current, roots)
+            except VaultRefused as error:
+                raise InvalidSettings(error.text) from None
+            finally:
+                if VAULT in (current.provider, authority.provider):
+                    self._check_requested.set()
+        if unknown := find_unknown(config, authority.provider):
             self._log.warning("unknown settings of the certificate authority stored", extra=fields(settings=", ".join(unknown)))
 
+    async def _replace(
+        self, authority: schema.CaAuthority, settings: AuthoritySettings, current: schema.CaAuthority, roots: list[schema.CaRoot]
+    ) -> None:
+        """Store new settings, with the certificates that they need."""
+        old = find_signer(to_public(roots))
+        if self.primary is not None and settings.private_key:
+            raise InvalidSettings(f"a secondary datacenter has no root of its own: set PrivateKey in {self.primary.name}")
+        if self.primary is not None and VAULT in (current.provider, authority.provider):
+            remote = await self.primary.read(schema.CONNECT_CA_ROOTS)
+            await self._renew_intermediate(self.primary, remote, authority)
+            return
+        if authority.provider == VAULT:
+            roots = await self._open_vault(authority, current, roots)
+        elif old is None or await self._needs_new_root(settings, current, _find_active(roots)):
+            private_key, root = await self._create_root(settings, current.cluster_id)
+            authority = replace(authority, private_key=private_key)
+            roots = await self._rotate(roots, root, current, authority.force_without_cross_signing)
+        await self._store_change(authority, roots)
+        if old is not None and (new := _find_active(to_public(roots))).id != old.id:
+            self._log.info("root certificate replaced, agents renew their certificates", extra=fields(old=old.id, new=new.id))
+
     async def _needs_new_root(self, settings: AuthoritySettings, current: schema.CaAuthority, active: schema.CaRoot) -> bool:
+        if current.provider == VAULT:
+            return True
         if is_intermediate(active):
-            if self.primary is not None and settings.private_key:
-                raise InvalidSettings(f"a secondary datacenter has no root of its own: set PrivateKey in {self.primary.name}")
             return self.primary is None
         if not settings.private_key:
             return current.has_configured_key
@@ -341,31 +534,54 @@ class CertificateAuthority:
         return key, await asyncio.to_thread(certificates.create_root, key, cluster_id, serial, time.time_ns(), lifetime)
 
     async def _rotate(
-        self, roots: list[schema.CaRoot], old: schema.CaRoot, new: schema.CaRoot, current: schema.CaAuthority
+        self, roots: list[schema.CaRoot], new: schema.CaRoot, current: schema.CaAuthority, is_forced: bool
     ) -> list[schema.CaRoot]:
         """Return all roots with `new` as the active one. The old root signs it, so that clients accept both at any time."""
         if any(root.id == new.id for root in roots):
             raise InvalidSettings("this root certificate was used before: create a new one")
-        # An intermediate cannot sign another authority.
-        cross_signed = None if is_intermediate(old) else [await self._cross_sign(new, old, current)]
-        return [*(retire(root, time.time_ns()) for root in roots), replace(new, intermediate_certs=cross_signed)]
+        old = find_signer(roots)
+        cross_signed = await self._cross_sign(new, old, current, is_forced) if old is not None else []
+        return [*(retire(root, time.time_ns()) for root in roots), replace(new, intermediate_certs=cross_signed or None)]
 
-    async def _cross_sign(self, new: schema.CaRoot, old: schema.CaRoot, current: schema.CaAuthority) -> str:
+    async def _cross_sign(
+        self, new: schema.CaRoot, old: schema.CaRoot, current: schema.CaAuthority, is_optional: bool
+    ) -> list[str]:
+        """Return the signature of the current root for `new`, if there can be one. `old` is the active row."""
+        if current.provider == VAULT:
+            try:
+                vault = await self._connect(current)
+                return [await vault.run(vault.cross_sign, new.root_cert)]
+            except RequestFailed as error:
+                if not is_optional:
+                    advice = "to rotate without the signature of the old root, set ForceWithoutCrossSigning"
+                    raise RequestFailed(f"{error.text}; {advice}", status=503 if error.status == 503 else 400) from None
+                self._log.warning("new root not signed by the old one, connections may fail", extra=fields(error=error))
+                return []
+        if is_intermediate(old):
+            # An intermediate cannot sign another authority.
+            return []
         serial = await self._propose(schema.CaSerial())
         cross_sign = (await load_certificates()).cross_sign
-        return await asyncio.to_thread(cross_sign, new.root_cert, old.root_cert, current.private_key, serial, time.time_ns())
+        return [await asyncio.to_thread(cross_sign, new.root_cert, old.root_cert, current.private_key, serial, time.time_ns())]
 
     # --- Signatures ---------------------------------------------------------------------------------------------------
 
     async def sign(self, request: "SigningRequest") -> schema.IssuedCertificate:
-        """Sign a certificate for a checked request. Raises `CertificateRateExceeded`."""
+        """Sign a certificate for a checked request. Raises `CertificateRateExceeded`, and `RequestFailed` for Vault."""
         sign = (await load_certificates()).sign
         await self._replica.finish_entry()
         settings = _parse_stored(self._read_settings())
         async with self._signing_limit.acquire(settings.csr_max_per_second, settings.csr_max_concurrent):
             serial = await self._propose(schema.CaSerial())
             await self._replica.finish_entry()
+            if self._read_settings().provider == VAULT:
+                with suppress(VaultRefused):
+                    return await self._sign_with_vault(request, serial)
+                await self._wait_for_repair()
+                await self._replica.finish_entry()
             authority, roots = self._read()
+            if authority.provider == VAULT:
+                return await self._sign_with_vault(request, serial)
             root, lifetime = _find_active(roots), int(settings.leaf_ttl)
             return await asyncio.to_thread(sign, request, root, authority.private_key, serial, time.time_ns(), lifetime)
 
@@ -375,6 +591,9 @@ class CertificateAuthority:
         serial = await self._propose(schema.CaSerial())
         await self._replica.finish_entry()
         authority, roots = self._read()
+        if authority.provider == VAULT:
+            vault = await self._connect(authority)
+            return await vault.run(vault.sign_intermediate, csr, _find_active(to_public(roots)), authority.cluster_id)
         root = _find_active(roots)
         if is_intermediate(root):
             raise InvalidRequest(_NO_OWN_ROOT)
@@ -390,7 +609,7 @@ def _find_active(roots: Iterable[schema.CaRoot]) -> schema.CaRoot:
 
 def _parse_stored(authority: schema.CaAuthority) -> AuthoritySettings:
     """Return the settings in use. The key is stored apart from them, but a `RootCert` is valid only together with it."""
-    return parse_settings({**authority.config, PRIVATE_KEY: authority.private_key})
+    return parse_settings({**authority.config, PRIVATE_KEY: authority.private_key}, authority.provider)
 
 
 async def load_certificates() -> ModuleType:

@@ -25,9 +25,12 @@ def install(server: ServerContext) -> CertificateAuthority | None:
     access, datacenter, connect = server.options.access, server.options.datacenter, server.agent_options.connect
     is_primary = access.primary_datacenter in ("", datacenter)
     primary = None if is_primary else PrimaryDatacenter(access, server.datacenters.call, server.log)
-    authority = CertificateAuthority(server, to_api_names(connect.ca_config), primary) if connect.enabled else None
+    authority = (
+        CertificateAuthority(server, connect.ca_provider, to_api_names(connect.ca_config), primary) if connect.enabled else None
+    )
     if authority is not None:
         server.add_leader_task(authority.run)
+        server.add_leader_task(authority.renew_vault_token)
         _report_expiry(server.metrics, server.store)
     ConnectCaEndpoints(server, authority)
     entries.install(server, primary)

@@ -11,7 +11,7 @@ from discovery.acl.permissions import NODE, SERVICE, Access
 from discovery.features.mesh import schema
 from discovery.features.mesh.ca.identity import AgentIdentity, ServiceIdentity, trust_domain
 from discovery.features.mesh.ca.roots import to_public
-from discovery.features.mesh.ca.settings import hide_private_key
+from discovery.features.mesh.ca.settings import VAULT, hide_private_key
 from discovery.features.mesh.leader.connect_ca import CertificateAuthority, load_certificates
 from discovery.features.mesh.leader.primary import NotPrimary
 from discovery.features.mesh.state import State as MeshState
@@ -77,12 +77,19 @@ class ConnectCaEndpoints:
             roots=roots,
         )
 
-    async def _read_authority(self) -> schema.CaAuthority:
-        """Return the authority. Right after the first election, wait until it has a root."""
+    async def _read_authority(self, *, needs_vault: bool = True) -> schema.CaAuthority:
+        """Return the authority. Right after the first election, wait until it has a root.
+
+        Without `needs_vault`, do not wait for a root from Vault, so that an operator can correct the settings.
+        """
         assert self._authority is not None
         found = await self._blocking_queries.run(self._read_settings, 0, 0.0)
         deadline = asyncio.get_running_loop().time() + _CREATION_TIMEOUT
-        while found.value is None or not found.value.private_key:
+        while found.value is None or not self._store.feature(MeshState).connect_ca.roots().value:
+            if found.value is not None and found.value.provider == VAULT and not needs_vault:
+                break
+            if failure := self._authority.failure:
+                raise RequestFailed(f"cluster has no CA bootstrapped yet: {failure.text}", status=max(failure.status, 500))
             self._authority.request_creation()
             remaining = deadline - asyncio.get_running_loop().time()
             if remaining <= 0:
@@ -90,15 +97,17 @@ class ConnectCaEndpoints:
                 reason = (
                     f": the primary datacenter {primary.name} has not signed it, see the log of the leader" if primary else ""
                 )
+                if found.value is not None and found.value.provider == VAULT:
+                    reason = reason or ": Vault has not returned a root, see the log of the leader"
                 raise RequestFailed(f"cluster has no CA bootstrapped yet{reason}")
-            found = await self._blocking_queries.run(self._read_settings, found.index, remaining)
+            found = await self._blocking_queries.run(self._read_settings, found.index, min(remaining, 1.0))
         return found.value
 
     def _read_settings(self) -> QueryResult[schema.CaAuthority | None]:
         return self._store.feature(MeshState).connect_ca.authority()
 
     async def _read_configuration(self, _request: DCSpecificRequest) -> schema.CaConfiguration:
-        authority = await self._read_authority()
+        authority = await self._read_authority(needs_vault=False)
         return schema.CaConfiguration(
             cluster_id=authority.cluster_id,
             provider=authority.provider,
@@ -111,7 +120,7 @@ class ConnectCaEndpoints:
     async def _configure(self, request: schema.CaConfigurationRequest) -> Empty:
         if request.config is None:
             raise InvalidRequest("must provide the configuration of the certificate authority")
-        await self._read_authority()
+        await self._read_authority(needs_vault=False)
         assert self._authority is not None
         await self._authority.configure(request.config)
         return Empty()

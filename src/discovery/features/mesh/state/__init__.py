@@ -10,6 +10,7 @@ from discovery.features.mesh.schema import (
     IntentionChange,
     MeshConfiguration,
     ReplicationStart,
+    VaultCaChange,
 )
 from discovery.model.config_entries import SERVICE_INTENTIONS
 from discovery.model.query import QueryResult
@@ -41,6 +42,7 @@ class State(FeatureState):
             IntentionChange: lambda command: self._service_intentions.apply_intention(command.request),
             ReplicationStart: lambda command: self._source.put(_SOURCE_KEY, command.datacenter),
             CaChange: self.connect_ca.apply,
+            VaultCaChange: self.connect_ca.apply,
             CaSerial: self.connect_ca.next_serial,
         }
 

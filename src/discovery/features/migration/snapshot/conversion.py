@@ -11,9 +11,9 @@ from msgspec.structs import replace
 
 from discovery.acl.identities import BUILTIN_POLICIES
 from discovery.acl.rules import InvalidRules, parse
-from discovery.features.mesh.ca.settings import PROVIDER, InvalidSettings, parse_settings, without_private_key
+from discovery.features.mesh.ca.settings import PROVIDERS, VAULT, InvalidSettings, parse_settings, without_private_key
 from discovery.features.mesh.schema import SECTIONS as MESH_SECTIONS
-from discovery.features.mesh.schema import CaAuthority, CaConfiguration
+from discovery.features.mesh.schema import VAULT_AUTHORITY, CaAuthority, CaConfiguration
 from discovery.model.feature import Feature, Schema
 from discovery.model.go_text import format_fields
 from discovery.model.identifiers import fold
@@ -110,7 +110,8 @@ class Conversion:
             # This tombstone raises the index of all prefixes and missing keys, and so replaces those of Consul.
             "tree_tombstones": [IndexRow("", index)],
         }
-        return Snapshot(SCHEMA, index, {name: partial(rows.__getitem__, name) for name in rows}).chunks()
+        needed = [VAULT_AUTHORITY.name for row in self.sections.get("ca_authority", ()) if row.provider == VAULT]
+        return Snapshot(SCHEMA, index, {name: partial(rows.__getitem__, name) for name in rows}, capabilities=needed).chunks()
 
     def _split_records(self) -> Iterator[bytes]:
         self._file.seek(0)
@@ -182,17 +183,17 @@ class Conversion:
 
 
 def _build_authority(settings: CaConfiguration, private_key: str) -> CaAuthority:
-    if settings.provider != PROVIDER:
+    if settings.provider not in PROVIDERS:
         raise InvalidSettings(f"{settings.provider!r} is not supported")
-    if not private_key:
+    if not private_key and settings.provider != VAULT:
         raise InvalidSettings("the key of the root certificate is not in this datacenter")
     config = settings.config or {}
     return CaAuthority(
         cluster_id=settings.cluster_id,
-        provider=PROVIDER,
+        provider=settings.provider,
         config=without_private_key(config),
-        private_key=private_key,
-        has_configured_key=bool(parse_settings(config).private_key),
+        private_key="" if settings.provider == VAULT else private_key,
+        has_configured_key=bool(parse_settings(config, settings.provider).private_key),
         force_without_cross_signing=settings.force_without_cross_signing,
         create_index=settings.create_index,
         modify_index=settings.modify_index,
