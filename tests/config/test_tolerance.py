@@ -21,6 +21,7 @@ from .helpers import BASE, load_fragments, load_options, read_error
         ("", 'tls { defaults { tls_min_version = "" } }', "tls_min_version"),
         ("", 'acl { down_policy = "" }', "acl.down_policy"),
         ("connect { enabled = true }", 'connect { ca_provider = "aws-pca" }', "connect.ca_provider"),
+        ("connect { enabled = true }", 'connect { ca_provider = "vault" }', "connect.ca_provider"),
         ("connect { enabled = true }", 'connect { ca_config { leaf_cert_ttl = "1m" } }', "connect.ca_config"),
     ],
 )

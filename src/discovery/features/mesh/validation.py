@@ -37,7 +37,7 @@ def _validate_authority(connect: Connect, errors: ErrorCollector) -> None:
         refuse_misplaced_key(connect.ca_provider, config)
         parse_settings(config, connect.ca_provider)
     except InvalidSettings as error:
-        errors.add(f"connect.ca_config: {error.text}", "connect.ca_config")
+        errors.add(f"connect.ca_config: {error.text}", "connect.ca_config", "connect.ca_provider")
 
 
 def read_bootstrap_entries(options: Options) -> tuple[ConfigEntryRequest, ...]:
