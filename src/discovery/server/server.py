@@ -57,6 +57,7 @@ from .endpoints import (
 from .endpoints.acl_base import AclService
 from .endpoints.direct_keys import ServerKeys
 from .execution.blocking_queries import BlockingQueries
+from .execution.consul_clients import create_translations
 from .execution.datacenters import Datacenters
 from .execution.dispatch import Dispatcher
 from .execution.follower_reads import FollowerReads
@@ -402,8 +403,15 @@ class Server:
 
     def _create_listener(self, tls: Tls | None) -> Listener:
         batches = BatchServer(self._schema.methods, self._execute_remote_request, self._execute_remote_batch)
+        options = self._options
+        translations = create_translations(
+            self._schema.methods, datacenter=options.datacenter, access=options.access, node_name=options.node_name
+        )
         rpc = self._rpc = RpcServer(
-            batches.dispatch, {**self._schema.methods, BATCH: BATCH}, is_server=self.raft_node.addresses.is_known_host
+            batches.dispatch,
+            {**self._schema.methods, BATCH: BATCH},
+            translations=translations,
+            is_server=self.raft_node.addresses.is_known_host,
         )
         protocols = {
             connection_types.RPC: rpc.accept_single_stream,

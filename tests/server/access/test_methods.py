@@ -23,8 +23,10 @@ from discovery.features.agent_commands.schema import (
 )
 from discovery.features.mesh.ca.certificates import create_intermediate_request, create_key
 from discovery.features.mesh.schema import (
+    CATALOG_GATEWAY_SERVICES,
     CONFIG_ENTRY_APPLY,
     CONFIG_ENTRY_LIST,
+    CONFIG_ENTRY_RESOLVE,
     CONNECT_CA_CONFIGURATION_GET,
     CONNECT_CA_CONFIGURATION_SET,
     CONNECT_CA_SIGN_INTERMEDIATE,
@@ -45,6 +47,7 @@ from discovery.features.mesh.schema import (
     IntentionQueryMatch,
     IntentionQueryRequest,
     IntentionRequest,
+    ServiceConfigRequest,
 )
 from discovery.features.ui import schema as ui
 from discovery.features.ui.schema import (
@@ -187,6 +190,8 @@ CASES: Final = (
         r.ConfigEntryRequest(op="upsert", kind="service-resolver", name="a", entry={"Redirect": {"Service": "b"}}),
         ("service:write:a", "service:read:b"),
     ),
+    Case(CONFIG_ENTRY_RESOLVE, ServiceConfigRequest(name="web"), ("service:read:web",)),
+    Case(CATALOG_GATEWAY_SERVICES, r.ServiceSpecificRequest(service_name="gateway"), ("service:read:gateway",)),
     Case(DISCOVERY_CHAIN_GET, DiscoveryChainRequest(name="web"), ("service:read:web",)),
     Case(INTENTION_LIST, r.DCSpecificRequest(), ("intention:read:db",), "intentions"),
     Case(INTENTION_GET, IntentionQueryRequest(intention_id="{intention}"), ("intention:read:web",)),

@@ -3,15 +3,16 @@
 Field order and omitted fields are those of Consul's HTTP API, and the messages are those of Consul 1.8.7, as observed.
 """
 
-from typing import Any, Final
+from typing import Any, ClassVar, Final
 
 import msgspec
 
 from discovery.model.capabilities import Capability
 from discovery.model.discovery_chain import Chain
+from discovery.model.gateway_services import GatewayService, Named
 from discovery.model.methods import Method
 from discovery.model.naming import always, new_dict, new_list, null
-from discovery.model.records import MeshGateway, Record
+from discovery.model.records import AccessLogs, EnvoyExtension, Expose, MeshGateway, Record, TransparentProxy
 from discovery.model.requests import (
     ConfigEntryQuery,
     ConfigEntryRequest,
@@ -21,6 +22,7 @@ from discovery.model.requests import (
     QueryMeta,
     QueryOptions,
     Request,
+    ServiceSpecificRequest,
 )
 from discovery.model.timestamp import Timestamp
 
@@ -192,6 +194,47 @@ class DiscoveryChainResponse(QueryMeta, frozen=True, kw_only=True):
     chain: Chain | None = always(null)
 
 
+class UpstreamName(Record, frozen=True, kw_only=True):
+    service_name: Named = always(lambda: Named(""))
+    peer: str = always(str)
+
+
+class ServiceConfigRequest(QueryOptions, frozen=True, kw_only=True):
+    """Query for the central configuration of a proxy of the service `name`. `mesh_gateway` is that of its registration."""
+
+    name: str = always(str)
+    mesh_gateway: MeshGateway = always(MeshGateway)
+    upstream_service_names: list[UpstreamName] = always(new_list)
+
+
+class ResolvedUpstream(Record, frozen=True, kw_only=True):
+    upstream: UpstreamName = always(UpstreamName)
+    config: dict[str, Any] = always(new_dict)
+
+
+class ServiceConfig(QueryMeta, frozen=True, kw_only=True):
+    """Central configuration of a proxy. `PROXY_FIELDS` have the values of the fields of `Proxy` with the same names."""
+
+    PROXY_FIELDS: ClassVar = (
+        "mesh_gateway", "expose", "mode", "mutual_tls_mode", "transparent_proxy", "access_logs", "envoy_extensions",
+    )  # fmt: skip
+
+    proxy_config: dict[str, Any] | None = always(null)
+    upstream_configs: list[ResolvedUpstream] = always(new_list)
+    mesh_gateway: MeshGateway = always(MeshGateway)
+    expose: Expose = always(Expose)
+    mode: str = always(str)
+    mutual_tls_mode: str = always(str)
+    transparent_proxy: TransparentProxy | None = always(null)
+    access_logs: AccessLogs | None = always(null)
+    envoy_extensions: list[EnvoyExtension] | None = always(null)
+    meta: dict[str, str] | None = always(null)
+
+
+class IndexedGatewayServices(QueryMeta, frozen=True, kw_only=True):
+    services: list[GatewayService] = always(new_list)
+
+
 class IntentionRequest(Request, frozen=True, kw_only=True):
     """Change of an intention. `op` is create, update, upsert or delete. The reply is the intention ID."""
 
@@ -300,6 +343,8 @@ def needs_space(command: object) -> bool:
 
 CONFIG_ENTRY_APPLY: Final = Method("ConfigEntry.Apply", ConfigEntryRequest, bool, write=True)
 CONFIG_ENTRY_LIST: Final = Method("ConfigEntry.List", ConfigEntryQuery, IndexedConfigEntries)
+CONFIG_ENTRY_RESOLVE: Final = Method("ConfigEntry.ResolveServiceConfig", ServiceConfigRequest, ServiceConfig)
+CATALOG_GATEWAY_SERVICES: Final = Method("Catalog.GatewayServices", ServiceSpecificRequest, IndexedGatewayServices)
 DISCOVERY_CHAIN_GET: Final = Method("DiscoveryChain.Get", DiscoveryChainRequest, DiscoveryChainResponse)
 INTERNAL_MESH_CONFIGURATION: Final = Method("Internal.MeshConfiguration", DCSpecificRequest, MeshConfiguration)
 INTENTION_APPLY: Final = Method("Intention.Apply", IntentionRequest, str, write=True)
@@ -318,6 +363,7 @@ AUTO_ENCRYPT_SIGN: Final = Method("AutoEncrypt.Sign", CaSignRequest, AgentCertif
 
 INTERMEDIATES: Final = Capability("subca", methods=(CONNECT_CA_SIGN_INTERMEDIATE,), disposable=True)
 VAULT_AUTHORITY: Final = Capability("vault", commands=(VaultCaChange,))
+PROXY_READS: Final = Capability("proxies", methods=(CONFIG_ENTRY_RESOLVE, CATALOG_GATEWAY_SERVICES), disposable=True)
 ENTRY_REPLICATION: Final = Capability(
     "entries",
     commands=(ReplicationStart,),

@@ -2,10 +2,9 @@
 
 from typing import Final
 
-import msgspec
 from msgspec.structs import replace
 
-from discovery.acl.identities import IdentityHolder, create_synthetic_policy, identity_rules
+from discovery.acl.expanded_token import ExpandedToken, expand_token
 from discovery.http.openapi.operation import COMMON, READ, documented
 from discovery.http.request.context import RequestContext
 from discovery.http.request.json_body import Decoder
@@ -13,21 +12,9 @@ from discovery.http.response.reply import Reply
 from discovery.http.routes import Route
 from discovery.model import acl as a
 from discovery.model import methods
-from discovery.model.naming import always, new_list
 
 from .access import server_decides
 from .acl import AclObjects, match_id, require_name, requires_acl, unknown_token_reply
-
-
-class ExpandedToken(a.AclToken, frozen=True, kw_only=True):
-    """Token with the content of its policies and roles, as in later releases of Consul."""
-
-    expanded_policies: list[a.AclPolicy] = always(new_list)
-    expanded_roles: list[a.AclRole] = always(new_list)
-    agent_acl_default_policy: str = always(str, name="AgentACLDefaultPolicy")
-    agent_acl_down_policy: str = always(str, name="AgentACLDownPolicy")
-    resolved_by_agent: str = always(str)
-
 
 _body: Final = Decoder(a.AclToken)
 _DECODING_FAILED: Final = "Token decoding failed: "
@@ -43,22 +30,13 @@ async def _read(context: RequestContext, token_id: str, kind: str) -> Reply:
 
 
 async def _expand(context: RequestContext, token: a.AclToken) -> ExpandedToken:
-    """Add the policies and roles of a token. Its owner may read them, and everyone who may read all tokens."""
-    fields = context.request_fields()
-    role_ids = [link.id for link in token.roles or ()]
-    roles = (await context.call(methods.ACL_ROLE_RESOLVE, a.RoleBatchRequest(role_ids=role_ids, **fields))).roles or []
-    links = [*(token.policies or ()), *(link for role in roles for link in role.policies or ())]
-    request = a.PolicyBatchRequest(policy_ids=list(dict.fromkeys(link.id for link in links)), **fields)
-    policies = (await context.call(methods.ACL_POLICY_RESOLVE, request)).policies or []
-    holders: list[IdentityHolder] = [token, *roles]
-    origins = {rules: origin for holder in holders for origin, rules in identity_rules(holder, context.datacenter)}
-    return ExpandedToken(
-        expanded_policies=[*policies, *(create_synthetic_policy(origin, rules) for rules, origin in origins.items())],
-        expanded_roles=roles,
-        agent_acl_default_policy=context.api.access.default_policy,
-        agent_acl_down_policy=context.api.access.down_policy,
-        resolved_by_agent=context.api.agent.node_name,
-        **msgspec.structs.asdict(token),
+    return await expand_token(
+        token,
+        context.call,
+        datacenter=context.datacenter,
+        secret=context.token,
+        access=context.api.access,
+        node_name=context.api.agent.node_name,
     )
 
 

@@ -17,6 +17,7 @@ from discovery.http.routes import Route, without_namespaces
 from discovery.model import methods
 from discovery.model.deregister_everywhere import build_marker
 from discovery.model.errors import InvalidRequest
+from discovery.model.gateway_services import GatewayService
 from discovery.model.naming import always
 from discovery.model.records import Node, NodeService, Record, ServiceNode, build_service_node
 from discovery.model.requests import (
@@ -39,7 +40,7 @@ from discovery.model.requests import (
 from discovery.tasks import in_batches
 
 from .access import server_decides
-from .gateway_services import GatewayService, read_gateway_services
+from .gateway_services import read_gateway_services
 from .results import sort_by_distance
 
 _register_body: Final = Decoder(RegisterRequest, CATALOG_RULES)

@@ -13,6 +13,7 @@ from discovery.http.response.reply import Reply
 from discovery.http.routes import Route, without_namespaces
 from discovery.model import methods
 from discovery.model.errors import RemoteError, is_unknown_method
+from discovery.model.gateway_services import INGRESS, GatewayService
 from discovery.model.records import CheckServiceNode, GatewayConfig, ServiceSummary
 from discovery.model.requests import (
     DCSpecificRequest,
@@ -28,7 +29,7 @@ from discovery.model.service_summaries import SummaryBuilder
 from discovery.tasks import in_batches, join_in_steps
 
 from .access import server_decides
-from .gateway_services import INGRESS, GatewayService, read_gateway_services
+from .gateway_services import read_gateway_services
 from .results import nullify_check_lists, nullify_service_lists
 
 

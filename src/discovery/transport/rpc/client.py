@@ -10,14 +10,17 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
+import msgspec
+
 from discovery.model.errors import is_client_status
 from discovery.model.methods import Method, Reply, Request
 from discovery.tasks import start_task
 from discovery.telemetry import fields
 from discovery.transport.connection_types import RPC_MULTIPLEXED
 from discovery.transport.dialer import Dialer
-from discovery.wire import go_msgpack, msgpack_rpc, yamux
+from discovery.wire import consul_forms, go_msgpack, msgpack_rpc, yamux
 
+from . import consul_servers
 from .backlog import caller_backlog
 from .long_messages import decode_message
 from .multiplex import KEEP_ALIVE_SECONDS, MultiplexedConnection
@@ -29,6 +32,8 @@ MAX_REPLY_BYTES: Final = 256 << 20
 
 _SHORT_REPLY_BYTES: Final = 4096
 """Size up to which the memory of a forwarded reply is not counted, so that usual calls cost nothing."""
+_OWN_METHOD: Final = "Internal.Batch"
+"""Method that all our releases have, and Consul has not. They refuse an empty request without asking the leader."""
 _MAX_IDLE_STREAMS: Final = 32
 _REFUSAL_HINT: Final = " (the server never replied; see its log, and if it requires TLS, check verify_outgoing and cert_file)"
 _MAX_IDLE_SECONDS: Final = 120.0
@@ -54,6 +59,7 @@ class NoReply(Exception):
         super().__init__(f"{address}: {reason}")
         self.address = address
         self.sent = sent
+        self.reason = reason
 
 
 class RpcPool:
@@ -89,6 +95,8 @@ class RpcPool:
         try:
             async with asyncio.timeout(timeout):
                 connection = connection or await self._connect(address)
+                if method in consul_servers.CALLS and await self._is_consul(connection):
+                    return await self._call_consul(connection, method, body)
                 reply = await connection.call(next(self._sequence_numbers), method, body)
         except TimeoutError as error:
             sent = connection is not None
@@ -97,6 +105,35 @@ class RpcPool:
             backlog.count_forwarded(len(reply))
         try:
             return await decode_message(reply, method.reply_type)
+        except go_msgpack.DecodeError as error:
+            raise RpcError(f"codec.decoder: {error}") from error
+
+    async def _is_consul(self, connection: "_ServerConnection") -> bool:
+        """Return whether the server is Consul. Ask once for each connection, because another program may take the address."""
+        async with connection.identifying:
+            if connection.is_consul is None:
+                try:
+                    await connection.call(next(self._sequence_numbers), _OWN_METHOD, msgpack_rpc.EMPTY_BODY)
+                    connection.is_consul = False
+                except RpcError as error:
+                    connection.is_consul = error.text.startswith(f"rpc: can't find method {_OWN_METHOD}")
+                except NoReply as error:
+                    raise NoReply(error.address, sent=False, reason=error.reason) from None
+            return connection.is_consul
+
+    async def _call_consul(self, connection: "_ServerConnection", method: Method[Request, Reply], body: bytes) -> Reply:
+        async def send(name: str, request: object) -> bytes | memoryview:
+            return await connection.call(next(self._sequence_numbers), name, go_msgpack.encode(request))
+
+        request = msgspec.msgpack.decode(body)
+        try:
+            try:
+                reply = await consul_servers.CALLS[method](send, request)
+            except RpcError as error:
+                if not consul_servers.is_unknown_kind(method, error.text):
+                    raise
+                reply = await consul_servers.read_unknown_kind(request)
+            return await asyncio.to_thread(consul_forms.to_record, reply, method.reply_type)
         except go_msgpack.DecodeError as error:
             raise RpcError(f"codec.decoder: {error}") from error
 
@@ -173,6 +210,9 @@ class _ServerConnection(MultiplexedConnection):
     ) -> None:
         super().__init__(yamux.Session(client=True, max_streams=0, max_window=yamux.LARGE_WINDOW), keep_alive=keep_alive)
         self.address = address
+        self.is_consul: bool | None = None
+        """Whether the server is Consul. None: no call has needed to know it."""
+        self.identifying = asyncio.Lock()
         self._max_reply = max_reply
         self._on_unusable = on_unusable
         self._refusal_hint = _REFUSAL_HINT

@@ -9,9 +9,9 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from contextvars import Context, ContextVar, copy_context
-from typing import Any, Final, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 from discovery.model.errors import DiscoveryError, get_client_status
 from discovery.model.methods import Method
@@ -42,6 +42,9 @@ REQUEST_TIMEOUT_SECONDS: Final = 60.0
 _CANCELLED_PER_ITERATION: Final = 50
 _DRAIN_POLL_SECONDS: Final = 0.02
 
+_IDENTIFY_SECONDS: Final = 5.0
+"""Time after which a client that responds to nothing counts as Consul for one call."""
+
 _SMALL_BUFFER_BYTES: Final = 4096
 """Size up to which a buffer is not counted, so that usual calls cost nothing."""
 
@@ -65,6 +68,17 @@ Dispatch = Callable[[Method[Any, Any], Any], Awaitable[object]]
 """Function that executes a method with a decoded request and returns the reply. The reply contains the text of its exceptions."""
 
 
+class Translation(NamedTuple):
+    """Consul's form of a method.
+
+    `applies` tells whether an encoded request has this form. None: only the connection tells. `execute` takes the encoded
+    request and returns the reply, or raises `DiscoveryError` or `DecodeError`.
+    """
+
+    applies: Callable[[bytes], bool | None]
+    execute: Callable[[bytes, Dispatch], Awaitable[object]]
+
+
 class RpcServer:
     """Creates the protocols of RPC connections, and executes their calls. `is_server` selects the hosts with higher limits."""
 
@@ -73,6 +87,7 @@ class RpcServer:
         dispatch: Dispatch,
         methods: Methods,
         *,
+        translations: Mapping[str, Translation] | None = None,
         max_request: int = MAX_REQUEST_BYTES,
         request_timeout: float = REQUEST_TIMEOUT_SECONDS,
         keep_alive: float = KEEP_ALIVE_SECONDS,
@@ -81,6 +96,7 @@ class RpcServer:
     ) -> None:
         self._dispatch = dispatch
         self._methods = methods
+        self._translations = translations or {}
         self._services = {name.partition(".")[0] for name in methods}
         self._max_request = max_request
         self.request_timeout = request_timeout
@@ -129,25 +145,33 @@ class RpcServer:
             refusal = f"rpc: the request has format {header.format}, expected {msgpack_rpc.FORMAT}; upgrade this server"
             output.write(msgpack_rpc.encode_error_reply(header.seq, name, refusal))
             return False
-        method = self._methods.get(name)
-        if method is None:
+        method, body = self._methods.get(name), bytes(message.body)
+        translation = self._translations.get(name)
+        if translation is not None and method is not None and not await _has_consul_form(translation, body):
+            translation = None
+        if method is None and translation is None:
             output.write(msgpack_rpc.encode_error_reply(header.seq, name, self._describe_unknown(name)))
             return False
-        try:
-            request = await self._decode_request(bytes(message.body), method)
+
+        def dispatch(method: Method[Any, Any], request: Any) -> Awaitable[object]:
             go_msgpack.check_untyped((request,))
-        except go_msgpack.DecodeError as error:
-            output.write(msgpack_rpc.encode_error_reply(header.seq, name, f"codec.decoder: {error}"))
-            return False
+            if getattr(request, "min_query_index", 0):
+                self.blocking_streams.add(output)
+            return self._dispatch(method, request)
+
         part_count = 0
-        if getattr(request, "min_query_index", 0):
-            self.blocking_streams.add(output)
         try:
-            reply = await self._dispatch(method, request)
+            if translation is not None:
+                reply = await translation.execute(body, dispatch)
+            elif method is not None:
+                reply = await dispatch(method, await self._decode_request(body, method))
             async with aclosing(output.backlog.encode(reply)) as parts:
                 async for part in parts:
                     output.write(part if part_count else msgpack_rpc.encode_reply(header.seq, name, part))
                     part_count += 1
+        except go_msgpack.DecodeError as error:
+            output.write(msgpack_rpc.encode_error_reply(header.seq, name, f"codec.decoder: {error}"))
+            return False
         except DiscoveryError as error:
             output.write(msgpack_rpc.encode_error_reply(header.seq, name, str(error), get_client_status(error)))
         except Exception as error:
@@ -173,6 +197,14 @@ class RpcServer:
         if not dot:
             return f"rpc: service/method request ill-formed: {name}"
         return f"rpc: can't find {'method' if service in self._services else 'service'} {name}"
+
+
+async def _has_consul_form(translation: Translation, body: bytes) -> bool:
+    applies, connection = translation.applies(body), caller.get()
+    if applies is not None:
+        return applies
+    # Our agents always multiplex.
+    return not isinstance(connection, _MultiplexedCalls) or await connection.is_consul()
 
 
 class _CallQueue:
@@ -346,6 +378,35 @@ class _MultiplexedCalls(MultiplexedConnection):
         self._unused_streams: set[int] = set()
         """Streams without data. They need no queue yet, so that opening many streams costs little."""
         self._is_draining = False
+        self._is_consul: asyncio.Future[bool] | None = None
+        self._probe_stream = self._probe_ping = -1
+
+    async def is_consul(self) -> bool:
+        """Return whether the client is Consul. Its reads can equal those of release 0.2.0 in every byte.
+
+        The first call opens a stream to the client, and sends a ping. Our agents reset the stream before they respond to the
+        ping. Consul leaves it in its backlog.
+        """
+        if self._is_consul is None:
+            if not self.session.can_open_stream:
+                return False
+            self._is_consul = asyncio.get_running_loop().create_future()
+            self._probe_stream, self._probe_ping = self.session.open_stream(), self.session.ping()
+            self.schedule_flush()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_IDENTIFY_SECONDS):
+                return await asyncio.shield(self._is_consul)
+        return True
+
+    def _identify(self, *, is_consul: bool) -> None:
+        if self._is_consul is not None and not self._is_consul.done():
+            self._is_consul.set_result(is_consul)
+            self.session.reset_stream(self._probe_stream)
+
+    def _on_ping_acknowledged(self, value: int) -> None:
+        if value == self._probe_ping:
+            self._identify(is_consul=True)
+        super()._on_ping_acknowledged(value)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
@@ -386,6 +447,8 @@ class _MultiplexedCalls(MultiplexedConnection):
             self._close_stream(stream_id)
 
     def stream_reset(self, stream_id: int) -> None:
+        if stream_id == self._probe_stream:
+            self._identify(is_consul=False)
         self._unused_streams.discard(stream_id)
         calls = self._calls.pop(stream_id, None)
         if calls is not None:

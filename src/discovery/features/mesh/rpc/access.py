@@ -68,12 +68,16 @@ def _find_services(value: Any) -> Iterator[str]:
 
 
 async def filter_chain(call: Call, reply: schema.DiscoveryChainResponse) -> schema.DiscoveryChainResponse:
+    require_stored_names(call)
+    return reply
+
+
+def require_stored_names(call: Call) -> None:
     """Require read access to the stored names of the service's entries, which may have been written while the query blocked."""
     for kind in sorted(SERVICE_KINDS):
         stored = call.store.config_entries.get(kind, call.request.name).value
         if stored is not None and stored["Name"] != call.request.name:
             call.require_stored(SERVICE, READ, stored["Name"])
-    return reply
 
 
 def _sees_listed_entry(call: Call, entry: dict[str, Any]) -> bool:

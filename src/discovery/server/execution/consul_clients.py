@@ -1,0 +1,287 @@
+"""Calls of Consul's agents, for the methods whose bodies differ from ours (`wire.consul_forms`), and those that only Consul has.
+
+Each is translated to our methods, so the rules for tokens, forwarding and blocking queries are theirs.
+"""
+
+import asyncio
+import re
+from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
+from typing import Any, Final
+
+import msgspec
+
+from discovery.acl.expanded_token import expand_token
+from discovery.acl.settings import AccessOptions
+from discovery.model import acl as a
+from discovery.model import methods
+from discovery.model.errors import InvalidRequest, NotFound
+from discovery.model.methods import Method
+from discovery.model.requests import Empty
+from discovery.tasks import run_in_steps
+from discovery.transport.rpc.server import Dispatch, Translation
+from discovery.wire import bounded_decode, go_msgpack
+from discovery.wire import consul_forms as forms
+from discovery.wire.consul_forms import Document
+
+_KINDS_OF_1_8: Final = (
+    "service-defaults", "proxy-defaults", "service-router", "service-splitter", "service-resolver", "ingress-gateway",
+    "terminating-gateway",
+)  # fmt: skip
+_GO_TIME: Final = re.compile(rb"CreatedAt(?:\xaf|\xc4\x0f|\xd9\x0f)\x01")
+
+
+class _Call:
+    """One call of a Consul agent."""
+
+    def __init__(self, known: Mapping[str, Method[Any, Any]], body: bytes, dispatch: Dispatch) -> None:
+        self._known = known
+        self.body = body
+        self.dispatch = dispatch
+
+    async def read(self, shape: type[msgspec.Struct] = Empty) -> Document:
+        """Return the request. Raises `DecodeError`, also if it does not fit `shape`."""
+        return await _read(self.body, shape)
+
+    async def execute(self, name: str, request: Document) -> Any:
+        """Execute one of our methods, and return the reply with Go's types. Raises `DiscoveryError` and `DecodeError`."""
+        method = self._known.get(name)
+        if method is None:
+            raise InvalidRequest(f"rpc: can't find method {name}")
+        reply = await self.dispatch(method, await asyncio.to_thread(forms.to_record, request, method.request_type))
+        return await asyncio.to_thread(lambda: forms.to_go(forms.to_document(reply)))
+
+
+async def _read(data: bytes, shape: type[msgspec.Struct] = Empty) -> Document:
+    # This also applies the limits for the structure of a request, which do not see into a blob.
+    await run_in_steps(bounded_decode.decode_in_steps(data, shape))
+    return await asyncio.to_thread(forms.read_document, data)
+
+
+async def _convert(name: str, call: _Call) -> Any:
+    return await call.execute(name, await call.read())
+
+
+# --- Configuration entries ---
+
+
+async def _read_entry_change(call: _Call) -> Document:
+    values = forms.open_blob(call.body)
+    kind = go_msgpack.decode(next(values), str)
+    request = await _read(next(values))
+    entry = request.get("Entry", {})
+    entry = forms.entry_from_go(kind, await _read(next(forms.split_blob(entry))) if isinstance(entry, bytes) else entry)
+    return {**request, "Kind": kind, "Name": entry["Name"], "Cas": entry.get("ModifyIndex", 0), "Entry": entry}
+
+
+async def _apply_entry(call: _Call) -> Any:
+    request = await _read_entry_change(call)
+    return await call.execute(
+        "ConfigEntry.Apply", {**request, "Op": "upsert-cas" if request.get("Op") == "upsert-cas" else "upsert"}
+    )
+
+
+async def _delete_entry(call: _Call) -> Document:
+    request = await _read_entry_change(call)
+    operation = "delete-cas" if request.get("Op") == "delete-cas" else "delete"
+    return {"Deleted": await call.execute("ConfigEntry.Apply", {**request, "Op": operation, "Entry": None})}
+
+
+async def _get_entry(call: _Call) -> bytes:
+    reply = await _convert("ConfigEntry.Get", call)
+    entries = reply.pop("Entries")
+    return (
+        forms.encode_blob(entries[0]["Kind"], forms.entry_to_go(entries[0]), reply) if entries else forms.encode_blob("", reply)
+    )
+
+
+async def _list_entries(call: _Call) -> bytes:
+    request = await call.read()
+    reply, kind = await call.execute("ConfigEntry.List", request), request.get("Kind", "")
+    entries = await asyncio.to_thread(list, map(forms.entry_to_go, reply["Entries"]))
+    return forms.encode_blob(len(entries), kind, {**reply, "Kind": kind, "Entries": entries})
+
+
+class _ListAllRequest(msgspec.Struct, rename="pascal"):
+    kinds: list[str] | None = None
+
+
+async def _list_all_entries(call: _Call) -> bytes:
+    """Return the entries of the requested kinds. Consul 1.8 names none, and fails on those that it does not know."""
+    request = await call.read(_ListAllRequest)
+    kinds = set(request.get("Kinds") or _KINDS_OF_1_8)
+    reply = await call.execute("ConfigEntry.List", {**request, "Kind": ""})
+    entries = [entry for entry in reply.pop("Entries") if entry["Kind"] in kinds - {"service-intentions"}]
+    if "service-intentions" in kinds:
+        # Only the list of this kind contains the intentions that have an ID.
+        query = {**request, "Kind": "service-intentions", "MinQueryIndex": 0}
+        entries += (await call.execute("ConfigEntry.List", query))["Entries"]
+    return forms.encode_blob(len(entries), *(part for each in entries for part in (each["Kind"], forms.entry_to_go(each))), reply)
+
+
+class _ServiceId(msgspec.Struct):
+    id: str = msgspec.field(name="ID", default="")
+
+
+class _OlderUpstreams(msgspec.Struct, rename="pascal"):
+    upstreams: list[str] | None = None
+    upstream_ids: list[_ServiceId] | None = msgspec.field(name="UpstreamIDs", default=None)
+
+
+async def _resolve_service(call: _Call) -> bytes:
+    """Return the central configuration. Agents before 1.15 name upstreams in one of two older fields, each with its own reply."""
+    request = await call.read(_OlderUpstreams)
+    ids = [each.get("ID", "") for each in request.get("UpstreamIDs", ()) if each]
+    older = [] if request.get("UpstreamServiceNames") else ids or request.get("Upstreams", [])
+    if older:
+        request["UpstreamServiceNames"] = [{"ServiceName": {"Name": name}} for name in older]
+    reply = await call.execute("ConfigEntry.ResolveServiceConfig", request)
+    configs, reply["UpstreamConfigs"] = reply["UpstreamConfigs"], None
+    by_name = {each["Upstream"]["ServiceName"]["Name"]: each["Config"] for each in configs}
+    if older and ids:
+        reply["UpstreamIDConfigs"] = [{"Upstream": {"ID": name}, "Config": config} for name, config in by_name.items()]
+    elif configs:
+        reply["UpstreamConfigs"] = by_name if older else configs
+    return forms.encode_blob(reply)
+
+
+async def _get_chain(call: _Call) -> Any:
+    request = await call.read()
+    is_before_partitions = b"EvaluateInNamespace" in call.body and b"EvaluateInPartition" not in call.body
+    reply = await call.execute("DiscoveryChain.Get", {**request, "HasNewerFormat": not is_before_partitions})
+    for node in reply["Chain"]["Nodes"].values():
+        for split in node.get("Splits", ()):
+            # Consul's agents use the definition without checking that it exists.
+            split.setdefault("Definition", {"Weight": split["Weight"]})
+    return reply
+
+
+# --- Intentions ---
+
+
+class _ExactRequest(msgspec.Struct, rename="pascal"):
+    exact: dict[str, str] | None = None
+
+
+async def _get_intention(call: _Call) -> Any:
+    request = await call.read(_ExactRequest)
+    exact = request.get("Exact")
+    if exact is None:
+        return await call.execute("Intention.Get", request)
+    wanted = {name: exact.get(name, "") for name in ("SourceName", "DestinationName", "SourcePeer", "SourceSamenessGroup")}
+    wanted |= {name: exact.get(name, "default") for name in ("SourceNS", "DestinationNS")}
+    reply = await call.execute("Intention.List", request)
+    for intention in reply["Intentions"]:
+        if all(intention.get(name, "") == value for name, value in wanted.items()):
+            return {**reply, "Intentions": [intention], "ResultsFilteredByACLs": False}
+    raise NotFound("Intention not found")
+
+
+async def _match_intentions(call: _Call) -> Any:
+    """Return the intentions by which Consul's agents decide about connections.
+
+    They take the JWT requirement of an entry from each of its intentions. Sources of other clusters are left out: none can
+    connect, and releases before 1.13 would take them for local services.
+    """
+    request = await call.read()
+    reply = await call.execute("Intention.Match", request)
+    matches = [[each for each in found if not each.keys() & {"SourcePeer", "SourceSamenessGroup"}] for found in reply["Matches"]]
+    if request["Match"].get("Type") == "destination":
+        requirements = {}
+        for name in {intention["DestinationName"] for found in matches for intention in found}:
+            query = {**request, "Kind": "service-intentions", "Name": name, "MinQueryIndex": 0}
+            for entry in (await call.execute("ConfigEntry.Get", query))["Entries"]:
+                requirements[name] = entry.get("JWT")
+        matches = [[{**each, "JWT": requirements.get(each["DestinationName"])} for each in found] for found in matches]
+    return {**reply, "Matches": matches}
+
+
+# --- Catalog ---
+
+
+async def _list_service_names(call: _Call) -> Document:
+    reply = await _convert("Catalog.ListServices", call)
+    return {**reply, "Services": [{"Name": name} for name in reply["Services"]]}
+
+
+async def _dump_gateway_services(call: _Call) -> Document:
+    request = await call.read()
+    reply = await call.execute("Catalog.GatewayServices", request)
+    dump = []
+    for linked in reply.pop("Services"):
+        query = {**request, "ServiceName": linked["Service"]["Name"], "MinQueryIndex": 0}
+        instances = (await call.execute("Health.ServiceNodes", query))["Nodes"]
+        dump += [{**instance, "GatewayService": linked} for instance in instances or [{}]]
+    return {**reply, "Dump": dump}
+
+
+# --- Operator ---
+
+
+async def _read_autopilot_state(call: _Call) -> Document:
+    reply = await _convert("Operator.AutopilotState", call)
+    return {**reply, "Servers": {key: forms.autopilot_server_to_go(each) for key, each in reply["Servers"].items()}}
+
+
+async def _read_usage(own_datacenter: str, call: _Call) -> Document:
+    request = await call.read()
+    reply = await call.execute("Internal.Usage", request)
+    usage = {request.get("Datacenter", own_datacenter): reply["Usage"]}
+    for datacenter in await call.execute("Catalog.ListDatacenters", {}) if request.get("Global") else ():
+        if datacenter not in usage:
+            query = {**request, "Datacenter": datacenter, "MinQueryIndex": 0}
+            usage[datacenter] = (await call.execute("Internal.Usage", query))["Usage"]
+    return {**reply, "Usage": usage}
+
+
+async def _read_expanded_token(own_datacenter: str, access: AccessOptions, node_name: str, call: _Call) -> Any:
+    request = forms.to_record(await call.read(), a.TokenReadRequest)
+    reply: Any = await call.dispatch(methods.ACL_TOKEN_READ, request)
+    if reply.token is None:
+        return reply
+    datacenter = request.datacenter or own_datacenter
+    token = await expand_token(
+        reply.token, call.dispatch, datacenter=datacenter, secret=request.token, access=access, node_name=node_name
+    )
+    plain = forms.to_document(reply)
+    return {**{name: value for name, value in forms.to_document(token).items() if name not in plain["Token"]}, **plain}
+
+
+# --- Table ---
+
+
+def _is_consul_read(body: bytes) -> bool | None:
+    """Return True for the read of a Consul agent, or None if the body does not tell: ours equal those of Consul 1.8."""
+    return None if b"\xaeMustRevalidate" in body and b"\xb8AllowNotModifiedResponse" not in body else True
+
+
+def create_translations(
+    known: Mapping[str, Method[Any, Any]], *, datacenter: str, access: AccessOptions, node_name: str
+) -> dict[str, Translation]:
+    """Return the translation for each of Consul's methods that needs one. `known` are our methods."""
+
+    def translate(
+        handle: Callable[[_Call], Awaitable[object]], applies: Callable[[bytes], bool | None] = _is_consul_read
+    ) -> Translation:
+        return Translation(applies, lambda body, dispatch: handle(_Call(known, body, dispatch)))
+
+    return {
+        **{name: translate(partial(_convert, name)) for name in ("Intention.List", "Operator.ServerHealth")},
+        "Intention.Apply": translate(partial(_convert, "Intention.Apply"), lambda body: bool(_GO_TIME.search(body))),
+        "Intention.Match": translate(_match_intentions),
+        "Intention.Get": translate(_get_intention),
+        "ConfigEntry.Apply": translate(_apply_entry, forms.is_blob),
+        "ConfigEntry.Delete": translate(_delete_entry),
+        "ConfigEntry.Get": translate(_get_entry),
+        "ConfigEntry.List": translate(_list_entries),
+        "ConfigEntry.ListAll": translate(_list_all_entries),
+        "ConfigEntry.ResolveServiceConfig": translate(_resolve_service),
+        "DiscoveryChain.Get": translate(_get_chain),
+        "Catalog.ServiceList": translate(_list_service_names),
+        "Internal.GatewayServiceDump": translate(_dump_gateway_services),
+        "Operator.AutopilotState": translate(_read_autopilot_state),
+        "Operator.Usage": translate(partial(_read_usage, datacenter)),
+        "ACL.TokenRead": translate(
+            partial(_read_expanded_token, datacenter, access, node_name), lambda body: b"\xa8Expanded\xc3" in body
+        ),
+    }

@@ -1,0 +1,184 @@
+"""Differences between our RPC bodies and Consul's, for the methods of the service mesh and of autopilot.
+
+Our bodies have times and some durations as text, because the log and the HTTP API use the same records. Consul has Go's binary
+times and nanoseconds, sends all zero values, and wraps configuration entries in blobs. A blob is one MessagePack string whose
+content is a sequence of MessagePack values. The functions work on documents: dicts with Go's field names.
+
+Source: the messages of Consul 1.8.7 and 1.16.4.
+"""
+
+from collections.abc import Callable, Iterator
+from typing import Any, Final, TypeAlias, TypeVar
+
+import msgpack
+import msgspec
+
+from discovery.model.config_entries import round_weight
+from discovery.model.duration import Duration
+from discovery.model.server_members import STATUS_NAMES
+from discovery.model.timestamp import Timestamp
+
+from . import go_msgpack
+from .go_msgpack import Buffer, DecodeError
+
+T = TypeVar("T")
+Document: TypeAlias = dict[str, Any]
+
+_TIMES: Final = ("CreatedAt", "UpdatedAt", "LegacyCreateTime", "LegacyUpdateTime", "StableSince", "LastTransitionTime")
+_DURATIONS: Final = ("ConnectTimeout", "RequestTimeout", "IdleTimeout", "LastContact")
+_STATUS_NUMBERS: Final = {name: number for number, name in STATUS_NAMES.items()}
+
+_TEXT_TO_GO: Final[dict[str, Callable[[str], object]]] = {
+    **dict.fromkeys(_TIMES, lambda text: (Timestamp.parse(text) if text else Timestamp()).to_go()),
+    **dict.fromkeys(_DURATIONS, lambda text: int(Duration.parse(text or "0"))),
+    "SerfStatus": lambda text: _STATUS_NUMBERS.get(text, 0),
+}
+_FROM_GO: Final[dict[str, Callable[[Any], object]]] = {
+    **dict.fromkeys(_TIMES, lambda data: str(Timestamp.from_go(data) or "")),
+    "SerfStatus": lambda number: STATUS_NAMES.get(number, "none"),
+    "Weight": round_weight,
+    "Hash": lambda value: value,
+}
+"""Conversions by the name of the field. Durations stay numbers, which the records of entries accept."""
+
+_FREE_FORM: Final = frozenset({"Meta", "LegacyMeta", "ServiceMeta", "Config", "ProxyConfig", "Arguments", "Add", "Set"})
+"""Fields whose keys and values the user has chosen. Nothing in them is converted or left out."""
+_POINTERS: Final = {
+    "Limits": ("MaxConnections", "MaxPendingRequests", "MaxConcurrentRequests"),
+    "PassiveHealthCheck": ("EnforcingConsecutive5xx", "MaxEjectionPercent", "BaseEjectionTime"),
+}
+"""Fields in which 0 differs from no value, by the field that contains them."""
+
+_AUTOPILOT_GROUPS: Final = {
+    "Server": ("ID", "Name", "Address", "NodeStatus", "NodeType", "Version", "Meta"),
+    "Stats": ("LastContact", "LastTerm", "LastIndex"),
+    "Health": ("Healthy", "StableSince"),
+}
+
+
+# --- Documents ---
+
+
+def to_document(record: object) -> Any:
+    """Return our body of a record as a document."""
+    return msgspec.msgpack.decode(go_msgpack.encode(record))
+
+
+def to_record(document: object, record_type: type[T]) -> T:
+    """Return the record for a document in our form. Raises `DecodeError`."""
+    return go_msgpack.decode(go_msgpack.encode(document), record_type)
+
+
+def to_go(value: Any, field: str = "") -> Any:
+    """Return a document with Go's times and durations."""
+    if field in _FREE_FORM:
+        return value
+    if isinstance(value, dict):
+        return {name: to_go(item, name) for name, item in value.items()}
+    if isinstance(value, list):
+        return [to_go(item) for item in value]
+    return _TEXT_TO_GO[field](value) if field in _TEXT_TO_GO and isinstance(value, str) else value
+
+
+def read_document(data: Buffer) -> Document:
+    """Decode one of Consul's structs into our form, without its zero values. Raises `DecodeError`."""
+    value = go_msgpack.unpack(data)
+    if not isinstance(value, dict):
+        raise DecodeError(f"expected map, got {type(value).__name__}")
+    try:
+        document: Document = _from_go(value, "", is_free=False)
+    except (TypeError, ValueError, OverflowError, RecursionError) as error:
+        raise DecodeError(f"invalid message: {error}") from None
+    return document
+
+
+def _from_go(value: Any, field: str, *, is_free: bool) -> Any:
+    if value is not None and not is_free and field in _FROM_GO:
+        return _FROM_GO[field](value)
+    is_free = is_free or field in _FREE_FORM
+    if isinstance(value, bytes):
+        # An entry is a blob if it is not a map.
+        is_blob = not is_free and field in ("Entry", "Entries")
+        return value if is_blob else value.decode(errors="replace")
+    if isinstance(value, list):
+        return [_from_go(item, field, is_free=is_free) for item in value]
+    if not isinstance(value, dict):
+        if not isinstance(value, int | float | None):
+            raise TypeError(f"{type(value).__name__} is not a value that JSON can express")
+        return value
+    document, pointers = {}, _POINTERS.get(field, ())
+    for key, item in value.items():
+        name = str(key, errors="replace")
+        converted = _from_go(item, name, is_free=is_free)
+        if is_free or converted or isinstance(converted, dict | list) or (converted == 0 and name in pointers):
+            document[name] = converted
+    return document
+
+
+# --- Blobs ---
+
+
+def is_blob(body: Buffer) -> bool:
+    return 0xA0 <= body[0] <= 0xBF or body[0] in (0xC4, 0xC5, 0xC6, 0xD9, 0xDA, 0xDB)
+
+
+def encode_blob(*values: object) -> bytes:
+    """Return the content of a blob. It becomes a blob when it is encoded itself."""
+    return b"".join(map(go_msgpack.encode, values))
+
+
+def split_blob(content: bytes) -> Iterator[bytes]:
+    """Yield the encoded values in the content of a blob. Raises `DecodeError` when one more is requested than it has."""
+    scanner = msgpack.Unpacker(raw=True, strict_map_key=False, max_buffer_size=max(len(content), 1))
+    scanner.feed(content)
+    while True:
+        start = scanner.tell()
+        try:
+            scanner.skip()
+        except (ValueError, msgpack.UnpackException) as error:
+            raise DecodeError(f"invalid blob: {str(error) or type(error).__name__}") from None
+        yield content[start : scanner.tell()]
+
+
+def open_blob(body: Buffer) -> Iterator[bytes]:
+    """Yield the encoded values of an encoded blob, like `split_blob`. Raises `DecodeError`."""
+    if not is_blob(body):
+        raise DecodeError("expected a string that contains encoded values")
+    return split_blob(go_msgpack.unpack(body))
+
+
+# --- Configuration entries ---
+
+
+def entry_to_go(entry: Document) -> Document | bytes:
+    converted: Document = to_go(entry)
+    return encode_blob(converted) if entry["Kind"] == "proxy-defaults" else converted
+
+
+def entry_from_go(kind: str, entry: Document | bytes) -> Document:
+    """Return an entry with its kind and name, which Consul's struct for `mesh` lacks. Raises `DecodeError`."""
+    fields = read_document(next(split_blob(entry))) if isinstance(entry, bytes) else entry
+    if not isinstance(fields, dict):
+        raise DecodeError(f"expected a configuration entry, got {type(fields).__name__}")
+    return {"Name": "mesh" if kind == "mesh" else "", **fields, "Kind": kind or fields.get("Kind", "")}
+
+
+# --- Autopilot ---
+
+
+def autopilot_server_to_go(server: Document) -> Document:
+    """Return a server of `Operator.AutopilotState` with its fields in Consul's groups."""
+    grouped = {group: {name: server[name] for name in names} for group, names in _AUTOPILOT_GROUPS.items()}
+    grouped["Server"] |= {"RaftVersion": 3, "IsLeader": server["Status"] == "leader"}
+    return {**grouped, "State": server["Status"]}
+
+
+def autopilot_server_from_go(server: Document) -> Document:
+    """Return a server of `Operator.AutopilotState` or `Operator.ServerHealth` in our form."""
+    fields = {**server, **{name: value for group in _AUTOPILOT_GROUPS for name, value in server.get(group, {}).items()}}
+    return {
+        **fields,
+        "Status": fields.get("State", ""),
+        "LastContact": str(Duration(fields.get("LastContact", 0))),
+        "StableSince": fields.get("StableSince", str(Timestamp())),
+    }

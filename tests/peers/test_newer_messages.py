@@ -1,0 +1,187 @@
+"""Messages of Consul 1.16.4, built by hand, because no test can run that release."""
+
+import asyncio
+from collections.abc import Iterator
+from typing import Any, Final
+
+import msgpack
+import pytest
+
+from discovery.model import methods
+from discovery.transport.connection_types import RPC
+from discovery.transport.rpc import consul_servers
+from discovery.wire import consul_forms, msgpack_rpc
+from tests.cluster.agents import Agent, until
+from tests.transport.rpc.helpers import RawConnection
+
+from .test_consul import run_agent
+
+ROOT: Final = "5f1c0000-0000-4000-8000-000000000001"
+COMMON: Final = {"Datacenter": "dc1", "Token": ROOT}
+READ: Final = {**COMMON, "MustRevalidate": False, "AllowNotModifiedResponse": False}
+NO_TIME: Final = b"\x01" + bytes(12) + b"\xff\xff"
+TIME: Final = bytes.fromhex("010000000edce5e80000000000ffff")
+
+
+def pack(*values: object) -> bytes:
+    """Encode values as Go does: text and bytes alike."""
+    return b"".join(msgpack.packb(value, use_bin_type=False) for value in values)
+
+
+def unpack(data: bytes) -> list[Any]:
+    unpacker = msgpack.Unpacker()
+    unpacker.feed(data)
+    return list(unpacker)
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
+    acl = f'-hcl=acl {{ enabled = true default_policy = "deny" tokens {{ initial_management = "{ROOT}" default = "{ROOT}" }} }}'
+    with run_agent(Agent(tmp_path_factory.mktemp("server"), "s", "-server", "-bootstrap", acl)) as agent:
+        until(lambda: agent.http("GET", "/v1/catalog/nodes"), "the server's node")
+        yield agent
+
+
+def call(server: Agent, method: str, request: object) -> Any:
+    """Return the reply, or the text of the error."""
+
+    async def exchange() -> Any:
+        async with RawConnection.open(f"{server.address}:8300", bytes([RPC])) as connection:
+            connection.write(msgpack_rpc.encode_request(1, method, pack(request)))
+            header, body = await connection.receive_reply()
+            return header.error or unpack(body)[0]
+
+    return asyncio.run(exchange())
+
+
+def change(server: Agent, kind: str, entry: object, operation: str = "upsert") -> Any:
+    method = "ConfigEntry.Delete" if operation.startswith("delete") else "ConfigEntry.Apply"
+    return call(server, method, pack(kind, {**COMMON, "Op": operation, "Entry": entry}))
+
+
+def test_entry_without_name_is_written_read_and_deleted(server: Agent) -> None:
+    query = {**READ, "Kind": "mesh", "Name": "mesh"}
+    kind, meta = unpack(call(server, "ConfigEntry.Get", query))
+    assert (kind, meta["KnownLeader"]) == ("", True)
+    assert change(server, "mesh", {"TransparentProxy": {"MeshDestinationsOnly": True}, "TLS": None, "Hash": 0}) is True
+    kind, entry, _ = unpack(call(server, "ConfigEntry.Get", query))
+    assert (kind, entry["TransparentProxy"]) == ("mesh", {"MeshDestinationsOnly": True})
+    assert change(server, "mesh", {"ModifyIndex": 1}, "delete-cas") == {"Deleted": False}
+    assert change(server, "mesh", {"ModifyIndex": entry["ModifyIndex"]}, "delete-cas") == {"Deleted": True}
+    count, kind, rest = unpack(call(server, "ConfigEntry.List", {**READ, "Kind": "jwt-provider"}))
+    assert (count, kind, rest["Entries"]) == (0, "jwt-provider", [])
+
+
+def test_central_configuration_has_the_form_of_the_request(server: Agent) -> None:
+    assert change(server, "proxy-defaults", pack({"Name": "global", "Config": {"protocol": "http"}, "Protocol": ""})) is True
+    upstreams = {"Defaults": {"Limits": {"MaxConnections": 0, "MaxPendingRequests": None}, "ConnectTimeoutMs": 0}}
+    own = {"Name": "web", "UpstreamConfig": upstreams, "Meta": {"a": "b"}, "Mode": "direct", "MutualTLSMode": "strict"}
+    assert change(server, "service-defaults", own) is True
+
+    def resolve(**fields: object) -> Any:
+        return unpack(call(server, "ConfigEntry.ResolveServiceConfig", {**READ, "Name": "web", **fields}))[0]
+
+    name, config = {"ServiceName": {"Name": "db"}, "Peer": ""}, {"protocol": "http", "limits": {"max_connections": 0}}
+    reply = resolve(UpstreamServiceNames=[name], MeshGateway={"Mode": "local"})
+    assert (reply["ProxyConfig"], reply["Meta"], reply["Mode"]) == ({"protocol": "http"}, {"a": "b"}, "direct")
+    assert reply["UpstreamConfigs"] == [{"Upstream": name, "Config": {**config, "mesh_gateway": {"Mode": "local"}}}]
+    assert resolve(UpstreamIDs=[{"ID": "db"}])["UpstreamIDConfigs"] == [{"Upstream": {"ID": "db"}, "Config": config}]
+    assert resolve(Upstreams=["db"])["UpstreamConfigs"] == {"db": config}
+    policy = server.http("PUT", "/v1/acl/policy", {"Name": "web", "Rules": 'service "web" { policy = "read" }'})
+    token = server.http("PUT", "/v1/acl/token", {"Policies": [{"ID": policy["ID"]}]})
+    assert resolve(UpstreamServiceNames=[name], Token=token["SecretID"])["UpstreamConfigs"] is None
+
+
+def test_intention_is_written_and_read_by_its_names(server: Agent) -> None:
+    names = {"SourceNS": "default", "SourceName": "a", "DestinationNS": "default", "DestinationName": "b"}
+    assert call(server, "Intention.Get", {**READ, "Exact": names}) == "Intention not found"
+    intention = {**names, "Action": "deny", "SourceType": "consul", "CreatedAt": NO_TIME, "UpdatedAt": NO_TIME, "Hash": None}
+    assert call(server, "Intention.Apply", {**COMMON, "Op": "upsert", "Intention": intention}) == ""
+    [found] = call(server, "Intention.Get", {**READ, "Exact": names})["Intentions"]
+    assert (found["Action"], found["CreatedAt"]) == ("deny", NO_TIME)
+    count, *entries, _ = unpack(call(server, "ConfigEntry.ListAll", {**READ, "Kinds": ["service-intentions"]}))
+    assert entries[::2] == ["service-intentions"] * count
+    assert [entry["Sources"][0]["Name"] for entry in entries[1::2] if entry["Name"] == "b"] == ["a"]
+
+
+def test_matches_have_jwt_requirement_and_no_sources_of_peers(server: Agent) -> None:
+    provider = {"Name": "p", "JSONWebKeySet": {"Remote": {"URI": "https://example.com/keys"}}}
+    assert change(server, "jwt-provider", provider) is True
+    try:
+        sources = [{"Name": "a", "Action": "allow"}, {"Name": "c", "Peer": "other", "Action": "allow"}]
+        entry = {"Name": "guarded", "Sources": sources, "JWT": {"Providers": [{"Name": "p"}]}}
+        assert change(server, "service-intentions", entry) is True
+        match = {"Type": "destination", "Entries": [{"Partition": "", "Namespace": "default", "Name": "guarded"}]}
+        [[found]] = call(server, "Intention.Match", {**READ, "Match": match})["Matches"]
+        assert (found["SourceName"], found["JWT"]["Providers"][0]["Name"]) == ("a", "p")
+    finally:
+        change(server, "service-intentions", {"Name": "guarded"}, "delete")
+        change(server, "jwt-provider", provider, "delete")
+
+
+def test_wildcard_intention_matches_with_token_of_one_service(server: Agent) -> None:
+    policy = server.http("PUT", "/v1/acl/policy", {"Name": "api", "Rules": 'service "api" { policy = "write" }'})
+    token = server.http("PUT", "/v1/acl/token", {"Policies": [{"ID": policy["ID"]}]})["SecretID"]
+    assert change(server, "service-intentions", {"Name": "*", "Sources": [{"Name": "*", "Action": "deny"}]}) is True
+    try:
+        match = {"Type": "destination", "Entries": [{"Namespace": "default", "Name": "api"}]}
+        [[found]] = call(server, "Intention.Match", {**READ, "Token": token, "Match": match})["Matches"]
+        assert found["Action"] == "deny"
+    finally:
+        change(server, "service-intentions", {"Name": "*"}, "delete")
+
+
+def test_operator_reads_and_expanded_token(server: Agent) -> None:
+    [state] = call(server, "Operator.AutopilotState", READ)["Servers"].values()
+    assert (state["Server"]["Name"], state["Server"]["IsLeader"], state["State"]) == ("s", True, "leader")
+    assert (state["Stats"]["LastContact"], len(state["Health"]["StableSince"])) == (0, 15)
+    assert call(server, "Operator.Usage", {**READ, "Global": True})["Usage"]["dc1"]["Nodes"] == 1
+    assert "was not found" in call(server, "Operator.TransferLeader", {**COMMON, "ID": "x"})
+    reply = call(server, "ACL.TokenRead", {**READ, "TokenID": ROOT, "TokenIDType": "secret", "Expanded": True})
+    assert (reply["Token"]["SecretID"], reply["ExpandedPolicies"][0]["Name"]) == (ROOT, "global-management")
+
+
+@pytest.mark.parametrize(
+    "blob",
+    [
+        b"",
+        pack("mesh"),
+        pack(1, {}),
+        pack("mesh", []),
+        pack("mesh", {"Entry": 5}),
+        pack("mesh", {"Entry": {1: 2}}),
+        pack("mesh", {"Entry": {"Name": []}}),
+        pack("mesh", {"Entry": {"CreatedAt": "x"}}),
+        pack("proxy-defaults", {"Entry": b"\xc1"}),
+        pack("proxy-defaults", {"Entry": pack({"Config": {"a": msgpack.ExtType(1, b"")}})}),
+        pack("proxy-defaults", {"Entry": b"\x81\xa6Config" + b"\x91" * 500 + b"\x01"}),
+    ],
+    ids=lambda blob: blob[:24].hex(),
+)
+def test_malformed_blob_is_refused(server: Agent, blob: bytes) -> None:
+    assert call(server, "ConfigEntry.Apply", blob).startswith("codec.decoder: ")
+
+
+async def test_replies_of_newer_servers_are_read() -> None:
+    state = {
+        "Server": {"ID": "1", "Name": "s", "NodeStatus": "alive", "Meta": None},
+        "State": "voter",
+        "Stats": {"LastContact": 2_000_000, "LastTerm": 2},
+        "Health": {"Healthy": True, "StableSince": TIME},
+    }
+    replies = {
+        "Operator.AutopilotState": {"Servers": {"1": state}},
+        "Operator.Usage": {"Index": 4, "Usage": {"dc1": {"Nodes": 3}}},
+    }
+
+    async def send(name: str, _request: object) -> bytes:
+        return pack(replies[name])
+
+    async def read(method: methods.Method[Any, Any]) -> Any:
+        return consul_forms.to_record(await consul_servers.CALLS[method](send, COMMON), method.reply_type)
+
+    found = (await read(methods.OPERATOR_AUTOPILOT_STATE)).servers["1"]
+    assert (found.name, found.status, found.last_contact, found.healthy) == ("s", "voter", "2ms", True)
+    assert found.stable_since == "2023-11-14T22:13:20Z"
+    usage = await read(methods.INTERNAL_USAGE)
+    assert (usage.index, usage.usage.nodes) == (4, 3)

@@ -1,0 +1,292 @@
+"""Every RPC method with one of Consul's names: from a real Consul client to our server, and from our client to a real server.
+
+The steps are requests to the client's HTTP API, in order. `<name>` stands for the ID that an earlier step has returned.
+"""
+
+import asyncio
+import json
+import re
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+import jwt
+import pytest
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
+
+from discovery.acl.settings import AccessOptions
+from discovery.features.mesh.ca.certificates import create_intermediate_request, create_key
+from discovery.server.execution.consul_clients import create_translations
+from discovery.transport.connection_types import RPC
+from discovery.wire import consul_forms, go_msgpack, msgpack_rpc
+from tests.cluster.agents import Agent, until
+from tests.schema import METHODS
+from tests.transport.peers import needs
+from tests.transport.rpc.helpers import RawConnection, open_pool
+
+from .test_consul import ConsulAgent
+
+ROOT: Final = "5f1c0000-0000-4000-8000-000000000001"
+SETTINGS: Final = f"""-hcl=primary_datacenter = "dc1" enable_central_service_config = true connect {{ enabled = true }}
+encrypt = "pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s=" ports {{ grpc = -1 }}
+acl {{ enabled = true default_policy = "deny" tokens {{ master = "{ROOT}" default = "{ROOT}" agent = "{ROOT}" }} }}"""
+KEY: Final = ec.generate_private_key(ec.SECP256R1())
+PUBLIC_KEY: Final = KEY.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo).decode()
+TIME: Final = r'"20\d\d-[^"]+"'
+
+OWN_NAMES: Final = re.compile(
+    r"AgentCommand\.|Etcd\.|Catalog\.RegisterMany|KVS\.(Locks|Search)|Status\.(Bootstrap|Delays|Leave|ReadIndex)|Internal\.("
+    r"AccessDecisions|Changes|MeshConfiguration|NodeHealth|Permissions|RecentChanges|ServiceHealth|ServiceSummaries|TokenUse|"
+    r"Usage|WriteAccess)"
+)
+"""Methods that no release of Consul has."""
+LATER_NAMES: Final = {"Operator.AutopilotState", "Operator.TransferLeader", "Operator.Usage"}
+"""Methods that Consul 1.8.7 lacks. `test_newer_messages.py` has their messages."""
+
+
+class Step(NamedTuple):
+    """Request that makes the client call `methods`. Its response, as compact JSON, must match the pattern `expected`."""
+
+    methods: str
+    request: str
+    expected: str = ""
+    body: object = None
+    saves: str = ""
+    status: int = 200
+
+
+def entry(kind: str, name: str, **fields: Any) -> Step:
+    return Step("ConfigEntry.Apply", "PUT config", "true", {"Kind": kind, "Name": name, **fields})
+
+
+NODE: Final = {"Node": "n1", "Address": "192.0.2.1"}
+CHECK: Final = {"CheckID": "c", "Name": "c", "Status": "passing", "ServiceID": "db", "Definition": {"Interval": "7s"}}
+INTENTION: Final = {"SourceName": "web", "DestinationName": "db", "SourceType": "consul", "Action": "deny", "Meta": {"a": ""}}
+SIDECAR: Final = {"SidecarService": {"Proxy": {"Upstreams": [{"DestinationName": "db", "LocalBindPort": 9}]}}}
+AUTHORIZE: Final = {"Target": "db", "ClientCertURI": "spiffe://a.consul/ns/default/dc/dc1/svc/web"}
+JWT_SETTINGS: Final = {"JWTValidationPubKeys": [PUBLIC_KEY], "JWTSupportedAlgs": ["ES256"], "BoundAudiences": ["a"]}
+AUTH_METHOD: Final = {"Name": "m", "Type": "jwt", "MaxTokenTTL": "5m", "Config": JWT_SETTINGS}
+LOGIN: Final = {"AuthMethod": "m", "BearerToken": jwt.encode({"aud": "a", "sub": "s", "iat": 1, "exp": 2**32}, KEY, "ES256")}
+CA_SETTINGS: Final = {"Provider": "consul", "Config": {"LeafCertTTL": "50h", "IntermediateCertTTL": "8760h"}}
+AUTOPILOT: Final = {"LastContactThreshold": "9s", "MaxTrailingLogs": 250}
+SECRET: Final = "5f1c0000-0000-4000-8000-000000000002"
+STEPS: Final = (
+    Step("Status.Leader", "GET status/leader", ":8300"),
+    Step("Status.Peers", "GET status/peers", ":8300"),
+    Step("Catalog.Register", "PUT catalog/register", "true", {**NODE, "Service": {"Service": "db", "Port": 5}, "Check": CHECK}),
+    Step("Catalog.ListDatacenters", "GET catalog/datacenters", "dc1"),
+    Step("Catalog.ListNodes", "GET catalog/nodes", "192.0.2.1"),
+    Step("Catalog.ListServices", "GET catalog/services", '"db"'),
+    Step("Catalog.ServiceNodes", "GET catalog/service/db", '"ServicePort":5'),
+    Step("Catalog.NodeServices", "GET catalog/node/n1", '"Port":5'),
+    Step("Catalog.NodeServiceList", "GET catalog/node-services/n1", '"Port":5'),
+    Step("Health.ChecksInState", "GET health/state/passing", '"Interval":"7s"'),
+    Step("Health.NodeChecks", "GET health/node/n1", '"CheckID":"c"'),
+    Step("Health.ServiceChecks", "GET health/checks/db", '"CheckID":"c"'),
+    Step("Health.ServiceNodes", "GET health/service/db", '"Port":5.*"CheckID":"c"'),
+    Step("Internal.NodeInfo", "GET internal/ui/node/n1", '"Port":5'),
+    Step("Internal.NodeDump", "GET internal/ui/nodes", '"Port":5'),
+    Step("Internal.EventFire", "PUT event/fire/e", '"Name":"e"', b"x"),
+    Step("Coordinate.ListDatacenters", "GET coordinate/datacenters", '"Datacenter":"dc1"'),
+    Step("Coordinate.Update", "PUT coordinate/update", "", {"Node": "n1", "Coord": {"Vec": [0.5] * 8, "Error": 1, "Height": 1}}),
+    Step("KVS.Apply", "PUT kv/a/b?flags=3", "true", b"\xff"),
+    Step("KVS.Get", "GET kv/a/b", '"Value":"/w=="'),
+    Step("KVS.List", "GET kv/a?recurse", '"Flags":3'),
+    Step("KVS.ListKeys", "GET kv/?keys&separator=/", r'\["a/"\]'),
+    Step("Txn.Apply", "PUT txn", '"Key":"t"', [{"KV": {"Verb": "set", "Key": "t", "Value": "eA=="}}]),
+    Step("Txn.Read", "PUT txn", '"Value":"eA=="', [{"KV": {"Verb": "get", "Key": "t"}}]),
+    Step("Session.Apply", "PUT session/create", "ID", {"Node": "n1", "TTL": "600s", "NodeChecks": ["c"]}, "session"),
+    Step("Session.Get", "GET session/info/<session>", '"LockDelay":15000000000'),
+    Step("Session.List", "GET session/list", "<session>"),
+    Step("Session.NodeSessions", "GET session/node/n1", "<session>"),
+    Step("Session.Renew", "PUT session/renew/<session>", '"TTL":"600s"'),
+    Step("PreparedQuery.Apply", "POST query", "ID", {"Name": "q", "Service": {"Service": "db"}}, "query"),
+    Step("PreparedQuery.Get", "GET query/<query>", '"Service":"db"'),
+    Step("PreparedQuery.List", "GET query", "<query>"),
+    Step("PreparedQuery.Execute", "GET query/q/execute", '"Port":5'),
+    Step("PreparedQuery.Explain", "GET query/q/explain", "<query>"),
+    entry("proxy-defaults", "global", Config={"protocol": "http", "zero": 0, "nested": {"ConnectTimeout": "1s"}}),
+    entry("service-defaults", "web", Protocol="http2", MeshGateway={"Mode": "local"}),
+    entry("service-resolver", "db", ConnectTimeout="7s", Subsets={"a": {}, "b": {"OnlyPassing": True}}),
+    entry("service-splitter", "db", Splits=[{"Weight": 33.3, "ServiceSubset": "a"}, {"Weight": 66.7, "ServiceSubset": "b"}]),
+    entry("service-router", "db", Routes=[{"Match": {"HTTP": {"PathPrefix": "/a"}}, "Destination": {"RequestTimeout": "3s"}}]),
+    entry("ingress-gateway", "in", Listeners=[{"Port": 80, "Protocol": "http", "Services": [{"Name": "db"}]}]),
+    entry("terminating-gateway", "out", Services=[{"Name": "*", "SNI": "s", "CAFile": "f"}]),
+    Step("ConfigEntry.Apply", "PUT config?cas=1", "false", {"Kind": "service-defaults", "Name": "web"}),
+    Step("ConfigEntry.Get", "GET config/proxy-defaults/global", '(?=.*"zero":0).*"nested":{"ConnectTimeout":"1s"}'),
+    Step("ConfigEntry.Get", "GET config/service-resolver/db", '"ConnectTimeout":"7s".*"a":{}'),
+    Step("ConfigEntry.Get", "GET config/service-router/db", '"RequestTimeout":"3s"'),
+    Step("ConfigEntry.Get", "GET config/service-defaults/none", "not found", status=404),
+    Step("ConfigEntry.List", "GET config/proxy-defaults", '"protocol":"http"'),
+    Step("ConfigEntry.List", "GET config/service-splitter", '"Weight":33.3,'),
+    Step(
+        "DiscoveryChain.Get", "GET discovery-chain/db", '(?=.*"ConnectTimeout":"7s")(?=.*"Weight":33.3,).*"RequestTimeout":"3s"'
+    ),
+    Step("Catalog.GatewayServices", "GET catalog/gateway-services/in", '"Service":{"Name":"db"}.*"Port":80'),
+    Step("Catalog.GatewayServices", "GET catalog/gateway-services/out", '"Name":"db".*"SNI":"s","FromWildcard":true'),
+    Step("Internal.GatewayServiceDump", "GET internal/ui/gateway-services-nodes/in", '"Name":"db"'),
+    Step("", "PUT agent/service/register", "", {"Name": "web", "Port": 80, "Connect": SIDECAR}),
+    Step("ConfigEntry.ResolveServiceConfig", "GET agent/service/web-sidecar-proxy", '"protocol":"http2".*"protocol":"http"'),
+    entry("service-defaults", "web", Protocol="grpc"),
+    Step("ConfigEntry.ResolveServiceConfig", "GET agent/service/web-sidecar-proxy", '"protocol":"grpc"'),
+    Step("ConfigEntry.Delete", "DELETE config/service-router/db"),
+    Step("ConfigEntry.List", "GET config/service-router", r"^(\[\]|null)$"),
+    Step("Intention.Apply", "POST connect/intentions", "ID", INTENTION, "intention"),
+    Step("Intention.Apply", "PUT connect/intentions/<intention>", "", {**INTENTION, "Description": "d"}),
+    Step("Intention.Get", "GET connect/intentions/<intention>", f'(?=.*"CreatedAt":{TIME}).*"d".*"Meta":{{"a":""}}'),
+    Step("Intention.List", "GET connect/intentions", f'"UpdatedAt":{TIME}'),
+    Step("Intention.Match", "GET connect/intentions/match?by=destination&name=db", f'"CreatedAt":{TIME}'),
+    Step("Intention.Match", "POST agent/connect/authorize", '"Authorized":false.*<intention>', AUTHORIZE),
+    Step("Intention.Check", "GET connect/intentions/check?source=web&destination=db", '"Allowed":false'),
+    Step("Intention.Apply", "DELETE connect/intentions/<intention>", "true"),
+    Step("ConnectCA.Roots", "GET connect/ca/roots", f'"NotAfter":{TIME}'),
+    Step("ConnectCA.Sign", "GET agent/connect/ca/leaf/web", f'"ValidBefore":{TIME}'),
+    Step("ConnectCA.ConfigurationSet", "PUT connect/ca/configuration", "", CA_SETTINGS),
+    Step("ConnectCA.ConfigurationGet", "GET connect/ca/configuration", '"LeafCertTTL":"50h'),
+    Step("Operator.RaftGetConfiguration", "GET operator/raft/configuration", '"Node":"server"'),
+    Step("Operator.RaftRemovePeerByID", "DELETE operator/raft/peer?id=x", '"x" was not found', status=0),
+    Step("Operator.RaftRemovePeerByAddress", "DELETE operator/raft/peer?address=x:1", '"x:1" was not found', status=0),
+    Step("Operator.AutopilotSetConfiguration", "PUT operator/autopilot/configuration", "", AUTOPILOT),
+    Step("Operator.AutopilotGetConfiguration", "GET operator/autopilot/configuration", '"LastContactThreshold":"9s"'),
+    Step(
+        "Operator.ServerHealth",
+        "GET operator/autopilot/health",
+        f'"SerfStatus":"alive".*"LastContact":"0s".*"StableSince":{TIME}',
+    ),
+    Step("ACL.BootstrapTokens", "PUT acl/bootstrap", "no longer allowed", status=403),
+    Step("ACL.ReplicationStatus", "GET acl/replication", '"Enabled":false'),
+    Step("ACL.PolicySet", "PUT acl/policy", "ID", {"Name": "p", "Rules": 'agent_prefix "" { policy = "read" }'}, "policy"),
+    Step("ACL.PolicyRead", "GET acl/policy/<policy>", "agent_prefix"),
+    Step("ACL.PolicyList", "GET acl/policies", "<policy>"),
+    Step("ACL.RoleSet", "PUT acl/role", "ID", {"Name": "r", "Policies": [{"Name": "p"}]}, "role"),
+    Step("ACL.RoleRead", "GET acl/role/<role>", "<policy>"),
+    Step("ACL.RoleList", "GET acl/roles", "<role>"),
+    Step("ACL.TokenSet", "PUT acl/token", TIME, {"SecretID": SECRET, "Roles": [{"Name": "r"}], "ExpirationTTL": "1h"}, "token"),
+    Step("ACL.TokenRead", "GET acl/token/<token>?expanded", f'"ExpirationTime":{TIME}'),
+    Step("ACL.TokenList", "GET acl/tokens", "<token>"),
+    Step("ACL.TokenClone", "PUT acl/token/<token>/clone", "<role>", {"Description": "d"}, "clone"),
+    Step("ACL.TokenDelete", "DELETE acl/token/<clone>", "true"),
+    Step("ACL.PolicyResolve ACL.RoleResolve", f"GET agent/self?token={SECRET}", '"NodeName":"client"'),
+    Step("ACL.Authorize", "POST internal/acl/authorize", '"Allow":true', [{"Resource": "operator", "Access": "read"}]),
+    Step("ACL.Apply", "PUT acl/create", "ID", {"Name": "old", "Type": "client"}, "legacy"),
+    Step("ACL.Get", "GET acl/info/<legacy>", '"Name":"old"'),
+    Step("ACL.List", "GET acl/list", "<legacy>"),
+    Step("ACL.AuthMethodSet", "PUT acl/auth-method", "ES256", AUTH_METHOD),
+    Step("ACL.AuthMethodRead", "GET acl/auth-method/m", '(?=.*"MaxTokenTTL":"5m0s").*BEGIN PUBLIC KEY'),
+    Step("ACL.AuthMethodList", "GET acl/auth-methods", '"Name":"m"'),
+    Step("ACL.BindingRuleSet", "PUT acl/binding-rule", "ID", {"AuthMethod": "m", "BindType": "role", "BindName": "r"}, "rule"),
+    Step("ACL.BindingRuleRead", "GET acl/binding-rule/<rule>", '"BindName":"r"'),
+    Step("ACL.BindingRuleList", "GET acl/binding-rules", "<rule>"),
+    Step("ACL.Login", "POST acl/login", "<role>", LOGIN, "login"),
+    Step("ACL.Logout", "POST acl/logout?token=<login-secret>"),
+    Step("ACL.BindingRuleDelete", "DELETE acl/binding-rule/<rule>", "true"),
+    Step("ACL.AuthMethodDelete", "DELETE acl/auth-method/m", "true"),
+    Step("Internal.ServiceDump", "GET internal/ui/services", '"Name":"db"'),
+    Step("Coordinate.ListNodes", "GET coordinate/nodes", r'"Vec":\[0.5,'),
+    Step("Coordinate.Node", "GET coordinate/node/n1", r'"Vec":\[0.5,'),
+)
+LAST_STEPS: Final = (
+    Step("ACL.RoleDelete", "DELETE acl/role/<role>", "true"),
+    Step("ACL.PolicyDelete", "DELETE acl/policy/<policy>", "true"),
+    Step("Catalog.Deregister", "PUT catalog/deregister", "true", NODE),
+    Step("", "GET catalog/node/n1", "^null$"),
+)
+OUR_CLIENT_STEPS: Final = (
+    Step("", "GET acl/token/<token>?expanded", '"ExpandedPolicies":.*agent_prefix'),
+    Step("", "GET config/mesh/mesh", "not found", status=404),
+    Step("", "GET config/jwt-provider", r"^\[\]$"),
+    Step("", "DELETE config/service-defaults/web?cas=1", "false"),
+    Step("", "GET config/service-defaults/web", "grpc"),
+)
+DIRECT_CALLS: Final[dict[str, tuple[dict[str, Any], str]]] = {
+    "Status.Ping": ({}, ""),
+    "Internal.KeyringOperation": ({"Operation": "list", "LocalOnly": True}, "pUqJ"),
+    "Status.RaftStats": ({}, "LastTerm"),
+    "ACL.TokenBatchRead": ({"AccessorIDs": ["<token>"]}, "<role>"),
+    "ACL.PolicyBatchRead": ({"PolicyIDs": ["<policy>"]}, "agent_prefix"),
+    "ACL.RoleBatchRead": ({"RoleIDs": ["<role>"]}, "<policy>"),
+    "PreparedQuery.ExecuteRemote": ({"Query": {"Service": {"Service": "db"}}}, "192.0.2.1"),
+    "ConnectCA.SignIntermediate": ({"CSR": "<csr>"}, "BEGIN CERTIFICATE"),
+    "Catalog.ServiceList": ({}, "Name.db"),
+    "ConfigEntry.ListAll": ({}, "^.{1,3}\x06.ingress-gateway"),
+    "ConfigEntry.ResolveServiceConfig": ({"Name": "web", "UpstreamServiceNames": []}, "protocol.grpc"),
+}
+"""Request and pattern of the encoded reply, for methods that only servers and proxies call. Both servers get the same."""
+
+
+def test_every_method_with_a_name_of_consul_has_a_case() -> None:
+    translated = create_translations(METHODS, datacenter="dc1", access=AccessOptions(), node_name="n")
+    covered = {name for step in (*STEPS, *LAST_STEPS) for name in step.methods.split()} | DIRECT_CALLS.keys() | LATER_NAMES
+    assert {name for name in (*METHODS, *translated) if not OWN_NAMES.match(name)} == covered
+
+
+def fill_in(text: str, ids: dict[str, str]) -> str:
+    return re.sub(r"<([a-z-]+)>", lambda found: ids[found[1]], text)
+
+
+def run_step(client: Agent, step: Step, ids: dict[str, str]) -> None:
+    """Send a request. Repeat a read until it is right, because some depend on work in the background."""
+    verb, path = fill_in(step.request, ids).split()
+    responses = [b""]
+
+    def send() -> bool:
+        status, _, data = client.status_of(verb, f"/v1/{path}", step.body)
+        responses[0] = data
+        is_right_status = status == step.status if step.status else status >= 400
+        return is_right_status and bool(re.search(fill_in(step.expected, ids), data.decode().strip(), re.DOTALL))
+
+    try:
+        assert until(send, "the response", 30) if verb == "GET" else send()
+    except (AssertionError, TimeoutError):
+        pytest.fail(f"{step.methods}: {step.request} returned {responses[0][:1500]!r}, expected {step.expected}")
+    if step.saves:
+        created = json.loads(responses[0])
+        ids |= {step.saves: created.get("ID") or created["AccessorID"], f"{step.saves}-secret": created.get("SecretID", "")}
+
+
+async def call_directly(server: Agent, ids: dict[str, str]) -> None:
+    address = f"{server.address}:8300"
+    async with RawConnection.open(address, bytes([RPC])) as connection, open_pool() as pool:
+        for name, (fields, expected) in DIRECT_CALLS.items():
+            request = {"Datacenter": "dc1", "Token": ROOT, **json.loads(fill_in(json.dumps(fields), ids))}
+            connection.write(msgpack_rpc.encode_request(1, name, go_msgpack.encode(request)))
+            header, body = await connection.receive_reply()
+            assert not header.error, name
+            replies = [body]
+            if method := METHODS.get(name):
+                replies.append(
+                    go_msgpack.encode(await pool.call(address, method, consul_forms.to_record(request, method.request_type)))
+                )
+            for reply in replies:
+                assert re.search(fill_in(expected, ids).encode(), reply, re.DOTALL), (name, reply)
+
+
+@pytest.fixture(params=["consul_client", "consul_server"])
+def agents(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[tuple[Agent, Agent]]:
+    server_type, client_type = (Agent, ConsulAgent) if request.param == "consul_client" else (ConsulAgent, Agent)
+    server = server_type(tmp_path, "server", "-server", "-bootstrap", SETTINGS)
+    client = client_type(tmp_path, "client", f"-retry-join={server.address}", "-retry-interval=1s", SETTINGS)
+    with ExitStack() as stack:
+        for agent in (server, client):
+            stack.callback(agent.kill)
+            agent.start()
+        until(
+            lambda: client.http("GET", "/v1/acl/token/self") and client.http("GET", "/v1/connect/ca/roots")["Roots"],
+            "a start",
+            90,
+        )
+        yield server, client
+
+
+@needs("consul")
+def test_methods_work_between_the_programs(agents: tuple[Agent, Agent]) -> None:
+    server, client = agents
+    domain = client.http("GET", "/v1/connect/ca/roots")["TrustDomain"]
+    ids = {"csr": json.dumps(create_intermediate_request(create_key("ec", 256), domain))[1:-1]}
+    for step in (*STEPS, *(OUR_CLIENT_STEPS if isinstance(server, ConsulAgent) else ())):
+        run_step(client, step, ids)
+    asyncio.run(call_directly(server, ids))
+    for step in LAST_STEPS:
+        run_step(client, step, ids)
