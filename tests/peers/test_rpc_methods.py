@@ -31,7 +31,8 @@ from .test_consul import ConsulAgent
 ROOT: Final = "5f1c0000-0000-4000-8000-000000000001"
 SETTINGS: Final = f"""-hcl=primary_datacenter = "dc1" enable_central_service_config = true connect {{ enabled = true }}
 encrypt = "pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s=" ports {{ grpc = -1 }}
-acl {{ enabled = true default_policy = "deny" tokens {{ master = "{ROOT}" default = "{ROOT}" agent = "{ROOT}" }} }}"""
+acl {{ enabled = true default_policy = "deny" token_ttl = "1s"
+tokens {{ master = "{ROOT}" default = "{ROOT}" agent = "{ROOT}" }} }}"""
 KEY: Final = ec.generate_private_key(ec.SECP256R1())
 PUBLIC_KEY: Final = KEY.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo).decode()
 TIME: Final = r'"20\d\d-[^"]+"'
@@ -269,14 +270,15 @@ def agents(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[tuple[Age
     server = server_type(tmp_path, "server", "-server", "-bootstrap", SETTINGS)
     client = client_type(tmp_path, "client", f"-retry-join={server.address}", "-retry-interval=1s", SETTINGS)
     with ExitStack() as stack:
-        for agent in (server, client):
-            stack.callback(agent.kill)
-            agent.start()
-        until(
-            lambda: client.http("GET", "/v1/acl/token/self") and client.http("GET", "/v1/connect/ca/roots")["Roots"],
-            "a start",
-            90,
-        )
+        stack.callback(server.kill)
+        stack.callback(client.kill)
+        server.start()
+        until(lambda: server.http("GET", "/v1/acl/token/self"), "the first token", 90)
+        until(lambda: server.http("GET", "/v1/connect/ca/roots")["Roots"], "the certificate authority", 90)
+        client.start()
+        until(lambda: client.http("GET", "/v1/acl/token/self"), "the client to join", 90)
+        # Consul's client refuses all tokens until it has noticed that the servers have the ACLs of release 1.4.
+        until(lambda: client.http("GET", "/v1/agent/self")["Member"]["Tags"].get("acls", "1") == "1", "the client's ACLs", 90)
         yield server, client
 
 
