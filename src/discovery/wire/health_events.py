@@ -130,7 +130,7 @@ def _encode_check(check: records.HealthCheck) -> bytes:
     return encode_message({
         1: check.node, 2: check.check_id, 3: check.name, 4: check.status, 5: check.notes, 6: check.output, 7: check.service_id,
         8: check.service_name, 9: check.service_tags, 10: _encode_definition(check.definition), 11: _encode_indexes(check),
-        12: check.type, 13: b"", 14: check.exposed_port,
+        12: check.type, 13: b"", 14: check.exposed_port, 15: check.interval, 16: check.timeout,
     })  # fmt: skip
 
 

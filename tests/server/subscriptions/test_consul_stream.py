@@ -144,6 +144,13 @@ def test_events_equal_those_captured_from_consul() -> None:
     assert health_events.encode_events(19, [health_events.encode_update(instance, True)], False) == [REMOVAL]
 
 
+def test_check_has_its_interval_and_timeout() -> None:
+    instance = records.CheckServiceNode(records.Node(), NodeService(), [HealthCheck(interval="10s", timeout="2s")])
+    update = parse(parse(health_events.encode_update(instance, False))[10][0])
+    check = parse(parse(update[2][0])[3][0])
+    assert (check[15], check[16]) == ([b"10s"], [b"2s"])
+
+
 def test_structs_and_durations_are_read_by_the_protobuf_library() -> None:
     config = {"": "", "zero": 0, "no": False, "null": None, "list": [1.5, -2, "é", [], {}], "map": {"a": {"b": True}}}
     assert json_format.MessageToDict(struct_pb2.Struct.FromString(encode_struct(config))) == config
