@@ -257,6 +257,9 @@ class Reconciler:
             tagged_addresses=node.tagged_addresses if node is not None else None,
             node_meta=node.meta if node is not None else None,
             locality=node.locality if node is not None else None,
+            # The agent may register its metadata before this request is applied, and would not notice the loss for a minute.
+            skip_node_update=node is None
+            or (node.node, node.id, node.address) == (member.name, member.tags.get("id", ""), member.address),
             service=_consul_service(server, member) if server is not None else None,
             checks=[_serf_check(member.name, PASSING, _ALIVE_OUTPUT)],
         )
