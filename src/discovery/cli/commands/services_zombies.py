@@ -103,7 +103,7 @@ def _find_duplicates(entries: Iterable[HealthEntry]) -> Iterable[Zombie]:
     """Yield instances with the same address and port: one of them has replaced the other."""
     by_address: defaultdict[tuple[str, int], list[HealthEntry]] = defaultdict(list)
     for entry in entries:
-        if entry["Service"]["Port"]:
+        if entry["Service"].get("Port"):
             by_address[_get_address(entry), entry["Service"]["Port"]].append(entry)
     for group in by_address.values():
         for entry in group if len(group) > 1 else ():
@@ -124,7 +124,7 @@ def _get_address(entry: HealthEntry) -> str:
 
 def _create_zombie(entry: HealthEntry, reason: str, why: str) -> Zombie:
     service = entry["Service"]
-    location = join_host_port(_get_address(entry), service["Port"])
+    location = join_host_port(_get_address(entry), service.get("Port", 0))
     return Zombie(service["Service"], service["ID"], entry["Node"]["Node"], location, reason, why)
 
 

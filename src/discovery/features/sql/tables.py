@@ -110,7 +110,7 @@ def _text_or_null(field: str) -> Column:
 
 
 def _integer(field: str) -> Column:
-    return Column("INTEGER", lambda record: record.get(field))
+    return Column("INTEGER", lambda record: record.get(field, 0))
 
 
 def _json(field: str, empty: object) -> Column:

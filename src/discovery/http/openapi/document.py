@@ -7,6 +7,7 @@ from typing import Any, Final
 import msgspec
 
 from discovery import __version__
+from discovery.http.response.views import ADDED_FIELDS
 from discovery.http.routes import Route
 from discovery.model.duration import Duration
 from discovery.model.timestamp import Timestamp
@@ -28,6 +29,9 @@ def build_document(routes: Iterable[Route]) -> dict[str, Any]:
         for module, former in operation.former_modules.items():
             encoded = encoded.replace(module, former)
     schemas, components = msgspec.json.decode(encoded)
+    for record, names in ADDED_FIELDS.items():
+        if record.__name__ in components:
+            components[record.__name__]["properties"] |= {name: {"type": "string", "default": ""} for name in names}
     for component in components.values():
         if "properties" in component:
             component["additionalProperties"] = False

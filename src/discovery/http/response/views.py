@@ -122,6 +122,10 @@ class QueryServiceView(QueryService, frozen=True):
     peer: str = always(str)
 
 
+ADDED_FIELDS: Final[dict[type, tuple[str, ...]]] = {NodeService: ("PeerName",), QueryService: ("SamenessGroup", "Peer")}
+"""Text fields that only the view of a record has, for the description of the API."""
+
+
 def _build_proxy_view(proxy: Proxy) -> ProxyView:
     paths = [ExposePathView(**asdict(path)) for path in proxy.expose.paths or ()]
     upstreams = [UpstreamView(**asdict(each) | {"config": each.config or None}) for each in proxy.upstreams or ()]
