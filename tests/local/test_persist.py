@@ -3,6 +3,7 @@
 import hashlib
 import json
 import logging
+import os
 from pathlib import Path
 from typing import Any
 
@@ -258,6 +259,73 @@ def test_consul_data_directory_is_restored(tmp_path: Path) -> None:
         assert (spec.interval.seconds, spec.timeout.seconds, spec.header) == (10, 3, {"A": ["b"]})
         assert (local.checks()["h"].service_tags, local.checks()["_node_maintenance"].notes) == (["a"], "why")
         assert {check.node for check in local.checks().values()} == {"node1"}
+        await local.close()
+
+    simulate(scenario())
+
+
+def write_newer_consul_file(folder: Path, key: str, content: object) -> Path:
+    folder.mkdir(parents=True, exist_ok=True)
+    path = folder / hashlib.sha256(key.encode()).hexdigest()
+    path.write_text(json.dumps(content))
+    return path
+
+
+def write_newer_consul_files(folder: Path) -> None:
+    """Write a service with a passing TTL check, with the names and the additional fields of Consul 1.16."""
+    service, check = json.loads(CONSUL_SERVICE), json.loads(CONSUL_CHECK)
+    service["Service"] |= {"Tags": None, "PeerName": "", "Locality": None, "Proxy": {"Mode": "", "MeshGateway": {}, "Expose": {}}}
+    check["Check"] |= {"Type": "ttl", "Interval": "", "Timeout": "", "ExposedPort": 0, "PeerName": ""}
+    check["ChkType"] |= {"HTTP": "", "Interval": 0, "TTL": int(TTL), "H2PING": "", "H2PingUseTLS": False, "OSService": ""}
+    state = {"CheckID": "h", "Output": "fine", "Status": "passing", "Expires": 1_800_000_600}
+    write_newer_consul_file(folder / "services", "web", service)
+    write_newer_consul_file(folder / "services/configs", "web", {"ServiceID": "web", "Defaults": {"ProxyConfig": None}})
+    write_newer_consul_file(folder / "checks", "h", check)
+    write_newer_consul_file(folder / "checks/state", "h", state)
+
+
+def test_newer_consul_directory_keeps_ttl_result_and_deregistration(tmp_path: Path) -> None:
+    write_newer_consul_files(tmp_path)
+
+    async def scenario() -> None:
+        local = start_local_state(tmp_path, WallClock())
+        assert (local.checks()["h"].status, local.checks()["h"].output) == ("passing", "fine")
+        # Release 0.2.0 finds only these names.
+        assert {f"services/{file_name('web')}", f"checks/state/{file_name('h')}"} < set(read_files(tmp_path))
+        local.remove_service("web")
+        await local.close()
+
+    simulate(scenario())
+    assert read_files(tmp_path) == {}
+
+
+@pytest.mark.parametrize(("modified_at", "status"), [(1, "passing"), (2**32, "warning")])
+def test_newer_of_two_files_for_one_id_is_used(tmp_path: Path, modified_at: int, status: str) -> None:
+    write_newer_consul_files(tmp_path)
+    ours = tmp_path / "checks/state" / file_name("h")
+    ours.write_text(json.dumps({"CheckID": "h", "Output": "", "Status": "warning", "Expires": 1_800_000_600}))
+    os.utime(ours, (modified_at, modified_at))
+
+    async def scenario() -> None:
+        local = start_local_state(tmp_path, WallClock())
+        assert local.checks()["h"].status == status
+        await local.close()
+
+    simulate(scenario())
+    assert list(ours.parent.iterdir()) == [ours]
+
+
+@pytest.mark.parametrize("check_id", ["service:web", "unknown"])
+def test_damaged_check_of_newer_consul_is_critical_until_registered(tmp_path: Path, check_id: str) -> None:
+    write_newer_consul_files(tmp_path)
+    write_newer_consul_file(tmp_path / "checks", check_id, "damaged")
+
+    async def scenario() -> None:
+        local = start_local_state(tmp_path, WallClock())
+        (lost,) = [check for check in local.checks().values() if check.status == "critical"]
+        assert lost.service_id == ("web" if check_id == "service:web" else "")
+        local.add_check(CheckSpec(id=check_id, name="again", service_id="web", ttl=TTL))
+        assert set(local.checks()) == {"h", check_id}
         await local.close()
 
     simulate(scenario())

@@ -3,6 +3,9 @@
 The layout and the field names are Consul's, so that both can use the same data directory. Only the folders `alive`, `draining`
 and `defaults` and the fields `check_ids` and `refused` are additions.
 
+Consul since 1.9.11 names the files after the SHA-256 of the ID. They are renamed at the start, so that each record has one file,
+which release 0.2.0 finds too. Those releases of Consul rename them back.
+
 Files are replaced atomically but not fsynced: a crash of the process loses nothing, and the event loop never waits for the
 disk. If a power failure damages a file, the agent renames it and logs it. A critical check takes the place of a lost one.
 """
@@ -12,6 +15,7 @@ import logging
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import cached_property
+from operator import attrgetter
 from pathlib import Path
 from typing import Any, Final, Generic, TypeVar
 
@@ -27,6 +31,7 @@ from discovery.telemetry import fields
 _log = logging.getLogger(__name__)
 
 _DAMAGED_SUFFIX: Final = ".corrupt"
+_NAME_LENGTH: Final = 32
 
 
 class SavedService(Record, frozen=True, kw_only=True):
@@ -93,6 +98,17 @@ class RegistrationStore:
         self.states: Folder[SavedState] = Folder(data_dir and data_dir / "checks" / "state", SavedState)
         self.heartbeats: Folder[SavedHeartbeat] = Folder(data_dir and data_dir / "checks" / "alive", SavedHeartbeat)
         self.drains: Folder[SavedDrain] = Folder(data_dir and data_dir / "services" / "draining", SavedDrain)
+        self._consul_defaults = data_dir and data_dir / "services" / "configs"
+        self.services.rename_foreign_files(attrgetter("service.id"))
+        self.checks.rename_foreign_files(attrgetter("check.check_id"))
+        self.states.rename_foreign_files(attrgetter("check_id"))
+
+    def remove_service(self, service_id: str) -> None:
+        """Remove the file of a service, and Consul's copy of its central configuration. Raises `OSError`."""
+        self.services.remove(service_id)
+        if self._consul_defaults is not None:
+            for name in list_file_names(service_id):
+                (self._consul_defaults / name).unlink(missing_ok=True)
 
 
 class Folder(Generic[T]):
@@ -104,6 +120,21 @@ class Folder(Generic[T]):
         self._record_type: type[T] = record_type
         if path is not None:
             path.mkdir(mode=0o700, parents=True, exist_ok=True)
+
+    def rename_foreign_files(self, key_of: Callable[[T], str]) -> None:
+        """Give files with other names that of their record's key. Of two files, the newer one stays. Raises `OSError`."""
+        for path in self._list_files():
+            if len(path.name) == _NAME_LENGTH:
+                continue
+            try:
+                target = path.with_name(file_name(key_of(self._decode(path.read_bytes()))))
+            except (OSError, msgspec.DecodeError, ValueError):
+                # `load_all` reports and replaces damaged files.
+                continue
+            if target.exists() and target.stat().st_mtime_ns > path.stat().st_mtime_ns:
+                path.unlink()
+            else:
+                path.replace(target)
 
     def save(self, key: str, record: T) -> None:
         """Write `record`, replacing an earlier one with the same key. Raises `OSError`."""
@@ -126,11 +157,12 @@ class Folder(Generic[T]):
 
         `substitute` gets the name of a damaged file, and returns the key and the record that take its place.
         """
-        if self._path is None:
-            return
-        for path in sorted(self._path.iterdir()):
-            if path.is_file() and not path.suffix and (record := self._read(path, substitute)) is not None:
+        for path in self._list_files():
+            if (record := self._read(path, substitute)) is not None:
                 yield record
+
+    def _list_files(self) -> list[Path]:
+        return sorted(path for path in self._path.iterdir() if path.is_file() and not path.suffix) if self._path else []
 
     @cached_property
     def _decoder(self) -> "msgspec.json.Decoder[T]":
@@ -140,8 +172,12 @@ class Folder(Generic[T]):
         try:
             return self._decoder.decode(data)
         except msgspec.ValidationError:
-            # Consul writes null for a service without tags.
-            return self._decoder.decode(data.replace(b'"Tags":null', b'"Tags":[]', 1))
+            # Go writes null for each empty list, such as the tags of a service.
+            parts = msgspec.json.decode(data, type=dict[str, Any])
+            for name, part in parts.items():
+                if isinstance(part, dict):
+                    parts[name] = {field: value for field, value in part.items() if value is not None}
+            return self._decoder.decode(msgspec.json.encode(parts))
 
     def _read(self, path: Path, substitute: Callable[[str], tuple[str, T]] | None = None) -> T | None:
         try:
@@ -167,6 +203,11 @@ class Folder(Generic[T]):
 def file_name(key: str) -> str:
     """Return the name of the file for the record with this key."""
     return hashlib.md5(key.encode(), usedforsecurity=False).hexdigest()
+
+
+def list_file_names(key: str) -> tuple[str, str]:
+    """Return the names that any release of Consul gives to the file for this key."""
+    return file_name(key), hashlib.sha256(key.encode()).hexdigest()
 
 
 def _encode_duration(value: Any) -> int:

@@ -57,7 +57,7 @@ from .definitions import (
 from .diff import normalize_service
 from .draining import DrainTimers
 from .entries import Change, CheckEntry, Runner, ServiceEntry, is_proxy
-from .persist import RegistrationStore, SavedCheck, SavedService, file_name
+from .persist import RegistrationStore, SavedCheck, SavedService, list_file_names
 from .registration import (
     DUPLICATE_PREFIX,
     PreparedService,
@@ -282,7 +282,7 @@ class LocalState:
         self._drains.cancel(service_id)
         self._registered_at.pop(service_id, None)
         self._refused.pop(service_id, None)
-        self._store.services.remove(service_id)
+        self._store.remove_service(service_id)
         for check_id in list(self._registry.check_ids_of(service_id)):
             self.remove_check(check_id)
         self._registry.remove_service(service_id)
@@ -435,7 +435,8 @@ class LocalState:
     def _store_check(self, entry: CheckEntry) -> None:
         check_id = entry.check.check_id
         self._save_check(entry)
-        self.remove_check(LOST_CHECK_PREFIX + file_name(check_id))
+        for name in list_file_names(check_id):
+            self.remove_check(LOST_CHECK_PREFIX + name)
         previous = self._registry.checks.get(check_id)
         if previous is not None:
             _stop_runner(previous.runner)
@@ -610,7 +611,7 @@ class LocalState:
         owners = dict.fromkeys([NODE_MAINTENANCE, *self._registry.checks], "")
         owners |= {prefix + key: key for key in self._registry.services for prefix in ("service:", SERVICE_MAINTENANCE_PREFIX)}
         owners |= {check_id: saved.service.id for saved in saved_services for check_id in saved.check_ids or ()}
-        check_id = next((key for key in owners if file_name(key) == name), LOST_CHECK_PREFIX + name)
+        check_id = next((key for key in owners if name in list_file_names(key)), LOST_CHECK_PREFIX + name)
         spec = CheckSpec(check_id=check_id, name="Lost check", service_id=owners.get(check_id, ""))
         _log.warning(_LOST_CHECK_OUTPUT, extra=fields(check=check_id, service=spec.service_id))
         service = self._registry.services.get(spec.service_id)
