@@ -3,6 +3,7 @@
 import contextlib
 import signal
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -100,6 +101,25 @@ def check_refusal(folder: Path, consul: ConsulCluster) -> None:
         assert problem in run.log()
 
 
+def check_refusal_for_gateway(folder: Path, consul: ConsulCluster) -> None:
+    gateway = {"Node": "edge", "Address": "192.0.2.1", "Service": {"Kind": "mesh-gateway", "Service": "gateway", "Port": 443}}
+    consul.clients[0].http("PUT", "/v1/catalog/register", gateway)
+    for server in consul.servers.values():
+        until(partial(server.http, "GET", "/v1/catalog/service/gateway?stale"), "the gateway to be replicated")
+    for status, flag in ((1, "-accept-losses"), (0, "-accept-broken-agents")):
+        (run,) = create_runs(folder / flag.lstrip("-"), consul, 1, "-dry-run", flag)
+        run.start()
+        run.finish(status)
+        assert ("would get no configuration: gateway on edge" in run.log()) == bool(status)
+    consul.clients[0].http("PUT", "/v1/catalog/deregister", {"Node": "edge"})
+    for server in consul.servers.values():
+        until(partial(has_no_gateway, server), "the removal to be replicated")
+
+
+def has_no_gateway(server: Agent) -> bool:
+    return not server.http("GET", "/v1/catalog/service/gateway?stale")
+
+
 def undo_before_last_step(folder: Path, consul: ConsulCluster, stack: contextlib.ExitStack) -> None:
     runs = create_runs(folder, consul, 2)
     start_runs(stack, runs)
@@ -122,6 +142,7 @@ def undo_before_last_step(folder: Path, consul: ConsulCluster, stack: contextlib
 def test_migration_to_new_addresses_is_undone_then_loses_nothing(tmp_path: Path, stack: contextlib.ExitStack) -> None:
     consul = ConsulCluster(tmp_path, stack)
     check_refusal(tmp_path / "refused", consul)
+    check_refusal_for_gateway(tmp_path, consul)
     undo_before_last_step(tmp_path / "undone", consul, stack)
     runs = create_runs(tmp_path / "new", consul, 3, consul.stop_command)
     with consul.under_load():
@@ -129,6 +150,9 @@ def test_migration_to_new_addresses_is_undone_then_loses_nothing(tmp_path: Path,
         for run in runs:
             run.finish()
     assert sorted(runs[0].http("GET", "/v1/status/peers")) == sorted(f"{run.address}:8300" for run in runs)
+    # The mesh is off by default in Consul 1.8.7.
+    assert "connect { enabled = false }" in runs[0].log()
+    assert runs[0].status_of("GET", "/v1/connect/ca/roots")[0] == 500
 
 
 def test_migration_on_same_addresses_with_acls_loses_nothing(tmp_path: Path, stack: contextlib.ExitStack) -> None:

@@ -5,6 +5,8 @@ import tempfile
 from pathlib import Path
 from typing import Final
 
+from msgspec.structs import replace
+
 from discovery.cli.action import Action, Group
 from discovery.cli.client import create_client, error_context
 from discovery.cli.commands import agent
@@ -17,12 +19,14 @@ from discovery.model.limits import MAX_PORT
 from discovery.model.redaction import Redactor
 
 from .snapshot.conversion import Conversion
+from .takeover.agents import require_working_agents
 from .takeover.consul import ConsulAgent
 from .takeover.new_server import NewServer
 from .takeover.plan import Plan, create_plan
 from .takeover.polling import TIMEOUT_SECONDS
 from .takeover.report import print_detail, print_step
 from .takeover.server_process import RUN_SERVER
+from .takeover.settings import inherit_settings
 from .takeover.steps import FAILURES, Choices, Migration
 from .takeover.takeover import ConsulCommands
 
@@ -40,7 +44,8 @@ def _migrate_consul(args: Arguments) -> None:
 
 def _check_and_run(args: Arguments) -> None:
     print_step(1, "Check the configuration and Consul's data")
-    loaded = load(args.load_schema().features, agent.create_sources(args))
+    features, sources = args.load_schema().features, agent.create_sources(args)
+    loaded = load(features, sources)
     for warning in loaded.warnings:
         print_detail(f"Warning: {warning}")
     with error_context("cannot read from Consul. Check -http-addr, and with ACLs pass a management token"):
@@ -48,16 +53,24 @@ def _check_and_run(args: Arguments) -> None:
         client = create_client(args)._replace(scope={}, timeout_seconds=TIMEOUT_SECONDS)
         plan = create_plan(loaded.options, ConsulAgent(client))
         conversion = plan.consul.read_state(plan.options.data_dir)
+    fragments, warnings = inherit_settings(loaded, plan.server.config)
+    for warning in warnings:
+        print_detail(f"Warning: {warning}")
+    if fragments:
+        print_detail("\n  ".join(("Taken from the running Consul, whose defaults differ from ours:", *fragments)))
+        plan = plan._replace(options=load(features, replace(sources, fragments=(*sources.fragments, *fragments))).options)
     _review(args, plan, conversion)
     if args.flag("dry-run"):
         print_detail("This server is ready for the migration. Nothing was changed.")
         return
     arguments = [f"-{name}={text}" for name, text in args.raw_flags if name in _SERVER_FLAGS]
+    arguments += [f"-hcl={fragment}" for fragment in fragments]
     commands = ConsulCommands(args.text("stop-command"), args.text("start-command"))
+    choices = Choices(commands, args.number("temporary-port"), args.flag("yes"), args.flag("accept-broken-agents"))
     with tempfile.TemporaryDirectory(prefix="discovery-") as directory:
         server = NewServer(plan, arguments, Path(directory) / "http")
-        Migration(plan, server, conversion, Choices(commands, args.number("temporary-port"), args.flag("yes"))).run()
-    _print_result(plan, server, Redactor(loaded.secrets)(shlex.join([program_name(), "agent", *arguments])))
+        Migration(plan, server, conversion, choices).run()
+    _print_result(plan, server, fragments, Redactor(loaded.secrets)(shlex.join([program_name(), "agent", *arguments])))
 
 
 def _review(args: Arguments, plan: Plan, conversion: Conversion) -> None:
@@ -70,6 +83,8 @@ def _review(args: Arguments, plan: Plan, conversion: Conversion) -> None:
         print_detail(
             f"Services, checks and sessions on {', '.join(used_servers)} END with these agents. Move them to client agents."
         )
+    if not args.flag("accept-broken-agents"):
+        require_working_agents(plan, conversion)
     if (conversion.losses or used_servers) and not args.flag("accept-losses"):
         raise CommandError("some data cannot be taken over, see above. Remove it from Consul, or pass -accept-losses")
     if sum(server.voter for server in plan.servers) == 1 and not args.flag("writers-stopped"):
@@ -79,12 +94,16 @@ def _review(args: Arguments, plan: Plan, conversion: Conversion) -> None:
         )
 
 
-def _print_result(plan: Plan, server: NewServer, command: str) -> None:
+def _print_result(plan: Plan, server: NewServer, fragments: list[str], command: str) -> None:
     print_detail(
         f"The migration is complete. {plan.options.node_name} runs in the background as process {server.pid}. What remains:\n"
         "- Disable Consul's service on the old servers, so that a reboot does not start it.\n"
         f"- One server at a time: end the process, and let your service manager run: {command}"
     )
+    if fragments:
+        print_detail(
+            "\n    ".join(("- Add these lines to its configuration. A start without them or -hcl uses our defaults:", *fragments))
+        )
     if plan.replaced is None:
         print_detail(
             "- Put the new addresses into retry_join of the client agents, and into programs that use a server directly."
@@ -104,6 +123,7 @@ MIGRATE: Final = Group(
                 Flag("dry-run", FlagType.BOOL, "Whether to only check the configuration and show what would be taken over."),
                 Flag("yes", FlagType.BOOL, "Whether to skip the confirmation before Consul is stopped."),
                 Flag("accept-losses", FlagType.BOOL, "Whether to continue although the listed data cannot be taken over."),
+                Flag("accept-broken-agents", FlagType.BOOL, "Whether to continue although the listed agents may stop working."),
                 Flag("writers-stopped", FlagType.BOOL, "Whether no program writes to Consul. Required for a single server."),
                 Flag(
                     "stop-command",

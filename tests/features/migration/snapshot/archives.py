@@ -1,4 +1,4 @@
-"""Snapshots that Consul 1.8.7 wrote, and changed copies of them. Their tokens and keys were created for these files only."""
+"""Snapshots that Consul wrote, and changed copies of them. Their tokens and keys were created for these files only."""
 
 import io
 from collections.abc import Iterable
@@ -13,6 +13,7 @@ from tests.archives import pack as pack_archive
 
 PLAIN = Path(__file__).parent / "recorded" / "consul-1.8.7.snap"
 PROTECTED = PLAIN.with_name("consul-1.8.7-acl-connect.snap")
+MESH = PLAIN.with_name("consul-1.16.4-mesh.snap")
 
 
 def pack(value: Any) -> bytes:

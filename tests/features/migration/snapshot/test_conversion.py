@@ -1,5 +1,6 @@
 """Conversion of unusual snapshots, and of differences."""
 
+import io
 import tracemalloc
 from collections.abc import Iterable
 from typing import Any
@@ -18,7 +19,7 @@ from discovery.state.snapshot import InvalidSnapshot, SnapshotReader
 from discovery.state.store import StateStore
 from tests.schema import SCHEMA
 
-from .archives import build_archive, encode_record, pack, read_records
+from .archives import MESH, build_archive, encode_record, pack, read_records
 
 
 def encode_entry(kind: str, **entry: Any) -> bytes:
@@ -60,10 +61,30 @@ def test_damaged_state_is_refused(rest: bytes) -> None:
         (encode_record(0, {"Node": "a", "PeerName": "east"}), "object with PeerName 'east'"),
         (encode_record(3, [1]), "record of type 3 (session) that cannot be read: unexpected structure"),
         (encode_entry("future", Name="a"), "configuration entry 'a' of the unknown kind 'future'"),
+        (
+            encode_entry("service-splitter", Name="a", Splits=[1]),
+            "configuration entry of the kind 'service-splitter' with the name 'a' that cannot be read: unexpected structure",
+        ),
+        (
+            encode_entry("tcp-route", Name="a", Map="??").replace(pack("??"), b"\x81\x80\x01"),
+            "configuration entry of the kind 'tcp-route' with the name 'a' that cannot be read: unexpected structure",
+        ),
+        (
+            encode_record(32, {"Service": {"ServiceName": {"Name": "a"}}, "ManualIPs": ["10.0.0.1"]}),
+            "virtual IPs that were assigned by hand to the service 'a'",
+        ),
     ],
 )
 def test_data_of_newer_releases_is_named(record: bytes, loss: str) -> None:
     assert Conversion(build_archive([record])).describe_losses() == [loss]
+
+
+def test_derived_data_of_newer_release_is_not_a_loss() -> None:
+    conversion = Conversion(io.BytesIO(MESH.read_bytes()))
+    assert conversion.describe_losses() == []
+    assert "Virtual IPs (3). They matter only to transparent proxies" in conversion.describe()
+    (defaults,) = [entry for entry in conversion.sections["config_entries"] if entry["Kind"] == "proxy-defaults"]
+    assert defaults["Config"]["protocol"] == "http"
 
 
 def test_checks_and_named_tokens_of_newer_releases_lose_nothing() -> None:

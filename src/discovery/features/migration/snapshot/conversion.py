@@ -25,13 +25,15 @@ from discovery.state.tables import START
 from discovery.wire import archive
 
 from .records import RecordType, identify_record, split_records
-from .rows import CA_KEYS, CA_SETTINGS, ConvertedRecord, convert_record
+from .rows import CA_KEYS, CA_SETTINGS, VIRTUAL_IPS, ConvertedRecord, convert_record
 
 SCHEMA: Final = Schema([Feature("mesh", sections=MESH_SECTIONS)])
 """Schema with all sections that a snapshot of Consul can fill."""
 
 _INDEX_MARGIN: Final = 1000
 """Distance of our first state index from Consul's last one. Blocking queries with any index of Consul then return at once."""
+
+_VIRTUAL_IPS_NOTE: Final = "Virtual IPs ({}). They matter only to transparent proxies and to .virtual names in DNS."
 
 _LABELS: Final = {
     "nodes": "Nodes",
@@ -84,10 +86,12 @@ class Conversion:
     def describe(self) -> str:
         """Describe what is taken over from the snapshot, and what is not."""
         counts = [(label, str(count)) for label, count in self.count_rows().items()]
+        virtual_ips = len(self.sections[VIRTUAL_IPS])
         parts = {
             "Taken over": format_fields(counts, 2) if counts else "nothing, the cluster is empty",
             "NOT taken over": "\n".join(self.describe_losses()),
             "Failed nodes, which are missing in the catalog until they join again": ", ".join(self.failed_nodes),
+            "Left out, because Consul has generated it": _VIRTUAL_IPS_NOTE.format(virtual_ips) if virtual_ips else "",
         }
         return "\n".join(f"{title}:\n{textwrap.indent(text, '  ')}" for title, text in parts.items() if text)
 

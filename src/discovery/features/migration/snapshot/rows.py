@@ -2,6 +2,7 @@
 
 import io
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 import msgpack
@@ -26,6 +27,12 @@ Row = tuple[str, Any]
 CA_SETTINGS: Final = "ca_settings"
 CA_KEYS: Final = "ca_keys"
 """Sections that exist only during a conversion. Together they become the section `ca_authority`."""
+VIRTUAL_IPS: Final = "virtual_ips"
+"""Section that exists only during a conversion, with the names of the services to which Consul has given a virtual IP."""
+
+_DERIVED_KINDS: Final = (b"bound-api-gateway",)
+"""Kinds of configuration entries that Consul computes from others."""
+_UNREADABLE: Final = (AttributeError, LookupError, OverflowError, RecursionError, TypeError, ValueError, msgpack.OutOfData)
 
 
 class ConvertedRecord(NamedTuple):
@@ -51,10 +58,34 @@ def convert_record(record: bytes) -> ConvertedRecord:
         rows = tuple(_CONVERTERS[number](unpack(record[1:]), unknown))
     except _Unsupported as error:
         return ConvertedRecord(losses=(str(error),))
-    except (AttributeError, LookupError, OverflowError, RecursionError, TypeError, ValueError) as error:
+    except _UNREADABLE as error:
         reason = str(error) if isinstance(error, DecodeError) else "unexpected structure"
-        return ConvertedRecord(losses=(f"{describe_type(number)} that cannot be read: {reason}",))
+        return ConvertedRecord(losses=(f"{_describe_record(record)} that cannot be read: {reason}",))
     return ConvertedRecord(rows, tuple(f"field {path}" for path in unknown))
+
+
+def _describe_record(record: bytes) -> str:
+    """Return the type of a record, and as much of its kind and name as can be read."""
+    text = describe_type(record[0])
+    with suppress(*_UNREADABLE):
+        if record[0] != RecordType.CONFIG_ENTRY:
+            value = _open_leniently(record[1:]).unpack()
+            return f"{text} {quote(value.get(b'Key') or value.get(b'Node') or value[b'Name'])}"
+        parts = _open_leniently(unpack(record[1:]))
+        text = f"configuration entry of the kind {quote(parts.unpack())}"
+        value = parts.unpack()[b"Entry"]
+        text += f" with the name {quote((_open_leniently(value).unpack() if type(value) is bytes else value)[b'Name'])}"
+    return text
+
+
+def _open_leniently(data: bytes) -> msgpack.Unpacker:
+    """Return a reader that skips the keys of maps that are not texts. Go allows structs as keys."""
+    return msgpack.Unpacker(
+        io.BytesIO(data),
+        raw=True,
+        strict_map_key=False,
+        object_pairs_hook=lambda pairs: {key: item for key, item in pairs if type(key) is bytes},
+    )
 
 
 def _require_default_scope(value: GoStruct) -> None:
@@ -134,16 +165,33 @@ def _convert_ca_key(value: GoStruct, _unknown: list[str]) -> Iterator[Row]:
         yield CA_KEYS, (value[b"RootCert"].decode().strip(), value[b"PrivateKey"].decode())
 
 
+def _convert_virtual_ip(value: GoStruct, _unknown: list[str]) -> Iterator[Row]:
+    # Releases before 1.13 have no peers, and the name is one level higher.
+    name = value[b"Service"].get(b"ServiceName", value[b"Service"])[b"Name"]
+    if value.get(b"ManualIPs"):
+        raise _Unsupported(f"virtual IPs that were assigned by hand to the service {quote(name)}")
+    yield VIRTUAL_IPS, name
+
+
 def _convert_config_entry(encoded: bytes, unknown: list[str]) -> Iterator[Row]:
-    kind, request = msgpack.Unpacker(io.BytesIO(encoded), raw=True, strict_map_key=False)
-    value = request[b"Entry"]
+    parts = msgpack.Unpacker(io.BytesIO(encoded), raw=True, strict_map_key=False)
+    kind = parts.unpack()
+    if kind in _DERIVED_KINDS:
+        return
+    if kind.decode() not in KINDS:
+        _, request = _open_leniently(encoded)
+        raise _Unsupported(
+            f"configuration entry {quote(request[b'Entry'].get(b'Name') or kind)} of the unknown kind {quote(kind)}"
+        )
+    value = parts.unpack()[b"Entry"]
     if type(value) is bytes:
         value = unpack(value)
     _require_default_scope(value)
     # Consul does not store a kind or a name that is the same for all entries of a type.
     value |= {b"Kind": kind, b"Name": value.get(b"Name") or kind}
-    if kind.decode() not in KINDS:
-        raise _Unsupported(f"configuration entry {quote(value[b'Name'])} of the unknown kind {quote(kind)}")
+    if kind == b"proxy-defaults":
+        # Consul copies it from `Config`.
+        value.pop(b"Protocol", None)
     for split in value.get(b"Splits") or ():
         # Weights have two decimal places, and are stored as floats of 32 bits.
         split[b"Weight"] = round(split[b"Weight"], 2)
@@ -206,4 +254,5 @@ _CONVERTERS: Final[Mapping[int, _Converter]] = {
     RecordType.BINDING_RULE: _make_converter("acl_binding_rules", BindingRule),
     RecordType.AUTH_METHOD: _make_converter("acl_auth_methods", AuthMethod),
     RecordType.CONFIG_ENTRY: _convert_config_entry,
+    RecordType.VIRTUAL_IP: _convert_virtual_ip,
 }

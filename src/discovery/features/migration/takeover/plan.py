@@ -21,6 +21,7 @@ class Plan(NamedTuple):
     """Configuration of the new server on this machine, and the cluster that it takes over.
 
     `replaced` is the Consul server whose address, name and ID it gets. `consul` is then that server. None: it has its own.
+    `server` is `consul`, or the leader if that is a client agent, whose settings say nothing about the servers.
     """
 
     options: Options
@@ -28,6 +29,7 @@ class Plan(NamedTuple):
     servers: Sequence[RaftServer]
     members: Sequence[MemberInfo]
     replaced: RaftServer | None
+    server: ConsulAgent
 
     @property
     def size(self) -> int:
@@ -50,7 +52,9 @@ def create_plan(options: Options, consul: ConsulAgent) -> Plan:
     servers = consul.list_servers()
     own_address = join_host_port(options.advertise_addr, options.ports.server)
     replaced = next((server for server in servers if server.address == own_address), None)
-    plan = Plan(options, consul.connect_to(replaced) if replaced else consul, servers, consul.list_members(), replaced)
+    consul = consul.connect_to(replaced) if replaced else consul
+    server = consul if consul.config["ServerMode"] else consul.connect_to(consul.find_leader())
+    plan = Plan(options, consul, servers, consul.list_members(), replaced, server)
     identity_problems = _check_same_identity(plan, replaced) if replaced else _check_own_identity(plan)
     problems = [*_check_server(plan), *identity_problems, *_check_protection(plan), *_check_consul(plan)]
     if problems:
@@ -96,7 +100,7 @@ def _check_own_identity(plan: Plan) -> Iterator[str]:
 
 
 def _check_protection(plan: Plan) -> Iterator[str]:
-    options, config = plan.options, plan.consul.config
+    options, config = plan.options, plan.server.config
     servers = [member for member in plan.members if member.tags.get("role") == "consul" and member.status == ALIVE]
     has_acls = any(server.tags.get("acls", "0") != "0" for server in servers)
     default_policy = config.get("ACLResolverSettings", config).get("ACLDefaultPolicy", options.acl.default_policy)
@@ -108,6 +112,8 @@ def _check_protection(plan: Plan) -> Iterator[str]:
         yield 'This command cannot move a secondary datacenter with ACLs: use "snapshot save" and "snapshot restore".'
     if any(server.tags.get("use_tls") == "1" for server in servers) and not options.tls.internal_rpc.cert_file:
         yield "Consul's servers use TLS: set ca_file, cert_file and key_file, with a certificate of the same authority."
+    if config.get("AutoEncryptAllowTLS") and not options.auto_encrypt.allow_tls:
+        yield "Client agents could not renew their certificates: set auto_encrypt.allow_tls to true, as in Consul."
 
 
 def _check_consul(plan: Plan) -> Iterator[str]:

@@ -17,6 +17,7 @@ from discovery.model.errors import RequestFailed
 from discovery.model.identifiers import join_host_port
 from discovery.model.server_members import ALIVE
 
+from .agents import require_working_agents
 from .consul import format_gossip_address
 from .new_server import NewServer
 from .plan import Plan
@@ -93,6 +94,7 @@ class Choices(NamedTuple):
     commands: ConsulCommands
     temporary_port: int
     is_confirmed: bool
+    accepts_broken_agents: bool
 
 
 class Migration:
@@ -159,6 +161,9 @@ class Migration:
             print_detail('Type "yes" to replace Consul now. Anything else undoes the migration.')
             if sys.stdin.readline().strip() != "yes":
                 raise CommandError("not confirmed")
+        if not self._choices.accepts_broken_agents:
+            # Agents may have joined since the first step.
+            require_working_agents(self._plan, self._takeover.conversion)
         self._read_members()
         self._channel.require_all_servers()
         print_step(4, "Stop Consul's followers and copy the last changes")

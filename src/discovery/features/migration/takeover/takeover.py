@@ -46,6 +46,11 @@ class Takeover:
         self._commands = commands
         self._conversion = conversion
 
+    @property
+    def conversion(self) -> Conversion:
+        """State of the latest copy."""
+        return self._conversion
+
     def copy_first(self) -> None:
         """Copy the state that the checks have read. The operator's token is valid in the new cluster afterwards."""
         client, acl = self._server.client, self._plan.options.acl

@@ -1,0 +1,83 @@
+"""Agents and proxies that work with Consul's servers, but would not work with ours."""
+
+import re
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any, Final
+
+from discovery.cli.errors import CommandError
+from discovery.features.migration.snapshot.conversion import Conversion
+from discovery.model.agent import MemberInfo
+from discovery.model.identifiers import fold
+from discovery.model.server_members import ALIVE, CAPABILITIES_TAG
+
+from .plan import Plan
+
+_OLDEST, _NEWEST = (1, 8), (1, 16)
+"""Releases of Consul whose requests our servers are known to serve."""
+_SHOWN_NAMES: Final = 10
+_REPLACE: Final = 'Replace them by "discovery agent" first, which works with Consul\'s servers'
+
+
+def require_working_agents(plan: Plan, conversion: Conversion) -> None:
+    """Refuse the migration if an agent or a proxy would stop working. Raises `CommandError` and `RequestError`."""
+    members = [*plan.server.list_members(), *plan.server.list_members(wan=True)]
+    if problems := find_problems(members, plan.server.config, conversion):
+        advice = "Correct this, or pass -accept-broken-agents."
+        raise CommandError("\n  - ".join(("these would not continue to work with the new servers:", *problems)) + f"\n{advice}")
+
+
+def find_problems(members: Iterable[MemberInfo], server_config: Mapping[str, Any], conversion: Conversion) -> list[str]:
+    """Return one sentence for each reason, with the names that it applies to. `server_config` is Consul's `DebugConfig`."""
+    names: defaultdict[str, set[str]] = defaultdict(set)
+    for reason, name in (*_check_members(members, server_config), *_check_proxies(conversion)):
+        names[reason].add(name)
+    return [f"{reason}: {_format_names(sorted(found))}." for reason, found in names.items()]
+
+
+def _check_members(members: Iterable[MemberInfo], config: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+    has_auto_config = config.get("AutoConfig", {}).get("Authorizer", {}).get("Enabled")
+    for member in members:
+        tags, build = member.tags, member.tags.get("build", "").partition(":")[0]
+        is_server = tags.get("role") == "consul"
+        if member.status != ALIVE or CAPABILITIES_TAG in tags or (is_server and tags.get("dc") == config["Datacenter"]):
+            continue
+        release = tuple(map(int, re.findall(r"\d{1,9}", build)[:2]))
+        if not _OLDEST <= release <= _NEWEST:
+            expected = " to ".join(f"{major}.{minor}" for major, minor in (_OLDEST, _NEWEST))
+            advice = "Their requests were never tried with our servers" if is_server else _REPLACE
+            yield f"Agents run Consul {build or 'of an unknown release'}, expected {expected}. {advice}", member.name
+        if is_server:
+            if config.get("ConnectMeshGatewayWANFederationEnabled"):
+                yield "Servers of other datacenters are reached through mesh gateways. Connect them directly", member.name
+            continue
+        if tags.get("segment") or tags.get("ap", "default") not in ("", "default"):
+            yield "Agents are in a network segment or an admin partition. Move them to the default one", member.name
+        elif "+ent" in build or "ent" in config.get("VersionMetadata", ""):
+            yield f"Agents of Consul Enterprise get their license from the servers. {_REPLACE}", member.name
+        if has_auto_config:
+            yield "Agents may depend on auto_config. Give them their own configuration, and disable it in Consul", member.name
+
+
+def _check_proxies(conversion: Conversion) -> Iterator[tuple[str, str]]:
+    sections = conversion.sections
+    modes = {(entry["Kind"], fold(entry["Name"])): entry.get("Mode") for entry in sections["config_entries"]}
+    # Consul's tools for Kubernetes and ECS mark the nodes that they create for services without an agent.
+    agentless = {fold(node.node) for node in sections["nodes"] if (node.meta or {}).get("synthetic-node") == "true"}
+    for row in sections["services"]:
+        kind, proxy, name = row.service.kind, row.service.proxy, f"{row.service.id} on {row.node}"
+        if kind in ("mesh-gateway", "api-gateway"):
+            yield f"Services of the kind {kind} would get no configuration", name
+        elif kind and fold(row.node) in agentless:
+            yield "Proxies without a client agent (consul-dataplane) would get no configuration", name
+        elif kind == "connect-proxy":
+            central = modes.get(("service-defaults", fold(proxy.destination_service_name)))
+            if (proxy.mode or central or modes.get(("proxy-defaults", "global"))) == "transparent":
+                yield "Transparent proxies would not find their upstreams. Use explicit upstreams", name
+            if any(upstream.destination_peer for upstream in proxy.upstreams or ()):
+                yield "Proxies have upstreams in a peered cluster, and there is no peering", name
+
+
+def _format_names(names: list[str]) -> str:
+    others = len(names) - _SHOWN_NAMES
+    return ", ".join(names[:_SHOWN_NAMES]) + (f" and {others} more" if others > 0 else "")

@@ -1,0 +1,100 @@
+"""Settings that a migration takes from Consul, and agents for which it stops."""
+
+from typing import Any
+
+import msgspec
+import pytest
+
+from discovery.config.load import Sources, load
+from discovery.features.migration.snapshot.conversion import Conversion
+from discovery.features.migration.snapshot.records import RecordType
+from discovery.features.migration.takeover.agents import find_problems
+from discovery.features.migration.takeover.settings import InheritedSettings, inherit_settings
+from discovery.model.agent import MemberInfo
+from tests.schema import SCHEMA
+
+from .snapshot.archives import build_archive, encode_record
+from .snapshot.test_conversion import encode_entry
+
+SERVER = 'server = true data_dir = "data" bind_addr = "127.0.0.1"'
+OLD = {"ConnectEnabled": False, "EnableCentralServiceConfig": False}
+NEW = {"ConnectEnabled": True, "EnableCentralServiceConfig": True, "GRPCTLSPort": 8503}
+
+
+def inherit(config: dict[str, Any], *fragments: str) -> InheritedSettings:
+    return inherit_settings(load(SCHEMA.features, Sources(fragments=(SERVER, *fragments))), config)
+
+
+@pytest.mark.parametrize("config", [OLD, NEW])
+def test_mesh_stays_as_it_is_in_consul(config: dict[str, Any]) -> None:
+    options = load(SCHEMA.features, Sources(fragments=(SERVER, *inherit(config).fragments))).options
+    assert options.connect.enabled is options.enable_central_service_config is config["ConnectEnabled"]
+
+
+def test_configured_value_wins_with_a_warning() -> None:
+    fragments, (warning,) = inherit({"ConnectEnabled": True}, "connect { enabled = false }")
+    assert fragments == []
+    assert warning.startswith("connect.enabled is false")
+
+
+def test_grpc_port_is_opened_only_with_a_certificate() -> None:
+    assert inherit({"GRPCTLSPort": 0}) == ([], [])
+    fragments, (warning,) = inherit({"GRPCTLSPort": 9503})
+    assert fragments == []
+    assert "port 9503, which stays closed" in warning
+    certificate = 'tls { defaults { cert_file = "a.pem" key_file = "a.key" } }'
+    # With the second, `ports.grpc` would otherwise become the port for TLS, as before Consul 1.14.
+    for ports in ("", "ports { https = 8501 grpc = 8502 }"):
+        assert inherit({"GRPCTLSPort": 9503}, certificate, ports).fragments == ["ports { grpc_tls = 9503 }"]
+
+
+@pytest.mark.parametrize(
+    ("tags", "config", "problem"),
+    [
+        ({"build": "1.8.0:abc"}, {}, ""),
+        ({"build": "1.16.4:abc", "ap": "default", "segment": ""}, {"AutoConfig": {"Authorizer": {"Enabled": False}}}, ""),
+        ({"build": "1.7.14:abc"}, {}, "Consul 1.7.14, expected 1.8 to 1.16"),
+        ({"build": "1.17.0rc1:abc"}, {}, "Consul 1.17.0rc1"),
+        ({"build": ""}, {}, "unknown release"),
+        ({"build": "2.1.0:", "features": ""}, {}, ""),
+        ({"build": "1.20.0:", "role": "consul"}, {}, ""),
+        ({"build": "1.20.0:", "role": "consul", "dc": "dc2"}, {}, "Consul 1.20.0"),
+        ({"role": "consul", "dc": "dc2"}, {"ConnectMeshGatewayWANFederationEnabled": True}, "through mesh gateways"),
+        ({"build": "1.16.4+ent:abc"}, {}, "Enterprise"),
+        ({}, {"VersionMetadata": "ent"}, "Enterprise"),
+        ({"segment": "alpha"}, {}, "network segment"),
+        ({}, {"AutoConfig": {"Authorizer": {"Enabled": True}}}, "auto_config"),
+    ],
+)
+def test_agent_that_would_stop_working_is_named(tags: dict[str, str], config: dict[str, Any], problem: str) -> None:
+    tags = {"role": "node", "dc": "dc1", "build": "1.16.4:abc", **tags}
+    address = {"Addr": "192.0.2.1", "Port": 8301}
+    address |= {layer + bound: 2 for layer in ("Protocol", "Delegate") for bound in ("Min", "Max", "Cur")}
+    members = [
+        msgspec.convert({"Name": name, "Status": status, "Tags": tags, **address}, MemberInfo)
+        for name, status in (("a", 1), ("b", 3))
+    ]
+    found = find_problems(members, {"Datacenter": "dc1", **config}, Conversion(build_archive([])))
+    assert [problem in text and text.endswith(": a.") for text in found] == ([True] if problem else [])
+
+
+@pytest.mark.parametrize(
+    ("service", "entries", "problem"),
+    [
+        ({}, [], ""),
+        ({"Kind": "ingress-gateway"}, [], ""),
+        ({"Kind": "mesh-gateway"}, [], "mesh-gateway"),
+        ({"Kind": "api-gateway"}, [], "api-gateway"),
+        ({"Proxy": {"Mode": "transparent"}}, [], "Transparent"),
+        ({}, [encode_entry("service-defaults", Name="web", Mode="transparent")], "Transparent"),
+        ({}, [encode_entry("proxy-defaults", Name="global", Mode="transparent")], "Transparent"),
+        ({"Proxy": {"Mode": "direct"}}, [encode_entry("proxy-defaults", Name="global", Mode="transparent")], ""),
+        ({"Proxy": {"Upstreams": [{"DestinationName": "db", "DestinationPeer": "east"}]}}, [], "peering"),
+        ({}, [encode_record(RecordType.REGISTRATION, {"Node": "a", "NodeMeta": {"synthetic-node": "true"}})], "dataplane"),
+    ],
+)
+def test_proxy_that_would_stop_working_is_named(service: dict[str, Any], entries: list[bytes], problem: str) -> None:
+    service = {"ID": "p", "Kind": "connect-proxy", "Proxy": {"DestinationServiceName": "web"}, **service}
+    conversion = Conversion(build_archive([encode_record(RecordType.REGISTRATION, {"Node": "a", "Service": service}), *entries]))
+    found = find_problems([], {}, conversion)
+    assert [problem in text and text.endswith(": p on a.") for text in found] == ([True] if problem else [])
