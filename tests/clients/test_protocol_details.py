@@ -174,6 +174,10 @@ def test_row_6_error_texts_have_their_status(agent: Agent, path: str, body: obje
     assert caught.value.status == status
 
 
+def test_session_with_a_malformed_id_counts_as_destroyed(agent: Agent) -> None:
+    assert agent.http("PUT", "/v1/session/destroy/nonsense") is True
+
+
 def test_row_6_error_texts_name_unknown_tokens(protected: Agent) -> None:
     status, _, text = send(protected, "GET", "/v1/acl/token/self", headers={"X-Consul-Token": UNKNOWN_ID})
     assert (status, "ACL not found" in text) == (403, True)

@@ -94,7 +94,7 @@ def call(agent: Agent, method: str, path: str, body: Any = None, token: str = MA
         ("PUT", f"token/{UNKNOWN}", {}, 400, f'Cannot find token "{UNKNOWN}"'),
         ("PUT", f"token/{ANONYMOUS}", {"SecretID": UNKNOWN}, 400, "Changing a tokens SecretID is not permitted"),
         ("PUT", f"token/{ANONYMOUS}", {"Local": True}, 400, f"cannot toggle local mode of {ANONYMOUS}"),
-        ("PUT", f"token/{UNKNOWN}/clone", {}, 403, "ACL not found"),
+        ("PUT", f"token/{UNKNOWN}/clone", {}, 403, "token does not exist: ACL not found"),
         ("DELETE", f"token/{ANONYMOUS}", None, 400, "Delete operation not permitted on the anonymous token"),
         ("DELETE", "token/xx", None, 400, "Accessor ID is missing or an invalid UUID"),
         ("PUT", "auth-method", {"Name": "m", "Type": "zz"}, 400, "Invalid Auth Method: Type should be one of: [jwt kubernetes]"),

@@ -64,7 +64,7 @@ def test_locked_key_can_be_deleted(harness: StoreHarness) -> None:
     ("session_id", "text"),
     [
         ("", "missing session"),
-        ("short", "failed session lookup: index error: UUID must be 36 characters"),
+        ("short", 'invalid session "short"'),
         (uuid(9), f'invalid session "{uuid(9)}"'),
     ],
 )

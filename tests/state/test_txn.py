@@ -84,7 +84,7 @@ def test_kv_verbs_return_their_results(harness: StoreHarness, op: TxnOp, results
         (kv_op("cas", "none", b"v", index=4), 'failed to set key "none", index is stale'),
         (kv_op("lock", "locked", session=S2), 'failed to lock key "locked", lock is already held'),
         (kv_op("lock", "k"), "missing session"),
-        (kv_op("lock", "k", session="x"), "failed session lookup: index error: UUID must be 36 characters"),
+        (kv_op("lock", "k", session="x"), 'invalid session "x"'),
         (kv_op("lock", "k", session=uuid(9)), f'invalid session "{uuid(9)}"'),
         (kv_op("unlock", "k", session=S1), 'failed to unlock key "k", lock isn\'t held, or is held by another session'),
         (kv_op("unlock", "locked", session=S2), 'failed to unlock key "locked", lock isn\'t held, or is held by another session'),

@@ -20,7 +20,7 @@ from discovery.model.records import DirEntry, Session
 
 from .chunks import Chunks
 from .graveyard import LARGE_TREE, Graveyard
-from .lookup import PrefixLengths, error_context, require_uuid
+from .lookup import PrefixLengths, error_context
 from .ordered_map import OrderedMap, View, prefix_end
 from .tables import MIN_INDEX, Changes, Steps, with_shared_index
 from .watches import KEY, PREFIX
@@ -127,7 +127,6 @@ class KVStore:
         """Lock a key for `session` and write it. Return None if a different session holds the lock. Raises `InvalidRequest`."""
         if not session:
             raise InvalidRequest("missing session")
-        require_uuid(session, "session")
         session = fold(session)
         if session not in self._sessions:
             raise InvalidRequest(f'invalid session "{session}"')

@@ -6,13 +6,13 @@ from typing import Final
 from msgspec.structs import replace
 
 from discovery.acl.identities import has_service_identity
-from discovery.acl.identity import ANONYMOUS_ACCESSOR, Identity, TokenUnknown
+from discovery.acl.identity import ANONYMOUS_ACCESSOR, Identity
 from discovery.acl.permissions import ACL
 from discovery.model import acl as a
 from discovery.model import methods
 from discovery.model.acl import TokenRow
 from discovery.model.commands import AclDelete, AclSet
-from discovery.model.errors import InvalidRequest
+from discovery.model.errors import DiscoveryError, InvalidRequest
 from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult
 from discovery.server.access.call import READ, WRITE
@@ -176,7 +176,7 @@ async def _clone(service: AclService, request: a.TokenSetRequest) -> a.AclToken:
     row = service.acl.tokens.rows.get(given.accessor_id)
     if row is None or is_expired(row, time.time()):
         if service.is_primary:
-            raise TokenUnknown
+            raise DiscoveryError("token does not exist: ACL not found", status=403)
         return await service.forward_to_primary(methods.ACL_TOKEN_CLONE, request)
     if row.auth_method:
         raise InvalidRequest("Cannot clone a token created from an auth method")

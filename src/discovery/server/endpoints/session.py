@@ -3,6 +3,7 @@
 import uuid
 from functools import partial
 from typing import Final
+from uuid import UUID
 
 from msgspec.structs import replace
 
@@ -19,7 +20,7 @@ from discovery.server.access.catalog_writes import require_on_node
 from discovery.server.context import ServerContext
 from discovery.server.execution.store_reads import LongRead, as_list
 from discovery.server.leader.session_timers import SessionTimers
-from discovery.state.lookup import require_uuid
+from discovery.state.lookup import is_uuid
 
 SESSION_TTL_MAX: Final = Duration.from_seconds(86400)
 
@@ -78,7 +79,9 @@ def _validate_session(ttl_min: Duration, request: r.SessionRequest) -> c.Session
     if request.op == "destroy":
         if not request.session.id:
             raise InvalidRequest("Must provide ID")
-        require_uuid(request.session.id, "session")
+        if not is_uuid(request.session.id):
+            # No such session exists, which is no error. Servers of release 0.2.0 would refuse this ID in the log.
+            request = replace(request, session=Session(id=str(UUID(int=0))))
         return c.SessionChange(replace(request, token=""))
     if request.op != "create":
         raise InvalidRequest(f"Invalid session operation '{request.op}'")

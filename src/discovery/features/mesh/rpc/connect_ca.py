@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 from msgspec.structs import replace
 
 from discovery.acl.permissions import NODE, SERVICE, Access
+from discovery.config.secrets import is_secret_name
 from discovery.features.mesh import schema
 from discovery.features.mesh.ca.identity import AgentIdentity, ServiceIdentity, trust_domain
 from discovery.features.mesh.ca.roots import to_public
@@ -18,6 +19,7 @@ from discovery.features.mesh.state import State as MeshState
 from discovery.model.errors import InvalidRequest, RequestFailed
 from discovery.model.methods import Method
 from discovery.model.query import QueryResult
+from discovery.model.redaction import HIDDEN
 from discovery.model.requests import DCSpecificRequest, Empty
 from discovery.server.access.call import OPEN, OPERATOR_WRITE, SELF_CHECKED, Rule
 from discovery.server.context import ServerContext
@@ -108,10 +110,14 @@ class ConnectCaEndpoints:
 
     async def _read_configuration(self, _request: DCSpecificRequest) -> schema.CaConfiguration:
         authority = await self._read_authority(needs_vault=False)
+        config = authority.config
+        if authority.provider != VAULT:
+            # The built-in authority ignores credentials, such as those that remain from Vault, so no client needs them back.
+            config = {name: HIDDEN if value and is_secret_name(name) else value for name, value in config.items()}
         return schema.CaConfiguration(
             cluster_id=authority.cluster_id,
             provider=authority.provider,
-            config=hide_private_key(authority.config, is_set=authority.has_configured_key),
+            config=hide_private_key(config, is_set=authority.has_configured_key),
             force_without_cross_signing=authority.force_without_cross_signing,
             create_index=authority.create_index,
             modify_index=authority.modify_index,
