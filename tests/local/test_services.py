@@ -36,7 +36,7 @@ def test_minimal_service_has_consul_json_format() -> None:
         local.add_service(ServiceSpec(name="w"))
         assert msgspec.json.encode(dict(local.services())) == (
             b'{"w":{"ID":"w","Service":"w","Tags":[],"Meta":{},"Port":0,"Address":"",'
-            b'"Weights":{"Passing":1,"Warning":1},"EnableTagOverride":false}}'
+            b'"Weights":{"Passing":1,"Warning":1},"EnableTagOverride":false,"Datacenter":"dc1"}}'
         )
         local.remove_service("w")
         assert local.services() == {}
@@ -267,6 +267,7 @@ def test_sidecar_is_registered_and_removed_with_its_service() -> None:
         local.add_service(ServiceSpec(name="v", port=80, connect=connect))
         api_services = msgspec.to_builtins(local.services()["w-sidecar-proxy"])
         assert api_services == {
+            "Datacenter": "dc1",
             "Kind": "connect-proxy",
             "ID": "w-sidecar-proxy",
             "Service": "w-sidecar-proxy",

@@ -80,14 +80,14 @@ def test_queries_are_listed_by_id(harness: StoreHarness) -> None:
 )
 def test_invalid_query_is_refused(harness: StoreHarness, command: c.Command, text: str) -> None:
     harness.apply(query(1, "q1"))
-    assert harness.expect_error(command) == text
+    assert harness.expect_error(command).removeprefix("raft apply failed: ") == text
     assert [found.id for found in harness.store.queries.list_all().value] == [uuid(1)]
 
 
 def test_template_with_invalid_regexp_is_refused(harness: StoreHarness) -> None:
     assert (
         harness.expect_error(template(2, "x", "("))
-        == "failed compiling template: Bad Regexp: error parsing regexp: missing closing ): `(`"
+        == "raft apply failed: failed compiling template: Bad Regexp: error parsing regexp: missing closing ): `(`"
     )
 
 
@@ -103,7 +103,7 @@ def test_query_update_may_keep_the_name(harness: StoreHarness) -> None:
 
 def test_second_template_without_a_name_is_refused(harness: StoreHarness) -> None:
     harness.apply(template(1, ""))
-    assert harness.expect_error(template(2, "")) == "a query template with an empty name already exists"
+    assert harness.expect_error(template(2, "")) == "raft apply failed: a query template with an empty name already exists"
     assert harness.apply(template(1, "", service="other")) == uuid(1)
 
 
