@@ -128,10 +128,12 @@ async def test_rotation_to_and_from_vault_keeps_both_roots_valid(tmp_path: Path,
 
         before = await ca.read_roots(node)
         await ca.configure(node, "vault", **config, LeafCertTTL="2h")
-        for wrong, status in (({"Token": "not-the-token"}, 400), ({"TLSServerName": "other"}, 503), ({"CAFile": ""}, 503)):
+        refused = (({"Token": "not-the-token"}, 400), ({"IntermediatePKIPath": "other"}, 400))
+        for wrong, status in (*refused, ({"TLSServerName": "other"}, 503), ({"CAFile": ""}, 503)):
             with pytest.raises(DiscoveryError) as error:
                 await ca.configure(node, "vault", **config | wrong)
             assert (error.value.status, "not-the-token" in error.value.text) == (status, False)
+        await ca.configure(node, "vault", **config | {"CAFile": "", "TLSServerName": "", "TLSSkipVerify": True})
         vault.kill()
         with pytest.raises(DiscoveryError, match="ForceWithoutCrossSigning"):
             await ca.configure(node)

@@ -8,6 +8,7 @@ import asyncio
 import secrets
 import ssl
 import time
+import warnings
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -60,6 +61,8 @@ class _TlsAdapter(HTTPAdapter):
             context.load_cert_chain(settings.cert_file, settings.key_file or None, password="")
         if settings.skips_verification:
             context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+            # urllib3 would print this between the lines of the log, which may be JSON.
+            warnings.filterwarnings("ignore", "Unverified HTTPS request")
         self._options = {
             "ssl_context": context,
             "cert_reqs": context.verify_mode,
@@ -235,6 +238,10 @@ class Vault:
         """Prepare the intermediate mount. Return the row of its certificate, or None if it needs a new one from `root`."""
         mount, settings = self._vault.intermediate, self.settings
         certificate = self._open_mount(mount, settings.intermediate_ttl)
+        if certificates.is_issued_by(certificate, certificate):
+            raise VaultRefused(
+                f"{mount.path} has a root certificate, which an intermediate would replace: check IntermediatePKIPath"
+            )
         # The policy may forbid this for a mount that the operator manages.
         self._request(
             "POST", f"sys/mounts/{mount.path}/tune", mount.namespace, {"max_lease_ttl": _ttl(settings.intermediate_ttl)}
