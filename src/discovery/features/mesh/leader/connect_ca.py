@@ -191,9 +191,11 @@ class CertificateAuthority:
             await self._remove_old_roots()
             seconds = _PRUNE_INTERVAL_SECONDS
             if self._read_settings().provider == VAULT:
+                # The intermediate may become due during the check.
+                started = time.time_ns()
                 if not await self._attempt(self._check_vault):
                     continue
-                due = (renewal_time(_find_active(self._read()[1])) - time.time_ns()) / 1e9
+                due = (renewal_time(_find_active(self._read()[1])) - started) / 1e9
                 seconds = due + 1 if 0 < due < _VAULT_CHECK_SECONDS else _VAULT_CHECK_SECONDS
             elif is_intermediate(_find_active(self._read()[1])):
                 self._log.warning(_NO_OWN_ROOT)
