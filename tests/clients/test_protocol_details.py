@@ -175,7 +175,7 @@ def test_row_6_error_texts_have_their_status(agent: Agent, path: str, body: obje
 
 
 def test_session_with_a_malformed_id_counts_as_destroyed(agent: Agent) -> None:
-    assert agent.http("PUT", "/v1/session/destroy/nonsense") is True
+    assert agent.request("PUT", "/v1/session/destroy/nonsense") is True
 
 
 def test_row_6_error_texts_name_unknown_tokens(protected: Agent) -> None:

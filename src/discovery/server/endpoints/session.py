@@ -3,7 +3,6 @@
 import uuid
 from functools import partial
 from typing import Final
-from uuid import UUID
 
 from msgspec.structs import replace
 
@@ -81,7 +80,7 @@ def _validate_session(ttl_min: Duration, request: r.SessionRequest) -> c.Session
             raise InvalidRequest("Must provide ID")
         if not is_uuid(request.session.id):
             # No such session exists, which is no error. Servers of release 0.2.0 would refuse this ID in the log.
-            request = replace(request, session=Session(id=str(UUID(int=0))))
+            request = replace(request, session=Session(id=str(uuid.UUID(int=0))))
         return c.SessionChange(replace(request, token=""))
     if request.op != "create":
         raise InvalidRequest(f"Invalid session operation '{request.op}'")
