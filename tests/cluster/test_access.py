@@ -117,7 +117,7 @@ def test_failing_instance_is_withdrawn_after_its_token_is_deleted(cluster: Clust
 def test_mistakes_get_400_through_every_agent(cluster: Cluster) -> None:
     mistakes: list[tuple[str, str, object]] = [
         ("GET", "catalog/nodes?filter=foo", None),
-        ("GET", "session/info/x", None),
+        ("GET", "acl/policy/x", None),
         ("GET", "kv/a?stale=maybe", None),
         ("PUT", "kv/a?acquire=Permission+denied", b""),
         ("PUT", "kv/a?acquire=00000000-0000-0000-0000-000000000000", b""),
