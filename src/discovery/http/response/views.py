@@ -217,7 +217,8 @@ def _present_query_service(service: QueryService) -> QueryServiceView:
 
 def _present_list(items: list[Any]) -> list[Any]:
     """Convert a list. One that has records with a view begins with one."""
-    return list(map(present, items)) if items and _find_converter(type(items[0])) else items
+    kind: type = type(items[0]) if items else object
+    return list(map(present, items)) if _find_converter(kind) else items
 
 
 def _present_map(entries: dict[Any, Any]) -> dict[Any, Any]:
@@ -231,12 +232,15 @@ _CONVERTERS: Final[dict[type, Callable[[Any], Any]]] = {
     CheckServiceNode: _present_instance,
     ServiceNode: _present_service_node,
     QueryService: _present_query_service,
+    list: _present_list,
+    dict: _present_map,
 }
 
 
 def present(value: Any) -> Any:
     """Return `value` with views in place of the records that have one, at any depth."""
-    convert = _find_converter(type(value))
+    kind: type = type(value)
+    convert = _find_converter(kind)
     return value if convert is None else convert(value)
 
 
@@ -244,7 +248,7 @@ def present(value: Any) -> Any:
 def _find_converter(kind: type) -> Callable[[Any], Any] | None:
     """Return the function that presents values of this type, or None if they are shown as they are."""
     if not issubclass(kind, Record) or kind in _CONVERTERS:
-        return {list: _present_list, dict: _present_map, **_CONVERTERS}.get(kind)
+        return _CONVERTERS.get(kind)
     names = [field.name for field in fields(kind) if _has_view(field.type, (kind,))]
     if not names:
         return None
