@@ -230,7 +230,7 @@ def test_secondary_datacenter_works_with_vault_on_either_side(tmp_path: Path, co
         for agent in (primary, secondary):
             stack.callback(agent.start().kill)
         wait_for_same_root(primary, secondary)
-        steps = (
+        steps: tuple[tuple[Agent, str, dict[str, Any]], ...] = (
             (primary, "vault", config),
             (secondary, "vault", {**config, "IntermediatePKIPath": "dc2"}),
             (primary, "consul", {}),
