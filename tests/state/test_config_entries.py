@@ -135,12 +135,12 @@ INCONSISTENT = 'discovery chain "{}" uses inconsistent protocols; service "{}" h
         (
             [resolver("a", Redirect={"Service": "b"})],
             resolver("b", Redirect={"Service": "a"}),
-            "detected circular resolver redirect: [b.default.dc1 -> a.default.dc1 -> b.default.dc1]",
+            "detected circular resolver redirect: [b.default.default.dc1 -> a.default.default.dc1 -> b.default.default.dc1]",
         ),
         (
             [default_protocol("http"), splitter("b", {"Weight": 50, "Service": "c"}, {"Weight": 50})],
             splitter("c", {"Weight": 50, "Service": "b"}, {"Weight": 50}),
-            "detected circular reference: [splitter:c.default -> splitter:b.default -> splitter:c.default]",
+            "detected circular reference: [splitter:c.default.default -> splitter:b.default.default -> splitter:c.default.default]",
         ),
         ([resolver("a", Redirect={"Service": "b"})], defaults("b", "http"), INCONSISTENT.format("a", "b", "http", "tcp")),
         (
