@@ -140,7 +140,8 @@ INCONSISTENT = 'discovery chain "{}" uses inconsistent protocols; service "{}" h
         (
             [default_protocol("http"), splitter("b", {"Weight": 50, "Service": "c"}, {"Weight": 50})],
             splitter("c", {"Weight": 50, "Service": "b"}, {"Weight": 50}),
-            "detected circular reference: [splitter:c.default.default -> splitter:b.default.default -> splitter:c.default.default]",
+            "detected circular reference: "
+            "[splitter:c.default.default -> splitter:b.default.default -> splitter:c.default.default]",
         ),
         ([resolver("a", Redirect={"Service": "b"})], defaults("b", "http"), INCONSISTENT.format("a", "b", "http", "tcp")),
         (
