@@ -63,7 +63,7 @@ class Nomad:
         consul.parent.mkdir()
         consul.symlink_to(Path(sys.executable).with_name("discovery"))
         path = f"PATH={consul.parent}:{os.environ['PATH']}"
-        command = (*self.agent.prefix, *ISOLATED, "env", path, self._program, "agent", f"-config={file}")
+        command = (*self.agent.prefix, *ISOLATED, "env", path, str(self._program), "agent", f"-config={file}")
         return run_in_background(file.with_suffix(".log"), *command)
 
     def get(self, path: str) -> Any:

@@ -57,7 +57,7 @@ class Tofu:
             "CONSUL_HTTP_ADDR": f"{agent.address}:{HTTP_PORT}",
             "CONSUL_HTTP_TOKEN": MANAGEMENT,
             "TF_INPUT": "0",
-            "TF_VAR_public_key": JWT["JWTValidationPubKeys"][0],
+            "TF_VAR_public_key": "".join(JWT["JWTValidationPubKeys"]),
         }
         plugins = self._program.resolve().parent.parent / "plugins"
         if not any(plugins.glob("*/hashicorp/consul")):
