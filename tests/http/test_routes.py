@@ -5,6 +5,7 @@ import pytest
 from discovery.http.options import HttpOptions
 from discovery.http.router import Router
 from discovery.http.routes import clean_path
+from discovery.model.agent import AgentService
 from tests.http.conftest import ROUTES, ApiHarness
 
 
@@ -86,6 +87,7 @@ async def test_key_is_decoded_from_path(api: ApiHarness, target: str, key: str) 
 
 
 async def test_service_id_may_contain_encoded_slash(api: ApiHarness) -> None:
+    api.services.by_id["scope/name"] = AgentService(id="scope/name", service="name")
     assert (await api.put("/v1/agent/service/deregister/scope%2Fname")).status == 200
     assert api.services.calls == [("remove_service", "scope/name")]
 

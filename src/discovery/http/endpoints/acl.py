@@ -108,7 +108,7 @@ class AclObjects:
         return update
 
     def deleter(self, summary: str, method: Method[Any, Any]) -> AclHandler:
-        """Return a handler that deletes the object in the path."""
+        """Return a handler that deletes the object in the path. It raises `NotFound` if there is none."""
 
         @documented(summary, subpath=self._subpath, params=COMMON, reply=bool)
         @requires_acl
