@@ -45,7 +45,7 @@ def _run_agent(tmp_path_factory: pytest.TempPathFactory, *flags: str) -> Iterato
             assert time.monotonic() < deadline, log.read_text()
             assert agent.poll() is None, log.read_text()
             time.sleep(0.05)
-        yield ConsulInstance(None, PORT, "1.8.7")
+        yield ConsulInstance(None, PORT, "1.16.4")
     finally:
         agent.kill()
         agent.wait()
