@@ -84,7 +84,7 @@ def test_kv_put_acquires_and_releases_locks(agent: Agent, address: str) -> None:
     assert put("-release", f"-session={session}") == expect_output("Success! Lock released on: lk\n")
     invalid = put("-acquire", "-session=x")
     reason = 'raft apply failed: invalid session "x"'
-    assert invalid == (1, "", f"Error! Failed writing data: Unexpected response code: 400 ({reason})\n")
+    assert invalid == (1, "", f"Error! Failed writing data: Unexpected response code: 500 ({reason})\n")
     for one in (session, other):
         agent.http("PUT", f"/v1/session/destroy/{one}")
     agent.http("DELETE", "/v1/kv/lk")

@@ -159,8 +159,8 @@ def test_row_5_order_is_equal_in_catalog_and_health(agent: Agent, query: str) ->
 @pytest.mark.parametrize(
     ("path", "body", "status", "text"),
     [
-        ("session/create", {"TTL": "1s"}, 400, "Invalid Session TTL"),
-        (f"kv/lock?acquire={UNKNOWN_ID}", "", 400, "invalid session"),
+        ("session/create", {"TTL": "1s"}, 500, "Invalid Session TTL"),
+        (f"kv/lock?acquire={UNKNOWN_ID}", "", 500, "invalid session"),
         (f"session/renew/{UNKNOWN_ID}", "", 404, "not found"),
         ("acl/token", {}, 401, "ACL support disabled"),
         pytest.param("kv/large", "x" * (512 * 1024 + 1), 413, "too large, max size", id="large value"),

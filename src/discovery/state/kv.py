@@ -13,7 +13,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from discovery.model.commands import KV
-from discovery.model.errors import InvalidRequest
+from discovery.model.errors import InvalidRequest, RequestFailed
 from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult
 from discovery.model.records import DirEntry, Session
@@ -92,7 +92,7 @@ class KVStore:
     # --- Writes -------------------------------------------------------------------------------------------------------
 
     def apply(self, command: KV) -> bool | Steps[bool]:
-        """Execute an operation. Return False if its condition (index or lock) does not hold. Raises `InvalidRequest`."""
+        """Execute an operation. Return False if its condition (index or lock) does not hold. Raises `RequestFailed`."""
         operation = self._operations.get(command.op)
         if operation is not None:
             return bool(operation(command))
@@ -124,12 +124,13 @@ class KVStore:
         return self.set(key, value, flags)
 
     def lock(self, key: str, value: bytes | None, flags: int, session: str) -> DirEntry | None:
-        """Lock a key for `session` and write it. Return None if a different session holds the lock. Raises `InvalidRequest`."""
+        """Lock a key for `session` and write it. Return None if a different session holds the lock. Raises `RequestFailed`."""
         if not session:
             raise InvalidRequest("missing session")
         session = fold(session)
         if session not in self._sessions:
-            raise InvalidRequest(f'invalid session "{session}"')
+            # The session may just have expired. Programs such as Patroni recognize this text only with status 500.
+            raise RequestFailed(f'invalid session "{session}"')
         old = self.rows.get(key)
         index = self._changes.index
         if old is None:

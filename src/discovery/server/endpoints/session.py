@@ -11,7 +11,7 @@ from discovery.model import commands as c
 from discovery.model import methods
 from discovery.model import requests as r
 from discovery.model.duration import Duration, InvalidDuration
-from discovery.model.errors import InvalidRequest
+from discovery.model.errors import InvalidRequest, RequestFailed
 from discovery.model.records import Session
 from discovery.model.requests import IndexedSessions, SessionSpecificRequest
 from discovery.server.access.call import READ, WRITE, Call, Rule, keep, when_selecting
@@ -107,7 +107,8 @@ def _validate_session_ttl(ttl_min: Duration, text: str) -> None:
         raise InvalidRequest(f"Session TTL '{text}' invalid: {error}") from None
     if ttl and not ttl_min <= ttl <= SESSION_TTL_MAX:
         limits = f"[{ttl_min}={SESSION_TTL_MAX}]"
-        raise InvalidRequest(f"Invalid Session TTL '{int(ttl)}', must be between {limits}")
+        # Patroni recognizes this text only with status 500, and then raises its TTL.
+        raise RequestFailed(f"Invalid Session TTL '{int(ttl)}', must be between {limits}")
 
 
 def _check_session_change(call: Call) -> None:
