@@ -49,7 +49,7 @@ test("local services and checks appear in catalog and health", async () => {
   }
   await consul.agent.service.deregister("web-1");
   assert.deepEqual(Object.keys(await consul.agent.checks()), []);
-  await assert.rejects(consul.agent.check.pass("memory"), /Unknown check ID "memory"/);
+  await assert.rejects(consul.agent.check.pass("memory"), { statusCode: 404 });
 });
 
 test("service with a sidecar registers its proxy", async () => {

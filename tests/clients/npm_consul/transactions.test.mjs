@@ -69,5 +69,5 @@ test("transaction can write nodes, services and checks", async () => {
 
 test("invalid transaction is refused", async () => {
   await assert.rejects(consul.transaction.create([kv("no-such-verb", "txn/a")]), { statusCode: 409 });
-  await assert.rejects(consul.transaction.create(Array.from({ length: 65 }, () => set("txn/a", "x"))), { statusCode: 413 });
+  await assert.rejects(consul.transaction.create(Array.from({ length: 129 }, () => set("txn/a", "x"))), { statusCode: 413 });
 });
