@@ -250,7 +250,10 @@ class ClientMode:
         server = self._preferred_server()
         if datacenter == self._datacenter:
             (await self.identities.resolve(token)).require(ACL, Access.WRITE)
-        await as_discovery_errors(restore_snapshot(self._dialer, server, archive, datacenter=datacenter, token=token))
+        is_consul = await as_discovery_errors(self._pool.is_consul(server))
+        await as_discovery_errors(
+            restore_snapshot(self._dialer, server, archive, datacenter=datacenter, token=token, is_consul=is_consul)
+        )
 
     def _preferred_server(self) -> str:
         address = self._servers.first()

@@ -15,6 +15,8 @@ from contextvars import ContextVar
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from .connection_types import SNAPSHOT
+
 
 class TlsFailure(NamedTuple):
     """Reason of a failed TLS connection, and the configuration option that decides."""
@@ -71,6 +73,7 @@ class _AlertingSession(ssl.SSLObject):
 
     _outgoing: ssl.MemoryBIO
     _socket: socket.socket | None
+    _type_byte: int | None = None
 
     def attach(self, outgoing: ssl.MemoryBIO) -> None:
         """Remember the buffer that will contain the alert, and the socket that this task has accepted."""
@@ -88,6 +91,20 @@ class _AlertingSession(ssl.SSLObject):
                     self._socket.send(self._outgoing.read())
             raise
         self._socket = None
+
+    def read(self, len: int = 1024, buffer: Any = None) -> bytes:
+        """Return decrypted data. On a snapshot connection, treat the client's `close_notify` as if no data had arrived yet.
+
+        Consul's agents send it after their request, and then wait for the reply. The event loop would close both directions.
+        It may arrive together with the type byte, before the connection has its protocol.
+        """
+        data = super().read(len, buffer)
+        if not data:
+            if self._type_byte == SNAPSHOT:
+                raise ssl.SSLWantReadError
+        elif self._type_byte is None and buffer is None:
+            self._type_byte = data[0]
+        return data
 
 
 class AlertingContext(ssl.SSLContext):

@@ -108,6 +108,10 @@ class RpcPool:
         except go_msgpack.DecodeError as error:
             raise RpcError(f"codec.decoder: {error}") from error
 
+    async def is_consul(self, address: str) -> bool:
+        """Return whether the server at `ip:port` is Consul. Raises `NoReply`."""
+        return await self._is_consul(self._connections.get(address) or await self._connect(address))
+
     async def _is_consul(self, connection: "_ServerConnection") -> bool:
         """Return whether the server is Consul. Ask once for each connection, because another program may take the address."""
         async with connection.identifying:
@@ -314,6 +318,7 @@ class _ServerConnection(MultiplexedConnection):
         self.session.end_stream(stream_id)
         self.schedule_flush()
         self._fail_call(stream_id, "stream closed")
+        self._close_if_done()
 
     def stream_reset(self, stream_id: int) -> None:
         self._fail_call(stream_id, "stream reset")

@@ -125,8 +125,9 @@ async def restore_snapshot(
     datacenter: str,
     token: str,
     reply_timeout: float = REPLY_TIMEOUT_SECONDS,
+    is_consul: bool = False,
 ) -> None:
-    """Make the server at `ip:port` replace its state by that of an archive.
+    """Make the server at `ip:port` replace its state by that of an archive. `is_consul`: the server is Consul.
 
     Raises `RpcError`, `NoReply`, and `RequestFailed` if the archive is damaged.
     """
@@ -141,6 +142,9 @@ async def restore_snapshot(
                 await connection.write(chunk)
         if not connection.closing and connection.transport.can_write_eof():
             connection.transport.write_eof()
+        elif is_consul and not (connection.closing or connection.has_replied):
+            # Consul reads until the end of the data. Servers of our release 0.2.0 would close the connection instead.
+            await connection.end_tls_output()
         await _read_reply(connection, address, reply_timeout)
     finally:
         connection.transport.abort()
@@ -254,6 +258,19 @@ class _ClientConnection(_StreamConnection):
         super().__init__()
         self.has_replied = False
 
+    async def end_tls_output(self) -> None:
+        """Send `close_notify`, which the event loop does not offer. The reply can be read when the server has closed."""
+        self._tls = tls = self.transport.get_extra_info("ssl_object")
+        with contextlib.suppress(ssl.SSLError):
+            tls.unwrap()
+        # After it has resumed, the event loop sends what TLS has produced.
+        self.transport.pause_reading()
+        self.transport.resume_reading()
+        await asyncio.sleep(0)
+        if not self.closing:
+            # It would now drop a reply that arrives together with the server's `close_notify`. `connection_lost` reads it.
+            self.transport.pause_reading()
+
     def data_received(self, data: bytes) -> None:
         self.has_replied = self.has_replied or bool(data.lstrip(_KEEPALIVE))
         super().data_received(data)
@@ -289,7 +306,7 @@ class _ServerConnection(_StreamConnection):
     def eof_received(self) -> bool:
         self._peer_has_ended = True
         self._changed.set()
-        # Keep the connection open for the reply. TLS does not support that.
+        # Keep the connection open for the reply. With TLS, the session does that (`tls_handshake.py`).
         is_executing = self._task is not None and not self._task.done()
         return is_executing and self.transport.get_extra_info("ssl_object") is None
 
