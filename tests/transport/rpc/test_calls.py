@@ -8,8 +8,10 @@ import pytest
 from discovery.model.errors import InvalidRequest, RemoteError
 from discovery.transport.connection import Connection
 from discovery.transport.connection_types import RPC, RPC_MULTIPLEXED
+from discovery.transport.listener import Listener
 from discovery.transport.rpc.buffers import RpcBuffers
 from discovery.transport.rpc.client import NoReply, RpcError
+from discovery.transport.rpc.server import RpcServer
 from discovery.wire import go_msgpack, msgpack_rpc, yamux
 from tests.transport.rpc import helpers
 from tests.wire import vectors as v
@@ -193,6 +195,18 @@ async def test_half_closed_stream_still_gets_reply() -> None:
         while session.open_stream_count:
             events += session.receive_data(await connection.reader.read(65536))
         assert [type(event) for event in events] == [yamux.DataReceived, yamux.StreamEnded]
+
+
+async def test_stopping_server_closes_blocking_queries_without_a_reset() -> None:
+    store = Store()
+    server = RpcServer(store, helpers.METHODS)
+    async with helpers.start_listener(Listener({RPC_MULTIPLEXED: server.accept_multiplexed})) as address, open_pool() as pool:
+        call = asyncio.create_task(pool.call(address, helpers.KVS_GET, v.KeyRequest(key="blocked", min_query_index=1)))
+        await store.call_blocked.wait()
+        await server.drain(30)
+        assert not server.connections
+        with pytest.raises(NoReply, match="stream closed"):
+            await call
 
 
 async def test_server_stops_reading_from_client_that_does_not_read() -> None:

@@ -421,7 +421,8 @@ class _MultiplexedCalls(MultiplexedConnection):
             self.session.go_away()
         blocking = [stream_id for stream_id, calls in self._calls.items() if calls in self._server.blocking_streams]
         for stream_id in blocking:
-            self.session.reset_stream(stream_id)
+            # Consul's newer agents repeat a read after the end of its stream, but report a reset to their caller.
+            self.session.end_stream(stream_id)
         _cancel_in_portions([self._calls.pop(stream_id) for stream_id in blocking])
         self.schedule_flush()
 
@@ -478,7 +479,8 @@ class _MultiplexedCalls(MultiplexedConnection):
             self,
             self._backlog,
             self.context,
-            send=lambda data: self.send(stream_id, data),
+            # A call that `drain` has ended may reply before it is cancelled.
+            send=lambda data: self.send(stream_id, data) if stream_id in self._calls else None,
             extend_window=lambda count: self.session.extend_window(stream_id, count),
             close_stream=lambda: self._close_stream(stream_id),
         )
