@@ -24,6 +24,11 @@ def split(weight: float, service: str = "", **more: Any) -> dict[str, Any]:
     return {"Weight": weight, "Service": service, **more}
 
 
+def test_protocol_of_proxy_defaults_may_have_any_letter_case() -> None:
+    entry = normalize("proxy-defaults", "global", Config={"PROTOCOL": "http", "Other": 1})
+    assert entry["Config"] == {"protocol": "http", "Other": 1}
+
+
 def test_single_entry_kinds_have_fixed_names() -> None:
     assert normalize_config_entry("proxy-defaults", "", {})[0] == "global"
     with pytest.raises(RequestFailed, match='only "global" is supported'):

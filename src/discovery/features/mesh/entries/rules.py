@@ -14,11 +14,12 @@ from msgspec.structs import replace
 from discovery.model.config_entries import WILDCARD, RouteHTTP, RouteMatch, ServiceRoute, round_weight
 from discovery.model.duration import decode_duration
 from discovery.model.errors import InvalidRequest
+from discovery.model.naming import match_names
 from discovery.model.proxy_values import check_entry
 
 from . import api_gateway
 from .base import PROTOCOLS, NewerEntry, find_duplicate, require, validate_parts
-from .defaults import ServiceDefaults
+from .defaults import ProxyDefaults, ServiceDefaults
 from .gateways import IngressGateway, IngressListener, TerminatingGateway
 from .intentions import normalize_intentions
 from .kinds import KINDS
@@ -62,6 +63,11 @@ _FIXED_NAMES: Final = {"proxy-defaults": "global", "mesh": "mesh"}
 
 def _normalize_defaults(entry: ServiceDefaults) -> ServiceDefaults:
     return replace(entry, protocol=entry.protocol.lower())
+
+
+def _normalize_proxy_defaults(entry: ProxyDefaults) -> ProxyDefaults:
+    """Spell `protocol` as the store reads it. A store that accepted other spellings would differ from those of older servers."""
+    return replace(entry, config=entry.config and match_names(entry.config, ["protocol"]))
 
 
 # --- service-router ---------------------------------------------------------------------------------------------------
@@ -242,6 +248,7 @@ def _validate_terminating(entry: TerminatingGateway) -> TerminatingGateway:
 
 _NORMALIZERS: Final[dict[str, Callable[[Any], Any]]] = {
     "service-defaults": _normalize_defaults,
+    "proxy-defaults": _normalize_proxy_defaults,
     "service-router": _normalize_router,
     "service-splitter": _normalize_splitter,
     "service-resolver": _validate_resolver,
