@@ -99,7 +99,12 @@ class RequestParser:
 
     @staticmethod
     def check_start(data: bytes) -> None:
-        """Raise `MalformedRequest` if an incomplete head is too long, or is not HTTP, as from a TLS client on a plain port."""
+        """Raise `MalformedRequest` if an incomplete head is too long, or is not HTTP, as from a TLS client on a plain port.
+
+        A head whose lines end without a carriage return would never be complete, although its client waits for the response.
+        """
+        if b"\n\n" in data or b"\n\r\n" in data:
+            raise MalformedRequest("line ends without a carriage return")
         if len(data) > MAX_HEAD_BYTES:
             raise MalformedRequest(f"head longer than {MAX_HEAD_BYTES} bytes", 431)
         try:
