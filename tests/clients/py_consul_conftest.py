@@ -1,7 +1,4 @@
-"""Replacement for the `conftest.py` of py-consul's test suite. It starts our agent instead of a container with Consul.
-
-py-consul tests against Consul 1.20 and later, so the agent runs with the newer API.
-"""
+"""Replacement for the `conftest.py` of py-consul's test suite. It starts our agent instead of a container with Consul."""
 
 import collections
 import contextlib

@@ -28,7 +28,7 @@ def agent() -> Iterator[Agent]:
 
 @pytest.fixture(scope="module")
 def protected() -> Iterator[Agent]:
-    """Run an agent with access control lists and the API of newer releases."""
+    """Run an agent with access control lists."""
     acl = {"enabled": True, "default_policy": "deny", "tokens": {"initial_management": "management"}}
     with run_agent({"acl": acl, "translate_wan_addrs": True}) as agent:
         yield agent
@@ -160,6 +160,8 @@ def test_row_5_order_is_equal_in_catalog_and_health(agent: Agent, query: str) ->
     ("path", "body", "status", "text"),
     [
         ("session/create", {"TTL": "1s"}, 500, "Invalid Session TTL"),
+        ("session/create", {"Node": "absent"}, 500, "Missing node registration"),
+        ("session/create", {"NodeChecks": ["absent"]}, 500, "Missing check 'absent' registration"),
         (f"kv/lock?acquire={UNKNOWN_ID}", "", 500, "invalid session"),
         (f"session/renew/{UNKNOWN_ID}", "", 404, "not found"),
         ("acl/token", {}, 401, "ACL support disabled"),

@@ -63,7 +63,7 @@ def call(agent: Agent, method: str, path: str, body: Any = None, token: str = MA
     ("method", "path", "body", "status", "text"),
     [
         ("PUT", "policy", {}, 400, "Invalid Policy: no Name is set"),
-        ("PUT", "policy", {"Name": "present"}, 400, 'Invalid Policy: A Policy with Name "present" already exists'),
+        ("PUT", "policy", {"Name": "present"}, 500, 'Invalid Policy: A Policy with Name "present" already exists'),
         ("PUT", "policy", "", 400, "Policy decoding failed: EOF"),
         ("PUT", "policy/xx", {"Name": "p"}, 400, "Policy ID invalid UUID"),
         ("PUT", f"policy/{UNKNOWN}", {"Name": "p"}, 400, f"cannot find policy {UNKNOWN}"),
@@ -82,7 +82,7 @@ def call(agent: Agent, method: str, path: str, body: Any = None, token: str = MA
         ("DELETE", "auth-method/unknown", None, 404, "Cannot find auth method to delete"),
         ("DELETE", f"role/{UNKNOWN}", None, 404, "Cannot find role to delete"),
         ("PUT", "role", {"Name": "a b"}, 400, "Invalid Role: invalid Name. Only alphanumeric characters, "),
-        ("PUT", "role", {"Name": "present"}, 400, 'Invalid Role: A Role with Name "present" already exists'),
+        ("PUT", "role", {"Name": "present"}, 500, 'Invalid Role: A Role with Name "present" already exists'),
         ("PUT", "role", {"Name": "r", "Policies": [{"Name": "zz"}]}, 400, 'No such ACL policy with name "zz"'),
         ("GET", f"role/{UNKNOWN}", None, 404, "Requested role does not exist: ACL not found"),
         ("PUT", "token", {"AccessorID": ANONYMOUS}, 400, "Invalid Token: AccessorID is already in use"),

@@ -23,6 +23,12 @@ class InvalidRequest(RequestFailed):
     status = 400
 
 
+class NameTaken(InvalidRequest):
+    """ACL policy or role whose name another one has. consul-k8s updates the existing one only after status 500."""
+
+    status = 500
+
+
 class NotFound(DiscoveryError):
     """Request for an object that does not exist."""
 

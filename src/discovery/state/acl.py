@@ -24,7 +24,7 @@ from discovery.model.acl import (
     TokenRow,
 )
 from discovery.model.commands import AclBootstrap, AclDelete, AclSet
-from discovery.model.errors import InvalidRequest
+from discovery.model.errors import InvalidRequest, NameTaken
 from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult, Topic
 from discovery.model.snapshot_rows import IndexRow
@@ -137,12 +137,12 @@ class AccessControl:
 
     def _set_policy(self, policy: AclPolicy) -> AclPolicy:
         if self._policy_ids.get(fold(policy.name), policy.id) != policy.id:
-            raise InvalidRequest(f'Invalid Policy: A Policy with Name "{policy.name}" already exists')
+            raise NameTaken(f'Invalid Policy: A Policy with Name "{policy.name}" already exists')
         return self._put(self.policies, policy.id, policy, POLICIES)
 
     def _set_role(self, role: AclRole) -> AclRole:
         if self._role_ids.get(fold(role.name), role.id) != role.id:
-            raise InvalidRequest(f'Invalid Role: A Role with Name "{role.name}" already exists')
+            raise NameTaken(f'Invalid Role: A Role with Name "{role.name}" already exists')
         return self._put(self.roles, role.id, role, ROLES)
 
     def _set_token(self, token: TokenRow) -> TokenRow:

@@ -100,8 +100,8 @@ def affected_services(kind: str, name: str, chain_entries: Iterator[ConfigEntry]
 def find_protocol(find: FindEntry, service: str) -> str:
     """Return the protocol of a service from its service-defaults, or else from proxy-defaults.
 
-    In Consul 1.8, service-defaults without a protocol mean TCP. Later releases use proxy-defaults then, and so do entries that
-    have a field of these releases.
+    Service-defaults without a protocol mean TCP, as in Consul 1.8 to 1.16, unless they have a field of a release after 1.8.
+    Servers validate log entries with this rule, so a change needs a new command.
     """
     defaults = find("service-defaults", service)
     if defaults is None or (not defaults.get("Protocol") and not _OLDER_DEFAULTS.issuperset(defaults)):

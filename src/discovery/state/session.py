@@ -10,7 +10,7 @@ from typing import Final, Protocol
 
 from msgspec.structs import replace
 
-from discovery.model.errors import InvalidRequest
+from discovery.model.errors import InvalidRequest, RequestFailed
 from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult, Topic
 from discovery.model.records import CRITICAL, HealthCheck, Node, Session
@@ -90,7 +90,7 @@ class Sessions:
     # --- Writes -------------------------------------------------------------------------------------------------------
 
     def apply(self, request: SessionRequest, catalog: CatalogLookup) -> Steps[str]:
-        """Create or destroy a session, and return its id. Raises `InvalidRequest`."""
+        """Create or destroy a session, and return its id. Raises `RequestFailed`."""
         if request.op == "create":
             session_id = self.create(request.session, catalog)
             yield from catalog.pass_session_checks(request.session)
@@ -103,18 +103,22 @@ class Sessions:
         raise InvalidRequest(f"Invalid session operation '{request.op}'")
 
     def create(self, session: Session, catalog: CatalogLookup) -> str:
-        """Create a session. Raises `InvalidRequest`."""
+        """Create a session.
+
+        Raises `RequestFailed` if its node or a check is missing, or a check is critical. This is no mistake of the client: it
+        happens after each start of an agent, and clients try again only after status 500.
+        """
         if not session.id:
             raise InvalidRequest("Missing session ID")
         if catalog.find_node(session.node) is None:
-            raise InvalidRequest("apply failed: Missing node registration")
+            raise RequestFailed("apply failed: Missing node registration")
         for check_id in check_ids(session):
             check = catalog.find_check(session.node, check_id)
             if check is None:
-                raise InvalidRequest(f"apply failed: Missing check '{check_id}' registration")
+                raise RequestFailed(f"apply failed: Missing check '{check_id}' registration")
             will_pass = is_session_check(check) and check.definition.session_name == session.name
             if check.status == CRITICAL and not will_pass:
-                raise InvalidRequest(f"apply failed: Check '{check_id}' is in critical state")
+                raise RequestFailed(f"apply failed: Check '{check_id}' is in critical state")
         index = self._changes.index
         self.table.put(session.id, replace(session, create_index=index, modify_index=index))
         self._topics.touch(SESSIONS, session_topic(session.id), node_sessions_topic(session.node))

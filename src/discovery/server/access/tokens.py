@@ -11,7 +11,7 @@ from discovery.acl.identities import GLOBAL_MANAGEMENT, check_identities
 from discovery.acl.rules import quote
 from discovery.model.acl import AclLink, AclPolicy, AclRole, AclToken, ServiceIdentity, TokenRow
 from discovery.model.duration import Duration
-from discovery.model.errors import InvalidRequest, RequestFailed
+from discovery.model.errors import InvalidRequest, NameTaken, RequestFailed
 from discovery.state.acl import AccessControl
 from discovery.state.lookup import is_uuid, require_uuid
 
@@ -181,7 +181,7 @@ def complete_policy(acl: AccessControl, policy: AclPolicy) -> AclPolicy:
     same_name = acl.find_policy(policy.name)
     if same_name is not None and same_name.id != policy.id:
         article = "A Policy with Name" if existing is None else "A policy with name"
-        raise InvalidRequest(f"Invalid Policy: {article} {quote(policy.name)} already exists")
+        raise NameTaken(f"Invalid Policy: {article} {quote(policy.name)} already exists")
     if policy.id.startswith(_RESERVED) and existing is not None:
         _check_builtin(policy, existing)
     return replace(policy, id=policy.id or str(uuid.uuid4()), datacenters=policy.datacenters or None)
@@ -211,7 +211,7 @@ def complete_role(acl: AccessControl, role: AclRole) -> AclRole:
     _check_name("Role", role.name)
     same_name = acl.find_role(role.name)
     if same_name is not None and same_name.id != role.id:
-        raise InvalidRequest(f"Invalid Role: A Role with Name {quote(role.name)} already exists")
+        raise NameTaken(f"Invalid Role: A Role with Name {quote(role.name)} already exists")
     check_identities(role, "role")
     links = _resolve_links(acl, role.policies, "policy", lambda link: f"No such policy with ID: {link}")
     return replace(
