@@ -161,6 +161,8 @@ def test_operator_commands_manage_raft_and_autopilot(agent: Agent, address: str)
     )
     health = run("operator", "autopilot", "health", address=address)
     assert (health.code, health.out.splitlines()[0]) == (0, "Healthy: true")
+    assert f" discovery-{__version__} " in health.out
+    assert f"Version:      discovery-{__version__}\n" in run("operator", "autopilot", "state", address=address).out
 
 
 def test_snapshot_restores_the_saved_state(address: str, tmp_path: Path) -> None:

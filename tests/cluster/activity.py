@@ -167,8 +167,7 @@ class Activity:
         removals = self._removals.setdefault((kind, agent), deque())
         removals.append((method, path))
         while len(removals) > keep:
-            # The status for an unknown token is 403 in the API of Consul 1.8.
-            self.call(agent, *removals[0], status=403 if kind == "token" else 404)
+            self.call(agent, *removals[0], status=404)
             removals.popleft()
 
     # --- Steps -------------------------------------------------------------------------------------------------------

@@ -42,13 +42,18 @@ def _sort_key(member: dict[str, Any]) -> tuple[str, str]:
     return member["Tags"]["segment"], member["Name"]
 
 
+def get_build(member: dict[str, Any]) -> str:
+    """Return the release of a member for people, such as `discovery-0.3.0`, or `1.16.4` for Consul."""
+    tags: dict[str, str] = member["Tags"]
+    return f"discovery-{tags[RELEASE_TAG]}" if RELEASE_TAG in tags else tags.get("build", "").partition(":")[0]
+
+
 def _build_rows(members: list[dict[str, Any]]) -> list[list[str]]:
     rows = [["Node", "Address", "Status", "Type", "Build", "Protocol", "DC", "Segment"]]
     for member in members:
         tags = member["Tags"]
-        build = f"discovery-{tags[RELEASE_TAG]}" if RELEASE_TAG in tags else tags.get("build", "").partition(":")[0]
         kind = get_type(member)
-        columns = [build, tags.get("vsn", ""), tags.get("dc", ""), tags["segment"]]
+        columns = [get_build(member), tags.get("vsn", ""), tags.get("dc", ""), tags["segment"]]
         rows.append([member["Name"], join_host_port(member["Addr"], member["Port"]), get_status(member), kind, *columns])
     return rows
 

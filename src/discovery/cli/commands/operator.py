@@ -1,7 +1,7 @@
 """`operator`: management of the servers."""
 
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
 from discovery.cli.action import Action, Group, LazyCommand
@@ -11,6 +11,8 @@ from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType, unavailable_flags
 from discovery.cli.output import FORMAT, format_table, print_result
 from discovery.model.duration import Duration
+
+from .members import get_build
 
 _AUTOPILOT_PATH: Final = "/v1/operator/autopilot"
 _UNHEALTHY_STATUS: Final = 429
@@ -103,6 +105,15 @@ def _encode_setting(args: Arguments, flag: str) -> object:
     return str(value) if isinstance(value, Duration) else value
 
 
+def _add_builds(args: Arguments, servers: Iterable[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Return the servers with their release as `Version`. One that the agent does not list keeps the version of its API."""
+    with error_context("Error retrieving members"):
+        response = create_client(args).get("/v1/agent/members", accept=(200, 403))
+    members = response.json() or () if response.status == 200 else ()
+    builds = {member["Tags"].get("id"): get_build(member) for member in members}
+    return [{**server, "Version": builds.get(server["ID"]) or server["Version"]} for server in servers]
+
+
 def _show_state(args: Arguments) -> None:
     with error_context("Error querying Autopilot state"):
         state: dict[str, Any] = create_client(args).get(f"{_AUTOPILOT_PATH}/state").json()
@@ -114,8 +125,8 @@ def _show_state(args: Arguments) -> None:
         *(f"   {voter}" for voter in state["Voters"] or ()),
         "Servers:",
     ]
-    for server_id, server in sorted(state["Servers"].items()):
-        lines += [f"   {server_id}", *(f"      {label.ljust(13)} {value}" for label, value in _build_server_rows(server))]
+    for server in _add_builds(args, (server for _, server in sorted(state["Servers"].items()))):
+        lines += [f"   {server['ID']}", *(f"      {label.ljust(13)} {value}" for label, value in _build_server_rows(server))]
     print_result(args, "\n".join(lines), state)
 
 
@@ -140,7 +151,7 @@ def _show_health(args: Arguments) -> int:
     with error_context("Error querying Autopilot health"):
         health: dict[str, Any] = create_client(args).get(f"{_AUTOPILOT_PATH}/health", accept=(200, _UNHEALTHY_STATUS)).json()
     rows = [["Node", "ID", "Address", "SerfStatus", "Version", "Leader", "LastContact", "LastIndex", "Healthy", "Voter"]]
-    for server in health["Servers"] or ():
+    for server in _add_builds(args, health["Servers"] or ()):
         flags = [str(server[name]).lower() for name in ("Leader", "Healthy", "Voter")]
         names = [server["Name"], server["ID"], server["Address"], server["SerfStatus"], server["Version"]]
         rows.append([*names, flags[0], server["LastContact"], str(server["LastIndex"]), *flags[1:]])
