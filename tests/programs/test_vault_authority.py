@@ -16,12 +16,14 @@ from discovery.features.mesh.ca import certificates
 from discovery.features.mesh.ca.identity import service_uri
 from discovery.features.mesh.schema import CONNECT_CA_SIGN, CaSignRequest
 from discovery.features.mesh.state import State as MeshState
+from discovery.features.migration.takeover.polling import is_closed
 from discovery.model.errors import DiscoveryError
 from tests.cluster.agents import Agent, until
 from tests.cluster.test_acl_datacenters import RAFT
 from tests.cluster.test_mesh_datacenters import create_servers, read_roots, wait_for_same_root
 from tests.cluster.test_tls_agents import SERVER_NAME, files
 from tests.features.mesh.ca.test_certificates import verify
+from tests.peers.migration import MigrationRun, start_runs
 from tests.peers.test_consul import ConsulAgent
 from tests.server.leader import test_connect_ca as ca
 from tests.server.rig import Node, start_cluster, wait_until
@@ -222,6 +224,41 @@ def test_snapshot_of_consul_keeps_its_root_in_vault(tmp_path: Path, config: dict
         assert read_roots(server)["TrustDomain"] == read_roots(consul)["TrustDomain"]
         # Consul's clients and servers continue to use the mounts during a migration.
         assert_trusted(tmp_path, consul.http("GET", "/v1/agent/connect/ca/leaf/web")["CertPEM"], root["RootCert"])
+
+
+@needs("consul")
+def test_migration_leaves_vault_unchanged_and_survives_a_restart(tmp_path: Path, vault: Vault, config: dict[str, Any]) -> None:
+    file = tmp_path / "connect.json"
+    flags = ["-server", "-bootstrap", RAFT, f"-config-file={file}"]
+
+    def write_file(root: str) -> None:
+        settings = {"enabled": True, "ca_provider": "vault", "ca_config": {**config, "RootPKIPath": root}}
+        file.write_text(json.dumps({"connect": settings}))
+
+    write_file("mesh-root")
+    consul = ConsulAgent(tmp_path, "s", *flags)
+    (folder := tmp_path / "new").mkdir()
+    with ExitStack() as stack:
+        stack.callback(consul.start().kill)
+        (root,) = until(lambda: read_roots(consul)["Roots"], "the root of Consul")
+        intermediate = vault.call("GET", "mesh-inter/cert/ca")["data"]
+        # After a rotation through the HTTP API, the file still names the first root.
+        write_file("former-root")
+        assert consul.process is not None
+        choices = ["-yes", "-writers-stopped", f"-http-addr={consul.address}:8500", f"-stop-command=kill {consul.process.pid}"]
+        run = MigrationRun(folder, "s", *flags, *choices, address=consul.address)
+        start_runs(stack, [run])
+        run.finish()
+        run.stop()
+        until(lambda: is_closed(f"{consul.address}:8300"), "the end of the server")
+        server = Agent(folder, "s", *flags, address=consul.address)
+        stack.callback(server.start().kill)
+        leaf = until(lambda: server.http("GET", "/v1/agent/connect/ca/leaf/web"), "a certificate")
+        assert_trusted(tmp_path, leaf["CertPEM"], root["RootCert"])
+        assert "former-root/" not in vault.call("GET", "sys/mounts")["data"]
+        assert vault.call("GET", "mesh-inter/cert/ca")["data"] == intermediate
+        # This is the default of Consul 1.8.7.
+        assert server.http("GET", "/v1/agent/self")["DebugConfig"]["EnableCentralServiceConfig"] is False
 
 
 def test_secondary_datacenter_works_with_vault_on_either_side(tmp_path: Path, config: dict[str, Any]) -> None:

@@ -3,6 +3,7 @@
 Source: Consul documentation (agent configuration: sources and their order).
 """
 
+import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from importlib import import_module
 from pathlib import Path
@@ -15,7 +16,7 @@ from discovery.model.sections import Section
 
 from .addresses import AddressResolver
 from .cloud_join import JOIN_KEYS, is_cloud_join, is_usable
-from .decode import Decoded, decode
+from .decode import Decoded, Settings, decode
 from .defaults import apply_defaults
 from .error_collector import ErrorCollector
 from .features import check_missing_features, refuse_missing_protection, validate_features
@@ -30,6 +31,15 @@ from .tolerance import can_ignore, resolve_recursors
 from .tree import ConfigError
 from .validate import validate
 from .warnings import find_deprecation_warnings, find_warnings
+
+INHERITED_DEFAULTS: Final = "inherited-defaults.hcl"
+"""File in `data_dir` in which a migration keeps the defaults of the replaced program. All other sources override it."""
+INHERITED_KEYS: Final = {
+    "connect.enabled": "ConnectEnabled",
+    "enable_central_service_config": "EnableCentralServiceConfig",
+    "ports.grpc_tls": "GRPCTLSPort",
+}
+"""The only keys of that file, with their names in Consul's `DebugConfig`. The defaults changed in 1.14, 1.9 and 1.14."""
 
 
 class Sources(msgspec.Struct, frozen=True, kw_only=True):
@@ -83,15 +93,8 @@ def load(
     lists, others = decode_flags(sources.flags)
     for decoded in (*files, *fragments):
         warnings += decoded.warnings
-    merged = merge(
-        [
-            create_dev_settings() if sources.dev else {},
-            lists,
-            *(decoded.settings for decoded in files),
-            others,
-            *(decoded.settings for decoded in fragments),
-        ]
-    )
+    layers = [lists, *(decoded.settings for decoded in files), others, *(decoded.settings for decoded in fragments)]
+    merged = merge([create_dev_settings() if sources.dev else _read_inherited_defaults(merge(layers), warnings), *layers])
     settings = replace_deprecated_keys(merged)
     secrets = find_secrets(settings)
     while True:
@@ -115,6 +118,19 @@ def load(
     watched = versions if options.auto_reload_config else {}
     options = resolve_recursors(_select_cloud_joins(options), warnings)
     return LoadedConfig(options, tuple(dict.fromkeys(warnings)), locations, secrets, watched)
+
+
+def _read_inherited_defaults(settings: Settings, warnings: list[str]) -> Settings:
+    """Return those of `data_dir`, if it has any. Raises `ConfigError`."""
+    if "data_dir" not in settings:
+        return {}
+    path = Path(str(settings["data_dir"].value)) / INHERITED_DEFAULTS
+    # `Path.exists` would raise for a folder that the user may not open, which `validate` must be able to check.
+    if "\0" in str(path) or not os.access(path, os.F_OK):
+        return {}
+    (decoded,) = _decode_all([*read_files((path,), "", warnings)])
+    warnings += decoded.warnings
+    return {key: setting for key, setting in decoded.settings.items() if key in INHERITED_KEYS}
 
 
 def _decode_all(sources: list[SourceText]) -> list[Decoded]:

@@ -1,11 +1,12 @@
 """Settings that a migration takes from Consul, and agents for which it stops."""
 
+from pathlib import Path
 from typing import Any
 
 import msgspec
 import pytest
 
-from discovery.config.load import Sources, load
+from discovery.config.load import INHERITED_DEFAULTS, Sources, load
 from discovery.features.migration.snapshot.conversion import Conversion
 from discovery.features.migration.snapshot.records import RecordType
 from discovery.features.migration.takeover.agents import find_problems
@@ -29,6 +30,13 @@ def inherit(config: dict[str, Any], *fragments: str) -> InheritedSettings:
 def test_mesh_stays_as_it_is_in_consul(config: dict[str, Any]) -> None:
     options = load(SCHEMA.features, Sources(fragments=(SERVER, *inherit(config).fragments))).options
     assert options.connect.enabled is options.enable_central_service_config is config["ConnectEnabled"]
+
+
+def test_inherited_defaults_of_the_data_directory_yield_to_the_configuration(tmp_path: Path) -> None:
+    (tmp_path / INHERITED_DEFAULTS).write_text("\n".join((*inherit(OLD).fragments, "enable_script_checks = true")))
+    sources = Sources(fragments=(SERVER, f'data_dir = "{tmp_path}" connect {{ enabled = true }}'))
+    options = load(SCHEMA.features, sources).options
+    assert (options.connect.enabled, options.enable_central_service_config, options.enable_script_checks) == (True, False, False)
 
 
 def test_configured_value_wins_with_a_warning() -> None:

@@ -13,7 +13,7 @@ from discovery.cli.commands import agent
 from discovery.cli.endpoint import AGENT_FLAGS
 from discovery.cli.errors import CommandError, UsageError
 from discovery.cli.flags import Arguments, Flag, FlagType, program_name
-from discovery.config.load import load
+from discovery.config.load import INHERITED_DEFAULTS, load
 from discovery.config.tree import ConfigError
 from discovery.model.limits import MAX_PORT
 from discovery.model.redaction import Redactor
@@ -64,11 +64,11 @@ def _check_and_run(args: Arguments) -> None:
         print_detail("This server is ready for the migration. Nothing was changed.")
         return
     arguments = [f"-{name}={text}" for name, text in args.raw_flags if name in _SERVER_FLAGS]
-    arguments += [f"-hcl={fragment}" for fragment in fragments]
     commands = ConsulCommands(args.text("stop-command"), args.text("start-command"))
     choices = Choices(commands, args.number("temporary-port"), args.flag("yes"), args.flag("accept-broken-agents"))
     with tempfile.TemporaryDirectory(prefix="discovery-") as directory:
-        server = NewServer(plan, arguments, Path(directory) / "http")
+        has_authority = bool(conversion.sections.get("ca_authority"))
+        server = NewServer(plan, arguments, Path(directory) / "http", fragments, copies_authority=has_authority)
         Migration(plan, server, conversion, choices).run()
     _print_result(plan, server, fragments, Redactor(loaded.secrets)(shlex.join([program_name(), "agent", *arguments])))
 
@@ -101,9 +101,8 @@ def _print_result(plan: Plan, server: NewServer, fragments: list[str], command: 
         f"- One server at a time: end the process, and let your service manager run: {command}"
     )
     if fragments:
-        print_detail(
-            "\n    ".join(("- Add these lines to its configuration. A start without them or -hcl uses our defaults:", *fragments))
-        )
+        heading = f"- Configure these lines on servers that you add later. This one has them in {INHERITED_DEFAULTS}:"
+        print_detail("\n    ".join((heading, *fragments)))
     if plan.replaced is None:
         print_detail(
             "- Put the new addresses into retry_join of the client agents, and into programs that use a server directly."

@@ -1,5 +1,6 @@
 """The new server on this machine: its process and its data directory."""
 
+import os
 import shutil
 import subprocess
 import sys
@@ -13,6 +14,7 @@ import msgspec
 from discovery.cli.client import Client
 from discovery.cli.endpoint import Endpoint
 from discovery.cli.errors import CommandError
+from discovery.config.load import INHERITED_DEFAULTS
 from discovery.config.warnings import LAN_KEYRING
 from discovery.daemon.agent_tokens import FILE_NAME as TOKENS_FILE
 from discovery.local.persist import RegistrationStore
@@ -32,9 +34,16 @@ _SHOWN_LOG_LINES: Final = 10
 
 
 class NewServer:
-    """Server that runs in the background, with the flags `arguments` of `agent`. `client` reaches it at `socket_path`."""
+    """Server that runs in the background, with the flags `arguments` of `agent`. `client` reaches it at `socket_path`.
 
-    def __init__(self, plan: Plan, arguments: Sequence[str], socket_path: Path) -> None:
+    `defaults` are lines of HCL that it keeps for later starts. `copies_authority`: Consul's data has a certificate authority.
+    """
+
+    def __init__(
+        self, plan: Plan, arguments: Sequence[str], socket_path: Path, defaults: Sequence[str], *, copies_authority: bool
+    ) -> None:
+        self._defaults = defaults
+        self._copies_authority = copies_authority
         self._plan = plan
         self._arguments = arguments
         self._data_dir = Path(plan.options.data_dir)
@@ -54,6 +63,14 @@ class NewServer:
         """Start the server in a gossip pool without Consul. It uses `temporary_port` only if Consul occupies its ports."""
         plan = self._plan
         self._data_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
+        if self._defaults:
+            lines = (
+                "# Defaults of the replaced Consul server. The configuration overrides them.",
+                *self._defaults,
+            )
+            with (self._data_dir / INHERITED_DEFAULTS).open("w") as file:
+                print(*lines, sep="\n", file=file, flush=True)
+                os.fsync(file.fileno())
         self._spawn()
         if plan.replaced is None:
             self._run(plan.list_safe_joins())
@@ -138,6 +155,7 @@ class NewServer:
             size=self._plan.size,
             node_id=self._plan.replaced.id if self._plan.replaced else "",
             temporary_port=temporary_port,
+            copies_authority=self._copies_authority,
         )
         pipe = self._processes[0].stdin
         assert pipe is not None

@@ -16,6 +16,7 @@ from discovery.cli.flags import Arguments
 from discovery.config.load import load
 from discovery.config.options import Backup, ListenAddresses, Options, Ports
 from discovery.daemon.run import run_agent
+from discovery.features.mesh.ca.settings import PROVIDER
 
 LOADED_LINE = "==> Waiting for the migration to start this server"
 
@@ -32,6 +33,7 @@ class Overrides(msgspec.Struct, frozen=True, kw_only=True):
     size: int
     node_id: str = ""
     temporary_port: int = 0
+    copies_authority: bool = False
 
 
 def apply_overrides(options: Options, overrides: Overrides) -> Options:
@@ -48,6 +50,9 @@ def apply_overrides(options: Options, overrides: Overrides) -> Options:
         start_join_wan=(),
         retry_join_wan=(),
     )
+    if overrides.copies_authority:
+        # Until the copy, the empty cluster would set up Vault from the file, and could replace the intermediate that Consul uses.
+        options = replace(options, connect=replace(options.connect, ca_provider=PROVIDER, ca_config={}))
     if overrides.node_id:
         # Clients wait for the election after the change of the ports.
         options = replace(options, node_id=overrides.node_id, performance=replace(options.performance, raft_multiplier=1))

@@ -4,15 +4,9 @@ from collections.abc import Mapping
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
-from discovery.config.load import LoadedConfig
+from discovery.config.load import INHERITED_KEYS, LoadedConfig
 
 _GRPC_TLS: Final = "ports.grpc_tls"
-_NAMES: Final = {
-    "connect.enabled": "ConnectEnabled",
-    "enable_central_service_config": "EnableCentralServiceConfig",
-    _GRPC_TLS: "GRPCTLSPort",
-}
-"""Name in Consul's `DebugConfig` by key. The defaults changed in the releases 1.14, 1.9 and 1.14."""
 
 
 class InheritedSettings(NamedTuple):
@@ -25,7 +19,7 @@ class InheritedSettings(NamedTuple):
 def inherit_settings(loaded: LoadedConfig, consul_config: Mapping[str, Any]) -> InheritedSettings:
     """Return the values of a Consul server's `DebugConfig` for the keys that `loaded` leaves at a different default."""
     result = InheritedSettings([], [])
-    for key, name in _NAMES.items():
+    for key, name in INHERITED_KEYS.items():
         ours, theirs = attrgetter(key)(loaded.options), consul_config.get(name)
         # Zero and all negative numbers disable a port.
         if theirs is None or max(ours, 0) == max(theirs, 0):
