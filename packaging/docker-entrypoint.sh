@@ -47,6 +47,14 @@ run() {
     exec "$@"
 }
 
+# The request needs a leader, but no token. An agent with a client address of its own does not listen on the loopback address.
+if [ "${1:-}" = healthcheck ]; then
+    consul catalog nodes -service=consul && exit
+    [ -z "${CONSUL_HTTP_ADDR:-}" ] || exit 1
+    address=$(find_address CONSUL_CLIENT_INTERFACE "${CONSUL_CLIENT_INTERFACE:-eth0}")
+    exec consul catalog nodes -service=consul "-http-addr=$address:8500"
+fi
+
 [ $# -gt 0 ] || set -- agent -dev -client 0.0.0.0
 
 extra_config=

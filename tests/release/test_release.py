@@ -234,6 +234,12 @@ def test_container_runs_a_development_server_by_default(container: Container) ->
     assert "from-variable" in container.execute("consul", "members", "-http-addr=192.0.2.1:8500")
 
 
+def test_container_is_healthy_without_a_listener_on_the_loopback_address(container: Container) -> None:
+    container.environment |= {"CONSUL_CLIENT_INTERFACE": "eth0"}
+    container.start("agent", "-dev")
+    container.wait_until_healthy()
+
+
 def test_container_runs_with_the_user_and_folders_of_the_kubernetes_manifests(container: Container) -> None:
     settings = 'server = true bootstrap = true acl { enabled = true default_policy = "deny" } performance { raft_multiplier = 1 }'
     (container.mount("/etc/discovery", "ro") / "agent.hcl").write_text(settings)
