@@ -119,8 +119,7 @@ def test_mistakes_get_400_through_every_agent(cluster: Cluster) -> None:
         ("GET", "catalog/nodes?filter=foo", None),
         ("GET", "acl/policy/x", None),
         ("GET", "kv/a?stale=maybe", None),
-        ("PUT", "kv/a?acquire=Permission+denied", b""),
-        ("PUT", "kv/a?acquire=00000000-0000-0000-0000-000000000000", b""),
+        ("PUT", "session/create", {"Behavior": "Permission denied"}),
         ("PUT", "catalog/register", {"Node": "n"}),
         ("PUT", "session/create", {"Behavior": "No cluster leader"}),
         ("PUT", "acl/policy", {"Name": "p", "Rules": "{"}),
@@ -128,6 +127,8 @@ def test_mistakes_get_400_through_every_agent(cluster: Cluster) -> None:
     ]
     for agent in (*cluster.servers, *cluster.clients):
         assert [status(agent, method, path, MANAGEMENT, body) for method, path, body in mistakes] == [400] * len(mistakes)
+        # Programs recognize an unknown session by status 500. Its name must not make the error a refusal.
+        assert status(agent, "PUT", "kv/a?acquire=Permission+denied", MANAGEMENT, b"") == 500
 
 
 def test_blocking_queries_return_when_permissions_change(cluster: Cluster) -> None:
