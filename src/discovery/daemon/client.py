@@ -4,6 +4,7 @@ import asyncio
 import random
 import time
 from collections.abc import AsyncIterable, Awaitable, Callable, Iterable, Mapping, Sequence
+from functools import partial
 from itertools import takewhile
 from typing import Final
 
@@ -16,7 +17,7 @@ from discovery.model.delegate import ArchiveSink, Delegate, WatchedReply
 from discovery.model.errors import DiscoveryError, NoServers, RateExceeded, is_unknown_method
 from discovery.model.methods import Method, Reply, Request
 from discovery.model.rate_limit import TokenBucket
-from discovery.model.requests import KVSRequest
+from discovery.model.requests import KVSRequest, QueryOptions
 from discovery.model.server_members import ALIVE, CONFIRMATION_TIME, FAILED, Member, ServerMember, find_servers, parse_server
 from discovery.tasks import keep_running, start_task
 from discovery.telemetry import Metrics
@@ -29,6 +30,7 @@ from discovery.transport.tls import Tls
 from . import consul_permissions
 from .client_identities import ClientIdentityResolver
 from .lookups import as_timely_reply
+from .shared_queries import SharedQueries
 
 _REBALANCE_SECONDS: Final = (120.0, 180.0)
 """Range from which the time until the next change of the preferred server is drawn."""
@@ -69,6 +71,11 @@ class ClientMode:
         self._servers = ServerList(rng)
         self._forwarder = Forwarder(
             self._pool, self._servers, rng, datacenter=options.datacenter, hold_time=options.performance.rpc_hold_timeout
+        )
+        self._shared_queries = SharedQueries(
+            partial(self._execute, self._forwarder.call),
+            default_query_time=options.default_query_time,
+            max_query_time=options.max_query_time,
         )
         self.identities = ClientIdentityResolver(
             access, datacenter=options.datacenter, read=self._read_permissions, wait=self._wait_for_permissions
@@ -162,10 +169,24 @@ class ClientMode:
     # --- Delegate ----------------------------------------------------------------------------------------------------
 
     async def call(self, method: Method[Request, Reply], request: Request) -> Reply:
-        return await self._execute(self._forwarder.call, method, request)
+        return await self._forward(method, request)
+
+    async def _forward(self, method: Method[Request, Reply], request: Request) -> Reply:
+        if isinstance(request, QueryOptions) and request.min_query_index and not method.write:
+            reply: Reply = await self._shared_queries.call(method, request)
+            return reply
+        try:
+            return await self._execute(self._forwarder.call, method, request)
+        finally:
+            if method.write:
+                self._shared_queries.on_write()
 
     async def call_unmetered(self, method: Method[Request, Reply], request: Request) -> Reply:
-        return await self._forwarder.call(method, request)
+        try:
+            return await self._forwarder.call(method, request)
+        finally:
+            if method.write:
+                self._shared_queries.on_write()
 
     async def look_up(self, method: Method[Request, Reply], request: Request) -> WatchedReply[Reply]:
         return WatchedReply(await self._execute(self._forwarder.look_up, method, request))
@@ -217,6 +238,7 @@ class ClientMode:
         metrics.client_rpc.inc_many(1.0, len(requests))
         metrics.client_rpc_exceeded.inc_many(1.0, len(refusals))
         outcomes = await self._forwarder.call_many(methods.KVS_APPLY, admitted) if admitted else []
+        self._shared_queries.on_write()
         metrics.client_rpc_failed.inc_many(1.0, sum(isinstance(outcome, Exception) for outcome in outcomes))
         return outcomes + refusals
 
