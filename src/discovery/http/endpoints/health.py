@@ -110,9 +110,15 @@ async def _query_instances(context: RequestContext, *, connect: bool = False, in
 
 
 async def _select_passing(items: Sequence[CheckServiceNode]) -> Selection:
-    passing = [
-        item async for batch in in_batches(items) for item in batch if all(check.status == PASSING for check in item.checks)
-    ]
+    passing = []
+    async for batch in in_batches(items):
+        # Each watcher of a client agent runs this, and `all` with a generator takes four times as long.
+        for item in batch:
+            for check in item.checks:
+                if check.status != PASSING:
+                    break
+            else:
+                passing.append(item)
     return apply_panic_threshold(items, passing)
 
 

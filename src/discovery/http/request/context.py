@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Mapping
 from time import perf_counter
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
@@ -21,9 +21,10 @@ from discovery.http.response.cache_policy import CachePolicy, index_headers, is_
 from discovery.http.response.errors import text_reply
 from discovery.http.response.long_json import encode_json
 from discovery.http.response.reply import ERROR_TEXT, JSON, NO_TYPE, Reply, to_json
+from discovery.http.response.watched_lists import WatchedLists
 from discovery.model.agent import AgentControl, LocalServices
 from discovery.model.delegate import Delegate, WatchedReply
-from discovery.model.errors import InvalidRequest, TooLarge
+from discovery.model.errors import DiscoveryError, InvalidRequest, TooLarge
 from discovery.model.feature import Schema
 from discovery.model.go_text import clean_text, go_quote
 from discovery.model.methods import Method, Request
@@ -47,6 +48,8 @@ _SHORT_BODY_BYTES: Final = 64 * 1024
 """Size up to which a body is read for any token."""
 _ENTERPRISE: Final = "Namespaces are a Consul Enterprise feature"
 _CATALOG_PATHS: Final = ("/v1/catalog/", "/v1/health/")
+_SAME_ROWS: Final = frozenset({"index", "wait", "token", "stale", "consistent"})
+"""Parameters that do not select rows."""
 _TOO_LARGE: Final = "Request body too large, max size: {limit} bytes."
 _DOT_SEGMENT: Final = re.compile(r"(?:^|/)\.\.?(?:/|\Z)")
 _BODY_TIMEOUT_SECONDS: Final = 30.0
@@ -84,6 +87,7 @@ class ApiServices:
         self.identities = identities
         self.access = access or AccessOptions()
         self.cache = ReadCache(delegate, identities)
+        self.watched_lists = WatchedLists()
         self.true_reply = Reply(200, to_json(True, pretty=agent.dev), JSON)
         self.false_reply = Reply(200, to_json(False, pretty=agent.dev), JSON)
         self._shared: dict[object, Any] = {}
@@ -96,8 +100,8 @@ class ApiServices:
         return shared
 
     def close(self) -> None:
-        """Close the shared objects and the cache."""
-        for shared in (*self._shared.values(), self.cache):
+        """Close the shared objects and the caches."""
+        for shared in (*self._shared.values(), self.cache, self.watched_lists):
             shared.close()
 
 
@@ -371,8 +375,23 @@ class RequestContext:
     ) -> Reply:
         """Return `value` as JSON, with the headers of a query. See `raw_query_reply`."""
         reply = raw_query_reply(b"", JSON, meta, consistency=consistency, headers=headers, cache_policy=cache_policy)
-        reply.set_body(await encode_json(value, pretty=self.pretty))
+        key = self._find_list_key(cache_policy) if type(value) is list else None
+        if key is None or not await self.api.watched_lists.set_body(reply, key, value, compress=self.request.head.accepts_gzip):
+            reply.set_body(await encode_json(value, pretty=self.pretty))
         return reply
+
+    def _find_list_key(self, cache_policy: CachePolicy | None) -> Hashable | None:
+        """Return the key of this query in `WatchedLists`, or None if it is not watched, or the response cache serves it."""
+        params, api = self.params, self.api
+        is_watched = "cached" in params or (not api.agent.server and (cache_policy is not None or "index" in params))
+        if not is_watched or self.pretty:
+            return None
+        try:
+            permissions = api.identities.find(self.token).authorizer.key if api.identities.enabled else ""
+        except DiscoveryError:
+            permissions = self.token
+        selection = [(name, *values) for name, values in params.items() if name not in _SAME_ROWS]
+        return self.path, permissions, *selection
 
     def not_found_reply(self, meta: QueryMeta, cache_policy: CachePolicy | None, text: str = "") -> Reply:
         """Return the 404 of an endpoint at which Consul sets the query headers after the status.

@@ -10,7 +10,7 @@ from typing import Any, Final, get_args
 
 from msgspec.structs import asdict, astuple, fields, replace
 
-from discovery.model.naming import always, null
+from discovery.model.naming import always, new_list, null
 from discovery.model.records import (
     NO_DEFINITION,
     NO_PROXY,
@@ -66,26 +66,28 @@ class ProxyView(Record, frozen=True, kw_only=True):
     access_logs: AccessLogs | None = None
 
 
-class ServiceView(Record, frozen=True, kw_only=True):
+class ServiceView(Record, frozen=True):
+    """Created with positional arguments, because keywords take several times as long for so many fields."""
+
     kind: str = ""
-    id: str
-    service: str
-    tags: list[str]
-    address: str
+    id: str = always(str)
+    service: str = always(str)
+    tags: list[str] = always(new_list)
+    address: str = always(str)
     tagged_addresses: dict[str, ServiceAddress] | None = None
-    meta: dict[str, str] | None
+    meta: dict[str, str] | None = always(null)
     port: int = 0
     ports: list[ServicePort] | None = None
     socket_path: str = ""
-    weights: Weights | None
-    enable_tag_override: bool
+    weights: Weights | None = always(null)
+    enable_tag_override: bool = always(bool)
     locality: Locality | None = None
     ai: AiRole | None = None
-    proxy: ProxyView
-    connect: Connect
-    peer_name: str
-    create_index: int
-    modify_index: int
+    proxy: ProxyView = always(lambda: _NO_PROXY_VIEW)
+    connect: Connect = always(Connect)
+    peer_name: str = always(str)
+    create_index: int = always(int)
+    modify_index: int = always(int)
 
 
 class CheckView(Record, frozen=True):
@@ -140,7 +142,7 @@ def _build_proxy_view(proxy: Proxy) -> ProxyView:
     return ProxyView(**asdict(proxy) | changed)
 
 
-_NO_PROXY_VIEW: Final = _build_proxy_view(NO_PROXY)
+_NO_PROXY_VIEW: Final[ProxyView] = _build_proxy_view(NO_PROXY)
 
 
 def _present_proxy(proxy: Proxy) -> ProxyView:
@@ -149,25 +151,25 @@ def _present_proxy(proxy: Proxy) -> ProxyView:
 
 def _present_service(service: NodeService) -> ServiceView:
     return ServiceView(
-        kind=service.kind,
-        id=service.id,
-        service=service.service,
-        tags=service.tags,
-        address=service.address,
-        tagged_addresses=service.tagged_addresses or None,
-        meta=service.meta,
-        port=service.port,
-        ports=service.ports,
-        socket_path=service.socket_path,
-        weights=service.weights,
-        enable_tag_override=service.enable_tag_override,
-        locality=service.locality,
-        ai=service.ai,
-        proxy=_present_proxy(service.proxy),
-        connect=service.connect,
-        peer_name="",
-        create_index=service.create_index,
-        modify_index=service.modify_index,
+        service.kind,
+        service.id,
+        service.service,
+        service.tags,
+        service.address,
+        service.tagged_addresses or None,
+        service.meta,
+        service.port,
+        service.ports,
+        service.socket_path,
+        service.weights,
+        service.enable_tag_override,
+        service.locality,
+        service.ai,
+        _present_proxy(service.proxy),
+        service.connect,
+        "",
+        service.create_index,
+        service.modify_index,
     )
 
 
@@ -208,7 +210,8 @@ def _present_service_node(item: ServiceNode) -> ServiceNodeView:
 
 
 def _present_instance(item: CheckServiceNode) -> CheckServiceNode:
-    return CheckServiceNode(item.node, present(item.service), present(item.checks))
+    checks: Any = item.checks and list(map(_present_check, item.checks))
+    return CheckServiceNode(item.node, present(item.service), checks)
 
 
 def _present_query_service(service: QueryService) -> QueryServiceView:

@@ -1,0 +1,114 @@
+"""JSON of long lists that clients watch, for the requests that the response cache cannot serve.
+
+A client agent cannot tell whether a cached response is current, so each request passes its handler, which is cheap. The encoding
+is not. So the latest body of each query is stored with its rows. It is sent again for the same index and equal rows, and after a
+change only the rows that are new objects are encoded. The keys only help to find a body: the rows decide whether it is used.
+"""
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import Hashable
+from typing import Any, Final
+
+from discovery.tasks import Pauses
+
+from .reply import GZIP_ENCODING, Reply, gzip, to_json
+
+MIN_ROWS: Final = 32
+MAX_ROWS: Final = 20_000
+"""More rows would take too long to compare or to free in one callback."""
+MAX_BYTES: Final = 16 << 20
+"""Size of all bodies. With the rows and their separate encodings, they need about four times as much memory."""
+MAX_LISTS: Final = 256
+UNUSED_SECONDS: Final = 120.0
+_MIN_THREAD_BYTES: Final = 64 * 1024
+
+
+class _EncodedList:
+    """`encoded_rows` are stored by the `id` of their row, which `rows` keeps valid. `counted` is its part of `MAX_BYTES`."""
+
+    def __init__(self) -> None:
+        self.lock = asyncio.Lock()
+        self.timer: asyncio.TimerHandle | None = None
+        self.index = 0
+        self.rows: list[Any] = []
+        self.encoded_rows: dict[int, bytes] = {}
+        self.body = self.compressed = b""
+        self.counted = 0
+
+    async def update(self, rows: list[Any], index: int) -> bool:
+        """Make `body` that of `rows`. Return False if it would be too long."""
+        # Without the index, a value that has changed from 1 to true would count as equal.
+        if index == self.index and rows == self.rows:
+            return True
+        known, pauses, size = self.encoded_rows, Pauses(), 0
+        pieces = list(map(known.get, map(id, rows), [b""] * len(rows)))
+        for position, piece in enumerate(pieces):
+            size += len(piece)
+            if not piece:
+                pieces[position] = to_json(rows[position])
+                size += len(pieces[position])
+                await pauses.pause_if_due()
+            if size > MAX_BYTES:
+                return False
+        self.index, self.rows, self.encoded_rows = index, list(rows), dict(zip(map(id, rows), pieces, strict=True))
+        pieces[0] = b"[" + pieces[0]
+        pieces[-1] += b"]"
+        self.body, self.compressed = b",".join(pieces), b""
+        return True
+
+    async def compress(self) -> bytes:
+        if not self.compressed:
+            body = self.body
+            self.compressed = gzip(body) if len(body) < _MIN_THREAD_BYTES else await asyncio.to_thread(gzip, body)
+        return self.compressed
+
+
+class WatchedLists:
+    """Latest bodies by query. The least recently used are evicted first."""
+
+    def __init__(self) -> None:
+        self._lists: OrderedDict[Hashable, _EncodedList] = OrderedDict()
+        self._bytes = 0
+
+    async def set_body(self, reply: Reply, key: Hashable, rows: list[Any], *, compress: bool) -> bool:
+        """Set the body of `reply` to the JSON of the immutable `rows`. Return False if they are too few or too long."""
+        if not MIN_ROWS < len(rows) <= MAX_ROWS:
+            return False
+        encoded = self._use(key)
+        async with encoded.lock:
+            if not await encoded.update(rows, reply.index):
+                return False
+            if self._lists.get(key) is encoded:
+                self._bytes += len(encoded.body) - encoded.counted
+                encoded.counted = len(encoded.body)
+                self._evict()
+            # Parts are sent without a copy.
+            reply.parts = (await encoded.compress() if compress else encoded.body,)
+        reply.compressible = False
+        if compress:
+            reply.headers += GZIP_ENCODING
+        return True
+
+    def close(self) -> None:
+        for key in list(self._lists):
+            self._remove(key)
+
+    def _use(self, key: Hashable) -> _EncodedList:
+        encoded = self._lists[key] = self._lists.get(key) or _EncodedList()
+        self._lists.move_to_end(key)
+        if encoded.timer is not None:
+            encoded.timer.cancel()
+        encoded.timer = asyncio.get_running_loop().call_later(UNUSED_SECONDS, self._remove, key)
+        self._evict()
+        return encoded
+
+    def _evict(self) -> None:
+        while self._bytes > MAX_BYTES or len(self._lists) > MAX_LISTS:
+            self._remove(next(iter(self._lists)))
+
+    def _remove(self, key: Hashable) -> None:
+        encoded = self._lists.pop(key)
+        self._bytes -= encoded.counted
+        if encoded.timer is not None:
+            encoded.timer.cancel()
