@@ -117,6 +117,12 @@ class CertificateRateExceeded(DiscoveryError):
         super().__init__("Rate limit reached, try again later")
 
 
+class ViewInvalid(DiscoveryError):
+    """End of a subscription after which the subscriber must not use its instances, for example because its token has changed."""
+
+    status = 409
+
+
 def is_client_status(status: int) -> bool:
     """Return whether a status tells the client what to do: correct the request, or try again later."""
     return 400 <= status < 500 or status == 503

@@ -267,6 +267,29 @@ class IndexedCheckServiceNodes(QueryMeta, frozen=True, kw_only=True):
     nodes: list[CheckServiceNode] = always(new_list)
 
 
+class SubscribeRequest(Request, frozen=True, kw_only=True):
+    """Subscription to the instances of a service. `min_query_index` and `cursor` are from the last `ServiceUpdate`, if any."""
+
+    service_name: str = ""
+    connect: bool = False
+    min_query_index: int = 0
+    cursor: str = ""
+
+
+class ServiceUpdate(QueryMeta, frozen=True, kw_only=True):
+    """Update after which a subscriber has what `Health.ServiceNodes` returns at `index`. Not part of Consul's RPC.
+
+    A snapshot replaces all instances. Otherwise drop those in `removed` (folded node name and folded service ID; the subscriber
+    may not have them), and then add or replace `nodes`. An update with the index of the previous one changes no instance.
+    `cursor` identifies the resulting instances, so that any server can resume. Empty: the next subscription needs a snapshot.
+    """
+
+    is_snapshot: bool = False
+    nodes: list[CheckServiceNode] = always(new_list)
+    removed: list[tuple[str, str]] = always(new_list)
+    cursor: str = ""
+
+
 class IndexedServiceSummaries(QueryMeta, frozen=True, kw_only=True):
     """Summaries of all services, sorted by name. Not part of Consul's RPC."""
 

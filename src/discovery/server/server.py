@@ -32,6 +32,7 @@ from discovery.transport.rpc.datacenters import DatacenterForwarder
 from discovery.transport.rpc.forwarder import LeaderForwarder, as_discovery_errors
 from discovery.transport.rpc.server import RpcServer, caller
 from discovery.transport.rpc.snapshots import SnapshotServer
+from discovery.transport.rpc.subscriptions import HEARTBEAT, SUBSCRIBE
 from discovery.transport.tls import Tls
 
 from .access.call import SERVERS_ONLY
@@ -81,6 +82,7 @@ from .request_limits import RequestLimits, wait_for_client
 from .snapshot_archive import RemoteSnapshots, SnapshotArchive
 from .subscriptions.consul_stream import create_router
 from .subscriptions.publisher import Publisher
+from .subscriptions.rpc_stream import RpcSubscriptions
 
 __all__ = ["Gossip", "Server", "ServerOptions"]
 
@@ -407,10 +409,12 @@ class Server:
         translations = create_translations(
             self._schema.methods, datacenter=options.datacenter, access=options.access, node_name=options.node_name
         )
+        subscriptions = RpcSubscriptions(self.publisher, self.replica, self._admit_subscription)
         rpc = self._rpc = RpcServer(
             batches.dispatch,
-            {**self._schema.methods, BATCH: BATCH},
+            {**self._schema.methods, BATCH: BATCH, SUBSCRIBE: SUBSCRIBE, HEARTBEAT: HEARTBEAT},
             translations=translations,
+            streams={SUBSCRIBE: subscriptions.send_updates, HEARTBEAT: subscriptions.send_heartbeats},
             is_server=self.raft_node.addresses.is_known_host,
         )
         protocols = {

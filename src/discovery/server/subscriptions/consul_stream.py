@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final
 
-from discovery.model.errors import DiscoveryError, NoLeader, RequestLimitExceeded
+from discovery.model.errors import DiscoveryError, NoLeader, RequestLimitExceeded, ViewInvalid
 from discovery.model.requests import ServiceSpecificRequest
 from discovery.tasks import get_scheduler
 from discovery.transport.grpc.calls import Call, Router
@@ -17,7 +17,7 @@ from discovery.wire.grpc import GrpcError, Status
 from discovery.wire.protobuf import InvalidMessage
 
 from .publisher import Publisher
-from .topics import Format, ViewInvalid
+from .topics import Format
 
 MAX_CHANGE_BYTES = 4 * 2**20
 """Default limit of gRPC clients for a message. A client would request a larger change again and again."""

@@ -10,27 +10,27 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import ExitStack, asynccontextmanager
 from contextvars import Context
 from functools import partial
+from hashlib import blake2b
 from typing import Final
 
+from discovery.acl.identity import ANONYMOUS_ACCESSOR
 from discovery.acl.permissions import NODE, SERVICE
-from discovery.model.errors import DiscoveryError, NoLeader, RequestFailed
+from discovery.model.errors import DiscoveryError, NoLeader, RequestFailed, ViewInvalid
 from discovery.model.identifiers import fold
 from discovery.model.requests import ServiceSpecificRequest
 from discovery.server.access.call import Call
-from discovery.server.access.catalog_reads import sees_instance, sees_service
+from discovery.server.access.catalog_reads import may_hide_instances, sees_instance, sees_service
 from discovery.server.context import ServerContext
 from discovery.state.acl import ANONYMOUS_SECRET
 from discovery.tasks import cancel_task, get_scheduler, start_task
 
-from .sources import follow_datacenter, follow_store
-from .topics import Format, Topic, Update, ViewInvalid, Visibility
+from .sources import find_missed, follow_datacenter, follow_store
+from .topics import Format, Topic, Update, Visibility
 
 CONTACT_SECONDS = 5.0
 """Time between two checks of the contact with the leader, and the age from which the contact counts as lost."""
 _MIN_RECHECK_SECONDS: Final = 0.1
 _MAX_RECHECK_SECONDS: Final = 300.0
-_EVERYTHING: Final = Visibility("everything", lambda _: True)
-_NOTHING: Final = Visibility("nothing", lambda _: False)
 _CUT_OFF: Final = "this server does not follow a leader, so its data may be old; use another server"
 
 _TopicKey = tuple[str, bool, str, str]
@@ -38,33 +38,87 @@ _TopicKey = tuple[str, bool, str, str]
 
 
 class Subscription:
-    """Position of one subscriber in a topic."""
+    """Position of one subscriber in a topic. `call` has its permissions. None: another datacenter applies them."""
 
-    def __init__(self, topic: Topic, visibility: Visibility) -> None:
+    def __init__(self, topic: Topic, call: Call | None, cluster_id: str) -> None:
         self.index = 0
         """Index of the instances that the subscriber has. 0: it has none."""
         self._topic = topic
-        self._visibility = visibility
+        self._visibility = None if call is None else _find_visibility(call)
+        self._may_hide = None if call is None else may_hide_instances(call)
+        self._is_anonymous = call is not None and call.identity.accessor_id == ANONYMOUS_ACCESSOR
+        self._cluster_id = cluster_id
+        self._digest = 0
+        self._hidden_count = 0
+        self._missed: Update | None = None
+        """Next update, if it is not from the history."""
         self._wakeup = asyncio.Event()
         self._error: DiscoveryError | None = None
+        self._interrupts: set[Callable[[], None]] = set()
         topic.subscribers.add(self._wakeup)
+
+    @property
+    def cursor(self) -> str:
+        """Identity of the subscriber's instances. Empty if some are hidden, because it would confirm a guess about them."""
+        return "" if self._hidden_count else self._format_cursor(self._digest)
+
+    def _format_cursor(self, digest: int | None) -> str:
+        return f"{self._cluster_id}/{digest}"
+
+    def is_filtered(self) -> bool:
+        """Return what a direct read reports as `results_filtered_by_acls`."""
+        is_filtered = bool(self._hidden_count) if self._may_hide is None else self._may_hide
+        return self._topic.is_filtered or (is_filtered and not self._is_anonymous)
+
+    def is_behind(self) -> bool:
+        return self.index != self._topic.index
 
     def count_instances(self) -> int:
         """Return the size of the topic, including the instances that the subscriber may not see."""
         return len(self._topic.entries)
 
-    async def receive(self, form: Format) -> tuple[Update, Sequence[bytes]]:
-        """Wait for the next update, and return it with its messages. A snapshot replaces all instances of the subscriber.
+    def count_next_instances(self) -> int:
+        """Return the size of the next update, without creating a snapshot."""
+        update = self._missed or self._topic.history.get(self.index)
+        return self.count_instances() if update is None else update.size
 
-        Raises `ViewInvalid`, or another `DiscoveryError`, after which the subscriber can resume at its index.
-        """
-        topic = self._topic
-        await self._wait_until(lambda: topic.index != self.index)
-        update = topic.history.get(self.index) or topic.take_snapshot()
-        messages = await update.encode(form, self._visibility)
-        self._raise_if_ended()
-        self.index = update.index
+    async def receive(self, form: Format) -> tuple[Update, Sequence[bytes]]:
+        """Wait for the next update, and `read` it. Raises `DiscoveryError`."""
+        await self.wait()
+        return await self.read(form)
+
+    async def wait(self) -> None:
+        """Wait until the subscriber is behind. Raises `ViewInvalid`, or another `DiscoveryError`, after which it can resume."""
+        await self._wait_until(self.is_behind)
+
+    async def read(self, form: Format) -> tuple[Update, Sequence[bytes]]:
+        """Return the next update with its messages. A snapshot replaces all instances. Raises `DiscoveryError` like `wait`."""
+        update = self._missed or self._topic.history.get(self.index) or self._topic.take_snapshot()
+        hidden = await update.find_hidden(self._visibility)
+        messages = await update.encode(form, hidden)
+        self.raise_if_ended()
+        self._hidden_count = (0 if update.is_snapshot else self._hidden_count) + update.count_growth(hidden)
+        self.index, self._digest, self._missed = update.index, update.digest, None
         return update, messages
+
+    def on_invalid(self, callback: Callable[[], None]) -> Callable[[], None]:
+        """Call `callback` when the token changes. Return a function that cancels this."""
+        self._interrupts.add(callback)
+        return partial(self._interrupts.discard, callback)
+
+    async def _resume(self, index: int, cursor: str, missed: Update | None = None) -> None:
+        """Continue at `index` if the subscriber has all instances of that time, and may still see them."""
+        topic = self._topic
+        updates = [missed] if missed else topic.list_changes(index)
+        digest = updates[0].former_digest if updates else topic.digest
+        if not missed and not ((updates or index == topic.index) and cursor == self._format_cursor(digest)):
+            return
+        if self._visibility is not None:
+            for update in (topic.take_snapshot(), *updates):
+                if await update.find_hidden(self._visibility):
+                    return
+        self.raise_if_ended()
+        self.index, self._digest, self._missed = index, digest or 0, missed
 
     async def _wait_until(self, condition: Callable[[], bool]) -> None:
         while not (self._error or self._topic.error or condition()):
@@ -73,9 +127,10 @@ class Subscription:
         # One change may wake thousands of subscribers.
         if not get_scheduler().has_time():
             await get_scheduler().wait()
-        self._raise_if_ended()
+        self.raise_if_ended()
 
-    def _raise_if_ended(self) -> None:
+    def raise_if_ended(self) -> None:
+        """Raise the `DiscoveryError` that has ended the subscription, if any."""
         if error := self._error or self._topic.error:
             # The stored error must not get a traceback, which would refer to this object.
             raise _copy_error(error)
@@ -83,6 +138,16 @@ class Subscription:
     def _invalidate(self) -> None:
         self._error = ViewInvalid("the token has other permissions or is no longer valid, subscribe again")
         self._wakeup.set()
+        for interrupt in self._interrupts:
+            interrupt()
+
+
+def _find_visibility(call: Call) -> Visibility:
+    if call.sees_all((NODE, SERVICE)):
+        return None
+    if call.request.connect and not sees_service(call, call.request.service_name):
+        return lambda _: False
+    return partial(sees_instance, call)
 
 
 class Publisher:
@@ -98,24 +163,26 @@ class Publisher:
         return sum(len(topic.subscribers) for topic, _ in self._topics.values())
 
     @asynccontextmanager
-    async def subscribe(self, request: ServiceSpecificRequest) -> AsyncIterator[Subscription]:
+    async def subscribe(self, request: ServiceSpecificRequest, cursor: str | None = None) -> AsyncIterator[Subscription]:
         """Subscribe to the instances that `Health.ServiceNodes` returns for a datacenter, name, token and `connect`.
 
-        The subscription resumes at `min_query_index` if it can, else its first update is a snapshot.
+        The subscription resumes at `min_query_index` if it can, else its first update is a snapshot. `cursor` is the one
+        that the subscriber got with this index. None: its protocol has none.
         Raises `NoLeader`, `TokenUnknown` and the errors of another datacenter.
         """
         with ExitStack() as stack:
             if request.datacenter in ("", self._server.options.datacenter):
-                yield await self._subscribe_locally(request, stack)
+                yield await self._subscribe_locally(request, cursor, stack)
             else:
                 key = (request.service_name, request.connect, request.datacenter, request.token)
-                yield self._add(key, request, _EVERYTHING, stack)
+                yield self._add(key, request, None, stack)
 
-    async def _subscribe_locally(self, request: ServiceSpecificRequest, stack: ExitStack) -> Subscription:
+    async def _subscribe_locally(self, request: ServiceSpecificRequest, cursor: str | None, stack: ExitStack) -> Subscription:
         server, index = self._server, request.min_query_index
         await self._require_state(index)
-        visibility, permissions = await self._find_visibility(request)
-        subscription = self._add((fold(request.service_name), request.connect, "", ""), request, visibility, stack)
+        identity = await server.identities.resolve(request.token)
+        call = Call(identity, request, server.store, server.replica.finish_entry)
+        subscription = self._add((fold(request.service_name), request.connect, "", ""), request, call, stack)
         topic, can_resume = subscription._topic, index > 1
         if server.identities.enabled:
             stack.callback(server.identities.on_change(request.token, subscription._invalidate))
@@ -123,12 +190,35 @@ class Publisher:
             # The subscriber's instances may have been filtered by other permissions.
             can_resume = can_resume and token is not None and server.store.acl.permissions_index(token) <= index
             if not self._is_primary or (token is not None and token.expires):
-                stack.callback(cancel_task, start_task(self._recheck_token(request, permissions, subscription)))
+                stack.callback(cancel_task, start_task(self._recheck_token(request, identity.authorizer.key, subscription)))
         reads = topic.reads
         await subscription._wait_until(lambda: topic.is_current or topic.reads > reads)
-        if can_resume and (index == topic.index or index in topic.history):
+        if cursor:
+            await server.replica.finish_entry()
+            await subscription._resume(index, cursor, self._find_missed(topic, call, cursor))
+        elif cursor is None and can_resume and (index == topic.index or index in topic.history):
             subscription.index = index
         return subscription
+
+    def _find_missed(self, topic: Topic, call: Call, cursor: str) -> Update | None:
+        """Return the change since the index of a request if the topic did not exist then, but the store knows it."""
+        request: ServiceSpecificRequest = call.request
+        index, cluster_id = request.min_query_index, self._get_cluster_id()
+        if not 0 < index < topic.index or index in topic.history or request.connect or not call.sees_all((NODE,)):
+            return None
+        if not cluster_id or not cursor.startswith(f"{cluster_id}/"):
+            return None
+        return find_missed(call.store, topic, request.service_name, index, partial(sees_service, call))
+
+    def _get_cluster_id(self) -> str:
+        """Return a hash of the cluster ID, which is a secret. Empty: the cluster has none yet."""
+        secret = self._server.replica.configuration.cluster_id
+        return secret and blake2b(secret.encode(), digest_size=8, person=b"subscriptions").hexdigest()
+
+    def require_contact(self) -> None:
+        """Raise `NoLeader` if this server has lost the leader."""
+        if self._is_cut_off():
+            raise NoLeader(_CUT_OFF)
 
     async def _require_state(self, index: int) -> None:
         """Wait until the store is not older than what a subscriber has. Raises `NoLeader`."""
@@ -145,17 +235,6 @@ class Publisher:
         return bool(replica.apply_failure) or replica.is_frozen or replica.last_contact() > CONTACT_SECONDS
 
     # --- Permissions ---
-
-    async def _find_visibility(self, request: ServiceSpecificRequest) -> tuple[Visibility, str]:
-        """Return what a token may see, and the key of its permissions. Raises `DiscoveryError`."""
-        server = self._server
-        identity = await server.identities.resolve(request.token)
-        call, key = Call(identity, request, server.store, server.replica.finish_entry), identity.authorizer.key
-        if call.sees_all((NODE, SERVICE)):
-            return _EVERYTHING, key
-        if request.connect and not sees_service(call, request.service_name):
-            return _NOTHING, key
-        return Visibility(key, partial(sees_instance, call)), key
 
     async def _recheck_token(self, request: ServiceSpecificRequest, key: str, subscription: Subscription) -> None:
         """End a subscription for what the own store does not report: an expiry, or a change in the primary datacenter."""
@@ -174,14 +253,14 @@ class Publisher:
 
     # --- Topics ---
 
-    def _add(self, key: _TopicKey, request: ServiceSpecificRequest, visibility: Visibility, stack: ExitStack) -> Subscription:
+    def _add(self, key: _TopicKey, request: ServiceSpecificRequest, call: Call | None, stack: ExitStack) -> Subscription:
         if key not in self._topics or self._topics[key][0].error:
             topic = Topic()
             # The task serves all subscribers, so it must not count as the work of the first one.
             self._topics[key] = topic, start_task(self._follow(topic, request, is_local=not key[2]), context=Context())
             self._monitor = self._monitor or start_task(self._monitor_contact(), context=Context())
         topic, task = self._topics[key]
-        subscription = Subscription(topic, visibility)
+        subscription = Subscription(topic, call, self._get_cluster_id())
         stack.callback(self._remove, key, subscription, task)
         return subscription
 

@@ -1,17 +1,17 @@
 """Tasks that keep a topic current. Each runs until it is cancelled or raises `DiscoveryError`."""
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Final
 
 from msgspec.structs import replace
 
 from discovery.acl.identity import is_refusal
 from discovery.model import methods
-from discovery.model.errors import DiscoveryError
+from discovery.model.errors import DiscoveryError, ViewInvalid
 from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult
-from discovery.model.records import CheckServiceNode
+from discovery.model.records import CheckServiceNode, Node, NodeService
 from discovery.model.requests import ServiceSpecificRequest
 from discovery.server.context import ServerContext
 from discovery.state.catalog_tables import Key
@@ -19,14 +19,16 @@ from discovery.state.change_feed import CHECK, NODE, SERVICE
 from discovery.state.store import StateStore
 from discovery.tasks import get_scheduler, in_batches
 
-from .topics import Topic, ViewInvalid
+from .topics import Entry, Topic, Update, create_entry
 
-INSTANCES_PER_STEP = 1000
+INSTANCES_PER_STEP = 500
+_MAX_MISSED_COMMANDS: Final = 2000
+"""Limit for the part of the change feed that is searched for one subscriber."""
 _REMOTE_WAIT_NS: Final = 60 * 10**9
 """Consul's servers notice that a token has changed only when the wait ends."""
 _RESTORED: Final = "the state of the servers was replaced, subscribe again"
 
-_Changes = dict[Key, CheckServiceNode | None]
+_Changes = dict[Key, Entry | None]
 
 
 async def follow_store(server: ServerContext, topic: Topic, name: str, *, connect: bool) -> None:
@@ -80,13 +82,13 @@ class _StoreReader:
         unread |= selected ^ self._selected
         # To compare a few instances is faster than to search a long part of the feed.
         uses_feed = store.index - self._store_index < len(selected) and store.feed.is_complete_after(self._store_index)
-        unread |= selected.intersection(self._list_touched()) if uses_feed else selected
+        unread |= selected.intersection(_list_touched(store, self._store_index)) if uses_feed else selected
         self._selected, self._store_index = selected, store.index
         for _ in range(min(len(unread), INSTANCES_PER_STEP)):
             key = unread.pop()
             instance = store.catalog_reads.build_instance(key) if key in selected else None
             if self._topic.has_changed(key, instance):
-                self._changes[key] = instance
+                self._changes[key] = create_entry(instance)
             else:
                 self._changes.pop(key, None)
         if unread:
@@ -94,18 +96,40 @@ class _StoreReader:
         changes, self._changes = self._changes, {}
         return QueryResult(selection.index, changes, selection.topics)
 
-    def _list_touched(self) -> Iterator[Key]:
-        """Yield the instances of all services whose row, node or checks have changed since the last step."""
-        nodes = set()
-        for record in self._store.feed.iterate_after(self._store_index):
-            kind, node = record.item[:2]
-            if kind == SERVICE:
-                yield node, record.item[2]
-            elif kind == NODE or (kind == CHECK and "" in record.service_ids):
-                nodes.add(node)
-            yield from ((node, fold(service_id)) for service_id in record.service_ids)
-        for node in nodes:
-            yield from self._store.catalog.services.by_node[node]
+
+def _list_touched(store: StateStore, index: int) -> Iterator[Key]:
+    """Yield the instances of all services whose row, node or checks have changed after `index`."""
+    nodes = set()
+    for record in store.feed.iterate_after(index):
+        kind, node = record.item[:2]
+        if kind == SERVICE:
+            yield node, record.item[2]
+        elif kind == NODE or (kind == CHECK and "" in record.service_ids):
+            nodes.add(node)
+        yield from ((node, fold(service_id)) for service_id in record.service_ids)
+    for node in nodes:
+        yield from store.catalog.services.by_node[node]
+
+
+def find_missed(store: StateStore, topic: Topic, name: str, index: int, may_read: Callable[[str], bool]) -> Update | None:
+    """Return the change from `index` to a topic without `connect`, from the change feed. None: it is not known.
+
+    The subscriber must see all nodes, because the feed has only their folded names. `may_read` takes the name of a service.
+    """
+    if store.index - index > _MAX_MISSED_COMMANDS or not store.feed.is_complete_after(index):
+        return None
+    folded, removed = fold(name), set()
+    for record in store.feed.iterate_after(index):
+        if record.item[0] == SERVICE and (names := [each for each in record.services if fold(each) == folded]):
+            if not all(map(may_read, names)):
+                return None
+            removed.add((record.item[1], record.item[2]))
+    entries = [
+        Entry(CheckServiceNode(node=Node(node=node), service=NodeService(id=service_id, service=name)), growth=-1)
+        for node, service_id in removed.difference(topic.entries)
+    ]
+    entries += [topic.entries[key] for key in set(_list_touched(store, index)) if key in topic.entries]
+    return Update(topic.index, entries, topic.digest, former_digest=0)
 
 
 async def follow_datacenter(server: ServerContext, topic: Topic, request: ServiceSpecificRequest) -> None:
@@ -126,7 +150,8 @@ async def follow_datacenter(server: ServerContext, topic: Topic, request: Servic
             for instance in batch:
                 key = (fold(instance.node.node), fold(instance.service.id))
                 if topic.has_changed(key, instance):
-                    changes[key] = instance
+                    changes[key] = create_entry(instance)
                 else:
                     changes.pop(key, None)
+        topic.is_filtered = reply.results_filtered_by_acls
         topic.publish(index, changes)

@@ -2,24 +2,23 @@
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
+from hashlib import blake2b
+from itertools import compress
 from typing import Final
 
 import msgspec
 
-from discovery.model.errors import DiscoveryError
+from discovery.model.errors import DiscoveryError, ViewInvalid
 from discovery.model.records import CheckServiceNode
 from discovery.state.catalog_tables import Key
-from discovery.tasks import Pauses
+from discovery.tasks import Pauses, in_batches
+from discovery.wire import go_msgpack
 
 HISTORY_CHANGES = 512
 _HISTORY_INSTANCES: Final = 4096
 """Limits of the history: the number of changes, and that of the instances in them."""
 _MAX_ENCODINGS: Final = 32
-"""Number of formats and sets of permissions for which one update keeps its messages."""
-
-
-class ViewInvalid(DiscoveryError):
-    """End of a subscription after which the subscriber must drop its instances, and subscribe again without an index."""
+"""Number of formats and sets of visible instances for which one update keeps its messages."""
 
 
 class Format(msgspec.Struct, frozen=True, eq=False):
@@ -31,49 +30,74 @@ class Format(msgspec.Struct, frozen=True, eq=False):
     """Takes the index, the encoded instances, and whether they are a snapshot."""
 
 
-class Visibility(msgspec.Struct, frozen=True):
-    """Instances that a subscriber may see. Subscribers with the same `key` see the same ones."""
-
-    key: str
-    includes: Callable[[CheckServiceNode], bool]
+Visibility = Callable[[CheckServiceNode], bool] | None
+"""Function that returns whether a subscriber may see an instance. None: it sees all."""
 
 
-class _Entry(msgspec.Struct, gc=False):
+class Entry(msgspec.Struct, gc=False):
+    """Instance in a topic or an update. `growth` is what it adds to the number of instances: 1, 0, or -1 for a removal."""
+
     instance: CheckServiceNode
-    is_removed: bool = False
+    digest: int = 0
+    growth: int = 1
     encodings: dict[Format, bytes] = {}
 
 
-class Update:
-    """Snapshot or change. With it, a subscriber has what a direct read with the index `index` returns."""
+def create_entry(instance: CheckServiceNode | None) -> Entry | None:
+    """Return the entry to publish for an instance. None: it does not exist."""
+    if instance is None:
+        return None
+    return Entry(instance, int.from_bytes(blake2b(go_msgpack.encode(instance), digest_size=12).digest()))
 
-    def __init__(self, index: int, entries: list[_Entry], *, is_snapshot: bool) -> None:
+
+class Update:
+    """Snapshot or change. With it, a subscriber has what a direct read with the index `index` returns.
+
+    `digest` is that of the topic afterwards, and `former_digest` that before a change.
+    """
+
+    def __init__(self, index: int, entries: list[Entry], digest: int, *, former_digest: int | None = None) -> None:
         self.index = index
-        self.is_snapshot = is_snapshot
+        self.digest = digest
+        self.former_digest = former_digest
+        self.is_snapshot = former_digest is None
         self.size = len(entries)
         self._entries = entries
-        self._messages: dict[tuple[Format, str], list[bytes]] = {}
+        self._messages: dict[tuple[Format, bytes], list[bytes]] = {}
         self._encoding = asyncio.Lock()
 
-    async def encode(self, form: Format, visibility: Visibility) -> Sequence[bytes]:
-        """Return the messages with the visible instances. Removals come first."""
-        key = (form, visibility.key)
+    async def find_hidden(self, visibility: Visibility) -> bytes:
+        """Return 1 for each hidden entry and 0 for each other one, or nothing if all are visible."""
+        if visibility is None:
+            return b""
+        hidden = bytearray()
+        async for batch in in_batches(self._entries):
+            hidden.extend([not visibility(entry.instance) for entry in batch])
+        return bytes(hidden) if 1 in hidden else b""
+
+    def count_growth(self, hidden: bytes) -> int:
+        """Return the number of hidden instances that the update adds."""
+        return hidden.count(1) if self.is_snapshot else sum(entry.growth for entry in compress(self._entries, hidden))
+
+    async def encode(self, form: Format, hidden: bytes) -> Sequence[bytes]:
+        """Return the messages without the hidden instances. Removals come first."""
+        key = (form, hidden)
         if key in self._messages:
             return self._messages[key]
         async with self._encoding:
             if key not in self._messages:
-                parts = await self._encode_instances(form, visibility)
+                parts = await self._encode_instances(form, hidden)
                 if len(self._messages) == _MAX_ENCODINGS:
                     del self._messages[next(iter(self._messages))]
                 self._messages[key] = form.encode_messages(self.index, parts, self.is_snapshot)
             return self._messages[key]
 
-    async def _encode_instances(self, form: Format, visibility: Visibility) -> list[bytes]:
+    async def _encode_instances(self, form: Format, hidden: bytes) -> list[bytes]:
         pauses, parts = Pauses(), []
-        for entry in self._entries:
-            if visibility.includes(entry.instance):
+        for position, entry in enumerate(self._entries):
+            if not (hidden and hidden[position]):
                 if form not in entry.encodings:
-                    entry.encodings[form] = form.encode_instance(entry.instance, entry.is_removed)
+                    entry.encodings[form] = form.encode_instance(entry.instance, entry.growth < 0)
                 parts.append(entry.encodings[form])
             await pauses.pause_if_due()
         return parts
@@ -84,7 +108,11 @@ class Topic:
 
     def __init__(self) -> None:
         self.index = 0
-        self.entries: dict[Key, _Entry] = {}
+        self.entries: dict[Key, Entry] = {}
+        self.digest = 0
+        """Hash of the instances. After a restore, the same index may stand for different ones."""
+        self.is_filtered = False
+        """Whether the servers of another datacenter report hidden instances."""
         self.history: dict[int, Update] = {}
         """Latest changes, oldest first, by the index to which each applies."""
         self.reads = 0
@@ -102,7 +130,7 @@ class Topic:
         entry = self.entries.get(key)
         return instance != (None if entry is None else entry.instance)
 
-    def publish(self, index: int, changes: Mapping[Key, CheckServiceNode | None]) -> None:
+    def publish(self, index: int, changes: Mapping[Key, Entry | None]) -> None:
         """Apply the changed instances, where None is a removal. Raises `ViewInvalid` for changes without a higher index."""
         if index > self.index:
             self._apply(index, changes)
@@ -112,18 +140,22 @@ class Topic:
         self.is_current = True
         self._notify()
 
-    def _apply(self, index: int, changes: Mapping[Key, CheckServiceNode | None]) -> None:
-        removed, added = [], []
-        for key, instance in changes.items():
-            old = self.entries.pop(key, None)
-            # Subscribers distinguish the spellings of a name, and may be allowed to see only the former one.
-            if old is not None and (instance is None or _list_names(old.instance) != _list_names(instance)):
-                removed.append(_Entry(old.instance, is_removed=True))
-            if instance is not None:
-                self.entries[key] = entry = _Entry(instance)
+    def _apply(self, index: int, changes: Mapping[Key, Entry | None]) -> None:
+        removed, added, former_digest = [], [], self.digest
+        for key, entry in changes.items():
+            if (old := self.entries.pop(key, None)) is not None:
+                self.digest ^= old.digest
+                # Subscribers distinguish the spellings of a name, and may be allowed to see only the former one.
+                if entry is None or _list_names(old.instance) != _list_names(entry.instance):
+                    removed.append(Entry(old.instance, growth=-1))
+                else:
+                    entry.growth = 0
+            if entry is not None:
+                self.digest ^= entry.digest
+                self.entries[key] = entry
                 added.append(entry)
         if self.index:
-            self.history[self.index] = update = Update(index, removed + added, is_snapshot=False)
+            self.history[self.index] = update = Update(index, removed + added, self.digest, former_digest=former_digest)
             self._history_size += update.size
             while len(self.history) > HISTORY_CHANGES or self._history_size > max(_HISTORY_INSTANCES, update.size):
                 self._history_size -= self.history.pop(next(iter(self.history))).size
@@ -131,8 +163,16 @@ class Topic:
 
     def take_snapshot(self) -> Update:
         if self._snapshot is None:
-            self._snapshot = Update(self.index, list(self.entries.values()), is_snapshot=True)
+            self._snapshot = Update(self.index, list(self.entries.values()), self.digest)
         return self._snapshot
+
+    def list_changes(self, index: int) -> list[Update]:
+        """Return the changes since `index`, as far as the history has them."""
+        changes = []
+        while update := self.history.get(index):
+            changes.append(update)
+            index = update.index
+        return changes
 
     def fail(self, error: DiscoveryError) -> None:
         """End all subscriptions with an error."""

@@ -6,8 +6,8 @@ reads, and the rows that wait for this count as memory of the connection (`RpcBu
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncGenerator, Callable
-from contextlib import nullcontext
+from collections.abc import AsyncGenerator, Callable, Iterator
+from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from typing import Any, Final
 from weakref import WeakKeyDictionary
@@ -48,6 +48,8 @@ class Backlog:
         self._forwarded_bytes: WeakKeyDictionary[Any, int] = WeakKeyDictionary()
         """Memory of the replies of other servers, by the task that will encode them."""
         self._long_replies = asyncio.Semaphore(_MAX_LONG_REPLIES)
+        self.large_updates = asyncio.Semaphore(2)
+        """Limit for the large updates of subscriptions that are sent at one time."""
         self._is_resuming = False
         self.accepts_long_reply = asyncio.Event()
         """Set while few rows wait to be encoded."""
@@ -75,12 +77,19 @@ class Backlog:
         finally:
             self._add_waiting(-size)
 
-    async def _wait_with_part(self, size: int) -> None:
+    @contextmanager
+    def count_waiting(self, size: int) -> Iterator[None]:
+        """Count `size` bytes of an encoded reply that waits for the client."""
+        size = min(size, _MAX_COUNTED_BYTES)
         self._add_waiting(size)
         try:
-            await self._wait_for_space()
+            yield
         finally:
             self._add_waiting(-size)
+
+    async def _wait_with_part(self, size: int) -> None:
+        with self.count_waiting(size):
+            await self._wait_for_space()
 
     def on_progress(self) -> None:
         """Resume the next call if the client has read enough. The others follow after its reply is queued."""

@@ -7,8 +7,9 @@ as in Consul's pool. Concurrent callers share one attempt to connect to a server
 import asyncio
 import itertools
 import logging
+from collections import deque
 from collections.abc import Callable
-from typing import Final
+from typing import Any, Final, Generic
 
 import msgspec
 
@@ -48,6 +49,10 @@ class RpcError(Exception):
         self.status = status if is_client_status(status) else 0
         self.text = text
 
+    def copy(self) -> "RpcError":
+        """Return an equal error without a traceback, which would refer to the object that stores the error."""
+        return RpcError(self.text, self.status)
+
 
 class NoReply(Exception):
     """Failure to get a reply from a server: it is unreachable, the connection was lost, or the call timed out.
@@ -60,6 +65,10 @@ class NoReply(Exception):
         self.address = address
         self.sent = sent
         self.reason = reason
+
+    def copy(self) -> "NoReply":
+        """Return an equal error without a traceback."""
+        return NoReply(self.address, self.sent, self.reason)
 
 
 class RpcPool:
@@ -75,8 +84,8 @@ class RpcPool:
         self._dialer = dialer or Dialer()
         self._max_reply = max_reply
         self._keep_alive = keep_alive
-        self._connections: dict[str, _ServerConnection] = {}
-        self._dials: dict[str, asyncio.Task[_ServerConnection]] = {}
+        self._connections: dict[str, ServerConnection] = {}
+        self._dials: dict[str, asyncio.Task[ServerConnection]] = {}
         """Attempts to connect, by address."""
         self._sequence_numbers = itertools.count(1)
         self._closed = False
@@ -110,9 +119,13 @@ class RpcPool:
 
     async def is_consul(self, address: str) -> bool:
         """Return whether the server at `ip:port` is Consul. Raises `NoReply`."""
-        return await self._is_consul(self._connections.get(address) or await self._connect(address))
+        return await self._is_consul(await self.get_connection(address))
 
-    async def _is_consul(self, connection: "_ServerConnection") -> bool:
+    async def get_connection(self, address: str) -> "ServerConnection":
+        """Return the connection to the server at `ip:port`, and open it if necessary. Raises `NoReply`."""
+        return self._connections.get(address) or await self._connect(address)
+
+    async def _is_consul(self, connection: "ServerConnection") -> bool:
         """Return whether the server is Consul. Ask once for each connection, because another program may take the address."""
         async with connection.identifying:
             if connection.is_consul is None:
@@ -125,7 +138,7 @@ class RpcPool:
                     raise NoReply(error.address, sent=False, reason=error.reason) from None
             return connection.is_consul
 
-    async def _call_consul(self, connection: "_ServerConnection", method: Method[Request, Reply], body: bytes) -> Reply:
+    async def _call_consul(self, connection: "ServerConnection", method: Method[Request, Reply], body: bytes) -> Reply:
         async def send(name: str, request: object) -> bytes | memoryview:
             return await connection.call(next(self._sequence_numbers), name, go_msgpack.encode(request))
 
@@ -161,7 +174,7 @@ class RpcPool:
             connection.transport.abort()
         await asyncio.gather(*(connection.closed.wait() for connection in connections))
 
-    async def _connect(self, address: str) -> "_ServerConnection":
+    async def _connect(self, address: str) -> "ServerConnection":
         """Return a new connection. Share the attempt if another caller is connecting to this server."""
         if self._closed:
             raise NoReply(address, sent=False, reason="the pool is closed")
@@ -179,18 +192,18 @@ class RpcPool:
                 raise NoReply(address, sent=False, reason="the pool is closed") from None
             raise
 
-    def _on_dial_done(self, dial: "asyncio.Task[_ServerConnection]") -> None:
+    def _on_dial_done(self, dial: "asyncio.Task[ServerConnection]") -> None:
         del self._dials[dial.get_name()]
 
-    async def _dial(self, address: str) -> "_ServerConnection":
-        connection = _ServerConnection(address, self._max_reply, self._keep_alive, self._remove)
+    async def _dial(self, address: str) -> "ServerConnection":
+        connection = ServerConnection(address, self._max_reply, self._keep_alive, self._remove)
         await self._dialer.dial(address, RPC_MULTIPLEXED, connection)
         self._connections[address] = connection
         if connection.closing:
             self._remove(connection)
         return connection
 
-    def _remove(self, connection: "_ServerConnection") -> None:
+    def _remove(self, connection: "ServerConnection") -> None:
         """Stop using a connection that is closed or accepts no more streams. The next call opens a new one."""
         if self._connections.get(connection.address) is connection:
             del self._connections[connection.address]
@@ -206,17 +219,73 @@ class _Stream:
         self.reply: asyncio.Future[msgpack_rpc.Message] | None = None
 
 
-class _ServerConnection(MultiplexedConnection):
+class ReplyReader(Generic[Reply]):
+    """Replies of a call that has many. The server may send more only as they are read. `close` ends the call."""
+
+    def __init__(self, connection: "ServerConnection", stream_id: int, reply_type: type[Reply], max_reply: int) -> None:
+        self._connection = connection
+        self._stream_id = stream_id
+        self._reply_type = reply_type
+        self._parser = msgpack_rpc.MessageParser(max_reply)
+        self._chunks: deque[bytes] = deque()
+        self._messages: deque[msgpack_rpc.Message] = deque()
+        self._error: RpcError | NoReply | None = None
+        self._wakeup = asyncio.Event()
+
+    def feed(self, data: bytes) -> None:
+        self._chunks.append(data)
+        self._wakeup.set()
+
+    def wake(self) -> None:
+        """Make a waiting `receive` return."""
+        self._wakeup.set()
+
+    def fail(self, error: RpcError | NoReply) -> None:
+        """Make `receive` raise an error after the replies that have arrived."""
+        self._error = self._error or error
+        self._wakeup.set()
+
+    async def receive(self) -> Reply | None:
+        """Return the next reply, or None after `wake` if none has begun to arrive. Raises `RpcError` and `NoReply`."""
+        try:
+            while not self._messages:
+                if self._chunks:
+                    self._messages += self._parser.feed(chunk := self._chunks.popleft())
+                    self._connection.consume(self._stream_id, len(chunk))
+                elif self._error:
+                    raise self._error.copy()
+                else:
+                    self._wakeup.clear()
+                    await self._wakeup.wait()
+                    if not (self._chunks or self._error or self._parser.partial_bytes):
+                        return None
+            message = self._messages.popleft()
+            header = msgpack_rpc.read_reply_header(message.header)
+            if header.error:
+                raise RpcError(header.error, header.status)
+            return go_msgpack.decode(message.body, self._reply_type)
+        except (msgpack_rpc.MalformedStream, go_msgpack.DecodeError) as error:
+            raise RpcError(f"codec.decoder: {error}") from error
+
+    def close(self) -> None:
+        self._connection.close_call(self._stream_id)
+
+
+class ServerConnection(MultiplexedConnection):
     """Connection of the pool. `on_unusable` is called when no new calls can use it."""
 
     def __init__(
-        self, address: str, max_reply: int, keep_alive: float, on_unusable: Callable[["_ServerConnection"], None]
+        self, address: str, max_reply: int, keep_alive: float, on_unusable: Callable[["ServerConnection"], None]
     ) -> None:
         super().__init__(yamux.Session(client=True, max_streams=0, max_window=yamux.LARGE_WINDOW), keep_alive=keep_alive)
         self.address = address
         self.is_consul: bool | None = None
         """Whether the server is Consul. None: no call has needed to know it."""
         self.identifying = asyncio.Lock()
+        self.subscription_refusal = ""
+        """Error with which the server has shown that it has no subscriptions."""
+        self.received_bytes = 0
+        self._readers: dict[int, ReplyReader[Any]] = {}
         self._max_reply = max_reply
         self._on_unusable = on_unusable
         self._refusal_hint = _REFUSAL_HINT
@@ -243,6 +312,27 @@ class _ServerConnection(MultiplexedConnection):
             stream.reply = None
             self._last_used = asyncio.get_running_loop().time()
         return self._handle_reply(stream_id, number, message)
+
+    def open_call(self, method: Method[Request, Reply], request: Request) -> ReplyReader[Reply]:
+        """Send a request that has many replies. The caller must close the result. Raises `NoReply`."""
+        if self.closing or not self.session.can_open_stream:
+            raise NoReply(self.address, sent=False, reason="connection closed" + self._refusal_hint)
+        stream_id = self._open_stream()
+        reader = self._readers[stream_id] = ReplyReader(self, stream_id, method.reply_type, self._max_reply)
+        self.send(stream_id, msgpack_rpc.encode_request(0, method, go_msgpack.encode(request)))
+        return reader
+
+    def consume(self, stream_id: int, count: int) -> None:
+        """Let the server send `count` more bytes to a `ReplyReader`."""
+        self.session.extend_window(stream_id, count)
+        if self.session.has_output:
+            self.schedule_flush()
+
+    def close_call(self, stream_id: int) -> None:
+        """End a call that `open_call` has started."""
+        self._readers.pop(stream_id, None)
+        self._last_used = asyncio.get_running_loop().time()
+        self._reset_stream(stream_id)
 
     def _open_stream(self) -> int:
         stream_id = self.session.open_stream()
@@ -292,6 +382,9 @@ class _ServerConnection(MultiplexedConnection):
     # --- Events of the connection ------------------------------------------------------------------------------------
 
     def stream_data_received(self, stream_id: int, data: bytes) -> None:
+        if stream_id in self._readers:
+            self._readers[stream_id].feed(data)
+            return
         stream = self._streams.get(stream_id)
         if stream is None:
             return
@@ -312,6 +405,7 @@ class _ServerConnection(MultiplexedConnection):
 
     def data_received(self, data: bytes) -> None:
         self._refusal_hint = ""
+        self.received_bytes += len(data)
         super().data_received(data)
 
     def stream_ended(self, stream_id: int) -> None:
@@ -347,6 +441,8 @@ class _ServerConnection(MultiplexedConnection):
         stream = self._streams.pop(stream_id, None)
         if stream is None:
             return
+        if reader := self._readers.pop(stream_id, None):
+            reader.fail(NoReply(self.address, sent=True, reason=reason))
         if stream_id in self._idle:
             self._idle.remove(stream_id)
         if stream.reply is not None and not stream.reply.done():

@@ -10,7 +10,8 @@ import logging
 import math
 import random
 import time
-from collections.abc import Awaitable, Container, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Container, Sequence
+from contextlib import aclosing
 from typing import Any, Final, TypeVar
 
 import msgspec
@@ -26,15 +27,17 @@ from discovery.model.errors import (
     RemoteError,
     RequestFailed,
     RequestLimitExceeded,
+    ViewInvalid,
 )
 from discovery.model.methods import STATUS_LEADER, Method, Reply, Request
 from discovery.model.records import Record
-from discovery.model.requests import DCSpecificRequest
+from discovery.model.requests import DCSpecificRequest, ServiceSpecificRequest, ServiceUpdate, SubscribeRequest
 from discovery.tasks import LARGE_GROUP, BackgroundTasks, cancel_task, replace_outcomes, start_task
 from discovery.telemetry import fields
 
 from .batches import BatchClient
 from .client import NoReply, RpcError, RpcPool
+from .subscriptions import SubscriptionClient
 
 T = TypeVar("T")
 
@@ -47,6 +50,8 @@ _MAX_WAIT_SECONDS: Final = 600.0
 _MIN_WAIT_SECONDS: Final = 0.001
 LOOKUP_ATTEMPT_SECONDS: Final = 0.4
 """Time after which a lookup is also sent to the next server."""
+MOVE_SECONDS = 300.0
+"""Age from which a subscription moves to the server of the other requests, so that a restarted server gets its share."""
 
 _CALL_ERRORS: Final = (RpcError, NoReply)
 _NOT_FOUND_TEXTS: Final = ("Query not found", "Intention not found")
@@ -166,6 +171,7 @@ class Forwarder(_Sender):
         self._rng = rng
         self._hold_time = hold_time
         self._leader = LeaderLookup(pool, servers, datacenter)
+        self._subscriptions = SubscriptionClient(pool)
 
     def on_server_failed(self, address: str) -> None:
         """Fail the calls to a server that gossip reports as failed, so that they are retried on other servers at once."""
@@ -224,6 +230,46 @@ class Forwarder(_Sender):
                     if loop.time() >= deadline:
                         raise retry.error from None
                     await asyncio.sleep(self._hold_time / 16 * self._rng.uniform(0.05, 1))
+
+    async def subscribe(self, request: ServiceSpecificRequest, cursor: str = "") -> AsyncGenerator[ServiceUpdate, None]:
+        """Yield the instances of a service, and then their changes. Close the generator to end the subscription.
+
+        Only `datacenter`, `token`, `service_name`, `connect` and `min_query_index` count. To resume without a snapshot, pass the
+        index AND the `cursor` of the last update. The first update comes at once, also if nothing has changed. Each heartbeat
+        of the server yields an update without changes, which has its contact with the leader (of the local datacenter).
+
+        Raises `DiscoveryError` at the end: `is_unknown_method` for an older server, `ViewInvalid`, or status 403 for a refused
+        token. The first update of the next subscription makes the instances valid again, so resuming is safe after each error.
+        If the server has failed, the next subscription uses another one. The caller must pause between its attempts.
+        """
+        message = SubscribeRequest(
+            datacenter=request.datacenter or self._datacenter,
+            token=request.token,
+            service_name=request.service_name,
+            connect=request.connect,
+        )
+        index = request.min_query_index
+        while address := self._servers.first():
+            move_at = time.monotonic() + MOVE_SECONDS
+            message = msgspec.structs.replace(message, min_query_index=index, cursor=cursor)
+            try:
+                async with aclosing(self._subscriptions.subscribe(address, message)) as updates:
+                    async for update in updates:
+                        index, cursor = update.index, update.cursor
+                        yield update
+                        del update
+                        if time.monotonic() >= move_at and self._servers.first() != address:
+                            break
+            except RpcError as error:
+                if error.status == ViewInvalid.status:
+                    raise ViewInvalid(error.text) from None
+                if isinstance(parse_error(error.text, error.status), NoLeader | RequestLimitExceeded):
+                    self._servers.demote(address)
+                raise parse_error(error.text, error.status) from None
+            except NoReply as error:
+                self._servers.demote(address)
+                raise RequestFailed(f"rpc error getting client: {error}") from None
+        raise NoServers
 
     async def look_up(self, method: Method[Request, Reply], request: Request) -> Reply:
         """Execute a read once on each server until one replies, without regard to the hold time.

@@ -59,8 +59,36 @@ class ReplyOutput(Protocol):
     def backlog(self) -> Backlog:
         """Unread replies of the connection."""
 
+    @property
+    def drained(self) -> asyncio.Event:
+        """Event that is set when all parts have been written to the transport."""
+
     def write(self, data: bytes) -> None:
         """Send a part of the reply."""
+
+
+class ReplyStream:
+    """Replies of a call that has many."""
+
+    def __init__(self, output: ReplyOutput, header: msgpack_rpc.RequestHeader) -> None:
+        self.backlog = output.backlog
+        self.unsent_bytes = 0
+        """Size of the replies since the last `drain`."""
+        self._output = output
+        self._header = msgpack_rpc.encode_reply(header.seq, header.service_method)
+
+    def send(self, body: bytes) -> None:
+        self.unsent_bytes += len(body)
+        self._output.write(self._header + body)
+
+    async def drain(self) -> None:
+        """Wait until the client has accepted all replies."""
+        await self._output.drained.wait()
+        self.unsent_bytes = 0
+
+
+StreamHandler = Callable[[Any, ReplyStream], Awaitable[None]]
+"""Function that takes a decoded request, and sends replies until it is cancelled or raises `DiscoveryError`."""
 
 
 Methods = Mapping[str, Method[Any, Any]]
@@ -88,6 +116,7 @@ class RpcServer:
         methods: Methods,
         *,
         translations: Mapping[str, Translation] | None = None,
+        streams: Mapping[str, StreamHandler] | None = None,
         max_request: int = MAX_REQUEST_BYTES,
         request_timeout: float = REQUEST_TIMEOUT_SECONDS,
         keep_alive: float = KEEP_ALIVE_SECONDS,
@@ -97,6 +126,7 @@ class RpcServer:
         self._dispatch = dispatch
         self._methods = methods
         self._translations = translations or {}
+        self._streams = streams or {}
         self._services = {name.partition(".")[0] for name in methods}
         self._max_request = max_request
         self.request_timeout = request_timeout
@@ -108,7 +138,7 @@ class RpcServer:
         """Large requests are decoded one after the other, so that one event loop iteration contains one step at most."""
         self.connections: set[_MultiplexedCalls] = set()
         self.blocking_streams: set[ReplyOutput] = set()
-        """Streams whose current call is a blocking query."""
+        """Streams whose current call is a blocking query, or has many replies."""
 
     async def drain(self, timeout: float) -> None:
         """Make the clients use other servers, and wait up to `timeout` seconds until they have their replies and disconnect.
@@ -161,6 +191,10 @@ class RpcServer:
 
         part_count = 0
         try:
+            if method is not None and name in self._streams:
+                self.blocking_streams.add(output)
+                await self._streams[name](await self._decode_request(body, method), ReplyStream(output, header))
+                return False
             if translation is not None:
                 reply = await translation.execute(body, dispatch)
             elif method is not None:
@@ -251,6 +285,7 @@ class _CallQueue:
         self._ended = False
         self.drained = asyncio.Event()
         """Set when the last reply has been written to the transport."""
+        self.drained.set()
 
     def receive_data(self, data: bytes) -> None:
         if self._ended:

@@ -1,0 +1,147 @@
+"""Subscriptions to the instances of a service: the protocol, and its client. `server/subscriptions/` has the server.
+
+Both methods are calls (`wire/msgpack_rpc.py`) with many replies. Each uses its own yamux stream, and all its replies have the
+usual header with the `Seq` of the request. A reply with an error is the last one. The client ends a call by resetting the stream.
+It must extend the window of the stream as it reads. Older servers reply with "can't find method".
+
+`Health.Subscribe` takes a `SubscribeRequest`, and replies with `ServiceUpdate`s:
+
+- Replies with `Index` 0 are the parts of an update, and have only `Removed` and `Nodes`. There may be none.
+- The next reply with an `Index` completes the update, and has the other fields.
+- The first update comes at once. It is a snapshot, unless the server can resume at `MinQueryIndex` and `Cursor`.
+- An error with `Status` 409 is `ViewInvalid`.
+
+`Health.Heartbeat` takes an empty map. It replies at once, and then every `HEARTBEAT_SECONDS`, with `KnownLeader` and
+`LastContact`. It ends with an error when the server has lost the leader. A connection needs one for all its subscriptions.
+"""
+
+import asyncio
+from collections.abc import AsyncGenerator
+from contextlib import closing
+from contextvars import Context
+from typing import Final
+
+from msgspec.structs import replace
+
+from discovery.model.methods import Method
+from discovery.model.records import CheckServiceNode
+from discovery.model.requests import Empty, QueryMeta, ServiceUpdate, SubscribeRequest
+from discovery.tasks import cancel_task, get_scheduler, start_task
+
+from .client import NoReply, ReplyReader, RpcError, RpcPool, ServerConnection
+
+SUBSCRIBE: Final = Method("Health.Subscribe", SubscribeRequest, ServiceUpdate)
+HEARTBEAT: Final = Method("Health.Heartbeat", Empty, QueryMeta)
+
+HEARTBEAT_SECONDS = 2.0
+SILENCE_SECONDS = 5.0
+"""Time without any data from a server after which its subscriptions end."""
+
+
+class _Heartbeat:
+    """Heartbeat of one connection. It is received while there are subscriptions, and its failure ends them."""
+
+    def __init__(self, connection: ServerConnection) -> None:
+        self.readers: set[ReplyReader[ServiceUpdate]] = set()
+        self.latest = QueryMeta()
+        self.error: RpcError | NoReply | None = None
+        self.started = asyncio.Event()
+        """Set after the first reply or the failure."""
+        self.users = 0
+        self.task = start_task(self._receive(connection), context=Context())
+
+    async def _receive(self, connection: ServerConnection) -> None:
+        try:
+            with closing(connection.open_call(HEARTBEAT, Empty())) as replies:
+                while True:
+                    self.latest = await _receive_unless_silent(replies, connection)
+                    self.started.set()
+                    for reader in self.readers:
+                        reader.wake()
+        except (RpcError, NoReply) as error:
+            self.error = error.copy()
+            if isinstance(error, RpcError) and "can't find method" in error.text:
+                connection.subscription_refusal = error.text
+            self.started.set()
+            for reader in self.readers:
+                reader.fail(self.error)
+
+
+async def _receive_unless_silent(replies: ReplyReader[QueryMeta], connection: ServerConnection) -> QueryMeta:
+    """Return the next heartbeat. On a slow link it may be behind other data, which also shows that the server is alive."""
+    # In two halves, so that data which arrived while this process was suspended is read before the decision.
+    silent_halves = 0
+    while silent_halves < 2:
+        received_bytes = connection.received_bytes
+        try:
+            async with asyncio.timeout(SILENCE_SECONDS / 2):
+                if (reply := await replies.receive()) is not None:
+                    return reply
+        except TimeoutError:
+            silent_halves = silent_halves + 1 if connection.received_bytes == received_bytes else 0
+    raise NoReply(connection.address, sent=True, reason=f"no heartbeat within {SILENCE_SECONDS:g} s")
+
+
+class SubscriptionClient:
+    """Subscriptions on the connections of a pool."""
+
+    def __init__(self, pool: RpcPool) -> None:
+        self._pool = pool
+        self._heartbeats: dict[ServerConnection, _Heartbeat] = {}
+
+    async def subscribe(self, address: str, request: SubscribeRequest) -> AsyncGenerator[ServiceUpdate, None]:
+        """Yield the updates from the server at `ip:port`, and one without changes for each heartbeat.
+
+        Raises `RpcError` and `NoReply`.
+        """
+        connection = await self._pool.get_connection(address)
+        if connection.subscription_refusal:
+            raise RpcError(connection.subscription_refusal)
+        heartbeat = self._heartbeats.get(connection)
+        if heartbeat is None or heartbeat.error:
+            heartbeat = self._heartbeats[connection] = _Heartbeat(connection)
+        heartbeat.users += 1
+        replies = None
+        try:
+            # Consul logs each call of an unknown method, so it gets only the one for the heartbeat.
+            await heartbeat.started.wait()
+            if heartbeat.error:
+                raise heartbeat.error.copy()
+            replies = connection.open_call(SUBSCRIBE, request)
+            heartbeat.readers.add(replies)
+            unchanged = None
+            while True:
+                update = await _receive_update(replies, unchanged, heartbeat)
+                unchanged = replace(update, is_snapshot=False, nodes=[], removed=[])
+                yield update
+                del update
+        finally:
+            if replies is not None:
+                heartbeat.readers.discard(replies)
+                replies.close()
+            heartbeat.users -= 1
+            if not heartbeat.users:
+                cancel_task(heartbeat.task)
+                if self._heartbeats.get(connection) is heartbeat:
+                    del self._heartbeats[connection]
+
+
+async def _receive_update(
+    replies: ReplyReader[ServiceUpdate], unchanged: ServiceUpdate | None, heartbeat: _Heartbeat
+) -> ServiceUpdate:
+    """Return the next update, or `unchanged` with the next heartbeat. A heartbeat says nothing once an update has begun."""
+    nodes: list[CheckServiceNode] = []
+    removed: list[tuple[str, str]] = []
+    while True:
+        reply = await replies.receive()
+        if reply is None:
+            if unchanged is not None:
+                return replace(unchanged, known_leader=heartbeat.latest.known_leader, last_contact=heartbeat.latest.last_contact)
+        elif reply.index:
+            return replace(reply, nodes=nodes, removed=removed)
+        else:
+            unchanged = None
+            nodes += reply.nodes
+            removed += reply.removed
+            if not get_scheduler().has_time():
+                await get_scheduler().wait()
