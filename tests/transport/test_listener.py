@@ -3,9 +3,11 @@
 import asyncio
 import contextlib
 import random
+import socket
 import struct
 import time
 import tracemalloc
+from collections import Counter
 from collections.abc import Callable
 
 import pytest
@@ -14,7 +16,7 @@ import uvloop
 from discovery.transport import connection_types
 from discovery.transport.connection import Connection
 from discovery.transport.connection_types import RPC, RPC_MULTIPLEXED
-from discovery.transport.listener import Listener
+from discovery.transport.listener import HANDSHAKES_AT_ONCE, Listener
 from discovery.transport.rpc.server import RpcServer
 from discovery.wire import msgpack_rpc
 from tests.transport.rpc import helpers
@@ -205,3 +207,33 @@ async def test_client_at_its_limit_can_connect_if_others_are_silent(monkeypatch:
         assert [await connection.read_until_closed() for connection in silent[:1]] == [b""]
         active.write(call[1:])
         assert (await active.receive_reply())[1] == b"\x90"
+
+
+async def start_together(hosts: list[str], server: str) -> list[tuple[str, int]]:
+    """Connect from all hosts before the listener runs. Return each host with the loop iteration in which its protocol starts."""
+    started: list[tuple[str, int]] = []
+    iteration = 0
+
+    class Recorded(Connection):
+        def connection_made(self, transport: asyncio.BaseTransport) -> None:
+            super().connection_made(transport)
+            started.append((self.peer_host, iteration))
+
+    listener = Listener({RPC: Recorded}, is_server=lambda host: host == server, handshake_timeout=60)
+    async with start_listener(listener) as address, asyncio.timeout(60):
+        with contextlib.ExitStack() as sockets:
+            for host in hosts:
+                target = ("127.0.0.1", int(address.rpartition(":")[2]))
+                sockets.enter_context(socket.create_connection(target, source_address=(host, 0))).send(bytes([RPC]))
+            while len(started) < len(hosts):
+                iteration += 1
+                await asyncio.sleep(0)
+    return started
+
+
+@pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
+def test_many_new_connections_start_gradually_and_a_server_first(run: Callable[..., list[tuple[str, int]]]) -> None:
+    agents, server = [f"127.0.1.{number}" for number in range(1, 121)], "127.0.2.1"
+    started = run(start_together([*agents, server], server))
+    assert [host for host, _ in started].index(server) < len(agents) / 2
+    assert max(Counter(iteration for host, iteration in started if host != server).values()) <= HANDSHAKES_AT_ONCE

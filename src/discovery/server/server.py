@@ -432,6 +432,7 @@ class Server:
             else lambda: self._uncertified_rpc.accept_single_stream(),
             handshake_timeout=self._options.limits.rpc_handshake_timeout,
             max_per_client=self._options.limits.rpc_max_conns_per_client,
+            is_server=self.raft_node.addresses.is_known_host,
         )
 
     @cached_property

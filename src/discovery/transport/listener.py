@@ -3,9 +3,14 @@
 The first byte of a connection selects its protocol (see `connection_types`). It is read directly from the socket, before the
 transport is created, so that the TLS handshake or the protocol receives all bytes after it. Inside TLS, another type byte
 follows.
+
+When a server fails, thousands of its agents connect to the others, which need new Raft connections at the same moment. So all
+connections are accepted at once, those of servers start first, and the handshakes of the others are spread over the iterations
+of the event loop.
 """
 
 import asyncio
+import itertools
 import logging
 import socket
 import ssl
@@ -26,7 +31,11 @@ from .tls_handshake import HandshakeRefused, accept_tls
 
 log = logging.getLogger(__name__)
 
-_BACKLOG: Final = 1024
+_BACKLOG: Final = 4096
+_ACCEPTED_AT_ONCE: Final = 64
+"""Number of connections that one event loop iteration accepts."""
+HANDSHAKES_AT_ONCE: Final = 8
+"""Number of handshakes that one event loop iteration starts. With TLS, each takes about a millisecond."""
 _RETRY_SECONDS: Final = 0.1
 """Pause after a failure to accept, which usually means that the process has too many open files."""
 _LOGGED_AT_ONCE: Final = 5
@@ -68,7 +77,7 @@ class Listener:
     `handshake_timeout` is the time in seconds for the type byte and the TLS handshake, and `first_message_timeout` the time for
     the first message after it. `max_per_client` limits the number of connections from one IP address. A client at its limit can
     still connect if one of its connections is silent, which is closed then. `accept_uncertified` creates the protocol for clients
-    without a certificate. None: there are no certificates for them.
+    without a certificate. None: there are no certificates for them. `is_server` selects the hosts that never wait for others.
     """
 
     def __init__(
@@ -80,6 +89,7 @@ class Listener:
         first_message_timeout: float = 30.0,
         max_per_client: int = 100,
         accept_uncertified: CreateConnection | None = None,
+        is_server: Callable[[str], bool] = lambda _host: False,
     ) -> None:
         self._protocols = protocols
         self._tls = tls
@@ -87,6 +97,8 @@ class Listener:
         self._first_message_timeout = first_message_timeout
         self.max_per_client = max_per_client
         self._accept_uncertified = accept_uncertified
+        self._is_server = is_server
+        self._starting = asyncio.Semaphore(HANDSHAKES_AT_ONCE)
         self._limited_log = RateLimitedLog(log, burst=_LOGGED_AT_ONCE)
         self._slots: dict[str, dict[_Slot, None]] = {}
         """Connections by IP address, oldest first."""
@@ -119,9 +131,11 @@ class Listener:
 
     async def _accept_connections(self, listening: socket.socket) -> None:
         loop = asyncio.get_running_loop()
-        while True:
+        for count in itertools.count(1):
+            if count % _ACCEPTED_AT_ONCE == 0:
+                await asyncio.sleep(0)
             try:
-                sock, address = await loop.sock_accept(listening)
+                sock, address = await _accept(listening)
             except OSError as error:
                 log.warning(
                     "cannot accept connections, will retry; check the limit for open files",
@@ -163,6 +177,8 @@ class Listener:
         """Complete the handshake of a new connection, or refuse it."""
         connection: Connection | None = None
         try:
+            if not self._is_server(client):
+                await self._wait_for_earlier_connections(sock)
             async with asyncio.timeout(self._handshake_timeout):
                 connection = await self._complete_handshake(sock)
         except HandshakeRefused as refusal:
@@ -185,6 +201,15 @@ class Listener:
                 self._connections.add(connection)
                 connection.close_callbacks.append(partial(self._on_closed, connection, client, slot))
                 connection.await_first_message(self._first_message_timeout)
+
+    async def _wait_for_earlier_connections(self, sock: socket.socket) -> None:
+        """Wait until they have started their handshakes. To wait for the end would let slow clients delay all others."""
+        try:
+            async with self._starting:
+                await asyncio.sleep(0)
+        except BaseException:
+            sock.close()
+            raise
 
     async def _complete_handshake(self, sock: socket.socket) -> Connection:
         """Read the type byte and create the connection. Raises `HandshakeRefused` and `OSError`."""
@@ -277,6 +302,14 @@ class _TlsTypeReader(Connection):
         super().connection_lost(exc)
         if not self.connection.done():
             self.connection.set_exception(exc or ConnectionResetError("closed before the type byte inside TLS"))
+
+
+async def _accept(listening: socket.socket) -> tuple[socket.socket, tuple[str, int]]:
+    """Return the next connection. uvloop alone would wait for the next iteration even if there is one. Raises `OSError`."""
+    try:
+        return listening.accept()
+    except BlockingIOError:
+        return await asyncio.get_running_loop().sock_accept(listening)
 
 
 async def _attach(create: CreateConnection, sock: socket.socket, context: ssl.SSLContext | None = None) -> Connection:
