@@ -95,7 +95,7 @@ def measure_client(cluster: Cluster, script: Path, seconds: int) -> Iterator[tup
         if not missing:
             return
         client.kill()
-        # A client agent may prefer the first server that it learns of.
+        # A client agent of Consul may prefer the first server that it learns of.
         server = cluster.leader() if CLIENT_TO_LEADER in missing else cluster.followers()[0]
         client.flags = (*FLAGS, f"-retry-join={server.address}")
         client.start().ready()

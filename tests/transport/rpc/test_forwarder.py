@@ -109,6 +109,7 @@ class Cluster:
         known = ServerList(random.Random(1))
         for count in range(len(servers)):
             known.update([server.address for server in servers[: count + 1]])
+            known.first()
         while servers and known.first() != servers[0].address:
             known.demote(str(known.first()))
         return Forwarder(self.pool(), known, random.Random(1), datacenter="dc1", hold_time=hold_time)
@@ -263,6 +264,17 @@ async def test_lookup_returns_error_of_server_without_retry(cluster: Cluster) ->
     with pytest.raises(RemoteError, match="no"):
         await cluster.client(rejecting, running).look_up(methods.KVS_GET, READ)
     assert running.requests == []
+
+
+def test_agents_that_learn_of_servers_in_one_order_spread_evenly() -> None:
+    selected = []
+    for seed in range(300):
+        servers = ServerList(random.Random(seed))
+        assert servers.first() is None
+        for known in (["a"], ["a", "b"], ["a", "b", "c"]):
+            servers.update(known)
+        selected.append(servers.first())
+    assert all(70 < selected.count(address) < 130 for address in "abc")
 
 
 def test_server_list_keeps_first_server_when_others_change() -> None:

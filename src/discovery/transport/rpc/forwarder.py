@@ -110,6 +110,7 @@ class ServerList:
     def __init__(self, rng: random.Random) -> None:
         self._rng = rng
         self._addresses: list[str] = []
+        self._is_in_use = False
 
     def __len__(self) -> int:
         return len(self._addresses)
@@ -118,12 +119,15 @@ class ServerList:
         return address in self._addresses
 
     def update(self, addresses: Sequence[str]) -> list[str]:
-        """Replace the servers, and return the removed ones. The first server stays the same unless it is removed."""
+        """Replace the servers, and return the removed ones. Once it is in use, the first server stays unless it is removed.
+
+        Until then it may change, because all agents that join through the same member learn of the servers in the same order.
+        """
         known = set(addresses)
         removed = [address for address in self._addresses if address not in known]
         updated = [address for address in self._addresses if address in known]
         for address in sorted(known - set(updated)):
-            updated.insert(self._rng.randint(min(1, len(updated)), len(updated)), address)
+            updated.insert(self._rng.randint(1 if updated and self._is_in_use else 0, len(updated)), address)
         self._addresses = updated
         return removed
 
@@ -131,6 +135,7 @@ class ServerList:
         return list(self._addresses)
 
     def first(self) -> str | None:
+        self._is_in_use = bool(self._addresses)
         return self._addresses[0] if self._addresses else None
 
     def demote(self, address: str) -> None:
