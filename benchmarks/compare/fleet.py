@@ -7,6 +7,8 @@ Steps:
   deploy   a rolling deploy of that service, ten changes a second, with the same watchers spread over the three servers
   pool     the gossip pool grows to 1,000 and to --members members: idle cost, a changed member, a push/pull, a join
   idle     all members connect to the servers and make the calls of an idle agent; then SIGKILL of the leader
+  scale    (only if named) --nodes nodes with 17.2 instances each: load, then a rolling deploy of one service, while the real
+           client agent is queried all the time
 Needs three open files for each member.
 """
 
@@ -19,13 +21,23 @@ import sys
 import threading
 import time
 import uuid
-from collections.abc import Coroutine, Iterator, Sequence
-from concurrent.futures import Future
+from collections.abc import Coroutine, Iterable, Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
 
 from tests.cluster.agents import Agent
 
+from . import large_catalog
 from .comparison import Run, add_steps, compare, create_parser
-from .servers import FAILURES, Servers, format_snapshot_settings, read_mebibytes, sum_cpu_seconds, time_until
+from .large_catalog import Queries
+from .servers import (
+    FAILURES,
+    Servers,
+    count_snapshots_taken,
+    format_snapshot_settings,
+    read_mebibytes,
+    sum_cpu_seconds,
+    time_until,
+)
 from .simulated_gossip import NAME_PREFIX, SimulatedPool
 from .simulated_rpc import IdleAgents, Watchers
 from .writers import Writers, start_loop
@@ -254,6 +266,46 @@ class Steps:
         self._add("leader killed: survivors' CPU s until 10 s after that", meter.read_ms() / 1e3)
         self._add("leader killed: new Raft terms", servers.read_term() - term)
 
+    def measure_scale(self) -> None:
+        servers, nodes = self._servers, self._options.nodes
+        self._leader = servers.find_leader()
+        with ThreadPoolExecutor(8) as writers:
+
+            def write_all(label: str, transactions: Iterable[list[object]]) -> None:
+                term, started, meter = servers.read_term(), time.monotonic(), CpuMeter(self._leader)
+                with Queries(self._client) as queries:
+                    failed = sum(writers.map(self._count_failed_attempts, transactions))
+                self._add(f"{label}: s", time.monotonic() - started)
+                self._add(f"{label}: leader, CPU s", meter.read_ms() / 1e3)
+                self._add(f"{label}: failed writes", failed)
+                self._add(f"{label}: queries", queries.count)
+                self._add(f"{label}: failed queries", len(queries.errors))
+                self._add(f"{label}: slowest query ms", queries.slowest_seconds * 1e3)
+                self._add(f"{label}: new Raft terms", servers.read_term() - term)
+                self._add(f"{label}: largest server, MiB", max(read_mebibytes(each, "VmRSS") for each in servers.all))
+                self._add(f"{label}: largest server, peak MiB", max(read_mebibytes(each, "VmHWM") for each in servers.all))
+                self._add(f"{label}: client agent, peak MiB", read_mebibytes(self._client, "VmHWM"))
+                for error in queries.errors[:3]:
+                    print(f"failed query: {error}", file=sys.stderr)
+
+            self._count_failed_attempts(large_catalog.build_node(0))
+            time_until(lambda: self._client.http("GET", "/v1/health/service/app-0?stale"), 30)
+            write_all("scale, load", map(large_catalog.build_node, range(1, nodes)))
+            write_all("scale, deploy", large_catalog.deploy(nodes))
+        counts = [len(self._client.http("GET", f"/v1/catalog/service/{name}", timeout=60)) for name in large_catalog.SERVICES]
+        self._add("scale: instances", sum(counts))
+        self._add("scale: snapshots taken", sum(map(count_snapshots_taken, servers.all)))
+
+    def _count_failed_attempts(self, operations: list[object]) -> int:
+        """Execute a transaction, and return how often it failed before. Raises `TimeoutError` after ten failures."""
+        for failures in range(10):
+            try:
+                self._leader.http("PUT", "/v1/txn", operations, timeout=30)
+                return failures
+            except FAILURES:
+                self._leader = self._servers.find_leader()
+        raise TimeoutError("a transaction failed ten times")
+
 
 STEPS = {
     "agent": Steps.measure_agent,
@@ -261,6 +313,7 @@ STEPS = {
     "deploy": Steps.measure_deploy,
     "pool": Steps.measure_pool,
     "idle": Steps.measure_idle,
+    "scale": Steps.measure_scale,
 }
 
 
@@ -278,10 +331,11 @@ def measure(run: Run) -> None:
 
 def main() -> None:
     parser = create_parser(__doc__)
-    add_steps(parser, list(STEPS))
+    add_steps(parser, [name for name in STEPS if name != "scale"], ["scale"])
     parser.add_argument("--seconds", type=int, default=15, help="Duration of each measurement.")
     parser.add_argument("--members", type=int, default=5000, help="Number of simulated agents.")
     parser.add_argument("--watchers", type=int, default=300, help="Number of blocking queries.")
+    parser.add_argument("--nodes", type=int, default=10_000, help="Number of nodes of the step scale.")
     parser.add_argument("--timeout", type=int, default=90, help="Seconds for a step.")
     _, limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit))

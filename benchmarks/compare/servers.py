@@ -104,8 +104,8 @@ class Servers:
             self._start_agent(server)
         until(lambda: self.write("ready") and all(self.has_key(server, "ready") for server in self.all), "a first write", 90)
 
-    def start_client(self) -> Agent:
-        client = Agent(self._folder, f"c{len(self._clients) + 1}", f"-hcl={SETTINGS}")
+    def start_client(self, settings: str = "") -> Agent:
+        client = Agent(self._folder, f"c{len(self._clients) + 1}", f"-hcl={SETTINGS} {settings}")
         self._clients.append(client)
         self._start_agent(client)
         until(lambda: client.http("GET", f"/v1/catalog/node/{client.name}"), "the client agent to join", 60)
