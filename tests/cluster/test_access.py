@@ -176,3 +176,34 @@ def test_tokens_survive_restart_and_known_tokens_an_outage(cluster: Cluster) -> 
     assert status(client, "PUT", "agent/service/register", "unknown", {"Name": "api", "Port": 2}) == 403
     assert status(client, "PUT", "agent/token/default", "unknown", {"Token": "x"}) == 403
     assert [status(client, "GET", "agent/self", token) for token in (RECOVERY, "unknown")] == [200, 403]
+
+
+@pytest.mark.parametrize("mode", ["", "&stale", "&consistent"])
+def test_concurrent_reads_of_keys_keep_their_tokens_and_outcomes(cluster: Cluster, mode: str) -> None:
+    """The client agent and the followers forward them together. The parameter `other` selects the normal path."""
+    folder, leader = f"together{mode[1:]}", cluster.leader()
+    secrets = [
+        create_token(leader, f"{folder}-{name}", f'key_prefix "{folder}/{name}" {{ policy = "read" }}')[1] for name in "ab"
+    ]
+    values = {"a": b"1", "a-empty": b"", "a-long": bytes(500_000), "b": b"2"}
+    for key, value in values.items():
+        manage(leader, "PUT", f"/v1/kv/{folder}/{key}", value)
+    for server in cluster.servers:
+        until(partial(server.http, "GET", f"/v1/kv/{folder}/b?stale&token={MANAGEMENT}"), "replication")
+    paths = [
+        f"/v1/kv/{folder}/{key}?token={token}{mode}{raw}"
+        for key in (*values, "a-missing")
+        for token in (*secrets, "unknown")
+        for raw in ("", "&raw")
+    ]
+
+    def read(agent: Agent, path: str) -> object:
+        code, headers, body = agent.status_of("GET", path)
+        names = ("X-Consul-Index", "X-Consul-Knownleader", "Content-Type", "X-Content-Type-Options")
+        return code, [headers.get(name) for name in names], body
+
+    for agent in (cluster.clients[0], cluster.followers()[0]):
+        expected = [read(agent, f"{path}&other") for path in paths]
+        with ThreadPoolExecutor(len(paths)) as executor:
+            assert list(executor.map(partial(read, agent), paths * 3)) == expected * 3
+    assert [agent.status_of("GET", path)[0] for path in paths[:6:2]] == [200, 403, 403]

@@ -13,11 +13,11 @@ from discovery.acl.settings import AccessOptions
 from discovery.config.options import Options
 from discovery.model import methods
 from discovery.model.acl import Permissions, PermissionsRequest
-from discovery.model.delegate import ArchiveSink, Delegate, WatchedReply
+from discovery.model.delegate import ArchiveSink, Delegate, KeyOutcome, WatchedReply
 from discovery.model.errors import DiscoveryError, NoServers, RateExceeded, is_unknown_method
 from discovery.model.methods import Method, Reply, Request
 from discovery.model.rate_limit import TokenBucket
-from discovery.model.requests import KVSRequest, QueryOptions
+from discovery.model.requests import KeyRequest, KVSRequest, QueryOptions
 from discovery.model.server_members import ALIVE, CONFIRMATION_TIME, FAILED, Member, ServerMember, find_servers, parse_server
 from discovery.tasks import keep_running, start_task
 from discovery.telemetry import Metrics
@@ -231,15 +231,35 @@ class ClientMode:
         """Return nothing: a client has no data."""
         return ()
 
-    async def write_keys(self, requests: Sequence[KVSRequest]) -> list[bool | Exception]:
-        now, metrics = time.monotonic(), self._metrics
+    def _admit(self, requests: Sequence[Request]) -> tuple[list[Request], list[Exception]]:
+        """Count requests. Return those within the rate limit, and an error for each of the following ones."""
+        now = time.monotonic()
         admitted = list(takewhile(lambda _: self._rate_limit.try_acquire(now), requests))
-        refusals = [RateExceeded() for _ in requests[len(admitted) :]]
-        metrics.client_rpc.inc_many(1.0, len(requests))
-        metrics.client_rpc_exceeded.inc_many(1.0, len(refusals))
+        self._metrics.client_rpc.inc_many(1.0, len(requests))
+        self._metrics.client_rpc_exceeded.inc_many(1.0, len(requests) - len(admitted))
+        return admitted, [RateExceeded() for _ in requests[len(admitted) :]]
+
+    async def forward_reads(self, requests: Sequence[KeyRequest]) -> Sequence[KeyOutcome | Awaitable[KeyOutcome]]:
+        admitted, refusals = self._admit(requests)
+        outcomes, unfinished = await self._forwarder.try_many(methods.KVS_GET, admitted) if admitted else ([], {})
+        for position, rest in unfinished.items():
+            outcomes[position] = self._finish_read(rest)
+        return outcomes + refusals
+
+    async def _finish_read(self, rest: Awaitable[KeyOutcome]) -> KeyOutcome:
+        try:
+            outcome = await rest
+        except Exception as error:
+            outcome = error.with_traceback(None)
+        if isinstance(outcome, Exception):
+            self._metrics.client_rpc_failed.inc()
+        return outcome
+
+    async def write_keys(self, requests: Sequence[KVSRequest]) -> list[bool | Exception]:
+        admitted, refusals = self._admit(requests)
         outcomes = await self._forwarder.call_many(methods.KVS_APPLY, admitted) if admitted else []
         self._shared_queries.on_write()
-        metrics.client_rpc_failed.inc_many(1.0, sum(isinstance(outcome, Exception) for outcome in outcomes))
+        self._metrics.client_rpc_failed.inc_many(1.0, sum(isinstance(outcome, Exception) for outcome in outcomes))
         return outcomes + refusals
 
     async def call_watched(self, method: Method[Request, Reply], request: Request) -> WatchedReply[Reply]:

@@ -3,14 +3,14 @@
 A server implements it on its own store, a client agent by forwarding to a server. Callers do not know which one they use.
 """
 
-from collections.abc import AsyncIterable, Callable, Sequence
-from typing import Generic, Protocol, TypeVar
+from collections.abc import AsyncIterable, Awaitable, Callable, Sequence
+from typing import Generic, Protocol, TypeVar, runtime_checkable
 
 import msgspec
 
 from .methods import Method, Reply, Request
 from .records import DirEntry
-from .requests import KVSRequest, QueryMeta
+from .requests import IndexedDirEntries, KeyRequest, KVSRequest, QueryMeta
 
 ReplyT = TypeVar("ReplyT")
 
@@ -71,6 +71,20 @@ class DirectKeys(Protocol):
 
     async def write_keys(self, requests: Sequence[KVSRequest]) -> list[bool | Exception]:
         """Execute independent writes to the local datacenter. Return the reply of `KVS.Apply` or the error for each."""
+
+
+KeyOutcome = IndexedDirEntries | Exception
+
+
+@runtime_checkable
+class ForwardedKeys(Protocol):
+    """Addition to `DirectKeys` on an agent without data."""
+
+    async def forward_reads(self, requests: Sequence[KeyRequest]) -> Sequence[KeyOutcome | Awaitable[KeyOutcome]]:
+        """Execute reads of the local datacenter that have the same consistency and do not block.
+
+        Return the reply of `KVS.Get` or the error for each. For a read that may take longer, the caller must await it.
+        """
 
 
 class Delegate(Protocol):

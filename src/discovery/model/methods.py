@@ -19,8 +19,8 @@ class Method(str, Generic[Request, Reply]):
     """Name of an RPC method, as it is sent, together with its types.
 
     `reply_type` is a Struct, or a built-in type for methods that return one value. `write`: the method goes through the log.
-    `bulk`: one request may contain thousands of objects. `batched`: a write with a short reply, which agents forward together
-    with others. `servers_only`: only the servers of one datacenter call it on each other.
+    `bulk`: one request may contain thousands of objects. `batched`: a write with a short reply or the read of a key, which agents
+    forward together with others. `servers_only`: only the servers of one datacenter call it on each other.
     """
 
     request_type: type[Request]
@@ -87,7 +87,7 @@ INTERNAL_TOKEN_USE: Final = Method("Internal.TokenUse", TokenUseRequest, TokenUs
 INTERNAL_EVENT_FIRE: Final = Method("Internal.EventFire", r.EventFireRequest, r.QueryMeta)
 INTERNAL_KEYRING_OPERATION: Final = Method("Internal.KeyringOperation", r.KeyringRequest, r.KeyringResponses)
 KVS_APPLY: Final = Method("KVS.Apply", r.KVSRequest, bool, write=True, batched=True)
-KVS_GET: Final = Method("KVS.Get", r.KeyRequest, r.IndexedDirEntries)
+KVS_GET: Final = Method("KVS.Get", r.KeyRequest, r.IndexedDirEntries, batched=True)
 KVS_LIST: Final = Method("KVS.List", r.KeyRequest, r.IndexedDirEntries)
 KVS_LIST_KEYS: Final = Method("KVS.ListKeys", r.KeyListRequest, r.IndexedKeyList)
 SESSION_APPLY: Final = Method("Session.Apply", r.SessionRequest, str, write=True, batched=True)

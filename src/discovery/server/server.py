@@ -26,7 +26,7 @@ from discovery.transport import connection_types
 from discovery.transport.dialer import Dialer
 from discovery.transport.grpc.server_port import AgentConnections
 from discovery.transport.listener import Listener
-from discovery.transport.rpc.batches import BATCH, BatchServer
+from discovery.transport.rpc.batches import BATCH, BatchServer, SendAlone
 from discovery.transport.rpc.client import RpcPool
 from discovery.transport.rpc.datacenters import DatacenterForwarder
 from discovery.transport.rpc.forwarder import LeaderForwarder, as_discovery_errors
@@ -599,7 +599,11 @@ class Server:
             raise
 
     async def _execute_remote_batch(self, method: Method[Any, Any], requests: Sequence[Any]) -> Sequence[object]:
-        """Execute the writes of a batch, and return the reply or the exception of each."""
+        """Execute the requests of a batch, and return the reply or the exception of each."""
+        if method is methods.KVS_GET and self._client_limit is None:
+            kinds = {(each.datacenter, each.allow_stale, each.require_consistent) for each in requests}
+            if len(kinds) == 1 and requests[0].datacenter == self._options.datacenter:
+                return await self._execute_remote_reads(requests)
         is_limited = self.limits is not None or self._client_limit is not None
         if method is not methods.KVS_APPLY or is_limited or {each.datacenter for each in requests} != {self._options.datacenter}:
             calls = [self._execute_remote_request(method, each) for each in requests]
@@ -607,6 +611,22 @@ class Server:
         self._metrics.rpc_request.inc_many(1.0, len(requests))
         outcomes = await self.direct_keys.write_keys(requests)
         self._metrics.rpc_request_error.inc_many(1.0, len(outcomes) - outcomes.count(True) - outcomes.count(False))
+        return outcomes
+
+    async def _execute_remote_reads(self, requests: Sequence[Any]) -> Sequence[object]:
+        refusals: dict[int, DiscoveryError] = {}
+        for position in range(len(requests) if self.limits is not None else 0):
+            try:
+                await self._apply_limits(methods.KVS_GET)
+            except DiscoveryError as error:
+                refusals[position] = error.with_traceback(None)
+        admitted = [each for position, each in enumerate(requests) if position not in refusals]
+        outcomes = await self.direct_keys.read_batch(admitted) if admitted else []
+        for position, refusal in refusals.items():
+            outcomes.insert(position, refusal)
+        errors = [each for each in outcomes if isinstance(each, Exception) and not isinstance(each, SendAlone)]
+        self._metrics.rpc_request.inc_many(1.0, len(requests))
+        self._metrics.rpc_request_error.inc_many(1.0, len(errors))
         return outcomes
 
     async def _admit_subscription(self) -> None:

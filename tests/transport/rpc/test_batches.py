@@ -1,4 +1,4 @@
-"""Writes in batches, between our client and our server over TCP."""
+"""Writes and reads in batches, between our client and our server over TCP."""
 
 import asyncio
 from collections.abc import AsyncIterator, Sequence
@@ -8,12 +8,12 @@ from typing import Any
 import pytest
 
 from discovery.model.errors import RequestFailed
-from discovery.model.methods import KVS_APPLY, KVS_LIST, Method
+from discovery.model.methods import KVS_APPLY, KVS_GET, KVS_LIST, Method
 from discovery.model.records import DirEntry
-from discovery.model.requests import KVSRequest
+from discovery.model.requests import IndexedDirEntries, KeyRequest, KVSRequest
 from discovery.transport.connection_types import RPC_MULTIPLEXED
 from discovery.transport.listener import Listener
-from discovery.transport.rpc.batches import BATCH, MAX_BYTES, MAX_WRITES, BatchClient, BatchRequest, BatchServer
+from discovery.transport.rpc.batches import BATCH, MAX_BYTES, MAX_VALUE_BYTES, MAX_WRITES, BatchClient, BatchRequest, BatchServer
 from discovery.transport.rpc.client import NoReply, RpcError, RpcPool
 from discovery.transport.rpc.server import RpcServer
 from tests.schema import METHODS
@@ -40,7 +40,11 @@ class Peers:
     async def _execute_many(self, method: str, requests: Sequence[KVSRequest]) -> Sequence[object]:
         return await asyncio.gather(*(self._execute(method, request) for request in requests), return_exceptions=True)
 
-    async def _execute(self, _method: str, request: KVSRequest) -> bool:
+    async def _execute(self, _method: str, request: KVSRequest | KeyRequest) -> object:
+        if isinstance(request, KeyRequest):
+            if request.key == "fail":
+                raise RequestFailed("refused")
+            return IndexedDirEntries(entries=[DirEntry(value=bytes(int(request.key)))])
         value = request.dir_ent.value
         self.values.append(value)
         if value == b"fail":
@@ -52,6 +56,12 @@ class Peers:
     async def write(self, *values: bytes) -> list[Any]:
         calls = (self.client.call(self.address, KVS_APPLY, KVSRequest(dir_ent=DirEntry(value=value))) for value in values)
         return await asyncio.gather(*calls, return_exceptions=True)
+
+    async def read(self, *requests: KeyRequest) -> list[object]:
+        """Return the size of each value, which is its key, or the text of the error."""
+        calls = (self.client.call(self.address, KVS_GET, request) for request in requests)
+        outcomes = await asyncio.gather(*calls, return_exceptions=True)
+        return [str(each) if isinstance(each, BaseException) else len(each.entries[0].value or b"") for each in outcomes]
 
 
 @asynccontextmanager
@@ -118,3 +128,42 @@ async def test_callers_that_share_batches_get_their_own_outcomes() -> None:
     requests = [[KVSRequest(dir_ent=DirEntry(value=b"v" if succeeds else b"false")) for succeeds in group] for group in groups]
     async with connect() as peers:
         assert await asyncio.gather(*(peers.client.call_many(peers.address, KVS_APPLY, each) for each in requests)) == groups
+
+
+@pytest.mark.parametrize(("knows_batches", "calls"), [(True, [1, 3]), (False, [1, 1, 1, 1])])
+async def test_first_read_does_not_wait_and_each_has_its_own_outcome(knows_batches: bool, calls: list[int]) -> None:
+    async with connect(knows_batches=knows_batches) as peers:
+        assert await peers.read(*(KeyRequest(key=key) for key in ("1", "2", "fail", "3"))) == [1, 2, "refused", 3]
+        assert sorted(peers.calls) == calls
+
+
+async def test_reads_share_a_batch_only_with_the_same_consistency() -> None:
+    kinds = [KeyRequest(key="1"), KeyRequest(key="2", allow_stale=True), KeyRequest(key="3", require_consistent=True)]
+    async with connect() as peers:
+        assert await peers.read(kinds[0], *kinds * 2) == [1, 1, 2, 3, 1, 2, 3]
+        assert sorted(peers.calls) == [1, 2, 2, 2]
+
+
+async def test_longest_values_travel_alone() -> None:
+    sizes = [1, MAX_VALUE_BYTES, 2, MAX_VALUE_BYTES // 2, MAX_VALUE_BYTES - 1, 3]
+    async with connect() as peers:
+        assert await peers.read(*(KeyRequest(key=str(size)) for size in sizes)) == sizes
+        assert sorted(peers.calls) == [1, 1, 1, 5]
+
+
+async def test_server_that_refuses_reads_still_gets_writes_in_batches(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Release 0.2.0 does so."""
+    monkeypatch.setattr(KVS_GET, "batched", False)
+    async with connect() as peers:
+        for calls in ([1, 1, 1, 2], [1, 1, 1]):
+            assert await peers.read(*[KeyRequest(key="1")] * 3) == [1, 1, 1]
+            assert sorted(peers.calls) == calls
+            peers.calls.clear()
+        assert await peers.write(b"a", b"b") == [True, True]
+        assert peers.calls == [2]
+
+
+async def test_batch_with_a_blocking_query_is_refused() -> None:
+    async with connect() as peers:
+        outcomes = await peers.client.call_many(peers.address, KVS_GET, [KeyRequest(key="1", min_query_index=1)] * 2)
+        assert all("blocking query" in str(outcome) for outcome in outcomes)

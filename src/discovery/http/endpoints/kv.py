@@ -6,6 +6,7 @@ from typing import Any, Final
 from discovery.http.openapi.operation import COMMON, READ, documented
 from discovery.http.request.context import RequestContext, raw_query_reply
 from discovery.http.request.query_string import parse_uint
+from discovery.http.response.cache_policy import CachePolicy
 from discovery.http.response.reply import JSON, NO_TYPE, Reply, to_json
 from discovery.http.routes import Route
 from discovery.model import methods
@@ -45,11 +46,16 @@ async def read(context: RequestContext) -> Reply:
     if not context.subpath:
         raise InvalidRequest(_MISSING_KEY)
     reply, cache_policy = await context.read(methods.KVS_GET, request)
+    return key_reply(reply, raw="raw" in params, pretty=context.pretty, cache_policy=cache_policy)
+
+
+def key_reply(reply: IndexedDirEntries, *, raw: bool, pretty: bool, cache_policy: CachePolicy | None = None) -> Reply:
+    """Return the HTTP reply for the read of one key."""
     if not reply.entries:
         return raw_query_reply(b"", NO_TYPE, reply, status=404, cache_policy=cache_policy)
-    if "raw" in context.params:
+    if raw:
         return raw_query_reply(reply.entries[0].value or b"", RAW_TYPE, reply, headers=RAW_HEADERS, cache_policy=cache_policy)
-    return raw_query_reply(to_json(reply.entries, pretty=context.pretty), JSON, reply, cache_policy=cache_policy)
+    return raw_query_reply(to_json(reply.entries, pretty=pretty), JSON, reply, cache_policy=cache_policy)
 
 
 async def _list_entries(context: RequestContext, request: KeyRequest) -> Reply:

@@ -4,19 +4,20 @@ The requests of a client differ only in key and value. The rest of such a reques
 all other requests, and cached as a template. This is safe for keys that consist of characters without a meaning in HTTP and URLs.
 All other requests take the normal path, which returns the same bytes. `docs/benchmarks.md` compares the alternatives.
 
-Requests that arrive together are executed together. Reads then share the checks of lease and token, and writes one task.
+Requests that arrive together are executed together. Reads then share the checks of lease and token, and writes one task. A client
+agent forwards them in one call.
 """
 
 import asyncio
 import re
-from collections.abc import Sequence
+from collections.abc import Awaitable, Sequence
 from itertools import zip_longest
 from time import perf_counter
 from typing import Final, Protocol
 
 import msgspec
 
-from discovery.http.endpoints.kv import RAW_HEADERS, RAW_TYPE
+from discovery.http.endpoints.kv import RAW_HEADERS, RAW_TYPE, key_reply
 from discovery.http.request.context import ApiServices, RequestContext
 from discovery.http.request.http_request import HttpRequest
 from discovery.http.request.parser import MalformedRequest, RequestParser
@@ -24,12 +25,22 @@ from discovery.http.request_log import FAILURES, RequestLog, read_status
 from discovery.http.request_metrics import RequestMetrics
 from discovery.http.response.cache_policy import INDEX_FORMAT, leader_headers
 from discovery.http.response.errors import error_reply, internal_error_reply
-from discovery.http.response.reply import GZIP_ENCODING, JSON, Reply, date_header, encode_response, gzip, to_json
-from discovery.model.delegate import DirectKeys, LeaderContact
+from discovery.http.response.reply import (
+    GZIP_ENCODING,
+    JSON,
+    Reply,
+    compress_in_thread,
+    date_header,
+    encode_response,
+    gzip,
+    is_compressed_in_thread,
+    to_json,
+)
+from discovery.model.delegate import DirectKeys, ForwardedKeys, KeyOutcome, LeaderContact
 from discovery.model.errors import DiscoveryError
 from discovery.model.records import DirEntry
-from discovery.model.requests import KVSRequest
-from discovery.tasks import MAX_GROUP, BackgroundTasks, GroupCommit
+from discovery.model.requests import IndexedDirEntries, KeyRequest, KVSRequest
+from discovery.tasks import MAX_GROUP, BackgroundTasks, GroupCommit, get_scheduler
 from discovery.telemetry import Sample
 from discovery.telemetry.delays import SLOW_SECONDS
 
@@ -103,6 +114,7 @@ class KeyRequests:
         self._tasks = tasks
         self._api = api
         self._keys = keys
+        self._forwarded = keys if isinstance(keys, ForwardedKeys) else None
         self._metrics = metrics
         self._log = log
         self._common_headers = common_headers
@@ -140,7 +152,9 @@ class KeyRequests:
         reads, template.waiting = template.waiting[:MAX_GROUP], template.waiting[MAX_GROUP:]
         if template.waiting:
             self._loop.call_soon(self._answer_reads, template)
-        if template.consistent:
+        if self._forwarded is not None:
+            self._tasks.spawn(self._forward_reads(self._forwarded, template, reads, started))
+        elif template.consistent:
             self._tasks.spawn(self._confirm_and_send(template, reads, started))
         else:
             self._send_reads(template, reads, started, is_allowed=True)
@@ -181,6 +195,59 @@ class KeyRequests:
                 body = gzip(body)
             responses.append(response % (entry.modify_index, len(body), body))
         return responses
+
+    async def _forward_reads(self, keys: ForwardedKeys, template: _Template, reads: list[_Read], started: float) -> None:
+        token, stale, consistent = template.token or self._tokens.default, template.stale, template.consistent
+        requests = [
+            KeyRequest(datacenter=self._datacenter, token=token, allow_stale=stale, require_consistent=consistent, key=read[1])
+            for read in reads
+        ]
+        try:
+            outcomes = await keys.forward_reads(requests)
+        except Exception as error:
+            outcomes = [error] * len(reads)
+        seconds, count = perf_counter() - started, 0
+        is_logged = seconds > SLOW_SECONDS or self._log.is_verbose()
+        start, compress = _OK + date_header(), template.request.head.accepts_gzip
+        for (client, key, _), reply in zip(reads, outcomes, strict=True):
+            if not (
+                type(reply) is IndexedDirEntries
+                and reply.entries
+                and 0 < len(value := reply.entries[0].value or b"") <= _MAX_READ_BYTES
+                and not reply.results_filtered_by_acls
+            ):
+                self._tasks.spawn(self._finish_read(template, client, key, reply, started))
+                continue
+            body = value if template.raw else to_json(reply.entries, pretty=self._pretty)
+            if compress:
+                body = gzip(body)
+            leader = leader_headers(reply.known_leader, reply.last_contact)
+            response = start + leader + template.response % (reply.index or 1, len(body), body)
+            if is_logged:
+                self._log_request("GET", key, client, response, seconds)
+            client.send_response(response)
+            count += 1
+        template.sample.observe_many(seconds, count)
+
+    async def _finish_read(
+        self, template: _Template, client: KeyClient, key: str, pending: KeyOutcome | Awaitable[KeyOutcome], started: float
+    ) -> None:
+        """Respond to a forwarded read that takes longer, has failed, or has no value or a long one."""
+        outcome = await pending if isinstance(pending, Awaitable) else pending
+        if not get_scheduler().has_time():
+            await get_scheduler().wait()
+        if isinstance(outcome, Exception):
+            response = self._report_error(template.request, key, client, outcome)
+        else:
+            reply = key_reply(outcome, raw=template.raw, pretty=self._pretty)
+            if template.request.head.accepts_gzip and is_compressed_in_thread(reply):
+                await compress_in_thread(reply)
+            status_line, rest = self._encode(template.request, reply)
+            response = b"".join((status_line, date_header(), reply.leader_headers, rest, *reply.parts))
+        seconds = perf_counter() - started
+        template.sample.observe(seconds)
+        self._log_request("GET", key, client, response, seconds)
+        client.send_response(response)
 
     # --- Writes ------------------------------------------------------------------------------------------------------
 
@@ -235,7 +302,7 @@ class KeyRequests:
             self._log.finished(method, _ROUTE + key, client.remote, read_status(response), seconds)
 
     def _report_error(self, request: HttpRequest, key: str, client: KeyClient, error: Exception) -> bytes:
-        """Log a failed write, and return its response."""
+        """Log a failed request, and return its response."""
         if isinstance(error, DiscoveryError):
             reply = error_reply(error, with_meta=False, token_source=self._create_context(request).token_source)
         else:
@@ -245,7 +312,7 @@ class KeyRequests:
         return date_header().join(self._encode(request, reply))
 
     def _encode(self, request: HttpRequest, reply: Reply) -> tuple[bytes, bytes]:
-        return encode_response(reply, self._common_headers, b"", compress=request.head.accepts_gzip)
+        return encode_response(reply, self._common_headers, b"", compress=reply.compressible and request.head.accepts_gzip)
 
     # --- Templates ---------------------------------------------------------------------------------------------------
 

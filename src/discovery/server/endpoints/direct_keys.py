@@ -8,15 +8,18 @@ from discovery.model import methods
 from discovery.model.commands import KV
 from discovery.model.errors import DiscoveryError, NoLeader
 from discovery.model.records import DirEntry
-from discovery.model.requests import KVSRequest
+from discovery.model.requests import KeyRequest, KVSRequest
 from discovery.server.access.guard import Guard
 from discovery.server.context import ServerContext
+from discovery.server.execution.dispatch import Consistency
 from discovery.tasks import replace_outcomes
+from discovery.transport.rpc.batches import SendAlone
 from discovery.transport.rpc.forwarder import LeaderForwarder
 
 from .kv import validate_kv
 
 _NOT_EXECUTED: Final = (NoLeader, type(None))
+_NOT_READ: Final = (*_NOT_EXECUTED, SendAlone)
 _MAX_VALUE_BYTES: Final = 4096
 """Limit for the values that are proposed together, so that the largest group of requests fits into a block."""
 
@@ -42,6 +45,26 @@ class ServerKeys:
             entries = self._guard.hide_entries(entries, token)
         self._metrics.rpc_query.inc_many(1.0, sum(map(bool, entries)))
         return entries
+
+    async def read_batch(self, requests: Sequence[KeyRequest]) -> list[Any]:
+        """Execute reads of the local datacenter with the same consistency. Return the reply or the exception of each.
+
+        Reads that would delay the others, such as those with a token that another datacenter has to resolve, get `SendAlone`.
+        """
+        replica, first = self._replica, requests[0]
+        consistency: Consistency = "stale" if first.allow_stale else "consistent" if first.require_consistent else "leader"
+        if consistency == "leader" and replica.leader_address and not (replica.is_leader or replica.stopped):
+            outcomes = await self._leader_link.call_many(replica.leader_address, methods.KVS_GET, requests)
+        else:
+            outcomes = await self._dispatcher.read_many(methods.KVS_GET, requests, consistency)
+        remaining = [position for position, outcome in enumerate(outcomes) if isinstance(outcome, _NOT_READ)]
+        if len(remaining) == len(requests):
+            return await replace_outcomes(
+                outcomes, {each: self._dispatcher.call(methods.KVS_GET, requests[each]) for each in remaining}
+            )
+        for position in remaining:
+            outcomes[position] = SendAlone()
+        return outcomes
 
     async def write_keys(self, requests: Sequence[KVSRequest]) -> list[bool | Exception]:
         replica = self._replica

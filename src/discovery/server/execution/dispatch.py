@@ -19,7 +19,7 @@ Consistency modes of reads (`Dispatcher.may_read`):
 import asyncio
 import random
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any, Literal, Protocol
 
@@ -27,7 +27,7 @@ import msgspec
 
 from discovery.model import methods
 from discovery.model.delegate import LeaderContact, WatchedReply
-from discovery.model.errors import NoLeader, RequestFailed
+from discovery.model.errors import DiscoveryError, NoLeader, RequestFailed
 from discovery.model.identifiers import Address
 from discovery.model.methods import Method, Reply, Request
 from discovery.model.query import QueryResult
@@ -195,6 +195,29 @@ class Dispatcher:
             return None
         self._metrics.rpc_query.inc()
         return reply
+
+    async def read_many(self, method: Method[Any, Reply], requests: Sequence[Any], consistency: Consistency) -> list[Any]:
+        """Execute short reads of the local store, whose rule has no filter, with one check of the consistency.
+
+        Return the reply or the error of each, or None if it needs `call`.
+        """
+        endpoint, guard = self.endpoints[method], self._guard
+        assert endpoint.read is not None
+        outcomes: list[Any] = [None] * len(requests)
+        if consistency == "consistent" and not await self.confirm_consistency():
+            return outcomes
+        await self._replica.finish_entry()
+        if self._replica.is_applying or not self.may_read(consistency):
+            return outcomes
+        for position, request in enumerate(requests):
+            try:
+                if guard is None or guard.check_now(endpoint.rule, request):
+                    outcomes[position] = self._read_store(endpoint.read, method, request, consistency, watched=False).reply
+                    self._metrics.rpc_query.inc()
+            except DiscoveryError as error:
+                outcomes[position] = error.with_traceback(None)
+        # The lease may have expired during the reads, as in `_execute_as_leader`.
+        return outcomes if self.may_read(consistency) else [None] * len(requests)
 
     def leader_contact(self) -> LeaderContact | None:
         replica = self._replica

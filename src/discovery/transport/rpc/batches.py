@@ -1,9 +1,13 @@
-"""Batches: writes that wait at the same moment travel to a server in one RPC call.
+"""Batches: requests that wait at the same moment travel to a server in one RPC call.
 
-A call costs both agents several times as much as the write in it. A batch is sent as soon as an event loop iteration adds no
-write to it, however few it has. The server executes each like a call of its own, with its own token, limits, reply and error.
+A call costs both agents several times as much as the request in it. A batch is sent as soon as an event loop iteration adds no
+request to it, however few it has. The server executes each like a call of its own, with its own token, limits, reply and error.
 
-Consul's servers do not know the method for batches. After they have refused it, they get single calls.
+Reads of keys share a batch only if they ask for the same consistency, so that they wait for the same things. A read that would
+delay the others or make the reply too long gets the outcome `SendAlone`.
+
+Consul's servers do not know the method for batches, and those of release 0.2.0 know it only for writes. After they have refused
+it, they get single calls.
 """
 
 import asyncio
@@ -17,10 +21,12 @@ from discovery.model.errors import DiscoveryError, RequestFailed, get_client_sta
 from discovery.model.methods import Method
 from discovery.model.naming import always, new_list
 from discovery.model.records import Record
+from discovery.model.requests import IndexedDirEntries
 from discovery.tasks import BackgroundTasks, client_address, run_in_steps, wait_while_growing
 from discovery.telemetry import fields
 from discovery.wire import bounded_decode, go_msgpack
 
+from .backlog import caller_backlog
 from .client import NoReply, RpcError, RpcPool
 from .server import Dispatch
 
@@ -29,12 +35,17 @@ log = logging.getLogger(__name__)
 MAX_WRITES: Final = 128
 MAX_BYTES: Final = 64 * 1024
 """Limits for one batch, which a server starts without a pause. A larger write travels alone."""
+MAX_VALUE_BYTES: Final = 1 << 20
+"""Limit for the values in the reply to one batch of reads."""
+_UNCOUNTED_BYTES: Final = 4096
+"""Size up to which the memory of a reply is not counted, so that usual calls cost nothing."""
 _MAX_BATCHES_PER_CLIENT: Final = 256
 """Number of batches from one address that a server executes at the same time."""
 _REFUSAL_SECONDS: Final = 600.0
 """Time for which a server that does not know batches gets none. It may be replaced or upgraded."""
 _UNKNOWN_METHOD: Final = "rpc: can't find "
 _MALFORMED: Final = "batch with a malformed write: "
+_SEND_ALONE: Final = "rpc: send this read in a call of its own"
 
 DispatchMany = Callable[[Method[Any, Any], Sequence[Any]], Awaitable[Sequence[object]]]
 """Function that executes requests for one method concurrently. It returns the outcome of each: its reply or its exception."""
@@ -61,11 +72,28 @@ class BatchReply(Record, frozen=True):
 BATCH: Final = Method("Internal.Batch", BatchRequest, BatchReply, write=True)
 
 
+class SendAlone(RequestFailed):
+    """Outcome of a read that a batch has not answered. It needs a call of its own."""
+
+    def __init__(self) -> None:
+        super().__init__(_SEND_ALONE)
+
+
+def _count_value_bytes(outcome: object) -> int:
+    return len(outcome.entries[0].value or b"") if type(outcome) is IndexedDirEntries and outcome.entries else 0
+
+
+def _count_as_unread(size: int) -> None:
+    """Count the copies of values in the reply to the present call as memory of its connection, until the client reads them."""
+    if size > _UNCOUNTED_BYTES and (backlog := caller_backlog.get()) is not None:
+        backlog.count_forwarded(size)
+
+
 # --- Client ----------------------------------------------------------------------------------------------------------
 
 
 class _Batch:
-    """Encoded writes for one call, and the task that returns their outcomes."""
+    """Encoded requests for one call, and the task that returns their outcomes."""
 
     outcomes: asyncio.Task[Sequence[object]]
 
@@ -74,20 +102,37 @@ class _Batch:
         self.size = 0
 
 
+_BatchKey = tuple[str, Method[Any, Any], tuple[bool, ...]]
+"""What the requests of a batch have in common: address, method and consistency."""
+
+
 class BatchClient:
-    """Sends writes in batches. `timeout` is the time limit of a call in seconds. Closing `pool` fails all writes."""
+    """Sends requests in batches. `timeout` is the time limit of a call in seconds. Closing `pool` fails all requests."""
 
     def __init__(self, pool: RpcPool, timeout: float) -> None:
         self._pool = pool
         self._timeout = timeout
-        self._open: dict[tuple[str, str], _Batch] = {}
-        """Batches that take further writes, by address and method."""
-        self._refused_until: dict[str, float] = {}
+        self._open: dict[_BatchKey, _Batch] = {}
+        """Batches that take further requests."""
+        self._refused_until: dict[tuple[str, bool], float] = {}
+        """Times by address and `Method.write`."""
+        self._is_reading = False
+        """Whether a read that has not waited for a batch is in progress."""
         self._tasks = BackgroundTasks()
 
     async def call(self, address: str, method: Method[Any, Any], request: object) -> Any:
-        """Execute a write like `RpcPool.call`. It continues if the caller is cancelled. Raises `RpcError` and `NoReply`."""
+        """Execute a request like `RpcPool.call`. A write continues after a cancellation. Raises `RpcError` and `NoReply`."""
+        if not (method.write or self._is_reading):
+            # The only read need not wait for others.
+            self._is_reading = True
+            try:
+                return await self.call_alone(address, method, request)
+            finally:
+                self._is_reading = False
         (outcome,) = await self.call_many(address, method, (request,))
+        if isinstance(outcome, SendAlone):
+            return await self.call_alone(address, method, request)
+        _count_as_unread(_count_value_bytes(outcome))
         if isinstance(outcome, Exception):
             try:
                 raise outcome
@@ -96,13 +141,21 @@ class BatchClient:
                 del outcome
         return outcome
 
-    async def call_many(self, address: str, method: Method[Any, Any], requests: Sequence[object]) -> list[Any]:
-        """Execute one or more writes. Return the outcome of each: its reply, an `RpcError` or a `NoReply`."""
-        batch = self._open.get((address, method)) or self._open_batch(address, method)
+    def call_alone(self, address: str, method: Method[Any, Any], request: object) -> Awaitable[Any]:
+        """Execute a request in a call of its own. Raises `RpcError` and `NoReply`."""
+        return self._pool.call(address, method, request, self._timeout)
+
+    async def call_many(self, address: str, method: Method[Any, Any], requests: Sequence[Any]) -> list[Any]:
+        """Execute one or more writes, or reads with the same consistency.
+
+        Return the outcome of each: its reply, an `RpcError`, a `NoReply` or, for a read, `SendAlone`.
+        """
+        key = address, method, () if method.write else (requests[0].allow_stale, requests[0].require_consistent)
+        batch = self._open.get(key) or self._open_batch(key)
         batches, start = [batch], len(batch.bodies)
         for body in go_msgpack.encode_each(requests):
             if batch.bodies and (batch.size + len(body) > MAX_BYTES or len(batch.bodies) == MAX_WRITES):
-                batch = self._open_batch(address, method)
+                batch = self._open_batch(key)
                 batches.append(batch)
             batch.bodies.append(body)
             batch.size += len(body)
@@ -111,24 +164,28 @@ class BatchClient:
             outcomes += await asyncio.shield(batch.outcomes)
         return outcomes[start : start + len(requests)]
 
-    def _open_batch(self, address: str, method: Method[Any, Any]) -> _Batch:
-        batch = self._open[address, method] = _Batch()
-        batch.outcomes = self._tasks.spawn(self._send(address, method, batch))
+    def _open_batch(self, key: _BatchKey) -> _Batch:
+        batch = self._open[key] = _Batch()
+        batch.outcomes = self._tasks.spawn(self._send(key, batch))
         return batch
 
-    async def _send(self, address: str, method: Method[Any, Any], batch: _Batch) -> Sequence[object]:
+    async def _send(self, key: _BatchKey, batch: _Batch) -> Sequence[object]:
+        address, method, _ = key
         await wait_while_growing(batch.bodies, MAX_WRITES)
-        if self._open.get((address, method)) is batch:
-            del self._open[address, method]
-        if len(batch.bodies) > 1 and (outcomes := await self._send_together(address, method, batch.bodies)) is not None:
-            return outcomes
+        if self._open.get(key) is batch:
+            del self._open[key]
+        if len(batch.bodies) > 1:
+            if (outcomes := await self._send_together(address, method, batch.bodies)) is not None:
+                return outcomes
+            if not method.write:
+                return [SendAlone()] * len(batch.bodies)
         calls = [self._pool.call_encoded(address, method, body, self._timeout) for body in batch.bodies]
         return list(await asyncio.gather(*calls, return_exceptions=True))
 
     async def _send_together(self, address: str, method: Method[Any, Any], bodies: list[bytes]) -> Sequence[object] | None:
-        """Return the outcome of each write. None: the server has executed nothing, and needs single calls."""
+        """Return the outcome of each request. None: the server has executed nothing, and needs single calls."""
         now = asyncio.get_running_loop().time()
-        if now < self._refused_until.get(address, now):
+        if now < self._refused_until.get((address, method.write), now):
             return None
         try:
             reply = await self._pool.call(address, BATCH, BatchRequest(method, bodies), self._timeout)
@@ -137,12 +194,12 @@ class BatchClient:
             return [error] * len(bodies)
         except RpcError as error:
             if error.text.startswith(_UNKNOWN_METHOD):
-                self._refused_until[address] = now + _REFUSAL_SECONDS
+                self._refused_until[address, method.write] = now + _REFUSAL_SECONDS
             return None if error.text.startswith((_UNKNOWN_METHOD, _MALFORMED)) else [error] * len(bodies)
 
 
 def _decode_outcomes(reply: BatchReply, method: Method[Any, Any], count: int) -> list[object]:
-    """Return the reply or the error of each of `count` writes. Raises `RpcError` if the batch is malformed."""
+    """Return the reply or the error of each of `count` requests. Raises `RpcError` if the batch is malformed."""
     if not len(reply.bodies) == len(reply.errors) == count:
         raise RpcError(f"the reply to a batch has {len(reply.bodies)} results, expected {count}")
     decode = go_msgpack.make_decoder(cast(Hashable, method.reply_type))
@@ -150,9 +207,13 @@ def _decode_outcomes(reply: BatchReply, method: Method[Any, Any], count: int) ->
         if not any(reply.errors):
             return go_msgpack.decode_each(reply.bodies, method.reply_type)
         outcomes = zip(reply.bodies, reply.errors, chain(reply.statuses or (), repeat(0)), strict=False)
-        return [RpcError(error, status) if error else decode(body) for body, error, status in outcomes]
+        return [_decode_error(error, status, method) if error else decode(body) for body, error, status in outcomes]
     except go_msgpack.DecodeError as error:
         raise RpcError(f"codec.decoder: {error}") from None
+
+
+def _decode_error(text: str, status: int, method: Method[Any, Any]) -> Exception:
+    return SendAlone() if text == _SEND_ALONE and not method.write else RpcError(text, status)
 
 
 # --- Server ----------------------------------------------------------------------------------------------------------
@@ -176,15 +237,19 @@ class BatchServer:
         method = _check_batch(request, self._methods.get(request.method))
         async with self._slots.setdefault(client_address.get(), asyncio.Semaphore(_MAX_BATCHES_PER_CLIENT)):
             requests = await self._decode(method, request.bodies)
+            if not method.write and any(each.min_query_index for each in requests):
+                raise RequestFailed("batch with a blocking query, expected only reads that do not wait")
             outcomes = await self._dispatch_many(method, requests)
-        if set(map(type, outcomes)) == {bool}:
+        if not method.write:
+            outcomes = _limit_values(outcomes)
+        if set(map(type, outcomes)) in ({bool}, {IndexedDirEntries}):
             return BatchReply(go_msgpack.encode_each(outcomes), [""] * len(outcomes))
         errors = [_describe_error(outcome, method) if isinstance(outcome, Exception) else "" for outcome in outcomes]
         bodies = [b"" if error else go_msgpack.encode(each) for each, error in zip(outcomes, errors, strict=True)]
         return BatchReply(bodies, errors, list(map(get_client_status, outcomes)) if any(errors) else None)
 
     async def _decode(self, method: Method[Any, Any], bodies: list[bytes]) -> list[Any]:
-        """Decode the writes within the limits of single calls. Raises `RequestFailed`."""
+        """Decode the requests within the limits of single calls. Raises `RequestFailed`."""
         try:
             if all(map(bounded_decode.is_simple, bodies)):
                 requests = go_msgpack.decode_each(bodies, method.request_type)
@@ -195,6 +260,19 @@ class BatchServer:
         except go_msgpack.DecodeError as error:
             raise RequestFailed(f"{_MALFORMED}{error}") from None
         return requests
+
+
+def _limit_values(outcomes: Sequence[object]) -> Sequence[object]:
+    """Replace the replies with the longest values by `SendAlone`, until the others are within the limit."""
+    sizes = list(map(_count_value_bytes, outcomes))
+    if (total := sum(sizes)) > MAX_VALUE_BYTES:
+        outcomes, positions = list(outcomes), sorted(range(len(sizes)), key=sizes.__getitem__)
+        while total > MAX_VALUE_BYTES:
+            position = positions.pop()
+            outcomes[position] = SendAlone()
+            total -= sizes[position]
+    _count_as_unread(total)
+    return outcomes
 
 
 def _decode_in_steps(method: Method[Any, Any], bodies: list[bytes]) -> Generator[None, None, list[Any]]:

@@ -35,7 +35,7 @@ from discovery.model.requests import DCSpecificRequest, ServiceSpecificRequest, 
 from discovery.tasks import LARGE_GROUP, BackgroundTasks, cancel_task, replace_outcomes, start_task
 from discovery.telemetry import fields
 
-from .batches import BatchClient
+from .batches import BatchClient, SendAlone
 from .client import NoReply, RpcError, RpcPool
 from .subscriptions import SubscriptionClient
 
@@ -149,7 +149,7 @@ class ServerList:
 
 
 class _Sender:
-    """Sends requests to the servers of `datacenter`, the writes in batches."""
+    """Sends requests to the servers of `datacenter`, writes and reads of keys in batches."""
 
     def __init__(self, pool: RpcPool, *, datacenter: str) -> None:
         self._pool = pool
@@ -157,8 +157,8 @@ class _Sender:
         self._batches = BatchClient(pool, _CALL_TIMEOUT_SECONDS)
 
     def _send(self, address: str, method: Method[Any, Reply], request: Any) -> Awaitable[Reply]:
-        # A write to a different datacenter would delay the replies to all others in its batch.
-        if method.batched and request.datacenter == self._datacenter:
+        # A blocking query or a request to a different datacenter would delay the replies to all others in its batch.
+        if method.batched and request.datacenter == self._datacenter and not _is_blocking(request):
             return self._batches.call(address, method, request)
         return self._pool.call(address, method, request, timeout=compute_timeout(request))
 
@@ -188,30 +188,44 @@ class Forwarder(_Sender):
         return await self._call_within(self._hold_time, method, request)
 
     async def call_many(self, method: Method[Request, Any], requests: Sequence[Request]) -> list[Any]:
-        """Execute batched writes to the local datacenter like `call`. Return the reply or the exception of each.
+        """Execute batched writes to the local datacenter like `call`. Return the reply or the exception of each."""
+        return await replace_outcomes(*await self.try_many(method, requests))
 
-        A list of `LARGE_GROUP` or more goes to the leader. A shorter one goes to the usual server, because a follower combines it
-        with the writes of other agents.
+    async def try_many(self, method: Method[Any, Any], requests: Sequence[Any]) -> tuple[list[Any], dict[int, Awaitable[Any]]]:
+        """Send writes, or reads with the same consistency, to the local datacenter together.
+
+        Return the reply to each, and by position the rest of the work for those without one. It returns the reply, or
+        returns or raises `DiscoveryError`.
+
+        A list of `LARGE_GROUP` or more that only the leader can execute goes there. A shorter one goes to the usual server,
+        because a follower combines it with the requests of other agents.
         """
         address = self._servers.first()
         if address is None:
-            return [NoServers()] * len(requests)
-        if len(requests) >= LARGE_GROUP:
+            return [None] * len(requests), {position: self.call(method, each) for position, each in enumerate(requests)}
+        if len(requests) >= LARGE_GROUP and (method.write or not (requests[0].allow_stale or requests[0].require_consistent)):
             address = self._leader.select(address)
         deadline = time.monotonic() + self._hold_time
         outcomes = await self._batches.call_many(address, method, requests)
 
-        async def handle_failure(error: RpcError | NoReply, request: Request) -> Any:
+        async def handle_failure(error: RpcError | NoReply | SendAlone, request: Any) -> Any:
+            if isinstance(error, SendAlone):
+                try:
+                    return await self._batches.call_alone(address, method, request)
+                except _CALL_ERRORS as own_error:
+                    error = own_error.with_traceback(None)
             failure, remaining = _convert_failure(error, method), deadline - time.monotonic()
             if isinstance(failure, _Retry | OutcomeUnknown):
                 self._leader.forget(address)
-            if not isinstance(failure, _Retry):
-                return failure
-            self._servers.demote(address)
-            return failure.error if failure.pause and remaining <= 0 else await self._call_within(remaining, method, request)
+            if isinstance(failure, _Retry):
+                self._servers.demote(address)
+                if remaining > 0 or not failure.pause:
+                    return await self._call_within(remaining, method, request)
+                failure = failure.error
+            return failure
 
-        failed = [position for position, outcome in enumerate(outcomes) if isinstance(outcome, _CALL_ERRORS)]
-        return await replace_outcomes(outcomes, {each: handle_failure(outcomes[each], requests[each]) for each in failed})
+        failed = [position for position, outcome in enumerate(outcomes) if isinstance(outcome, Exception)]
+        return outcomes, {each: handle_failure(outcomes[each], requests[each]) for each in failed}
 
     async def _call_within(self, hold_time: float, method: Method[Request, Reply], request: Request) -> Reply:
         loop = asyncio.get_running_loop()
@@ -335,7 +349,7 @@ class LeaderForwarder(_Sender):
             raise _convert_leader_failure(error, method) from None
 
     async def call_many(self, address: str, method: Method[Request, Any], requests: Sequence[Request]) -> list[Any]:
-        """Execute batched writes to the local datacenter like `call`. Return the reply or the exception of each."""
+        """Execute requests to the local datacenter like `BatchClient.call_many`. Return the reply or the exception of each."""
         outcomes = await self._batches.call_many(address, method, requests)
         return [_convert_leader_failure(each, method) if isinstance(each, _CALL_ERRORS) else each for each in outcomes]
 
