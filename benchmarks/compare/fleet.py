@@ -2,6 +2,7 @@
 
 Steps:
   agent    the client agent when idle, and with 20 services that have an HTTP check every 10 s
+  reads    (needs wrk) reads of 4,096 keys on 64 connections, at the leader and through the real client agent
   fanout   a service of 2,000 instances: the cost of one change for --watchers blocking queries, by RPC (as from client agents)
            and by HTTP, and for ten watchers and DNS at the real client agent
   deploy   a rolling deploy of that service, ten changes a second, with the same watchers spread over the three servers
@@ -28,6 +29,7 @@ from tests.cluster.agents import Agent
 
 from . import large_catalog
 from .comparison import Run, add_steps, compare, create_parser
+from .jobs import create_http_job
 from .large_catalog import Queries
 from .servers import (
     FAILURES,
@@ -40,6 +42,7 @@ from .servers import (
 )
 from .simulated_gossip import NAME_PREFIX, SimulatedPool
 from .simulated_rpc import IdleAgents, Watchers
+from .varied_load import GET, build_key_operation
 from .writers import Writers, start_loop
 
 INSTANCES = 2000
@@ -120,6 +123,17 @@ class Steps:
             for number in range(20):
                 client.http("PUT", f"/v1/agent/service/deregister/app-{number}")
             target.shutdown()
+
+    def measure_reads(self) -> None:
+        count, leader = 4096, self._servers.find_leader()
+        for first in range(0, count, 64):
+            leader.http("PUT", "/v1/txn", [build_key_operation(number, b"x" * 64) for number in range(first, first + 64)])
+        for label, agent in {"reads, at the leader": leader, "reads, through the client agent": self._client}.items():
+            servers, client = CpuMeter(*self._servers.all), CpuMeter(self._client)
+            load = create_http_job(agent, 64, script=GET % ("/v1/kv/data/", count - 1, ""))(self._options.seconds)
+            self._add(f"{label}: per second", load.per_second)
+            self._add(f"{label}: servers' CPU us per read", servers.read_ms() * 1e3 / load.requests)
+            self._add(f"{label}: client's CPU us per read", client.read_ms() * 1e3 / load.requests)
 
     def _change_instance(self) -> None:
         self._changes += 1
@@ -309,6 +323,7 @@ class Steps:
 
 STEPS = {
     "agent": Steps.measure_agent,
+    "reads": Steps.measure_reads,
     "fanout": Steps.measure_fanout,
     "deploy": Steps.measure_deploy,
     "pool": Steps.measure_pool,

@@ -28,7 +28,7 @@ from tests.fuzz.connections import Loop
 from tests.fuzz.target import SEPARATOR, Target
 from tests.schema import METHODS
 
-_METHODS: Final = [method for method in METHODS.values() if method.batched]
+_METHODS: Final = [method for method in METHODS.values() if method.batched and method.write]
 _loop: Final = Loop(instant_seconds=1)
 
 
