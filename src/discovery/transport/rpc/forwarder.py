@@ -188,7 +188,7 @@ class Forwarder(_Sender):
         return await self._call_within(self._hold_time, method, request)
 
     async def call_many(self, method: Method[Request, Any], requests: Sequence[Request]) -> list[Any]:
-        """Execute batched writes to the local datacenter like `call`. Return the reply or the exception of each."""
+        """Execute the requests of `try_many` like `call`. Return the reply or the exception of each."""
         return await replace_outcomes(*await self.try_many(method, requests))
 
     async def try_many(self, method: Method[Any, Any], requests: Sequence[Any]) -> tuple[list[Any], dict[int, Awaitable[Any]]]:
