@@ -37,6 +37,30 @@ _TopicKey = tuple[str, bool, str, str]
 """Service and `connect`. For another datacenter also its name and the token, because its servers filter the instances."""
 
 
+class _Cursors:
+    """Cursors of one subscriber: a hash of its permissions, and one of the instances. All servers of a cluster agree on them.
+
+    The hashes have the secret cluster ID as their key, so that they cannot confirm a guess about hidden instances.
+    """
+
+    def __init__(self, call: Call, cluster_id: str) -> None:
+        self._key = cluster_id.encode()[: blake2b.MAX_KEY_SIZE]
+        self._name = fold(call.request.service_name)
+        self._sees_service = call.sees_all((NODE,)) and sees_service(call, call.request.service_name)
+        self._complete, self._partial = self._hash("complete"), self._hash(f"permissions {call.identity.authorizer.key}")
+
+    def create(self, digest: int, *, has_hidden: bool) -> str:
+        permissions = self._complete if self._sees_service and not has_hidden else self._partial
+        return permissions + self._hash(f"{permissions} {digest} {self._name}")
+
+    def is_complete(self, cursor: str) -> bool:
+        """Return whether a cursor is from this cluster and for all instances, and the token still sees all nodes."""
+        return self._sees_service and cursor.startswith(self._complete)
+
+    def _hash(self, text: str) -> str:
+        return blake2b(text.encode(errors="replace"), digest_size=8, key=self._key, person=b"cursor").hexdigest()
+
+
 class Subscription:
     """Position of one subscriber in a topic. `call` has its permissions. None: another datacenter applies them."""
 
@@ -47,7 +71,7 @@ class Subscription:
         self._visibility = None if call is None else _find_visibility(call)
         self._may_hide = None if call is None else may_hide_instances(call)
         self._is_anonymous = call is not None and call.identity.accessor_id == ANONYMOUS_ACCESSOR
-        self._cluster_id = cluster_id
+        self._cursors = _Cursors(call, cluster_id) if call is not None and cluster_id else None
         self._digest = 0
         self._hidden_count = 0
         self._missed: Update | None = None
@@ -59,11 +83,8 @@ class Subscription:
 
     @property
     def cursor(self) -> str:
-        """Identity of the subscriber's instances. Empty if some are hidden, because it would confirm a guess about them."""
-        return "" if self._hidden_count else self._format_cursor(self._digest)
-
-    def _format_cursor(self, digest: int | None) -> str:
-        return f"{self._cluster_id}/{digest}"
+        """Identity of the subscriber's instances, with which it can resume. Empty: it cannot."""
+        return self._cursors.create(self._digest, has_hidden=bool(self._hidden_count)) if self._cursors else ""
 
     def is_filtered(self) -> bool:
         """Return what a direct read reports as `results_filtered_by_acls`."""
@@ -106,19 +127,30 @@ class Subscription:
         self._interrupts.add(callback)
         return partial(self._interrupts.discard, callback)
 
-    async def _resume(self, index: int, cursor: str, missed: Update | None = None) -> None:
-        """Continue at `index` if the subscriber has all instances of that time, and may still see them."""
-        topic = self._topic
-        updates = [missed] if missed else topic.list_changes(index)
-        digest = updates[0].former_digest if updates else topic.digest
-        if not missed and not ((updates or index == topic.index) and cursor == self._format_cursor(digest)):
+    async def _resume(self, call: Call, cursor: str) -> None:
+        """Continue at the index of the request, if the cursor stands for what the subscriber may see of that time."""
+        request: ServiceSpecificRequest = call.request
+        topic, cursors, index = self._topic, self._cursors, request.min_query_index
+        if cursors is None or index <= 0:
             return
+        updates, missed = topic.list_changes(index), None
+        digest = (updates[0].former_digest or 0) if updates else topic.digest
+        if not updates and index != topic.index:
+            if index > topic.index or request.connect or not cursors.is_complete(cursor):
+                return
+            missed = find_missed(call.store, topic, request.service_name, index, partial(sees_service, call))
+            if missed is None:
+                return
+        hidden_count = 0
         if self._visibility is not None:
-            for update in (topic.take_snapshot(), *updates):
-                if await update.find_hidden(self._visibility):
-                    return
+            snapshot = topic.take_snapshot()
+            hidden_count = snapshot.count_growth(await snapshot.find_hidden(self._visibility))
+            for update in updates:
+                hidden_count -= update.count_growth(await update.find_hidden(self._visibility))
+        is_valid = not hidden_count if missed else cursor == cursors.create(digest, has_hidden=bool(hidden_count))
+        if is_valid:
+            self.index, self._digest, self._hidden_count, self._missed = index, digest, hidden_count, missed
         self.raise_if_ended()
-        self.index, self._digest, self._missed = index, digest or 0, missed
 
     async def _wait_until(self, condition: Callable[[], bool]) -> None:
         while not (self._error or self._topic.error or condition()):
@@ -142,12 +174,13 @@ class Subscription:
             interrupt()
 
 
-def _find_visibility(call: Call) -> Visibility:
+def _find_visibility(call: Call) -> Visibility | None:
+    """Return None if the token sees all instances."""
     if call.sees_all((NODE, SERVICE)):
         return None
     if call.request.connect and not sees_service(call, call.request.service_name):
-        return lambda _: False
-    return partial(sees_instance, call)
+        return Visibility(lambda _: False, by_service=True)
+    return Visibility(partial(sees_instance, call), by_service=call.sees_all((NODE,)))
 
 
 class Publisher:
@@ -195,25 +228,10 @@ class Publisher:
         await subscription._wait_until(lambda: topic.is_current or topic.reads > reads)
         if cursor:
             await server.replica.finish_entry()
-            await subscription._resume(index, cursor, self._find_missed(topic, call, cursor))
+            await subscription._resume(call, cursor)
         elif cursor is None and can_resume and (index == topic.index or index in topic.history):
             subscription.index = index
         return subscription
-
-    def _find_missed(self, topic: Topic, call: Call, cursor: str) -> Update | None:
-        """Return the change since the index of a request if the topic did not exist then, but the store knows it."""
-        request: ServiceSpecificRequest = call.request
-        index, cluster_id = request.min_query_index, self._get_cluster_id()
-        if not 0 < index < topic.index or index in topic.history or request.connect or not call.sees_all((NODE,)):
-            return None
-        if not cluster_id or not cursor.startswith(f"{cluster_id}/"):
-            return None
-        return find_missed(call.store, topic, request.service_name, index, partial(sees_service, call))
-
-    def _get_cluster_id(self) -> str:
-        """Return a hash of the cluster ID, which is a secret. Empty: the cluster has none yet."""
-        secret = self._server.replica.configuration.cluster_id
-        return secret and blake2b(secret.encode(), digest_size=8, person=b"subscriptions").hexdigest()
 
     def require_contact(self) -> None:
         """Raise `NoLeader` if this server has lost the leader."""
@@ -260,7 +278,7 @@ class Publisher:
             self._topics[key] = topic, start_task(self._follow(topic, request, is_local=not key[2]), context=Context())
             self._monitor = self._monitor or start_task(self._monitor_contact(), context=Context())
         topic, task = self._topics[key]
-        subscription = Subscription(topic, call, self._get_cluster_id())
+        subscription = Subscription(topic, call, self._server.replica.configuration.cluster_id)
         stack.callback(self._remove, key, subscription, task)
         return subscription
 

@@ -125,7 +125,7 @@ def find_missed(store: StateStore, topic: Topic, name: str, index: int, may_read
                 return None
             removed.add((record.item[1], record.item[2]))
     entries = [
-        Entry(CheckServiceNode(node=Node(node=node), service=NodeService(id=service_id, service=name)), growth=-1)
+        Entry(CheckServiceNode(node=Node(node=node), service=NodeService(id=service_id, service=name), checks=[]), growth=-1)
         for node, service_id in removed.difference(topic.entries)
     ]
     entries += [topic.entries[key] for key in set(_list_touched(store, index)) if key in topic.entries]

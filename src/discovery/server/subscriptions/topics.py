@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
+from functools import cached_property
 from hashlib import blake2b
 from itertools import compress
 from typing import Final
@@ -17,6 +18,8 @@ from discovery.wire import go_msgpack
 HISTORY_CHANGES = 512
 _HISTORY_INSTANCES: Final = 4096
 """Limits of the history: the number of changes, and that of the instances in them."""
+_MAX_SAMPLES: Final = 64
+"""Number of names whose visibility is checked without a pause."""
 _MAX_ENCODINGS: Final = 32
 """Number of formats and sets of visible instances for which one update keeps its messages."""
 
@@ -30,8 +33,11 @@ class Format(msgspec.Struct, frozen=True, eq=False):
     """Takes the index, the encoded instances, and whether they are a snapshot."""
 
 
-Visibility = Callable[[CheckServiceNode], bool] | None
-"""Function that returns whether a subscriber may see an instance. None: it sees all."""
+class Visibility(msgspec.Struct, frozen=True):
+    """Instances that a subscriber may see. `by_service`: `includes` depends only on the name of the service."""
+
+    includes: Callable[[CheckServiceNode], bool]
+    by_service: bool
 
 
 class Entry(msgspec.Struct, gc=False):
@@ -66,13 +72,20 @@ class Update:
         self._messages: dict[tuple[Format, bytes], list[bytes]] = {}
         self._encoding = asyncio.Lock()
 
-    async def find_hidden(self, visibility: Visibility) -> bytes:
+    @cached_property
+    def _samples(self) -> list[CheckServiceNode]:
+        """One instance for each name of a service. Spellings and proxies may have different ones."""
+        return list({entry.instance.service.service: entry.instance for entry in self._entries}.values())
+
+    async def find_hidden(self, visibility: Visibility | None) -> bytes:
         """Return 1 for each hidden entry and 0 for each other one, or nothing if all are visible."""
         if visibility is None:
             return b""
+        if visibility.by_service and len(self._samples) <= _MAX_SAMPLES and all(map(visibility.includes, self._samples)):
+            return b""
         hidden = bytearray()
         async for batch in in_batches(self._entries):
-            hidden.extend([not visibility(entry.instance) for entry in batch])
+            hidden.extend([not visibility.includes(entry.instance) for entry in batch])
         return bytes(hidden) if 1 in hidden else b""
 
     def count_growth(self, hidden: bytes) -> int:
