@@ -3,8 +3,8 @@
 A server implements it on its own store, a client agent by forwarding to a server. Callers do not know which one they use.
 """
 
-from collections.abc import AsyncIterable, Awaitable, Callable, Sequence
-from typing import Generic, Protocol, TypeVar, runtime_checkable
+from collections.abc import AsyncIterable, Awaitable, Callable, Hashable, Sequence
+from typing import Final, Generic, Protocol, TypeVar, runtime_checkable
 
 import msgspec
 
@@ -13,6 +13,10 @@ from .records import DirEntry
 from .requests import IndexedDirEntries, KeyRequest, KVSRequest, QueryMeta
 
 ReplyT = TypeVar("ReplyT")
+T = TypeVar("T")
+
+ROW_BYTES: Final = 512
+"""Estimated memory for one row of a shared result."""
 
 
 class ArchiveSink(Protocol):
@@ -43,6 +47,24 @@ class NotifyingWatch(Watch, Protocol):
         """Drop all callbacks."""
 
 
+class SharedResult(Protocol):
+    """Identity of a list or map that identical blocking queries have received, in the field `field` of their replies.
+
+    What one of them computes from it, the others get for the same `key`, and must not change.
+    """
+
+    field: str
+
+    def create_variant(self) -> "SharedResult":
+        """Return a new identity, for a filtered list."""
+
+    def encode_once(self, key: Hashable, encode: Callable[[], bytes]) -> bytes:
+        """Return the result of `encode`."""
+
+    async def compute_once(self, key: Hashable, compute: Callable[[], Awaitable[T]], size_of: Callable[[T], int]) -> T:
+        """Return the result of `compute`. `size_of` estimates its memory in bytes. Exceptions are not shared."""
+
+
 class WatchedReply(msgspec.Struct, Generic[ReplyT], gc=False):
     """Reply, and a watch over the data it was read from.
 
@@ -51,6 +73,7 @@ class WatchedReply(msgspec.Struct, Generic[ReplyT], gc=False):
 
     reply: ReplyT
     watch: NotifyingWatch | None = None
+    shared: SharedResult | None = None
 
 
 class LeaderContact(msgspec.Struct, frozen=True, gc=False):

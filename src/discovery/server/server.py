@@ -26,6 +26,7 @@ from discovery.transport import connection_types
 from discovery.transport.dialer import Dialer
 from discovery.transport.grpc.server_port import AgentConnections
 from discovery.transport.listener import Listener
+from discovery.transport.rpc.backlog import caller_backlog
 from discovery.transport.rpc.batches import BATCH, BatchServer, SendAlone
 from discovery.transport.rpc.client import RpcPool
 from discovery.transport.rpc.datacenters import DatacenterForwarder
@@ -593,7 +594,10 @@ class Server:
         try:
             if self.limits is not None or self._client_limit is not None:
                 await self._apply_limits(method)
-            return await self.dispatcher.call(method, request)
+            watched = await self.dispatcher.call_watched(method, request)
+            if watched.shared is not None and (backlog := caller_backlog.get()) is not None:
+                backlog.set_shared(watched.reply, watched.shared)
+            return watched.reply
         except DiscoveryError:
             self._metrics.rpc_request_error.inc()
             raise

@@ -54,6 +54,10 @@ class Watch:
         signals = self._signals
         return signals[0].fired if len(signals) == 1 else any(signal.fired for signal in signals)
 
+    def copy(self) -> "Watch":
+        """Return a watch that fires together with this one, and has its own callbacks."""
+        return Watch(self._signals, self._armed)
+
     def on_fire(self, callback: Callable[[], object]) -> None:
         """Call `callback` once when the watch fires, or at once if it has fired. The caller need not keep the watch."""
         if self.fired:

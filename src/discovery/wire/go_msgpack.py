@@ -10,7 +10,7 @@ path. All other messages are unpacked and then converted by functions that are b
 """
 
 from collections.abc import Callable, Generator, Hashable, Iterable, Iterator, Sequence
-from functools import cache
+from functools import cache, partial
 from types import UnionType
 from typing import Any, Final, NoReturn, TypeVar, Union, cast, get_args, get_origin
 
@@ -18,6 +18,7 @@ import msgpack
 import msgspec
 from msgspec import inspect
 
+from discovery.model.delegate import SharedResult
 from discovery.model.timestamp import Timestamp
 
 T = TypeVar("T")
@@ -47,20 +48,32 @@ def encode_each(values: Iterable[object]) -> list[bytes]:
     return list(map(_unsorted_encoder.encode, values))
 
 
-def encode_in_chunks(value: object) -> Iterator[bytes]:
-    """Encode a value in chunks, so that other tasks can run between them. Only a Struct with a long list has several chunks."""
-    name = next((name for name in getattr(value, "__struct_fields__", ()) if _is_long_list(getattr(value, name))), None)
+def encode_in_chunks(value: object, shared: SharedResult | None = None) -> Iterator[bytes]:
+    """Encode a value in chunks, so that other tasks can run between them.
+
+    Only a Struct with a long list or with a `shared` field has several chunks. Those of that field are encoded once for all.
+    """
+    names = (name for name in getattr(value, "__struct_fields__", ()) if _is_long_list(getattr(value, name)))
+    name = next(names, None) if shared is None else shared.field
     template = encode(msgspec.structs.replace(cast(msgspec.Struct, value), **{name: _PLACEHOLDER})) if name is not None else b""
     if name is None or template.count(_ENCODED_PLACEHOLDER) != 1:
         yield encode(value)
         return
     items = getattr(value, name)
     before, _, after = template.partition(_ENCODED_PLACEHOLDER)
+    if shared is not None and type(items) is not list:
+        yield from (before, shared.encode_once("msgpack", partial(encode, items)), after)
+        return
     yield before + _encode_array_header(len(items))
     for start in range(0, len(items), _ITEMS_PER_CHUNK):
-        chunk = items[start : start + _ITEMS_PER_CHUNK]
-        yield encode(chunk)[len(_encode_array_header(len(chunk))) :]
+        encode_chunk = partial(_encode_items, items, start)
+        yield encode_chunk() if shared is None else shared.encode_once(("msgpack", start), encode_chunk)
     yield after
+
+
+def _encode_items(items: list[Any], start: int) -> bytes:
+    chunk = items[start : start + _ITEMS_PER_CHUNK]
+    return encode(chunk)[len(_encode_array_header(len(chunk))) :]
 
 
 def _is_long_list(value: object) -> bool:

@@ -14,6 +14,7 @@ from discovery.http.request.query_string import parse_key_value_pairs
 from discovery.http.response.reply import Reply
 from discovery.http.routes import Route, without_namespaces
 from discovery.model import methods
+from discovery.model.delegate import ROW_BYTES
 from discovery.model.errors import InvalidRequest
 from discovery.model.panic_threshold import Selection, apply_panic_threshold
 from discovery.model.records import PASSING, CheckServiceNode, HealthCheck
@@ -101,10 +102,14 @@ async def _query_instances(context: RequestContext, *, connect: bool = False, in
     only_passing = "passing" in context.params
     result = await read_cached(context, methods.HEALTH_SERVICE_NODES, request)
     reply: IndexedCheckServiceNodes = result.reply
-    items = await apply_filter(context.params.get("filter"), CheckServiceNode, reply.nodes)
-    is_panic = False
-    if only_passing:
-        items, is_panic = await _select_passing(items)
+
+    async def select() -> Selection:
+        items = await apply_filter(context.params.get("filter"), CheckServiceNode, reply.nodes)
+        # The list of the reply is emptied after the response, so a shared selection needs a copy.
+        items = items if context.shared is None else list(items)
+        return await _select_passing(items) if only_passing else Selection(items)
+
+    items, is_panic = await context.compute_once("selection", select, lambda selection: len(selection.instances) * ROW_BYTES)
     items = await sort_by_distance(context, items, lambda item: item.node.node)
     return await result.to_reply(items, services_in_panic=[items[0].service.service] if is_panic else ())
 

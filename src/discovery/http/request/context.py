@@ -20,10 +20,10 @@ from discovery.http.request_metrics import Metrics
 from discovery.http.response.cache_policy import CachePolicy, index_headers, is_too_old, leader_headers
 from discovery.http.response.errors import text_reply
 from discovery.http.response.long_json import encode_json
-from discovery.http.response.reply import ERROR_TEXT, JSON, NO_TYPE, Reply, to_json
+from discovery.http.response.reply import ERROR_TEXT, JSON, NO_TYPE, Reply, compress_in_thread, is_compressed_in_thread, to_json
 from discovery.http.response.watched_lists import WatchedLists
 from discovery.model.agent import AgentControl, LocalServices
-from discovery.model.delegate import Delegate, WatchedReply
+from discovery.model.delegate import Delegate, SharedResult, WatchedReply
 from discovery.model.errors import DiscoveryError, InvalidRequest, TooLarge
 from discovery.model.feature import Schema
 from discovery.model.go_text import clean_text, go_quote
@@ -112,7 +112,7 @@ class RequestContext:
     `start_stream` has sent the head of the response.
     """
 
-    __slots__ = ("api", "long_replies", "method", "params", "path", "request", "server_seconds", "streaming", "subpath")
+    __slots__ = ("api", "long_replies", "method", "params", "path", "request", "server_seconds", "shared", "streaming", "subpath")
 
     def __init__(self, api: ApiServices, request: HttpRequest, path: str, subpath: str, query: str) -> None:
         self.api = api
@@ -125,6 +125,8 @@ class RequestContext:
         """Time for which the request has waited for servers."""
         self.long_replies: list[object] = []
         """Replies of the servers with long lists. The HTTP server releases them after the response (`release_in_steps`)."""
+        self.shared: SharedResult | None = None
+        """Identity of the result of `read`, if identical blocking queries have it too."""
         self.params = Params(query) if query else NO_PARAMS
 
     # --- Parameters and body -----------------------------------------------------------------------------------------
@@ -326,6 +328,7 @@ class RequestContext:
         reply, watch = self.apply_peer_filter(watched.reply) if self.params else watched.reply, watched.watch
         if watch is None or "near" in self.params:
             return reply, None
+        self.shared = watched.shared
         return reply, CachePolicy(watch, request.require_consistent, request.allow_stale, request.max_stale_duration)
 
     async def _call(self, method: Method[Request, ReplyT], request: Request) -> WatchedReply[ReplyT]:
@@ -375,10 +378,39 @@ class RequestContext:
     ) -> Reply:
         """Return `value` as JSON, with the headers of a query. See `raw_query_reply`."""
         reply = raw_query_reply(b"", JSON, meta, consistency=consistency, headers=headers, cache_policy=cache_policy)
+        if self.shared is not None and cache_policy is not None:
+            return await self._add_shared_body(reply, value)
         key = self._find_list_key(cache_policy) if type(value) is list else None
         if key is None or not await self.api.watched_lists.set_body(reply, key, value, compress=self.request.head.accepts_gzip):
             reply.set_body(await encode_json(value, pretty=self.pretty))
         return reply
+
+    async def _add_shared_body(self, reply: Reply, value: Any) -> Reply:
+        """Return `reply` with the JSON of `value`, which is encoded and compressed once for identical blocking queries."""
+
+        async def encode() -> Reply:
+            encoded = await self.long_json_reply(value)
+            if accepts_gzip and is_compressed_in_thread(encoded):
+                await compress_in_thread(encoded)
+            return encoded
+
+        accepts_gzip = self.request.head.accepts_gzip
+        encoded = await self.compute_once(("json", accepts_gzip), encode, Reply.count_body_bytes)
+        return replace(
+            reply,
+            body=encoded.body,
+            parts=encoded.parts,
+            compressible=encoded.compressible,
+            headers=reply.headers + encoded.headers,
+        )
+
+    async def compute_once(self, step: Hashable, compute: Callable[[], Awaitable[T]], size_of: Callable[[T], int]) -> T:
+        """Return the result of `compute`, which depends only on the URL and the result of `read`. See `SharedResult`."""
+        if self.shared is None:
+            return await compute()
+        params = repr([item for item in self.params.items() if item[0] not in ("index", "wait", "token")])
+        key_bytes = len(self.path) + len(params)
+        return await self.shared.compute_once((step, self.path, params), compute, lambda value: key_bytes + size_of(value))
 
     def _find_list_key(self, cache_policy: CachePolicy | None) -> Hashable | None:
         """Return the key of this query in `WatchedLists`, or None if it is not watched, or the response cache serves it."""

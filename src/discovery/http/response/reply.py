@@ -71,6 +71,9 @@ class Reply(msgspec.Struct, gc=False):
     sample: Sample | None = None
     parts: Sequence[bytes] | LazyParts = ()
 
+    def count_body_bytes(self) -> int:
+        return len(self.body) or (self.parts.size if isinstance(self.parts, LazyParts) else sum(map(len, self.parts)))
+
     def set_body(self, parts: Sequence[bytes] | LazyParts) -> None:
         """Set the body, which consists of `parts`."""
         if isinstance(parts, LazyParts):
@@ -174,7 +177,7 @@ def encode_response(
     if compress and body:
         body = gzip(body)
         headers += GZIP_ENCODING
-    size = len(body) or (reply.parts.size if isinstance(reply.parts, LazyParts) else sum(map(len, reply.parts)))
+    size = len(body) or reply.count_body_bytes()
     length = b"Content-Length: %d\r\n\r\n" % size
     parts = (reply.content_type, common_headers, headers, connection_header, length, body if with_body else b"")
     return _status_line(reply.status), b"".join(parts)

@@ -8,15 +8,29 @@ from msgspec.structs import replace
 
 from discovery.acl.identity import ANONYMOUS_ACCESSOR, Identity
 from discovery.acl.permissions import OPERATOR, Access, Permission
-from discovery.model.requests import QueryMeta
+from discovery.model.requests import QueryMeta, QueryOptions, QuerySource
 from discovery.state.store import StateStore
 from discovery.tasks import in_batches
+from discovery.wire import go_msgpack
 
 READ: Final = Access.READ
 WRITE: Final = Access.WRITE
 
 T = TypeVar("T")
 ReplyT = TypeVar("ReplyT", bound=QueryMeta)
+
+_CALLER_FIELDS: Final[dict[str, Any]] = {
+    **{name: getattr(QueryOptions(), name) for name in QueryOptions.__struct_fields__ if name != "filter"},
+    "source": QuerySource(),
+}
+"""Fields of a request that do not affect its result, with their empty values. Agents sort by distance, and not servers."""
+
+
+def identify_query(request: Any) -> bytes:
+    """Return bytes that are equal for requests of one method that select the same data."""
+    return go_msgpack.encode(
+        replace(request, **{name: empty for name, empty in _CALLER_FIELDS.items() if hasattr(request, name)})
+    )
 
 
 class Call(msgspec.Struct, frozen=True):

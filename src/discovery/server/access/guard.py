@@ -1,22 +1,23 @@
 """Application of the rules to each request that this server executes."""
 
 from collections.abc import Awaitable, Callable
+from copy import copy
 from functools import partial
 from typing import Any
 
 from msgspec.structs import replace
 
-from discovery.acl.identity import UNKNOWN_ACCESSOR, PermissionDenied
+from discovery.acl.identity import ANONYMOUS_ACCESSOR, UNKNOWN_ACCESSOR, PermissionDenied
 from discovery.acl.permissions import Access
 from discovery.acl.resolver import Identities
-from discovery.model.delegate import WatchedReply
+from discovery.model.delegate import ROW_BYTES, SharedResult, WatchedReply
 from discovery.model.errors import DiscoveryError, InvalidRequest
 from discovery.model.methods import Method
 from discovery.model.records import CheckServiceNode, DirEntry
 from discovery.state.store import StateStore
 from discovery.tasks import interrupted_by, release_in_steps
 
-from .call import Call, Rule, select
+from .call import Call, Rule, identify_query, select
 from .catalog_reads import sees_instance
 from .keys import sees_key
 
@@ -79,12 +80,15 @@ class Guard:
                 raise InvalidRequest(rule.redact(call, error.text), status=error.status) from None
         if rule.filter is None:
             return watched
-        filtered = await rule.filter(call, watched.reply)
+        if watched.shared is None:
+            filtered, shared = await rule.filter(call, watched.reply), None
+        else:
+            filtered, shared = await _filter_once(rule.filter, call, watched.reply, watched.shared)
         if filtered is not watched.reply:
             await release_in_steps(watched.reply, keep=filtered)
         if rule.may_hide is not None and (may_hide := rule.may_hide(call)) is not None:
             filtered = call.report_filtering(filtered, may_hide)
-        return WatchedReply(filtered, watched.watch)
+        return WatchedReply(filtered, watched.watch, shared)
 
     def check_now(self, rule: Rule, request: Any) -> bool:
         """Check a request whose rule has no filter. No entry may be half applied. Raises `PermissionDenied`.
@@ -131,3 +135,27 @@ class Guard:
     async def filter_instances(self, instances: list[CheckServiceNode], token: str) -> list[CheckServiceNode]:
         """Return the instances that a token may see, for prepared queries."""
         return await select(await self._identify(token), instances, sees_instance)
+
+
+async def _filter_once(
+    filter_reply: Callable[[Call, Any], Awaitable[Any]], call: Call, reply: Any, shared: SharedResult
+) -> tuple[Any, SharedResult | None]:
+    """Filter a shared result once for all tokens with equal permissions. Return the reply, and the identity of its list."""
+
+    async def compute() -> tuple[Any, SharedResult] | None:
+        filtered = await filter_reply(call, reply)
+        if filtered is reply:
+            return None
+        # The caller empties the list of `reply`.
+        return replace(filtered, **{shared.field: copy(getattr(filtered, shared.field))}), shared.create_variant()
+
+    authorizer, query = call.identity.authorizer, identify_query(call.request)
+    key = ("visible", authorizer.key, authorizer.actual.key, call.identity.accessor_id == ANONYMOUS_ACCESSOR, query)
+    size = len(getattr(reply, shared.field)) * ROW_BYTES
+    visible = await shared.compute_once(key, compute, lambda value: len(query) + (size if value else 0))
+    if visible is None:
+        return reply, shared
+    filtered, variant = visible
+    rows = copy(getattr(filtered, shared.field))
+    own = replace(reply, results_filtered_by_acls=filtered.results_filtered_by_acls, **{shared.field: rows})
+    return own, variant if rows else None

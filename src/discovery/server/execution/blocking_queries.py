@@ -104,9 +104,13 @@ class BlockingQueries:
             self.waiting -= 1
         return result
 
+    def limit_wait(self, wait: float) -> float:
+        """Return the seconds to wait, without the random part, for a query that requests `wait` seconds (0: default time)."""
+        return min(wait, self._max_wait) if wait > 0 else self._default_wait
+
     def deadline(self, now: float, wait: float) -> float:
         """Return the time at which a query that starts at `now` times out, in seconds of the loop's clock."""
-        wait = min(wait, self._max_wait) if wait > 0 else self._default_wait
+        wait = self.limit_wait(wait)
         return now + wait + self._rng.uniform(0, wait / _JITTER_FRACTION)
 
     async def _wait_for_change(self, topics: Sequence[Topic], loop: asyncio.AbstractEventLoop, deadline: float) -> None:

@@ -17,8 +17,9 @@ from discovery.model import acl as a
 from discovery.model import methods
 from discovery.model.errors import InvalidRequest, NotFound
 from discovery.model.methods import Method
-from discovery.model.requests import Empty
+from discovery.model.requests import Empty, QueryMeta
 from discovery.tasks import run_in_steps
+from discovery.transport.rpc.backlog import caller_backlog
 from discovery.transport.rpc.server import Dispatch, Translation
 from discovery.wire import bounded_decode, go_msgpack
 from discovery.wire import consul_forms as forms
@@ -49,7 +50,19 @@ class _Call:
         if method is None:
             raise InvalidRequest(f"rpc: can't find method {name}")
         reply = await self.dispatch(method, await asyncio.to_thread(forms.to_record, request, method.request_type))
-        return await asyncio.to_thread(lambda: forms.to_go(forms.to_document(reply)))
+        backlog = caller_backlog.get()
+        shared = None if backlog is None else backlog.take_shared(reply)
+        if shared is None:
+            return await asyncio.to_thread(_to_go, reply)
+        # The converted reply is shared as bytes, because the callers change the document.
+        convert = partial(asyncio.to_thread, lambda: msgspec.msgpack.encode(_to_go(reply)))
+        document = await asyncio.to_thread(msgspec.msgpack.decode, await shared.compute_once("consul", convert, len))
+        meta = QueryMeta(**{name: getattr(reply, name) for name in QueryMeta.__struct_fields__})
+        return {**document, "ResultsFilteredByACLs": False, **_to_go(meta)}
+
+
+def _to_go(reply: object) -> Any:
+    return forms.to_go(forms.to_document(reply))
 
 
 async def _read(data: bytes, shape: type[msgspec.Struct] = Empty) -> Document:

@@ -11,7 +11,8 @@ Consistency modes of reads (`Dispatcher.may_read`):
 
 - stale: any server replies at once from its own state. While it replays its log after a restart, the leader replies.
 - default: the leader replies from its state while it holds the lease. Without a lease, a quorum must confirm its leadership
-  first. A deposed leader thus returns no old data, as long as the clocks are as accurate as the lease assumes.
+  first. A deposed leader thus returns no old data, as long as the clocks are as accurate as the lease assumes. A follower
+  executes a blocking query itself after it has caught up with the leader, so that identical ones share their results there.
 - consistent: the leader replies after a quorum has confirmed its leadership (ReadIndex). A follower replies itself after it has
   caught up with such a confirmation (`follower_reads`), except to blocking queries.
 """
@@ -20,10 +21,10 @@ import asyncio
 import random
 import time
 from collections.abc import Awaitable, Callable, Sequence
-from functools import partial
 from typing import Any, Literal, Protocol
 
 import msgspec
+from msgspec.structs import replace
 
 from discovery.model import methods
 from discovery.model.delegate import LeaderContact, WatchedReply
@@ -36,13 +37,13 @@ from discovery.server.access.guard import Guard
 from discovery.server.replication.replica import Replica
 from discovery.state.chunks import Chunks
 from discovery.state.store import StateStore
-from discovery.state.watches import Watch
-from discovery.tasks import join_in_steps, run_in_steps
+from discovery.tasks import interrupted_by, join_in_steps, run_in_steps
 from discovery.telemetry import Metrics
 
 from .blocking_queries import BlockingQueries
 from .datacenters import ForwardToDatacenter
 from .follower_reads import FollowerReads
+from .shared_results import Reading, SharedQuery, SharedResults
 from .store_reads import LongRead, LongReadLimit, StoreRead
 
 RPC_HOLD_TIME = 7.0
@@ -116,6 +117,7 @@ class Dispatcher:
             methods.HEALTH_SERVICE_NODES: (metrics.health_service_query, metrics.health_service_not_found),
         }
         self._long_reads = LongReadLimit()
+        self._shared = SharedResults()
         self.endpoints: dict[str, Endpoint] = {}
 
     def add(self, method: Method[Any, Any], endpoint: Endpoint) -> None:
@@ -174,6 +176,8 @@ class Dispatcher:
                 pass
         elif endpoint.read and _is_follower_read(request) and await self._follower_reads.catch_up():
             return await self._execute(self._read, method, request, "consistent")
+        elif endpoint.read and _waits_at_follower(request):
+            return await self._wait_at_follower(method, request)
         return await self._execute_on_next_leader(method, request)
 
     def read_now(self, method: Method[Request, Reply], request: Any, *, watched: bool) -> WatchedReply[Reply] | None:
@@ -261,6 +265,17 @@ class Dispatcher:
             except NoLeader:
                 await self._wait_for_leader(deadline)
 
+    async def _wait_at_follower(self, method: Method[Any, Reply], request: Any) -> WatchedReply[Reply]:
+        """Execute a blocking query in the default mode here while this server keeps up with the leader, and else there."""
+        clock = asyncio.get_running_loop().time
+        deadline = clock() + self._blocking_queries.limit_wait(request.max_query_time / 1e9)
+        while await self._follower_reads.catch_up():
+            async with interrupted_by(self._follower_reads.on_behind):
+                return await self._execute(self._read, method, request, "leader")
+            # A wait of 0 would be the default time.
+            request = replace(request, max_query_time=max(1, int((deadline - clock()) * 1e9)))
+        return await self._execute_on_next_leader(method, request)
+
     async def _forward_to_leader(self, method: Method[Any, Reply], request: Any, deadline: float) -> WatchedReply[Reply] | None:
         """Forward a request to the leader, and wait for one until `deadline`. Return None if this server becomes the leader."""
         while not self._replica.leader_ready:
@@ -345,14 +360,27 @@ class Dispatcher:
         store = self._store
         if self._replica.is_applying:
             await self._replica.finish_entry()
+        shared = SharedQuery(self._shared, method, read.field, request) if request.min_query_index > 0 else None
         if read.long is not None and read.long.is_long(store, request):
-            result, watch = await self._read_long(read.long, request, confirm)
-            return WatchedReply(self._reply(read, method, result, consistency_level), watch)
-        if request.min_query_index > 0:
-            wait = request.max_query_time / 1e9
-            result = await self._blocking_queries.run(partial(read.query, store, request), request.min_query_index, wait, confirm)
-            return WatchedReply(self._reply(read, method, result, consistency_level), store.watches.watch(result.topics))
-        return self._read_store(read, method, request, consistency_level)
+            reading = await self._read_long(read.long, request, confirm, shared)
+        elif shared is not None:
+            reading = await self._read_blocking(read, request, confirm, shared)
+        else:
+            return self._read_store(read, method, request, consistency_level)
+        reading = reading.copy()
+        return WatchedReply(self._reply(read, method, reading.result, consistency_level), reading.watch, reading.shared)
+
+    async def _read_blocking(
+        self, read: StoreRead, request: Any, confirm: Callable[[], Awaitable[None]] | None, shared: SharedQuery
+    ) -> Reading:
+        def query() -> QueryResult[Reading]:
+            reading = shared.find()
+            if reading is None:
+                result = read.query(self._store, request)
+                reading = shared.add(result, self._store.watches.watch(result.topics), self._shared.count())
+            return QueryResult(reading.result.index, reading, reading.result.topics)
+
+        return (await self._blocking_queries.run(query, request.min_query_index, request.max_query_time / 1e9, confirm)).value
 
     def _read_store(
         self, read: StoreRead, method: Method[Any, Reply], request: Any, consistency_level: Consistency, *, watched: bool = True
@@ -365,8 +393,8 @@ class Dispatcher:
         return WatchedReply(self._reply(read, method, result, consistency_level), watch)
 
     async def _read_long(
-        self, read: LongRead, request: Any, confirm: Callable[[], Awaitable[None]] | None
-    ) -> tuple[QueryResult[Any], Watch]:
+        self, read: LongRead, request: Any, confirm: Callable[[], Awaitable[None]] | None, shared: SharedQuery | None
+    ) -> Reading:
         """Read a long list with pauses. It contains the state at one moment. Later writes fire the watch."""
         store = self._store
 
@@ -375,7 +403,13 @@ class Dispatcher:
             await self._replica.finish_entry()
             return read.query(store, request)
 
-        async def query_within_limit() -> QueryResult[Chunks[Any]]:
+        async def find_shared() -> Reading | None:
+            await self._replica.finish_entry()
+            return None if shared is None else shared.find()
+
+        async def query_within_limit() -> QueryResult[Any]:
+            if (reading := await find_shared()) is not None:
+                return reading.result
             async with self._long_reads.acquire():
                 return await query()
 
@@ -385,10 +419,12 @@ class Dispatcher:
                 query_within_limit, request.min_query_index, request.max_query_time / 1e9, confirm
             )
         async with self._long_reads.acquire():
+            if (reading := await find_shared()) is not None:
+                return reading
             result = await query()
-            watch = store.watches.watch(result.topics)
-            value = read.convert(await join_in_steps(result.value))
-        return QueryResult(result.index, value, result.topics), watch
+            watch, read_at = store.watches.watch(result.topics), self._shared.count()
+            joined = QueryResult(result.index, read.convert(await join_in_steps(result.value)), result.topics)
+            return Reading(joined, watch) if shared is None else shared.add(joined, watch, read_at)
 
     def _count_lookup(self, method: str, service: str, *, found: bool) -> None:
         queries, not_found = self._lookups[method]
@@ -400,7 +436,7 @@ class Dispatcher:
         replica, is_confirmed = self._replica, consistency_level == "consistent"
         return method.reply_type(
             index=result.index or 1,
-            last_contact=0 if is_confirmed else int(replica.last_contact() * 1e9),
+            last_contact=int(replica.last_contact() * 1e9) if consistency_level == "stale" else 0,
             known_leader=is_confirmed or replica.known_leader,
             consistency_level=consistency_level,
             **{read.field: result.value},
@@ -410,3 +446,8 @@ class Dispatcher:
 def _is_follower_read(request: Any) -> bool:
     """Return whether a follower executes this consistent read itself."""
     return bool(request.require_consistent and not request.min_query_index)
+
+
+def _waits_at_follower(request: Any) -> bool:
+    """Return whether a follower executes this blocking query itself."""
+    return bool(request.min_query_index > 0 and not request.require_consistent)

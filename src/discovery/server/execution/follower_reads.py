@@ -1,4 +1,4 @@
-"""Consistent reads at followers (Raft thesis, section 6.4).
+"""Consistent reads and blocking queries at followers (Raft thesis, section 6.4).
 
 A follower requests the leader's commit index, which the leader returns after a quorum has confirmed its leadership. When the
 follower has applied this index, its own store is recent enough for all reads that arrived before the request was sent.
@@ -15,13 +15,16 @@ from discovery.model.errors import DiscoveryError
 from discovery.model.identifiers import Address
 from discovery.model.requests import ReadIndexRequest
 from discovery.server.replication.replica import Replica
-from discovery.tasks import BackgroundTasks
+from discovery.tasks import BackgroundTasks, get_scheduler
 
 _TIMEOUT_SECONDS: Final = 0.5
 """Time after which the reads are forwarded instead, because the follower is far behind.
 
 It counts from the reply of the leader, and is extended by the time that this reply took, which grows with the distance.
 """
+_NOTIFIED_AT_ONCE: Final = 32
+_CHECK_SECONDS: Final = 1.0
+"""Time between two checks that a follower with blocking queries still receives the writes of the leader."""
 
 
 class FollowerReads:
@@ -39,9 +42,42 @@ class FollowerReads:
         self._lock = asyncio.Lock()
         self._next: asyncio.Task[bool] | None = None
         """Round that has not sent its request yet. Only this one is valid for a read that arrives now."""
+        self._callbacks: dict[Callable[[], None], None] = {}
+        self._is_checking = False
+
+    def on_behind(self, callback: Callable[[], None]) -> Callable[[], None]:
+        """Call `callback` when this server no longer keeps up with a leader. Return a function that cancels this."""
+        self._callbacks[callback] = None
+        if not self._is_checking:
+            self._is_checking = True
+            self._tasks.spawn(self._check_regularly())
+        return lambda: self._callbacks.pop(callback, None)
+
+    async def _check_regularly(self) -> None:
+        try:
+            while self._callbacks:
+                await self._replica.wait_for_leadership_change(_CHECK_SECONDS)
+                if self._callbacks and not await self.catch_up():
+                    await self._notify()
+        finally:
+            self._is_checking = False
+            # The server stops.
+            while self._callbacks:
+                self._callbacks.popitem()[0]()
+
+    async def _notify(self) -> None:
+        """Call the callbacks. There may be thousands, and each makes a query start again."""
+        for number, callback in enumerate(list(self._callbacks), 1):
+            if callback in self._callbacks:
+                del self._callbacks[callback]
+                callback()
+            if number % _NOTIFIED_AT_ONCE == 0:
+                await get_scheduler().wait()
 
     async def catch_up(self) -> bool:
         """Wait until the store has all writes that ended before this call. Return False if the read has to be forwarded."""
+        if self._replica.stopped:
+            return False
         if self._next is None:
             self._next = self._tasks.spawn(self._run_round())
         return await asyncio.shield(self._next)

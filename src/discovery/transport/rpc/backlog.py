@@ -12,6 +12,7 @@ from contextvars import ContextVar
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
+from discovery.model.delegate import SharedResult
 from discovery.tasks import get_scheduler, release_in_steps
 from discovery.transport.connection import Connection
 
@@ -47,6 +48,8 @@ class Backlog:
         self._waiting_bytes = 0
         self._forwarded_bytes: WeakKeyDictionary[Any, int] = WeakKeyDictionary()
         """Memory of the replies of other servers, by the task that will encode them."""
+        self._shared: WeakKeyDictionary[Any, tuple[object, SharedResult]] = WeakKeyDictionary()
+        """Replies with a shared result, by the task that will encode them."""
         self._long_replies = asyncio.Semaphore(_MAX_LONG_REPLIES)
         self.large_updates = asyncio.Semaphore(2)
         """Limit for the large updates of subscriptions that are sent at one time."""
@@ -59,17 +62,27 @@ class Backlog:
         """Record that the reply to the present call is from another server, so that it shares no data with the store."""
         self._forwarded_bytes[asyncio.current_task()] = encoded_bytes * _DECODED_FACTOR
 
-    async def encode(self, reply: object) -> AsyncGenerator[bytes, None]:
+    def set_shared(self, reply: object, shared: SharedResult) -> None:
+        """Record that the reply to the present call has the same result as those to identical calls."""
+        self._shared[asyncio.current_task()] = reply, shared
+
+    def take_shared(self, reply: object) -> SharedResult | None:
+        """Return what `set_shared` has recorded for `reply`, and forget it."""
+        recorded, shared = self._shared.pop(asyncio.current_task(), (None, None))
+        return shared if recorded is reply else None
+
+    async def encode(self, reply: object) -> AsyncGenerator[list[bytes], None]:
         """Yield the encoded reply in parts, each when the client has read most of the previous ones."""
         size = min(self._forwarded_bytes.pop(asyncio.current_task(), 0) or _count_rows(reply) * _ROW_BYTES, _MAX_COUNTED_BYTES)
+        shared = self.take_shared(reply)
         self._add_waiting(size)
         try:
             async with self._long_replies if size > _SHORT_REPLY_BYTES else nullcontext():
                 await self._wait_for_time_and_space()
                 part_count = 0
-                async for part in encode_in_parts(reply):
+                async for part in encode_in_parts(reply, shared):
                     if part_count:
-                        await self._wait_with_part(len(part))
+                        await self._wait_with_part(sum(map(len, part)))
                     yield part
                     part_count += 1
             if part_count > 1:

@@ -5,6 +5,7 @@ from typing import Final, TypeVar, cast
 
 import msgspec
 
+from discovery.model.delegate import SharedResult
 from discovery.tasks import Pauses, run_in_steps
 from discovery.wire import go_msgpack
 
@@ -14,19 +15,19 @@ _PART_BYTES: Final = 256 * 1024
 """Approximate size of the parts of a long message."""
 
 
-async def encode_in_parts(message: object) -> AsyncIterator[bytes]:
-    """Encode the body of a message in one or more parts."""
+async def encode_in_parts(message: object, shared: SharedResult | None = None) -> AsyncIterator[list[bytes]]:
+    """Encode the body of a message in one or more parts. Their chunks are not joined, because many messages may share them."""
     pauses = Pauses()
     pending: list[bytes] = []
     size = 0
-    for chunk in go_msgpack.encode_in_chunks(message):
+    for chunk in go_msgpack.encode_in_chunks(message, shared):
         if size >= _PART_BYTES:
-            yield b"".join(pending)
+            yield pending
             pending, size = [], 0
         pending.append(chunk)
         size += len(chunk)
         await pauses.pause_if_due()
-    yield b"".join(pending)
+    yield pending
 
 
 async def decode_message(body: bytes | memoryview, message_type: type[T]) -> T:

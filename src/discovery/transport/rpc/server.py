@@ -201,8 +201,9 @@ class RpcServer:
                 reply = await dispatch(method, await self._decode_request(body, method))
             async with aclosing(output.backlog.encode(reply)) as parts:
                 async for part in parts:
-                    output.write(part if part_count else msgpack_rpc.encode_reply(header.seq, name, part))
-                    part_count += 1
+                    for chunk in part:
+                        output.write(chunk if part_count else msgpack_rpc.encode_reply(header.seq, name, chunk))
+                        part_count += 1
         except go_msgpack.DecodeError as error:
             output.write(msgpack_rpc.encode_error_reply(header.seq, name, f"codec.decoder: {error}"))
             return False
