@@ -46,8 +46,8 @@ PACKAGES: dict[str, set[str]] = {
 
 LAYERS: dict[str, tuple[str, ...]] = {
     "http": (
-        "server", "router", "audit", "browser_requests", "connection", "fastpath", "endpoints", "openapi", "routes", "request",
-        "response", "request_log", "request_metrics", "options", "filters",
+        "server", "router", "browser_requests", "connection", "guard", "audit", "fastpath", "endpoints", "openapi", "routes",
+        "request", "response", "request_log", "request_metrics", "options", "filters",
     ),
     "server": (
         "server", "endpoints", "subscriptions", "context", "features", "snapshot_archive", "options", "request_limits",

@@ -49,6 +49,8 @@ LARGE_GROUP: Final = 8
 _MAX_QUEUE_SECONDS: Final = 0.025
 """Time for which writes queue behind a large group in progress. A slow disk or a lost server delays them no further."""
 
+is_request_counted: Final[ContextVar[bool]] = ContextVar("is_request_counted", default=False)
+"""Whether the request limits have counted the present HTTP request, before it reached its handler."""
 client_address: Final[ContextVar[str]] = ContextVar("client_address", default="")
 """IP address of the client for which a task works. Empty: the task belongs to this agent, or to a Unix socket."""
 

@@ -49,7 +49,6 @@ async def test_requests_of_an_agent_above_the_limit_wait() -> None:
 
 async def test_agent_with_too_many_requests_is_refused() -> None:
     limit = ClientRateLimit(0.01)
-    await wait_for_client(limit, "10.0.0.1")
-    with pytest.raises(RequestLimitExceeded):
-        await wait_for_client(limit, "10.0.0.1")
-    await wait_for_client(limit, "10.0.0.2")
+    assert await wait_for_client(limit, "10.0.0.1") == 1
+    assert await wait_for_client(limit, "10.0.0.1") == 0
+    assert await wait_for_client(limit, "10.0.0.2", 3) == 1

@@ -278,6 +278,7 @@ class Agent:
             identities=AgentIdentities(self.mode.identities, self.tokens, options.node_name),
             access=self.access,
             direct_keys=self.mode.direct_keys,
+            request_limit=self.mode.request_limit,
             write_audit_event=self._open_audit_log(),
             report_slow=self._slow_requests.report,
         )
@@ -608,7 +609,6 @@ class Agent:
         self._dns.reconfigure(settings.dns_options(options, self.tokens))
         self.syncer.set_identity(settings.node_identity(options, self.node_id))
         self.mode.reconfigure(options)
-        self.http.set_delegate(self.mode.client_delegate, self.mode.direct_keys)
 
     def _reload_definitions(self, options: Options, contexts: Contexts) -> None:
         self.syncer.pause()

@@ -1,6 +1,7 @@
 """Files of the audit log."""
 
 import logging
+import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
@@ -29,7 +30,7 @@ def open_audit_files(sinks: Sequence[AuditSink]) -> tuple[Callable[[str], None],
     def write(line: str) -> None:
         for file in files:
             try:
-                file.handle(logging.makeLogRecord({"msg": line}))
+                file.write_line(line, time.time())
             except OSError as error:
                 _log.error("audit event lost, the file cannot be written", error=error)
 

@@ -58,6 +58,7 @@ class ClientMode:
     ) -> None:
         self.delegate: Delegate = self
         self.client_delegate = self.direct_keys = self
+        self.request_limit = None
         self._datacenter = options.datacenter
         self._acl = "enabled" if options.acl.enabled else "disabled"
         self._members = members

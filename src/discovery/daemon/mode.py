@@ -8,7 +8,7 @@ from typing import Protocol
 
 from discovery.acl.resolver import Identities
 from discovery.config.options import Options
-from discovery.model.delegate import Delegate, DirectKeys, WatchedReply
+from discovery.model.delegate import Delegate, DirectKeys, RequestLimit, WatchedReply
 from discovery.model.methods import Method, Reply, Request
 from discovery.model.server_members import Member
 from discovery.server.context import ServerContext
@@ -40,8 +40,12 @@ class AgentMode(Protocol):
         """Time that it takes to connect to the most distant server of the datacenter."""
 
     @property
-    def direct_keys(self) -> DirectKeys | None:
-        """Faster access to single keys for the clients of the HTTP API. None: all requests must use `client_delegate`."""
+    def request_limit(self) -> RequestLimit | None:
+        """Limit that `client_delegate` applies. None on a client."""
+
+    @property
+    def direct_keys(self) -> DirectKeys:
+        """Faster access to single keys for the clients of the HTTP API."""
 
     @property
     def identities(self) -> Identities:

@@ -9,7 +9,7 @@ from pathlib import Path
 from discovery.acl.resolver import Identities
 from discovery.acl.settings import AccessOptions
 from discovery.config.options import Options
-from discovery.model.delegate import Delegate, DirectKeys, WatchedReply
+from discovery.model.delegate import Delegate, DirectKeys, RequestLimit, WatchedReply
 from discovery.model.feature import Schema
 from discovery.model.identifiers import join_host_port
 from discovery.model.methods import Method, Reply, Request
@@ -93,11 +93,15 @@ class ServerMode:
 
     @property
     def client_delegate(self) -> Delegate:
-        return self._server if self._server.limits is None else LimitedDelegate(self._server, self._server.limits)
+        return LimitedDelegate(self._server, self._server.limits)
 
     @property
-    def direct_keys(self) -> DirectKeys | None:
-        return self._server.direct_keys if self._server.limits is None else None
+    def request_limit(self) -> RequestLimit:
+        return self._server.limits
+
+    @property
+    def direct_keys(self) -> DirectKeys:
+        return self._server.direct_keys
 
     async def call_unmetered(self, method: Method[Request, Reply], request: Request) -> Reply:
         return await self.delegate.call(method, request)
@@ -127,7 +131,7 @@ class ServerMode:
 
     def reconfigure(self, options: Options) -> None:
         self._server.set_snapshot_policy(settings.snapshot_policy(options))
-        self._server.set_request_limits(options.limits.request_limits)
+        self._server.limits.reconfigure(options.limits.request_limits)
         self._server.set_connection_limit(options.limits.rpc_max_conns_per_client)
         for callback in self.server.on_reload:
             callback(options)

@@ -1,71 +1,113 @@
 """Audit events: who sent which request, with which token, and with which result. The format is that of Consul Enterprise."""
 
+import random
 import re
 import uuid
 from collections.abc import Callable
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any, Final
 from urllib.parse import parse_qsl, quote, unquote, urlencode
 
 import msgspec
 
-from discovery.acl.identity import TokenUnknown
+from discovery.acl.identity import Identity, TokenUnknown
 from discovery.model.errors import DiscoveryError, InvalidRequest
+from discovery.model.go_text import clean_text
 
-from .request.context import ApiServices, RequestContext
+from .request.context import ApiServices
 from .request.http_request import HttpRequest
+from .request.query_string import Params
 from .routes import split_target
 
 _PATHS_WITH_SECRET: Final = ("/v1/acl/info/", "/v1/acl/destroy/", "/v1/acl/clone/")
 """Paths that end with the secret of a token."""
 _HIDDEN: Final = "<hidden>"
+_is_plain: Final = re.compile(r"(?!.*/acl/)/[\w./~-]*", re.ASCII).fullmatch
+"""Matches a target that has no secret and needs no escapes."""
+_NOT_CHECKED: Final = {"accessor_id": "", "description": "token was not checked"}
+
+
+class AuditEvent:
+    """Request in progress. `auth` describes its token without the secret, and is None while the token is not known."""
+
+    __slots__ = ("auth", "request")
+
+    def __init__(self, request: HttpRequest) -> None:
+        self.request = request
+        self.auth: dict[str, str] | None = None
 
 
 class AuditLog:
-    """Writes one event for each request. `write` gets a line."""
+    """Writes one event for each request, before its response is sent. `write` gets a line."""
 
     def __init__(self, api: ApiServices, write: Callable[[str], None]) -> None:
         self._api = api
         self._write = write
+        self._rng = random.Random()
+        self._unfinished: dict[AuditEvent, None] = {}
 
-    async def identify(self, request: HttpRequest) -> dict[str, str]:
-        """Return the token of a request, without its secret. Call it before the request, which may delete the token."""
-        if not self._api.identities.enabled:
-            return {}
-        path, query = split_target(request.target)
+    def begin(self, request: HttpRequest) -> AuditEvent:
+        """Return the event for a request, with its token if that needs no waiting. The request may delete the token."""
+        event, identities = AuditEvent(request), self._api.identities
+        self._unfinished[event] = None
         try:
-            context = RequestContext(self._api, request, path, "", query)
-        except InvalidRequest:
-            # No handler runs for such a query string.
-            context = RequestContext(self._api, request, path, "", "")
+            event.auth = _describe(identities.find(self._find_secret(request))) if identities.enabled else {}
+        except DiscoveryError:
+            event.auth = None
+        return event
+
+    async def identify(self, event: AuditEvent) -> None:
+        """Add the token to `event`, unless it has an accessor. This may need a call to a server."""
+        if not self._api.identities.enabled or (event.auth and event.auth["accessor_id"]):
+            return
         try:
-            identity = await self._api.identities.resolve(context.token)
+            event.auth = _describe(await self._api.identities.resolve(self._find_secret(event.request)))
         except TokenUnknown:
-            return {"accessor_id": "", "description": "unknown token"}
+            event.auth = {"accessor_id": "", "description": "unknown token"}
         except DiscoveryError as error:
-            return {"accessor_id": "", "description": f"token could not be checked: {error}"}
-        return {"accessor_id": identity.accessor_id, "description": identity.description}
+            event.auth = {"accessor_id": "", "description": f"token could not be checked: {error}"}
 
-    def record(self, request: HttpRequest, auth: dict[str, str], status: int) -> None:
-        """Write the event for a finished request. Status 0: the client disconnected before the response."""
-        now = datetime.now(UTC).isoformat().replace("+00:00", "Z")
+    def _find_secret(self, request: HttpRequest) -> str:
+        if "?" in request.target:
+            # No handler runs for an invalid query string.
+            with suppress(InvalidRequest):
+                if secret := Params(split_target(request.target)[1]).get("token"):
+                    return secret
+        return request.head.token or self._api.access.tokens.default
+
+    def finish(self, event: AuditEvent, status: int) -> None:
+        """Write `event`, unless it was written before. Status 0: the request ended without a response."""
+        if event not in self._unfinished:
+            return
+        del self._unfinished[event]
+        request, now = event.request, datetime.now(UTC)
         payload: dict[str, Any] = {
-            "id": str(uuid.uuid4()),
+            "id": uuid.UUID(int=self._rng.getrandbits(128), version=4),
             "version": "1",
             "type": "HTTPEvent",
             "timestamp": now,
-            "auth": auth,
+            "auth": _NOT_CHECKED if event.auth is None else event.auth,
             "request": {
                 "operation": request.method,
-                "endpoint": _hide_secrets(request.target),
+                "endpoint": request.target if _is_plain(request.target) else _hide_secrets(request.target),
                 "remote_addr": request.remote,
-                "user_agent": request.headers.get("User-Agent", ""),
-                "host": request.headers.get("Host", ""),
+                "user_agent": clean_text(request.headers.get("User-Agent", "")),
+                "host": clean_text(request.headers.get("Host", "")),
             },
             "response": {"status": str(status)},
             "stage": "OperationComplete",
         }
         self._write(msgspec.json.encode({"created_at": now, "event_type": "audit", "payload": payload}).decode())
+
+    def finish_all(self) -> None:
+        """Write the events of the requests that a stop has interrupted."""
+        for event in list(self._unfinished):
+            self.finish(event, 0)
+
+
+def _describe(identity: Identity) -> dict[str, str]:
+    return {"accessor_id": identity.accessor_id, "description": identity.description}
 
 
 def _hide_secrets(target: str) -> str:

@@ -2,7 +2,7 @@
 
 import ipaddress
 import random
-from functools import cached_property
+from functools import lru_cache
 
 from discovery.model.sections import HttpConfig, Limits
 
@@ -10,7 +10,7 @@ KIB = 1024
 DEFAULT_BODY_SIZE = 512 * KIB
 
 
-class HttpOptions(HttpConfig, frozen=True, kw_only=True, dict=True):
+class HttpOptions(HttpConfig, frozen=True, kw_only=True):
     """The section `http_config` with the other options that `HttpServer.reconfigure` replaces. Durations are in seconds."""
 
     limits: Limits = Limits()
@@ -48,10 +48,6 @@ class HttpOptions(HttpConfig, frozen=True, kw_only=True, dict=True):
         """Limit in bytes for the bodies of all requests in progress."""
         return max(128 * KIB * KIB, 4 * self.max_body_size, 4 * self.limits.kv_max_value_size)
 
-    @cached_property
-    def _write_networks(self) -> list[ipaddress.IPv4Network | ipaddress.IPv6Network]:
-        return [ipaddress.ip_network(network, strict=False) for network in self.allow_write_http_from]
-
     def can_write(self, client_address: str | None) -> bool:
         """Return whether `allow_write_http_from` lets this client write.
 
@@ -59,10 +55,7 @@ class HttpOptions(HttpConfig, frozen=True, kw_only=True, dict=True):
         """
         if not client_address or not self.allow_write_http_from:
             return True
-        address = ipaddress.ip_address(client_address.partition("%")[0])
-        if isinstance(address, ipaddress.IPv6Address) and address.ipv4_mapped:
-            address = address.ipv4_mapped
-        return any(address in network for network in self._write_networks)
+        return _is_in_networks(client_address, self.allow_write_http_from)
 
     def wait_seconds(self, requested_ns: int) -> float:
         """Return the time in seconds after which a blocking query returns without a change.
@@ -72,3 +65,16 @@ class HttpOptions(HttpConfig, frozen=True, kw_only=True, dict=True):
         """
         seconds = min(requested_ns / 1e9, self.max_query_time) if requested_ns > 0 else self.default_query_time
         return seconds + random.uniform(0, seconds / 16)
+
+
+@lru_cache(maxsize=4096)
+def _is_in_networks(client_address: str, networks: tuple[str, ...]) -> bool:
+    address = ipaddress.ip_address(client_address.partition("%")[0])
+    if isinstance(address, ipaddress.IPv6Address) and address.ipv4_mapped:
+        address = address.ipv4_mapped
+    return any(address in _parse_network(network) for network in networks)
+
+
+@lru_cache(maxsize=4096)
+def _parse_network(network: str) -> ipaddress.IPv4Network | ipaddress.IPv6Network:
+    return ipaddress.ip_network(network, strict=False)

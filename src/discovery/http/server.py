@@ -6,6 +6,7 @@ import asyncio
 import re
 import time
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final
 from urllib.parse import quote
@@ -23,10 +24,9 @@ from discovery.http.response.errors import error_reply, internal_error_reply, te
 from discovery.http.response.reply import Reply, compress_in_thread, date_header, encode_response, header, is_compressed_in_thread
 from discovery.http.routes import Handler
 from discovery.model.agent import AgentControl, LocalServices
-from discovery.model.delegate import Delegate, DirectKeys
+from discovery.model.delegate import Delegate, DirectKeys, RequestLimit
 from discovery.model.errors import DiscoveryError, InvalidRequest
 from discovery.model.feature import Schema
-from discovery.model.rate_limit import ClientRateLimit
 from discovery.tasks import interrupted_by, release_in_steps
 from discovery.telemetry.delays import SLOW_SECONDS, ReportSlowRequest, RequestKind
 from discovery.transport.listeners.listener_set import ListenerSet
@@ -35,6 +35,7 @@ from discovery.transport.listeners.options import Listener
 from .audit import AuditLog
 from .browser_requests import BrowserRequests
 from .fastpath.key_requests import KeyRequests
+from .guard import SAFE_METHODS, RequestGuard
 from .options import HttpOptions
 from .request.parser import create_get_request
 from .request_log import FAILURES, RequestLog
@@ -46,7 +47,6 @@ if TYPE_CHECKING:
     from aiohttp.web import StreamResponse
 
 
-_SAFE_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS"})
 _STOP_TIMEOUT_SECONDS: Final = 3.0
 """Time that requests in progress have to finish when the server stops."""
 _INDEX_HEADER: Final = re.compile(rb"X-Consul-Index: (\d+)")
@@ -73,14 +73,15 @@ class HttpServer:
         identities: Identities = UNRESTRICTED,
         access: AccessOptions | None = None,
         direct_keys: DirectKeys | None = None,
+        request_limit: RequestLimit | None = None,
         write_audit_event: Callable[[str], None] | None = None,
         report_slow: ReportSlowRequest | None = None,
     ) -> None:
-        """Create the server, with the routes of the features of `schema`. With `write_audit_event`, there is no fast path."""
+        """Create the server, with the routes of the features of `schema`. `request_limit` is the limit of `delegate`."""
         self.api = ApiServices(schema, delegate, services, agent, metrics, options, identities=identities, access=access)
         self._router = Router(schema.features)
-        self._audit = AuditLog(self.api, write_audit_event) if write_audit_event else None
-        self._direct_keys = direct_keys if self._audit is None else None
+        self._guard = RequestGuard(options, request_limit, AuditLog(self.api, write_audit_event) if write_audit_event else None)
+        self._direct_keys = direct_keys
         self._request_metrics = RequestMetrics(metrics)
         self._request_log = RequestLog(report_slow)
         self._limits = ConnectionLimits(metrics.client_http_exceeded)
@@ -103,9 +104,7 @@ class HttpServer:
     async def start(self, listeners: Sequence[Listener]) -> None:
         """Open the listeners. If one fails, close all and raise its `OSError`."""
         if self._connections is None:
-            rate = self.api.options.limits.client_request_rate
-            rate_limit = ClientRateLimit(rate) if rate > 0 else None
-            self._connections = ConnectionFactory(self._respond, self._fast_path, self._limits, rate_limit, self._request_log)
+            self._connections = ConnectionFactory(self._respond, self._fast_path, self._limits, self._guard, self._request_log)
             self._renew_key_requests()
         try:
             await self._listeners.open(listeners, self._connections, self._limits.quota)
@@ -122,12 +121,6 @@ class HttpServer:
             await self._connections.shutdown(_STOP_TIMEOUT_SECONDS)
             self._connections = None
         self.api.close()
-
-    def set_delegate(self, delegate: Delegate, direct_keys: DirectKeys | None) -> None:
-        """Execute further requests through these objects, which change when request limits are enabled or disabled."""
-        self.api.delegate = self.api.cache.delegate = delegate
-        self._direct_keys = direct_keys if self._audit is None else None
-        self._renew_key_requests()
 
     @property
     def addresses(self) -> list[tuple[str, int]]:
@@ -147,9 +140,10 @@ class HttpServer:
     def reconfigure(self, options: HttpOptions) -> None:
         """Use `options` for all further requests, including those on open connections."""
         self.api.options = options
+        self._guard.reconfigure(options)
         self._limits.quota.per_client = options.limits.http_max_conns_per_client
         self._limits.budget.max_bytes = options.body_budget
-        # Cached responses contain the configured headers, so a new configuration needs a new cache.
+        # Cached responses contain the configured headers, and their endpoints may now be blocked.
         self._fast_path.cache = self._new_cache(options)
         self._home = self._router.find_home(options)
         self._browser_requests = BrowserRequests(
@@ -183,8 +177,7 @@ class HttpServer:
             )
 
     def _new_cache(self, options: HttpOptions) -> ResponseCache:
-        max_entries = options.response_cache_entries if self._audit is None else 0
-        return ResponseCache(max_entries=max_entries, max_bytes=options.response_cache_bytes)
+        return ResponseCache(max_entries=options.response_cache_entries, max_bytes=options.response_cache_bytes)
 
     # --- Requests ----------------------------------------------------------------------------------------------------
 
@@ -205,19 +198,23 @@ class HttpServer:
         try:
             found = self._find_route(request)
         except NotLoaded:
-            return self._answer(request, None)
+            return self._answer(request, None, self.api.options)
         if not isinstance(found, Reply) and found[0].streams and request.aiohttp is None:
             return None
-        return self._answer(request, found)
+        return self._answer(request, found, self.api.options)
 
-    async def _answer(self, request: HttpRequest, found: FoundRoute | Reply | None) -> Response:
-        """Process `request`, and encode the response. A long body is compressed in a thread."""
-        audit = self._audit
-        reply = await (self._process(request, found) if audit is None else self._process_audited(audit, request, found))
+    async def _answer(self, request: HttpRequest, found: FoundRoute | Reply | None, options: HttpOptions) -> Response:
+        """Process `request`, which has arrived under `options`, and encode the response."""
+        reply = await self._process(request, found)
         if not isinstance(reply, Reply):
             return reply
         if request.head.accepts_gzip and is_compressed_in_thread(reply):
             await compress_in_thread(reply)
+        if options is not self.api.options and request.method == "GET":
+            # A reload may have blocked the endpoint while the query waited. Its response must not enter the new cache.
+            with suppress(NotLoaded):
+                if isinstance(refusal := self._find_route(request), Reply):
+                    reply = refusal
         return self._encode(request, reply)
 
     def _encode(self, request: HttpRequest, reply: Reply) -> EncodedResponse:
@@ -244,21 +241,6 @@ class HttpServer:
         data = status_line + date_header() + reply.leader_headers + rest
         return EncodedResponse(data, keep_alive, reply.parts if with_body else (), cached)
 
-    async def _process_audited(
-        self, audit: AuditLog, request: HttpRequest, found: FoundRoute | Reply | None
-    ) -> Reply | StreamResponse:
-        """Process `request`, and write an event to the audit log."""
-        auth, status = await audit.identify(request), 0
-        try:
-            reply = await self._process(request, found)
-            status = reply.status
-            if status < 400 and not auth.get("accessor_id"):
-                # The leader may have accepted a new token that this agent did not know yet.
-                auth = await audit.identify(request)
-        finally:
-            audit.record(request, auth, status)
-        return reply
-
     async def _process(self, request: HttpRequest, found: FoundRoute | Reply | None) -> Reply | StreamResponse:
         """Check the access rules, call the handler of `request`, and return its reply. `found` is None if not known yet."""
         while found is None:
@@ -281,7 +263,7 @@ class HttpServer:
             context = RequestContext(self.api, request, path, subpath, query)
             if route.refuses_namespace and (query or request.head.namespace):
                 context.refuse_namespace()
-            if query and request.method not in _SAFE_METHODS:
+            if query and request.method not in SAFE_METHODS:
                 _refuse_unknown_conditions(context, handler)
             if self.api.identities.enabled:
                 await route.rule(context)
@@ -358,7 +340,7 @@ class HttpServer:
 
     def _find_route(self, request: HttpRequest) -> FoundRoute | Reply:
         """Return the route of `request`, or the reply of a refusal or redirect. Raises `NotLoaded`."""
-        if request.head.is_from_browser and request.method not in _SAFE_METHODS:
+        if request.head.is_from_browser and request.method not in SAFE_METHODS:
             text = self._browser_requests.find_refusal(request.headers)
             if text is not None:
                 return text_reply(403, text)
@@ -379,18 +361,14 @@ class HttpServer:
             if path.startswith("/") and (cleaned := clean_path(path)) != path:
                 return _redirect(cleaned + "/" if self._router.lacks_slash(cleaned) else cleaned, query, request.method)
             found = self._router.find_page(path, self._home)
-        elif request.method not in _SAFE_METHODS and not raw_path.startswith(found[0].path):
+        elif request.method not in SAFE_METHODS and not raw_path.startswith(found[0].path):
             # The slash of `/v1/kv%2F?recurse` belongs to a name, so this is not the root of all keys.
             return _redirect(path, query, request.method)
         if found is None:
             return self._reply_without_route(path, query, request.method)
         route, subpath = found
-        options = self.api.options
-        if options.block_endpoints and route.is_blocked(path.removeprefix(route.path), options.block_endpoints):
-            return text_reply(403, "Endpoint is blocked by agent configuration")
-        # Without a handler for the method the reply is 405, from any client address.
-        if request.method not in _SAFE_METHODS and request.method in route.methods and not options.can_write(request.remote):
-            return text_reply(403, "Access is restricted")
+        if (text := self._guard.find_refusal(request.method, route, path, request.remote)) is not None:
+            return text_reply(403, text)
         return route, path, subpath, query
 
     def _find_api_route(self, path: str, method: str) -> tuple[Route, str] | None:
@@ -417,7 +395,7 @@ class HttpServer:
 def _classify(context: RequestContext) -> RequestKind:
     if context.datacenter != context.api.agent.datacenter:
         return "other"
-    if context.method not in _SAFE_METHODS:
+    if context.method not in SAFE_METHODS:
         return "write"
     return "other" if "stale" in context.params else "read"
 
@@ -450,7 +428,7 @@ def _reply_without_handler(route: Route, method: str) -> Reply:
 def _redirect(path: str, query: str, method: str) -> Reply:
     """Redirect a read. Refuse a write, because the new path may name other objects than the client has meant."""
     location = quote(path, safe=_UNQUOTED)
-    if method not in _SAFE_METHODS:
+    if method not in SAFE_METHODS:
         return text_reply(400, f"Invalid path: a write is not redirected. If you mean {location}, send the request there.")
     location += f"?{query}" if query else ""
     headers = header("Location", location)

@@ -83,6 +83,13 @@ class LeaderContact(msgspec.Struct, frozen=True, gc=False):
     age: int
 
 
+class RequestLimit(Protocol):
+    """Limit that a delegate applies to its calls, for requests that are answered without a call."""
+
+    def try_acquire(self, address: str, *, write: bool) -> bool:
+        """Count a request of a client, and return True. Or count nothing, and return False: the delegate has to decide."""
+
+
 class DirectKeys(Protocol):
     """Access to the keys of several requests at once, which costs much less than a call of `Delegate` for each."""
 

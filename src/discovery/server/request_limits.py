@@ -14,7 +14,7 @@ from discovery.model.delegate import ArchiveSink, Delegate, LeaderContact, Watch
 from discovery.model.errors import RequestLimitExceeded
 from discovery.model.methods import Method, Reply, Request
 from discovery.model.rate_limit import ClientRateLimit, TokenBucket
-from discovery.tasks import client_address
+from discovery.tasks import client_address, is_request_counted
 from discovery.telemetry import Counter
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
@@ -37,6 +37,14 @@ class _SharedRate:
         is_moderate = address is None or self._shares is None or self._shares.reserve(address, now) is not None
         return self._bucket.try_acquire(now, 0 if is_moderate else self._reserve)
 
+    def try_acquire_unreserved(self, address: str, now: float) -> bool:
+        """Count a request only if it does not need the reserve."""
+        if not self._bucket.try_acquire(now, self._reserve):
+            return False
+        if self._shares is not None:
+            self._shares.reserve(address, now)
+        return True
+
 
 class RequestLimits:
     """Limits for all clients together. `exceeded` counts the requests above them."""
@@ -54,30 +62,41 @@ class RequestLimits:
     def _reset(self, options: sections.RequestLimits) -> None:
         now = time.monotonic()
         self._options = options
+        self.is_enabled = options.mode != "disabled"
         self._reads = _SharedRate(options.read_rate, now)
         self._writes = _SharedRate(options.write_rate, now)
 
     def check(self, method: Method[Any, Any], *, is_leader: bool, is_forwarded: bool = False) -> None:
         """Count a request. `is_forwarded`: another server has limited its client. Raises `RequestLimitExceeded`."""
-        address = None if is_forwarded else client_address.get()
-        bucket = self._writes if method.write else self._reads
-        if (method.servers_only or method.startswith("Status.")) or bucket.try_acquire(address, time.monotonic()):
+        if self.is_enabled and not (method.servers_only or method.startswith("Status.")):
+            self._count(method, None if is_forwarded else client_address.get(), write=method.write, is_leader=is_leader)
+
+    def try_acquire(self, address: str, *, write: bool) -> bool:
+        """Count a request of the fast path (`model.delegate.RequestLimit`)."""
+        if self._options.mode == "enforcing":
+            return (self._writes if write else self._reads).try_acquire_unreserved(address, time.monotonic())
+        if self.is_enabled:
+            self._count("HTTP", address, write=write, is_leader=False)
+        return True
+
+    def _count(self, method: str, address: str | None, *, write: bool, is_leader: bool) -> None:
+        if (self._writes if write else self._reads).try_acquire(address, time.monotonic()):
             return
         self._exceeded.inc()
-        setting = f"limits.request_limits.{'write' if method.write else 'read'}_rate"
+        setting = f"limits.request_limits.{'write' if write else 'read'}_rate"
         is_enforced = self._options.mode == "enforcing"
         self._log.warning("request above the limit", method=method, setting=setting, refused=is_enforced)
         if is_enforced:
-            raise RequestLimitExceeded(needs_leader=method.write and is_leader)
+            raise RequestLimitExceeded(needs_leader=write and is_leader)
 
 
-async def wait_for_client(limit: ClientRateLimit, address: str) -> None:
-    """Let a request from `address` wait until its client is within the limit. Raises `RequestLimitExceeded`."""
-    wait = limit.reserve(address, time.monotonic())
-    if wait is None:
-        raise RequestLimitExceeded(needs_leader=False)
-    if wait > 0:
-        await asyncio.sleep(wait)
+async def wait_for_client(limit: ClientRateLimit, address: str, count: int = 1) -> int:
+    """Let `count` requests from `address` wait until their client is within the limit. Return how many may be executed."""
+    now = time.monotonic()
+    waits = [wait for _ in range(count) if (wait := limit.reserve(address, now)) is not None]
+    if waits and waits[-1] > 0:
+        await asyncio.sleep(waits[-1])
+    return len(waits)
 
 
 class LimitedDelegate:
@@ -87,12 +106,16 @@ class LimitedDelegate:
         self._server = server
         self._limits = limits
 
+    def _check(self, method: Method[Any, Any]) -> None:
+        if self._limits.is_enabled and not is_request_counted.get():
+            self._limits.check(method, is_leader=self._server.holds_lease())
+
     async def call(self, method: Method[Request, Reply], request: Request) -> Reply:
-        self._limits.check(method, is_leader=self._server.holds_lease())
+        self._check(method)
         return await self._server.call(method, request)
 
     async def call_watched(self, method: Method[Request, Reply], request: Request) -> WatchedReply[Reply]:
-        self._limits.check(method, is_leader=self._server.holds_lease())
+        self._check(method)
         return await self._server.call_watched(method, request)
 
     def read_now(self, method: Method[Request, Reply], request: Request, *, watched: bool) -> None:

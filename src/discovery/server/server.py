@@ -11,9 +11,9 @@ from typing import Any, Final
 
 from discovery.acl.decision_log import DecisionLog
 from discovery.config.options import Options
-from discovery.model import methods, sections
+from discovery.model import methods
 from discovery.model.delegate import ArchiveSink
-from discovery.model.errors import DiscoveryError, NoLeader
+from discovery.model.errors import DiscoveryError, NoLeader, RequestLimitExceeded
 from discovery.model.feature import Schema
 from discovery.model.identifiers import Address, ServerId, join_host_port
 from discovery.model.methods import Method, Reply, Request
@@ -184,10 +184,7 @@ class Server:
         metrics.rpc_subscriptions.read = lambda: float(publisher.count_subscriptions())
         self._grpc = AgentConnections(create_router(publisher, self._admit_subscription))
         self._listener = self._create_listener(tls)
-        self._request_limits = RequestLimits(sections.RequestLimits(), metrics.rpc_rate_limit_exceeded, log)
-        self.limits: RequestLimits | None = None
-        """Limits for the requests of clients. None: there are none."""
-        self.set_request_limits(options.limits.request_limits)
+        self.limits = RequestLimits(options.limits.request_limits, metrics.rpc_rate_limit_exceeded, log)
         rate = options.limits.client_request_rate
         self._client_limit = ClientRateLimit(rate) if rate > 0 else None
 
@@ -549,12 +546,6 @@ class Server:
         """Change the snapshot policy. It applies from the next check on."""
         self.raft_node.snapshots.policy = policy
 
-    def set_request_limits(self, limits: sections.RequestLimits) -> None:
-        """Change the limits for the requests of clients, also for callers that hold the former `limits`."""
-        is_disabled = limits.mode == "disabled"
-        self._request_limits.reconfigure(sections.RequestLimits() if is_disabled else limits)
-        self.limits = None if is_disabled else self._request_limits
-
     def set_connection_limit(self, max_per_client: int) -> None:
         """Change the limit for the connections of one address to the server port. Open connections stay open."""
         self._listener.max_per_client = max_per_client
@@ -592,7 +583,7 @@ class Server:
         """Execute a request that arrived at the server port."""
         self._metrics.rpc_request.inc()
         try:
-            if self.limits is not None or self._client_limit is not None:
+            if self.limits.is_enabled or self._client_limit is not None:
                 await self._apply_limits(method)
             watched = await self.dispatcher.call_watched(method, request)
             if watched.shared is not None and (backlog := caller_backlog.get()) is not None:
@@ -604,28 +595,14 @@ class Server:
 
     async def _execute_remote_batch(self, method: Method[Any, Any], requests: Sequence[Any]) -> Sequence[object]:
         """Execute the requests of a batch, and return the reply or the exception of each."""
-        if method is methods.KVS_GET and self._client_limit is None:
-            kinds = {(each.datacenter, each.allow_stale, each.require_consistent) for each in requests}
-            if len(kinds) == 1 and requests[0].datacenter == self._options.datacenter:
-                return await self._execute_remote_reads(requests)
-        is_limited = self.limits is not None or self._client_limit is not None
-        if method is not methods.KVS_APPLY or is_limited or {each.datacenter for each in requests} != {self._options.datacenter}:
+        is_read = method is methods.KVS_GET and len({(each.allow_stale, each.require_consistent) for each in requests}) == 1
+        if not (is_read or method is methods.KVS_APPLY) or {each.datacenter for each in requests} != {self._options.datacenter}:
             calls = [self._execute_remote_request(method, each) for each in requests]
             return list(await asyncio.gather(*calls, return_exceptions=True))
-        self._metrics.rpc_request.inc_many(1.0, len(requests))
-        outcomes = await self.direct_keys.write_keys(requests)
-        self._metrics.rpc_request_error.inc_many(1.0, len(outcomes) - outcomes.count(True) - outcomes.count(False))
-        return outcomes
-
-    async def _execute_remote_reads(self, requests: Sequence[Any]) -> Sequence[object]:
-        refusals: dict[int, DiscoveryError] = {}
-        for position in range(len(requests) if self.limits is not None else 0):
-            try:
-                await self._apply_limits(methods.KVS_GET)
-            except DiscoveryError as error:
-                refusals[position] = error.with_traceback(None)
+        refusals = await self._limit_batch(method, len(requests))
         admitted = [each for position, each in enumerate(requests) if position not in refusals]
-        outcomes = await self.direct_keys.read_batch(admitted) if admitted else []
+        execute = self.direct_keys.read_batch if is_read else self.direct_keys.write_keys
+        outcomes: list[object] = list(await execute(admitted)) if admitted else []
         for position, refusal in refusals.items():
             outcomes.insert(position, refusal)
         errors = [each for each in outcomes if isinstance(each, Exception) and not isinstance(each, SendAlone)]
@@ -639,13 +616,26 @@ class Server:
         await self._apply_limits(methods.HEALTH_SERVICE_NODES)
 
     async def _apply_limits(self, method: Method[Any, Any]) -> None:
-        """Delay or refuse the present request. Other servers forward the requests of many clients, which they have limited."""
-        address = client_address.get()
+        """Delay or refuse the present request."""
+        for refusal in (await self._limit_batch(method, 1)).values():
+            raise refusal
+
+    async def _limit_batch(self, method: Method[Any, Any], count: int) -> dict[int, DiscoveryError]:
+        """Count requests, and wait until their client is within its limit. Return the error for each refused position."""
+        refusals: dict[int, DiscoveryError] = {}
+        if not self.limits.is_enabled and self._client_limit is None:
+            return refusals
+        address, admitted = client_address.get(), count
+        # Other servers forward the requests of many clients, which they have limited.
         is_forwarded = self.raft_node.addresses.is_known_host(address)
         if self._client_limit is not None and not is_forwarded:
-            await wait_for_client(self._client_limit, address)
-        if self.limits is not None:
-            self.limits.check(method, is_leader=self.replica.is_leader, is_forwarded=is_forwarded)
+            admitted = await wait_for_client(self._client_limit, address, count)
+        for position in range(admitted):
+            try:
+                self.limits.check(method, is_leader=self.replica.is_leader, is_forwarded=is_forwarded)
+            except DiscoveryError as error:
+                refusals[position] = error.with_traceback(None)
+        return refusals | {position: RequestLimitExceeded(needs_leader=False) for position in range(admitted, count)}
 
     # --- Changes of the gossip pools ---
 

@@ -152,10 +152,13 @@ class LogFile(logging.Handler):
         self._prune(path)
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Write a line. Raises `OSError`. If the next file cannot be created, the present one continues."""
-        line = self.format(record) + "\n"
+        self.write_line(self.format(record), record.created)
+
+    def write_line(self, text: str, now: float) -> None:
+        """Write a line at the Unix time `now`. Raises `OSError`. If the next file cannot be created, this one continues."""
+        line = text + "\n"
         try:
-            if 0 < self._max_bytes <= self._written or record.created - self._opened_at >= self._max_age > 0:
+            if 0 < self._max_bytes <= self._written or now - self._opened_at >= self._max_age > 0:
                 previous = self._file
                 self._open_next()
                 previous.close()

@@ -17,6 +17,8 @@ from hypothesis import strategies as st
 from discovery.http.connection.connection import ConnectionFactory, ConnectionLimits, EncodedResponse
 from discovery.http.fastpath.cached_queries import FastPath
 from discovery.http.fastpath.response_cache import ResponseCache
+from discovery.http.guard import RequestGuard
+from discovery.http.options import HttpOptions
 from discovery.http.request.http_request import HttpRequest
 from discovery.telemetry import Counter
 from tests.http.fakes import FakeDelegate
@@ -107,7 +109,7 @@ async def understood_by_connection(pieces: list[bytes]) -> tuple[list[Understood
         leader_contact=delegate.leader_contact,
         wait_seconds=lambda _requested: 1.0,
     )
-    connections = ConnectionFactory(respond, fast_path, ConnectionLimits(Counter()))
+    connections = ConnectionFactory(respond, fast_path, ConnectionLimits(Counter()), RequestGuard(HttpOptions()))
     # `feed` would not wait for the thread that loads aiohttp.
     await connections.aiohttp.load()
     transport = await feed(connections(), pieces)

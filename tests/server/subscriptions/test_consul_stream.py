@@ -200,7 +200,7 @@ async def test_invalid_and_excess_calls_get_their_status(tmp_path: Path) -> None
         for invalid in (b"", b"\x08", b"\x08\x01", b"\x08\x01\x12\x01\xff", b"\x0f", REQUEST[:-1], request(topic=3), peer):
             await Stream(channel, invalid).expect_end(Code.INVALID_ARGUMENT)
         await Stream(channel, request(datacenter="dc9")).expect_end(Code.UNKNOWN, "No path to datacenter")
-        server.server.set_request_limits(sections.RequestLimits(mode="enforcing", read_rate=0.0001))
+        server.server.limits.reconfigure(sections.RequestLimits(mode="enforcing", read_rate=0.0001))
         await Stream(channel, REQUEST).read_snapshot()
         await Stream(channel, REQUEST).expect_end(Code.RESOURCE_EXHAUSTED, "rate limit exceeded")
 

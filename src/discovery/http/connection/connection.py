@@ -1,6 +1,6 @@
 """HTTP connection: receives requests, and answers them from the cache, with a handler, or with the help of aiohttp.
 
-All requests pass through this module, which enforces the limits and the deadlines of `base.py`, and refuses malformed requests.
+All requests pass through this module, which applies `guard.py` and the deadlines of `base.py`, and refuses malformed requests.
 It processes one request at a time; what arrives meanwhile is buffered. There are three ways to a response:
 
 - The fast path sends cached responses to repeated queries, and reads and writes single keys (`fastpath/`).
@@ -15,24 +15,27 @@ know its private state to use a connection alternately with it.
 import asyncio
 import logging
 import re
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from http import HTTPStatus
 from time import perf_counter
 from typing import TYPE_CHECKING, Final, TypeAlias
 
 import msgspec
 
+from discovery.http.audit import AuditEvent, AuditLog
 from discovery.http.fastpath.cached_queries import BlockingQuery, FastPath, parse_query
 from discovery.http.fastpath.key_requests import KeyRequests
 from discovery.http.fastpath.response_cache import CachedResponse, Subscribers
+from discovery.http.guard import SAFE_METHODS, RequestGuard
 from discovery.http.request.http_request import HttpRequest
 from discovery.http.request.parser import ChunkedBody, MalformedRequest, RequestParser, SizedBody
 from discovery.http.request_log import RequestLog, read_status
 from discovery.http.response.errors import text_reply
 from discovery.http.response.reply import date_header, encode_response
+from discovery.http.routes import Route
 from discovery.model.limits import ClientQuota, MemoryBudget
 from discovery.model.rate_limit import ClientRateLimit
-from discovery.tasks import BackgroundTasks, client_address, start_task
+from discovery.tasks import BackgroundTasks, client_address, is_request_counted, start_task
 from discovery.telemetry import Counter, fields
 from discovery.telemetry.delays import SLOW_SECONDS
 from discovery.telemetry.rate_limited_log import RateLimitedLog
@@ -59,7 +62,6 @@ _STREAM_STOP_SECONDS: Final = 1.0
 _END_OF_HEAD: Final = b"\r\n\r\n"
 _CARRIAGE_RETURN: Final = 0x0D
 _EMPTY_LINES: Final = re.compile(rb"(?:\r\n)+")
-_SAFE_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS"})
 
 
 class EncodedResponse(msgspec.Struct, gc=False):
@@ -100,13 +102,13 @@ class ConnectionFactory:
         respond: Callable[[HttpRequest], Awaitable[Response] | None],
         fast_path: FastPath,
         limits: ConnectionLimits,
-        rate_limit: ClientRateLimit | None = None,
+        guard: RequestGuard,
         log: RequestLog | None = None,
     ) -> None:
         self.respond = respond
         self.fast_path = fast_path
         self.limits = limits
-        self.rate_limit = rate_limit
+        self.guard = guard
         self.log = log or RequestLog()
         self.key_requests: KeyRequests | None = None
         self.parser = RequestParser()
@@ -116,7 +118,8 @@ class ConnectionFactory:
         self.is_stopping = False
 
     def __call__(self) -> "Connection":
-        return Connection(self) if self.rate_limit is None else ThrottledConnection(self, self.rate_limit)
+        rate_limit = self.guard.client_rate
+        return Connection(self) if rate_limit is None else ThrottledConnection(self, rate_limit)
 
     async def shutdown(self, timeout: float) -> None:
         """Close idle connections, wait up to `timeout` seconds for requests in progress, and close all connections."""
@@ -135,20 +138,24 @@ class ConnectionFactory:
         await self.tasks.cancel_all()
         for connection in list(self.connections):
             connection.close()
+        if self.guard.audit is not None:
+            self.guard.audit.finish_all()
 
 
 class Connection(BaseConnection):
     """Connection of one client."""
 
     __slots__ = (
-        "_aiohttp", "_aiohttp_busy", "_blocking_query", "_body", "_body_bytes", "_body_paused", "_fast_path", "_is_admitted",
-        "_is_answered", "_quota", "_refreshing_for", "_request", "_response_started", "_shared", "_task",
+        "_aiohttp", "_aiohttp_busy", "_blocking_query", "_body", "_body_bytes", "_body_paused", "_event", "_fast_path", "_guard",
+        "_is_admitted", "_is_answered", "_is_counted", "_quota", "_refreshing_for", "_request", "_response_started", "_shared",
+        "_task",
     )  # fmt: skip
 
     def __init__(self, shared: ConnectionFactory) -> None:
         super().__init__(shared.limits.budget)
         self._shared = shared
         self._fast_path = shared.fast_path
+        self._guard = shared.guard
         self._is_admitted = True
         """Whether the connection is within the limit for its client."""
         self._quota: ClientQuota | None = None
@@ -160,6 +167,10 @@ class Connection(BaseConnection):
 
         self._request: HttpRequest | None = None
         """Request in progress."""
+        self._event: AuditEvent | None = None
+        """Its event for the audit log, until `_respond` takes it or it is written."""
+        self._is_counted = False
+        """Whether the request limits have counted it."""
         self._task: asyncio.Task[object] | None = None
         """Handler that processes it, if it is not called by aiohttp."""
         self._response_started = False
@@ -206,8 +217,11 @@ class Connection(BaseConnection):
             self._blocking_query = None
         if (subscribers := self._take_subscribers()) is not None:
             subscribers.refresh()
+        # A complete write continues without its client, and its event gets the result.
+        if self._event is not None and (self._event.request.method in SAFE_METHODS or self._body or self._aiohttp_busy):
+            self._finish_event(0)
         self._release_aiohttp()
-        if self._task is not None and self._request is not None and self._request.method in _SAFE_METHODS:
+        if self._task is not None and self._request is not None and self._request.method in SAFE_METHODS:
             self._task.cancel()
         self.hand_over_task()
         # A cancelled task refers to its frames, and thereby to this connection. Together they would remain in memory.
@@ -245,6 +259,7 @@ class Connection(BaseConnection):
 
     def _refuse(self, status: int, text: str) -> None:
         """Send an error response and end the connection."""
+        self._finish_event(status)
         self._accepts_requests = False
         self._request = None
         self._unread = b""
@@ -276,6 +291,47 @@ class Connection(BaseConnection):
         _log.info("invalid HTTP request", extra=fields(client=self.remote, error=error))
         self._refuse(error.status, f"{error.status} {HTTPStatus(error.status).phrase}: {error}")
 
+    # --- Limits, blocked endpoints and audit log ---------------------------------------------------------------------
+
+    def admit(self, method: str = "GET", route: Route | None = None, subpath: bytes = b"") -> bool:
+        """Return whether the fast path may answer the present request. A cached response has no `route`."""
+        if self._guard.admits_all or self._is_counted:
+            return True
+        self._is_counted = self._guard.admits(method, route, route.path + subpath.decode() if route else "", self.remote)
+        return self._is_counted
+
+    def _begin_event(self, data: bytes) -> bool:
+        """Begin the audit event of the request at the start of `data`. Return whether it needs no call to a server."""
+        head_end, audit = data.find(_END_OF_HEAD), self._guard.audit
+        if self._event is None and head_end >= 0 and audit is not None:
+            try:
+                self._event = audit.begin(self._shared.parser.parse(data[:head_end], self.remote))
+            except MalformedRequest:
+                return False
+        return self._event is not None and self._event.auth is not None
+
+    def _finish_event(self, status: int) -> None:
+        event, self._event = self._event, None
+        if event is not None and self._guard.audit is not None:
+            self._guard.audit.finish(event, status)
+
+    async def _audit(self, audit: AuditLog, request: HttpRequest, pending: Awaitable[Response]) -> Response:
+        """Return the response of a handler, after its event was written."""
+        event, self._event, status = self._event or audit.begin(request), None, 0
+        try:
+            await audit.identify(event)
+            response = await pending
+            status = read_status(response.data) if isinstance(response, EncodedResponse) else response.status
+            if status < 400:
+                # The leader may have accepted a new token that this agent did not know yet.
+                await audit.identify(event)
+        finally:
+            audit.finish(event, status)
+            if isinstance(pending, Coroutine):
+                # It has not started if the client has left while its token was looked up.
+                pending.close()
+        return response
+
     # --- Receiving ---------------------------------------------------------------------------------------------------
 
     def data_received(self, data: bytes) -> None:
@@ -289,12 +345,12 @@ class Connection(BaseConnection):
             return
         if self._unread:
             data = self._unread + data
-        elif self._request is None and self.is_writable:
+        elif self._request is None and self.is_writable and (self._guard.audit is None or self._begin_event(data)):
             key_requests = self._shared.key_requests
             if data.startswith(b"GET "):
                 fast_path = self._fast_path
                 cached = fast_path.cache.get(data) if fast_path.permissions is None else fast_path.find_repeated(data)
-                if cached is not None and (response := fast_path.encode(cached)) is not None:
+                if cached is not None and (response := fast_path.encode(cached)) is not None and self.admit():
                     self.send_cached(cached, response, data)
                     return
                 if key_requests is not None:
@@ -357,6 +413,8 @@ class Connection(BaseConnection):
             self._refuse_malformed(error)
             return 0
         self._request = request
+        if self._guard.audit is not None and self._event is None:
+            self._event = self._guard.audit.begin(request)
         head = request.head
         start = head_end + len(_END_OF_HEAD)
         end = start + head.content_length
@@ -420,9 +478,11 @@ class Connection(BaseConnection):
     async def _respond(self, request: HttpRequest, pending: Awaitable[Response] | None) -> bool:
         """Wait for the response to `request`, and send it. Return whether the connection remains open."""
         client_address.set(self.remote)
+        is_request_counted.set(self._is_counted)
         try:
             assert pending is not None, "aiohttp processes the request already"
-            response = await pending
+            audit = self._guard.audit
+            response = await (pending if audit is None else self._audit(audit, request, pending))
             if not isinstance(response, EncodedResponse):
                 await response.write_eof()
             else:
@@ -461,6 +521,8 @@ class Connection(BaseConnection):
             self._process(data + self._unread)
 
     def send_response(self, response: bytes) -> None:
+        if self._event is not None:
+            self._finish_event(read_status(response))
         if not self._transport.is_closing():
             self._transport.write(response)
         self._end_request()
@@ -468,7 +530,7 @@ class Connection(BaseConnection):
     def _end_request(self) -> None:
         """Continue with the next request."""
         self._request = None
-        self._response_started = self._is_answered = self._aiohttp_busy = False
+        self._response_started = self._is_answered = self._aiohttp_busy = self._is_counted = False
         if self._accepts_requests:
             self._await_request()
         if self._body_bytes:
@@ -538,7 +600,7 @@ class Connection(BaseConnection):
         if query.index > cached.index:
             return False
         response = fast_path.encode(cached)
-        if response is None:
+        if response is None or not self.admit():
             return False
         if query.index and query.index == cached.index:
             self._blocking_query = BlockingQuery(fast_path, self, request, query, cached)
@@ -620,33 +682,37 @@ class ThrottledConnection(Connection):
         super().__init__(shared)
         self._rate_limit = rate_limit
         self._has_reservation = False
-        """Whether the next request has been counted."""
+        """Whether the present or the next request has been counted."""
         self._is_waiting = False
 
     def data_received(self, data: bytes) -> None:
-        if self._accepts_requests:
-            self._process(self._unread + data)
-        else:
+        is_new = self._accepts_requests and self._request is None and not self._unread
+        if not is_new or self._reserve(data):
             super().data_received(data)
+        elif self._accepts_requests:
+            self._process(data)
 
     def _receive_request(self, data: bytes, position: int) -> int:
-        if self._is_waiting:
-            return 0
-        if self.remote and not self._has_reservation:
-            wait = self._rate_limit.reserve(self.remote, self._loop.time())
-            if wait is None:
-                self._refuse(
-                    429, f"Too many requests from {self.remote}: limits.client_request_rate is {self._rate_limit.rate:g}"
-                )
-                return 0
-            self._has_reservation = True
-            if wait > 0:
-                self._is_waiting = True
-                self._loop.call_later(wait, self._continue)
-                return 0
-        size = super()._receive_request(data, position)
-        self._has_reservation = not size
-        return size
+        return super()._receive_request(data, position) if self._reserve(data, position) else 0
+
+    def _reserve(self, data: bytes, position: int = 0) -> bool:
+        """Count the request at `position` once, and return whether it may start now."""
+        if self._has_reservation or not self.remote:
+            return not self._is_waiting
+        wait = self._rate_limit.reserve(self.remote, self._loop.time())
+        if wait is None:
+            self._begin_event(data[position:].lstrip(b"\r\n"))
+            self._refuse(429, f"Too many requests from {self.remote}: limits.client_request_rate is {self._rate_limit.rate:g}")
+            return False
+        self._has_reservation = True
+        if wait > 0:
+            self._is_waiting = True
+            self._loop.call_later(wait, self._continue)
+        return not self._is_waiting
+
+    def _end_request(self) -> None:
+        self._has_reservation = False
+        super()._end_request()
 
     def _control_reading(self) -> None:
         if self._is_waiting:

@@ -17,7 +17,7 @@ from typing import Final, Protocol
 
 import msgspec
 
-from discovery.http.endpoints.kv import RAW_HEADERS, RAW_TYPE, key_reply
+from discovery.http.endpoints.kv import RAW_HEADERS, RAW_TYPE, ROUTES, key_reply
 from discovery.http.request.context import ApiServices, RequestContext
 from discovery.http.request.http_request import HttpRequest
 from discovery.http.request.parser import MalformedRequest, RequestParser
@@ -36,6 +36,7 @@ from discovery.http.response.reply import (
     is_compressed_in_thread,
     to_json,
 )
+from discovery.http.routes import Route
 from discovery.model.delegate import DirectKeys, ForwardedKeys, KeyOutcome, LeaderContact
 from discovery.model.errors import DiscoveryError
 from discovery.model.records import DirEntry
@@ -45,6 +46,7 @@ from discovery.telemetry import Sample
 from discovery.telemetry.delays import SLOW_SECONDS
 
 _ROUTE: Final = "/v1/kv/"
+_KEYS: Final = next(route for route in ROUTES if route.path == _ROUTE)
 _PATH: Final = rb"/v1/kv/([A-Za-z0-9_~:@-]+(?:[./][A-Za-z0-9_~:@-]+)*/?)"
 """Path that needs neither decoding nor cleaning: no segment is empty or starts with a dot."""
 _match_read: Final = re.compile(rb"GET %b(.*)" % _PATH, re.DOTALL).match
@@ -62,11 +64,14 @@ _OK: Final = b"HTTP/1.1 200 OK\r\n"
 
 
 class KeyClient(Protocol):
-    """Connection of a request. One of these methods is called, in a later event loop iteration."""
+    """Connection of a request. After `admit`, one of the other methods is called in a later event loop iteration."""
 
     @property
     def remote(self) -> str:
         """IP address of the client."""
+
+    def admit(self, method: str, route: Route, subpath: bytes) -> bool:
+        """Return whether the limits and the blocked endpoints let the fast path answer the request."""
 
     def send_response(self, response: bytes) -> None:
         """Send a complete response, and continue with the next request."""
@@ -142,6 +147,8 @@ class KeyRequests:
             template = self._find_template(self._reads, rest, head, rest) if end_of_head and not following else None
             if template is None:
                 return None
+        if not client.admit("GET", _KEYS, key):
+            return None
         if not template.waiting:
             self._loop.call_soon(self._answer_reads, template)
         template.waiting.append((client, key.decode(), data))
@@ -261,6 +268,8 @@ class KeyRequests:
         template = self._writes.get(method + rest) or self._find_template(self._writes, method + rest, head, rest)
         if template is None or len(value) != template.request.head.content_length:
             return None
+        if not client.admit(template.request.method, _KEYS, key):
+            return None
         request = KVSRequest(
             datacenter=self._datacenter,
             token=template.token or self._tokens.default,
@@ -344,13 +353,11 @@ class KeyRequests:
         return RequestContext(self._api, request, _ROUTE, "", request.target.partition("?")[2])
 
     def _is_suitable(self, request: HttpRequest) -> bool:
-        """Return whether no header and no option needs a decision for each request."""
+        """Return whether no header needs a decision for each request."""
         head, options = request.head, self._api.options
         if not head.keep_alive or head.is_http_1_0 or head.is_chunked or head.expects_continue:
             return False
         if head.is_from_browser or head.namespace or "Cache-Control" in request.headers:
-            return False
-        if options.block_endpoints or (options.allow_write_http_from and request.method != "GET"):
             return False
         return head.content_length <= (options.limits.kv_max_value_size if request.method == "PUT" else 0)
 

@@ -1,0 +1,52 @@
+"""Protections that an operator can configure for the HTTP API: limits, blocked endpoints and the audit log.
+
+Each connection applies them to each request, whatever produces the response. The fast path never refuses a request: it leaves one
+that `admits` does not accept to the normal path, so each refusal has one source.
+"""
+
+from typing import Final
+
+from discovery.model.delegate import RequestLimit
+from discovery.model.rate_limit import ClientRateLimit
+
+from .audit import AuditLog
+from .options import HttpOptions
+from .routes import Route
+
+SAFE_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS"})
+
+
+class RequestGuard:
+    """Protections of one HTTP server. `limit` is the one that the delegate applies to the calls of handlers."""
+
+    def __init__(self, options: HttpOptions, limit: RequestLimit | None = None, audit: AuditLog | None = None) -> None:
+        self.audit = audit
+        rate = options.limits.client_request_rate
+        self.client_rate = ClientRateLimit(rate) if rate > 0 else None
+        self._limit = limit
+        self.reconfigure(options)
+
+    def reconfigure(self, options: HttpOptions) -> None:
+        self._options = options
+        is_limited = self._limit is not None and options.limits.request_limits.mode != "disabled"
+        self.admits_all = not (is_limited or options.block_endpoints or options.allow_write_http_from)
+        """Whether a call of `admits` is unnecessary."""
+
+    def find_refusal(self, method: str, route: Route, path: str, remote: str) -> str | None:
+        """Return the text of status 403 if the configuration forbids a request. `path` is decoded."""
+        options = self._options
+        if options.block_endpoints and route.is_blocked(path.removeprefix(route.path), options.block_endpoints):
+            return "Endpoint is blocked by agent configuration"
+        # Without a handler for the method the reply is 405, from any client address.
+        if method not in SAFE_METHODS and method in route.methods and not options.can_write(remote):
+            return "Access is restricted"
+        return None
+
+    def admits(self, method: str, route: Route | None, path: str, remote: str) -> bool:
+        """Return whether the fast path may answer a request, and count it if so.
+
+        A cached response needs no `route`: it has passed `find_refusal`, and each configuration has its own cache.
+        """
+        if route is not None and self.find_refusal(method, route, path, remote) is not None:
+            return False
+        return self._limit is None or self._limit.try_acquire(remote, write=method not in SAFE_METHODS)

@@ -1,0 +1,211 @@
+"""Limits, blocked endpoints and the audit log have the same effect with and without the fast path, on one real server."""
+
+import asyncio
+import itertools
+import json
+import logging
+from collections.abc import AsyncIterator, Awaitable, Callable
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from unittest import mock
+
+import pytest
+from msgspec.structs import replace
+
+from discovery.__main__ import load_schema
+from discovery.http.options import HttpOptions
+from discovery.http.server import HttpServer
+from discovery.model import sections
+from discovery.model.rate_limit import ClientRateLimit
+from discovery.server.request_limits import LimitedDelegate, RequestLimits
+from discovery.telemetry import Counter
+from discovery.transport.listeners.options import Listener
+from tests.http.conftest import Client, Response, encode_request
+from tests.http.fakes import FakeAgent, FakeMetrics, FakeServices
+from tests.http.identities import FakeIdentities
+from tests.server.rig import Node, start_cluster, wait_until
+
+WRITE = 'key_prefix "" { policy = "write" }'
+KEYS = (
+    "open", "missing", "long", "secret/a", "secret", "%73ecret/a", "secret%2Fa", "secret//a", "open/../secret/a", "./secret/a",
+    "/secret/a", "Secret/a",
+)  # fmt: skip
+BLOCKED = HttpOptions(block_endpoints=("/v1/kv/secret/", "/v1/catalog/"))
+
+
+def limit(mode: str, rate: float) -> HttpOptions:
+    return HttpOptions(limits=sections.Limits(request_limits=sections.RequestLimits(mode=mode, read_rate=rate, write_rate=rate)))
+
+
+class Side:
+    """HTTP server with its own limits and audit log."""
+
+    def __init__(self, node: Node, options: HttpOptions, *, is_fast: bool, is_audited: bool) -> None:
+        self.lines: list[str] = []
+        self.exceeded = Counter()
+        self.keys = mock.Mock(wraps=node.server.direct_keys)
+        self.identities = FakeIdentities(one=WRITE, two=WRITE)
+        self.limits = RequestLimits(options.limits.request_limits, self.exceeded, logging.getLogger("test"))
+        self.clients: list[Client] = []
+        self.http = HttpServer(
+            load_schema(),
+            LimitedDelegate(node.server, self.limits),
+            FakeServices(),
+            FakeAgent(),
+            FakeMetrics(),
+            options if is_fast else replace(options, response_cache_entries=0),
+            identities=self.identities,
+            direct_keys=self.keys if is_fast else None,
+            request_limit=self.limits,
+            write_audit_event=self.lines.append if is_audited else None,
+        )
+
+    async def send(self, request: bytes) -> Client:
+        self.clients.append(Client(*await asyncio.open_connection(*self.http.addresses[0])))
+        self.clients[-1].send(request)
+        return self.clients[-1]
+
+    def read_events(self) -> list[tuple[Any, ...]]:
+        payloads = [json.loads(line)["payload"] for line in self.lines]
+        return [(each["auth"]["accessor_id"], each["response"]["status"], each["request"], each["auth"]) for each in payloads]
+
+
+class Paths:
+    """The same configuration with and without the fast path."""
+
+    def __init__(self, node: Node, options: HttpOptions, *, is_audited: bool) -> None:
+        self.node = node
+        self.sides = self.fast, self.normal = [Side(node, options, is_fast=each, is_audited=is_audited) for each in (True, False)]
+        self.count = 0
+
+    async def compare(self, method: str, target: str, body: bytes = b"", **headers: str) -> Response:
+        """Send a request on the first connection of both servers, and return their common response."""
+        responses = [await side.clients[0].request(method, target, body, **headers) for side in self.sides]
+        for response in responses:
+            del response.headers["Date"]
+        assert responses[0] == responses[1], (method, target, headers)
+        assert len(self.fast.lines) == len(self.normal.lines)
+        self.count += 1
+        return responses[0]
+
+    async def watch(self, key: str, tokens: list[str]) -> list[Client]:
+        """Start a blocking query for each token on both servers, and wait until all of them wait."""
+        target = f"/v1/kv/{key}?flags"
+        index = (await self.compare("GET", target, X_Consul_Token="one")).headers["X-Consul-Index"]
+        requests = [encode_request("GET", f"{target}&index={index}", b"", {"X-Consul-Token": token}) for token in tokens]
+        clients = [await side.send(request) for side in self.sides for request in requests]
+        waiting = self.node.server.blocking_queries
+        await wait_until(lambda: self.fast.http.blocking_queries == waiting.waiting == len(tokens), "the blocking queries")
+        return clients
+
+
+Start = Callable[..., Awaitable[Paths]]
+
+
+@pytest.fixture
+async def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Start]:
+    # The limits get no new tokens.
+    monkeypatch.setattr("discovery.server.request_limits.time", SimpleNamespace(monotonic=lambda: 100.0))
+    sides: list[Side] = []
+    async with start_cluster(tmp_path, 1) as cluster:
+        node = await cluster.leader()
+        for key, value in {"open": b"1", "secret/a": b"classified", "long": bytes(10_000)}.items():
+            await node.put(key, value)
+
+        async def start(options: HttpOptions, *, is_audited: bool = True) -> Paths:
+            paths = Paths(node, options, is_audited=is_audited)
+            sides.extend(paths.sides)
+            for side in paths.sides:
+                await side.http.start([Listener(host="127.0.0.1")])
+                await side.send(b"")
+            return paths
+
+        yield start
+        for side in sides:
+            for client in side.clients:
+                client.writer.close()
+            await side.http.stop()
+
+
+@pytest.mark.parametrize(
+    ("options", "is_audited", "refusals"),
+    [
+        (HttpOptions(), True, set()),
+        (BLOCKED, False, {403}),
+        (BLOCKED, True, {403}),
+        (HttpOptions(allow_write_http_from=("10.0.0.0/8",)), True, {403}),
+        (HttpOptions(allow_write_http_from=("127.0.0.0/8",)), False, set()),
+        (limit("enforcing", 4), False, {429, 503}),
+        (limit("enforcing", 4), True, {429, 503}),
+        (limit("permissive", 4), True, set()),
+        (HttpOptions(limits=sections.Limits(client_request_rate=1e6)), True, set()),
+    ],
+)
+async def test_all_paths_agree(start: Start, options: HttpOptions, is_audited: bool, refusals: set[int]) -> None:
+    paths, statuses = await start(options, is_audited=is_audited), set()
+    for method, key, query in itertools.product(("GET", "PUT", "DELETE"), KEYS, ("", "?consistent&token=two")):
+        for _ in range(3 if method == "GET" else 1):
+            response = await paths.compare(method, f"/v1/kv/{key}{query}", b"v" * (method == "PUT"), X_Consul_Token="one")
+            statuses.add(response.status)
+            assert options is not BLOCKED or key not in ("secret/a", "%73ecret/a", "secret%2Fa") or response.status == 403
+    await paths.compare("PUT", "/v1/kv/open", bytes(100_000), X_Consul_Token="one")
+    assert statuses & {403, 429, 503} == refusals
+    assert paths.fast.exceeded.count == paths.normal.exceeded.count
+    assert paths.fast.read_events() == paths.normal.read_events()
+    assert len(paths.fast.lines) == paths.count * is_audited
+    assert paths.fast.http.fastpath_hits
+    assert paths.fast.keys.read_keys.called
+    assert paths.fast.keys.write_keys.called == (options.allow_write_http_from != ("10.0.0.0/8",))
+
+
+async def test_shared_blocking_queries_are_counted_and_recorded_once_each(start: Start) -> None:
+    paths = await start(limit("permissive", 0))
+    clients = await paths.watch("open", ["one", "two", "two"])
+    await paths.node.put("open", b"2")
+    assert {(await client.receive()).status for client in clients} == {200}
+    # One of the four requests is within the limit.
+    assert paths.fast.exceeded.count == paths.normal.exceeded.count == 3
+    assert sorted(paths.fast.read_events(), key=str) == sorted(paths.normal.read_events(), key=str)
+    assert sorted(event[0] for event in paths.fast.read_events()) == ["one", "one", "two", "two"]
+
+
+async def test_abandoned_query_is_recorded_with_its_deleted_token(start: Start) -> None:
+    paths = await start(HttpOptions())
+    for client, side in zip(await paths.watch("open", ["two"]), paths.sides, strict=True):
+        del side.identities.rules["two"]
+        client.writer.close()
+    await wait_until(lambda: len(paths.fast.lines) == len(paths.normal.lines) == 2, "the events")
+    assert paths.fast.read_events() == paths.normal.read_events()
+    assert paths.fast.read_events()[1][:2] == ("two", "0")
+
+
+async def test_query_that_waits_during_a_reload_does_not_open_a_blocked_endpoint(start: Start) -> None:
+    paths = await start(HttpOptions())
+    clients = await paths.watch("secret/a", ["one"])
+    for side in paths.sides:
+        side.http.reconfigure(BLOCKED)
+    await paths.node.put("secret/a", b"2")
+    assert [(await client.receive()).status for client in clients] == [403, 403]
+    assert (await paths.compare("GET", "/v1/kv/secret/a?flags", X_Consul_Token="one")).status == 403
+
+
+@pytest.mark.parametrize("headers", [{"X_Consul_Token": "unknown"}, {"User_Agent": "\udcff"}])
+async def test_hostile_request_is_recorded(start: Start, headers: dict[str, str]) -> None:
+    paths = await start(HttpOptions())
+    for _ in range(3):
+        await paths.compare("GET", "/v1/kv/open", **headers)
+    assert paths.fast.read_events() == paths.normal.read_events()
+    assert len(paths.fast.lines) == 3
+
+
+async def test_client_rate_counts_each_request_once_and_its_refusal_is_recorded(
+    start: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    keys = ("open", "missing", "long", "long", "long", "open")
+    waits = [wait for wait in (0, 0, 0, 0, 0, 0.001, None) for _ in range(2)]
+    monkeypatch.setattr(ClientRateLimit, "reserve", mock.Mock(side_effect=waits))
+    paths = await start(HttpOptions(limits=sections.Limits(client_request_rate=1)))
+    statuses = [(await paths.compare("GET", f"/v1/kv/{key}", X_Consul_Token="one")).status for key in (*keys, "open")]
+    assert statuses == [200, 404, 200, 200, 200, 200, 429]
+    assert [event[:2] for event in paths.fast.read_events()] == [("one", str(status)) for status in statuses]
