@@ -16,6 +16,7 @@ from benchmarks.measuring import Load, LoadFailed, parse_report
 from .comparison import Run
 from .servers import Servers, read_mebibytes, sum_cpu_seconds
 
+HTTPS_PORT = 8501
 Job = Callable[[int], Load]
 """Function that runs for the given seconds. Raises `LoadFailed`."""
 
@@ -35,9 +36,13 @@ def run_with_file(command: list[str], text: str) -> str:
         return subprocess.check_output([*command, file.name], text=True)
 
 
-def create_http_job(server: Agent, connections: int, *, path: str = "", script: str = "", port: int = HTTP_PORT) -> Job:
-    """Return a job that reads `path`, or sends the requests of a Lua script."""
-    command = ["wrk", f"http://{server.address}:{port}{path}", "-t1", f"-c{connections}", "--latency"]
+def create_http_job(
+    server: Agent, connections: int, *, path: str = "", script: str = "", port: int = HTTP_PORT, token: str = ""
+) -> Job:
+    """Return a job that reads `path`, or sends the requests of a Lua script. Port 8501 has TLS."""
+    scheme = "https" if port == HTTPS_PORT else "http"
+    command = ["wrk", f"{scheme}://{server.address}:{port}{path}", "-t1", f"-c{connections}", "--latency"]
+    command += ["-H", f"X-Consul-Token: {token}"] if token else []
     return lambda seconds: parse_report(run_with_file([*command, f"-d{seconds}s", "--script"], script))
 
 

@@ -1,6 +1,10 @@
 """Spreads requests evenly over 100,000 keys and 1,000 services of 10 instances. Needs wrk and dnsperf.
 
 In the jobs whose names end in _churn, a writer changes up to 100 checks and 100 keys a second meanwhile.
+
+With --hardened, the servers use TLS and ACLs, block some endpoints, and have request limits above the load. Consul
+1.8.7 has neither request limits nor an audit log. wrk uses HTTPS and a token with a policy. DNS, the writer and the preparation
+use the default token of the agents, without TLS.
 """
 
 import contextlib
@@ -13,15 +17,24 @@ from base64 import b64encode
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
-from tests.cluster.agents import HTTP_PORT, Agent
+from tests.cluster.agents import HTTP_PORT, Agent, until
+from tests.transport.certificates import Authority
 
 from benchmarks.measuring import Load
 
 from .comparison import Run, compare, create_parser
-from .jobs import Job, add_job_options, create_dns_job, create_http_job, run_jobs
+from .jobs import HTTPS_PORT, Job, add_job_options, create_dns_job, create_http_job, run_jobs
 from .servers import Servers
 
 KEYS, SERVICES, INSTANCES, NODES = 100_000, 1000, 10, 500
+ADMIN_TOKEN = "5d6f1c0e-7a52-4b0c-9d0e-3f1b2a4c6e80"
+RULES = 'key_prefix "data/" { policy = "write" } service_prefix "" { policy = "read" } node_prefix "" { policy = "read" }'
+HARDENED = f"""
+ports {{ https = {HTTPS_PORT} }} verify_incoming_rpc = true verify_outgoing = true verify_server_hostname = true
+acl {{ enabled = true default_policy = "deny" tokens {{ master = "{ADMIN_TOKEN}" default = "{ADMIN_TOKEN}" }} }}
+http_config {{ block_endpoints = ["/v1/kv/secret/", "/v1/snapshot", "/v1/agent/monitor", "/debug/"] }}
+"""
+REQUEST_LIMITS = 'limits { request_limits { mode = "enforcing" read_rate = 1000000 write_rate = 1000000 } }'
 GET = """
 math.randomseed(7)
 function request() return wrk.format("GET", "%s" .. math.random(0, %d) .. "%s") end
@@ -40,7 +53,7 @@ math.randomseed(10)
 function request()
   local ops = {}
   for i = 1, 8 do ops[i] = '{"KV":{"Verb":"set","Key":"data/' .. math.random(0, %d) .. '","Value":"MDEyMw=="}}' end
-  return wrk.format("PUT", "/v1/txn", {["Content-Type"] = "application/json"}, "[" .. table.concat(ops, ",") .. "]")
+  return wrk.format("PUT", "/v1/txn", nil, "[" .. table.concat(ops, ",") .. "]")
 end
 """
 
@@ -103,20 +116,52 @@ def run_with_changes(run: Run, leader: Agent, name: str, job: Job, seconds: int)
     return load
 
 
+def harden(run: Run) -> str:
+    """Create the certificates, and return the settings of hardened servers."""
+    authority = Authority(run.folder)
+    certificate, key = authority.issue("server", "server.dc1.consul")
+    files = f'ca_file = "{authority.file}" cert_file = "{certificate}" key_file = "{key}"'
+    return f"{HARDENED} {files} {REQUEST_LIMITS if run.system == 'discovery' else ''}"
+
+
+def create_token(leader: Agent) -> str:
+    until(lambda: leader.http("PUT", "/v1/acl/policy", {"Name": "load", "Rules": RULES}), "the ACL system")
+    return str(leader.http("PUT", "/v1/acl/token", {"Policies": [{"Name": "load"}]})["SecretID"])
+
+
 def measure(run: Run) -> None:
-    with Servers(run.system, run.program, run.folder) as servers:
+    """Run the jobs. With --audit, run them again with the audit log, and compare both with the same figures of Consul."""
+
+    def add_audited(figure: str, value: float) -> None:
+        run.add(f"audit log: {figure}", value)
+
+    def add_both(figure: str, value: float) -> None:
+        run.add(figure, value)
+        add_audited(figure, value)
+
+    settings = harden(run) if run.options.hardened else ""
+    measure_servers(run._replace(add=add_both) if run.options.audit and run.system == "consul" else run, settings)
+    if run.options.audit and run.system == "discovery":
+        (run.folder / "audited").mkdir()
+        measure_servers(run._replace(add=add_audited, folder=run.folder / "audited"), f"{settings} audit {{ enabled = true }}")
+
+
+def measure_servers(run: Run, settings: str) -> None:
+    with Servers(run.system, run.program, run.folder, settings=settings) as servers:
         servers.start()
+        token = create_token(servers.find_leader()) if run.options.hardened else ""
+        create_job = partial(create_http_job, token=token, port=HTTPS_PORT if token else HTTP_PORT)
         fill(run, servers.find_leader())
         leader, follower = servers.find_leader(), servers.find_follower()
         names = (f"svc-{number * 7919 % SERVICES}.service.consul" for number in range(SERVICES))
         jobs = {
-            "kv_get_spread_c64": create_http_job(leader, 64, script=GET % ("/v1/kv/data/", KEYS - 1, "")),
-            "kv_get_spread_follower_stale": create_http_job(follower, 64, script=GET % ("/v1/kv/data/", KEYS - 1, "?stale")),
-            "kv_mixed_90_10_c64": create_http_job(leader, 64, script=MIXED % (KEYS - 1)),
-            "txn_8_sets_c64": create_http_job(leader, 64, script=TRANSACTION % (KEYS - 1)),
-            "health_spread_c64": create_http_job(leader, 64, script=GET % ("/v1/health/service/svc-", SERVICES - 1, "?passing")),
+            "kv_get_spread_c64": create_job(leader, 64, script=GET % ("/v1/kv/data/", KEYS - 1, "")),
+            "kv_get_spread_follower_stale": create_job(follower, 64, script=GET % ("/v1/kv/data/", KEYS - 1, "?stale")),
+            "kv_mixed_90_10_c64": create_job(leader, 64, script=MIXED % (KEYS - 1)),
+            "txn_8_sets_c64": create_job(leader, 64, script=TRANSACTION % (KEYS - 1)),
+            "health_spread_c64": create_job(leader, 64, script=GET % ("/v1/health/service/svc-", SERVICES - 1, "?passing")),
             "dns_spread": create_dns_job(leader, "".join(f"{name} SRV\n{name} A\nv1.{name} A\n" for name in names)),
-            "catalog_services_c16": create_http_job(leader, 16, path="/v1/catalog/services"),
+            "catalog_services_c16": create_job(leader, 16, path="/v1/catalog/services"),
         }
         for name in ("kv_get_spread_c64", "health_spread_c64", "dns_spread", "catalog_services_c16"):
             jobs[f"{name}_churn"] = partial(run_with_changes, run, leader, name, jobs[name])
@@ -126,6 +171,8 @@ def measure(run: Run) -> None:
 def main() -> None:
     parser = create_parser(__doc__, rounds=2)
     add_job_options(parser, seconds=4)
+    parser.add_argument("--hardened", action="store_true", help="TLS, ACLs, request limits and blocked endpoints.")
+    parser.add_argument("--audit", action="store_true", help="Further run of discovery, with the audit log.")
     compare(parser.parse_args(), measure)
 
 
