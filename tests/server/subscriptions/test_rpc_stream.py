@@ -297,7 +297,7 @@ async def test_invalid_and_excess_subscriptions_are_refused(tmp_path: Path) -> N
     async with start_cluster(tmp_path, 1) as cluster, connect((server := await cluster.leader()).address) as client:
         with pytest.raises(DiscoveryError, match="Must provide service name"):
             await View("").subscribe(client)
-        server.server.set_request_limits(sections.RequestLimits(mode="enforcing", read_rate=0.0001))
+        server.server.limits.reconfigure(sections.RequestLimits(mode="enforcing", read_rate=0.0001))
         await View().subscribe(client)
         with pytest.raises(RequestLimitExceeded):
             await View().subscribe(client)
