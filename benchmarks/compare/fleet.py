@@ -8,6 +8,9 @@ Steps:
   deploy   a rolling deploy of that service, ten changes a second, with the same watchers spread over the three servers
   pool     the gossip pool grows to 1,000 and to --members members: idle cost, a changed member, a push/pull, a join
   idle     all members connect to the servers and make the calls of an idle agent; then SIGKILL of the leader
+  views    (only if named; not Consul) --deploy-agents agents start at once and subscribe to that service; ten changes a
+           second; --members agents; single changes
+  storms   (only if named; not Consul) with --members subscribed agents: SIGKILL of a follower, its return, SIGKILL of the leader
   scale    (only if named) --nodes nodes with 17.2 instances each: load, then a rolling deploy of one service, while the real
            client agent is queried all the time
 Needs three open files for each member.
@@ -17,15 +20,21 @@ import asyncio
 import contextlib
 import http.server
 import itertools
+import math
 import resource
+import statistics
 import sys
 import threading
 import time
 import uuid
-from collections.abc import Coroutine, Iterable, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 
+import uvloop
 from tests.cluster.agents import Agent
+
+from benchmarks.measuring import read_proc_figure
+from discovery.transport.rpc.subscriptions import HEARTBEAT_SECONDS
 
 from . import large_catalog
 from .comparison import Run, add_steps, compare, create_parser
@@ -36,12 +45,14 @@ from .servers import (
     Servers,
     count_snapshots_taken,
     format_snapshot_settings,
+    get_pid,
     read_mebibytes,
     sum_cpu_seconds,
     time_until,
 )
 from .simulated_gossip import NAME_PREFIX, SimulatedPool
 from .simulated_rpc import IdleAgents, Watchers
+from .subscribers import Security, Subscribers
 from .varied_load import GET, build_key_operation
 from .writers import Writers, start_loop
 
@@ -91,11 +102,14 @@ def build_instance_operations(number: int, version: int = 1) -> list[object]:
 class Steps:
     """Steps of one run. `cleanup` ends the simulated agents."""
 
-    def __init__(self, run: Run, servers: Servers, cleanup: contextlib.ExitStack) -> None:
+    def __init__(self, run: Run, servers: Servers, cleanup: contextlib.ExitStack, security: Security | None) -> None:
         self._add, self._options, self._system = run.add, run.options, run.system
         self._servers, self._cleanup = servers, cleanup
-        self._client, self._leader = servers.start_client(), servers.find_leader()
-        self._loop, self._pool, self._changes = start_loop(), SimulatedPool(), 0
+        self._client, self._leader = servers.start_client(security.settings if security else ""), servers.find_leader()
+        self._subscribers = Subscribers(servers.all, security)
+        if security:
+            security.create_reader(self._leader)
+        self._loop, self._pool, self._changes = start_loop(uvloop.new_event_loop), SimulatedPool(), 0
         cleanup.callback(lambda: self._start(self._pool.close()).result())
 
     def _start(self, work: Coroutine[object, None, None]) -> Future[None]:
@@ -135,23 +149,27 @@ class Steps:
             self._add(f"{label}: servers' CPU us per read", servers.read_ms() * 1e3 / load.requests)
             self._add(f"{label}: client's CPU us per read", client.read_ms() * 1e3 / load.requests)
 
-    def _change_instance(self) -> None:
+    def _build_change(self) -> list[object]:
         self._changes += 1
-        self._leader.http(
-            "PUT", "/v1/txn", build_instance_operations(self._changes % INSTANCES, 1 + self._changes)[1:], timeout=30
-        )
+        return build_instance_operations(self._changes % INSTANCES, 1 + self._changes)[1:]
+
+    def _change_instance(self) -> None:
+        self._leader.http("PUT", "/v1/txn", self._build_change(), timeout=30)
 
     def _read_index(self) -> int:
         return int(self._leader.exchange("GET", "/v1/health/service/web", timeout=60)[1]["X-Consul-Index"])
 
-    @contextlib.contextmanager
-    def _watch(self, agents: Sequence[Agent], count: int, protocol: str) -> Iterator[Watchers]:
+    def _register_instances(self) -> None:
         self._leader = self._servers.find_leader()
         if not self._changes:
             for first in range(0, INSTANCES, 20):
                 operations = [each for number in range(first, first + 20) for each in build_instance_operations(number)]
                 self._leader.http("PUT", "/v1/txn", operations, timeout=30)
             self._change_instance()
+
+    @contextlib.contextmanager
+    def _watch(self, agents: Sequence[Agent], count: int, protocol: str) -> Iterator[Watchers]:
+        self._register_instances()
         watchers = Watchers(agents, count, self._read_index(), protocol)
         running = self._start(watchers.run())
         try:
@@ -194,18 +212,21 @@ class Steps:
         self._measure_deploy("RPC")
         self._measure_deploy("HTTP")
 
+    def _change_ten_times_a_second(self) -> None:
+        deadline = time.monotonic() + self._options.seconds
+        while (started := time.monotonic()) < deadline:
+            try:
+                self._change_instance()
+            except FAILURES:
+                self._leader = self._servers.find_leader()
+            time.sleep(max(0, started + 0.1 - time.monotonic()))
+
     def _measure_deploy(self, protocol: str) -> None:
         label, servers, seconds = f"deploy, {protocol}", self._servers, self._options.seconds
         with self._watch(servers.all, self._options.watchers, protocol) as watchers:
             term, first, meter = servers.read_term(), self._changes, CpuMeter(*servers.all)
             others = Writers(servers, itertools.repeat(("other", b"1")), seconds, connections=1, rate=10)
-            deadline = time.monotonic() + seconds
-            while (started := time.monotonic()) < deadline:
-                try:
-                    self._change_instance()
-                except FAILURES:
-                    self._leader = servers.find_leader()
-                time.sleep(max(0, started + 0.1 - time.monotonic()))
+            self._change_ten_times_a_second()
             cpu_ms, replies, last = meter.read_ms(), watchers.replies, self._read_index()
             self._add(f"{label}: changes per second", (self._changes - first) / seconds)
             self._add(f"{label}: replies per second", replies / seconds)
@@ -280,34 +301,115 @@ class Steps:
         self._add("leader killed: survivors' CPU s until 10 s after that", meter.read_ms() / 1e3)
         self._add("leader killed: new Raft terms", servers.read_term() - term)
 
+    @contextlib.contextmanager
+    def _observe(self, label: str, service: str = "web") -> Iterator[Queries]:
+        """Query the real client agent during a `with` block. Then report its failures, elections and memory."""
+        servers, term = self._servers, self._servers.read_term()
+        with Queries(self._client, service) as queries:
+            yield queries
+        self._add(f"{label}: real agent, queries", queries.count)
+        self._add(f"{label}: real agent, failed queries", len(queries.errors))
+        self._add(f"{label}: real agent, slowest query ms", queries.slowest_seconds * 1e3)
+        self._add(f"{label}: real agent, peak MiB", read_mebibytes(self._client, "VmHWM"))
+        self._add(f"{label}: new Raft terms", servers.read_term() - term)
+        self._add(f"{label}: largest server, peak MiB", max(read_mebibytes(each, "VmHWM") for each in servers.all))
+        for error in queries.errors[:3]:
+            print(f"failed query: {error}", file=sys.stderr)
+
+    def _wait_for_subscribers(self) -> None:
+        """Wait until all simulated agents have the current index. Raises `TimeoutError`."""
+        index = self._read_index()
+        if time_until(lambda: min(self._subscribers.indexes) >= index, self._options.timeout, 0.02) == math.inf:
+            raise TimeoutError(f"{sum(each < index for each in self._subscribers.indexes)} agents do not have index {index}")
+
+    def _measure_storm(self, label: str, cause: Callable[[], object]) -> None:
+        """Report the time from `cause` until all simulated agents have a later change."""
+        agents = self._subscribers
+        snapshots, lost, failed = agents.snapshots, agents.lost_subscriptions, agents.failed_queries
+        with self._observe(label):
+            started, meters = time.monotonic(), {server: CpuMeter(server) for server in self._servers.running}
+            cause()
+            self._count_failed_attempts(self._build_change())
+            self._wait_for_subscribers()
+            self._add(f"{label}: s until all are subscribed", time.monotonic() - started)
+            self._add(f"{label}: busiest server, CPU s", max(meter.read_ms() for meter in meters.values()) / 1e3)
+        self._add(f"{label}: snapshots", agents.snapshots - snapshots)
+        self._add(f"{label}: lost subscriptions", agents.lost_subscriptions - lost)
+        self._add(f"{label}: failed blocking queries", agents.failed_queries - failed)
+
+    def _start_subscribers(self, count: int) -> None:
+        agents = self._subscribers
+        self._register_instances()
+        if not agents.indexes:
+            self._cleanup.callback(lambda: self._start(agents.close()).result())
+        if count > len(agents.indexes):
+            self._measure_storm(f"start of {count - len(agents.indexes)}", lambda: self._start(agents.grow(count)).result())
+
+    def measure_views(self) -> None:
+        servers, members = self._servers.all, self._options.members
+        self._start_subscribers(min(self._options.deploy_agents, members))
+        label = f"{len(self._subscribers.indexes)} subscribed, deploy"
+        with self._observe(label):
+            first, meters = self._changes, [CpuMeter(server) for server in servers]
+            self._change_ten_times_a_second()
+            changes = self._changes - first
+            self._wait_for_subscribers()
+            self._add(f"{label}: changes per second", changes / self._options.seconds)
+            self._add(f"{label}: busiest server, cores for ten a second", max(each.read_ms() for each in meters) / changes / 100)
+        self._start_subscribers(members)
+        label, meters = f"{members} subscribed", [CpuMeter(server) for server in servers]
+        time.sleep(4)
+        self._add(f"{label}: busiest server when idle, cores", max(meter.read_ms() for meter in meters) / 4e3)
+        samples = [self._sample_change() for _ in range(5)]
+        for name in samples[0]:
+            self._add(f"{label}, one change: {name}", statistics.median(sample[name] for sample in samples))
+
+    def _sample_change(self) -> dict[str, float]:
+        """Return the cost of a change until all agents have it, including the write and the heartbeats meanwhile."""
+        servers, agents = self._servers.all, self._subscribers
+
+        def count_written_bytes() -> int:
+            return sum(read_proc_figure(get_pid(server), "io", "wchar") for server in servers)
+
+        index, written = max(agents.indexes), count_written_bytes()
+        started, meters = time.monotonic(), [CpuMeter(server) for server in servers]
+        self._change_instance()
+        time_until(lambda: min(agents.indexes) > index, self._options.timeout, 0.02)
+        cpu_ms = [meter.read_ms() for meter in meters]
+        return {
+            "s until all have it": time.monotonic() - started,
+            "busiest server, CPU s": max(cpu_ms) / 1e3,
+            "CPU ms per agent": sum(cpu_ms) / len(agents.indexes),
+            "KiB per agent": (count_written_bytes() - written) / 1024 / len(agents.indexes),
+        }
+
+    def measure_storms(self) -> None:
+        self._start_subscribers(self._options.members)
+        follower = self._servers.find_follower()
+
+        def bring_back() -> None:
+            self._servers.time_catch_up(follower.start(), self._options.timeout)
+            self._start(self._subscribers.rebalance(self._options.seconds)).result()
+            time.sleep(self._options.seconds + HEARTBEAT_SECONDS)
+
+        self._measure_storm("follower killed", follower.kill)
+        self._measure_storm("follower returns", bring_back)
+        self._measure_storm("leader killed", self._servers.find_leader().kill)
+
     def measure_scale(self) -> None:
         servers, nodes = self._servers, self._options.nodes
         self._leader = servers.find_leader()
-        with ThreadPoolExecutor(8) as writers:
-
-            def write_all(label: str, transactions: Iterable[list[object]]) -> None:
-                term, started, meter = servers.read_term(), time.monotonic(), CpuMeter(self._leader)
-                with Queries(self._client) as queries:
-                    failed = sum(writers.map(self._count_failed_attempts, transactions))
+        self._count_failed_attempts(large_catalog.build_node(0))
+        time_until(lambda: self._client.http("GET", "/v1/health/service/app-0?stale"), 30)
+        load = map(large_catalog.build_node, range(1, nodes))
+        for label, transactions in (("scale, load", load), ("scale, deploy", large_catalog.deploy(nodes))):
+            started, meter = time.monotonic(), CpuMeter(self._leader)
+            with self._observe(label, "app-0"), ThreadPoolExecutor(8) as writers:
+                self._add(f"{label}: failed writes", sum(writers.map(self._count_failed_attempts, transactions)))
                 self._add(f"{label}: s", time.monotonic() - started)
                 self._add(f"{label}: leader, CPU s", meter.read_ms() / 1e3)
-                self._add(f"{label}: failed writes", failed)
-                self._add(f"{label}: queries", queries.count)
-                self._add(f"{label}: failed queries", len(queries.errors))
-                self._add(f"{label}: slowest query ms", queries.slowest_seconds * 1e3)
-                self._add(f"{label}: new Raft terms", servers.read_term() - term)
-                self._add(f"{label}: largest server, MiB", max(read_mebibytes(each, "VmRSS") for each in servers.all))
-                self._add(f"{label}: largest server, peak MiB", max(read_mebibytes(each, "VmHWM") for each in servers.all))
-                self._add(f"{label}: client agent, peak MiB", read_mebibytes(self._client, "VmHWM"))
-                for error in queries.errors[:3]:
-                    print(f"failed query: {error}", file=sys.stderr)
-
-            self._count_failed_attempts(large_catalog.build_node(0))
-            time_until(lambda: self._client.http("GET", "/v1/health/service/app-0?stale"), 30)
-            write_all("scale, load", map(large_catalog.build_node, range(1, nodes)))
-            write_all("scale, deploy", large_catalog.deploy(nodes))
-        counts = [len(self._client.http("GET", f"/v1/catalog/service/{name}", timeout=60)) for name in large_catalog.SERVICES]
-        self._add("scale: instances", sum(counts))
+        replies = (self._client.exchange("GET", f"/v1/catalog/service/{name}", timeout=60) for name in large_catalog.SERVICES)
+        self._add("scale: instances", sum(body.count(b'"ServicePort"') for _, _, body in replies))
         self._add("scale: snapshots taken", sum(map(count_snapshots_taken, servers.all)))
 
     def _count_failed_attempts(self, operations: list[object]) -> int:
@@ -316,7 +418,8 @@ class Steps:
             try:
                 self._leader.http("PUT", "/v1/txn", operations, timeout=30)
                 return failures
-            except FAILURES:
+            except FAILURES as error:
+                print(f"failed write: {error!r}", file=sys.stderr)
                 self._leader = self._servers.find_leader()
         raise TimeoutError("a transaction failed ten times")
 
@@ -328,33 +431,37 @@ STEPS = {
     "deploy": Steps.measure_deploy,
     "pool": Steps.measure_pool,
     "idle": Steps.measure_idle,
-    "scale": Steps.measure_scale,
 }
+LARGE_STEPS = {"views": Steps.measure_views, "storms": Steps.measure_storms, "scale": Steps.measure_scale}
 
 
 def measure(run: Run) -> None:
-    with (
-        Servers(run.system, run.program, run.folder, settings=format_snapshot_settings()) as servers,
-        contextlib.ExitStack() as cleanup,
-    ):
+    security = Security(run.folder) if run.options.secure else None
+    settings = f"{format_snapshot_settings()} {security.settings if security else ''}"
+    with Servers(run.system, run.program, run.folder, settings=settings) as servers, contextlib.ExitStack() as cleanup:
         servers.start()
-        steps = Steps(run, servers, cleanup)
-        for name, step in STEPS.items():
-            if name in run.options.only:
+        steps = Steps(run, servers, cleanup, security)
+        for name, step in (STEPS | LARGE_STEPS).items():
+            if name in run.options.only and (run.system == "discovery" or name not in ("views", "storms")):
                 step(steps)
 
 
 def main() -> None:
     parser = create_parser(__doc__)
-    add_steps(parser, [name for name in STEPS if name != "scale"], ["scale"])
+    add_steps(parser, list(STEPS), list(LARGE_STEPS))
     parser.add_argument("--seconds", type=int, default=15, help="Duration of each measurement.")
     parser.add_argument("--members", type=int, default=5000, help="Number of simulated agents.")
     parser.add_argument("--watchers", type=int, default=300, help="Number of blocking queries.")
+    parser.add_argument("--deploy-agents", type=int, default=1000, help="Number of subscribed agents during the deploy.")
+    parser.add_argument("--secure", action="store_true", help="TLS and ACLs, for the steps views, storms and scale.")
     parser.add_argument("--nodes", type=int, default=10_000, help="Number of nodes of the step scale.")
     parser.add_argument("--timeout", type=int, default=90, help="Seconds for a step.")
     _, limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit))
-    compare(parser.parse_args(), measure)
+    options = parser.parse_args()
+    if options.secure and STEPS.keys() & options.only:
+        parser.error(f"--secure needs --only with some of {', '.join(LARGE_STEPS)}")
+    compare(options, measure)
 
 
 if __name__ == "__main__":

@@ -35,27 +35,28 @@ def build_node(number: int) -> list[object]:
 
 def deploy(nodes: int) -> Iterator[list[object]]:
     """Yield transactions that replace all instances of `app-0`, 50 at a time: start, passing check, removal of the old one."""
-    numbers = range(0, nodes, GROUPS)
+    numbers, old = range(0, nodes, GROUPS), {"ID": "app-0-v1", "Service": "app-0"}
     for first in range(0, len(numbers), 50):
         wave = numbers[first : first + 50]
         yield from (build_instance(number, "app-0", 2, "critical") for number in wave)
         yield from (build_instance(number, "app-0", 2, "passing") for number in wave)
-        yield from ([{"Service": {"Verb": "delete", "Node": f"node-{number}", "Service": {"ID": "app-0-v1"}}}] for number in wave)
+        yield from ([{"Service": {"Verb": "delete", "Node": f"node-{number}", "Service": old}}] for number in wave)
 
 
 class Queries:
     """Queries to a client agent during a `with` block. Each kind has a thread, and pauses 0.5 s. An empty result is a failure."""
 
-    def __init__(self, client: Agent) -> None:
-        self._client, self._index, self._stop = client, 0, threading.Event()
+    def __init__(self, client: Agent, service: str) -> None:
+        self._path = f"/v1/health/service/{service}"
+        self._client, self.index, self._stop = client, 0, threading.Event()
         self.count, self.slowest_seconds = 0, 0.0
         self.errors: list[str] = []
         kinds: dict[str, Callable[[], object]] = {
             "blocking query": self._watch,
-            "health": lambda: client.exchange("GET", "/v1/health/service/app-0?passing")[2].startswith(b"[{"),
-            "node": lambda: client.http("GET", "/v1/catalog/node/node-0"),
+            "health": lambda: client.exchange("GET", f"{self._path}?passing")[2].startswith(b"[{"),
+            "node": lambda: client.http("GET", f"/v1/catalog/node/{client.name}"),
             "key": lambda: client.get("ready"),
-            "DNS": lambda: client.dns("app-0.service.consul").rr,
+            "DNS": lambda: client.dns(f"{service}.service.consul").rr,
         }
         self._threads = [threading.Thread(target=self._repeat, args=kind) for kind in kinds.items()]
 
@@ -70,8 +71,8 @@ class Queries:
             thread.join()
 
     def _watch(self) -> bool:
-        _, headers, body = self._client.exchange("GET", f"/v1/health/service/app-0?stale&wait=100ms&index={self._index}")
-        self._index = int(headers["X-Consul-Index"])
+        _, headers, body = self._client.exchange("GET", f"{self._path}?stale&wait=100ms&index={self.index}")
+        self.index = int(headers["X-Consul-Index"])
         return body.startswith(b"[{")
 
     def _repeat(self, kind: str, query: Callable[[], object]) -> None:

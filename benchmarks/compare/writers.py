@@ -18,9 +18,9 @@ from .servers import ETCD_PORT, FAILURES, Servers
 Put = Callable[[str, bytes], Awaitable[None]]
 
 
-def start_loop() -> asyncio.AbstractEventLoop:
+def start_loop(create: Callable[[], asyncio.AbstractEventLoop] = asyncio.new_event_loop) -> asyncio.AbstractEventLoop:
     """Run a new event loop in a thread, until the program ends."""
-    loop = asyncio.new_event_loop()
+    loop = create()
     threading.Thread(target=loop.run_forever, daemon=True).start()
     return loop
 

@@ -1,0 +1,134 @@
+"""Simulated client agents that subscribe to a service. They use the agent's own code for connections, retries and decoding.
+
+They store no instances and do not gossip.
+"""
+
+import asyncio
+import gc
+import random
+from pathlib import Path
+
+from tests.cluster.agents import SERVER_PORT, Agent
+from tests.transport.certificates import Authority
+
+from discovery.model import methods
+from discovery.model.acl import PermissionsRequest
+from discovery.model.errors import DiscoveryError
+from discovery.model.requests import KeyRequest, ServiceSpecificRequest
+from discovery.transport.dialer import Dialer
+from discovery.transport.rpc import forwarder as forwarding
+from discovery.transport.rpc.client import RpcPool
+from discovery.transport.rpc.forwarder import Forwarder, ServerList
+from discovery.transport.tls import Tls, TlsOptions
+
+from .simulated_gossip import get_address
+
+SPREAD_SECONDS = 2.0
+MANAGEMENT_TOKEN = "5a1d2f6e-7b3c-4d58-9e21-0c4b8f7a6d13"
+READER_TOKEN = "0e7c41b9-52d6-4a38-8f10-6b9d3c2e7a45"
+READER_RULES = 'service "web" { policy = "read" } node_prefix "" { policy = "read" } key_prefix "config/" { policy = "read" }'
+
+
+class Security:
+    """TLS with client certificates on the server port, and ACLs with default deny. `settings` is HCL for all real agents."""
+
+    def __init__(self, folder: Path) -> None:
+        authority = Authority(folder)
+        certificate, key = authority.issue("agent", "server.dc1.consul")
+        self.tls = Tls(TlsOptions(ca_file=authority.file, cert_file=certificate, key_file=key, verify_server_hostname=True))
+        self.settings = (
+            f'ca_file = "{authority.file}" cert_file = "{certificate}" key_file = "{key}" '
+            "verify_incoming_rpc = true verify_outgoing = true verify_server_hostname = true "
+            'acl { enabled = true default_policy = "deny" '
+            f'tokens {{ master = "{MANAGEMENT_TOKEN}" default = "{MANAGEMENT_TOKEN}" }} }}'
+        )
+
+    def create_reader(self, server: Agent) -> None:
+        server.http("PUT", "/v1/acl/policy", {"Name": "reader", "Rules": READER_RULES})
+        server.http("PUT", "/v1/acl/token", {"SecretID": READER_TOKEN, "Policies": [{"Name": "reader"}]})
+
+
+class Subscribers:
+    """Agents that subscribe to `web`. Each also watches a key, and with `security` the permissions of its token."""
+
+    def __init__(self, servers: list[Agent], security: Security | None) -> None:
+        self._addresses = [f"{server.address}:{SERVER_PORT}" for server in servers]
+        self._tls, self._token = (security.tls, READER_TOKEN) if security else (None, "")
+        self._server_lists: list[ServerList] = []
+        self._tasks: list[asyncio.Task[None]] = []
+        self._latest = 0, ""
+        self.indexes: list[int] = []
+        """Index of each agent. 0: it has no subscription."""
+        self.snapshots = self.changes = self.lost_subscriptions = self.failed_queries = 0
+
+    async def grow(self, count: int) -> None:
+        """Start agents at the same moment. If there are earlier ones, the new ones resume at their index without a snapshot."""
+        # A full collection would pause all agents of this process for seconds.
+        gc.disable()
+        # A real subscription moves to a newly selected server only after minutes.
+        forwarding.MOVE_SECONDS = 0
+        for number in range(len(self.indexes), count):
+            self.indexes.append(0)
+            self._tasks.append(asyncio.create_task(self._run_agent(number, *self._latest)))
+
+    async def close(self) -> None:
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.wait(self._tasks)
+        gc.enable()
+
+    async def rebalance(self, seconds: float) -> None:
+        """Let each agent select a server again within `seconds`. Real agents do that every two to three minutes."""
+        for servers in self._server_lists:
+            asyncio.get_running_loop().call_later(random.uniform(0, seconds), servers.rebalance)
+
+    async def _run_agent(self, number: int, index: int, cursor: str) -> None:
+        rng, pool = random.Random(number), RpcPool(Dialer(self._tls, bind_address=get_address(number)))
+        self._server_lists.append(servers := ServerList(rng))
+        servers.update(self._addresses)
+        forwarder = Forwarder(pool, servers, rng, datacenter="dc1", hold_time=7)
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                tasks.create_task(self._subscribe(forwarder, number, index, cursor))
+                tasks.create_task(self._watch_key(forwarder, number))
+                if self._token:
+                    tasks.create_task(self._watch_permissions(forwarder))
+        finally:
+            await pool.close()
+
+    async def _subscribe(self, forwarder: Forwarder, number: int, index: int, cursor: str) -> None:
+        failures = 0
+        while True:
+            request = ServiceSpecificRequest(service_name="web", token=self._token, min_query_index=index)
+            try:
+                async for update in forwarder.subscribe(request, cursor):
+                    self.snapshots += update.is_snapshot
+                    self.changes += not update.is_snapshot and update.index > index
+                    self._latest = index, cursor = update.index, update.cursor
+                    self.indexes[number] = index
+                    del update
+            except DiscoveryError:
+                self.lost_subscriptions += 1
+            failures = 0 if self.indexes[number] else min(failures + 1, 3)
+            self.indexes[number] = 0
+            await asyncio.sleep(random.uniform(0, SPREAD_SECONDS * 2**failures))
+
+    async def _watch_key(self, forwarder: Forwarder, number: int) -> None:
+        index = 0
+        while True:
+            request = KeyRequest(key=f"config/{number % 500}", token=self._token, allow_stale=True, min_query_index=index)
+            try:
+                index = (await forwarder.call(methods.KVS_GET, request)).index or 1
+            except DiscoveryError:
+                self.failed_queries += 1
+                await asyncio.sleep(1)
+
+    async def _watch_permissions(self, forwarder: Forwarder) -> None:
+        index = 0
+        while True:
+            request = PermissionsRequest(token=self._token, allow_stale=True, min_query_index=index, max_query_time=30 * 10**9)
+            try:
+                index = (await forwarder.call(methods.ACL_PERMISSIONS, request)).index or 1
+            except DiscoveryError:
+                self.failed_queries += 1
+                await asyncio.sleep(1)
