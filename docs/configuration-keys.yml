@@ -202,6 +202,7 @@ HTTP:
   disable_http_unprintable_char_filter: Whether `PUT /v1/kv/` accepts keys with control characters, and new names may contain NUL.
   default_query_time: Time for which a blocking query without `?wait` waits.
   max_query_time: Longest time for which a blocking query waits.
+  use_streaming_backend: Whether a client agent subscribes to watched services, and answers from its own views of them.
   discovery_max_stale: Age up to which followers serve catalog and health reads without `?stale`. 0 sends them to the leader.
 
 Limits:

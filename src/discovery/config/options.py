@@ -381,6 +381,7 @@ class Options(Section, frozen=True, kw_only=True):
     default_query_time: Seconds = 300.0
     max_query_time: Seconds = 600.0
     discovery_max_stale: Seconds = 0.0
+    use_streaming_backend: bool = True
 
     domain: str = "consul."
     alt_domain: str = ""

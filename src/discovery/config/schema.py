@@ -47,7 +47,7 @@ class Key(msgspec.Struct, frozen=True, kw_only=True):
 _NO_EFFECT_YET: Final[Mapping[ValueType, str]] = {
     ValueType.BOOL: """
         disable_remote_exec
-        tls_prefer_server_cipher_suites use_streaming_backend disable_kv_key_validation enable_xds_load_balancing
+        tls_prefer_server_cipher_suites disable_kv_key_validation enable_xds_load_balancing
         rpc.enable_streaming performance.enable_xds_load_balancing raft_prevote_disabled audit.rpc_enabled
         telemetry.certificate.enabled telemetry.certificate.exclude_auto_renewable
         connect.enable_mesh_gateway_wan_federation connect.enable_serverless_plugin peering.enabled

@@ -6,7 +6,7 @@ import time
 from collections.abc import AsyncIterable, Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import takewhile
-from typing import Final
+from typing import Any, Final
 
 from discovery.acl.permissions import ACL, Access
 from discovery.acl.settings import AccessOptions
@@ -31,6 +31,7 @@ from . import consul_permissions
 from .client_identities import ClientIdentityResolver
 from .lookups import as_timely_reply
 from .shared_queries import SharedQueries
+from .views import Views
 
 _REBALANCE_SECONDS: Final = (120.0, 180.0)
 """Range from which the time until the next change of the preferred server is drawn."""
@@ -81,6 +82,7 @@ class ClientMode:
         self.identities = ClientIdentityResolver(
             access, datacenter=options.datacenter, read=self._read_permissions, wait=self._wait_for_permissions
         )
+        self._views = Views(options, self._forwarder.subscribe, self.identities, admit=self._admit_one, metrics=metrics, rng=rng)
         self._rebalancing: asyncio.Task[None] | None = None
         self._known_servers: dict[str, ServerMember] = {}
         """Servers that can be used, by name."""
@@ -113,6 +115,7 @@ class ClientMode:
             self._rebalancing.cancel()
         for timer in self._unconfirmed.values():
             timer.cancel()
+        await self._views.close()
         await self.identities.close()
         await self._pool.close()
 
@@ -144,6 +147,7 @@ class ClientMode:
             if previous is not None and previous.rpc_address != server.rpc_address:
                 self._forwarder.on_server_failed(previous.rpc_address)
             self._update_servers()
+            self._views.on_server_changed()
             # A rebuilt server may have an empty catalog. One that has moved may have missed this node, and deregistered it.
             if previous is None or (previous.id, previous.rpc_address) != (server.id, server.rpc_address):
                 self._on_new_server()
@@ -170,7 +174,17 @@ class ClientMode:
     # --- Delegate ----------------------------------------------------------------------------------------------------
 
     async def call(self, method: Method[Request, Reply], request: Request) -> Reply:
-        return await self._forward(method, request)
+        return (await self.call_watched(method, request)).reply
+
+    async def call_watched(self, method: Method[Request, Reply], request: Request) -> WatchedReply[Reply]:
+        return await self._use_views(self._forward, method, request)
+
+    async def _use_views(
+        self, forward: Callable[[Method[Any, Any], Any], Awaitable[Any]], method: Method[Any, Any], request: Any
+    ) -> WatchedReply[Any]:
+        if method == methods.HEALTH_SERVICE_NODES:
+            return await self._views.read(request, partial(forward, method))
+        return WatchedReply(await forward(method, request))
 
     async def _forward(self, method: Method[Request, Reply], request: Request) -> Reply:
         if isinstance(request, QueryOptions) and request.min_query_index and not method.write:
@@ -190,7 +204,7 @@ class ClientMode:
                 self._shared_queries.on_write()
 
     async def look_up(self, method: Method[Request, Reply], request: Request) -> WatchedReply[Reply]:
-        return WatchedReply(await self._execute(self._forwarder.look_up, method, request))
+        return await self._use_views(partial(self._execute, self._forwarder.look_up), method, request)
 
     async def _read_permissions(self, request: PermissionsRequest) -> Permissions:
         """Ask a server about a token. Fail soon if none can be reached, because a client of the agent waits."""
@@ -218,15 +232,21 @@ class ClientMode:
         method: Method[Request, Reply],
         request: Request,
     ) -> Reply:
-        self._metrics.client_rpc.inc()
-        if not self._rate_limit.try_acquire(time.monotonic()):
-            self._metrics.client_rpc_exceeded.inc()
+        if not self._admit_one():
             raise RateExceeded
         try:
             return await forward(method, request)
         except DiscoveryError:
             self._metrics.client_rpc_failed.inc()
             raise
+
+    def _admit_one(self) -> bool:
+        """Count a call to a server, and return whether the rate limit allows it."""
+        self._metrics.client_rpc.inc()
+        is_allowed = self._rate_limit.try_acquire(time.monotonic())
+        if not is_allowed:
+            self._metrics.client_rpc_exceeded.inc()
+        return is_allowed
 
     def read_keys(self, keys: Sequence[str], token: str, *, needs_lease: bool) -> tuple[()]:
         """Return nothing: a client has no data."""
@@ -262,9 +282,6 @@ class ClientMode:
         self._shared_queries.on_write()
         self._metrics.client_rpc_failed.inc_many(1.0, sum(isinstance(outcome, Exception) for outcome in outcomes))
         return outcomes + refusals
-
-    async def call_watched(self, method: Method[Request, Reply], request: Request) -> WatchedReply[Reply]:
-        return WatchedReply(await self.call(method, request))
 
     def read_now(self, method: Method[Request, Reply], request: Request, *, watched: bool) -> None:
         """Return None: a client has no data."""

@@ -27,7 +27,7 @@ _SAME_NAME: Final = """
     datacenter default_intention_policy default_query_time disable_coordinates disable_keyring_file discard_check_output
     discovery_max_stale enable_central_service_config enable_debug max_query_time node_meta node_name pid_file
     primary_datacenter raft_protocol raft_snapshot_interval raft_snapshot_threshold raft_trailing_logs rejoin_after_leave
-    server_name services tagged_addresses watches
+    server_name services tagged_addresses use_streaming_backend watches
 """
 """Keys whose name in `DebugConfig` is their path in camel case."""
 _RENAMED: Final = """
@@ -119,7 +119,6 @@ _CONSTANTS: Final[Mapping[str, object]] = {
     "Revision": __version__,
     "SegmentName": "",
     "Segments": (),
-    "UseStreamingBackend": False,
     "Version": COMPATIBLE_VERSION,
     "VersionMetadata": "",
     "VersionPrerelease": "",

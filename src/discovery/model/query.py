@@ -1,10 +1,13 @@
 """Results of queries on the state store."""
 
-from typing import Generic, TypeVar
+import random
+from typing import Final, Generic, TypeVar
 
 import msgspec
 
 T = TypeVar("T")
+
+_JITTER_FRACTION: Final = 16
 
 Topic = tuple[str, ...]
 """Part of the state that a watch can observe: a table, or an object in it, such as `("kv", key)`, `("kv-prefix", prefix)` or
@@ -21,3 +24,9 @@ class QueryResult(msgspec.Struct, Generic[T], frozen=True):
     index: int
     value: T
     topics: tuple[Topic, ...]
+
+
+def draw_wait(requested: float, rng: random.Random, *, default: float, limit: float) -> float:
+    """Return the seconds for which a blocking query waits, with Consul's random addition. A request for 0 gets `default`."""
+    wait = min(requested, limit) if requested > 0 else default
+    return wait + rng.uniform(0, wait / _JITTER_FRACTION)

@@ -69,6 +69,9 @@ class QueryMeta(Record, frozen=True, kw_only=True):
     `results_filtered_by_acls`: whether entries are missing that the token of the request may not see.
     """
 
+    backend: ClassVar[bytes] = b"blocking-query"
+    """Value of the header `X-Consul-Query-Backend`."""
+
     index: int = always(int)
     last_contact: int = always(int)
     known_leader: bool = always(bool)
@@ -139,6 +142,12 @@ class ServiceSpecificRequest(SourcedQuery, frozen=True, kw_only=True):
     ingress: bool = always(bool)
     with_times: bool = False
     """As in `ServiceDumpRequest`, for `Health.ServiceNodes`."""
+
+    def list_required_tags(self) -> list[str]:
+        """Return the tags to filter by. Old agents send one tag, newer ones a list. Both apply only with `tag_filter`."""
+        if not self.tag_filter:
+            return []
+        return list(self.service_tags) if self.service_tags else [self.service_tag]
 
 
 class NodeSpecificRequest(QueryOptions, frozen=True, kw_only=True):
@@ -282,11 +291,13 @@ class ServiceUpdate(QueryMeta, frozen=True, kw_only=True):
     A snapshot replaces all instances. Otherwise drop those in `removed` (folded node name and folded service ID; the subscriber
     may not have them), and then add or replace `nodes`. An update with the index of the previous one changes no instance.
     `cursor` identifies the resulting instances, so that any server can resume. Empty: the next subscription needs a snapshot.
+    `permissions` is the `Authorizer.key` by which the instances were filtered. Empty: no ACLs, or those of another datacenter.
     """
 
     is_snapshot: bool = False
     nodes: list[CheckServiceNode] = always(new_list)
     removed: list[tuple[str, str]] = always(new_list)
+    permissions: str = ""
     cursor: str = ""
 
 

@@ -47,7 +47,7 @@ from .catalog import (
 from .catalog_tables import Key, with_status_time
 from .chunks import Chunks, select_in_chunks, sort_in_chunks
 from .config_entries import ConfigEntries, kind_topic
-from .lookup import has_meta, has_tags
+from .lookup import has_meta, has_tags, narrow_instances
 from .node_rows import NodeRows, list_instances
 from .tables import Topics
 
@@ -174,10 +174,7 @@ class CatalogReads:
     ) -> QueryResult[list[CheckServiceNode]]:
         keys, topics = self._select_instances(name, connect=connect, ingress=ingress)
         found = self._build_health(keys) if connect or ingress else self._cached_health(fold(name), keys)
-        wanted = () if connect else tags
-        if wanted or meta:
-            found = [row for row in found if has_tags(row.service.tags, wanted) and has_meta(row.node.meta, meta)]
-        return self._topics.read(found, *topics)
+        return self._topics.read(narrow_instances(found, tags, meta, connect=connect), *topics)
 
     def _cached_health(self, name: str, keys: Iterable[Key]) -> list[CheckServiceNode]:
         health = self._catalog.health_cache.get(name)

@@ -7,6 +7,7 @@ from typing import Final
 
 from discovery.model.errors import InvalidRequest, RequestFailed
 from discovery.model.identifiers import fold
+from discovery.model.records import CheckServiceNode
 
 _UUID_LENGTH: Final = 36
 _UUID_DASHES: Final = (8, 13, 18, 23)
@@ -51,6 +52,16 @@ def has_tags(tags: Sequence[str], wanted: Sequence[str]) -> bool:
         return True
     present = {fold(tag) for tag in tags}
     return all(fold(tag) in present for tag in wanted)
+
+
+def narrow_instances(
+    rows: list[CheckServiceNode], tags: Sequence[str], meta: Mapping[str, str] | None, *, connect: bool
+) -> list[CheckServiceNode]:
+    """Return the instances with the tags and the node metadata, or `rows` itself if none are wanted. `connect` ignores `tags`."""
+    wanted = () if connect else tags
+    if not (wanted or meta):
+        return rows
+    return [row for row in rows if has_tags(row.service.tags, wanted) and has_meta(row.node.meta, meta)]
 
 
 class PrefixLengths:

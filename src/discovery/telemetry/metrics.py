@@ -226,6 +226,9 @@ class Metrics:
         self.client_rpc = self._counter("client.rpc", "Requests from this agent to servers")
         self.client_rpc_exceeded = self._counter("client.rpc.exceeded", "Requests refused by the rate limit of this agent")
         self.client_rpc_failed = self._counter("client.rpc.failed", "Requests that failed")
+        self.client_views = self._gauge("client.views", "Number of services that this agent follows by a subscription")
+        self.client_view_reads = self._counter("client.view.reads", "Reads answered from a view of this agent")
+        self.client_view_snapshots = self._counter("client.view.snapshots", "Complete lists of instances received for views")
 
     def _declare_listeners(self) -> None:
         self.client_http_exceeded = self._counter("client.http.exceeded", "Connections refused by the limit per client")

@@ -335,7 +335,8 @@ class RequestContext:
         """Call `method`. Repeat a stale read on the leader if the reply is older than the request allows."""
         watched = await self.wait_for_servers(self.api.delegate.call_watched(method, request))
         if isinstance(request, QueryOptions) and isinstance(watched.reply, QueryMeta) and is_too_old(request, watched.reply):
-            on_leader = replace(request, allow_stale=False, max_stale_duration=0)
+            # The wait is over. A blocking query could also be answered by the same view of a client agent again.
+            on_leader = replace(request, allow_stale=False, max_stale_duration=0, min_query_index=0)
             watched = await self.wait_for_servers(self.api.delegate.call_watched(method, on_leader))
         if find_long_lists(watched.reply):
             self.long_replies.append(watched.reply)

@@ -13,7 +13,8 @@ RESULTS_FILTERED: Final = b"X-Consul-Results-Filtered-By-ACLs: true\r\n"
 """Header that tells that the token of a request may not see all results."""
 PANIC: Final = b"X-Discovery-Panic: true\r\n"
 """Header of a response that contains unhealthy instances because of the panic threshold."""
-INDEX_FORMAT: Final = b"X-Consul-Index: %d\r\nX-Consul-Query-Backend: blocking-query\r\n"
+_BACKEND_FORMAT: Final = b"X-Consul-Query-Backend: %b\r\n"
+INDEX_FORMAT: Final = b"X-Consul-Index: %d\r\n" + _BACKEND_FORMAT % QueryMeta.backend
 """Headers of every read that the servers answer with query metadata."""
 _NANOSECONDS_PER_MILLISECOND: Final = 10**6
 
@@ -52,7 +53,7 @@ def _leader_headers(known_leader: bool, milliseconds: int) -> bytes:
 
 def index_headers(meta: QueryMeta, *, consistency: bool = False) -> bytes:
     """Return the headers about the data. The index is never 0, because clients take 0 for an error."""
-    lines = INDEX_FORMAT % (meta.index or 1)
+    lines = b"X-Consul-Index: %d\r\n" % (meta.index or 1) + _BACKEND_FORMAT % meta.backend
     if consistency:
         lines += b"X-Consul-Effective-Consistency: %s\r\n" % meta.consistency_level.encode()
     if meta.results_filtered_by_acls:

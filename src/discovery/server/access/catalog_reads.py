@@ -8,6 +8,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from discovery.acl import instances
 from discovery.acl.permissions import NODE, SERVICE
 from discovery.model import requests as r
 from discovery.model.records import CheckServiceNode, HealthCheck, Node, NodeCoordinate, NodeService, ServiceNode, ServiceSummary
@@ -58,12 +59,7 @@ async def _filter_service_query(call: Call, reply: ReplyT, field: str, is_visibl
 
 def may_hide_instances(call: Call) -> bool | None:
     """Implement `Rule.may_hide` for the instances or checks of a service."""
-    request: r.ServiceSpecificRequest = call.request
-    if request.connect or request.ingress or request.service_address:
-        return not call.sees_all((NODE, SERVICE))
-    if not sees_service(call, request.service_name):
-        return True
-    return not call.sees_all((NODE,)) if request.tag_filter or request.node_meta_filters else None
+    return instances.may_hide_instances(call.identity.authorizer, call.request)
 
 
 # --- Nodes with their services ----------------------------------------------------------------------------------------

@@ -274,18 +274,11 @@ async def _compare(server: ServerContext, registrations: Sequence[RegisterReques
 # --- Reads ---
 
 
-def _service_tags(request: r.ServiceSpecificRequest) -> list[str]:
-    """Return the tags to filter by. Old agents send one tag, newer ones a list. Both apply only with `tag_filter`."""
-    if not request.tag_filter:
-        return []
-    return list(request.service_tags) if request.service_tags else [request.service_tag]
-
-
 def _service_nodes(store: StateStore, q: r.ServiceSpecificRequest) -> QueryResult[Any]:
     _require(q.service_name or q.service_address, "Must provide service name")
     return store.catalog_reads.service_nodes(
         q.service_name,
-        tags=_service_tags(q),
+        tags=q.list_required_tags(),
         address=q.service_address,
         connect=q.connect,
         ingress=q.ingress,
@@ -296,7 +289,7 @@ def _service_nodes(store: StateStore, q: r.ServiceSpecificRequest) -> QueryResul
 def _check_service_nodes(store: StateStore, q: r.ServiceSpecificRequest) -> QueryResult[Any]:
     _require(q.service_name, "Must provide service name")
     result = store.catalog_reads.check_service_nodes(
-        q.service_name, tags=_service_tags(q), connect=q.connect, ingress=q.ingress, meta=q.node_meta_filters
+        q.service_name, tags=q.list_required_tags(), connect=q.connect, ingress=q.ingress, meta=q.node_meta_filters
     )
     if not q.with_times:
         return result

@@ -67,6 +67,7 @@ class Subscription:
     def __init__(self, topic: Topic, call: Call | None, cluster_id: str) -> None:
         self.index = 0
         """Index of the instances that the subscriber has. 0: it has none."""
+        self.permissions = "" if call is None else call.identity.authorizer.key
         self._topic = topic
         self._visibility = None if call is None else _find_visibility(call)
         self._may_hide = None if call is None else may_hide_instances(call)

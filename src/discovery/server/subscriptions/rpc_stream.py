@@ -127,6 +127,7 @@ class RpcSubscriptions:
         update = ServiceUpdate(
             index=subscription.index,
             cursor=subscription.cursor,
+            permissions=subscription.permissions,
             is_snapshot=is_snapshot,
             known_leader=self._replica.known_leader,
             last_contact=self._get_last_contact(),

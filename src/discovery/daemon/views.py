@@ -1,0 +1,503 @@
+"""Views of a client agent: the instances of watched services, which subscriptions to a server keep current.
+
+A view answers `Health.ServiceNodes` for stale reads and for blocking queries. All other reads, and all that a view cannot answer
+at the moment, are forwarded, so that errors are those of the servers. A view is not used while it has no server, and not for
+default consistency while its server has no leader.
+
+Tokens share a view if both this agent and the server find that they have the same permissions.
+"""
+
+import asyncio
+import logging
+import math
+import random
+import time
+from bisect import bisect_left
+from collections import OrderedDict
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import ExitStack, aclosing, suppress
+from contextvars import Context
+from typing import ClassVar, Final, NamedTuple
+
+from msgspec.structs import replace
+
+from discovery.acl.identity import ANONYMOUS_ACCESSOR, Identity, is_refusal
+from discovery.acl.instances import may_hide_instances
+from discovery.acl.resolver import Identities
+from discovery.config.options import Options
+from discovery.model.delegate import WatchedReply
+from discovery.model.errors import DiscoveryError, ViewInvalid, is_unknown_method
+from discovery.model.identifiers import fold
+from discovery.model.query import Topic, draw_wait
+from discovery.model.records import CheckServiceNode
+from discovery.model.requests import IndexedCheckServiceNodes, ServiceSpecificRequest, ServiceUpdate
+from discovery.state.lookup import narrow_instances
+from discovery.state.watches import Watches
+from discovery.tasks import BackgroundTasks, cancel_task, get_scheduler, in_batches, start_task
+from discovery.telemetry import Metrics, fields
+from discovery.transport.rpc.subscriptions import HEARTBEAT_SECONDS
+
+_log = logging.getLogger(__name__)
+
+MAX_VIEWS = 1024
+MAX_INSTANCES = 100_000
+"""Limit for the instances in all views together."""
+MAX_KEY_LENGTH: Final = 512
+"""Limit for the characters in service, datacenter and token together."""
+_MAX_SERVICES: Final = 4096
+UNUSED_SECONDS = 300.0
+"""Time without reads after which a view ends."""
+REPEAT_SECONDS = 10.0
+"""Time within which a second stale read starts a view. A view with a more recent read does not yield to another one."""
+RETRY_SECONDS = 60.0
+"""Time without subscriptions after a server lacked the method, or to a service that exceeded the limit."""
+SPREAD_SECONDS = 2.0
+"""Longest random delay before a lost subscription is resumed. It doubles with each failure in a row, up to eight times that."""
+SILENCE_SECONDS = 1.5 * HEARTBEAT_SECONDS
+"""Time without an update or a heartbeat after which a view is not used."""
+MAX_CONTACT_SECONDS: Final = 2.0
+"""Time without a message of the leader after which the data of a server does not serve default consistency."""
+_CATCH_UP_SECONDS: Final = 0.5
+"""Time for which a read waits for an index that this agent has returned before."""
+
+Forward = Callable[[ServiceSpecificRequest], Awaitable[IndexedCheckServiceNodes]]
+Subscribe = Callable[[ServiceSpecificRequest, str], AsyncGenerator[ServiceUpdate, None]]
+
+
+class ViewReply(IndexedCheckServiceNodes, frozen=True, kw_only=True):
+    """Reply from a view."""
+
+    backend: ClassVar[bytes] = b"streaming"
+
+
+class _Key(NamedTuple):
+    """Key of a view. `name` is not folded, because rules distinguish spellings."""
+
+    name: str
+    connect: bool
+    datacenter: str
+    permissions: str
+    is_anonymous: bool
+    token: str
+    """Empty, unless this agent cannot compare permissions: without ACLs, and in another datacenter."""
+
+
+class _Service:
+    """What this agent remembers of a service, with or without a view. Times are those of the monotonic clock."""
+
+    __slots__ = ("found_at", "index", "retry_at", "topic")
+
+    def __init__(self, topic: Topic) -> None:
+        self.topic = topic
+        self.index = 0
+        """Highest index that a reply has had."""
+        self.found_at = -math.inf
+        """Time of the last stale read for which a server returned instances."""
+        self.retry_at = -math.inf
+
+
+class _View:
+    """Instances at `index`, in the order of the servers. `request` is the subscription."""
+
+    def __init__(self, key: _Key, request: ServiceSpecificRequest, topic: Topic) -> None:
+        self.key = key
+        self.request = request
+        self.topic = topic
+        self.index = 0
+        self.cursor = ""
+        self.instances: list[CheckServiceNode] = []
+        self._keys: list[tuple[str, str]] = []
+        self.status: ServiceUpdate | None = None
+        """Last update without its instances. None: the view has no server."""
+        self.received_at = self.used_at = time.monotonic()
+        self.waiting = 0
+        self.is_ended = False
+        self.task: asyncio.Task[None] | None = None
+
+    async def apply(self, update: ServiceUpdate) -> bool:
+        """Apply an update, and return whether it changes the replies, except for their age. Raises `ViewInvalid`.
+
+        Reads see the former instances until it is complete. Unchanged instances stay the same objects.
+        """
+        if update.is_snapshot or update.nodes or update.removed:
+            keys, instances = ([], []) if update.is_snapshot else (self._keys.copy(), self.instances.copy())
+            async for names in in_batches(update.removed):
+                for key in names:
+                    position, is_found = _locate(keys, key)
+                    if is_found:
+                        del keys[position], instances[position]
+            async for batch in in_batches(update.nodes):
+                for instance in batch:
+                    key = (fold(instance.node.node), fold(instance.service.id))
+                    position, is_found = _locate(keys, key)
+                    keys[position : position + is_found] = [key]
+                    instances[position : position + is_found] = [self._reuse(key, instance)]
+        else:
+            keys, instances = self._keys, self.instances
+        if update.index < self.index or (update.is_snapshot and update.index == self.index and instances != self.instances):
+            # The state was restored, or the permissions have changed, while the view had no server.
+            raise ViewInvalid("the server cannot continue at the index of the view")
+        before = self._describe()
+        self._keys, self.instances = keys, instances
+        self.index, self.cursor, self.received_at = update.index, update.cursor, time.monotonic()
+        self.status = replace(update, nodes=[], removed=[])
+        return self._describe() != before
+
+    def _reuse(self, key: tuple[str, str], instance: CheckServiceNode) -> CheckServiceNode:
+        position, is_found = _locate(self._keys, key)
+        return self.instances[position] if is_found and self.instances[position] == instance else instance
+
+    def has_leader(self) -> bool:
+        status = self.status
+        return status is not None and status.known_leader and status.last_contact < MAX_CONTACT_SECONDS * 1e9
+
+    def _describe(self) -> tuple[object, ...]:
+        return self.index, self.has_leader(), self.status and (self.status.known_leader, self.status.results_filtered_by_acls)
+
+    def count_unused_seconds(self) -> float:
+        return 0.0 if self.waiting else time.monotonic() - self.used_at
+
+
+def _locate(keys: list[tuple[str, str]], key: tuple[str, str]) -> tuple[int, bool]:
+    """Return the position at which `key` is or belongs in a sorted list, and whether it is there."""
+    position = bisect_left(keys, key)
+    return position, position < len(keys) and keys[position] == key
+
+
+class Views:
+    """Views of one client agent. `admit` applies the agent's rate limit to a new subscription."""
+
+    def __init__(
+        self,
+        options: Options,
+        subscribe: Subscribe,
+        identities: Identities,
+        *,
+        admit: Callable[[], bool],
+        metrics: Metrics,
+        rng: random.Random,
+    ) -> None:
+        self._options = options
+        self._subscribe = subscribe
+        self._identities = identities
+        self._admit = admit
+        self._metrics = metrics
+        self._rng = rng
+        self._views: OrderedDict[_Key, _View] = OrderedDict()
+        self._services: OrderedDict[Topic, _Service] = OrderedDict()
+        self._instance_count = 0
+        self._watches = Watches()
+        self._tasks = BackgroundTasks()
+        self._retry_at = -math.inf
+        views = self._views
+        metrics.client_views.read = lambda: float(len(views))
+
+    async def close(self) -> None:
+        self._retry_at = math.inf
+        for view in list(self._views.values()):
+            self._end(view)
+        await self._tasks.cancel_all()
+
+    def on_server_changed(self) -> None:
+        """Try subscriptions again, because the server may have been upgraded."""
+        if self._retry_at < math.inf:
+            self._retry_at = -math.inf
+
+    # --- Reads -------------------------------------------------------------------------------------------------------
+
+    async def read(self, request: ServiceSpecificRequest, forward: Forward) -> WatchedReply[IndexedCheckServiceNodes]:
+        """Execute `Health.ServiceNodes` on a view if possible, else through `forward`. Raises `DiscoveryError`."""
+        length = len(request.service_name) + len(request.datacenter) + len(request.token)
+        if not (self._options.use_streaming_backend and request.service_name) or request.ingress or length > MAX_KEY_LENGTH:
+            return WatchedReply(await forward(request))
+        if self._is_suitable(request) and (found := await self._find_view(request)):
+            view, identity = found
+            if request.min_query_index:
+                wait_ns = await self._wait(view, request, identity)
+                if wait_ns is not None:
+                    return await self._forward(replace(request, max_query_time=wait_ns), forward)
+            if self._can_answer(view, request, identity):
+                return self._answer(view, request, identity)
+        return await self._forward(request, forward)
+
+    def _is_remote(self, request: ServiceSpecificRequest) -> bool:
+        return request.datacenter not in ("", self._options.datacenter)
+
+    def _is_suitable(self, request: ServiceSpecificRequest) -> bool:
+        if request.require_consistent or request.with_times or request.service_address:
+            return False
+        # A subscription does not tell whether another datacenter still responds, so it only reports changes there.
+        return request.min_query_index > 0 or (request.allow_stale and not self._is_remote(request))
+
+    async def _find_view(self, request: ServiceSpecificRequest) -> tuple[_View, Identity] | None:
+        """Return the view for a request, and the identity of its token. Start the view if the service is watched."""
+        service, now = self._find_service(request), time.monotonic()
+        is_watched = request.min_query_index > 0 or now - service.found_at < REPEAT_SECONDS
+        may_start = is_watched and now >= max(self._retry_at, service.retry_at)
+        if not (may_start or self._views):
+            return None
+        try:
+            identity = await self._identities.resolve(request.token)
+        except DiscoveryError:
+            return None
+        is_remote = self._is_remote(request)
+        key = _Key(
+            request.service_name,
+            request.connect,
+            request.datacenter if is_remote else "",
+            identity.authorizer.key,
+            identity.accessor_id == ANONYMOUS_ACCESSOR,
+            request.token if is_remote or not self._identities.enabled else "",
+        )
+        view = self._views.get(key) or (self._start(key, request.token, service.topic) if may_start else None)
+        if view is None:
+            return None
+        view.used_at = now
+        self._views.move_to_end(key)
+        return view, identity
+
+    def _find_service(self, request: ServiceSpecificRequest) -> _Service:
+        datacenter = request.datacenter if self._is_remote(request) else ""
+        topic = ("connect" if request.connect else "service", fold(request.service_name), datacenter)
+        service = self._services[topic] = self._services.pop(topic, None) or _Service(topic)
+        if len(self._services) > _MAX_SERVICES:
+            self._services.popitem(last=False)
+        return service
+
+    def _is_permitted(self, view: _View, request: ServiceSpecificRequest, identity: Identity) -> bool:
+        """Return whether the server would filter a request as it filters a view, as far as that is known yet."""
+        if view.status is None or view.status.permissions == identity.authorizer.key:
+            return True
+        # The token of the view has just changed, or its permissions are those of another datacenter.
+        return request.token == view.request.token and not _is_narrowed(request)
+
+    def _can_answer(self, view: _View, request: ServiceSpecificRequest, identity: Identity) -> bool:
+        return (
+            view.status is not None
+            and (request.allow_stale or view.has_leader())
+            and view.index >= self._find_service(request).index
+            and self._is_permitted(view, request, identity)
+        )
+
+    async def _wait(self, view: _View, request: ServiceSpecificRequest, identity: Identity) -> int | None:
+        """Wait until a view can answer a blocking query. Else return the nanoseconds for which a server has to wait."""
+        options, min_index = self._options, request.min_query_index
+        wait = draw_wait(
+            request.max_query_time / 1e9, self._rng, default=options.default_query_time, limit=options.max_query_time
+        )
+        deadline, unusable_since = time.monotonic() + wait, math.inf
+        woken, token_changed = asyncio.Event(), asyncio.Event()
+
+        def on_token_changed() -> None:
+            token_changed.set()
+            woken.set()
+
+        with ExitStack() as stack:
+            stack.callback(self._identities.on_change(request.token, on_token_changed))
+            view.waiting += 1
+            stack.callback(_stop_waiting, view)
+            while not (view.is_ended or token_changed.is_set()) and self._is_permitted(view, request, identity):
+                now, until = time.monotonic(), deadline
+                if self._can_answer(view, request, identity):
+                    unusable_since = math.inf
+                    is_over = now >= deadline and view.index == min_index and not view.key.datacenter
+                    if view.index > min_index or is_over:
+                        return None if self._is_still_valid(request.token, identity) else 1
+                else:
+                    # To forward at once would send the queries of all agents of a lost server to the others.
+                    unusable_since = min(unusable_since, now)
+                    patience = _CATCH_UP_SECONDS if view.has_leader() else options.performance.rpc_hold_timeout
+                    until = min(deadline, unusable_since + patience)
+                if now >= until:
+                    break
+                await self._wait_for_change(view, woken, until - now)
+        # Like a server, reply at once after a restore or with other permissions: the result may differ at the same index.
+        if token_changed.is_set() or (view.is_ended and view.index):
+            return 1
+        return max(1, int(min(deadline - time.monotonic(), request.max_query_time / 1e9 or math.inf) * 1e9))
+
+    async def _wait_for_change(self, view: _View, woken: asyncio.Event, seconds: float) -> None:
+        watch = self._watches.watch([view.topic])
+        watch.on_fire(woken.set)
+        timer = asyncio.get_running_loop().call_later(seconds, woken.set)
+        try:
+            await woken.wait()
+        finally:
+            woken.clear()
+            timer.cancel()
+            watch.cancel()
+        # One change may wake thousands of queries.
+        if not get_scheduler().has_time():
+            await get_scheduler().wait()
+
+    def _is_still_valid(self, token: str, identity: Identity) -> bool:
+        """Return whether a token has the same permissions as before a wait. An expiry and an outage are not notified."""
+        try:
+            return self._identities.find(token).authorizer.key == identity.authorizer.key
+        except DiscoveryError:
+            return False
+
+    def _answer(self, view: _View, request: ServiceSpecificRequest, identity: Identity) -> WatchedReply[IndexedCheckServiceNodes]:
+        status = view.status
+        assert status is not None
+        may_hide = may_hide_instances(identity.authorizer, request) if _is_narrowed(request) else None
+        is_filtered = status.results_filtered_by_acls if may_hide is None else may_hide and not view.key.is_anonymous
+        found = narrow_instances(view.instances, request.list_required_tags(), request.node_meta_filters, connect=request.connect)
+        self._record_index(self._find_service(request), view.index)
+        self._metrics.client_view_reads.inc()
+        reply = ViewReply(
+            index=view.index,
+            last_contact=status.last_contact + int((time.monotonic() - view.received_at) * 1e9) if request.allow_stale else 0,
+            known_leader=status.known_leader,
+            consistency_level="stale" if request.allow_stale else "leader",
+            results_filtered_by_acls=is_filtered,
+            # Callers empty long lists (`release_in_steps`).
+            nodes=found.copy(),
+        )
+        return WatchedReply(reply, self._watches.watch([view.topic]))
+
+    async def _forward(self, request: ServiceSpecificRequest, forward: Forward) -> WatchedReply[IndexedCheckServiceNodes]:
+        returned = self._find_service(request).index
+        reply = await forward(request)
+        if request.allow_stale and reply.index < returned:
+            # This server lags behind an earlier one, or the state was restored. Without a leader, its reply is all there is.
+            with suppress(DiscoveryError, TimeoutError):
+                async with asyncio.timeout(_CATCH_UP_SECONDS):
+                    reply = await forward(replace(request, allow_stale=False, min_query_index=0, max_stale_duration=0))
+        service = self._find_service(request)
+        if reply.index < returned:
+            service.index = 0
+        self._record_index(service, reply.index)
+        if request.allow_stale and reply.nodes:
+            service.found_at = time.monotonic()
+        return WatchedReply(reply)
+
+    def _record_index(self, service: _Service, index: int) -> None:
+        if index > service.index:
+            service.index = index
+            # Cached responses have a lower index.
+            self._notify(service.topic)
+
+    def _notify(self, topic: Topic) -> None:
+        for _ in self._watches.fire([topic], ()):
+            pass
+
+    # --- Subscriptions -----------------------------------------------------------------------------------------------
+
+    def _start(self, key: _Key, token: str, topic: Topic) -> _View | None:
+        if (len(self._views) >= MAX_VIEWS and not self._end_unused()) or not self._admit():
+            return None
+        request = ServiceSpecificRequest(service_name=key.name, connect=key.connect, datacenter=key.datacenter, token=token)
+        view = self._views[key] = _View(key, request, topic)
+        # The task serves all readers, so it must not count as the work of the first one.
+        view.task = start_task(self._follow(view), context=Context())
+        self._tasks.add(view.task)
+        return view
+
+    def _end_unused(self) -> bool:
+        """End the least recently used view, unless all are in use. Return whether one has ended."""
+        view = next((each for each in self._views.values() if each.count_unused_seconds() >= REPEAT_SECONDS), None)
+        if view is not None:
+            self._end(view)
+        return view is not None
+
+    def _end(self, view: _View) -> None:
+        if view.is_ended:
+            return
+        del self._views[view.key]
+        self._instance_count -= len(view.instances)
+        view.is_ended, view.status = True, None
+        self._notify(view.topic)
+        if view.task is not asyncio.current_task():
+            cancel_task(view.task)
+        view.task = None
+
+    async def _follow(self, view: _View) -> None:
+        stop_listening = self._identities.on_change(view.request.token, lambda: self._end(view))
+        try:
+            failures = 0
+            while True:
+                started = time.monotonic()
+                try:
+                    await self._receive(view)
+                except DiscoveryError as error:
+                    if not self._may_resume(view, error):
+                        return
+                if view.is_ended or view.count_unused_seconds() >= UNUSED_SECONDS:
+                    return
+                failures = 0 if view.received_at > started else min(failures + 1, 3)
+                self._suspend(view)
+                await asyncio.sleep(self._rng.uniform(0, SPREAD_SECONDS * 2**failures))
+        finally:
+            stop_listening()
+            self._end(view)
+
+    def _suspend(self, view: _View) -> None:
+        """Stop using a view until its next update."""
+        view.status = None
+        self._notify(view.topic)
+
+    def _may_resume(self, view: _View, error: DiscoveryError) -> bool:
+        """Handle the end of a subscription. Return whether the view remains."""
+        _log.debug("subscription ended", extra=fields(service=view.key.name, error=error))
+        if is_unknown_method(error):
+            self._retry_at = max(self._retry_at, time.monotonic() + RETRY_SECONDS)
+        elif isinstance(error, ViewInvalid) or is_refusal(error):
+            pass
+        elif view.index:
+            return True
+        else:
+            self._find_service(view.request).retry_at = time.monotonic() + self._rng.uniform(0, SPREAD_SECONDS)
+        return False
+
+    async def _receive(self, view: _View) -> None:
+        """Apply the updates of one subscription, or end the view. Raises `DiscoveryError`."""
+        loop, silence = asyncio.get_running_loop(), None
+        try:
+            async with aclosing(self._subscribe(replace(view.request, min_query_index=view.index), view.cursor)) as updates:
+                async for update in updates:
+                    await self._apply(view, update)
+                    # A snapshot must not stay in memory until the next update.
+                    del update
+                    if view.is_ended:
+                        return
+                    if silence is not None:
+                        silence.cancel()
+                    silence = loop.call_later(SILENCE_SECONDS, self._suspend, view)
+        finally:
+            if silence is not None:
+                silence.cancel()
+
+    async def _apply(self, view: _View, update: ServiceUpdate) -> None:
+        size = len(view.instances)
+        has_changed = await view.apply(update)
+        self._instance_count += len(view.instances) - size
+        if update.is_snapshot:
+            self._metrics.client_view_snapshots.inc()
+        unused_seconds = view.count_unused_seconds()
+        if unused_seconds >= UNUSED_SECONDS or not self._fits(view):
+            self._end(view)
+        # Cached responses hide the use of a view, so their readers have to come back before it ends.
+        elif has_changed or unused_seconds >= UNUSED_SECONDS / 2:
+            self._notify(view.topic)
+
+    def _fits(self, view: _View) -> bool:
+        """End unused views until all instances are within the limit. Return False if `view` has to end for that."""
+        while self._instance_count > MAX_INSTANCES:
+            if not self._end_unused():
+                _log.warning(
+                    "the views of this agent have too many instances, queries for this service go to the servers",
+                    extra=fields(service=view.key.name, limit=MAX_INSTANCES),
+                )
+                self._find_service(view.request).retry_at = time.monotonic() + RETRY_SECONDS
+                return False
+        return True
+
+
+def _is_narrowed(request: ServiceSpecificRequest) -> bool:
+    return request.tag_filter or bool(request.node_meta_filters)
+
+
+def _stop_waiting(view: _View) -> None:
+    view.waiting -= 1
+    view.used_at = time.monotonic()
