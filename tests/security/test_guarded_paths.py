@@ -14,16 +14,21 @@ import pytest
 from msgspec.structs import replace
 
 from discovery.__main__ import load_schema
+from discovery.config.audit import AuditSink
+from discovery.daemon.audit import open_audit_files
 from discovery.http.options import HttpOptions
 from discovery.http.server import HttpServer
 from discovery.model import sections
 from discovery.model.rate_limit import ClientRateLimit
 from discovery.server.request_limits import LimitedDelegate, RequestLimits
 from discovery.telemetry import Counter
+from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.transport.listeners.options import Listener
+from tests.cluster.agents import HTTP_PORT, run_agent
 from tests.http.conftest import Client, Response, encode_request
 from tests.http.fakes import FakeAgent, FakeMetrics, FakeServices
 from tests.http.identities import FakeIdentities
+from tests.security.test_secret_records import read_audit
 from tests.server.rig import Node, start_cluster, wait_until
 
 WRITE = 'key_prefix "" { policy = "write" }'
@@ -43,6 +48,7 @@ class Side:
 
     def __init__(self, node: Node, options: HttpOptions, *, is_fast: bool, is_audited: bool) -> None:
         self.lines: list[str] = []
+        self.write: Callable[[str], None] = self.lines.append
         self.exceeded = Counter()
         self.keys = mock.Mock(wraps=node.server.direct_keys)
         self.identities = FakeIdentities(one=WRITE, two=WRITE)
@@ -58,7 +64,7 @@ class Side:
             identities=self.identities,
             direct_keys=self.keys if is_fast else None,
             request_limit=self.limits,
-            write_audit_event=self.lines.append if is_audited else None,
+            write_audit_event=(lambda line: self.write(line)) if is_audited else None,
         )
 
     async def send(self, request: bytes) -> Client:
@@ -209,3 +215,36 @@ async def test_client_rate_counts_each_request_once_and_its_refusal_is_recorded(
     statuses = [(await paths.compare("GET", f"/v1/kv/{key}", X_Consul_Token="one")).status for key in (*keys, "open")]
     assert statuses == [200, 404, 200, 200, 200, 200, 429]
     assert [event[:2] for event in paths.fast.read_events()] == [("one", str(status)) for status in statuses]
+
+
+async def test_full_disk_loses_events_but_no_responses(start: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    paths, log = await start(HttpOptions()), mock.Mock(RateLimitedLog)
+    open_full_disk = Path("/dev/full").open
+    monkeypatch.setattr("discovery.telemetry.logs._open_log", lambda *_: open_full_disk("w"))
+    monkeypatch.setattr("discovery.daemon.audit._log", log)
+    write, close = open_audit_files([AuditSink(path=str(tmp_path / "audit.json"))])
+    paths.fast.write = paths.normal.write = write
+    for method, key in (("PUT", "a"), ("GET", "open"), *[("GET", "long")] * 3):
+        assert (await paths.compare(method, f"/v1/kv/{key}", X_Consul_Token="one")).status == 200
+    close()
+    assert log.error.call_count == 2 * paths.count
+
+
+def test_client_agent_blocks_and_records_forwarded_requests(tmp_path: Path) -> None:
+    settings = '-hcl=audit { enabled = true } http_config { block_endpoints = ["/v1/kv/secret"] }'
+    requests = [("PUT", "a", 200), ("GET", "a", 200), ("GET", "b", 404), ("PUT", "secret", 403), ("GET", "secret", 403)] * 2
+    with (
+        run_agent(tmp_path, "server", "-dev") as server,
+        run_agent(tmp_path, "client", f"-retry-join={server.address}", settings) as client,
+    ):
+        asyncio.run(send_requests(client.address, requests))
+        events = [json.loads(line)["payload"] for line in read_audit(client).splitlines() if "/v1/kv/" in line]
+    found = [(each["request"]["operation"], each["request"]["endpoint"], each["response"]["status"]) for each in events]
+    assert found == [(method, f"/v1/kv/{key}", str(status)) for method, key, status in requests]
+
+
+async def send_requests(address: str, requests: list[tuple[str, str, int]]) -> None:
+    client = Client(*await asyncio.open_connection(address, HTTP_PORT))
+    for method, key, status in requests:
+        assert (await client.request(method, f"/v1/kv/{key}", b"v" * (method == "PUT"))).status == status
+    client.writer.close()

@@ -9,8 +9,9 @@ from typing import Any
 
 from discovery.model import sections
 from discovery.model.errors import RequestLimitExceeded
-from discovery.model.methods import KVS_GET
-from discovery.model.requests import KeyRequest
+from discovery.model.methods import KVS_APPLY, KVS_GET
+from discovery.model.records import DirEntry
+from discovery.model.requests import KeyRequest, KVSRequest
 from discovery.transport.rpc.forwarder import Forwarder, ServerList
 from tests.server.rig import TIMEOUT, Node, start_cluster
 from tests.transport.rpc.helpers import open_pool
@@ -68,3 +69,12 @@ async def test_each_read_counts_for_the_limit(tmp_path: Path) -> None:
         await leader.put("a", b"1")
         async with connect(leader) as client:
             assert await read(client, "aaa") == [b"1", RequestLimitExceeded, RequestLimitExceeded]
+
+
+async def test_each_write_counts_for_the_limit(tmp_path: Path) -> None:
+    limits = sections.Limits(request_limits=sections.RequestLimits(mode="enforcing", write_rate=0.001))
+    async with start_cluster(tmp_path, 1, limits=limits) as cluster, connect(await cluster.leader()) as client:
+        writes = [KVSRequest(datacenter="dc1", op="set", dir_ent=DirEntry(key=key, value=b"1")) for key in "abc"]
+        outcomes = await client.call_many(KVS_APPLY, writes)
+        assert list(map(type, outcomes)) == [bool, RequestLimitExceeded, RequestLimitExceeded]
+        assert await read(client, "abc") == [b"1", None, None]
