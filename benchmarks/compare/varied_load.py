@@ -74,29 +74,36 @@ def build_instance_operations(service: int, instance: int, status: str = "passin
     ]
 
 
+def count_data(run: Run) -> tuple[int, int]:
+    """Return the numbers of keys and services."""
+    return KEYS // run.options.shrink, SERVICES // run.options.shrink
+
+
 def fill(run: Run, leader: Agent) -> None:
+    keys, services = count_data(run)
     started = time.monotonic()
-    for first in range(0, KEYS, 64):
-        operations = [build_key_operation(number, b"0123456789abcdef" * 4) for number in range(first, min(first + 64, KEYS))]
+    for first in range(0, keys, 64):
+        operations = [build_key_operation(number, b"0123456789abcdef" * 4) for number in range(first, min(first + 64, keys))]
         leader.http("PUT", "/v1/txn", operations, timeout=30)
     run.add("s to write the keys", time.monotonic() - started)
     started = time.monotonic()
-    for service in range(SERVICES):
+    for service in range(services):
         for first in range(0, INSTANCES, 5):
             operations = [each for instance in range(first, first + 5) for each in build_instance_operations(service, instance)]
             leader.http("PUT", "/v1/txn", operations, timeout=30)
     run.add("s to register the instances", time.monotonic() - started)
 
 
-def change_until(leader: Agent, stop: threading.Event) -> int:
+def change_until(run: Run, leader: Agent, stop: threading.Event) -> int:
     """Change a random check and a random key in each transaction. Return the number of transactions."""
     generator, count = random.Random(3), 0
+    keys, services = count_data(run)
     with contextlib.closing(http.client.HTTPConnection(leader.address, HTTP_PORT, timeout=30)) as connection:
         while not stop.wait(0.01):
             count += 1
-            service, instance = generator.randrange(SERVICES), generator.randrange(INSTANCES)
+            service, instance = generator.randrange(services), generator.randrange(INSTANCES)
             check = build_instance_operations(service, instance, generator.choice(["passing", "warning"]), str(count))[-1]
-            connection.request("PUT", "/v1/txn", json.dumps([check, build_key_operation(generator.randrange(KEYS), b"x")]))
+            connection.request("PUT", "/v1/txn", json.dumps([check, build_key_operation(generator.randrange(keys), b"x")]))
             response = connection.getresponse()
             body = response.read()
             if response.status != 200:
@@ -107,7 +114,7 @@ def change_until(leader: Agent, stop: threading.Event) -> int:
 def run_with_changes(run: Run, leader: Agent, name: str, job: Job, seconds: int) -> Load:
     stop = threading.Event()
     with ThreadPoolExecutor() as executor:
-        changes = executor.submit(change_until, leader, stop)
+        changes = executor.submit(change_until, run, leader, stop)
         try:
             load = job(seconds)
         finally:
@@ -147,19 +154,20 @@ def measure(run: Run) -> None:
 
 
 def measure_servers(run: Run, settings: str) -> None:
+    keys, services = count_data(run)
     with Servers(run.system, run.program, run.folder, settings=settings) as servers:
         servers.start()
         token = create_token(servers.find_leader()) if run.options.hardened else ""
         create_job = partial(create_http_job, token=token, port=HTTPS_PORT if token else HTTP_PORT)
         fill(run, servers.find_leader())
         leader, follower = servers.find_leader(), servers.find_follower()
-        names = (f"svc-{number * 7919 % SERVICES}.service.consul" for number in range(SERVICES))
+        names = (f"svc-{number * 7919 % services}.service.consul" for number in range(services))
         jobs = {
-            "kv_get_spread_c64": create_job(leader, 64, script=GET % ("/v1/kv/data/", KEYS - 1, "")),
-            "kv_get_spread_follower_stale": create_job(follower, 64, script=GET % ("/v1/kv/data/", KEYS - 1, "?stale")),
-            "kv_mixed_90_10_c64": create_job(leader, 64, script=MIXED % (KEYS - 1)),
-            "txn_8_sets_c64": create_job(leader, 64, script=TRANSACTION % (KEYS - 1)),
-            "health_spread_c64": create_job(leader, 64, script=GET % ("/v1/health/service/svc-", SERVICES - 1, "?passing")),
+            "kv_get_spread_c64": create_job(leader, 64, script=GET % ("/v1/kv/data/", keys - 1, "")),
+            "kv_get_spread_follower_stale": create_job(follower, 64, script=GET % ("/v1/kv/data/", keys - 1, "?stale")),
+            "kv_mixed_90_10_c64": create_job(leader, 64, script=MIXED % (keys - 1)),
+            "txn_8_sets_c64": create_job(leader, 64, script=TRANSACTION % (keys - 1)),
+            "health_spread_c64": create_job(leader, 64, script=GET % ("/v1/health/service/svc-", services - 1, "?passing")),
             "dns_spread": create_dns_job(leader, "".join(f"{name} SRV\n{name} A\nv1.{name} A\n" for name in names)),
             "catalog_services_c16": create_job(leader, 16, path="/v1/catalog/services"),
         }
@@ -173,6 +181,7 @@ def main() -> None:
     add_job_options(parser, seconds=4)
     parser.add_argument("--hardened", action="store_true", help="TLS, ACLs, request limits and blocked endpoints.")
     parser.add_argument("--audit", action="store_true", help="Further run of discovery, with the audit log.")
+    parser.add_argument("--shrink", type=int, default=1, help="Divisor for the numbers of keys and services.")
     compare(parser.parse_args(), measure)
 
 
