@@ -109,7 +109,8 @@ async def _query_instances(context: RequestContext, *, connect: bool = False, in
         items = items if context.shared is None else list(items)
         return await _select_passing(items) if only_passing else Selection(items)
 
-    items, is_panic = await context.compute_once("selection", select, lambda selection: len(selection.instances) * ROW_BYTES)
+    selection = await context.compute_once("selection", select, lambda found: len(found.instances) * ROW_BYTES)
+    items, is_panic = selection
     items = await sort_by_distance(context, items, lambda item: item.node.node)
     return await result.to_reply(items, services_in_panic=[items[0].service.service] if is_panic else ())
 
