@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from ..cluster.agents import Agent, Cluster, fresh_address, running, until
+from ..cluster.watching import watch_one_change
 from ..transport.peers import find, needs
 
 CONSUL = find("consul")
@@ -100,6 +101,7 @@ def test_our_client_works_with_consul_servers(tmp_path: Path) -> None:
         register_web(client, server)
         until(lambda: resolves_to(server, client), "Consul's DNS to resolve the service of our client")
         until(lambda: resolves_to(client, client), "our DNS to resolve it through Consul's servers")
+        assert watch_one_change(client, server) == "blocking-query"
         assert client.put("from/ours", b"1")
         assert server.get("from/ours") == b"1"
         assert client.http("DELETE", "/v1/kv/from/ours") is True

@@ -11,15 +11,13 @@ import random
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TypeVar
 
-from discovery.model.query import QueryResult, Topic
+from discovery.model.query import QueryResult, Topic, draw_wait
 from discovery.model.requests import QueryOptions
 from discovery.state.store import StateStore
 from discovery.state.watches import Watch
 from discovery.tasks import get_scheduler
 
 T = TypeVar("T")
-
-_JITTER_FRACTION = 16
 
 
 async def _no_wait() -> None:
@@ -110,8 +108,7 @@ class BlockingQueries:
 
     def deadline(self, now: float, wait: float) -> float:
         """Return the time at which a query that starts at `now` times out, in seconds of the loop's clock."""
-        wait = self.limit_wait(wait)
-        return now + wait + self._rng.uniform(0, wait / _JITTER_FRACTION)
+        return now + draw_wait(wait, self._rng, default=self._default_wait, limit=self._max_wait)
 
     async def _wait_for_change(self, topics: Sequence[Topic], loop: asyncio.AbstractEventLoop, deadline: float) -> None:
         woken: asyncio.Future[None] = loop.create_future()
