@@ -42,7 +42,7 @@ def create_http_job(
     """Return a job that reads `path`, or sends the requests of a Lua script. Port 8501 has TLS."""
     scheme = "https" if port == HTTPS_PORT else "http"
     command = ["wrk", f"{scheme}://{server.address}:{port}{path}", "-t1", f"-c{connections}", "--latency"]
-    command += ["-H", f"X-Consul-Token: {token}"] if token else []
+    command += ["-H", f"X-Consul-Token: {token}", "--timeout=10s"] if token else []
     return lambda seconds: parse_report(run_with_file([*command, f"-d{seconds}s", "--script"], script))
 
 

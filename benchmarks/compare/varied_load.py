@@ -128,7 +128,7 @@ def harden(run: Run) -> str:
     authority = Authority(run.folder)
     certificate, key = authority.issue("server", "server.dc1.consul")
     files = f'ca_file = "{authority.file}" cert_file = "{certificate}" key_file = "{key}"'
-    return f"{HARDENED} {files} {REQUEST_LIMITS if run.system == 'discovery' else ''}"
+    return f"{HARDENED} {files}"
 
 
 def create_token(leader: Agent) -> str:
@@ -156,22 +156,28 @@ def measure(run: Run) -> None:
 def measure_servers(run: Run, settings: str) -> None:
     keys, services = count_data(run)
     with Servers(run.system, run.program, run.folder, settings=settings) as servers:
+        if run.options.hardened and run.system == "discovery":
+            for server in servers.all:
+                server.flags += (f"-hcl={REQUEST_LIMITS}",)
         servers.start()
         token = create_token(servers.find_leader()) if run.options.hardened else ""
         create_job = partial(create_http_job, token=token, port=HTTPS_PORT if token else HTTP_PORT)
         fill(run, servers.find_leader())
         leader, follower = servers.find_leader(), servers.find_follower()
+        count = run.options.connections
         names = (f"svc-{number * 7919 % services}.service.consul" for number in range(services))
         jobs = {
-            "kv_get_spread_c64": create_job(leader, 64, script=GET % ("/v1/kv/data/", keys - 1, "")),
-            "kv_get_spread_follower_stale": create_job(follower, 64, script=GET % ("/v1/kv/data/", keys - 1, "?stale")),
-            "kv_mixed_90_10_c64": create_job(leader, 64, script=MIXED % (keys - 1)),
-            "txn_8_sets_c64": create_job(leader, 64, script=TRANSACTION % (keys - 1)),
-            "health_spread_c64": create_job(leader, 64, script=GET % ("/v1/health/service/svc-", services - 1, "?passing")),
+            f"kv_get_spread_c{count}": create_job(leader, count, script=GET % ("/v1/kv/data/", keys - 1, "")),
+            "kv_get_spread_follower_stale": create_job(follower, count, script=GET % ("/v1/kv/data/", keys - 1, "?stale")),
+            f"kv_mixed_90_10_c{count}": create_job(leader, count, script=MIXED % (keys - 1)),
+            f"txn_8_sets_c{count}": create_job(leader, count, script=TRANSACTION % (keys - 1)),
+            f"health_spread_c{count}": create_job(
+                leader, count, script=GET % ("/v1/health/service/svc-", services - 1, "?passing")
+            ),
             "dns_spread": create_dns_job(leader, "".join(f"{name} SRV\n{name} A\nv1.{name} A\n" for name in names)),
             "catalog_services_c16": create_job(leader, 16, path="/v1/catalog/services"),
         }
-        for name in ("kv_get_spread_c64", "health_spread_c64", "dns_spread", "catalog_services_c16"):
+        for name in (f"kv_get_spread_c{count}", f"health_spread_c{count}", "dns_spread", "catalog_services_c16"):
             jobs[f"{name}_churn"] = partial(run_with_changes, run, leader, name, jobs[name])
         run_jobs(run, servers, jobs)
 
@@ -182,6 +188,7 @@ def main() -> None:
     parser.add_argument("--hardened", action="store_true", help="TLS, ACLs, request limits and blocked endpoints.")
     parser.add_argument("--audit", action="store_true", help="Further run of discovery, with the audit log.")
     parser.add_argument("--shrink", type=int, default=1, help="Divisor for the numbers of keys and services.")
+    parser.add_argument("--connections", type=int, default=64, help="Number of connections of wrk.")
     compare(parser.parse_args(), measure)
 
 
