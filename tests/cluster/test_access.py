@@ -158,26 +158,6 @@ def test_blocking_queries_return_when_permissions_change(cluster: Cluster) -> No
             assert [len(each.result()) for each in waiting] == [count] * len(queries)
 
 
-def test_tokens_survive_restart_and_known_tokens_an_outage(cluster: Cluster) -> None:
-    """This stops the servers of the module, so it is the last test."""
-    client, server = cluster.clients[0], cluster.servers[0]
-    _, secret = create_token(server, "outage", 'service "api" { policy = "write" }')
-    manage(client, "PUT", "/v1/agent/token/default", {"Token": secret})
-    file = client.data_dir / "acl-tokens.json"
-    assert (json.loads(file.read_text())["default"], file.stat().st_mode & 0o777) == (secret, 0o600)
-    assert secret not in client.log()
-    client.kill()
-    client.start().ready()
-    until(lambda: status(client, "PUT", "agent/service/register", "", {"Name": "api"}) == 200, "the use of the stored token")
-
-    for each in cluster.servers:
-        each.kill()
-    assert status(client, "PUT", "agent/service/register", secret, {"Name": "api", "Port": 1}) == 200
-    assert status(client, "PUT", "agent/service/register", "unknown", {"Name": "api", "Port": 2}) == 403
-    assert status(client, "PUT", "agent/token/default", "unknown", {"Token": "x"}) == 403
-    assert [status(client, "GET", "agent/self", token) for token in (RECOVERY, "unknown")] == [200, 403]
-
-
 @pytest.mark.parametrize("mode", ["", "&stale", "&consistent"])
 def test_concurrent_reads_of_keys_keep_their_tokens_and_outcomes(cluster: Cluster, mode: str) -> None:
     """The client agent and the followers forward them together. The parameter `other` selects the normal path."""
@@ -207,3 +187,23 @@ def test_concurrent_reads_of_keys_keep_their_tokens_and_outcomes(cluster: Cluste
         with ThreadPoolExecutor(len(paths)) as executor:
             assert list(executor.map(partial(read, agent), paths * 3)) == expected * 3
     assert [agent.status_of("GET", path)[0] for path in paths[:6:2]] == [200, 403, 403]
+
+
+def test_tokens_survive_restart_and_known_tokens_an_outage(cluster: Cluster) -> None:
+    """This stops the servers of the module, so it is the last test."""
+    client, server = cluster.clients[0], cluster.servers[0]
+    _, secret = create_token(server, "outage", 'service "api" { policy = "write" }')
+    manage(client, "PUT", "/v1/agent/token/default", {"Token": secret})
+    file = client.data_dir / "acl-tokens.json"
+    assert (json.loads(file.read_text())["default"], file.stat().st_mode & 0o777) == (secret, 0o600)
+    assert secret not in client.log()
+    client.kill()
+    client.start().ready()
+    until(lambda: status(client, "PUT", "agent/service/register", "", {"Name": "api"}) == 200, "the use of the stored token")
+
+    for each in cluster.servers:
+        each.kill()
+    assert status(client, "PUT", "agent/service/register", secret, {"Name": "api", "Port": 1}) == 200
+    assert status(client, "PUT", "agent/service/register", "unknown", {"Name": "api", "Port": 2}) == 403
+    assert status(client, "PUT", "agent/token/default", "unknown", {"Token": "x"}) == 403
+    assert [status(client, "GET", "agent/self", token) for token in (RECOVERY, "unknown")] == [200, 403]
