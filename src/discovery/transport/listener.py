@@ -234,7 +234,13 @@ class Listener:
 
     async def _complete_tls_handshake(self, sock: socket.socket, context: ssl.SSLContext) -> Connection:
         reader = _TlsTypeReader(self._select_protocol)
-        await accept_tls(sock, lambda: reader, context)
+        try:
+            await accept_tls(sock, lambda: reader, context)
+        except BaseException:
+            # A later loss of the connection would be reported as an exception that was never retrieved.
+            if not reader.connection.cancel():
+                reader.connection.exception()
+            raise
         try:
             return await reader.connection
         except BaseException:
