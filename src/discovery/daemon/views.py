@@ -259,7 +259,10 @@ class Views:
     def _find_service(self, request: ServiceSpecificRequest) -> _Service:
         datacenter = request.datacenter if self._is_remote(request) else ""
         topic = ("connect" if request.connect else "service", fold(request.service_name), datacenter)
-        service = self._services[topic] = self._services.pop(topic, None) or _Service(topic)
+        service = self._services.get(topic)
+        if service is None:
+            service = self._services[topic] = _Service(topic)
+        self._services.move_to_end(topic)
         if len(self._services) > _MAX_SERVICES:
             self._services.popitem(last=False)
         return service
