@@ -25,7 +25,7 @@ def run(scenario: Callable[[FakeCatalog, RefreshCache], Awaitable[None]]) -> Non
     async def run_scenario() -> None:
         catalog = reference_catalog()
         catalog.returns_watches = False
-        cache = RefreshCache(catalog, now)
+        cache = RefreshCache(catalog, now, "dc1")
         await scenario(catalog, cache)
         cache.close()
 
@@ -136,6 +136,17 @@ def test_consistent_reads_are_not_cached() -> None:
         for _ in range(5):
             await lookup(cache, ServiceSpecificRequest(datacenter="dc1", service_name="web"))
         assert (count_lookups(catalog), len(cache)) == (5, 0)
+
+    run(scenario)
+
+
+def test_refresh_ends_when_a_view_answers() -> None:
+    async def scenario(catalog: FakeCatalog, cache: RefreshCache) -> None:
+        await lookup(cache)
+        await lookup(cache)
+        catalog.returns_watches = True
+        await asyncio.sleep(MAX_SILENCE_SECONDS)
+        assert (len(cache), catalog.blocked_queries) == (0, 0)
 
     run(scenario)
 

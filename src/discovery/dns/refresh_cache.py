@@ -1,8 +1,8 @@
 """Cache of replies from other servers, kept up to date with blocking queries.
 
-Replies from the agent's own store have a watch. Replies from another server have none: those that a client agent receives, and
-those from other datacenters. Without a cache each DNS query would wait for that server. When a lookup is repeated, the cache
-therefore keeps a blocking query for it open, and its reply is valid until the blocking query returns a new one.
+Replies from the agent's own store or from a view have a watch. Others have none: those from other datacenters, and at a client
+agent those about nodes or from servers without subscriptions. Without a cache each DNS query would wait for that server. When a
+lookup is repeated, the cache therefore keeps a blocking query for it open, and its reply is valid until that returns a new one.
 
 The blocking queries are short, so that the cache notices within `MAX_SILENCE_SECONDS` that the server does not respond.
 
@@ -74,10 +74,14 @@ class _RefreshedLookup:
 
 
 class RefreshCache:
-    """Catalog that reads through `delegate` and caches the replies to repeated lookups. `clock` returns the time in seconds."""
+    """Catalog that reads through `delegate` and caches the replies to repeated lookups.
 
-    def __init__(self, delegate: Catalog, clock: Callable[[], float]) -> None:
+    `clock` returns the time in seconds. `datacenter` is that of this agent.
+    """
+
+    def __init__(self, delegate: Catalog, clock: Callable[[], float], datacenter: str) -> None:
         self._delegate = delegate
+        self._datacenter = datacenter
         self._clock = clock
         self._lookups: dict[bytes, _RefreshedLookup] = {}
         self._recent_lookups: OrderedDict[bytes, float] = OrderedDict()
@@ -129,7 +133,8 @@ class RefreshCache:
     async def _refresh(self, key: bytes, lookup: _RefreshedLookup, method: Method[Any, Any], request: QueryOptions) -> None:
         try:
             while self._clock() - lookup.last_used < IDLE_SECONDS:
-                await self._await_change(lookup, method, request)
+                if not await self._await_change(lookup, method, request):
+                    break
         except (DiscoveryError, TimeoutError):
             # The next lookup calls the server again, and its caller gets the error.
             pass
@@ -137,17 +142,23 @@ class RefreshCache:
             del self._lookups[key]
             lookup.cached.watch.fired = True
 
-    async def _await_change(self, lookup: _RefreshedLookup, method: Method[Any, Any], request: QueryOptions) -> None:
+    async def _await_change(self, lookup: _RefreshedLookup, method: Method[Any, Any], request: QueryOptions) -> bool:
+        """Execute one blocking query. Return False if a view answers the lookup from now on."""
         cached = lookup.cached
         min_index = max(1, cached.reply.index)
         blocking = msgspec.structs.replace(request, min_query_index=min_index, max_query_time=int(WAIT_SECONDS * 1e9))
         started = self._clock()
         async with asyncio.timeout(MAX_SILENCE_SECONDS):
-            reply = (await self._delegate.call_watched(method, blocking)).reply
+            result = await self._delegate.call_watched(method, blocking)
+        # Views of other datacenters answer only blocking queries.
+        if result.watch is not None and request.datacenter == self._datacenter:
+            return False
+        reply = result.reply
         if reply.index == cached.reply.index:
             if self._clock() - started < WAIT_SECONDS / 2:
                 raise DiscoveryError("the server returned a blocking query too early")
             cached.reply = reply
-            return
-        lookup.cached = CachedReply(reply, Validity())
-        cached.watch.fired = True
+        else:
+            lookup.cached = CachedReply(reply, Validity())
+            cached.watch.fired = True
+        return True

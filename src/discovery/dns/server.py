@@ -154,7 +154,7 @@ class DnsServer:
         self._identities = identities
         self._permissions = ""
         """Permissions with which the cached responses were created."""
-        self._refresh_cache = RefreshCache(delegate, time.monotonic)
+        self._refresh_cache = RefreshCache(delegate, time.monotonic, datacenter)
         self._stale_cache = StaleCache(self._refresh_cache, time.monotonic)
         self._rng = rng
         self._node_name = node_name
