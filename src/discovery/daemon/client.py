@@ -29,7 +29,7 @@ from discovery.transport.tls import Tls
 
 from . import consul_permissions
 from .client_identities import ClientIdentityResolver
-from .lookups import as_timely_reply
+from .lookups import as_timely_reply, limit_silence
 from .shared_queries import SharedQueries
 from .views import Views
 
@@ -204,7 +204,8 @@ class ClientMode:
                 self._shared_queries.on_write()
 
     async def look_up(self, method: Method[Request, Reply], request: Request) -> WatchedReply[Reply]:
-        return await self._use_views(partial(self._execute, self._forwarder.look_up), method, request)
+        forward = partial(self._execute, self._forwarder.look_up)
+        return limit_silence(await self._use_views(forward, method, request)) or WatchedReply(await forward(method, request))
 
     async def _read_permissions(self, request: PermissionsRequest) -> Permissions:
         """Ask a server about a token. Fail soon if none can be reached, because a client of the agent waits."""

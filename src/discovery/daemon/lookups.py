@@ -6,12 +6,13 @@ SERVFAIL, but most wait only 5 s for it.
 
 import asyncio
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
-from typing import Final
+from typing import Any, Final
 
 from discovery.dns.interfaces import QueryT
-from discovery.model.delegate import WatchedReply
+from discovery.dns.refresh_cache import MAX_SILENCE_SECONDS
+from discovery.model.delegate import NotifyingWatch, WatchedReply
 from discovery.model.errors import RequestFailed
 from discovery.model.methods import Method, Reply
 from discovery.telemetry.delays import SLOW_SECONDS, ReportSlowRequest, SlowRequest
@@ -34,6 +35,35 @@ async def as_timely_reply(mode: AgentMode) -> AsyncIterator[None]:
             yield
     except TimeoutError:
         raise RequestFailed(f"no server responded within {seconds:.1f} s") from None
+
+
+class _ExpiringWatch:
+    """Watch that also counts as fired after `seconds`. That calls no callback: DNS polls its watches."""
+
+    def __init__(self, watch: NotifyingWatch, seconds: float) -> None:
+        self._watch = watch
+        self._deadline = time.monotonic() + seconds
+
+    @property
+    def fired(self) -> bool:
+        return self._watch.fired or time.monotonic() >= self._deadline
+
+    def on_fire(self, callback: Callable[[], object]) -> None:
+        self._watch.on_fire(callback)
+
+    def cancel(self) -> None:
+        self._watch.cancel()
+
+
+def limit_silence(watched: WatchedReply[Any]) -> WatchedReply[Any] | None:
+    """Limit the use of a view's reply to `MAX_SILENCE_SECONDS` after the last sign of the leader. Return None if that is over.
+
+    A subscription waits longer for a silent server, but DNS clients cannot see the age of a response.
+    """
+    if watched.watch is None:
+        return watched
+    seconds = MAX_SILENCE_SECONDS - watched.reply.last_contact / 1e9
+    return WatchedReply(watched.reply, _ExpiringWatch(watched.watch, seconds)) if seconds > 0 else None
 
 
 class LookupDelegate:
