@@ -200,7 +200,7 @@ async def test_query_that_waits_during_a_reload_does_not_open_a_blocked_endpoint
 async def test_hostile_request_is_recorded(start: Start, headers: dict[str, str]) -> None:
     paths = await start(HttpOptions())
     for _ in range(3):
-        await paths.compare("GET", "/v1/kv/open", **headers)
+        await paths.compare("GET", "/v1/kv/open", b"", **headers)
     assert paths.fast.read_events() == paths.normal.read_events()
     assert len(paths.fast.lines) == 3
 

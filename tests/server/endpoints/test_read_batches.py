@@ -76,5 +76,5 @@ async def test_each_write_counts_for_the_limit(tmp_path: Path) -> None:
     async with start_cluster(tmp_path, 1, limits=limits) as cluster, connect(await cluster.leader()) as client:
         writes = [KVSRequest(datacenter="dc1", op="set", dir_ent=DirEntry(key=key, value=b"1")) for key in "abc"]
         outcomes = await client.call_many(KVS_APPLY, writes)
-        assert list(map(type, outcomes)) == [bool, RequestLimitExceeded, RequestLimitExceeded]
+        assert [isinstance(each, RequestLimitExceeded) for each in outcomes] == [False, True, True]
         assert await read(client, "abc") == [b"1", None, None]
