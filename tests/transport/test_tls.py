@@ -6,8 +6,9 @@ import logging
 import socket
 import ssl
 import threading
+from collections import Counter
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +20,7 @@ from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.transport import connection
 from discovery.transport.connection_types import RAFT, RPC, RPC_MULTIPLEXED, SNAPSHOT, TLS
 from discovery.transport.dialer import Dialer
-from discovery.transport.listener import Listener
+from discovery.transport.listener import HANDSHAKES_AT_ONCE, Listener
 from discovery.transport.rpc.client import NoReply
 from discovery.transport.rpc.server import RpcServer
 from discovery.transport.rpc.snapshots import SnapshotServer, restore_snapshot, save_snapshot
@@ -337,3 +338,31 @@ def test_minimum_version_and_cipher_suites_are_applied(certificates: Certificate
     assert context is not None
     assert context.minimum_version is ssl.TLSVersion.TLSv1_3
     assert "ECDHE-RSA-AES128-GCM-SHA256" in [cipher["name"] for cipher in context.get_ciphers()]
+
+
+def test_handshakes_are_spread_when_their_first_messages_arrive_together(certificates: Certificates) -> None:
+    tls, outgoing, count = certificates.tls(certificates.server), ssl.MemoryBIO(), 80
+    with pytest.raises(ssl.SSLWantReadError):
+        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).wrap_bio(ssl.MemoryBIO(), outgoing, server_hostname=SERVER).do_handshake()
+    hello, iteration = outgoing.read(), 0
+    handshakes: Counter[int] = Counter()
+    assert tls.incoming is not None
+    tls.incoming.sni_callback = lambda *_: handshakes.update([iteration])
+
+    async def connect_all() -> None:
+        nonlocal iteration
+        async with start_listener(Listener({}, tls, handshake_timeout=60)) as address, asyncio.timeout(60):
+            with ExitStack() as stack:
+                target = ("127.0.0.1", int(address.rpartition(":")[2]))
+                clients = [stack.enter_context(socket.create_connection(target)) for _ in range(count)]
+                for message in (bytes([TLS]), hello):
+                    for _ in range(3 * count):
+                        await asyncio.sleep(0)
+                    for client in clients:
+                        client.sendall(message)
+                while handshakes.total() < count:
+                    iteration += 1
+                    await asyncio.sleep(0)
+
+    uvloop.run(connect_all())
+    assert max(handshakes.values()) <= HANDSHAKES_AT_ONCE

@@ -177,10 +177,8 @@ class Listener:
         """Complete the handshake of a new connection, or refuse it."""
         connection: Connection | None = None
         try:
-            if not self._is_server(client):
-                await self._wait_for_earlier_connections(sock)
-            async with asyncio.timeout(self._handshake_timeout):
-                connection = await self._complete_handshake(sock)
+            async with asyncio.timeout(self._handshake_timeout) as timeout:
+                connection = await self._complete_handshake(sock, client, timeout)
         except HandshakeRefused as refusal:
             setting = {"setting": refusal.setting} if refusal.setting else {}
             self._limited_log.warning("refusing connection", peer=peer, reason=refusal, **setting)
@@ -202,16 +200,16 @@ class Listener:
                 connection.close_callbacks.append(partial(self._on_closed, connection, client, slot))
                 connection.await_first_message(self._first_message_timeout)
 
-    async def _wait_for_earlier_connections(self, sock: socket.socket) -> None:
+    async def _wait_for_earlier_connections(self, timeout: asyncio.Timeout) -> None:
         """Wait until they have started their handshakes. To wait for the end would let slow clients delay all others."""
-        try:
-            async with self._starting:
-                await asyncio.sleep(0)
-        except BaseException:
-            sock.close()
-            raise
+        if timeout.expired():
+            raise TimeoutError
+        timeout.reschedule(None)
+        async with self._starting:
+            await asyncio.sleep(0)
+        timeout.reschedule(asyncio.get_running_loop().time() + self._handshake_timeout)
 
-    async def _complete_handshake(self, sock: socket.socket) -> Connection:
+    async def _complete_handshake(self, sock: socket.socket, client: str, timeout: asyncio.Timeout) -> Connection:
         """Read the type byte and create the connection. Raises `HandshakeRefused` and `OSError`."""
         loop = asyncio.get_running_loop()
         try:
@@ -219,6 +217,11 @@ class Listener:
             received = await loop.sock_recv(sock, 1)
             if not received:
                 raise ConnectionResetError("closed before the type byte")
+            if not self._is_server(client):
+                if received[0] in (TLS, TLS_INSECURE) and self._tls and self._tls.incoming:
+                    # The work starts with the client's first TLS message. Those of many waiting clients may arrive together.
+                    await _wait_until_readable(sock)
+                await self._wait_for_earlier_connections(timeout)
             if received[0] == TLS_INSECURE and self._accept_uncertified is not None:
                 uncertified = self._tls.incoming_uncertified if self._tls else None
                 return await _attach(self._accept_uncertified, sock, uncertified or self._get_tls_context())
@@ -316,6 +319,15 @@ async def _accept(listening: socket.socket) -> tuple[socket.socket, tuple[str, i
         return listening.accept()
     except BlockingIOError:
         return await asyncio.get_running_loop().sock_accept(listening)
+
+
+async def _wait_until_readable(sock: socket.socket) -> None:
+    loop, readable, descriptor = asyncio.get_running_loop(), asyncio.Event(), sock.fileno()
+    loop.add_reader(descriptor, readable.set)
+    try:
+        await readable.wait()
+    finally:
+        loop.remove_reader(descriptor)
 
 
 async def _attach(create: CreateConnection, sock: socket.socket, context: ssl.SSLContext | None = None) -> Connection:
