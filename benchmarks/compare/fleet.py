@@ -8,7 +8,7 @@ Steps:
   deploy   a rolling deploy of that service, ten changes a second, with the same watchers spread over the three servers
   pool     the gossip pool grows to 1,000 and to --members members: idle cost, a changed member, a push/pull, a join
   idle     all members connect to the servers and make the calls of an idle agent; then SIGKILL of the leader
-  views    (only if named; not Consul) --deploy-agents agents start at once and subscribe to that service; ten changes a
+  views    (only if named; not Consul) --deploy-agents agents start and subscribe to that service; ten changes a
            second; --members agents; single changes
   storms   (only if named; not Consul) with --members subscribed agents: SIGKILL of a follower, its return, SIGKILL of the leader
   scale    (only if named) --nodes nodes with 17.2 instances each: load, then a rolling deploy of one service, while the real
@@ -343,7 +343,7 @@ class Steps:
         if not agents.indexes:
             self._cleanup.callback(lambda: self._start(agents.close()).result())
         if count > len(agents.indexes):
-            self._measure_storm(f"start of {count - len(agents.indexes)}", lambda: self._start(agents.grow(count)).result())
+            self._measure_storm(f"start of {count - len(agents.indexes)}", lambda: self._start(agents.grow(count)).result(300))
 
     def measure_views(self) -> None:
         servers, members = self._servers.all, self._options.members

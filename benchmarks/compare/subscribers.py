@@ -11,6 +11,7 @@ from pathlib import Path
 from tests.cluster.agents import SERVER_PORT, Agent
 from tests.transport.certificates import Authority
 
+from discovery.daemon.views import SPREAD_SECONDS
 from discovery.model import methods
 from discovery.model.acl import PermissionsRequest
 from discovery.model.errors import DiscoveryError
@@ -23,7 +24,8 @@ from discovery.transport.tls import Tls, TlsOptions
 
 from .simulated_gossip import get_address
 
-SPREAD_SECONDS = 2.0
+STARTING_AGENTS = 200
+"""With many more handshakes and snapshots at once, this one process would miss the deadlines of its agents."""
 MANAGEMENT_TOKEN = "5a1d2f6e-7b3c-4d58-9e21-0c4b8f7a6d13"
 READER_TOKEN = "0e7c41b9-52d6-4a38-8f10-6b9d3c2e7a45"
 READER_RULES = 'service "web" { policy = "read" } node_prefix "" { policy = "read" } key_prefix "config/" { policy = "read" }'
@@ -62,12 +64,14 @@ class Subscribers:
         self.snapshots = self.changes = self.lost_subscriptions = self.failed_queries = 0
 
     async def grow(self, count: int) -> None:
-        """Start agents at the same moment. If there are earlier ones, the new ones resume at their index without a snapshot."""
+        """Start agents, `STARTING_AGENTS` at a time. Once an agent has the instances, later ones resume without a snapshot."""
         # A full collection would pause all agents of this process for seconds.
         gc.disable()
         # A real subscription moves to a newly selected server only after minutes.
         forwarding.MOVE_SECONDS = 0
         for number in range(len(self.indexes), count):
+            while self.indexes.count(0) >= STARTING_AGENTS:  # noqa: ASYNC110 - polling keeps the agents free of signals
+                await asyncio.sleep(0.02)
             self.indexes.append(0)
             self._tasks.append(asyncio.create_task(self._run_agent(number, *self._latest)))
 
