@@ -40,7 +40,8 @@ def deploy(nodes: int) -> Iterator[list[object]]:
         wave = numbers[first : first + 50]
         yield from (build_instance(number, "app-0", 2, "critical") for number in wave)
         yield from (build_instance(number, "app-0", 2, "passing") for number in wave)
-        yield from ([{"Service": {"Verb": "delete", "Node": f"node-{number}", "Service": old}}] for number in wave)
+        for number in wave:
+            yield [{"Service": {"Verb": "delete", "Node": f"node-{number}", "Service": old}}]
 
 
 class Queries:
