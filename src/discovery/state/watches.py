@@ -202,6 +202,13 @@ class Watches:
     def watch(self, topics: Iterable[Topic]) -> Watch:
         return Watch([self._signal(topic) for topic in topics], self._armed)
 
+    def on_restore(self, callback: Callable[[], None]) -> Callable[[], None]:
+        """Call `callback` when the whole state is replaced. Return a function that cancels this."""
+        # No command touches this topic.
+        watch = self.watch([("restore",)])
+        watch.on_fire(callback)
+        return watch.cancel
+
     def _signal(self, topic: Topic) -> _Signal:
         kind = topic[0]
         if kind == KEY:

@@ -13,6 +13,7 @@ Consistency modes of reads (`Dispatcher.may_read`):
 - default: the leader replies from its state while it holds the lease. Without a lease, a quorum must confirm its leadership
   first. A deposed leader thus returns no old data, as long as the clocks are as accurate as the lease assumes. A follower
   executes a blocking query itself after it has caught up with the leader, so that identical ones share their results there.
+  At a server that loses the leader or its leadership, such a query moves to the next leader, or fails.
 - consistent: the leader replies after a quorum has confirmed its leadership (ReadIndex). A follower replies itself after it has
   caught up with such a confirmation (`follower_reads`), except to blocking queries.
 """
@@ -21,6 +22,7 @@ import asyncio
 import random
 import time
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from typing import Any, Literal, Protocol
 
 import msgspec
@@ -168,6 +170,8 @@ class Dispatcher:
             raise NoLeader("this server has stopped")
         if getattr(request, "allow_stale", False) and endpoint.allow_stale:
             return await self._execute_stale(method, request)
+        if endpoint.read and _waits_in_default_mode(request):
+            return await self._execute_blocking(method, request)
         if self._replica.leader_ready:
             try:
                 return await self._execute(self._execute_as_leader, method, request)
@@ -176,8 +180,6 @@ class Dispatcher:
                 pass
         elif endpoint.read and _is_follower_read(request) and await self._follower_reads.catch_up():
             return await self._execute(self._read, method, request, "consistent")
-        elif endpoint.read and _waits_at_follower(request):
-            return await self._wait_at_follower(method, request)
         return await self._execute_on_next_leader(method, request)
 
     def read_now(self, method: Method[Request, Reply], request: Any, *, watched: bool) -> WatchedReply[Reply] | None:
@@ -265,16 +267,35 @@ class Dispatcher:
             except NoLeader:
                 await self._wait_for_leader(deadline)
 
-    async def _wait_at_follower(self, method: Method[Any, Reply], request: Any) -> WatchedReply[Reply]:
-        """Execute a blocking query in the default mode here while this server keeps up with the leader, and else there."""
-        clock = asyncio.get_running_loop().time
+    async def _execute_blocking(self, method: Method[Any, Reply], request: Any) -> WatchedReply[Reply]:
+        """Execute a blocking query in the default mode here while this server leads or keeps up, and else at the leader.
+
+        Raises `NoLeader` after the hold time.
+        """
+        replica, watches, clock = self._replica, self._store.watches, asyncio.get_running_loop().time
+        restores, hold_until = watches.restores, clock() + self._hold_time
         deadline = clock() + self._blocking_queries.limit_wait(request.max_query_time / 1e9)
-        while await self._follower_reads.catch_up():
-            async with interrupted_by(self._follower_reads.on_behind):
-                return await self._execute(self._read, method, request, "leader")
-            # A wait of 0 would be the default time.
-            request = replace(request, max_query_time=max(1, int((deadline - clock()) * 1e9)))
-        return await self._execute_on_next_leader(method, request)
+
+        def limit_request() -> Any:
+            # A restore ends the wait, and a query that starts again would not notice it. A wait of 0 would be the default time.
+            seconds = deadline - clock() if watches.restores == restores else 0
+            return replace(request, max_query_time=max(1, int(seconds * 1e9)))
+
+        while not replica.stopped:
+            with suppress(NoLeader):
+                if is_leader := replica.leader_ready:
+                    await self.wait_until_readable()
+                if is_leader or await self._follower_reads.catch_up():
+                    async with interrupted_by(self._follower_reads.on_behind):
+                        return await self._execute(self._read, method, limit_request(), "leader")
+                    hold_until = clock() + self._hold_time
+                    continue
+                if replica.leader_address and not replica.is_leader:
+                    async with interrupted_by(watches.on_restore):
+                        return WatchedReply(await self._leader_link.call(replica.leader_address, method, limit_request()))
+                    continue
+            await self._wait_for_leader(hold_until)
+        raise NoLeader("this server has stopped")
 
     async def _forward_to_leader(self, method: Method[Any, Reply], request: Any, deadline: float) -> WatchedReply[Reply] | None:
         """Forward a request to the leader, and wait for one until `deadline`. Return None if this server becomes the leader."""
@@ -448,6 +469,5 @@ def _is_follower_read(request: Any) -> bool:
     return bool(request.require_consistent and not request.min_query_index)
 
 
-def _waits_at_follower(request: Any) -> bool:
-    """Return whether a follower executes this blocking query itself."""
+def _waits_in_default_mode(request: Any) -> bool:
     return bool(request.min_query_index > 0 and not request.require_consistent)

@@ -46,7 +46,7 @@ class FollowerReads:
         self._is_checking = False
 
     def on_behind(self, callback: Callable[[], None]) -> Callable[[], None]:
-        """Call `callback` when this server no longer keeps up with a leader. Return a function that cancels this."""
+        """Call `callback` when this server neither leads nor keeps up with a leader. Return a function that cancels this."""
         self._callbacks[callback] = None
         if not self._is_checking:
             self._is_checking = True
@@ -57,7 +57,7 @@ class FollowerReads:
         try:
             while self._callbacks:
                 await self._replica.wait_for_leadership_change(_CHECK_SECONDS)
-                if self._callbacks and not await self.catch_up():
+                if self._callbacks and not self._replica.leader_ready and not await self.catch_up():
                     await self._notify()
         finally:
             self._is_checking = False
