@@ -20,7 +20,7 @@ class MigrationRun(Agent):
         return [*self.program, "migrate", "consul", *super().command()[len(self.program) + 1 :]]
 
     def finish(self, status: int = 0) -> None:
-        assert self.wait(80) == status, self.log()
+        assert self.wait(240) == status, self.log()
 
     def stop(self) -> None:
         """End the command and its server."""

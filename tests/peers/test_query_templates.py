@@ -23,4 +23,7 @@ def test_conflicting_and_malformed_templates_are_refused_as_by_consul(tmp_path: 
         for template in ACCEPTED:
             assert create(ours, *template)[0] == create(consul, *template)[0] == 200
         for template in REFUSED:
-            assert create(ours, *template) == (400, create(consul, *template)[1])
+            status, text = create(ours, *template)
+            # Consul 1.16 has this prefix, and 1.8 does not.
+            prefix = b"raft apply failed: "
+            assert (status, text.removeprefix(prefix)) == (400, create(consul, *template)[1].removeprefix(prefix))
