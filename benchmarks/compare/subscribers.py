@@ -37,7 +37,7 @@ class Security:
     def __init__(self, folder: Path) -> None:
         authority = Authority(folder)
         certificate, key = authority.issue("agent", "server.dc1.consul")
-        self.tls = Tls(TlsOptions(ca_file=authority.file, cert_file=certificate, key_file=key, verify_server_hostname=True))
+        self.tls: Tls = Tls(TlsOptions(ca_file=authority.file, cert_file=certificate, key_file=key, verify_server_hostname=True))
         self.settings = (
             f'ca_file = "{authority.file}" cert_file = "{certificate}" key_file = "{key}" '
             "verify_incoming_rpc = true verify_outgoing = true verify_server_hostname = true "
@@ -55,7 +55,8 @@ class Subscribers:
 
     def __init__(self, servers: list[Agent], security: Security | None) -> None:
         self._addresses = [f"{server.address}:{SERVER_PORT}" for server in servers]
-        self._tls, self._token = (security.tls, READER_TOKEN) if security else (None, "")
+        self._tls = security.tls if security else None
+        self._token = READER_TOKEN if security else ""
         self._server_lists: list[ServerList] = []
         self._tasks: list[asyncio.Task[None]] = []
         self._latest = 0, ""
