@@ -3,13 +3,17 @@
 import asyncio
 import gzip
 from typing import Any
+from unittest import mock
 
 import pytest
 
+from discovery.http.endpoints import health
 from discovery.http.response import watched_lists
 from discovery.http.response.reply import Reply, to_json
 from discovery.http.response.watched_lists import WatchedLists
 from discovery.model import methods
+from discovery.model.delegate import ROW_BYTES
+from discovery.model.panic_threshold import Selection
 from discovery.model.records import CheckServiceNode, HealthCheck, Node, NodeService
 from discovery.model.requests import IndexedCheckServiceNodes
 from tests.http.conftest import ApiHarness
@@ -48,6 +52,28 @@ async def test_watchers_share_the_encoding(api: ApiHarness, encoded: list[Any], 
     for response in await asyncio.gather(*(client.request("GET", target, Accept_Encoding=coding) for client, coding in clients)):
         assert (gzip.decompress(response.body) if "Content-Encoding" in response.headers else response.body) == to_json(expected)
     assert encoded == expected
+
+
+async def test_watchers_share_a_selection_from_equal_rows(api: ApiHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    api.agent.server, api.delegate.has_lease, api.delegate.contact = False, False, None
+    monkeypatch.setattr(health, "_select_passing", select := mock.AsyncMock(wraps=health._select_passing))
+    client, rows = await api.connect(), list(map(instance, range(1200)))
+    # The index is the same after a restore. Lists of this length are emptied after each response.
+    for current in (rows, [rows[0], instance(-4), *rows[2:]]):
+        passing = [row for row in current if row.checks[0].status == "passing"]
+        for query, expected in [("passing", passing), ("filter=", current), ("passing&filter=Service.Port==1", [])] * 3:
+            api.delegate.replies[methods.HEALTH_SERVICE_NODES] = IndexedCheckServiceNodes(index=7, nodes=list(current))
+            assert (await client.request("GET", f"/v1/health/service/web?index=1&{query}")).body == to_json(expected)
+    assert select.await_count == 4
+
+
+async def test_rows_of_a_selection_count_as_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    lists, rows, select = WatchedLists(), list(map(instance, range(40))), mock.AsyncMock(return_value=Selection([]))
+    monkeypatch.setattr(watched_lists, "MAX_BYTES", 2 * len(rows) * ROW_BYTES)
+    for key in "abcca":
+        await lists.select_once(key, rows, 1, select)
+    assert select.await_count == 4
+    lists.close()
 
 
 async def test_only_new_rows_are_encoded(encoded: list[Any]) -> None:

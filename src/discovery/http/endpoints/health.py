@@ -102,14 +102,18 @@ async def _query_instances(context: RequestContext, *, connect: bool = False, in
     only_passing = "passing" in context.params
     result = await read_cached(context, methods.HEALTH_SERVICE_NODES, request)
     reply: IndexedCheckServiceNodes = result.reply
+    key = context.find_list_key(result.cache_policy) if only_passing or "filter" in context.params else None
+    is_shared = key is not None or context.shared is not None
 
     async def select() -> Selection:
         items = await apply_filter(context.params.get("filter"), CheckServiceNode, reply.nodes)
         # The list of the reply is emptied after the response, so a shared selection needs a copy.
-        items = items if context.shared is None else list(items)
-        return await _select_passing(items) if only_passing else Selection(items)
+        return await _select_passing(items) if only_passing else Selection(list(items) if is_shared else items)
 
-    selection = await context.compute_once("selection", select, lambda found: len(found.instances) * ROW_BYTES)
+    if key is not None:
+        selection = await context.api.watched_lists.select_once(key, reply.nodes, reply.index, select)
+    else:
+        selection = await context.compute_once("selection", select, lambda found: len(found.instances) * ROW_BYTES)
     items, is_panic = selection
     items = await sort_by_distance(context, items, lambda item: item.node.node)
     return await result.to_reply(items, services_in_panic=[items[0].service.service] if is_panic else ())
@@ -118,7 +122,7 @@ async def _query_instances(context: RequestContext, *, connect: bool = False, in
 async def _select_passing(items: Sequence[CheckServiceNode]) -> Selection:
     passing = []
     async for batch in in_batches(items):
-        # Each watcher of a client agent runs this, and `all` with a generator takes four times as long.
+        # `all` with a generator takes four times as long.
         for item in batch:
             for check in item.checks:
                 if check.status != PASSING:

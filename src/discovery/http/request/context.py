@@ -381,7 +381,7 @@ class RequestContext:
         reply = raw_query_reply(b"", JSON, meta, consistency=consistency, headers=headers, cache_policy=cache_policy)
         if self.shared is not None and cache_policy is not None:
             return await self._add_shared_body(reply, value)
-        key = self._find_list_key(cache_policy) if type(value) is list else None
+        key = self.find_list_key(cache_policy) if type(value) is list else None
         if key is None or not await self.api.watched_lists.set_body(reply, key, value, compress=self.request.head.accepts_gzip):
             reply.set_body(await encode_json(value, pretty=self.pretty))
         return reply
@@ -413,7 +413,7 @@ class RequestContext:
         key_bytes = len(self.path) + len(params)
         return await self.shared.compute_once((step, self.path, params), compute, lambda value: key_bytes + size_of(value))
 
-    def _find_list_key(self, cache_policy: CachePolicy | None) -> Hashable | None:
+    def find_list_key(self, cache_policy: CachePolicy | None) -> Hashable | None:
         """Return the key of this query in `WatchedLists`, or None if it is not watched, or the response cache serves it."""
         params, api = self.params, self.api
         is_watched = "cached" in params or (not api.agent.server and (cache_policy is not None or "index" in params))

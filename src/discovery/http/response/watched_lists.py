@@ -3,13 +3,16 @@
 A client agent cannot tell whether a cached response is current, so each request passes its handler, which is cheap. The encoding
 is not. So the latest body of each query is stored with its rows. It is sent again for the same index and equal rows, and after a
 change only the rows that are new objects are encoded. The keys only help to find a body: the rows decide whether it is used.
+The rows that a filter has selected are stored in the same way.
 """
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import Hashable
+from collections.abc import Awaitable, Callable, Hashable
 from typing import Any, Final
 
+from discovery.model.delegate import ROW_BYTES
+from discovery.model.panic_threshold import Selection
 from discovery.tasks import Pauses
 
 from .reply import GZIP_ENCODING, Reply, gzip, to_json
@@ -35,6 +38,9 @@ class _EncodedList:
         self.encoded_rows: dict[int, bytes] = {}
         self.body = self.compressed = b""
         self.counted = 0
+        self.candidates: tuple[int, list[Any]] = (0, [])
+        """Index and rows from which `selection` was made."""
+        self.selection = Selection([])
 
     async def update(self, rows: list[Any], index: int) -> bool:
         """Make `body` that of `rows`. Return False if it would be too long."""
@@ -79,16 +85,26 @@ class WatchedLists:
         async with encoded.lock:
             if not await encoded.update(rows, reply.index):
                 return False
-            if self._lists.get(key) is encoded:
-                self._bytes += len(encoded.body) - encoded.counted
-                encoded.counted = len(encoded.body)
-                self._evict()
+            self._count(key, encoded)
             # Parts are sent without a copy.
             reply.parts = (await encoded.compress() if compress else encoded.body,)
         reply.compressible = False
         if compress:
             reply.headers += GZIP_ENCODING
         return True
+
+    async def select_once(
+        self, key: Hashable, rows: list[Any], index: int, select: Callable[[], Awaitable[Selection]]
+    ) -> Selection:
+        """Return the result of `select`, which must depend only on `key` and the immutable `rows`. It must not be changed."""
+        if not MIN_ROWS < len(rows) <= MAX_ROWS:
+            return await select()
+        encoded = self._use(key)
+        async with encoded.lock:
+            if encoded.candidates != (index, rows):
+                encoded.selection, encoded.candidates = await select(), (index, list(rows))
+                self._count(key, encoded)
+            return encoded.selection
 
     def close(self) -> None:
         for key in list(self._lists):
@@ -102,6 +118,13 @@ class WatchedLists:
         encoded.timer = asyncio.get_running_loop().call_later(UNUSED_SECONDS, self._remove, key)
         self._evict()
         return encoded
+
+    def _count(self, key: Hashable, encoded: _EncodedList) -> None:
+        if self._lists.get(key) is encoded:
+            size = max(len(encoded.body), len(encoded.candidates[1]) * ROW_BYTES)
+            self._bytes += size - encoded.counted
+            encoded.counted = size
+            self._evict()
 
     def _evict(self) -> None:
         while self._bytes > MAX_BYTES or len(self._lists) > MAX_LISTS:
