@@ -5,6 +5,8 @@ from pathlib import Path
 
 import pytest
 
+from discovery.http.endpoints.access import server_decides
+from discovery.http.routes import Route
 from tests.cluster.agents import Agent, run_agent, until
 from tests.http.conftest import ROUTES
 
@@ -115,3 +117,11 @@ def test_agent_with_restricted_api_takes_no_commands(server: Agent, tmp_path: Pa
         assert (status, setting in text) == (403, True)
     finally:
         agent.kill()
+
+
+@pytest.mark.parametrize("path", ["/v1/health/service/", "/v1/catalog/node/", "/v1/agent/check/pass/", "/v1/kv/"])
+@pytest.mark.parametrize(("listed", "requested"), [("db", "DB"), ("Db", "db"), ("ä", "Ä")])
+def test_other_spelling_is_blocked_except_for_keys(path: str, listed: str, requested: str) -> None:
+    route = Route(path, {}, server_decides)
+    assert route.is_blocked(requested, (path + listed,)) is (path != "/v1/kv/")
+    assert not route.is_blocked("web", (path + listed,))

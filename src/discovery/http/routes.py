@@ -13,6 +13,7 @@ import msgspec
 
 from discovery.http.request.context import RequestContext
 from discovery.http.response.reply import Reply
+from discovery.model.identifiers import fold
 
 if TYPE_CHECKING:
     from aiohttp.web import StreamResponse
@@ -56,8 +57,11 @@ class Route(msgspec.Struct, frozen=True):
         """Return whether `prefixes`, the value of `block_endpoints`, closes a path of this route.
 
         A list that was written for Consul cannot name an added route. So such a route is closed if any part of an original is.
+        Only keys are compared with their case: other spellings of a name reach the same service, node or check.
         """
-        return (self.path + subpath).startswith(prefixes) or any(
+        path = self.path + subpath
+        is_listed = path.startswith(prefixes) if self.path == "/v1/kv/" else fold(path).startswith(tuple(map(fold, prefixes)))
+        return is_listed or any(
             original.startswith(prefixes) or (original.endswith("/") and any(each.startswith(original) for each in prefixes))
             for original in self.originals
         )
