@@ -52,6 +52,7 @@ nav:
       - config-entries.md
       - etcd.md
       - sql.md
+      - python-client.md
       - python-tests.md
   - Reference:
       - configuration.md

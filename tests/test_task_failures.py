@@ -185,7 +185,7 @@ async def test_remote_alias_becomes_critical_and_keeps_running(events: Events) -
 @cache
 def parse_agent() -> list[tuple[str, ast.Module]]:
     """Return the files of the agent that may start tasks or timers. Commands end with the traceback of a failure."""
-    excluded = ("cli/", "features/mesh/proxy/", "testing/", "tasks.py")
+    excluded = ("cli/", "client/", "features/mesh/proxy/", "testing/", "tasks.py")
     files = [path for path in SOURCE.rglob("*.py") if not str(path.relative_to(SOURCE)).startswith(excluded)]
     texts = {str(path.relative_to(SOURCE)): path.read_text() for path in files}
     return [(file, ast.parse(text)) for file, text in texts.items() if re.search("asyncio|loop|task|timer", text)]
