@@ -23,7 +23,7 @@ from .routes import split_target
 _PATHS_WITH_SECRET: Final = ("/v1/acl/info/", "/v1/acl/destroy/", "/v1/acl/clone/")
 """Paths that end with the secret of a token."""
 _HIDDEN: Final = "<hidden>"
-_is_plain: Final = re.compile(r"(?!.*/acl/)/[\w./~-]*", re.ASCII).fullmatch
+_is_plain: Final = re.compile(r"(?!.*/acl/)/[\w./~-]*(\?(?!.*(?i:token))[\w.=&~-]+)?", re.ASCII).fullmatch
 """Matches a target that has no secret and needs no escapes."""
 _NOT_CHECKED: Final = {"accessor_id": "", "description": "token was not checked"}
 
@@ -69,7 +69,7 @@ class AuditLog:
             event.auth = {"accessor_id": "", "description": f"token could not be checked: {error}"}
 
     def _find_secret(self, request: HttpRequest) -> str:
-        if "?" in request.target:
+        if "?" in request.target and not _is_plain(request.target):
             # No handler runs for an invalid query string.
             with suppress(InvalidRequest):
                 if secret := Params(split_target(request.target)[1]).get("token"):
