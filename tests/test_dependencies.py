@@ -77,6 +77,8 @@ def test_agent_imports_only_packages_that_production_installs() -> None:
                 allowed |= list_names(EXTRAS[extra])
         if path == source / "features/mesh/leader/vault.py":
             allowed |= list_names(EXTRAS["vault"])
+        if path == source / "client/httpx.py":
+            allowed.add("httpx")
         for module in list_imports(path):
             assert allowed & set(map(normalize, distributions[module])), (
                 f"{path} imports {module}, which is not installed with it"

@@ -4,12 +4,26 @@ It uses only the HTTP API, and imports nothing of the agent.
 """
 
 from .agent import Agent, AgentError, AgentUnavailable, ApiError, PermissionDenied, Response
+from .locks import HeldLock, LockConflict, LockLost, lock
+from .resolver import NoInstance, Resolver
+from .watches import Entry, Instance, watch_key, watch_prefix, watch_service
 
 __all__ = [
     "Agent",
     "AgentError",
     "AgentUnavailable",
     "ApiError",
+    "Entry",
+    "HeldLock",
+    "Instance",
+    "LockConflict",
+    "LockLost",
+    "NoInstance",
     "PermissionDenied",
+    "Resolver",
     "Response",
+    "lock",
+    "watch_key",
+    "watch_prefix",
+    "watch_service",
 ]

@@ -3,6 +3,7 @@
 import os
 import ssl
 from collections.abc import Mapping, Sequence
+from copy import copy
 from dataclasses import dataclass
 from json import loads
 from pathlib import Path
@@ -92,6 +93,12 @@ class Agent:
 
     async def __aexit__(self, *_: object) -> None:
         await self.close()
+
+    def copy(self) -> Self:
+        """Return an agent with the same settings and its own connections, for another event loop."""
+        other = copy(self)
+        other._session = None
+        return other
 
     async def close(self) -> None:
         """Close the connections. A later request opens new ones."""

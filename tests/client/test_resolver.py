@@ -1,0 +1,279 @@
+"""Requests to service names with aiohttp and httpx, against real servers and real instances."""
+
+import asyncio
+import io
+import signal
+import ssl
+import subprocess
+import sys
+import threading
+import uuid
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+import httpx
+import pytest
+
+from discovery.client import Agent, NoInstance, Resolver
+from discovery.client.httpx import AsyncTransport, Transport
+
+from ..ports import free_port
+from ..transport.certificates import Authority
+from .servers import TOKEN, Server, run_server, until
+
+LIBRARIES = ["aiohttp", "httpx", "httpx-async"]
+ERRORS = (aiohttp.ClientConnectionError, httpx.TransportError)
+Send = Callable[..., Awaitable[int]]
+"""Function that takes a URL, a method and a body, and returns the port of the instance that has responded."""
+
+
+class Handler(BaseHTTPRequestHandler):
+    protocol_version = "HTTP/1.1"
+    disable_nagle_algorithm = True
+    server: "Backend"
+
+    def do_GET(self) -> None:
+        body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        self.server.requests.append((self.headers["Host"], self.path, body))
+        if self.server.drops:
+            self.server.drops -= 1
+            self.close_connection = True
+            return
+        self.send_response(302 if self.path == "/old" else 200)
+        self.send_header("Location", "/new")
+        self.send_header("Content-Length", "5")
+        self.end_headers()
+        self.wfile.write(b"%5d" % self.server.port)
+
+    do_PUT = do_POST = do_GET
+
+    def log_message(self, format: str, *args: object) -> None:
+        """Log nothing."""
+
+
+class Backend(ThreadingHTTPServer):
+    """Instance that responds with its port. It closes the connection instead for the next `drops` requests."""
+
+    def __init__(self) -> None:
+        super().__init__(("127.0.0.1", 0), Handler)
+        self.port = self.server_address[1]
+        self.requests: list[tuple[str, str, bytes]] = []
+        self.drops = 0
+
+
+@pytest.fixture
+def start_backend() -> Iterator[Callable[..., Backend]]:
+    with ExitStack() as cleanup:
+
+        def start(tls: ssl.SSLContext | None = None) -> Backend:
+            backend = cleanup.enter_context(Backend())
+            if tls:
+                backend.socket = tls.wrap_socket(backend.socket, server_side=True)
+            threading.Thread(target=backend.serve_forever, args=(0.01,), daemon=True).start()
+            cleanup.callback(backend.shutdown)
+            return backend
+
+        yield start
+
+
+@pytest.fixture
+def name() -> str:
+    return f"web-{uuid.uuid4().hex[:8]}"
+
+
+@asynccontextmanager
+async def open_client(library: str, agent: Agent, tls: ssl.SSLContext | None = None, **options: Any) -> AsyncIterator[Send]:
+    resolver = Resolver(agent, **{"timeout": 90, "idle_seconds": 120, **options})
+    verify = tls or ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    async with AsyncExitStack() as cleanup:
+        session = await cleanup.enter_async_context(aiohttp.ClientSession(middlewares=[resolver]))
+        settings: dict[str, Any] = {"follow_redirects": True, "timeout": 90}
+        blocking = cleanup.enter_context(httpx.Client(transport=Transport(resolver, verify=verify), **settings))
+        client = await cleanup.enter_async_context(
+            httpx.AsyncClient(transport=AsyncTransport(resolver, verify=verify), **settings)
+        )
+
+        async def send(url: str, method: str = "GET", body: Any = None) -> int:
+            if library == "httpx":
+                return int((await asyncio.to_thread(blocking.request, method, url, content=body)).text)
+            if library == "httpx-async":
+                return int((await client.request(method, url, content=body)).text)
+            async with session.request(method, url, data=body, ssl=verify) as response:
+                return int(await response.text())
+
+        try:
+            yield send
+        finally:
+            # The watches would otherwise run during later tests.
+            resolver.close()
+
+
+async def wait_for_only(send: Send, url: str, port: int) -> None:
+    async with asyncio.timeout(90):
+        while {await send(url) for _ in range(10)} != {port}:
+            pass
+
+
+def list_watches(name: str) -> list[threading.Thread]:
+    return [thread for thread in threading.enumerate() if name in thread.name]
+
+
+@pytest.mark.parametrize("library", LIBRARIES)
+async def test_requests_follow_weights_and_health(server: Server, start_backend, name: str, library: str) -> None:
+    large, warning, critical, unweighted = (start_backend() for _ in range(4))
+    server.register(name, large.port, Weights={"Passing": 3, "Warning": 1})
+    server.register(name, warning.port, "warning", Weights={"Passing": 9, "Warning": 1})
+    server.register(name, critical.port, "critical")
+    server.register(name, unweighted.port, "warning", Weights={"Passing": 9, "Warning": 0})
+    url = f"http://{name}.service.consul/a%2Fb?c=d"
+    async with open_client(library, server.connect()) as send:
+        counts = Counter([await send(url) for _ in range(80)])
+        assert counts.keys() == {large.port, warning.port}
+        assert 56 <= counts[large.port] <= 64
+        assert large.requests[0] == (f"{name}.service.consul", "/a%2Fb?c=d", b"")
+        # The instance still runs, and the client has a connection to it.
+        server.deregister(name, large.port)
+        await wait_for_only(send, url, warning.port)
+
+
+@pytest.mark.parametrize("library", LIBRARIES)
+async def test_url_selects_tag_datacenter_and_port(server: Server, start_backend, name: str, library: str) -> None:
+    tagged, plain, other = (start_backend() for _ in range(3))
+    server.register(name.upper(), tagged.port, Tags=["V1.2"])
+    server.register(name.upper(), plain.port)
+    async with open_client(library, server.connect()) as send:
+        for suffix in ("consul", "consul.", "dc1.consul", "dc1.dc.consul"):
+            assert {await send(f"http://v1.2.{name}.service.{suffix}/") for _ in range(4)} == {tagged.port}
+        assert await send(f"http://{name}.service.consul:{other.port}/") == other.port
+        assert await send(f"http://localhost:{other.port}/") == other.port
+        assert {await send(f"http://{name}.service.consul/old") for _ in range(4)} <= {tagged.port, plain.port}
+        assert {host for host, path, _ in tagged.requests + plain.requests if path == "/new"} == {f"{name}.service.consul"}
+
+
+@pytest.mark.parametrize("library", LIBRARIES)
+async def test_refused_request_goes_to_another_instance(server: Server, start_backend, name: str, library: str) -> None:
+    backend = start_backend()
+    server.register(name, backend.port)
+    for _ in range(3):
+        server.register(name, free_port(), Tags=["dead"], Weights={"Passing": 10000, "Warning": 1})
+    async with open_client(library, server.connect()) as send:
+        body = b"order" if library == "httpx-async" else io.BytesIO(b"order")
+        assert await send(f"http://{name}.service.consul/", "POST", body) == backend.port
+        assert [body for _, _, body in backend.requests] == [b"order"]
+        with pytest.raises((aiohttp.ClientConnectorError, httpx.ConnectError)):
+            await send(f"http://dead.{name}.service.consul/")
+
+
+@pytest.mark.parametrize("library", LIBRARIES)
+async def test_only_idempotent_request_is_repeated(server: Server, start_backend, name: str, library: str) -> None:
+    backend, url = start_backend(), f"http://{name}.service.consul/"
+    server.register(name, backend.port)
+    async with open_client(library, server.connect()) as send:
+        await send(url)
+        backend.drops = 2
+        await send(url, "PUT", b"put")
+        backend.drops = 1
+        with pytest.raises(ERRORS):
+            await send(url, "POST", b"post")
+        assert [body for _, _, body in backend.requests] == [b"", b"put", b"put", b"put", b"post"]
+        backend.drops = 100
+        with pytest.raises(ERRORS):
+            await send(url)
+        assert backend.drops >= 94
+
+
+@pytest.mark.parametrize("library", LIBRARIES)
+async def test_certificate_must_have_the_service_name(server: Server, start_backend, name: str, library: str, tmp_path) -> None:
+    authority, tls = Authority(tmp_path), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(*authority.issue(name, f"{name}.service.consul"))
+    backend = start_backend(tls)
+    server.register(name, backend.port)
+    server.register(f"other-{name}", backend.port)
+    trust = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    trust.load_verify_locations(authority.file)
+    async with open_client(library, server.connect(), trust) as send:
+        assert await send(f"https://{name}.service.consul/") == backend.port
+        # The open connection has the right address, but was verified for another name.
+        with pytest.raises(ERRORS, match="CERTIFICATE_VERIFY_FAILED"):
+            await send(f"https://other-{name}.service.consul/")
+
+
+@pytest.mark.parametrize("library", LIBRARIES)
+async def test_error_says_why_there_is_no_instance(server: Server, name: str, library: str) -> None:
+    url, errors = f"http://{name}.service.consul/", (NoInstance, httpx.ConnectError)
+    async with open_client(library, server.connect()) as send:
+        with pytest.raises(errors, match=f"{name}.service.consul has no healthy instance"):
+            await send(url)
+    async with open_client(library, server.connect(str(uuid.uuid4()))) as send:
+        with pytest.raises(errors, match=r"cannot look up .* 403: .*ACL not found"):
+            await send(url)
+    async with open_client(library, Agent(f"127.0.0.1:{free_port()}"), timeout=0.1) as send:
+        with pytest.raises(errors, match=r"cannot look up .*: the agent"):
+            await send(url)
+
+
+async def test_unused_watch_ends_and_starts_again(server: Server, start_backend, name: str) -> None:
+    first, second, url = start_backend(), start_backend(), f"http://{name}.service.consul/"
+    server.register(name, first.port)
+    async with open_client("aiohttp", server.connect(), idle_seconds=0.1) as send:
+        assert await send(url) == first.port
+        await until(lambda: not list_watches(name), "the watch to end")
+        server.deregister(name, first.port)
+        server.register(name, second.port)
+        assert await send(url) == second.port
+
+
+async def test_last_list_is_used_while_the_agent_is_away(tmp_path: Path, start_backend, name: str) -> None:
+    first, second, url = start_backend(), start_backend(), f"http://{name}.service.consul/"
+    with run_server(tmp_path) as server:
+        server.register(name, first.port)
+        agent = server.connect(
+            server.create_token("read", f'service "{name}" {{ policy = "read" }} node "apps" {{ policy = "read" }}')
+        )
+        async with open_client("aiohttp", agent) as send, open_client("httpx", agent, idle_seconds=0.1) as send_rarely:
+            assert await send(url) == await send_rarely(url) == first.port
+            await until(lambda: len(list_watches(name)) == 1, "the unused watch to end")
+            server.process.signal(signal.SIGSTOP)
+            assert await send(url) == first.port
+            server.process.kill()
+            assert await send(url) == await send_rarely(url) == first.port
+            server.process.start()
+            server.wait_until_ready()
+            server.register(name, second.port)
+            server.deregister(name, first.port)
+            await wait_for_only(send, url, second.port)
+
+
+FORKING = """
+import os, sys, httpx
+from discovery.client.httpx import Transport
+
+url, first, second, change = sys.argv[1:]
+client = httpx.Client(mounts={"all://*.consul": Transport()}, timeout=90)
+assert client.get(url).text.strip() == first
+child = os.fork()
+if child:
+    httpx.put(change, content=sys.stdin.read(), timeout=90).raise_for_status()
+while client.get(url).text.strip() != second:
+    pass
+sys.exit(child and os.waitstatus_to_exitcode(os.wait()[1]))
+"""
+
+
+def test_both_processes_see_changes_after_a_fork(server: Server, start_backend, name: str) -> None:
+    first, second = start_backend(), start_backend()
+    server.register(name, first.port)
+    change = f"http://{server.address}/v1/catalog/register?token={TOKEN}"
+    subprocess.run(
+        [sys.executable, "-c", FORKING, f"http://{name}.service.consul/", str(first.port), str(second.port), change],
+        input=f'{{"Node": "apps", "Address": "127.0.0.1", "Service": {{"Service": "{name}", "Port": {second.port}}}}}',
+        env={"CONSUL_HTTP_ADDR": server.address, "CONSUL_HTTP_TOKEN": TOKEN},
+        text=True,
+        timeout=120,
+        check=True,
+    )
