@@ -24,9 +24,10 @@ from discovery.transport.listener import HANDSHAKES_AT_ONCE, Listener
 from discovery.transport.rpc.client import NoReply
 from discovery.transport.rpc.server import RpcServer
 from discovery.transport.rpc.snapshots import SnapshotServer, restore_snapshot, save_snapshot
-from discovery.transport.tls import InvalidTls, Tls, TlsOptions
+from discovery.transport.tls import InvalidTls, Tls, TlsOptions, read_contexts
 from discovery.wire import msgpack_rpc
 from tests.archives import MemorySink, iterate
+from tests.cluster.agents import until
 from tests.transport.certificates import Authority
 from tests.transport.rpc import helpers
 from tests.transport.rpc.helpers import METHODS, FakeSnapshotDelegate, RawConnection, first_refusal, open_pool, start_listener
@@ -134,6 +135,26 @@ async def test_both_sides_log_why_a_client_certificate_is_refused(
     assert str(logged["refusing connection"]["reason"]) == reason_of_server
     assert logged["TLS connection failed"]["reason"] == reason_of_client
     assert logged["TLS connection failed"]["peer"] == address
+
+
+@pytest.mark.parametrize("certificate_name", ["server_of_other_authority", "expired", "client"])
+async def test_both_sides_log_why_a_server_certificate_is_refused(
+    certificates: Certificates, certificate_name: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(connection, "_limited_log", RateLimitedLog(logging.getLogger()))
+    tls = certificates.tls(getattr(certificates, certificate_name))
+    async with start_tls_server(tls) as address:
+        with pytest.raises(NoReply):
+            await call_server(address, certificates.tls(None, verify_server_hostname=True))
+        await asyncio.to_thread(until, lambda: "refusing connection" in caplog.messages, "the server's warning")
+        assert list(tls.describe_failures()) == ["127.0.0.1"]
+        tls.replace(read_contexts(TlsOptions(cert_file=certificates.server[0], key_file=certificates.server[1])))
+        await call_server(address, certificates.tls(None, verify_server_hostname=True))
+        assert tls.describe_failures() == {}
+    logged = {record.message: vars(record)["fields"] for record in caplog.records if record.levelno == logging.WARNING}
+    assert str(logged["refusing connection"]["reason"]).startswith("the peer refuses this agent's certificate")
+    assert logged["TLS connection failed"]["reason"].startswith("the peer's certificate")
+    assert all(logged[event]["peer"] and logged[event]["setting"] for event in ("refusing connection", "TLS connection failed"))
 
 
 async def test_client_names_an_expired_server_certificate(certificates: Certificates) -> None:

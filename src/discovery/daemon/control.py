@@ -66,6 +66,8 @@ class Control:
         }
         if gossip.wan is not None:
             sections["serf_wan"] = gossip.wan.stats()
+        if failures := agent.certificates.rpc.describe_failures():
+            sections["tls_failures"] = failures
         return sections
 
     def set_token(self, slot: str, secret: str) -> None:

@@ -9,7 +9,7 @@ from typing import ClassVar, Final, cast
 from discovery.model.identifiers import join_host_port, remove_mapped_prefix
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
-from .tls_handshake import describe_tls_error
+from .tls_handshake import TlsFailure, describe_tls_error
 
 _limited_log = RateLimitedLog(logging.getLogger(__name__))
 
@@ -18,6 +18,10 @@ WRITE_TIMEOUT_SECONDS: Final = 10.0
 
 HIGH_WATER_BYTES: Final = 1 << 20
 """Number of unsent bytes above which a connection is congested."""
+
+
+def log_tls_failure(peer: str, failure: TlsFailure) -> None:
+    _limited_log.warning("TLS connection failed", peer=peer, reason=failure.reason, setting=failure.setting)
 
 
 class Connection(asyncio.Protocol):
@@ -52,8 +56,7 @@ class Connection(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         if isinstance(exc, ssl.SSLError):
             # With TLS 1.3, a client learns only after the handshake that the server refuses its certificate.
-            failure = describe_tls_error(exc, verified_by="verify_outgoing")
-            _limited_log.warning("TLS connection failed", peer=self.peer, reason=failure.reason, setting=failure.setting)
+            log_tls_failure(self.peer, describe_tls_error(exc, verified_by="verify_outgoing"))
         self.closed.set()
         self._stop_stall_timer()
         self._stop_first_message_timer()

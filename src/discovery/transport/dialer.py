@@ -7,10 +7,10 @@ import ssl
 import time
 from typing import Final, TypeVar
 
-from .connection import WRITE_TIMEOUT_SECONDS, Connection
+from .connection import WRITE_TIMEOUT_SECONDS, Connection, log_tls_failure
 from .connection_types import TLS, TLS_INSECURE
 from .tls import Tls
-from .tls_handshake import describe_tls_error
+from .tls_handshake import connect_tls, describe_tls_error
 
 ConnectionT = TypeVar("ConnectionT", bound=Connection)
 
@@ -65,22 +65,21 @@ class Dialer:
 
     async def _open(self, address: str, tls_type: int, connection: ConnectionT, timeout: float) -> ConnectionT:
         """Connect, and complete the TLS handshake if TLS is configured. `tls_type` is the type byte before the handshake."""
-        context = self._tls.outgoing if self._tls else None
+        loop = asyncio.get_running_loop()
+        context, name = (self._tls.outgoing, self._tls.expected_name(address, self._datacenter)) if self._tls else (None, "")
         async with asyncio.timeout(timeout):
             sock = await self._connect(address)
             try:
-                if context is not None:
-                    await asyncio.get_running_loop().sock_sendall(sock, bytes([tls_type]))
-                name = self._tls.expected_name(address, self._datacenter) if self._tls and context else None
-                await asyncio.get_running_loop().create_connection(
-                    lambda: connection, sock=sock, ssl=context, server_hostname=name
-                )
+                if context is None:
+                    await loop.create_connection(lambda: connection, sock=sock)
+                else:
+                    await loop.sock_sendall(sock, bytes([tls_type]))
+                    await connect_tls(sock, connection, context, name)
             except ssl.SSLError as error:
                 sock.close()
-                failure = describe_tls_error(error, verified_by="verify_outgoing", expected_name=name or "")
-                raise TlsHandshakeFailed(
-                    f"TLS handshake with {address} failed: {failure.reason} (setting: {failure.setting})"
-                ) from None
+                failure = describe_tls_error(error, verified_by="verify_outgoing", expected_name=name)
+                log_tls_failure(address, failure)
+                raise TlsHandshakeFailed(failure.describe(address)) from None
             except BaseException:
                 sock.close()
                 raise

@@ -27,7 +27,7 @@ from .connection import Connection
 from .connection_types import RAFT, TLS, TLS_INSECURE, UNSUPPORTED
 from .dialer import configure_socket
 from .tls import Tls
-from .tls_handshake import HandshakeRefused, accept_tls
+from .tls_handshake import HandshakeRefused, TlsFailure, accept_tls
 
 log = logging.getLogger(__name__)
 
@@ -231,19 +231,23 @@ class Listener:
             sock.close()
             raise
         if context is not None:
-            return await self._complete_tls_handshake(sock, context)
+            return await self._complete_tls_handshake(sock, client, context)
         assert create is not None
         return await _attach(create, sock)
 
-    async def _complete_tls_handshake(self, sock: socket.socket, context: ssl.SSLContext) -> Connection:
+    async def _complete_tls_handshake(self, sock: socket.socket, client: str, context: ssl.SSLContext) -> Connection:
+        assert self._tls is not None
         reader = _TlsTypeReader(self._select_protocol)
         try:
             await accept_tls(sock, lambda: reader, context)
-        except BaseException:
+        except BaseException as error:
+            if isinstance(error, HandshakeRefused):
+                self._tls.record_handshake(client, TlsFailure(str(error), error.setting))
             # A later loss of the connection would be reported as an exception that was never retrieved.
             if not reader.connection.cancel():
                 reader.connection.exception()
             raise
+        self._tls.record_handshake(client, None)
         try:
             return await reader.connection
         except BaseException:

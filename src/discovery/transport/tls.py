@@ -12,12 +12,13 @@ Source: Consul documentation, agent encryption with TLS.
 """
 
 import ssl
+import time
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
-from .tls_handshake import AlertingContext
+from .tls_handshake import AlertingContext, TlsFailure
 
 _VERSIONS: Final = {
     "tls10": ssl.TLSVersion.TLSv1,
@@ -32,6 +33,9 @@ _REASONS: Final = {
     "NO_CERTIFICATE_OR_CRL_FOUND": "it holds no certificate in PEM",
 }
 _NOT_PEM: Final = "it is not in PEM, or the key is missing or encrypted"
+_FAILURE_SECONDS: Final = 300.0
+"""Time for which a failed handshake is reported. An agent tries again much sooner."""
+_MAX_FAILED_HOSTS: Final = 32
 
 
 class TlsOptions(msgspec.Struct, frozen=True, kw_only=True):
@@ -115,6 +119,20 @@ class Tls:
     def __init__(self, source: TlsOptions | TlsContexts) -> None:
         """Raise `InvalidTls` if the options contradict each other or a file cannot be used."""
         self.replace(source if isinstance(source, TlsContexts) else read_contexts(source))
+        self._failures: dict[str, tuple[float, TlsFailure]] = {}
+
+    def record_handshake(self, host: str, failure: TlsFailure | None) -> None:
+        """Remember why the latest incoming handshake from an IP address has failed. None: it has succeeded."""
+        self._failures.pop(host, None)
+        if failure is not None:
+            self._failures[host] = time.monotonic(), failure
+            if len(self._failures) > _MAX_FAILED_HOSTS:
+                del self._failures[next(iter(self._failures))]
+
+    def describe_failures(self) -> dict[str, str]:
+        """Return the errors of recent incoming handshakes by IP address, for `doctor`."""
+        oldest = time.monotonic() - _FAILURE_SECONDS
+        return {host: failure.describe(host) for host, (failed_at, failure) in self._failures.items() if failed_at > oldest}
 
     def reload(self, options: TlsOptions) -> None:
         """Read the files again. Raises `InvalidTls` and keeps the previous contexts."""
@@ -203,7 +221,7 @@ def _check_own_name(options: TlsOptions) -> None:
 
 
 def _create_context(protocol: int, options: TlsOptions) -> ssl.SSLContext:
-    context = AlertingContext(protocol) if protocol == ssl.PROTOCOL_TLS_SERVER else ssl.SSLContext(protocol)
+    context = AlertingContext(protocol)
     if options.min_version not in _VERSIONS:
         raise InvalidTls("tls_min_version", f"tls_min_version is {options.min_version!r}, expected one of {', '.join(_VERSIONS)}")
     context.minimum_version = _VERSIONS[options.min_version]

@@ -1,12 +1,13 @@
-"""TLS handshakes of the listeners, descriptions of failed ones, and certificates that exist only in memory.
+"""TLS handshakes, descriptions of failed ones, and certificates that exist only in memory.
 
 A description states what is wrong with which certificate, and the setting that decides. So that the peer can log it too,
-`accept_tls` sends the alert of a failed handshake, which the event loop would discard.
+`accept_tls` and `connect_tls` send the alert of a failed handshake, which the event loop would discard.
 """
 
 import asyncio
 import contextlib
 import os
+import re
 import socket
 import ssl
 import tempfile
@@ -24,6 +25,12 @@ class TlsFailure(NamedTuple):
     reason: str
     setting: str
 
+    def describe(self, peer: str) -> str:
+        """Return the text of an error, which `FAILED_HANDSHAKE` matches."""
+        return f"TLS handshake with {peer} failed: {self.reason} (setting: {self.setting})"
+
+
+FAILED_HANDSHAKE: Final = re.compile(r"TLS handshake with \S+ failed: .*?\(setting: .*?\)")
 
 _UNKNOWN_AUTHORITY: Final = TlsFailure("the peer's certificate is from an unknown authority", "ca_file or ca_path")
 _PLAIN: Final = TlsFailure("the peer does not use TLS", "verify_outgoing of the peer")
@@ -64,20 +71,20 @@ class HandshakeRefused(Exception):
         self.setting = setting
 
 
-_accepted: ContextVar[socket.socket] = ContextVar("accepted")
+_handshaking: ContextVar[socket.socket] = ContextVar("handshaking")
 """Socket whose handshake begins in this task."""
 
 
 class _AlertingSession(ssl.SSLObject):
-    """TLS session of a listener. If the handshake fails, it sends the alert with the reason to the client."""
+    """TLS session that sends the alert with the reason to the peer if the handshake fails."""
 
     _outgoing: ssl.MemoryBIO
     _socket: socket.socket | None
     _type_byte: int | None = None
 
     def attach(self, outgoing: ssl.MemoryBIO) -> None:
-        """Remember the buffer that will contain the alert, and the socket that this task has accepted."""
-        self._outgoing, self._socket = outgoing, _accepted.get(None)
+        """Remember the buffer that will contain the alert, and the socket of this task."""
+        self._outgoing, self._socket = outgoing, _handshaking.get(None)
 
     def do_handshake(self) -> None:
         try:
@@ -86,7 +93,7 @@ class _AlertingSession(ssl.SSLObject):
             raise
         except ssl.SSLError:
             if self._socket is not None:
-                # The client may have closed the connection, or read nothing. Then it does not need the reason.
+                # The peer may have closed the connection, or read nothing. Then it does not need the reason.
                 with contextlib.suppress(OSError):
                     self._socket.send(self._outgoing.read())
             raise
@@ -102,13 +109,13 @@ class _AlertingSession(ssl.SSLObject):
         if not data:
             if self._type_byte == SNAPSHOT:
                 raise ssl.SSLWantReadError
-        elif self._type_byte is None and buffer is None:
+        elif self._type_byte is None and buffer is None and self.server_side:
             self._type_byte = data[0]
         return data
 
 
 class AlertingContext(ssl.SSLContext):
-    """TLS context of a listener, whose clients learn why a handshake has failed."""
+    """TLS context whose peers learn why a handshake has failed."""
 
     sslobject_class = _AlertingSession
 
@@ -121,11 +128,23 @@ class AlertingContext(ssl.SSLContext):
 
 async def accept_tls(sock: socket.socket, create: Callable[[], asyncio.BaseProtocol], context: ssl.SSLContext) -> None:
     """Complete the handshake of a new connection, and attach the protocol. Raises `HandshakeRefused` and `OSError`."""
-    _accepted.set(sock)
+    _handshaking.set(sock)
     try:
         await asyncio.get_running_loop().connect_accepted_socket(create, sock, ssl=context)
     except ssl.SSLError as error:
         raise HandshakeRefused(*describe_tls_error(error, verified_by="verify_incoming")) from None
+    except ConnectionResetError:
+        # Release 0.2.0 sends no alert.
+        raise ConnectionResetError("closed by the peer, which may not trust this agent's certificate; read its log") from None
+
+
+async def connect_tls(sock: socket.socket, protocol: asyncio.BaseProtocol, context: ssl.SSLContext, name: str) -> None:
+    """Complete the handshake with the server `name`, and attach the protocol. Raises `OSError`, such as `ssl.SSLError`."""
+    token = _handshaking.set(sock)
+    try:
+        await asyncio.get_running_loop().create_connection(lambda: protocol, sock=sock, ssl=context, server_hostname=name)
+    finally:
+        _handshaking.reset(token)
 
 
 def load_issued_certificate(context: ssl.SSLContext, certificate: str, key: str) -> None:

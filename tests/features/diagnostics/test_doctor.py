@@ -3,6 +3,7 @@
 import base64
 import json
 import os
+import re
 import signal
 import socket
 import time
@@ -139,6 +140,28 @@ def test_expired_certificate_is_found_in_file_metrics_and_handshake(tmp_path: Pa
     assert "old.pem (CN=old) expired 1." in report["error certificates"]
     assert "tls cert renew" in report["error agent"]
     until(lambda: "error certificates" in doctor(f"-http-addr={agent.address}:{HTTP_PORT}"), "the metric of the certificate")
+
+
+@pytest.mark.parametrize("trusts_server", [False, True])
+def test_client_of_other_authority_is_found_on_both_sides(tmp_path: Path, start: Start, trusts_server: bool) -> None:
+    def configure(trusted: Authority, pair: tuple[str, str]) -> str:
+        files = f'ca_file="{trusted.file}" cert_file="{pair[0]}" key_file="{pair[1]}"'
+        acl = 'acl { enabled=true default_policy="deny" tokens { master="management-secret" } }'
+        return f'-hcl={files} verify_incoming_rpc=true verify_outgoing=true {acl} performance {{ rpc_hold_timeout="10ms" }}'
+
+    right, wrong = Authority(tmp_path), Authority(tmp_path, "wrong")
+    server = start(Agent(tmp_path, "s1", "-server", "-bootstrap", configure(right, right.issue("s1", "server.dc1.consul"))))
+    settings = configure(right if trusts_server else wrong, wrong.issue("c1", "client.dc1.consul"))
+    client = start(Agent(tmp_path, "c1", f"-retry-join={server.address}", settings))
+
+    def find_first_error(agent: Agent) -> str:
+        report = examine(agent, "-token=management-secret")
+        return report["error certificates"] if list_errors(report)[:1] == ["certificates"] else ""
+
+    assert f"TLS handshake with {server.address}:{SERVER_PORT}" in until(lambda: find_first_error(client), "the client's error")
+    assert "cannot use this server" in until(lambda: find_first_error(server), "the server's error")
+    for agent, peer in ((server, r"[\d.]+"), (client, server.address)):
+        assert re.search(rf"\[WARN\].* peer={peer}:\d+ reason=.*authority.* setting=.", agent.log())
 
 
 def test_refused_token_leaves_the_other_checks(tmp_path: Path, start: Start) -> None:

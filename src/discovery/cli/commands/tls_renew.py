@@ -4,10 +4,13 @@ The key stays, so that it never has to leave its host, and an agent always finds
 """
 
 import datetime
+import sys
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
 from cryptography import x509
+from cryptography.exceptions import InvalidSignature
 
 from discovery.cli.action import Action
 from discovery.cli.certificates import Authority, encode_certificate, load_authority, replace_file, sign_certificate
@@ -17,9 +20,12 @@ from discovery.cli.output import FORMAT, print_result
 from discovery.cli.values import read_file
 from discovery.model.certificate_roles import is_authority
 
+_PEM_SUFFIXES: Final = (".pem", ".crt", ".cer", ".cert")
+_BUNDLE_SUFFIXES: Final = (".p12", ".pfx")
+
 
 def _renew(args: Arguments) -> None:
-    paths = args.positional or tuple(sorted(map(str, Path().glob("*/tls/agent.pem"))))
+    paths, others = (args.positional, {}) if args.positional else _find_certificates(args.text("ca"))
     if not paths:
         raise CommandError("No certificate found. Pass the files, or run the command in the directory of `tls init`.")
     authority = load_authority(args.text("ca"), args.text("key"))
@@ -36,7 +42,50 @@ def _renew(args: Arguments) -> None:
         lines.append("==> Copy each certificate to its host. A running agent uses it within a few seconds.")
     else:
         lines.append(f"==> No certificate expires within {limit} days")
+    for path, reason in others.items():
+        print(f"==> Not renewed: {path} {reason}", file=sys.stderr)
     print_result(args, "\n".join(lines), rows)
+
+
+def _find_certificates(authority_path: str) -> tuple[Sequence[str], dict[str, str]]:
+    """Return the files below this directory that are renewed, and the reason for each other file with a certificate.
+
+    A certificate is renewed if the hosts trust its authority. A new signature would give any other one access to the cluster.
+    """
+    hosts = set(Path().glob("*/tls/agent.pem"))
+    trusted = [one for path in (Path(authority_path), *Path().glob("*/tls/ca.pem")) for one in _read_all(path)]
+    paths, others = [], {}
+    for path in sorted(path for path in Path().rglob("*") if path.suffix in (*_PEM_SUFFIXES, *_BUNDLE_SUFFIXES)):
+        found = _read_all(path)
+        if path in hosts:
+            paths.append(str(path))
+        elif path.suffix in _BUNDLE_SUFFIXES:
+            others[str(path)] = "is a PKCS #12 file. Create it again from the renewed certificate."
+        elif all(map(is_authority, found)):
+            continue
+        elif path.read_bytes().count(b"-----BEGIN") > 1:
+            others[str(path)] = "contains more than a certificate. Create it again from the renewed certificate."
+        elif any(_is_issued_by(found[0], authority) for authority in trusted):
+            paths.append(str(path))
+        else:
+            others[str(path)] = "is from an authority that the hosts do not trust. To give it access, pass it as FILE."
+    return paths, others
+
+
+def _read_all(path: Path) -> list[x509.Certificate]:
+    """Return the certificates in a PEM file. Other files, such as keys, have none."""
+    try:
+        return x509.load_pem_x509_certificates(read_file(str(path), "Error reading the certificate")) if path.is_file() else []
+    except ValueError:
+        return []
+
+
+def _is_issued_by(certificate: x509.Certificate, authority: x509.Certificate) -> bool:
+    try:
+        certificate.verify_directly_issued_by(authority)
+    except (ValueError, TypeError, InvalidSignature):
+        return False
+    return True
 
 
 def _read_certificate(path: str) -> x509.Certificate:
@@ -74,6 +123,6 @@ RENEW: Final = Action(
         Flag("ca", help="File with the certificate of the authority.", default="consul-agent-ca.pem"),
         Flag("key", help="File with the key of the authority.", default="consul-agent-ca-key.pem"),
     ),
-    "Without FILE, it renews the certificates of all hosts for which `tls init` created files in this directory. An agent uses a "
-    "renewed certificate without a restart.",
+    "Without FILE, it renews all certificates of the cluster in this directory and its folders, and names the others. An agent "
+    "uses a renewed certificate without a restart.",
 )

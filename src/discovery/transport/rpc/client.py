@@ -7,6 +7,7 @@ as in Consul's pool. Concurrent callers share one attempt to connect to a server
 import asyncio
 import itertools
 import logging
+import ssl
 from collections import deque
 from collections.abc import Callable
 from typing import Any, Final, Generic
@@ -19,6 +20,7 @@ from discovery.tasks import start_task
 from discovery.telemetry import fields
 from discovery.transport.connection_types import RPC_MULTIPLEXED
 from discovery.transport.dialer import Dialer
+from discovery.transport.tls_handshake import describe_tls_error
 from discovery.wire import consul_forms, go_msgpack, msgpack_rpc, yamux
 
 from . import consul_servers
@@ -424,9 +426,11 @@ class ServerConnection(MultiplexedConnection):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._on_unusable(self)
-        reason = str(exc) if exc else "EOF"
+        reason = (str(exc) if exc else "EOF") + self._refusal_hint
+        if isinstance(exc, ssl.SSLError) and "ALERT" in (exc.reason or ""):
+            reason = describe_tls_error(exc, verified_by="verify_outgoing").describe(self.address)
         for stream_id in list(self._streams):
-            self._fail_call(stream_id, reason + self._refusal_hint)
+            self._fail_call(stream_id, reason)
         super().connection_lost(exc)
 
     def _check_alive(self) -> None:

@@ -11,6 +11,7 @@ from discovery.daemon.certificates import read_certificates
 from discovery.model.server_members import RELEASE_TAG
 
 from .findings import Finding, Findings, Level
+from .handshakes import check_handshakes
 from .target import OtherNodeError, Target
 
 
@@ -63,6 +64,7 @@ def check_certificates(target: Target) -> Findings:
             yield Finding(Level.ERROR, str(error), "Correct the file or its permissions; see docs/certificates.md.")
             return
     yield from (_rate_certificate(expiry) for file in files for expiry in read_expiry(Path(file)))
+    yield from check_handshakes(target)
     gauges = target.read_gauges("tls.certificate.days_left")
     for gauge in gauges:
         if gauge["Labels"]["file"] not in files:

@@ -13,8 +13,8 @@ from .target import Target
 _CHECKS: Final[Mapping[str, Callable[[Target], Findings]]] = {
     "configuration": agent.check_configuration,
     "ports": ports.check_ports,
-    "agent": agent.check_agent,
     "certificates": agent.check_certificates,
+    "agent": agent.check_agent,
     "clocks": clocks.check_clocks,
     "disk": resources.check_disk,
     "memory": resources.check_memory,
