@@ -2,6 +2,7 @@
 
 import ast
 import re
+import shlex
 import sys
 import tomllib
 from importlib.metadata import packages_distributions
@@ -9,6 +10,8 @@ from itertools import chain
 from pathlib import Path
 
 import pytest
+
+from discovery.model import extras
 
 ROOT = Path(__file__).parent.parent
 LOCK_FILES = sorted(path.stem for path in (ROOT / "requirements").glob("*.lock"))
@@ -83,3 +86,31 @@ def test_agent_imports_only_packages_that_production_installs() -> None:
             assert allowed & set(map(normalize, distributions[module])), (
                 f"{path} imports {module}, which is not installed with it"
             )
+
+
+def test_extra_all_has_the_libraries_of_every_feature() -> None:
+    features = {name: tuple(libraries) for name, libraries in EXTRAS.items() if name not in ("all", "dev")}
+    assert features == extras.LIBRARIES
+    assert set(EXTRAS["all"]) == set(chain(*features.values()))
+
+
+def test_install_command_names_the_interpreter_and_the_libraries(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sys, "executable", "/my tools/python")
+    assert shlex.split(extras.format_install_command("etcd")) == ["/my tools/python", "-m", "pip", "install", *EXTRAS["etcd"]]
+    monkeypatch.setitem(sys.modules, "pip", None)
+    assert shlex.split(extras.format_install_command("etcd"))[:4] == ["pip", "--python", "/my tools/python", "install"]
+
+
+INSTALL_BY_NAME = re.compile(
+    r"""(?:pipx?3? (?:install|run)|uv (?:add|tool install|tool run)|uvx) (?:-\S+ )*['"]?discovery(?:[-_]agent)?(?![\w/*-])"""
+    r"|\bdiscovery(?:[-_]agent)?\[[a-z{]"
+)
+
+
+def test_no_message_or_page_installs_the_project_by_name() -> None:
+    """The project is not published, so a registry would deliver a package of a different author."""
+    for command in ("pip install -U discovery", "pipx install 'discovery-agent'", "install `discovery[etcd]`"):
+        assert INSTALL_BY_NAME.search(command)
+    patterns = ("*.md", "docs/*.*", "src/discovery/**/*.py", "examples/**/*.md", "examples/**/*.py", "config/*", "scripts/*")
+    files = [path for pattern in patterns for path in ROOT.glob(pattern) if path.is_file()]
+    assert [path for path in files if INSTALL_BY_NAME.search(path.read_text())] == []

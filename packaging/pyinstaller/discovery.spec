@@ -22,8 +22,8 @@ BUILD_SUFFIXES = {".c", ".h", ".pxd", ".pxi", ".pyc", ".pyx"}
 
 def list_files() -> list[metadata.PackagePath]:
     """Return the files in the packages of the wheel and of its direct dependencies."""
-    requirements = map(Requirement, metadata.requires("discovery"))
-    names = ["discovery", *(one.name for one in requirements if not one.marker or one.marker.evaluate({"extra": ""}))]
+    requirements = map(Requirement, metadata.requires("discovery-agent"))
+    names = ["discovery-agent", *(one.name for one in requirements if not one.marker or one.marker.evaluate({"extra": ""}))]
     files = [file for name in names for file in metadata.files(name)]
     return [file for file in files if file.parts[0].isidentifier() and file.suffix not in BUILD_SUFFIXES]
 
@@ -42,7 +42,7 @@ gc.disable()
 # Of the extra `mesh`, the folder gets only the imported messages. Protobuf loads its implementation by name.
 modules = ["bcrypt", "google._upb._message", *collect_submodules("google.protobuf.internal")]
 # The metadata contains the licenses of the libraries.
-data_files = copy_metadata("discovery", recursive=True)
+data_files = copy_metadata("discovery-agent", recursive=True)
 for name in ("bcrypt", "botocore", "jmespath", "kubernetes-asyncio", "protobuf", "python-dateutil", "six", "urllib3", "xds-protos"):
     data_files += copy_metadata(name)
 data_files += copy_metadata("hvac", recursive=True)

@@ -90,6 +90,6 @@ async def test_missing_library_is_named_with_its_extra(tmp_path: Path, monkeypat
     (tmp_path / "incomplete").mkdir()
     (tmp_path / "incomplete" / "agent.py").write_text("import absent_library")
     monkeypatch.syspath_prepend(tmp_path)
-    features = EnabledFeatures([Feature("incomplete", is_enabled=lambda _: True, extra="more")])
-    with pytest.raises(StartFailed, match=r"lacks the module absent_library, install it with: pip install 'discovery\[more\]'"):
+    features = EnabledFeatures([Feature("incomplete", is_enabled=lambda _: True, extra="vault")])
+    with pytest.raises(StartFailed, match=r"lacks the module absent_library, install it with: .* -m pip install 'hvac"):
         await features.load(load_options())

@@ -32,8 +32,8 @@ from .debian_root import DebianRoot, bootstrap, find_mirror, run
 
 PROJECT = Path(__file__).parents[2]
 ARCHIVE = f"discovery-{__version__}-linux-{platform.machine()}.tar.gz"
-WHEEL = f"discovery-{__version__}-py3-none-any.whl"
-SOURCE = f"discovery-{__version__}.tar.gz"
+WHEEL = f"discovery_agent-{__version__}-py3-none-any.whl"
+SOURCE = f"discovery_agent-{__version__}.tar.gz"
 
 pytestmark = pytest.mark.timeout(900)
 

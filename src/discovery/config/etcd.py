@@ -7,6 +7,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from discovery.model.duration import Duration
+from discovery.model.extras import format_install_command
 from discovery.model.urls import Url, parse_url
 
 from .addresses import is_ip, is_unspecified
@@ -57,7 +58,7 @@ def _check_agent(options: Options) -> Iterator[tuple[str, str]]:
     if not options.server:
         yield "enabled", "only servers offer etcd's API. Move the block to the servers, and point etcd's clients to them"
     elif not all(map(find_spec, _LIBRARIES)):
-        yield "enabled", "the libraries protobuf and bcrypt are needed, install them with: pip install 'discovery[etcd]'"
+        yield "enabled", f"the libraries protobuf and bcrypt are needed, install them with: {format_install_command('etcd')}"
 
 
 def _check_numbers(etcd: Etcd) -> Iterator[tuple[str, str]]:

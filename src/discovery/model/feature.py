@@ -25,6 +25,7 @@ import msgspec
 from .capabilities import DELAYS, Capability
 from .commands import CORE_COMMANDS, FIRST_DISPOSABLE, Command, Skipped, UnknownCommand, convert_field
 from .errors import NEWER_FORMAT_ADVICE, RequestFailed
+from .extras import format_install_command
 from .methods import CORE_METHODS, Method
 from .snapshot_rows import CORE_SECTIONS
 
@@ -77,7 +78,7 @@ class Feature(NamedTuple):
     requires: tuple[str, ...] = ()
     """Names of the features that this one imports."""
     extra: str = ""
-    """The extra of pip that installs its libraries."""
+    """The key of its libraries in `extras.LIBRARIES`."""
 
     @property
     def name(self) -> str:
@@ -85,8 +86,8 @@ class Feature(NamedTuple):
 
     def describe_missing_library(self, error: ModuleNotFoundError) -> str:
         """Return a message for the operator that says what to install."""
-        package = f"discovery[{self.extra}]" if self.extra else "discovery"
-        return f"the feature {self.name} lacks the module {error.name}, install it with: pip install '{package}'"
+        advice = f"install it with: {format_install_command(self.extra)}" if self.extra else "repeat the installation"
+        return f"the feature {self.name} lacks the module {error.name}, {advice}"
 
 
 class Schema:

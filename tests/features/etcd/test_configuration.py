@@ -63,7 +63,7 @@ def test_api_needs_a_server_with_the_extra(monkeypatch: pytest.MonkeyPatch) -> N
     with pytest.raises(ConfigError, match="only servers"):
         load_block("", "server = false")
     monkeypatch.setitem(sys.modules, "google.protobuf", None)
-    with pytest.raises(ConfigError, match=r"pip install 'discovery\[etcd\]'"):
+    with pytest.raises(ConfigError, match=r"pip install 'bcrypt.*' 'protobuf"):
         load_block("")
 
 

@@ -149,5 +149,5 @@ def test_agent_and_command_name_the_missing_extra(tmp_path: Path) -> None:
     with Mesh(Agent(tmp_path, "plain", "-dev")) as mesh:
         mesh.agent.program = [sys.executable, "-c", WITHOUT_EXTRA]
         mesh.callback(mesh.agent.kill)
-        assert_refused(mesh.agent.start().ready(), WEB, "", r"discovery\[mesh\]")
-        assert "pip install 'discovery[mesh]'" in subprocess.run(mesh.command(), capture_output=True, text=True).stderr
+        assert_refused(mesh.agent.start().ready(), WEB, "", "pip install .*xds-protos")
+        assert "pip install 'protobuf" in subprocess.run(mesh.command(), capture_output=True, text=True).stderr

@@ -11,13 +11,14 @@ import msgspec
 
 from discovery.model.duration import Duration, InvalidDuration
 from discovery.model.errors import InvalidRequest, RequestFailed
+from discovery.model.extras import format_install_command
 from discovery.model.redaction import HIDDEN, has_private_key, hide_credentials, remove_private_keys
 
 PROVIDER: Final = "consul"
 """Name of the built-in authority."""
 VAULT: Final = "vault"
 PROVIDERS: Final = (PROVIDER, VAULT)
-VAULT_MISSING: Final = "the provider vault needs the package hvac on all servers: pip install 'discovery[vault]'"
+VAULT_MISSING: Final = f"the provider vault needs the package hvac on all servers: {format_install_command(VAULT)}"
 
 PRIVATE_KEY: Final = "PrivateKey"
 SHOWN_DEFAULTS: Final = {"IntermediateCertTTL": "8760h", "LeafCertTTL": "72h", "RootCertTTL": "87600h"}
