@@ -1,18 +1,45 @@
 site_name: discovery
+site_description: Service discovery, health checks and a key-value store with Consul's API
 site_dir: build/site
 strict: true
-# The site also works from a folder, and loads nothing from other hosts.
+# The site loads nothing from other hosts. Its pages also open from a folder, but the search needs a web server (scripts/docs serve).
 use_directory_urls: false
 theme:
-  name: readthedocs
-  highlightjs: false
-  navigation_depth: 2
+  name: material
+  font: false
+  logo: images/logo.svg
+  favicon: images/logo.svg
+  features:
+    - content.code.copy
+    - navigation.footer
+    - navigation.sections
+    - navigation.tabs
+    - navigation.top
+    - search.highlight
+    - toc.follow
+  palette:
+    - media: "(prefers-color-scheme: light)"
+      scheme: default
+      primary: custom
+      accent: custom
+      toggle: {icon: material/weather-night, name: Use the dark theme}
+    - media: "(prefers-color-scheme: dark)"
+      scheme: slate
+      primary: custom
+      accent: custom
+      toggle: {icon: material/weather-sunny, name: Use the light theme}
 extra_css: [site.css]
+markdown_extensions:
+  - attr_list
+  - pymdownx.highlight
+  - pymdownx.superfences
+  - toc: {permalink: true, toc_depth: 3}
 exclude_docs: configuration-keys.yml
 hooks:
   - scripts/docs_hooks/configuration_reference.py
   - scripts/docs_hooks/http_reference.py
   - scripts/docs_hooks/repository_files.py
+  - scripts/docs_hooks/link_titles.py
 validation:
   omitted_files: warn
   absolute_links: warn
@@ -20,48 +47,63 @@ validation:
   anchors: warn
 
 nav:
-  - Overview: index.md
   - Start:
+      - Overview: index.md
       - getting-started.md
       - install.md
-      - kubernetes.md
       - coming-from-consul.md
-  - Operate:
-      - running-a-cluster.md
-      - sizing.md
-      - joining.md
-      - cloud-join.md
-      - monitoring.md
-      - troubleshooting.md
-      - backups.md
-      - upgrading.md
-  - Secure:
-      - security.md
-      - certificates.md
-      - access-control.md
-      - mesh.md
-      - envoy.md
-      - vault.md
-  - Use:
-      - ui.md
-      - checks.md
-      - external-services.md
-      - panic-threshold.md
-      - dns.md
-      - watches.md
-      - config-entries.md
-      - etcd.md
-      - sql.md
-      - python-client.md
-      - python-tests.md
+      - benchmarks.md
+  - Guides:
+      - Services:
+          - checks.md
+          - dns.md
+          - external-services.md
+          - panic-threshold.md
+          - watches.md
+      - Python:
+          - python-tests.md
+      - Mesh:
+          - mesh.md
+          - config-entries.md
+          - envoy.md
+          - vault.md
+      - Other interfaces:
+          - ui.md
+          - etcd.md
+          - sql.md
+  - Operations:
+      - Set up:
+          - running-a-cluster.md
+          - kubernetes.md
+          - sizing.md
+          - joining.md
+          - cloud-join.md
+      - Secure:
+          - security.md
+          - certificates.md
+          - access-control.md
+      - Maintain:
+          - monitoring.md
+          - backups.md
+          - upgrading.md
+          - troubleshooting.md
   - Reference:
       - configuration.md
-      - http-reference.md
-      - http-api.md
       - compatibility.md
       - divergences.md
-      - benchmarks.md
-  - Develop:
+      - HTTP:
+          - http-reference.md
+          - http-api.md
+          - http/agent.md
+          - http/catalog.md
+          - http/kv.md
+          - http/query.md
+          - http/events.md
+          - http/acl.md
+          - http/mesh.md
+          - http/operator.md
+          - http/internal.md
+  - Internals:
       - architecture.md
       - changing-formats.md
       - testing.md

@@ -146,8 +146,8 @@ etcd's API:
   etcd.verify_peer_address: Whether connections to servers require a certificate with their IP address, unless `verify_server_hostname` is set.
 
 Services and checks:
-  services: Services of this node, with the fields of [a registration](http-reference.md#put-v1agentserviceregister).
-  checks: Checks of this node, with the fields of [a registration](http-reference.md#put-v1agentcheckregister).
+  services: Services of this node, with the fields of [a registration](http/agent.md#put-v1agentserviceregister).
+  checks: Checks of this node, with the fields of [a registration](http/agent.md#put-v1agentcheckregister).
   watches: Programs and HTTP requests that [run when data changes](watches.md).
   enable_script_checks: Whether checks may run programs, even checks from the HTTP API. Dangerous without ACLs.
   enable_local_script_checks: Whether checks from configuration files may run programs.

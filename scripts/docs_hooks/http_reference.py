@@ -1,4 +1,4 @@
-"""MkDocs hook that generates the content of `docs/http-reference.md` from the OpenAPI document."""
+"""MkDocs hook that generates one page of the HTTP reference for each topic from the OpenAPI document."""
 
 import json
 import re
@@ -6,32 +6,69 @@ from collections import defaultdict
 from collections.abc import Iterator
 from typing import Any
 
+from mkdocs.config.defaults import MkDocsConfig
+from mkdocs.structure.files import File, Files
+
 from discovery.__main__ import load_schema
 from discovery.http.openapi.document import build_document
 from discovery.http.router import list_routes
 
 JsonObject = dict[str, Any]
 
-_PLACEHOLDER = "<!-- HTTP operations and types -->"
+_PLACEHOLDER = "<!-- HTTP topics -->"
 _MARKUP_OR_CODE = re.compile(r"(`+.*?`+)|[<|*]")
+_REFERENCE = re.compile(r'"#/components/schemas/([^"]+)"')
+_TOPICS = {
+    "agent": ("Agent", ("agent", "agent-command")),
+    "catalog": ("Catalog and health", ("catalog", "health", "coordinate")),
+    "kv": ("Keys, sessions and transactions", ("kv", "session", "txn")),
+    "query": ("Prepared queries", ("query",)),
+    "events": ("Events", ("event", "events")),
+    "acl": ("Access control", ("acl",)),
+    "mesh": ("Mesh and configuration entries", ("connect", "config", "discovery-chain")),
+    "operator": ("Cluster operation", ("operator", "status", "snapshot", "pprof", "openapi.json")),
+    "internal": ("Web interface and internal", ("internal",)),
+}
+"""Title and OpenAPI tags of each page, by its name in the folder `http`."""
+
+
+def on_files(files: Files, config: MkDocsConfig) -> Files:
+    document = build_document(list_routes(load_schema()))
+    topic_of_tag = {tag: topic for topic, (_, tags) in _TOPICS.items() for tag in tags}
+    operations: dict[str, dict[str, JsonObject]] = defaultdict(dict)
+    for path, methods in document["paths"].items():
+        for method, operation in methods.items():
+            # A new tag appears on the last page until it gets a topic.
+            operations[topic_of_tag.get(operation["tags"][0], "internal")][f"{method.upper()} {path}"] = operation
+    for topic, (title, _) in _TOPICS.items():
+        lines = _format_page(title, operations[topic], document["components"]["schemas"])
+        files.append(File.generated(config, f"http/{topic}.md", content="\n".join(lines)))
+    return files
 
 
 def on_page_markdown(markdown: str, **_context: object) -> str:
-    if _PLACEHOLDER not in markdown:
-        return markdown
-    return markdown.replace(_PLACEHOLDER, "\n".join(_format_document(build_document(list_routes(load_schema())))))
+    links = (f"- [{title}](http/{topic}.md): `{'`, `'.join(tags)}`" for topic, (title, tags) in _TOPICS.items())
+    return markdown.replace(_PLACEHOLDER, "\n".join(links))
 
 
-def _format_document(document: JsonObject) -> Iterator[str]:
-    lines_by_tag: dict[str, list[str]] = defaultdict(list)
-    for path, operations in document["paths"].items():
-        for method, operation in operations.items():
-            lines_by_tag[operation["tags"][0]] += [f"\n### `{method.upper()} {path}`\n", *_format_operation(operation)]
-    for tag, lines in sorted(lines_by_tag.items()):
-        yield from (f"\n## {tag}", *lines)
+def _format_page(title: str, operations: dict[str, JsonObject], schemas: JsonObject) -> Iterator[str]:
+    yield f"# {title}\n\n## Operations"
+    for name, operation in operations.items():
+        yield from (f"\n### `{name}`\n", *_format_operation(operation))
     yield "\n## Types"
-    for name, schema in sorted(document["components"]["schemas"].items()):
-        yield from (f'\n<a id="type-{name}"></a>\n\n### `{name}`\n', *_format_fields(schema))
+    for name in sorted(_find_types(operations, schemas)):
+        yield from (f"\n#### `{name}` {{ #type-{name} }}\n", *_format_fields(schemas[name]))
+
+
+def _find_types(operations: JsonObject, schemas: JsonObject) -> set[str]:
+    """Return the names of the types that the operations use, also through other types."""
+    found: set[str] = set()
+    pending = [operations]
+    while pending:
+        names = set(_REFERENCE.findall(json.dumps(pending.pop()))) - found
+        found |= names
+        pending += (schemas[name] for name in names)
+    return found
 
 
 def _format_operation(operation: JsonObject) -> Iterator[str]:

@@ -32,9 +32,8 @@ def read_rows(page: Path) -> dict[str, list[str]]:
     return {first: others for first, *others in texts}
 
 
-@pytest.mark.parametrize("name", ["mkdocs.yml", "README.md"])
-def test_navigation_and_readme_list_every_page(name: str) -> None:
-    listed = set(re.findall(r"[\w-]+\.md", (ROOT / name).read_text()))
+def test_navigation_lists_every_page() -> None:
+    listed = set(re.findall(r"[\w-]+\.md", (ROOT / "mkdocs.yml").read_text()))
     assert {page.name for page in DOCS.rglob("*.md")} - listed == set()
 
 
@@ -52,10 +51,23 @@ def test_configuration_reference_shows_type_default_and_reload(site: Path) -> No
 
 
 def test_http_reference_lists_every_operation(site: Path) -> None:
-    headings = set(re.findall(r"<h3[^>]*><code>(.*?)</code>", (site / "http-reference.html").read_text()))
+    headings = set(re.findall(r"<h3[^>]*><code>(.*?)</code>", "".join(page.read_text() for page in site.glob("http/*.html"))))
     paths = build_document(list_routes(load_schema()))["paths"]
     assert {f"{method.upper()} {path}" for path, methods in paths.items() for method in methods} - headings == set()
 
 
 def test_site_loads_nothing_from_other_hosts(site: Path) -> None:
-    assert not re.findall(r'<(?:script|link|img)[^>]*"(?:https?:)?//.*', (site / "index.html").read_text())
+    for page in site.rglob("*.html"):
+        assert not re.findall(r'<(?:script|link|img)[^>]*"(?:https?:)?//.*', page.read_text()), page
+
+
+def test_links_show_titles_instead_of_file_names(site: Path) -> None:
+    assert '<a href="install.html">Install</a>' in (site / "getting-started.html").read_text()
+    for page in site.glob("*.html"):
+        assert not re.findall(r'<a href="[\w-]+\.html[^>]*>[\w-]+\.md</a>', page.read_text()), page
+
+
+def test_code_is_highlighted_and_has_a_copy_button(site: Path) -> None:
+    page = (site / "python-tests.html").read_text()
+    assert '<span class="k">def</span>' in page
+    assert "content.code.copy" in page

@@ -1,0 +1,40 @@
+"""The README, the charts and the benchmarks page show the recorded results."""
+
+import json
+import re
+
+import pytest
+
+from benchmarks.charts import IMAGES, RESULTS, Figure, draw_charts, read_figures
+
+from .pages import DOCS, ROOT
+
+FIGURES = [figure for run in json.loads(RESULTS.read_text())["runs"] for figure in read_figures(RESULTS, run)]
+README = (ROOT / "README.md").read_text()
+
+
+@pytest.mark.parametrize("name", draw_charts())
+def test_chart_matches_the_results(name: str) -> None:
+    assert (IMAGES / name).read_text(encoding="utf-8") == draw_charts()[name], "run python -m benchmarks.charts"
+
+
+def format_values(figure: Figure) -> tuple[str, str]:
+    return figure.format(figure.discovery), figure.format(figure.consul)
+
+
+def test_readme_gives_five_reasons_with_recorded_figures() -> None:
+    reasons = re.findall(r"^\| \*\*.*? \| (.*?) \| (.*?) \|", README, re.MULTILINE)
+    assert len(reasons) == 5
+    assert set(reasons) <= set(map(format_values, FIGURES))
+
+
+def test_benchmarks_page_has_each_recorded_figure() -> None:
+    lines = (DOCS / "benchmarks.md").read_text().splitlines()
+    for figure in FIGURES:
+        parts = (f"| {figure.label}", *(f"| {value} " for value in format_values(figure)))
+        assert any(all(part in line for part in parts) for line in lines), figure
+
+
+def test_readme_is_short_and_links_to_existing_files() -> None:
+    assert len(README.splitlines()) <= 120
+    assert [path for path in re.findall(r"\]\(([^)#]+)", README) if not (ROOT / path).exists()] == []
