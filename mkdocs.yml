@@ -61,6 +61,7 @@ nav:
           - panic-threshold.md
           - watches.md
       - Python:
+          - python-client.md
           - python-tests.md
       - Mesh:
           - mesh.md

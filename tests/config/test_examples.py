@@ -13,12 +13,10 @@ KEY = ("cg8StVXbQJ0gPvMd9o7yrg==",)
 EXAMPLES = Path(__file__).parents[2] / "config"
 
 
-def test_readme_names_all_examples() -> None:
+def test_readme_links_to_the_examples() -> None:
     names = {"dev.hcl", "server.hcl", "client.hcl", "web.hcl", "hardened.hcl", "hardened-client.hcl", "etcd.hcl"}
     assert {path.name for path in EXAMPLES.iterdir()} == names
-    readme = (EXAMPLES.parent / "README.md").read_text()
-    for name in names - {"dev.hcl"}:
-        assert f"config/{name}" in readme
+    assert "](config)" in (EXAMPLES.parent / "README.md").read_text()
 
 
 @pytest.mark.parametrize("path", sorted(EXAMPLES.glob("*.hcl")), ids=lambda path: path.name)

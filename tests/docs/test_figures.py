@@ -4,7 +4,6 @@ import json
 import re
 
 import pytest
-
 from benchmarks.charts import IMAGES, RESULTS, Figure, draw_charts, read_figures
 
 from .pages import DOCS, ROOT

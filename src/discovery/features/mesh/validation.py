@@ -11,7 +11,15 @@ from discovery.http.request.json_body import DecodeError
 from discovery.model.errors import RequestFailed
 from discovery.model.requests import ConfigEntryRequest
 
-from .ca.settings import PROVIDERS, VAULT, VAULT_MISSING, InvalidSettings, parse_settings, refuse_misplaced_key, to_api_names
+from .ca.settings import (
+    PROVIDERS,
+    VAULT,
+    InvalidSettings,
+    describe_missing_hvac,
+    parse_settings,
+    refuse_misplaced_key,
+    to_api_names,
+)
 from .entries.rules import normalize_config_entry
 from .entry_body import decode_entry
 
@@ -20,7 +28,7 @@ def validate(options: Options, errors: ErrorCollector) -> None:
     if options.connect.enabled:
         _validate_authority(options.connect, errors)
         if options.server and options.connect.ca_provider == VAULT and find_spec("hvac") is None:
-            errors.add(f"connect.ca_provider: {VAULT_MISSING}", "connect.ca_provider")
+            errors.add(f"connect.ca_provider: {describe_missing_hvac()}", "connect.ca_provider")
     try:
         read_bootstrap_entries(options)
     except ConfigError as error:

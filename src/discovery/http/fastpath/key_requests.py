@@ -2,7 +2,7 @@
 
 The requests of a client differ only in key and value. The rest of such a request is parsed once, by the parser and the rules of
 all other requests, and cached as a template. This is safe for keys that consist of characters without a meaning in HTTP and URLs.
-All other requests take the normal path, which returns the same bytes. Handling each request with aiohttp costs nine times as much.
+All other requests take the normal path, which returns the same bytes. It costs about nine times as much.
 
 Requests that arrive together are executed together. Reads then share the checks of lease and token, and writes one task. A client
 agent forwards them in one call.

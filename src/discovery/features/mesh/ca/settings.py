@@ -18,7 +18,6 @@ PROVIDER: Final = "consul"
 """Name of the built-in authority."""
 VAULT: Final = "vault"
 PROVIDERS: Final = (PROVIDER, VAULT)
-VAULT_MISSING: Final = f"the provider vault needs the package hvac on all servers: {format_install_command(VAULT)}"
 
 PRIVATE_KEY: Final = "PrivateKey"
 SHOWN_DEFAULTS: Final = {"IntermediateCertTTL": "8760h", "LeafCertTTL": "72h", "RootCertTTL": "87600h"}
@@ -322,3 +321,8 @@ def _read_number(name: str, value: Any) -> float:
     if not abs(number) < 2**63:
         raise InvalidSettings(f"{name} must be a number")
     return number
+
+
+def describe_missing_hvac() -> str:
+    """Return a message for the operator that says how to install the libraries of the provider `vault`."""
+    return f"the provider vault needs the package hvac on all servers: {format_install_command(VAULT)}"

@@ -20,7 +20,6 @@ from discovery.cli.endpoint import AGENT_FLAGS, resolve_tls_files
 from discovery.cli.errors import CommandError, format_file_error
 from discovery.cli.flags import ARGUMENTS, Arguments, Flag, FlagType, unavailable_flags
 from discovery.config.interfaces import list_interfaces
-from discovery.model.extras import format_install_command
 from discovery.config.templates import expand_addresses
 from discovery.features.mesh.envoy.bootstrap import Bootstrap, build_bootstrap, parse_address, split_address
 from discovery.features.mesh.envoy.clusters import is_ip_address
@@ -29,6 +28,7 @@ from discovery.features.mesh.envoy.support import find_kind_refusal, find_refusa
 from discovery.features.mesh.envoy.tls import build_tls_socket
 from discovery.features.mesh.envoy.values import ALL_ADDRESSES, LOOPBACK, Json
 from discovery.local.central_merge import list_entry_names, merge_defaults
+from discovery.model.extras import format_install_command
 from discovery.model.identifiers import join_host_port
 from discovery.model.records import NodeService
 

@@ -33,10 +33,10 @@ from discovery.features.mesh.ca.settings import (
     PROVIDERS,
     SHOWN_DEFAULTS,
     VAULT,
-    VAULT_MISSING,
     AuthoritySettings,
     InvalidSettings,
     VaultRefused,
+    describe_missing_hvac,
     find_unknown,
     parse_settings,
     refuse_misplaced_key,
@@ -333,7 +333,7 @@ class CertificateAuthority:
             try:
                 module = await load_module("discovery.features.mesh.leader.vault")
             except ModuleNotFoundError:
-                raise VaultRefused(VAULT_MISSING) from None
+                raise VaultRefused(describe_missing_hvac()) from None
             self._vault = module.Vault(settings)
         assert self._vault is not None
         return self._vault
