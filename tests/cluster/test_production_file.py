@@ -1,4 +1,4 @@
-"""A production configuration file of Consul, on three servers and a client with certificates of `tls init`.
+"""A production configuration file of Consul, on three servers and a client with certificates of `discovery init`.
 
 The agents run in a network namespace that has the addresses of the file and no connection to the outside.
 """
@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from discovery.cli.commands.tls import TLS
+from discovery.cli.commands.init import INIT
 from tests.namespaces import moved_into
 
 from .agents import Agent, until
@@ -57,7 +57,7 @@ class ProductionAgent(Agent):
 @pytest.mark.usefixtures("isolated_addresses")
 def test_production_file_starts_a_cluster_with_mutual_tls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    assert TLS(["init", f"-client={CLIENT}", *SERVERS]) == 0
+    assert INIT([f"-client={CLIENT}", *SERVERS]) == 0
     agents = [ProductionAgent(tmp_path, address, "server") for address in SERVERS]
     client = ProductionAgent(tmp_path, CLIENT, "client")
     try:

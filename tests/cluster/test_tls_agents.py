@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from discovery.cli.commands.init import INIT
 from discovery.cli.commands.tls import TLS
 from tests.transport.certificates import Authority
 
@@ -122,9 +123,10 @@ def test_settings_of_internal_rpc_protect_the_server_port_in_both_directions(tmp
 def test_agent_uses_a_renewed_certificate_without_a_restart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     address = fresh_address()
-    assert TLS(["init", f"-config-dir={tmp_path}/{address}", address]) == 0
+    assert INIT([f"-config-dir={tmp_path}/{address}", address]) == 0
     files = tmp_path / address
-    agent = Agent(tmp_path, "server", f"-config-dir={files}", "-https-port=8501", address=address).start().ready()
+    settings = f'-hcl=acl {{ enabled = false }} backup {{ directory = "{tmp_path}/backups" }}'
+    agent = Agent(tmp_path, "server", f"-config-dir={files}", settings, address=address).start().ready()
     try:
 
         def days_left() -> dict[str, float]:

@@ -16,13 +16,13 @@ import pytest
 from discovery import __version__
 from tests.cluster.network import Network, network
 from tests.transport.peers import needs
-from tests.upgrade.releases import FILES
 
 from .pages import CLUSTER_PAGE, ROOT, needs_namespaces, read_commands, run_commands
 
 pytestmark = [needs_namespaces, needs("curl"), needs("dig"), needs("jq")]
 
-[PREVIOUS_WHEEL] = FILES.glob("*.whl")
+NEXT_VERSION = "99.0.0"
+"""The upgrade installs the same code under this number. `tests/upgrade` has the upgrades from earlier releases."""
 
 HELPERS = """
 https() { curl -sS --cacert "$CONSUL_CACERT" --cert "$CONSUL_CLIENT_CERT" --key "$CONSUL_CLIENT_KEY" "$@"; }
@@ -32,16 +32,16 @@ expect_release() { for host in $servers; do test "$(get agent/version "$host" | 
 expect_color() { test "$(get 'kv/app/color?raw')" = "$1"; }
 """
 RESULTS = {
-    "Create tokens": f"""
+    "Secure and start": f"""
         expect_voters host1 host2 host3
-        expect_release {PREVIOUS_WHEEL.name.split("-")[1]}
+        expect_release {__version__}
         get agent/self | jq -e '.Stats.serf_lan.encrypted == "true"'
         https -X PUT "$CONSUL_HTTP_ADDR/v1/kv/without-token" | grep 'Permission denied'
         if curl --cacert "$CONSUL_CACERT" "$CONSUL_HTTP_ADDR/v1/status/leader"; then exit 1; fi
     """,
     "Lose a server": "expect_color green",
     "Replace a server": "expect_voters host1 host2 host4",
-    "Upgrade": f"expect_release {__version__}; expect_voters host1 host2 host4; expect_color green",
+    "Upgrade": f"expect_release {NEXT_VERSION}; expect_voters host1 host2 host4; expect_color green",
     "Restore a backup": "expect_color blue; get catalog/service/web | jq -e 'length == 1'",
     "Restore after a total loss": """
         expect_color blue
@@ -63,13 +63,16 @@ def read_commands_with_checks() -> str:
 def provide_releases(work: Path, source: Path) -> None:
     """Create the files that the page expects in `work`. The build uses a copy in `source`, because it writes there."""
     (work / "release").mkdir(parents=True)
-    shutil.copy(PREVIOUS_WHEEL, work / "release")
     shutil.copy(ROOT / "packaging/discovery.service", work)
     shutil.copytree(ROOT / "src/discovery", source / "src/discovery", ignore=shutil.ignore_patterns("__pycache__"))
     for name in ("pyproject.toml", "README.md", "LICENSE"):
         shutil.copy(ROOT / name, source)
     build = "import sys, setuptools.build_meta as backend; backend.build_wheel(sys.argv[1])"
-    subprocess.run([sys.executable, "-c", build, work / "next-release"], cwd=source, stdout=subprocess.DEVNULL, check=True)
+    module = source / "src/discovery/__init__.py"
+    for folder, version in (("release", __version__), ("next-release", NEXT_VERSION)):
+        module.write_text(module.read_text().replace(f'"{__version__}"', f'"{version}"'))
+        shutil.rmtree(source / "build", ignore_errors=True)
+        subprocess.run([sys.executable, "-c", build, work / folder], cwd=source, stdout=subprocess.DEVNULL, check=True)
 
 
 def prepare_machines(folder: Path, hosts: Network) -> str:

@@ -113,6 +113,32 @@ GLOBAL_READ_ONLY: Final = AclPolicy(
 BUILTIN_POLICIES: Final = (GLOBAL_MANAGEMENT, GLOBAL_READ_ONLY)
 
 
+class InitialPolicy(NamedTuple):
+    """Policy of a token that every protected cluster needs."""
+
+    name: str
+    description: str
+    rules: str
+
+
+INITIAL_POLICIES: Final = {
+    "agent": InitialPolicy(
+        "agents",
+        "Own requests of all agents",
+        "# Every agent registers its own node, and reads services to synchronize its own.\n"
+        'node_prefix "" { policy = "write" }\nservice_prefix "" { policy = "read" }\nagent_prefix "" { policy = "read" }\n',
+    ),
+    "dns": InitialPolicy(
+        "dns",
+        "DNS lookups of all agents",
+        "# DNS lookups read nodes, services and prepared queries.\n"
+        'node_prefix "" { policy = "read" }\nservice_prefix "" { policy = "read" }\nquery_prefix "" { policy = "read" }\n',
+    ),
+    "metrics": InitialPolicy("metrics", "Metrics of all agents", 'agent_prefix "" { policy = "read" }\n'),
+}
+"""Policies that `acl init` and `acl.initial_tokens` create, by the keys of that block."""
+
+
 def agent_recovery_rules(node: str) -> str:
     """Return the rules of the recovery token of an agent, which works without any server."""
     return _write(Rule(AGENT, node, Access.WRITE), _READ_NODES)

@@ -16,6 +16,7 @@ from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes
+from cryptography.hazmat.primitives.serialization import pkcs12
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from discovery.storage.files import atomic_write
@@ -33,6 +34,10 @@ USAGES: Final = {
 
 CERTIFICATE_MODE: Final = 0o644
 SECRET_MODE: Final = 0o600
+
+BROWSER_FILE: Final = "browser.p12"
+BROWSER_PASSWORD: Final = "discovery"
+"""Some systems import no key without a password. It is no secret: the mode of the file protects the key, as in the PEM file."""
 
 
 class Authority(NamedTuple):
@@ -203,6 +208,13 @@ def encode_key(key: ec.EllipticCurvePrivateKey) -> bytes:
 
 def encode_certificate(certificate: x509.Certificate) -> bytes:
     return certificate.public_bytes(serialization.Encoding.PEM)
+
+
+def encode_for_browser(certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey) -> bytes:
+    """Return a certificate and its key as PKCS #12, with the older algorithms that more systems can import."""
+    builder = serialization.PrivateFormat.PKCS12.encryption_builder().hmac_hash(hashes.SHA1())
+    protection = builder.key_cert_algorithm(pkcs12.PBES.PBESv1SHA1And3KeyTripleDESCBC).build(BROWSER_PASSWORD.encode())
+    return pkcs12.serialize_key_and_certificates(b"discovery operator", key, certificate, None, protection)
 
 
 def save_pair(certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey, stem: str) -> tuple[Path, Path]:

@@ -160,6 +160,17 @@ class AclTokens(Section, frozen=True, kw_only=True):
     dns: Secret = ""
 
 
+class InitialTokens(Section, frozen=True, kw_only=True):
+    """Secrets of tokens that the leader of a new cluster creates, each with a policy. Consul does not have this block."""
+
+    agent: Secret = ""
+    """For `acl.tokens.agent`: may write nodes, and read services and agents."""
+    dns: Secret = ""
+    """For `acl.tokens.dns`: may read nodes, services and prepared queries."""
+    metrics: Secret = ""
+    """For Prometheus: may read the metrics, settings and logs of agents."""
+
+
 class Acl(Section, frozen=True, kw_only=True):
     enabled: bool = False
     mode: str = "enforce"
@@ -173,6 +184,7 @@ class Acl(Section, frozen=True, kw_only=True):
     enable_token_persistence: bool = False
     enable_token_replication: bool = False
     tokens: AclTokens = AclTokens()
+    initial_tokens: InitialTokens = InitialTokens()
 
     def is_denying_by_default(self) -> bool:
         """Return whether requests without a matching rule are refused."""

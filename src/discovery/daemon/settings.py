@@ -136,6 +136,7 @@ def access_options(options: Options, tokens: TokenSlots) -> AccessOptions:
         cache_ttl=min(acl.token_ttl, acl.policy_ttl, acl.role_ttl),
         requires_key_list=acl.enable_key_list_policy,
         initial_management=acl.tokens.master,
+        initial_tokens=msgspec.structs.asdict(acl.initial_tokens),
         primary_datacenter=options.primary_datacenter,
         default_intention_policy=options.default_intention_policy,
         replicate_tokens=acl.enable_token_replication,

@@ -1,23 +1,22 @@
-"""Tests of `tls init` and `tls cert renew`."""
+"""Tests of `tls cert renew` with the files of `init`."""
 
 import datetime
-import stat
 from pathlib import Path
 
 import pytest
 from cryptography import x509
 
+from discovery.cli.commands.init import INIT
 from discovery.cli.commands.tls import TLS
-from tests.config.helpers import load_fragments
 
-SERVERS = ("10.0.1.10", "fd00::11", "db.example.com")
+SERVERS = ("fd00::10", "fd00::11", "db.example.com")
 
 
 @pytest.fixture
 def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Return the current directory, with the files of three servers."""
     monkeypatch.chdir(tmp_path)
-    assert TLS(["init", f"-config-dir={tmp_path}/10.0.1.10", *SERVERS]) == 0
+    assert INIT(SERVERS) == 0
     return tmp_path
 
 
@@ -33,63 +32,6 @@ def read_all(folder: Path) -> dict[str, bytes]:
     return {str(path.relative_to(folder)): path.read_bytes() for path in folder.rglob("*") if path.is_file()}
 
 
-def test_each_host_gets_its_files(folder: Path) -> None:
-    authority = load_certificate(folder / "consul-agent-ca.pem")
-    for host in (*SERVERS, "client"):
-        role = "client" if host == "client" else "server"
-        assert {path.name for path in (folder / host).iterdir()} == {"tls", f"{role}.hcl"}
-        assert {path.name for path in (folder / host / "tls").iterdir()} == {"ca.pem", "agent.pem", "agent-key.pem"}
-        assert load_certificate(folder / host / "tls/ca.pem") == authority
-        certificate = load_certificate(folder / host / "tls/agent.pem")
-        certificate.verify_directly_issued_by(authority)
-        assert {f"{role}.dc1.consul", "localhost", "127.0.0.1"} == {*names_of(certificate)} - {*SERVERS}
-        assert host == "client" or host in names_of(certificate)
-
-
-def test_secrets_are_readable_only_by_their_owner(folder: Path) -> None:
-    secrets = [folder / "gossip.key", *folder.glob("*-key.pem"), *folder.glob("*/tls/*-key.pem"), *folder.glob("*/*.hcl")]
-    assert len(secrets) == 10
-    assert {stat.S_IMODE(path.stat().st_mode) for path in secrets} == {0o600}
-
-
-def test_configuration_requires_encryption_for_all_connections(folder: Path) -> None:
-    loaded = load_fragments(paths=[folder / "10.0.1.10"])
-    options, rpc = loaded.options, loaded.options.tls.internal_rpc
-    assert (options.server, options.bootstrap_expect, options.retry_join) == (True, 3, SERVERS)
-    assert (rpc.verify_incoming, rpc.verify_outgoing, rpc.verify_server_hostname) == (True, True, True)
-    assert rpc.cert_file == f"{folder}/10.0.1.10/tls/agent.pem"
-    assert options.encrypt == (folder / "gossip.key").read_text().strip()
-    assert loaded.warnings == ("bootstrap_expect > 0: expecting 3 servers",)
-
-
-def test_second_run_creates_only_new_hosts(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    before = read_all(folder)
-    assert TLS(["init", "-client=web1", *SERVERS, "10.0.1.13"]) == 0
-    assert "10.0.1.13/  ->  10.0.1.13, /etc/discovery\n      web1/  ->  web1, /etc/discovery\n" in capsys.readouterr().out
-    after = read_all(folder)
-    assert {name: after[name] for name in before} == before
-    assert {name.split("/")[0] for name in after.keys() - before.keys()} == {"10.0.1.13", "web1"}
-    load_certificate(folder / "web1/tls/agent.pem").verify_directly_issued_by(load_certificate(folder / "consul-agent-ca.pem"))
-
-
-@pytest.mark.parametrize(
-    ("arguments", "text"),
-    [
-        (("10.0.1.13",), "The cluster in this directory has more servers. Name them too: 10.0.1.10 db.example.com fd00::11"),
-        ((*SERVERS, "../etc"), "'../etc' is neither an IP address nor a DNS name"),
-        ((*SERVERS, "10.0.1.10"), "10.0.1.10 is named twice, expected each host once"),
-        (("-dc=a b", *SERVERS), "-dc=a b is not a datacenter name, use only [a-z0-9-_]"),
-    ],
-)
-def test_init_refuses_invalid_arguments(
-    arguments: tuple[str, ...], text: str, folder: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    before = read_all(folder)
-    assert TLS(["init", *arguments]) == 1
-    assert capsys.readouterr().err == f"{text}\n"
-    assert read_all(folder) == before
-
-
 def test_renewed_certificate_keeps_its_key_and_names(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     former = load_certificate(folder / "fd00::11/tls/agent.pem")
     before = read_all(folder)
@@ -101,7 +43,7 @@ def test_renewed_certificate_keeps_its_key_and_names(folder: Path, capsys: pytes
     assert (renewed.public_key(), names_of(renewed)) == (former.public_key(), names_of(former))
     renewed.verify_directly_issued_by(load_certificate(folder / "consul-agent-ca.pem"))
     assert {name for name, data in read_all(folder).items() if data != before[name]} == {
-        f"{host}/tls/agent.pem" for host in (*SERVERS, "client")
+        f"{host}/tls/agent.pem" for host in (*SERVERS, "client", "operator", "prometheus")
     }
 
 

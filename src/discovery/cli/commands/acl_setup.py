@@ -5,6 +5,7 @@ import sys
 from pathlib import Path
 from typing import Any, Final
 
+from discovery.acl.identities import INITIAL_POLICIES
 from discovery.cli.acl_output import format_token
 from discovery.cli.action import Action
 from discovery.cli.client import Client, RequestError, StatusError, create_client, error_context
@@ -35,19 +36,6 @@ _TOKEN_TYPES: Final = {
 }
 """Names of token slots in the API, by the names on the command line."""
 
-_AGENT_RULES: Final = """\
-# Every agent registers its own node, and reads services to synchronize its own.
-node_prefix "" { policy = "write" }
-service_prefix "" { policy = "read" }
-agent_prefix "" { policy = "read" }
-"""
-_DISCOVERY_RULES: Final = """\
-# DNS lookups read nodes, services and prepared queries.
-node_prefix "" { policy = "read" }
-service_prefix "" { policy = "read" }
-query_prefix "" { policy = "read" }
-"""
-
 
 def _bootstrap(args: Arguments) -> None:
     body = None
@@ -75,8 +63,8 @@ def _init(args: Arguments) -> None:
                 tokens["Management"] = client.put(_BOOTSTRAP_PATH).json()
             client = _authorize(client, tokens["Management"])
         with error_context("Error creating the tokens"):
-            tokens["Agent"] = _create_token(client, "agents", "Own requests of all agents", _AGENT_RULES)
-            tokens["DNS"] = _create_token(client, "dns", "DNS lookups of all agents", _DISCOVERY_RULES)
+            tokens["Agent"] = _create_token(client, *INITIAL_POLICIES["agent"])
+            tokens["DNS"] = _create_token(client, *INITIAL_POLICIES["dns"])
             if args.flag("anonymous-read"):
                 _allow_anonymous_reads(client)
     finally:

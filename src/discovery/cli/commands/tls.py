@@ -150,10 +150,6 @@ _CERT: Final = Group(
 TLS: Final = Group(
     "tls",
     "Creates certificate authorities and certificates",
-    {
-        "ca": _CA,
-        "cert": _CERT,
-        "init": LazyCommand("tls_init:INIT", "Creates the certificates and configuration files of a cluster"),
-    },
-    examples=("tls init 10.0.0.11 10.0.0.12 10.0.0.13", "tls cert renew"),
+    {"ca": _CA, "cert": _CERT},
+    examples=("tls ca create", "tls cert create -server", "tls cert renew"),
 )

@@ -27,7 +27,7 @@ _BUNDLE_SUFFIXES: Final = (".p12", ".pfx")
 def _renew(args: Arguments) -> None:
     paths, others = (args.positional, {}) if args.positional else _find_certificates(args.text("ca"))
     if not paths:
-        raise CommandError("No certificate found. Pass the files, or run the command in the directory of `tls init`.")
+        raise CommandError("No certificate found. Pass the files, or run the command in the directory of `discovery init`.")
     authority = load_authority(args.text("ca"), args.text("key"))
     certificates = {path: _read_certificate(path) for path in paths}
     limit = args.number("expires-within")

@@ -1,19 +1,20 @@
-"""Duties of the leader for the access control lists: built-in objects, the configured management token, and expired tokens."""
+"""Duties of the leader for the access control lists: built-in objects, the configured tokens, and expired tokens."""
 
 import asyncio
 import logging
 import time
+import uuid
 from collections.abc import Callable, Iterable
 from typing import Final
 
 from msgspec.structs import replace
 
-from discovery.acl.identities import BUILTIN_POLICIES
+from discovery.acl.identities import BUILTIN_POLICIES, INITIAL_POLICIES
 from discovery.acl.identity import ANONYMOUS_ACCESSOR
 from discovery.acl.rules import InvalidRules, parse
 from discovery.acl.settings import AccessOptions
 from discovery.model import commands as c
-from discovery.model.acl import TokenRow
+from discovery.model.acl import AclPolicy, TokenRow
 from discovery.model.errors import RequestFailed
 from discovery.model.server_members import LEFT, Member, find_servers
 from discovery.server.access.tokens import create_management_token
@@ -112,8 +113,30 @@ class AccessDuty:
         if ANONYMOUS_ACCESSOR not in self._store.acl.tokens.rows:
             anonymous = TokenRow(ANONYMOUS_ACCESSOR, ANONYMOUS_SECRET, "Anonymous Token", created=time.time_ns())
             await propose(self._replica, c.AclSet(tokens=[anonymous]))
+        for key, secret in self._options.initial_tokens.items():
+            if secret and self._store.acl.find_token(secret) is None:
+                await self._create_initial_token(key, secret)
         # This comes last, because clients conclude from a working management token that everything is ready.
         await self._create_management_token()
+
+    async def _create_initial_token(self, key: str, secret: str) -> None:
+        """Create a token of `acl.initial_tokens`, but only before the bootstrap, so that a deleted token stays deleted."""
+        setting = f"acl.initial_tokens.{key}"
+        if self._store.acl.bootstrap_index:
+            self._log.warning(
+                "configured token not created, because the cluster is not new: create it with `acl token create -secret`,"
+                " or remove the setting",
+                extra=fields(setting=setting),
+            )
+            return
+        name, description, rules = INITIAL_POLICIES[key]
+        policy = self._store.acl.find_policy(name)
+        if policy is None:
+            policy = with_hash(AclPolicy(id=str(uuid.uuid4()), name=name, description=description, rules=rules))
+            await propose(self._replica, c.AclSet(policies=[policy]))
+        token = TokenRow(str(uuid.uuid4()), secret, description, policies=(policy.id,), created=time.time_ns())
+        await propose(self._replica, c.AclSet(tokens=[token]))
+        self._log.info("token created from the configuration", extra=fields(setting=setting, accessor=token.accessor))
 
     async def _create_management_token(self) -> None:
         secret, acl = self._options.initial_management, self._store.acl

@@ -1,0 +1,179 @@
+"""The recommended configuration for production.
+
+`discovery init` writes these texts. Tests compare `config/`, `monitoring/prometheus.yml` and the Helm chart with them.
+"""
+
+import json
+from collections.abc import Mapping
+from typing import Final, NamedTuple
+
+HTTPS_PORT: Final = 8501
+_PRIVATE_IPV6: Final = '{{ GetPrivateInterfaces | include "type" "IPv6" | attr "address" }}'
+
+
+class Cluster(NamedTuple):
+    """What differs between clusters. `servers` are IP addresses or DNS names. The directories are those on the hosts."""
+
+    servers: tuple[str, ...]
+    datacenter: str = "dc1"
+    domain: str = "consul"
+    config_dir: str = "/etc/discovery"
+    backup_dir: str = "/var/lib/discovery/backups"
+
+
+_COMMON: Final = """\
+# {title}
+# "discovery init" writes this file, the certificates in tls/, and secrets.hcl with the gossip key and the tokens.
+# Start:  discovery agent -config-dir {config_dir}
+# Local programs use localhost: HTTP on port 8500, DNS on port 8600.
+
+datacenter = {datacenter}
+domain     = {domain}
+data_dir   = "/var/lib/discovery"
+retry_join = {servers}
+
+# Address for other agents. A template selects the private address of the machine. If there are several, name one.
+bind_addr = {address}
+
+# All TLS connections need a certificate of the cluster's authority on both sides.
+tls {{
+  defaults {{
+    ca_file                = "{config_dir}/tls/ca.pem"
+    cert_file              = "{config_dir}/tls/agent.pem"
+    key_file               = "{config_dir}/tls/agent-key.pem"
+    verify_incoming        = true
+    verify_outgoing        = true
+    verify_server_hostname = true
+  }}
+}}
+
+# Requests need a token with a rule that allows them.
+acl {{
+  enabled        = true
+  default_policy = "deny"
+}}
+
+# Metrics for Prometheus at /v1/agent/metrics?format=prometheus.
+telemetry {{
+  prometheus_retention_time = "60s"
+}}
+"""
+_SERVER: Final = """
+# The servers elect the first leader when this number of them has joined.
+server           = true
+bootstrap_expect = {count}
+
+# 1 detects a failed leader within about a second. 5 is for slow machines and networks.
+performance {{
+  raft_multiplier = 1
+}}
+
+# HTTPS for operators, their browsers and Prometheus.
+addresses {{
+  https = "{https_address}"
+}}
+ports {{
+  https = {https_port}
+}}
+ui_config {{
+  enabled = true
+}}
+{origins}
+# Snapshots of the last two days. To keep them if all machines are lost, add "args" with a command that copies each one elsewhere.
+backup {{
+  directory = "{backup_dir}"
+  interval  = "1h"
+  retain    = 48
+}}
+"""
+_CLIENT: Final = """
+# Allow script checks, but only if they are defined in the files of this folder.
+enable_local_script_checks = true
+
+# Keep the services of this machine in the catalog while the agent restarts. To remove the machine for good, run:  discovery leave
+leave_on_terminate = false
+
+dns_config {
+  # While no server responds, return the last known instances, up to this age. By default, DNS returns an error (SERVFAIL).
+  serve_stale_for = "1h"
+}
+"""
+_PROMETHEUS: Final = """\
+# Configuration of Prometheus. "discovery init" writes it, with the token and the certificates that it names.
+# Paths are relative to this file. For alerts, put raft-alerts.yml and agent-alerts.yml next to it.
+global:
+  scrape_interval: 15s
+  evaluation_interval: 15s
+
+rule_files: ["*-alerts.yml"]
+
+scrape_configs:
+- job_name: discovery
+  scheme: https
+  metrics_path: /v1/agent/metrics
+  params:
+    format: [prometheus]
+  authorization:
+    credentials_file: discovery.token
+  tls_config:
+    ca_file: tls/ca.pem
+    cert_file: tls/agent.pem
+    key_file: tls/agent-key.pem
+  static_configs:
+  - targets: {targets}
+"""
+
+
+def format_configuration(cluster: Cluster, role: str, *, address: str = "", name: str = "") -> str:
+    """Return the settings of a `server` or `client` as HCL, without secrets.
+
+    `address` is the IP address of its host and `name` the DNS name, as far as they are known.
+    """
+    is_ipv6 = any(":" in host for host in (address, *cluster.servers))
+    text = _COMMON.format(
+        title="Server. The servers replicate the catalog and the key-value store, and work while a majority of them runs."
+        if role == "server"
+        else "Client agent for a machine that runs services. It registers them, and forwards requests to the servers.",
+        config_dir=cluster.config_dir,
+        datacenter=json.dumps(cluster.datacenter),
+        domain=json.dumps(cluster.domain),
+        servers=json.dumps(cluster.servers),
+        address=json.dumps(address or (_PRIVATE_IPV6 if is_ipv6 else "{{ GetPrivateIP }}")),
+    )
+    if role != "server":
+        return text + _CLIENT
+    return text + _SERVER.format(
+        count=len(cluster.servers),
+        https_address=address or ("::" if is_ipv6 else "0.0.0.0"),
+        https_port=HTTPS_PORT,
+        origins=f'http_config {{\n  allowed_origins = ["https://{format_https_address(name)}"]\n}}\n' if name else "",
+        backup_dir=cluster.backup_dir,
+    )
+
+
+def format_secrets(role: str, gossip_key: str, tokens: Mapping[str, str], recovery_token: str) -> str:
+    """Return the secrets of a `server` or `client` as HCL. `tokens` has the keys `management`, `agent`, `dns` and `metrics`."""
+    own = {"agent": tokens["agent"], "dns": tokens["dns"], "agent_recovery": recovery_token}
+    blocks = {"tokens": own}
+    if role == "server":
+        own["initial_management"] = tokens["management"]
+        blocks["initial_tokens"] = {name: tokens[name] for name in ("agent", "dns", "metrics")}
+    lines = [
+        "# Only the user of the agent may read this file.",
+        "# The token agent_recovery works only with the agent that has this file, but also while no server responds.",
+        f"encrypt = {json.dumps(gossip_key)}",
+        "acl {",
+    ]
+    for block, values in blocks.items():
+        lines += [f"  {block} {{", *(f"    {key} = {json.dumps(value)}" for key, value in values.items()), "  }"]
+    return "\n".join([*lines, "}\n"])
+
+
+def format_prometheus(cluster: Cluster) -> str:
+    """Return a configuration of Prometheus that scrapes the servers. Client agents listen only on loopback."""
+    return _PROMETHEUS.format(targets=json.dumps([format_https_address(host) for host in cluster.servers]))
+
+
+def format_https_address(host: str) -> str:
+    """Return the host and the HTTPS port of a server, as in a URL."""
+    return f"[{host}]:{HTTPS_PORT}" if ":" in host else f"{host}:{HTTPS_PORT}"
