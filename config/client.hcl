@@ -1,32 +1,43 @@
-# Client agent for a machine that runs services. It registers the local services and forwards requests to the servers.
-# Save this file as /etc/discovery/client.hcl, next to the service definitions. Set retry_join to the server addresses.
+# Client agent for a machine that runs services. It registers them, and forwards requests to the servers.
+# "discovery init" writes this file, the certificates in tls/, and secrets.hcl with the gossip key and the tokens.
 # Start:  discovery agent -config-dir /etc/discovery
 # Local programs use localhost: HTTP on port 8500, DNS on port 8600.
 
 datacenter = "dc1"
+domain     = "consul"
 data_dir   = "/var/lib/discovery"
 retry_join = ["10.0.0.11", "10.0.0.12", "10.0.0.13"]
 
-# Address for other agents: the private address of this machine. If there are several, replace the template by one of them.
+# Address for other agents. A template selects the private address of the machine. If there are several, name one.
 bind_addr = "{{ GetPrivateIP }}"
 
-# Use the gossip key and the authority of the servers. "discovery tls init" creates the certificate for clients, too.
-# encrypt = "..."
-# tls {
-#   defaults {
-#     ca_file                = "/etc/discovery/tls/ca.pem"
-#     cert_file              = "/etc/discovery/tls/agent.pem"
-#     key_file               = "/etc/discovery/tls/agent-key.pem"
-#     verify_outgoing        = true
-#     verify_server_hostname = true
-#   }
-# }
+# All TLS connections need a certificate of the cluster's authority on both sides.
+tls {
+  defaults {
+    ca_file                = "/etc/discovery/tls/ca.pem"
+    cert_file              = "/etc/discovery/tls/agent.pem"
+    key_file               = "/etc/discovery/tls/agent-key.pem"
+    verify_incoming        = true
+    verify_outgoing        = true
+    verify_server_hostname = true
+  }
+}
 
-# Allow script checks, but only if they are defined in the files in /etc/discovery.
+# Requests need a token with a rule that allows them.
+acl {
+  enabled        = true
+  default_policy = "deny"
+}
+
+# Metrics for Prometheus at /v1/agent/metrics?format=prometheus.
+telemetry {
+  prometheus_retention_time = "60s"
+}
+
+# Allow script checks, but only if they are defined in the files of this folder.
 enable_local_script_checks = true
 
-# Keep the services of this machine in the catalog while the agent restarts. By default, stopping a client agent removes them.
-# To remove the machine for good, run:  discovery leave
+# Keep the services of this machine in the catalog while the agent restarts. To remove the machine for good, run:  discovery leave
 leave_on_terminate = false
 
 dns_config {

@@ -1,40 +1,62 @@
-# One of three servers. They replicate the catalog and the key-value store, and tolerate the failure of one server.
-# Save this file on all three machines as /etc/discovery/server.hcl. Set retry_join to the addresses of all three.
-# Start each server:  discovery agent -config-dir /etc/discovery
-# Check the cluster:  discovery members; discovery operator raft list-peers
+# Server. The servers replicate the catalog and the key-value store, and work while a majority of them runs.
+# "discovery init" writes this file, the certificates in tls/, and secrets.hcl with the gossip key and the tokens.
+# Start:  discovery agent -config-dir /etc/discovery
+# Local programs use localhost: HTTP on port 8500, DNS on port 8600.
 
 datacenter = "dc1"
+domain     = "consul"
 data_dir   = "/var/lib/discovery"
-server     = true
+retry_join = ["10.0.0.11", "10.0.0.12", "10.0.0.13"]
 
-# Number of servers that must join before they elect the first leader. A dead server remains a member until a new one has replaced
-# it, so that a leader exists whenever two of the three run. For a smaller cluster, lower autopilot's min_quorum.
-bootstrap_expect = 3
-retry_join       = ["10.0.0.11", "10.0.0.12", "10.0.0.13"]
-
-# Address for other agents: the private address of this machine. If there are several, replace the template by one of them.
+# Address for other agents. A template selects the private address of the machine. If there are several, name one.
 bind_addr = "{{ GetPrivateIP }}"
 
-# Protect the cluster from other machines with a gossip key for all agents, and a certificate for each. "discovery tls init" creates
-# them, and configuration files like this one.
-# encrypt = "..."
-# tls {
-#   defaults {
-#     ca_file                = "/etc/discovery/tls/ca.pem"
-#     cert_file              = "/etc/discovery/tls/agent.pem"
-#     key_file               = "/etc/discovery/tls/agent-key.pem"
-#     verify_incoming        = true
-#     verify_outgoing        = true
-#     verify_server_hostname = true
-#   }
-# }
+# All TLS connections need a certificate of the cluster's authority on both sides.
+tls {
+  defaults {
+    ca_file                = "/etc/discovery/tls/ca.pem"
+    cert_file              = "/etc/discovery/tls/agent.pem"
+    key_file               = "/etc/discovery/tls/agent-key.pem"
+    verify_incoming        = true
+    verify_outgoing        = true
+    verify_server_hostname = true
+  }
+}
+
+# Requests need a token with a rule that allows them.
+acl {
+  enabled        = true
+  default_policy = "deny"
+}
+
+# Metrics for Prometheus at /v1/agent/metrics?format=prometheus.
+telemetry {
+  prometheus_retention_time = "60s"
+}
+
+# The servers elect the first leader when this number of them has joined.
+server           = true
+bootstrap_expect = 3
 
 # 1 detects a failed leader within about a second. 5 is for slow machines and networks.
 performance {
   raft_multiplier = 1
 }
 
-# Metrics for Prometheus at /v1/agent/metrics?format=prometheus.
-telemetry {
-  prometheus_retention_time = "60s"
+# HTTPS for operators, their browsers and Prometheus.
+addresses {
+  https = "0.0.0.0"
+}
+ports {
+  https = 8501
+}
+ui_config {
+  enabled = true
+}
+
+# Snapshots of the last two days. To keep them if all machines are lost, add "args" with a command that copies each one elsewhere.
+backup {
+  directory = "/var/lib/discovery/backups"
+  interval  = "1h"
+  retain    = 48
 }

@@ -1,17 +1,22 @@
-# Example configuration of Prometheus. The agents need telemetry.prometheus_retention_time, and a client_addr that it can reach.
+# Configuration of Prometheus. "discovery init" writes it, with the token and the certificates that it names.
+# Paths are relative to this file. For alerts, put raft-alerts.yml and agent-alerts.yml next to it.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s
 
-rule_files: [raft-alerts.yml, agent-alerts.yml]
+rule_files: ["*-alerts.yml"]
 
 scrape_configs:
 - job_name: discovery
+  scheme: https
   metrics_path: /v1/agent/metrics
   params:
     format: [prometheus]
-  # With access control lists, use a token with the permission agent:read.
-  # authorization:
-  #   credentials_file: /etc/prometheus/discovery.token
+  authorization:
+    credentials_file: discovery.token
+  tls_config:
+    ca_file: tls/ca.pem
+    cert_file: tls/agent.pem
+    key_file: tls/agent-key.pem
   static_configs:
-  - targets: ["10.0.0.11:8500", "10.0.0.12:8500", "10.0.0.13:8500"]
+  - targets: ["10.0.0.11:8501", "10.0.0.12:8501", "10.0.0.13:8501"]

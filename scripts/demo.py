@@ -23,7 +23,7 @@ from dnslib import QTYPE, DNSRecord
 SERVERS = ("127.0.0.11", "127.0.0.12", "127.0.0.13")
 CLIENT = "127.0.0.14"
 HTTP_PORT, DNS_PORT, WEB_PORT = 8500, 8600, 8080
-TIMEOUT = 30.0
+TIMEOUT = 120.0
 
 
 def say(text: str) -> None:

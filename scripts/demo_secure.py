@@ -44,8 +44,10 @@ def demo(folder: Path, stack: ExitStack) -> None:
     stack.enter_context(agent(folder, "client1", CLIENT, configure(folder, CLIENT)))
     token = (folder / "operator/management.token").read_text().strip()
     until("the client agent", lambda: put(CLIENT, "/v1/kv/greeting", "hello", token) == 200)
-    say(f"the client agent writes a key with a token. Without a token, the status is {put(CLIENT, '/v1/kv/greeting', '', '')}")
-    put(CLIENT, "/v1/agent/service/register", {"Name": "web", "Port": 8080, "Address": CLIENT}, token)
+    until("a refusal", lambda: put(CLIENT, "/v1/kv/greeting", "", "") == 403)
+    say("the client agent writes a key with a token, and refuses that without one")
+    service = {"Name": "web", "Port": 8080, "Address": CLIENT}
+    until("the registration", lambda: put(CLIENT, "/v1/agent/service/register", service, token) == 200)
     answer = until("web.service.consul", lambda: resolve(CLIENT, "web.service.consul", "A"))
     say(f"it registered a service, and resolves: web.service.consul A {', '.join(answer)}")
     say(f"the cluster was ready after {time.monotonic() - started:.1f} s; stopping all agents")

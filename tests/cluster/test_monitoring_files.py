@@ -24,7 +24,7 @@ SELECTOR = re.compile(r"\w*\{[^}]*\}|\b(?:consul|raft|process)_\w+")
 
 
 @needs("promtool")
-@pytest.mark.parametrize("arguments", ["check config prometheus.yml", "test rules alert-tests.yml"])
+@pytest.mark.parametrize("arguments", ["check config --syntax-only prometheus.yml", "test rules alert-tests.yml"])
 def test_promtool_accepts_the_files(arguments: str) -> None:
     subprocess.run([str(find("promtool")), *arguments.split()], cwd=FOLDER, check=True)
 
@@ -43,6 +43,8 @@ def prometheus(tmp_path: Path) -> Iterator[str]:
     cluster = Cluster(tmp_path, 1, clients=1, flags=[f"-hcl={settings}"])
     cluster.clients[0].flags += ("-hcl=telemetry { disable_hostname = true }",)
     (job,) = yaml.safe_load((FOLDER / "prometheus.yml").read_text())["scrape_configs"]
+    # These agents use plain HTTP without tokens. The test of docs/running-a-cluster.md uses the whole job.
+    del job["scheme"], job["authorization"], job["tls_config"]
     job |= {"scrape_interval": "1s", "static_configs": [{"targets": [f"{each.address}:{HTTP_PORT}" for each in cluster.agents]}]}
     (tmp_path / "prometheus.yml").write_text(yaml.safe_dump({"scrape_configs": [job]}))
     address = f"{fresh_address()}:9090"

@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 
+from discovery.cli.recommended import Cluster, format_configuration, format_prometheus
 from discovery.config.load import Sources, load
 from discovery.features import FEATURES
 
@@ -11,6 +12,7 @@ from .helpers import MACHINE
 
 KEY = ("cg8StVXbQJ0gPvMd9o7yrg==",)
 EXAMPLES = Path(__file__).parents[2] / "config"
+CLUSTER = Cluster(("10.0.0.11", "10.0.0.12", "10.0.0.13"))
 
 
 def test_readme_links_to_the_examples() -> None:
@@ -25,6 +27,22 @@ def test_examples_start_with_four_comment_lines(path: Path) -> None:
     assert all(line.startswith("# ") for line in lines[:4])
     assert not lines[4]
     assert any("discovery " in line or "curl " in line for line in lines[:4])
+
+
+def test_examples_are_the_files_of_init() -> None:
+    for role in ("server", "client"):
+        assert (EXAMPLES / f"{role}.hcl").read_text() == format_configuration(CLUSTER, role)
+    assert (EXAMPLES.parent / "monitoring/prometheus.yml").read_text() == format_prometheus(CLUSTER)
+
+
+@pytest.mark.parametrize(("name", "role"), [("hardened.hcl", "server.hcl"), ("hardened-client.hcl", "client.hcl")])
+def test_hardened_examples_use_the_paths_and_tls_settings_of_init(name: str, role: str) -> None:
+    hardened, usual = (
+        load(FEATURES, Sources(paths=(EXAMPLES / one,), flags={"encrypt": KEY}), lambda: MACHINE).options for one in (name, role)
+    )
+    for key in ("server", "data_dir", "retry_join", "bind_addr"):
+        assert getattr(hardened, key) == getattr(usual, key)
+    assert (hardened.tls.internal_rpc, hardened.tls.https) == (usual.tls.internal_rpc, usual.tls.https)
 
 
 def test_dev_example_loads_without_warnings() -> None:

@@ -387,6 +387,8 @@ class HttpServer:
             return Reply(200, b"Consul Agent", b"Content-Type: text/plain; charset=utf-8\r\n")
         if self._router.lacks_slash(path):
             return _redirect(path + "/", query, method)
+        if f"{path}/".startswith("/ui/") and not self._home:
+            return text_reply(404, "The web interface is off. Set ui_config { enabled = true } on this agent, and restart it.\n")
         if path.startswith("/v1/"):
             return text_reply(404, "Invalid URL path: not a recognized HTTP API endpoint\n")
         return text_reply(404, "Invalid URL path: if attempting to use the HTTP API, ensure the path starts with '/v1/'\n")

@@ -84,7 +84,10 @@ def test_code_loses_only_comments_and_indentation_and_keeps_its_lines(agent: Age
 
 def test_interface_is_off_by_default(tmp_path: Path) -> None:
     with run_agent(tmp_path, *_SERVER) as server:
-        assert get(server, "/ui/")[0] == 404
+        for path in ("/ui", "/ui/", "/ui/dc1/services"):
+            status, _, body = server.status_of("GET", path)
+            assert status == 404
+            assert b"Set ui_config { enabled = true }" in body
 
 
 def test_ui_dir_serves_only_files_inside_it(tmp_path: Path) -> None:

@@ -82,6 +82,25 @@ async def test_leader_creates_the_configured_token_and_removes_expired_ones(tmp_
         assert node.server.store.acl.find_token(SECRET) is not None
 
 
+async def test_initial_tokens_are_created_once(tmp_path: Path) -> None:
+    options = AccessOptions(
+        enabled=True, allow_by_default=False, initial_management=SECRET, initial_tokens={"agent": "a", "dns": "", "metrics": "m"}
+    )
+    async with start_cluster(tmp_path, 1, access=options) as cluster:
+        node = await cluster.leader()
+        await node.server.context.access_duty.wait_until_ready()
+        acl = node.server.store.acl
+        policies = {row.secret: [acl.policies.rows[one].name for one in row.policies] for row in acl.tokens.rows.values()}
+        assert policies == {"anonymous": [], "a": ["agents"], "m": ["metrics"], SECRET: ["global-management"]}
+
+        deleted = [row.accessor for row in acl.tokens.rows.values() if row.secret == "m"]
+        await node.server.replica.propose(c.AclDelete(tokens=deleted))
+        await node.restart()
+        await cluster.leader()
+        await node.server.context.access_duty.wait_until_ready()
+        assert {row.secret for row in node.server.store.acl.tokens.rows.values()} == {"anonymous", "a", SECRET}
+
+
 async def test_anonymous_token_exists_as_soon_as_the_configured_one_works(tmp_path: Path) -> None:
     async with start_cluster(tmp_path, 1, access=MANAGED) as cluster:
         acl = (await cluster.leader()).server.store.acl

@@ -161,13 +161,12 @@ def _parse_arguments(args: Arguments) -> tuple[Cluster, tuple[str, ...]]:
 
 def _parse_host(text: str) -> str:
     """Return the usual spelling of an IP address or DNS name, so that each host has one folder."""
-    if text.startswith("-"):
-        raise UsageError(f"{text} is not a host. Put all options before the first HOST.")
     if _is_ip(text):
         address = ipaddress.ip_address(text)
+        address = getattr(address, "ipv4_mapped", None) or address
         if address.is_unspecified or address.is_multicast or "%" in text:
             raise CommandError(f"{text!r} is not an address at which other machines can reach one host")
-        return str(getattr(address, "ipv4_mapped", None) or address)
+        return str(address)
     name = text.lower()
     if not text.isascii() or not _DNS_NAME.fullmatch(name):
         raise CommandError(f"{text!r} is neither an IP address nor a DNS name. Name the host without a port or brackets.")

@@ -164,7 +164,9 @@ async def read_metrics(context: RequestContext) -> Reply:
         return context.json_reply(context.api.metrics.as_json())
     if not context.api.options.prometheus:
         reason = "Prometheus is not enabled since its retention time is not positive"
-        return Reply(200, b"", _PROMETHEUS_TYPE, header("X-Consul-Reason", reason))
+        # Consul's status, with a comment that Prometheus ignores.
+        advice = b'# These metrics are off. Set telemetry { prometheus_retention_time = "60s" } on this agent, and restart it.\n'
+        return Reply(200, advice, _PROMETHEUS_TYPE, header("X-Consul-Reason", reason))
     await load_module(PROMETHEUS_MODULE)
     return Reply(200, context.api.metrics.as_prometheus(), _PROMETHEUS_TYPE)
 

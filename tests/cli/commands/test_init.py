@@ -1,0 +1,197 @@
+"""Tests of `init`. The test of docs/running-a-cluster.md runs a cluster with its files."""
+
+import json
+import stat
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import yaml
+from cryptography import x509
+from cryptography.hazmat.primitives.serialization import pkcs12
+
+from discovery.cli.commands.init import INIT
+from tests.config.helpers import load_fragments
+
+SERVERS = ("10.0.1.10", "10.0.1.11", "db.example.com")
+
+
+@pytest.fixture(autouse=True)
+def empty_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+
+
+def load_certificate(path: str) -> x509.Certificate:
+    return x509.load_pem_x509_certificate(Path(path).read_bytes())
+
+
+def read_all() -> dict[str, bytes]:
+    return {str(path): path.read_bytes() if path.is_file() else b"" for path in Path().rglob("*")}
+
+
+def find_folders_with(secret: str) -> set[str]:
+    return {Path(name).parts[0] for name, data in read_all().items() if secret.encode() in data} - {"cluster.json"}
+
+
+def test_each_folder_has_a_certificate_for_its_role() -> None:
+    assert INIT(["-client=Web1", *SERVERS]) == 0
+    local = {"localhost", "127.0.0.1"}
+    expected = {host: {"server.dc1.consul", host, *local} for host in SERVERS}
+    expected |= {"client": {"client.dc1.consul", *local}, "web1": {"client.dc1.consul", "web1", *local}}
+    expected |= {"operator": {"cli.dc1.consul"}, "prometheus": {"cli.dc1.consul"}}
+    for folder, names in expected.items():
+        certificate = load_certificate(f"{folder}/tls/agent.pem")
+        certificate.verify_directly_issued_by(load_certificate("consul-agent-ca.pem"))
+        assert load_certificate(f"{folder}/tls/ca.pem") == load_certificate("consul-agent-ca.pem")
+        assert {
+            str(one.value) for one in certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+        } == names
+    key, for_browser, _ = pkcs12.load_key_and_certificates(Path("operator/browser.p12").read_bytes(), b"discovery")
+    assert key is not None
+    assert for_browser == load_certificate("operator/tls/agent.pem")
+
+
+def test_only_certificates_are_readable_by_other_users() -> None:
+    assert INIT(SERVERS) == 0
+    readable = {path.name for path in Path().rglob("*") if stat.S_IMODE(path.stat().st_mode) & 0o077}
+    assert readable == {"consul-agent-ca.pem", "ca.pem", "agent.pem"}
+
+
+def test_secrets_reach_only_the_machines_that_need_them(capsys: pytest.CaptureFixture[str]) -> None:
+    assert INIT(["-client=web1", *SERVERS]) == 0
+    record, agents = json.loads(Path("cluster.json").read_text()), {*SERVERS, "web1", "client"}
+    assert find_folders_with(record["gossip_key"]) == agents
+    assert {name: find_folders_with(secret) for name, secret in record["tokens"].items()} == {
+        "management": {*SERVERS, "operator"},
+        "agent": agents,
+        "dns": agents,
+        "metrics": {*SERVERS, "prometheus"},
+    }
+    for folder in agents:
+        assert find_folders_with(load_fragments(paths=[Path(folder)]).options.acl.tokens.agent_master) == {folder}
+    assert find_folders_with(Path("consul-agent-ca-key.pem").read_text()) == {"consul-agent-ca-key.pem"}
+    output = capsys.readouterr().out
+    assert not [secret for secret in (record["gossip_key"], *record["tokens"].values()) if secret in output]
+
+
+def test_servers_and_clients_have_the_recommended_settings() -> None:
+    assert INIT(SERVERS) == 0
+    loaded = [load_fragments(paths=[Path(folder)]) for folder in ("db.example.com", "client")]
+    assert [one.warnings for one in loaded] == [("bootstrap_expect > 0: expecting 3 servers",), ()]
+    server, client = (one.options for one in loaded)
+    for options in (server, client):
+        rpc = options.tls.internal_rpc
+        assert (rpc.verify_incoming, rpc.verify_outgoing, rpc.verify_server_hostname) == (True, True, True)
+        assert options.acl.is_denying_by_default()
+        assert (options.retry_join, options.client_addr) == (SERVERS, client.client_addr)
+        assert (options.acl.tokens.agent, options.acl.tokens.dns) == (
+            server.acl.initial_tokens.agent,
+            server.acl.initial_tokens.dns,
+        )
+    assert (server.ui, server.ports.https, server.tls.https.verify_incoming) == (True, 8501, True)
+    assert server.http_config.allowed_origins == ("https://db.example.com:8501",)
+    assert (server.backup.directory, server.telemetry.prometheus_retention_time) == ("/var/lib/discovery/backups", 60)
+    assert (client.ports.https, client.leave_on_terminate, client.dns_config.serve_stale_for) == (-1, False, 3600)
+    assert "0.0.0.0" not in Path("client/client.hcl").read_text()
+
+
+def test_ipv6_addresses_have_one_spelling_and_brackets_in_urls() -> None:
+    assert INIT(["FD00:0::11"]) == 0
+    assert load_fragments(paths=[Path("fd00::11")]).options.bind_addr == "fd00::11"
+    (job,) = yaml.safe_load(Path("prometheus/prometheus.yml").read_text())["scrape_configs"]
+    assert job["static_configs"] == [{"targets": ["[fd00::11]:8501"]}]
+    script = '. operator/env.sh; cd /; test -f "$CONSUL_CLIENT_KEY" && echo "$CONSUL_HTTP_ADDR $CONSUL_HTTP_TOKEN"'
+    token = Path("operator/management.token").read_text()
+    assert subprocess.check_output(["bash", "-c", script], text=True) == f"https://[fd00::11]:8501 {token}"
+
+
+def test_later_runs_add_hosts_and_replace_settings_only_on_request(capsys: pytest.CaptureFixture[str]) -> None:
+    assert INIT(SERVERS) == 0
+    before = read_all()
+    capsys.readouterr()
+    assert INIT(["-client=web1", *SERVERS, "10.0.1.13"]) == 0
+    output, after = capsys.readouterr().out, read_all()
+    assert "10.0.1.13/  ->  10.0.1.13, /etc/discovery\n      web1/       ->  web1, /etc/discovery\n\n" in output
+    assert "add -overwrite:\n\n      10.0.1.10/server.hcl\n" in output
+    assert {name: after[name] for name in before} == before
+    assert find_folders_with(json.loads(before["cluster.json"])["gossip_key"]) == {*SERVERS, "10.0.1.13", "web1", "client"}
+    load_certificate("web1/tls/agent.pem").verify_directly_issued_by(load_certificate("consul-agent-ca.pem"))
+
+    assert INIT(["-overwrite", *SERVERS, "10.0.1.13"]) == 0
+    changed = {name for name, data in read_all().items() if data != after[name]}
+    assert changed == {*(f"{host}/server.hcl" for host in SERVERS), "client/client.hcl", "prometheus/prometheus.yml"}
+
+
+@pytest.mark.parametrize(
+    ("arguments", "text"),
+    [
+        *(
+            ((host,), "neither an IP address nor a DNS name")
+            for host in (
+                "../etc",
+                "",
+                ".",
+                "a b",
+                "a\n",
+                'a"',
+                "$(id)",
+                "a:8500",
+                "[::1]",
+                "10.0.0.256",
+                "a" * 64,
+                "\u212a",
+                "a-",
+            )
+        ),
+        *(((host,), "not an address at which") for host in ("0.0.0.0", "::", "::ffff:0.0.0.0", "224.0.0.1", "fe80::1%eth0")),
+        *(((host,), "the name of other files") for host in ("client", "Operator", "cluster.json", "consul-agent-ca.pem")),
+        (("a", "A", "b"), "a is named twice"),
+        (("fd00::1", "fd00:0::1", "b"), "fd00::1 is named twice"),
+        (("-client=::ffff:10.0.0.1", "10.0.0.1"), "10.0.0.1 is named twice"),
+        (("10.0.0.1", "fd00::1", "b"), "IPv4 and IPv6"),
+        (("a", "b"), "Name an odd number"),
+        (("a", "-dc=x"), "Put flags first"),
+        (("-client=server.dc1.consul", "a"), "act as a server"),
+        (("-dc=a b", "a"), "not a datacenter name"),
+        ((f"-dc={'a' * 60}", "a"), "not a valid certificate name"),
+        (("-domain=../x", "a"), "not a DNS name"),
+        (('-config-dir=/a"b', "a"), "not an absolute path"),
+        (("-backup-dir=backups", "a"), "not an absolute path"),
+        (("-days=0", "a"), "at least 1"),
+    ],
+)
+def test_invalid_arguments_write_nothing(arguments: tuple[str, ...], text: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert INIT(arguments) == 1
+    assert text in capsys.readouterr().err
+    assert not read_all()
+
+
+@pytest.mark.parametrize(
+    ("change", "arguments", "text"),
+    [
+        ("true", ("new",), "has more servers: 10.0.1.10 10.0.1.11 db.example.com"),
+        ("true", ("-dc=dc2", *SERVERS, "new"), "needs the options -dc=dc1 -domain=consul"),
+        ("true", (*SERVERS, "web1"), "web1 has the files of a client agent"),
+        ("touch last", (*SERVERS, "new", "last"), "last exists and is not a directory"),
+        ("rm cluster.json", (*SERVERS, "new"), "but cluster.json does not"),
+        ("echo {} >cluster.json", (*SERVERS, "new"), "cluster.json is damaged"),
+        ("rm consul-agent-ca*", (*SERVERS, "new"), "Error reading CA"),
+        ("rm web1/tls/agent.pem", (*SERVERS, "new"), "web1/tls has only one of"),
+    ],
+)
+def test_run_that_does_not_fit_the_directory_changes_nothing(
+    change: str, arguments: tuple[str, ...], text: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert INIT(["-client=web1", *SERVERS]) == 0
+    subprocess.run(["sh", "-c", change], check=True)
+    before = read_all()
+    assert INIT(["-overwrite", *arguments]) == 1
+    assert text in capsys.readouterr().err
+    assert read_all() == before
+
+
+@pytest.mark.timeout(400)
+def test_secure_demo_resolves_a_service_without_manual_steps() -> None:
+    output = subprocess.check_output([sys.executable, Path(__file__).parents[3] / "scripts/demo_secure.py"], text=True)
+    assert "web.service.consul A 127.0.0.14" in output
