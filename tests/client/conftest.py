@@ -1,5 +1,6 @@
 """Fixtures for the tests of `discovery.client`."""
 
+import uuid
 from collections.abc import Iterator
 
 import pytest
@@ -12,3 +13,9 @@ def server(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
     """Run a server with ACLs for all tests of a file. Each test must use its own names."""
     with run_server(tmp_path_factory.mktemp("server"), request.param) as running:
         yield running
+
+
+@pytest.fixture
+def name() -> str:
+    """Return a name for a service or a key that no other test uses."""
+    return f"web-{uuid.uuid4().hex[:8]}"

@@ -2,6 +2,8 @@
 
 import asyncio
 import io
+import os
+import re
 import signal
 import ssl
 import subprocess
@@ -10,7 +12,7 @@ import threading
 import uuid
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, closing
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
@@ -22,6 +24,7 @@ import pytest
 from discovery.client import Agent, NoInstance, Resolver
 from discovery.client.httpx import AsyncTransport, Transport
 
+from ..docs.pages import DOCS
 from ..ports import free_port
 from ..transport.certificates import Authority
 from .servers import TOKEN, Server, run_server, until
@@ -79,11 +82,6 @@ def start_backend() -> Iterator[Callable[..., Backend]]:
             return backend
 
         yield start
-
-
-@pytest.fixture
-def name() -> str:
-    return f"web-{uuid.uuid4().hex[:8]}"
 
 
 @asynccontextmanager
@@ -258,7 +256,7 @@ client = httpx.Client(mounts={"all://*.consul": Transport()}, timeout=90)
 assert client.get(url).text.strip() == first
 child = os.fork()
 if child:
-    httpx.put(change, content=sys.stdin.read(), timeout=90).raise_for_status()
+    httpx.put(change, content=sys.stdin.read(), timeout=90, trust_env=False).raise_for_status()
 while client.get(url).text.strip() != second:
     pass
 sys.exit(child and os.waitstatus_to_exitcode(os.wait()[1]))
@@ -272,8 +270,31 @@ def test_both_processes_see_changes_after_a_fork(server: Server, start_backend, 
     subprocess.run(
         [sys.executable, "-c", FORKING, f"http://{name}.service.consul/", str(first.port), str(second.port), change],
         input=f'{{"Node": "apps", "Address": "127.0.0.1", "Service": {{"Service": "{name}", "Port": {second.port}}}}}',
-        env={"CONSUL_HTTP_ADDR": server.address, "CONSUL_HTTP_TOKEN": TOKEN},
+        env={**os.environ, "CONSUL_HTTP_ADDR": server.address, "CONSUL_HTTP_TOKEN": TOKEN},
         text=True,
         timeout=120,
         check=True,
     )
+
+
+async def test_examples_of_the_page_work(server: Server, start_backend, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("CONSUL_HTTP_ADDR", server.address)
+    monkeypatch.setenv("CONSUL_HTTP_TOKEN", TOKEN)
+    page, examples = (DOCS / "python-client.md").read_text(), dict[str, Any]()
+    for title in ("Call a service", "Watch services and keys", "Hold a lock"):
+        for code in re.findall(r"(?s)```python\n(.*?)```", page.split(f"\n## {title}\n")[1].split("\n## ")[0]):
+            exec(code, examples)
+    backend = start_backend()
+    server.register("web", backend.port)
+    with closing(examples["resolver"]):
+        texts = [
+            await examples["fetch_with_aiohttp"](),
+            examples["fetch_with_httpx"](),
+            await examples["fetch_with_async_httpx"](),
+        ]
+    assert list(map(int, texts)) == 3 * [backend.port]
+    server.http("PUT", "/v1/kv/color", b"blue")
+    await examples["wait_for_color"](b"blue")
+    tokens: asyncio.Queue[int] = asyncio.Queue()
+    await examples["run_alone"](tokens.put)
+    assert tokens.get_nowait() > 0

@@ -152,7 +152,7 @@ class _Contender:
             # A lock that `check` may have reported as lost stays lost.
             if time.monotonic() < held._valid_until and not cancellation.expired():
                 held._valid_until = valid_until
-                cancellation.reschedule(asyncio.get_running_loop().time() + valid_until - time.monotonic())
+                cancellation.reschedule(valid_until - time.monotonic() + asyncio.get_running_loop().time())
 
         async def guard(work: Callable[[], Coroutine[Any, Any, str]]) -> None:
             try:
@@ -177,6 +177,7 @@ class _Contender:
             # The block may have ignored its cancellation, or blocked the event loop.
             if not cancellation.expired():
                 held.check()
+                held._reason = "its block has ended"
                 return
         finally:
             held._valid_until = -math.inf
@@ -205,14 +206,15 @@ class _Contender:
         if not self._session:
             return
         try:
-            try:
-                # Destroying the session alone would start the lock-delay.
-                await self._write("release")
-            except ApiError as error:
-                _log.debug("cannot release the lock %s, destroying its session: %s", self._key, error)
-            await self._agent.request("PUT", f"/v1/session/destroy/{self._session}")
-        except AgentError as error:
-            _log.warning("cannot release the lock %s, it ends with its session: %s", self._key, error)
+            async with asyncio.timeout(self._ttl / 3):
+                try:
+                    # Destroying the session alone would start the lock-delay.
+                    await self._write("release")
+                except ApiError as error:
+                    _log.debug("cannot release the lock %s, destroying its session: %s", self._key, error)
+                await self._agent.request("PUT", f"/v1/session/destroy/{self._session}")
+        except (AgentError, TimeoutError) as error:
+            _log.warning("cannot release the lock %s, it ends with its session: %s", self._key, str(error) or "no response")
 
     async def _create_session(self) -> None:
         started_at, ttl = time.monotonic(), f"{self._ttl:f}s"
@@ -231,7 +233,7 @@ class _Contender:
         """Renew the session. Return False if it has ended."""
         started_at = time.monotonic()
         try:
-            await self._agent.request("PUT", f"/v1/session/renew/{self._session}", timeout=self._ttl / 3)
+            await self._agent.request("PUT", f"/v1/session/renew/{self._session}", timeout=round(self._ttl / 3, 2))
         except ApiError as error:
             if error.status == 404:
                 return False

@@ -118,11 +118,12 @@ async def _watch(
     """Yield each different result of `parse`. With `may_start_stale`, the first one may come from a server without a leader."""
     index, is_failing, pause = 0, False, _MIN_PAUSE_SECONDS
     last: tuple[T] | None = None
+    tries_stale = False
     while True:
         query = {name: value for name, value in params.items() if value}
         if index:
             query |= {"index": str(index), "wait": f"{_WAIT_SECONDS}s"}
-        elif may_start_stale and is_failing and last is None:
+        elif tries_stale:
             query["stale"] = ""
         started_at = time.monotonic()
         try:
@@ -137,12 +138,17 @@ async def _watch(
             if on_error:
                 on_error(error)
             # An agent that has restarted may have other data under the same index or a lower one.
-            index, is_failing = 0, True
+            index, is_failing, tries_stale = 0, True, may_start_stale and last is None
             await asyncio.sleep(pause * random.uniform(0.5, 1))
             pause = min(2 * pause, _MAX_PAUSE_SECONDS)
             continue
         if "X-Consul-Index" not in response.headers:
             raise ApiError(response.status, f"the response for {path} has no index; check the name and the agent's address")
+        if tries_stale:
+            tries_stale = False
+            # A server that has just started may not have loaded its data yet.
+            if not response.body:
+                continue
         if is_failing:
             _log.info("watch of %s works again", path)
         is_failing, pause = False, _MIN_PAUSE_SECONDS

@@ -1,0 +1,172 @@
+"""The lock of the library, against real servers."""
+
+import asyncio
+import signal
+import sys
+import time
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from discovery.client import Agent, AgentUnavailable, LockConflict, LockLost, PermissionDenied, Response, lock
+
+from ..transport.peers import find
+from .servers import TOKEN, Server, run_server
+
+LONG = 60
+"""TTL for tests in which no session may expire."""
+
+
+class FaultyAgent(Agent):
+    """Connection that records renewals, and loses the response to the first `acquire` if `loses_response` is set."""
+
+    def __init__(self, server: Server) -> None:
+        super().__init__(server.address, token=TOKEN)
+        self.loses_response = False
+        self.renewal_delay = 0.0
+        self.renewals: asyncio.Queue[float] = asyncio.Queue()
+        """Start times of the successful renewals."""
+
+    async def request(self, method: str, path: str, **options: Any) -> Response:
+        started_at = time.monotonic()
+        response = await super().request(method, path, **{**options, "timeout": 90})
+        if "/renew/" in path:
+            await asyncio.sleep(self.renewal_delay)
+            self.renewals.put_nowait(started_at)
+        if self.loses_response and "acquire" in options.get("params", ()):
+            self.loses_response = False
+            raise AgentUnavailable("response lost")
+        return response
+
+
+def read_session(server: Server, key: str) -> str:
+    return server.http("GET", f"/v1/kv/{key}")[0].get("Session", "")
+
+
+async def test_holders_alternate_with_rising_tokens(server: Server, name: str) -> None:
+    token = server.create_token(name, f'key "{name}" {{ policy = "write" }} session_prefix "" {{ policy = "write" }}')
+    events: list[int] = []
+
+    async def hold(agent: Agent) -> None:
+        async with lock(agent, name, ttl=LONG, value=b"me") as held:
+            events.append(held.token)
+            assert (await agent.request("GET", f"/v1/kv/{name}", params={"raw": ""})).body == b"me"
+            events.append(held.token)
+
+    async with server.connect(token) as agent:
+        await asyncio.gather(*(hold(agent) for _ in range(4)))
+        server.http("DELETE", f"/v1/kv/{name}")
+        await hold(agent)
+    assert events == sorted(2 * [*set(events)])
+    assert len(events) == 10
+    assert [session for session in server.http("GET", "/v1/session/list") if name in session["Name"]] == []
+
+
+async def test_lock_is_released_after_cancellation_and_errors(server: Server, name: str) -> None:
+    async def hold() -> None:
+        async with lock(agent, name, ttl=LONG):
+            is_held.set()
+            await asyncio.Future()
+
+    async with server.connect() as agent:
+        is_held = asyncio.Event()
+        holder = asyncio.create_task(hold())
+        await is_held.wait()
+        for timeout in (0, 0.2):
+            with pytest.raises(TimeoutError, match=f"could not acquire the lock '{name}'"):
+                await lock(agent, name, timeout=timeout).__aenter__()
+        holder.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await holder
+        # One attempt is enough, so there is no lock-delay.
+        with pytest.raises(TimeoutError, match="of the block"):
+            async with lock(agent, name, ttl=LONG, timeout=0):
+                raise TimeoutError("of the block")
+        assert read_session(server, name) == ""
+
+
+@pytest.mark.parametrize("ignores_cancellation", [False, True])
+@pytest.mark.parametrize("destroyed", ["session", "key"])
+async def test_holder_is_cancelled_when_its_lock_is_destroyed(
+    server: Server, name: str, destroyed: str, ignores_cancellation: bool
+) -> None:
+    async def hold() -> None:
+        async with lock(agent, name, ttl=LONG):
+            session = read_session(server, name)
+            server.http(*(("PUT", f"/v1/session/destroy/{session}") if destroyed == "session" else ("DELETE", f"/v1/kv/{name}")))
+            try:
+                await asyncio.Future()
+            except asyncio.CancelledError:
+                if not ignores_cancellation:
+                    raise
+
+    async with server.connect() as agent:
+        with pytest.raises(LockLost, match="session has ended" if destroyed == "session" else "key was deleted"):
+            await hold()
+        task = asyncio.current_task()
+        assert task is not None
+        assert task.cancelling() == 0
+        if destroyed == "session":
+            with pytest.raises(TimeoutError):
+                await lock(agent, name, ttl=LONG, timeout=0).__aenter__()
+
+
+async def test_lock_refuses_what_cannot_succeed(server: Server, name: str) -> None:
+    server.http("PUT", f"/v1/kv/{name}", b"data")
+    async with server.connect() as agent, server.connect("") as anonymous:
+        with pytest.raises(LockConflict):
+            await lock(agent, name).__aenter__()
+        with pytest.raises(PermissionDenied):
+            await lock(anonymous, f"{name}/free").__aenter__()
+        for ttl in (0, 0.5, 61):
+            with pytest.raises(ValueError, match="ttl"):
+                await lock(agent, f"{name}/free", ttl=ttl).__aenter__()
+    assert server.http("GET", f"/v1/kv/{name}?raw") == b"data"
+
+
+async def test_lock_is_acquired_after_a_lost_response(server: Server, name: str) -> None:
+    async with FaultyAgent(server) as agent:
+        agent.loses_response = True
+        async with lock(agent, name, ttl=LONG, timeout=LONG - 5):
+            assert not agent.loses_response
+
+
+async def test_lock_excludes_the_lock_command(server: Server, name: str) -> None:
+    program = [str(find("consul"))] if server.process.name == "consul" else [sys.executable, "-m", "discovery"]
+    flags = [f"-http-addr={server.address}", f"-token={TOKEN}", "-timeout=10ms"]
+    async with server.connect() as agent, lock(agent, f"{name}/.lock", ttl=LONG):
+        command = await asyncio.create_subprocess_exec(*program, "lock", *flags, name, "true", stderr=asyncio.subprocess.PIPE)
+        # With other flags in the key, the command would report a conflict.
+        assert b"timeout during lock acquisition" in (await command.communicate())[1]
+
+
+async def test_lock_lasts_from_the_start_of_its_last_renewal(tmp_path: Path) -> None:
+    ttl = 8
+
+    async def hold() -> None:
+        async with lock(agent, "job", ttl=ttl) as held:
+            first_end = held._valid_until
+            agent.renewal_delay = 0.3
+            started_at = await agent.renewals.get()
+            assert first_end < held._valid_until <= started_at + 0.8 * ttl
+            server.process.signal(signal.SIGSTOP)
+            try:
+                await asyncio.Future()
+            finally:
+                server.process.signal(signal.SIGCONT)
+                assert time.monotonic() > first_end
+                with pytest.raises(LockLost):
+                    held.check()
+
+    with run_server(tmp_path) as server:
+        async with FaultyAgent(server) as agent:
+            with pytest.raises(LockLost, match="not renewed in time"):
+                await hold()
+
+
+async def test_holder_that_blocks_the_event_loop_learns_of_its_loss(server: Server, name: str) -> None:
+    async with server.connect() as agent:
+        with pytest.raises(LockLost, match="not renewed in time"):
+            async with lock(agent, name, ttl=2):
+                time.sleep(0.8 * 2)  # noqa: ASYNC251
