@@ -6,7 +6,6 @@ import pytest
 
 LISTED: Final = {
     "tests/config/test_read.py": "root may read everything",
-    "tests/features/etcd/clients/test_kubernetes.py": "kube-apiserver is neither in PATH",
     "tests/features/etcd/faults/test_nemesis.py": "part of the long run",
 }
 """Part of the accepted reason, by test file."""

@@ -1,76 +1,199 @@
-"""The Kubernetes manifests: their schemas, and a cluster of processes that are started as their pods would be."""
+"""The Helm chart: installed into a real API server with the commands of its page, and run by processes instead of pods."""
 
 import base64
-import os
-import sys
-from contextlib import ExitStack
+import json
+import re
+import subprocess
 from pathlib import Path
+from typing import Any, NamedTuple
 
-import kubernetes_validate
 import pytest
-import yaml
 
-from tests.cluster.agents import Agent, until
-from tests.cluster.network import Network, can_create_namespaces, network
+from tests.cluster.agents import run_agent, until
+from tests.cluster.network import Network, network
+from tests.docs.pages import DOCS, needs_namespaces, read_commands, run_commands
+from tests.features.etcd.clients.api_server import ApiServer
+from tests.features.etcd.clients.servers import Server
+from tests.features.etcd.helpers import etcd_flag
+from tests.transport.peers import find, needs
 
 from .debian_root import run
+from .simulated_containers import PACKAGING, WAIT_SECONDS, SimulatedContainer, check_cluster, read_token, started
 
-FOLDER = Path(__file__).parents[2] / "packaging/kubernetes"
-FILES = yaml.safe_load((FOLDER / "kustomization.yaml").read_text())["resources"]
-RESOURCES = {
-    f"{resource['kind']}/{resource['metadata']['name']}": resource
-    for name in FILES
-    for resource in yaml.safe_load_all((FOLDER / name).read_text())
+pytestmark = [needs("helm"), needs("kubectl"), needs("kube-apiserver"), needs("openssl"), needs_namespaces]
+
+CHART = PACKAGING / "helm/discovery"
+HELM, KUBECTL = str(find("helm")), str(find("kubectl"))
+OTHER_VALUES = {
+    "image": {"tag": "1.0", "pullSecrets": ["registry"]},
+    "servers": {
+        "replicas": 5,
+        "secret": "own",
+        "config": 'node_meta {\n  price = "$(NODE_NAME)"\n}\n',
+        "zones": {"required": True},
+        "storage": {"className": "fast"},
+        "priorityClassName": "system-cluster-critical",
+        "podAnnotations": {"team": "platform"},
+    },
+    "clients": {"enabled": False},
 }
-SERVERS, CLIENTS = RESOURCES["StatefulSet/discovery-server"], RESOURCES["DaemonSet/discovery-client"]
 
 
-@pytest.mark.parametrize("name", RESOURCES)
-def test_resource_matches_its_schema(name: str) -> None:
-    kubernetes_validate.validate(RESOURCES[name], kubernetes_validate.utils.latest_version(), strict=True)
+class Installation(NamedTuple):
+    folder: Path
+    """Working folder of the operator."""
+    objects: dict[str, Any]
+    """Content of the API server, by "KIND/NAME"."""
+    other_objects: dict[str, Any]
+    """The same for a release with `OTHER_VALUES`."""
+    warnings: str
+    """Output of an installation in a namespace that warns of pods which violate the security standard "restricted"."""
 
 
-class Pod(Agent):
-    """Agent with the arguments of a workload. It resolves names with the file `hosts` in `folder`."""
+@pytest.fixture(scope="module")
+def installation(tmp_path_factory: pytest.TempPathFactory) -> Installation:
+    folder = tmp_path_factory.mktemp("kubernetes")
+    api, work = ApiServer(folder), folder / "work"
+    kubeconfig = work / ".kube/config"
+    kubeconfig.parent.mkdir(parents=True)
+    api.write_kubeconfig(kubeconfig)
+    (work / "packaging").symlink_to(PACKAGING)
+    (work / "other.json").write_text(json.dumps(OTHER_VALUES))
+    # These blocks need an API server. The test of all pages has none, and runs only blocks with the language "sh".
+    commands = read_commands((DOCS / "kubernetes.md").read_text().replace("```bash", "```sh"))
+    commands += f"""
+        cd
+        kubectl create namespace other
+        kubectl label namespace other pod-security.kubernetes.io/warn=restricted
+        helm install second {CHART} --namespace other --values other.json
+        helm install third {CHART} --namespace other 2>warnings.txt
+        for name in discovery other; do
+            kubectl -n $name get secrets,services,statefulsets,daemonsets,poddisruptionbudgets -o json >$name.json
+        done
+    """
+    with run_agent(folder, "etcd", "-dev", etcd_flag()) as etcd:
+        assert etcd.process is not None
+        server = Server(etcd.address, etcd.process)
+        server.wait_until_ready()
+        with api.running([server]):
+            # CI installs a fixed version of kubectl next to Helm, and the machine may have another one.
+            run_commands(f"PATH={Path(HELM).parent}:$PATH:{Path(KUBECTL).parent}\n{commands}", folder)
+    objects, other_objects = (
+        {f"{item['kind']}/{item['metadata']['name']}": item for item in json.loads((work / name).read_text())["items"]}
+        for name in ("discovery.json", "other.json")
+    )
+    return Installation(work / "cluster", objects, other_objects, (work / "warnings.txt").read_text())
 
-    def __init__(self, folder: Path, name: str, workload: dict, hosts: Network, host: int) -> None:
-        super().__init__(folder, name, address=hosts.addresses[host])
-        self.container = workload["spec"]["template"]["spec"]["containers"][0]
-        self.prefix = [*hosts.prefix(host), "unshare", "--mount", "sh", "-c", 'mount --bind "$0" /etc/hosts && exec "$@"']
-        self.prefix.append(str(folder / "hosts"))
 
-    def command(self) -> list[str]:
-        text = "\n".join(self.container["args"]).replace("$(NODE_NAME)", self.name).replace("$(POD_IP)", self.address)
-        text = text.replace("/etc/discovery", str(self.data_dir.with_name("config")))
-        text = text.replace("/var/lib/discovery", str(self.data_dir))
-        return [*self.program, *text.splitlines(), "-hcl=performance { raft_multiplier = 1 }"]
+def test_chart_passes_lint() -> None:
+    run(HELM, "lint", "--strict", CHART)
 
 
-def start_pods(folder: Path, hosts: Network, first_host: int, cleanup: ExitStack) -> Pod:
-    """Start all servers and one client, and return the client when it knows a leader."""
-    names = [f"{SERVERS['metadata']['name']}-{number}" for number in range(SERVERS["spec"]["replicas"])]
-    servers = [Pod(folder, name, SERVERS, hosts, host) for host, name in enumerate(names, first_host + 1)]
-    (folder / "hosts").write_text("".join(f"{pod.address} {pod.name}.{SERVERS['spec']['serviceName']}\n" for pod in servers))
-    client = Pod(folder, "node", CLIENTS, hosts, first_host)
-    for pod in (*servers, client):
-        cleanup.callback(pod.start().kill)
-    for pod in (*servers, client):
-        until(pod.leader, f"{pod.name} to know a leader", 90)
-    return client
+@pytest.mark.parametrize("value", ["servers.replicas=2", "servers.replica=5", "clients.hostPath=data", "image.tag="])
+def test_chart_refuses_invalid_value(value: str) -> None:
+    done = subprocess.run([HELM, "template", CHART, "--set", value], capture_output=True, text=True, check=False)
+    assert done.returncode != 0
+    assert "schema" in done.stderr
 
 
-def test_pods_join_by_name_and_survive_new_addresses(tmp_path: Path) -> None:
-    if not can_create_namespaces():
-        pytest.skip("network namespaces are not available")
-    (tmp_path / "config").mkdir()
-    secret = {"gossip.hcl": f'encrypt = "{base64.b64encode(os.urandom(32)).decode()}"'}
-    for name, text in (RESOURCES["ConfigMap/discovery"]["data"] | secret).items():
-        (tmp_path / "config" / name).write_text(text)
+def test_selectors_match_only_their_pods(installation: Installation) -> None:
+    objects = installation.objects
+    servers, clients = objects["StatefulSet/discovery-server"]["spec"], objects["DaemonSet/discovery-client"]["spec"]
+    labels, pod = servers["template"]["metadata"]["labels"], servers["template"]["spec"]
+    (spread,), (apart,) = pod["topologySpreadConstraints"], *pod["affinity"]["podAntiAffinity"].values()
+    budget = objects["PodDisruptionBudget/discovery-server"]["spec"]
+    assert objects["Service/discovery-server"]["spec"]["selector"] == labels
+    assert objects["Service/discovery"]["spec"]["selector"] == clients["template"]["metadata"]["labels"] != labels
+    assert budget["selector"] == spread["labelSelector"] == apart["labelSelector"] == {"matchLabels": labels}
+    assert (budget["maxUnavailable"], spread["topologyKey"]) == (1, "topology.kubernetes.io/zone")
+
+
+def test_values_reach_the_server_pods(installation: Installation) -> None:
+    assert "DaemonSet/third-client" in installation.other_objects
+    assert "DaemonSet/second-client" not in installation.other_objects
+    servers = installation.other_objects["StatefulSet/second-server"]["spec"]
+    pod = servers["template"]["spec"]
+    arguments = expand_arguments(pod["containers"][0], {"NODE_NAME": "a", "POD_IP": "b"})
+    assert servers["replicas"] == 5
+    assert {"-bootstrap-expect=5", '-hcl=node_meta {\n  price = "$(NODE_NAME)"\n}\n'} <= set(arguments)
+    assert [source["secret"]["name"] for source in pod["volumes"][0]["projected"]["sources"]] == ["own", "own-tls"]
+    assert pod["topologySpreadConstraints"][0]["whenUnsatisfiable"] == "DoNotSchedule"
+    assert servers["volumeClaimTemplates"][0]["spec"]["storageClassName"] == "fast"
+
+
+def test_servers_meet_the_restricted_security_standard(installation: Installation) -> None:
+    (warning,) = [line for line in installation.warnings.splitlines() if "PodSecurity" in line]
+    assert "hostPath" in warning, "only client agents need more"
+
+
+def test_secrets_lack_the_key_of_the_authority(installation: Installation) -> None:
+    secrets = [item for name, item in installation.objects.items() if name.startswith("Secret/discovery-")]
+    contents = {base64.b64decode(value) for secret in secrets for value in secret["data"].values()}
+    assert (installation.folder / "consul-agent-ca.pem").read_bytes() in contents
+    assert (installation.folder / "consul-agent-ca-key.pem").read_bytes() not in contents
+
+
+def expand_arguments(container: Any, variables: dict[str, str]) -> list[str]:
+    """Replace `$(NAME)` and `$$` in the arguments, as the kubelet does."""
+    return [
+        re.sub(r"\$\$|\$\((\w+)\)", lambda match: variables[match[1]] if match[1] else "$", word) for word in container["args"]
+    ]
+
+
+def project_secrets(volume: Any, objects: dict[str, Any], folder: Path) -> None:
+    """Write a projected volume as the kubelet does: each entry is a link into the folder `..data`."""
+    for source in volume["sources"]:
+        data = objects[f"Secret/{source['secret']['name']}"]["data"]
+        for item in source["secret"].get("items") or [{"key": key, "path": key} for key in data]:
+            path = folder / "..data" / item["path"]
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.write_bytes(base64.b64decode(data[item["key"]]))
+            path.chmod(volume["defaultMode"])
+    for path in (folder / "..data").iterdir():
+        (folder / path.name).symlink_to(path.relative_to(folder))
+
+
+def create_pod(objects: dict[str, Any], workload: str, name: str, folder: Path, hosts: Network, host: int) -> SimulatedContainer:
+    """Return the pod of a workload. `name` is that of a server's pod, or of a client agent's node."""
+    pod = objects[workload]["spec"]["template"]["spec"]
+    (container,) = pod["containers"]
+    fields = {
+        "metadata.name" if workload.startswith("StatefulSet/") else "spec.nodeName": name,
+        "status.podIP": hosts.addresses[host],
+    }
+    variables = {
+        item["name"]: item.get("value") or fields[item["valueFrom"]["fieldRef"]["fieldPath"]] for item in container["env"]
+    }
+    for volume in pod["volumes"]:
+        if "projected" in volume and not (folder / name / volume["name"]).exists():
+            project_secrets(volume["projected"], objects, folder / name / volume["name"])
+    # The files of the tests are in /tmp.
+    mounts = {mount["mountPath"]: folder / name / mount["name"] for mount in container["volumeMounts"] if mount["name"] != "tmp"}
+    return SimulatedContainer(folder, name, hosts, host, expand_arguments(container, variables), variables, mounts)
+
+
+def test_pods_form_a_protected_cluster_and_survive_new_addresses(installation: Installation, tmp_path: Path) -> None:
+    objects, token = installation.objects, read_token(installation.folder)
+    workload = objects["StatefulSet/discovery-server"]["spec"]
+    probe = workload["template"]["spec"]["containers"][0]["readinessProbe"]["exec"]["command"]
+
+    def create_pods(hosts: Network, first_host: int) -> list[SimulatedContainer]:
+        servers = [
+            create_pod(
+                objects, "StatefulSet/discovery-server", f"discovery-server-{number}", tmp_path, hosts, first_host + number
+            )
+            for number in range(workload["replicas"])
+        ]
+        (tmp_path / "hosts").write_text("".join(f"{server.address} {workload['serviceName']}\n" for server in servers))
+        return [create_pod(objects, "DaemonSet/discovery-client", "node", tmp_path, hosts, first_host + 3), *servers]
+
     with network(8) as hosts:
-        with ExitStack() as cleanup:
-            client = start_pods(tmp_path, hosts, 0, cleanup)
-            until(lambda: client.put("greeting", b"hello"), "a write")
-            run(*client.prefix, sys.executable, "-m", *client.container["readinessProbe"]["exec"]["command"])
-        with ExitStack() as cleanup:
-            client = start_pods(tmp_path, hosts, 4, cleanup)
-            until(lambda: client.get("greeting") == b"hello", "the value from before the restart")
+        client, *servers = pods = create_pods(hosts, 0)
+        with started(pods):
+            check_cluster(client, servers, token)
+            until(lambda: client.call(token, "PUT", "/v1/kv/greeting", "hello"), "a write", WAIT_SECONDS)
+            until(lambda: servers[0].execute(*probe).returncode == 0, "a server to be ready", WAIT_SECONDS)
+        client, *servers = pods = create_pods(hosts, 4)
+        with started(pods):
+            check_cluster(client, servers, token)
+            until(lambda: client.call(token, "GET", "/v1/kv/greeting?raw") == "hello", "the earlier value", WAIT_SECONDS)

@@ -1,6 +1,6 @@
 """The recommended configuration for production.
 
-`discovery init` writes these texts. Tests compare `config/`, `monitoring/prometheus.yml` and the Helm chart with them.
+`discovery init` writes these texts, also for the Helm chart. Tests compare `config/` and `monitoring/prometheus.yml` with them.
 """
 
 import json

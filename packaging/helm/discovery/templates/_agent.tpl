@@ -1,0 +1,102 @@
+{{/* Each template takes a dictionary with the root context "top" and the "role", which is "server" or "client". */}}
+
+{{- define "discovery.selector" -}}
+app.kubernetes.io/name: discovery
+app.kubernetes.io/instance: {{ .top.Release.Name | quote }}
+app.kubernetes.io/component: {{ .role }}
+{{- end }}
+
+{{- define "discovery.metadata" -}}
+name: {{ .name | default (printf "%s-%s" .top.Release.Name .role) | quote }}
+namespace: {{ .top.Release.Namespace | quote }}
+labels:
+  {{- include "discovery.selector" . | nindent 2 }}
+  app.kubernetes.io/managed-by: {{ .top.Release.Service }}
+{{- end }}
+
+{{/* Template of a pod. It ends with the list of volumes, so that the caller can add to that list and to "spec". */}}
+{{- define "discovery.pod" -}}
+{{- $release := .top.Release.Name }}
+{{- $image := .top.Values.image }}
+{{- $values := get .top.Values (printf "%ss" .role) }}
+{{- $secret := $values.secret | default (printf "%s-%s" $release .role) -}}
+metadata:
+  labels:
+    {{- include "discovery.selector" . | nindent 4 }}
+  annotations: {{ toJson $values.podAnnotations }}
+spec:
+  nodeSelector: {{ toJson $values.nodeSelector }}
+  tolerations: {{ toJson $values.tolerations }}
+  priorityClassName: {{ quote $values.priorityClassName }}
+  {{- with $image.pullSecrets }}
+  imagePullSecrets:
+    {{- range . }}
+    - name: {{ quote . }}
+    {{- end }}
+  {{- end }}
+  automountServiceAccountToken: false
+  enableServiceLinks: false
+  terminationGracePeriodSeconds: 60
+  securityContext:
+    runAsNonRoot: true
+    runAsUser: 8500
+    runAsGroup: 8500
+    fsGroup: 8500
+    fsGroupChangePolicy: OnRootMismatch
+    seccompProfile: {type: RuntimeDefault}
+  containers:
+    - name: agent
+      image: {{ printf "%s:%s" $image.repository $image.tag | quote }}
+      imagePullPolicy: {{ $image.pullPolicy }}
+      args:
+        - agent
+        - -node=$(NODE_NAME)
+        - -bind=$(POD_IP)
+        - -retry-join={{ $release }}-server
+        - -retry-interval=5s
+        {{- if eq .role "server" }}
+        - -bootstrap-expect={{ $values.replicas }}
+        {{- else }}
+        # Applications run in other pods.
+        - -client=0.0.0.0
+        {{- end }}
+        {{- with $values.config }}
+        - {{ printf "-hcl=%s" . | replace "$" "$$" | quote }}
+        {{- end }}
+      env:
+        - {name: CONSUL_CONFIG_DIR, value: /etc/discovery}
+        - {name: CONSUL_DATA_DIR, value: /var/lib/discovery}
+        - name: NODE_NAME
+          valueFrom: {fieldRef: {fieldPath: {{ eq .role "server" | ternary "metadata.name" "spec.nodeName" }}}}
+        - name: POD_IP
+          valueFrom: {fieldRef: {fieldPath: status.podIP}}
+      # This request needs a leader, but no token. There is no liveness probe, because restarts would prolong an outage.
+      readinessProbe:
+        exec:
+          command: [discovery, catalog, nodes, -service=consul]
+        periodSeconds: 15
+        timeoutSeconds: 15
+      resources: {{ toJson $values.resources }}
+      securityContext:
+        allowPrivilegeEscalation: false
+        readOnlyRootFilesystem: true
+        capabilities: {drop: [ALL]}
+      volumeMounts:
+        - {name: config, mountPath: /etc/discovery, readOnly: true}
+        - {name: data, mountPath: /var/lib/discovery}
+        - {name: tmp, mountPath: /tmp}
+  volumes:
+    - name: config
+      projected:
+        defaultMode: 288 # 0440
+        sources:
+          - secret: {name: {{ quote $secret }}}
+          - secret:
+              name: {{ printf "%s-tls" $secret | quote }}
+              items:
+                - {key: ca.pem, path: tls/ca.pem}
+                - {key: agent.pem, path: tls/agent.pem}
+                - {key: agent-key.pem, path: tls/agent-key.pem}
+    - name: tmp
+      emptyDir: {}
+{{- end }}

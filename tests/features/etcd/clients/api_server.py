@@ -1,0 +1,81 @@
+"""Kubernetes' API server as a process."""
+
+import contextlib
+import json
+import secrets
+import ssl
+import urllib.request
+from collections.abc import Iterator
+from http.client import HTTPResponse
+from pathlib import Path
+from typing import Any
+
+from tests.cluster.agents import fresh_address, until
+from tests.transport.peers import find
+
+from .programs import run, run_in_background
+from .servers import Server
+
+
+class ApiServer:
+    def __init__(self, folder: Path) -> None:
+        self._folder, self._address, self._token = folder, fresh_address(), secrets.token_hex()
+
+    @contextlib.contextmanager
+    def running(self, servers: list[Server]) -> Iterator[None]:
+        """Start the program with its objects in `servers`, wait until it is ready, and kill it afterwards."""
+        with run_in_background(self._folder / "apiserver.log", str(find("kube-apiserver")), *self._prepare(servers)):
+            until(lambda: self.open("GET", "/readyz").read() == b"ok", "the API server to be ready", 180)
+            yield
+
+    def write_kubeconfig(self, path: Path) -> None:
+        cluster = {"server": f"https://{self._address}:6443", "certificate-authority": str(self._folder / "apiserver.crt")}
+        config = {
+            "clusters": [{"name": "test", "cluster": cluster}],
+            "users": [{"name": "test", "user": {"token": self._token}}],
+            "contexts": [{"name": "test", "context": {"cluster": "test", "user": "test"}}],
+            "current-context": "test",
+        }
+        path.touch(0o600)
+        path.write_text(json.dumps(config))
+
+    def _prepare(self, servers: list[Server]) -> list[str]:
+        """Write the credentials, and return the flags of the program."""
+        (self._folder / "tokens.csv").write_text(f"{self._token},admin,1,system:masters\n")
+        run("openssl", "genrsa", "-out", self._folder / "accounts.key")
+        return [
+            f"--etcd-servers={','.join(f'http://{server.endpoint}' for server in servers)}",
+            "--etcd-compaction-interval=10s",
+            f"--bind-address={self._address}",
+            f"--advertise-address={self._address}",
+            "--endpoint-reconciler-type=none",
+            "--authorization-mode=RBAC",
+            "--cert-dir=.",
+            "--token-auth-file=tokens.csv",
+            "--service-account-issuer=https://issuer.test",
+            "--service-account-key-file=accounts.key",
+            "--service-account-signing-key-file=accounts.key",
+            "--service-cluster-ip-range=10.0.0.0/24",
+        ]
+
+    def open(self, method: str, path: str, body: object = None) -> HTTPResponse:
+        headers = {"Authorization": f"Bearer {self._token}", "Content-Type": "application/json"}
+        data = json.dumps(body).encode() if body else None
+        request = urllib.request.Request(f"https://{self._address}:6443{path}", data, headers, method=method)
+        context = ssl.create_default_context(cafile=self._folder / "apiserver.crt")
+        return urllib.request.urlopen(request, timeout=60, context=context)
+
+    def call(self, method: str, path: str, body: object = None) -> Any:
+        with self.open(method, path, body) as response:
+            return json.load(response)
+
+    def create(self, path: str, name: str) -> Any:
+        return self.call("POST", path, {"metadata": {"name": name}})
+
+    def create_namespace(self, name: str) -> str:
+        """Create a namespace, and return the path of its ConfigMaps."""
+        self.create("/api/v1/namespaces", name)
+        return f"/api/v1/namespaces/{name}/configmaps"
+
+    def watch(self, path: str) -> HTTPResponse:
+        return self.open("GET", f"{path}?watch=1&resourceVersion={self.call('GET', path)['metadata']['resourceVersion']}")
