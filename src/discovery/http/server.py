@@ -388,7 +388,8 @@ class HttpServer:
         if self._router.lacks_slash(path):
             return _redirect(path + "/", query, method)
         if f"{path}/".startswith("/ui/") and not self._home:
-            return text_reply(404, "The web interface is off. Set ui_config { enabled = true } on this agent, and restart it.\n")
+            advice = "Set ui_config { enabled = true } on this agent, and restart it."
+            return text_reply(404, f"Invalid URL path: the web interface is off. {advice}\n")
         if path.startswith("/v1/"):
             return text_reply(404, "Invalid URL path: not a recognized HTTP API endpoint\n")
         return text_reply(404, "Invalid URL path: if attempting to use the HTTP API, ensure the path starts with '/v1/'\n")
