@@ -238,6 +238,9 @@ Access control:
   acl.tokens.replication: Token with which a secondary datacenter copies from the primary one.
   acl.tokens.config_file_service_registration: Token for services and checks from files that have none.
   acl.tokens.dns: Token for DNS lookups. Defaults to `acl.tokens.default`.
+  acl.initial_tokens.agent: Secret of a token for `acl.tokens.agent`, which the leader of a new cluster creates.
+  acl.initial_tokens.dns: Secret of a token for `acl.tokens.dns`, which the leader of a new cluster creates.
+  acl.initial_tokens.metrics: Secret of a token for Prometheus, which the leader of a new cluster creates.
   audit.enabled: Whether the agent [records each HTTP request](access-control.md#record-who-did-what).
   audit.sink: Files of the audit log and their rotation, by name.
 
