@@ -33,4 +33,4 @@ class Shop:
             return {"shop": PORT, **await response.json()}
 
 
-app = register_asgi(Shop(), Service("shop", PORT))
+app = register_asgi(Shop(), Service("shop", PORT, check={"Interval": "1s"}))

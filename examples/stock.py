@@ -20,4 +20,4 @@ def show_apples() -> dict[str, object]:
     return {"stock": PORT, "price": f"2 {currency}"}
 
 
-app = register_wsgi(flask, Service("stock", PORT))
+app = register_wsgi(flask, Service("stock", PORT, check={"Interval": "1s"}))

@@ -20,7 +20,8 @@ def create_flask() -> Any:
 
     app = Flask(__name__)
     app.add_url_rule("/", "pid", lambda: str(os.getpid()))
-    return register_wsgi(app, SERVICE)
+    app.wsgi_app = register_wsgi(app.wsgi_app, SERVICE)  # type: ignore[method-assign, assignment]  # Flask documents this form.
+    return app
 
 
 def configure_django() -> None:

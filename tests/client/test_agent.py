@@ -1,5 +1,6 @@
 """Requests of the library's `Agent`."""
 
+import tempfile
 from pathlib import Path
 
 import pytest
@@ -7,6 +8,7 @@ import pytest
 from discovery.client import Agent, AgentUnavailable, PermissionDenied
 from discovery.testing import run_agent
 from tests.ports import free_port
+from tests.transport.certificates import Authority
 
 
 async def test_agent_sends_current_token_and_exact_key(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -35,3 +37,22 @@ async def test_closed_port_is_reported_with_its_address() -> None:
 def test_invalid_address_is_refused(address: str) -> None:
     with pytest.raises(ValueError):
         Agent(address)
+
+
+async def test_agent_is_reached_with_mutual_tls_and_through_a_socket(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    authority, port = Authority(tmp_path), free_port()
+    certificate, key = authority.issue("agent", "agent.test")
+    tls = {"https": {"ca_file": authority.file, "cert_file": certificate, "key_file": key, "verify_incoming": True}}
+    # The path of a socket may have only about 100 characters.
+    with tempfile.TemporaryDirectory() as folder:
+        socket = f"unix://{folder}/http.sock"
+        with run_agent({"tls": tls, "ports": {"https": port}, "addresses": {"http": f"127.0.0.1 {socket}"}}):
+            variables = {"HTTP_SSL": "true", "CACERT": authority.file, "CLIENT_CERT": certificate, "CLIENT_KEY": key}
+            for name, value in {**variables, "TLS_SERVER_NAME": "agent.test"}.items():
+                monkeypatch.setenv(f"CONSUL_{name}", value)
+            for address in (f"127.0.0.1:{port}", socket):
+                async with Agent(address) as agent:
+                    assert (await agent.request("GET", "/v1/catalog/datacenters")).body == ["dc1"]
+            async with Agent(f"127.0.0.1:{port}", tls_server_name="other.test") as agent:
+                with pytest.raises(AgentUnavailable, match="certificate"):
+                    await agent.request("GET", "/v1/catalog/datacenters")

@@ -19,7 +19,7 @@ from discovery.testing import Agent, ApiError, Ports, run_agent
 from tests.ports import free_port
 from tests.transport.peers import find, needs
 
-from .servers import GUNICORN, UVICORN, WAIT_SECONDS, Server, run_server, wait_for
+from .web_servers import GUNICORN, UVICORN, WAIT_SECONDS, Server, run_server, wait_for
 
 ACL = {"enabled": True, "default_policy": "deny", "tokens": {"master": "secret", "agent": "secret"}}
 COMMANDS = {"shop": f"{UVICORN} examples.shop:app", "stock": f"{GUNICORN} --workers 2 --preload examples.stock:app"}
