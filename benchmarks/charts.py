@@ -13,7 +13,7 @@ RESULTS = Path(__file__).with_name("results.json")
 FLEET_RESULTS = Path(__file__).with_name("fleet-results.json")
 IMAGES = Path(__file__).parents[1] / "docs/images"
 
-_WIDTH, _TOP, _ROW_HEIGHT, _BARS_LEFT, _LONGEST_BAR = 760, 66, 38, 330, 290
+_WIDTH, _TOP, _ROW_HEIGHT, _BARS_RIGHT, _CHARACTER_WIDTH = 760, 66, 38, 620, 7
 # The chart has its own background, so it is readable even if the page and the system differ in their themes.
 _STYLE = """
 text { font: 13px system-ui, sans-serif; fill: #14262e } .title { font-size: 15px; font-weight: 600 } .ratio { font-weight: 600 }
@@ -77,17 +77,19 @@ def _draw(title: str, figures: list[Figure]) -> str:
         '<rect class="discovery" x="530" y="38" width="11" height="11"/><text x="546" y="48">discovery</text>',
         '<rect class="consul" x="634" y="38" width="11" height="11"/><text x="650" y="48">Consul 1.8.7</text>',
     ]
+    left = 32 + _CHARACTER_WIDTH * max(len(figure.label) for figure in figures)
     for row, figure in enumerate(figures):
-        lines += _draw_row(figure, _TOP + _ROW_HEIGHT * row, largest if has_one_scale else max(figure.discovery, figure.consul))
+        scale = largest if has_one_scale else max(figure.discovery, figure.consul)
+        lines += _draw_row(figure, left, _TOP + _ROW_HEIGHT * row, scale)
     return "\n".join([*lines, "</svg>\n"])
 
 
-def _draw_row(figure: Figure, top: int, largest: float) -> Iterator[str]:
+def _draw_row(figure: Figure, left: int, top: int, largest: float) -> Iterator[str]:
     yield f'<text x="16" y="{top + 19}">{escape(figure.label)}</text>'
     for program, value, y in (("discovery", figure.discovery, top), ("consul", figure.consul, top + 15)):
-        length = round(_LONGEST_BAR * value / largest)
-        yield f'<rect class="{program}" x="{_BARS_LEFT}" y="{y}" width="{length}" height="13"/>'
-        yield f'<text x="{_BARS_LEFT + length + 6}" y="{y + 11}">{figure.format(value)}</text>'
+        length = round((_BARS_RIGHT - left) * value / largest)
+        yield f'<rect class="{program}" x="{left}" y="{y}" width="{length}" height="13"/>'
+        yield f'<text x="{left + length + 6}" y="{y + 11}">{figure.format(value)}</text>'
     yield f'<text class="ratio" x="{_WIDTH - 16}" y="{top + 19}" text-anchor="end">{figure.ratio}</text>'
 
 

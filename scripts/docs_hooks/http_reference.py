@@ -2,7 +2,7 @@
 
 import json
 import re
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterator
 from typing import Any
 
@@ -18,6 +18,9 @@ JsonObject = dict[str, Any]
 _PLACEHOLDER = "<!-- HTTP topics -->"
 _MARKUP_OR_CODE = re.compile(r"(`+.*?`+)|[<|*]")
 _REFERENCE = re.compile(r'"#/components/schemas/([^"]+)"')
+_PARAMETERS_HEAD = "\n| parameter | type | meaning |\n|---|---|---|"
+_MIN_COMMON_USES = 4
+"""A parameter of so many operations is explained only once on their page."""
 _TOPICS = {
     "agent": ("Agent", ("agent", "agent-command")),
     "catalog": ("Catalog and health", ("catalog", "health", "coordinate")),
@@ -53,8 +56,12 @@ def on_page_markdown(markdown: str, **_context: object) -> str:
 
 def _format_page(title: str, operations: dict[str, JsonObject], schemas: JsonObject) -> Iterator[str]:
     yield f"# {title}\n\n## Operations"
+    uses = Counter(row for operation in operations.values() for row in _format_parameters(operation).values())
+    common = [row for row, count in uses.items() if count >= _MIN_COMMON_USES]
     for name, operation in operations.items():
-        yield from (f"\n### `{name}`\n", *_format_operation(operation))
+        yield from (f"\n### `{name}`\n", *_format_operation(operation, common))
+    if common:
+        yield from ("\n## Common parameters", _PARAMETERS_HEAD, *common)
     yield "\n## Types"
     for name in sorted(_find_types(operations, schemas)):
         yield from (f"\n#### `{name}` {{ #type-{name} }}\n", *_format_fields(schemas[name]))
@@ -71,15 +78,25 @@ def _find_types(operations: JsonObject, schemas: JsonObject) -> set[str]:
     return found
 
 
-def _format_operation(operation: JsonObject) -> Iterator[str]:
+def _format_operation(operation: JsonObject, common_rows: list[str]) -> Iterator[str]:
     yield f"{_escape(operation['summary'])}\n"
     if "requestBody" in operation:
         yield f"- Request body: {_format_body(operation['requestBody'])}"
     yield f"- Response body: {_format_body(operation['responses']['200'])}"
-    if parameters := [parameter for parameter in operation["parameters"] if parameter["in"] == "query"]:
-        yield "\n| parameter | type | meaning |\n|---|---|---|"
-    for parameter in parameters:
-        yield f"| `{parameter['name']}` | {_format_type(parameter['schema'])} | {_escape(parameter['description'])} |"
+    rows = _format_parameters(operation)
+    if names := [f"`{name}`" for name, row in rows.items() if row in common_rows]:
+        yield f"- [Common parameters](#common-parameters): {', '.join(names)}"
+    if own_rows := [row for row in rows.values() if row not in common_rows]:
+        yield from (_PARAMETERS_HEAD, *own_rows)
+
+
+def _format_parameters(operation: JsonObject) -> dict[str, str]:
+    """Return the table row of each query parameter, by its name."""
+    return {
+        one["name"]: f"| `{one['name']}` | {_format_type(one['schema'])} | {_escape(one['description'])} |"
+        for one in operation["parameters"]
+        if one["in"] == "query"
+    }
 
 
 def _format_body(body: JsonObject) -> str:
@@ -103,6 +120,8 @@ def _format_type(schema: JsonObject) -> str:
             return f"[`{name}`](#type-{name})"
         case {"anyOf": alternatives} | {"oneOf": alternatives}:
             return " or ".join(map(_format_type, alternatives))
+        case {"const": ""}:
+            return "empty"
         case {"enum": values}:
             return " or ".join(f"`{json.dumps(value)}`" for value in values)
         case {"items": dict(item)}:
