@@ -10,7 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from discovery.telemetry.logs import LogOptions, Logs
+from discovery.telemetry import fields
+from discovery.telemetry.logs import JsonFormatter, LogOptions, Logs, TextFormatter
 
 log = logging.getLogger("agent")
 
@@ -109,3 +110,13 @@ def test_stuck_syslog_does_not_block_the_agent(syslog: str) -> None:
 def test_unknown_syslog_facility_is_refused() -> None:
     with pytest.raises(ValueError, match="invalid syslog_facility LOCAL9"):
         Logs(LogOptions(syslog_facility="LOCAL9"))
+
+
+@pytest.mark.parametrize(
+    ("error", "text"),
+    [(TimeoutError(), "timeout"), (ConnectionResetError(), "connection closed"), (KeyError(), "KeyError"), ("", "none given")],
+)
+def test_no_line_has_an_empty_reason(error: object, text: str) -> None:
+    record = logging.makeLogRecord({"name": "discovery", "levelno": logging.INFO, "msg": "failed", **fields(error=error)})
+    assert TextFormatter().format(record).partition("error=")[2].strip('"') == text
+    assert f'"error": "{text}"' in JsonFormatter().format(record)

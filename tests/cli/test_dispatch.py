@@ -30,9 +30,18 @@ def call(path: tuple[str, ...], flag: str) -> int | str | None:
 def test_unknown_command_prints_usage_and_exits_with_127(arguments: tuple[str, ...]) -> None:
     result = run(*arguments)
     assert (result.code, result.out) == (127, "")
-    assert result.err.startswith("Usage: discovery [--version] [--help] <command> [<args>]\n\nAvailable commands are:\n")
+    usage = result.err.removeprefix('Unknown command "bogus".\n\n')
+    assert usage.startswith("Usage: discovery [--version] [--help] <command> [<args>]\n\nAvailable commands are:\n")
     output = [line.split()[0] for line in result.err.splitlines() if line.startswith("    ")]
     assert output == sorted({path[0] for path in COMMAND_PATHS})
+
+
+@pytest.mark.parametrize(("path", "typed", "meant"), [((), "memebrs", "members"), (("kv",), "delte", "delete")])
+def test_unknown_command_gets_a_suggestion(
+    path: tuple[str, ...], typed: str, meant: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert call(path, typed)
+    assert capsys.readouterr().err.startswith(f'Unknown command "{typed}". Did you mean "{meant}"?\n')
 
 
 @pytest.mark.parametrize("flag", ["-h", "-help", "--help"])
@@ -64,7 +73,9 @@ def test_every_command_refuses_unknown_flags(path: tuple[str, ...], capsys: pyte
 def test_group_without_command_prints_usage_and_exits_with_1(arguments: tuple[str, ...]) -> None:
     result = run(*arguments)
     assert (result.code, result.out) == (1, "")
-    assert result.err.startswith("Usage: discovery kv <subcommand> [options] [args]\n")
+    assert result.err.removeprefix('Unknown command "bogus".\n\n').startswith(
+        "Usage: discovery kv <subcommand> [options] [args]\n"
+    )
     assert result.err.rstrip().splitlines()[-6:] == [
         "Subcommands:",
         "    delete    Deletes a key, or all keys with a prefix",
@@ -128,7 +139,7 @@ def test_program_called_consul_uses_this_name(tmp_path: Path) -> None:
     assert run_link("kv", "get", "-h").stdout.startswith("Usage: consul kv get [options] [KEY_OR_PREFIX]\n")
     assert run_link("kv").stderr.startswith("Usage: consul kv <subcommand>")
     unknown = run_link("bogus")
-    assert (unknown.returncode, unknown.stderr.split("\n")[0]) == (127, "Usage: consul [--version] [--help] <command> [<args>]")
+    assert (unknown.returncode, unknown.stderr.split("\n")[2]) == (127, "Usage: consul [--version] [--help] <command> [<args>]")
 
 
 def test_closed_output_pipe_ends_the_command_silently(fake_agent: FakeAgent) -> None:

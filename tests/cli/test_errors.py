@@ -154,7 +154,9 @@ UNREACHABLE_AGENT_ERRORS = [
 @pytest.mark.parametrize(("arguments", "head", "target"), UNREACHABLE_AGENT_ERRORS, ids=lambda value: value[:40])
 def test_unreachable_agent_is_reported(arguments: str, head: str, target: str, loopback_address: str, tmp_path: Path) -> None:
     address = f"{loopback_address}:9999"
-    reason = f"dial tcp {address}: connect: connection refused"
+    reason = (
+        f"dial tcp {address}: connect: connection refused. Is an agent running there? If it listens elsewhere, set -http-addr"
+    )
     result = run(*arguments.split(" "), address=address, folder=tmp_path)
     assert result == (1, "", f'{head} "http://{address}{target}": {reason}\n')
     assert list(tmp_path.iterdir()) == []

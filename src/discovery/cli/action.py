@@ -103,12 +103,22 @@ class Group(NamedTuple):
         first = arguments[0] if arguments else ""
         if command := self.find(first, load_schema):
             return command(arguments[1:], load_schema)
+        self.report_unknown(first, load_schema)
         lines = [f"Usage: {program_name()} {self.name} <subcommand> [options] [args]", "", f"  {self.synopsis}."]
         if self.examples:
             lines += ["", "  For example:", "", *(f"      $ {program_name()} {example}" for example in self.examples)]
         lines += ["", "Subcommands:", format_command_list(self.with_features(load_schema))]
         print(*lines, sep="\n", file=sys.stdout if first in HELP_FLAGS else sys.stderr)
         return 0 if first in HELP_FLAGS else 1
+
+    def report_unknown(self, name: str, load_schema: LoadSchema) -> None:
+        """Print that there is no command `name`, and the most similar one. Print nothing for no name or a flag."""
+        import difflib
+
+        if name and name != "help" and not name.startswith("-"):
+            similar = difflib.get_close_matches(name.lower(), self.with_features(load_schema).commands, n=1)
+            hint = f' Did you mean "{similar[0]}"?' if similar else ""
+            print(f'Unknown command "{name}".{hint}\n', file=sys.stderr)
 
     def find(self, name: str, load_schema: LoadSchema) -> "Handler | None":
         """Import and return a command. Only a name that the group itself lacks loads the schema."""

@@ -43,7 +43,8 @@ class RequestError(Exception):
 class StatusError(RequestError):
     def __init__(self, status: int, body: bytes) -> None:
         self.status = status
-        self.text = body.decode(errors="replace")
+        self.is_html = body.lstrip()[:20].lower().startswith((b"<!doctype", b"<html", b"<head", b"<body", b"<h1", b"<?xml"))
+        self.text = "a web page, probably from another program than an agent" if self.is_html else body.decode(errors="replace")
         super().__init__(f"Unexpected response code: {status} ({self.text})")
 
 
@@ -174,7 +175,9 @@ class Client(NamedTuple):
         if isinstance(error, TimeoutError):
             return f"dial {address}: i/o timeout"
         reason = getattr(error, "strerror", None) or str(error) or type(error).__name__
-        return f"dial {address}: connect: {reason[0].lower()}{reason[1:]}"
+        is_refused = isinstance(error, ConnectionRefusedError)
+        hint = ". Is an agent running there? If it listens elsewhere, set -http-addr" if is_refused else ""
+        return f"dial {address}: connect: {reason[0].lower()}{reason[1:]}{hint}"
 
     def _headers(self) -> dict[str, str]:
         headers = {"Host": _format_host(self.endpoint), "User-Agent": "discovery"}

@@ -83,6 +83,7 @@ def _run_command(load_schema: LoadSchema, arguments: Sequence[str]) -> int:
         first, arguments = "version", ["version"]
     if command := PROGRAM.find(first, load_schema):
         return command(arguments[1:], load_schema)
+    PROGRAM.report_unknown(first, load_schema)
     commands = format_command_list(PROGRAM.with_features(load_schema))
     usage = f"Usage: {program_name()} [--version] [--help] <command> [<args>]\n\nAvailable commands are:\n{commands}\n"
     print(usage, file=sys.stdout if first in HELP_FLAGS else sys.stderr)

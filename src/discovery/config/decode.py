@@ -19,7 +19,7 @@ from discovery.model.value_types import LISTS, ValueType
 
 from . import definitions, schema
 from .definitions import SHAPES, Nested, Repetition
-from .tree import ConfigError, Document, to_python
+from .tree import ConfigError, Document, Position, to_python
 
 _TYPO_SIMILARITY, _WEAK_SIMILARITY = 0.8, 0.6
 """Similarity of two words, as `difflib` measures it."""
@@ -32,6 +32,8 @@ class Setting(msgspec.Struct, frozen=True):
     """`file:line:column`, or the flag."""
     alias: str = ""
     """Path under which the key was set, if it is one of `schema.KEY_ALIASES` or a key of etcd's file."""
+    items: tuple[Position, ...] = ()
+    """Position of each item, if the value is a list of blocks."""
 
 
 Settings: TypeAlias = dict[str, Setting]
@@ -167,7 +169,12 @@ class _Decoder:
         if isinstance(value, list):
             value = earlier_items + value
         location = previous.location if previous else self._document.location(entry.offset)
-        self.decoded.settings[key.path] = Setting(value, location, alias=path if path != key.path else "")
+        items = previous.items if previous else ()
+        if key.value_type in (*_SHAPES_BY_TYPE, ValueType.OBJECTS):
+            blocks = _expect_tables(key.value_type, entry.node, label)
+            offsets = [entry.offset if block is entry.node else block.offset for block in blocks]
+            items += tuple(Position(self._document.name, self._document.text, offset) for offset in offsets)
+        self.decoded.settings[key.path] = Setting(value, location, path if path != key.path else "", items)
 
     def _add_unknown_key(self, parent: str, entry: Entry, known: Iterable[str], all_paths: Iterable[str] = ()) -> None:
         label = f"{parent}.{entry.key}" if parent else entry.key

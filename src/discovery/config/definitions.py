@@ -1,7 +1,7 @@
 """Fields of service and check definitions in configuration files.
 
 The decoder converts them to the bodies of the HTTP API: `go_name` turns `deregister_critical_service_after` into
-`DeregisterCriticalServiceAfter`. Definitions are validated later, when they are registered.
+`DeregisterCriticalServiceAfter`. `daemon/preflight.py` validates the definitions.
 
 Source: Consul documentation (service and check definitions).
 """

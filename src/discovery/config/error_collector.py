@@ -22,6 +22,11 @@ class ErrorCollector:
         if key := next((key for key in keys if key in self._settings), ""):
             self.by_key.setdefault(key, Redactor(find_secrets(self._settings))(self._texts[-1]))
 
+    def add_for_item(self, text: str, item: str = "") -> None:
+        """Add an error with the location of a block in a list. `item`, or else `text`, begins with its path: `watches[2]`."""
+        key, _, index = (item or text).partition("]")[0].partition("[")
+        self._texts.append(f"{text} ({self._settings[key].items[int(index)]})")
+
     def describe_location(self, *keys: str) -> str:
         """Return ` (file:line:column)`, or an empty string if all keys have their defaults."""
         return next((f" ({self._settings[key].location})" for key in keys if key in self._settings), "")

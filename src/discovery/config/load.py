@@ -28,7 +28,7 @@ from .read import FORMATS, FileVersions, SourceText, parse, read_config_versions
 from .schema import known_keys
 from .secrets import find_secrets
 from .tolerance import can_ignore, resolve_recursors
-from .tree import ConfigError
+from .tree import ConfigError, Position
 from .validate import validate
 from .warnings import find_deprecation_warnings, find_warnings
 
@@ -68,6 +68,8 @@ class LoadedConfig(msgspec.Struct, frozen=True):
     """Configured tokens, keys and passwords. They must not appear in responses, logs and messages."""
     file_versions: FileVersions = msgspec.field(default_factory=dict)
     """Versions of the files that `auto_reload_config` watches, from before they were read, so that no later change is missed."""
+    items: Mapping[str, Sequence[Position]] = msgspec.field(default_factory=dict)
+    """Where each block of a list was written, such as each service."""
 
     def describe_location(self, *keys: str) -> str:
         """Return ` (location)` of the first of `keys` that was set, or an empty string if all have their defaults."""
@@ -117,7 +119,8 @@ def load(
     locations = {key: setting.location for key, setting in settings.items()}
     watched = versions if options.auto_reload_config else {}
     options = resolve_recursors(_select_cloud_joins(options), warnings)
-    return LoadedConfig(options, tuple(dict.fromkeys(warnings)), locations, secrets, watched)
+    items = {key: setting.items for key, setting in settings.items() if setting.items}
+    return LoadedConfig(options, tuple(dict.fromkeys(warnings)), locations, secrets, watched, items)
 
 
 def _read_inherited_defaults(settings: Settings, warnings: list[str]) -> Settings:

@@ -43,7 +43,9 @@ def merge(sources: Iterable[Settings]) -> Settings:
             result[key] = (
                 setting
                 if before is None
-                else Setting(_combine(key, before.value, setting.value), setting.location, setting.alias)
+                else Setting(
+                    _combine(key, before.value, setting.value), setting.location, setting.alias, before.items + setting.items
+                )
             )
     return result
 

@@ -24,6 +24,19 @@ class Document(msgspec.Struct, frozen=True):
         return format_location(self.name, self.text, offset)
 
 
+class Position(msgspec.Struct, frozen=True):
+    """Place in a source. Its text is `file:line:column`, which takes too long to compute for each item of a large file."""
+
+    name: str
+    text: str
+    offset: int
+
+    def __str__(self) -> str:
+        return format_location(self.name, self.text, self.offset)
+
+    __repr__ = __str__
+
+
 def format_location(name: str, text: str, offset: int) -> str:
     """Return `file:line:column`. Lines and columns count from 1."""
     offset = min(offset, len(text))

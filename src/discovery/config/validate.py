@@ -73,6 +73,7 @@ def validate(options: Options, settings: Settings, errors: ErrorCollector) -> No
     _validate_modes(options, settings, errors)
     _validate_numbers(settings, errors)
     _validate_log_levels(options, errors)
+    _validate_syslog(options, errors)
     _validate_enumerations(options, errors)
     if (policy := options.default_intention_policy) and policy not in _ACL_POLICIES:
         errors.add(f"Unsupported default_intention_policy: {policy}; expected allow or deny", "default_intention_policy")
@@ -189,6 +190,15 @@ def _validate_numbers(settings: Settings, errors: ErrorCollector) -> None:
 
 def _format_value(key: str, value: float) -> str:
     return f"{value:g}s" if known_keys()[key].value_type is ValueType.DURATION else str(value)
+
+
+def _validate_syslog(options: Options, errors: ErrorCollector) -> None:
+    if options.enable_syslog and options.syslog_facility:
+        from logging.handlers import SysLogHandler
+
+        if options.syslog_facility.lower() not in SysLogHandler.facility_names:
+            text = f"invalid syslog_facility {options.syslog_facility}, expected a name such as LOCAL0 or DAEMON"
+            errors.add(text, "syslog_facility")
 
 
 def _validate_log_levels(options: Options, errors: ErrorCollector) -> None:
@@ -374,10 +384,12 @@ def _list_listeners(options: Options) -> Iterator[tuple[str, str, tuple[str, ...
 
 
 def _validate_weights(options: Options, errors: ErrorCollector) -> None:
-    for service in options.services:
+    for index, service in enumerate(options.services):
         weights = service.get("Weights")
         if not isinstance(weights, dict):
             continue
         problem = validate_weights(Weights(passing=weights.get("Passing", 1), warning=weights.get("Warning", 1)))
         if problem:
-            errors.add(f"Invalid weight definition for service {service.get('Name', '')}: {problem}", "services")
+            errors.add_for_item(
+                f"Invalid weight definition for service {service.get('Name', '')}: {problem}", f"services[{index}]"
+            )

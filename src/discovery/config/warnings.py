@@ -42,7 +42,7 @@ def find_warnings(options: Options, settings: Settings) -> Iterator[str]:
         yield from find_etcd_warnings(options, settings)
     yield from _check_client_interfaces(options)
     yield from check_gossip_encryption(options)
-    yield from _check_server_names(options)
+    yield from _check_server_names(options, settings)
     yield from _check_prefix_filter(options.telemetry.prefix_filter)
     yield from _find_options_without_effect(options, settings)
 
@@ -111,7 +111,10 @@ def _check_client_interfaces(options: Options) -> Iterator[str]:
         )
 
 
-def _check_server_names(options: Options) -> Iterator[str]:
+def _check_server_names(options: Options, settings: Settings) -> Iterator[str]:
+    # Only etcd's file sets this key under another name. Its certificates name hosts, and all of them belong to servers.
+    if "verify_raft_hostname" in settings and settings["verify_raft_hostname"].alias:
+        return
     rpc = options.tls.internal_rpc
     if rpc.verify_incoming and not rpc.verify_server_hostname:
         yield (

@@ -51,7 +51,6 @@ from .audit import open_audit_files
 from .certificate_monitor import CertificateMonitor
 from .certificates import Certificates, Contexts, read_certificates
 from .client import ClientMode
-from .consul_servers import refuse_consul_data_dir
 from .control import Control
 from .errors import StartFailed, opening
 from .events import UserEvents
@@ -64,6 +63,7 @@ from .keyring import KeyringError
 from .lookups import LookupDelegate
 from .memory_limit import MemoryLimitMonitor, warn_of_low_memory
 from .mode import AgentMode
+from .preflight import check_configuration, check_data_dir
 from .server import ServerMode
 from .slow_requests import SlowRequestLog
 
@@ -237,8 +237,8 @@ class Agent:
     async def _create_parts(self) -> None:
         options = self.options
         await self._features.load(options)
+        self.certificates = Certificates(check_configuration(self._schema.features, self._loaded))
         data_dir = self._open_data_dir()
-        self.certificates = Certificates(read_certificates(self._loaded))
         self._tokens = AgentTokens(settings.token_slots(options), data_dir if options.acl.enable_token_persistence else None)
         self.tokens = self._tokens.slots
         self._hide_tokens()
@@ -299,9 +299,7 @@ class Agent:
         if options.dev_mode:
             self.node_id = create_volatile_node_id(options.node_id)
             return None
-        if options.server:
-            refuse_consul_data_dir(Path(options.data_dir))
-        self._features.check_directories(options)
+        check_data_dir(self._schema.features, self._loaded)
         directory = DataDirectory(Path(options.data_dir))
         directory.acquire()
         self._cleanup.callback(directory.release)
@@ -526,7 +524,7 @@ class Agent:
             self.finished.set_result(status)
 
     def _on_server_failure(self, error: BaseException) -> None:
-        _log.critical("server failed, stopping the agent", extra=fields(error=str(error) or type(error).__name__))
+        _log.critical("server failed, stopping the agent", extra=fields(error=error))
         self.finish(1)
 
     def set_token(self, slot: str, secret: str) -> None:
@@ -560,7 +558,7 @@ class Agent:
             loaded = await asyncio.to_thread(load, self._schema.features, self._sources)
             if is_automatic:
                 require_same_verification(self.options, loaded.options)
-            contexts = await asyncio.to_thread(read_certificates, loaded)
+            contexts = await asyncio.to_thread(check_configuration, self._schema.features, loaded)
             # Later log lines may still contain secrets of the previous configuration.
             self.logs.redact = Redactor(self._loaded.secrets | loaded.secrets | self._api_tokens)
             self._apply(loaded.options, contexts)

@@ -21,6 +21,7 @@ from discovery.model.acl import Permissions, PermissionsRequest
 from discovery.model.errors import DiscoveryError
 from discovery.tasks import BackgroundTasks, cancel_task, keep_running
 from discovery.telemetry import fields
+from discovery.telemetry.logs import describe_error
 
 _log = logging.getLogger(__name__)
 
@@ -228,7 +229,7 @@ class ClientIdentityResolver:
                         extra=fields(accessor=known.identity.accessor_id, down_policy=self._options.down_policy, error=error),
                     )
                 known.is_connected = False
-                self._last_error = str(error) or "timeout"
+                self._last_error = describe_error(error)
                 await asyncio.sleep(_RETRY_SECONDS)
                 continue
             has_changed = reply.index != known.index

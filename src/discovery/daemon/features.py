@@ -14,6 +14,7 @@ Each may raise `StartFailed`.
 import random
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import AsyncExitStack, contextmanager
+from importlib import import_module
 from types import ModuleType
 from typing import Protocol
 
@@ -105,11 +106,6 @@ class EnabledFeatures:
                     self._disabled.remove(feature)
                     self._loaded.append((feature, module))
 
-    def check_directories(self, options: Options) -> None:
-        for _, module in self._loaded:
-            if hasattr(module, "check_directories"):
-                module.check_directories(options)
-
     def prepare(self, agent: AgentContext) -> None:
         for _, module in self._loaded:
             if hasattr(module, "prepare"):
@@ -124,6 +120,16 @@ class EnabledFeatures:
 
     async def stop(self) -> None:
         await self._running.aclose()
+
+
+def import_enabled_features(features: Iterable[Feature], options: Options) -> list[ModuleType]:
+    """Return the modules `agent.py` of the features that `options` enable. Raises `StartFailed` for a missing library."""
+    modules = []
+    for feature in features:
+        if feature.is_enabled and feature.is_enabled(options):
+            with _explaining_missing_library(feature):
+                modules.append(import_module(f"{feature.package}.agent"))
+    return modules
 
 
 @contextmanager

@@ -10,7 +10,6 @@ import hashlib
 import logging
 import random
 from collections.abc import Callable, Mapping, Sequence
-from ipaddress import ip_address
 from pathlib import Path
 from typing import Final
 
@@ -128,12 +127,6 @@ class GossipPools:
         elif not options.server:
             # A server without data would become a part of its former cluster, so that it relies on its configuration alone.
             self._joins.append(self._tasks.spawn(self._rejoin_unless_joined()))
-        if self.lan.stats()["encrypted"] == "false" and not ip_address(options.advertise_addr).is_loopback:
-            _log.warning(
-                "gossip is not encrypted, every host that reaches the gossip port can join and send messages about members; "
-                "set encrypt to the same key on all agents",
-                extra=fields(address=lan_address),
-            )
         if self.wan is not None:
             wan_address = join_host_port(options.serf_wan or options.bind_addr, options.ports.serf_wan)
             await self._start_pool(self.wan, f"WAN gossip on {wan_address}")

@@ -2,10 +2,11 @@
 
 import fcntl
 import logging
+import os
 import re
 import uuid
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import IO
 
@@ -42,6 +43,8 @@ class DataDirectory:
             make_directory(self.path)
             self._lock = (self.path / "agent.lock").open("w")
         except OSError as error:
+            if file := self.find_unusable_file():
+                raise IdentityError(f"{file} can't be used: {error.strerror}; give all of data_dir to the agent's user") from None
             raise IdentityError(
                 f"data_dir {self.path} can't be used: {error.strerror}; use a directory that the agent can create and write to"
             ) from None
@@ -67,8 +70,35 @@ class DataDirectory:
         if found == "":
             # The log and the snapshots have versions of their own, which still protect them.
             _log.warning("incomplete format version file was replaced", extra=fields(file=file))
+        self._require_format(found)
+
+    def _require_format(self, found: str | None) -> None:
         if found and found != _FORMAT:
             raise IdentityError(f"data_dir {self.path} has format {found:.20}, expected {_FORMAT}; {NEWER_FORMAT_ADVICE}")
+
+    def check_content(self, configured_id: str) -> None:
+        """Refuse the directory of a later release or another node, without a lock or a change. Raises `IdentityError`."""
+        # `acquire` and `load_node_id` report or repair files that cannot be read.
+        with suppress(OSError):
+            self._require_format(read_surviving_text(self.path / "format-version"))
+        with suppress(OSError):
+            self._read_node_id(configured_id.lower())
+
+    def find_unusable_file(self) -> Path | None:
+        """Return the first file or folder of the agent for which the current user lacks a permission."""
+        paths = [self.path / name for name in ("agent.lock", "format-version", "node-id", *_PATHS_WITH_SECRETS)]
+        for path in paths:
+            if os.path.isdir(path):
+                if not os.access(path, os.R_OK | os.W_OK | os.X_OK):
+                    return path
+                if not path.is_symlink() or path.parent == self.path:
+                    paths += sorted(child for child in path.glob("*") if child.name != "lost+found")
+            elif os.path.exists(path):
+                # The other files are replaced as a whole.
+                is_written = path.name in ("agent.lock", LOG_FILE)
+                if not os.access(path, os.R_OK | os.W_OK if is_written else os.R_OK):
+                    return path
+        return None
 
     def release(self) -> None:
         if self._lock is not None:
@@ -86,10 +116,8 @@ class DataDirectory:
             _require_uuid(configured, "specified NodeID is invalid")
         file = self.path / "node-id"
         with _using(file):
-            stored = read_surviving_text(file).lower() if file.exists() else None
+            stored = self._read_node_id(configured) if file.exists() else None
         if stored is not None and not _is_cut_off(stored):
-            _require_uuid(stored, f"{file} is damaged (restore it, or empty it to let the agent replace it)")
-            self._require_owner(stored, configured)
             return stored
         node_id = configured or (_host_id() if derive_from_host else "") or str(uuid.uuid4())
         if is_server and (owner := self._read_log_owner()):
@@ -106,6 +134,15 @@ class DataDirectory:
         if stored is not None:
             _log.warning("incomplete node ID file was replaced", extra=fields(file=file, node_id=node_id))
         return node_id
+
+    def _read_node_id(self, configured: str) -> str:
+        """Return the stored ID, which may be cut off. Raises `OSError`, and `IdentityError` if it is damaged or another."""
+        file = self.path / "node-id"
+        stored = read_surviving_text(file).lower()
+        if not _is_cut_off(stored):
+            _require_uuid(stored, f"{file} is damaged (restore it, or empty it to let the agent replace it)")
+            self._require_owner(stored, configured)
+        return stored
 
     def _require_owner(self, stored: str, configured: str) -> None:
         if configured and stored != configured:

@@ -11,11 +11,13 @@ from pathlib import Path
 import uvloop
 
 from discovery import __version__
+from discovery.config.addresses import is_unspecified
 from discovery.config.load import LoadedConfig, Sources
 from discovery.config.options import Options
 from discovery.config.tree import ConfigError
 from discovery.model.errors import DiscoveryError
 from discovery.model.feature import Schema
+from discovery.model.identifiers import join_host_port
 from discovery.model.redaction import Redactor
 from discovery.storage.errors import StorageError
 from discovery.storage.files import atomic_write
@@ -155,8 +157,20 @@ class _Process:
             "Encrypt": f"Gossip: {_format_bool(options.encrypt)}, TLS-Outgoing: {_format_bool(rpc_tls.verify_outgoing)}, "
             f"TLS-Incoming: {_format_bool(rpc_tls.verify_incoming)}",
         }
+        if url := self._find_home_url(options):
+            rows["Web UI"] = url
         lines = "".join(f"{name:>18}: {value}\n" for name, value in rows.items())
         print(f"{lines}\n==> Log data will now stream in as it occurs:\n\n==> Consul agent running!", flush=True)
+
+    def _find_home_url(self, options: Options) -> str:
+        """Return the address of the web interface on the first TCP listener, or an empty string."""
+        http = settings.http_options(options)
+        path = next((feature.home(http) for feature in self._schema.features if feature.home), "")
+        for listener in settings.http_listeners(options, lambda: None):
+            if path and listener.host:
+                host = options.advertise_addr if is_unspecified(listener.host) else listener.host
+                return f"{'https' if listener.tls_context else 'http'}://{join_host_port(host, listener.port)}{path}"
+        return ""
 
 
 def _format_bool(value: object) -> str:

@@ -153,7 +153,9 @@ class ServerMode:
 
     async def drain(self) -> None:
         await self._server.leave_raft()
-        await asyncio.sleep(self._options.performance.leave_drain_time)
+        # Each pool lists this server too.
+        if len(self._gossip.members()) > 1 or len(self._gossip.wan_members()) > 1:
+            await asyncio.sleep(self._options.performance.leave_drain_time)
 
     # --- Gossip events -----------------------------------------------------------------------------------------------
 

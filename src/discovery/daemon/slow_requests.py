@@ -68,7 +68,7 @@ class SlowRequestLog:
             async with asyncio.timeout(_CALL_TIMEOUT_SECONDS):
                 return await self._delegate.call(methods.STATUS_DELAYS, Empty())
         except (DiscoveryError, TimeoutError) as error:
-            _log.debug("leader did not report its delays", extra=fields(error=str(error) or "timeout"))
+            _log.debug("leader did not report its delays", extra=fields(error=error))
             return None
 
 

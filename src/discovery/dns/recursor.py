@@ -162,7 +162,7 @@ def _format(address: Address) -> str:
 
 
 def _log_failure(server: Address, error: Exception) -> None:
-    _limited_log.warning("recursor did not respond", recursor=_format(server), error=str(error) or type(error).__name__)
+    _limited_log.warning("recursor did not respond", recursor=_format(server), error=error)
 
 
 class _ResponseProtocol(asyncio.DatagramProtocol):

@@ -149,10 +149,7 @@ def prepare_file_definitions(
     prepared: FoldedDict[PreparedService] = FoldedDict()
     ports: set[int] = set()
     for spec in services:
-        try:
-            new = prepare_service(spec, FILE, settings, registered, ports)
-        except DiscoveryError as error:
-            raise RequestFailed(f'Failed to register service "{spec.name}": {error.text}') from None
+        new = prepare_file_service(spec, settings, registered, ports)
         if new[0].service_id in prepared:
             _log.warning(
                 "two services have the same ID (letter case is ignored), the last one is used; give each a unique ID",
@@ -162,7 +159,7 @@ def prepare_file_definitions(
         prepared.update((service.service_id, service) for service in new)
     known = FoldedDict((key, None) for key in (*prepared, *(key for key, entry in registered.items() if entry.source != FILE)))
     specs = [check for service in prepared.values() for check in service.checks]
-    specs += [_prepare_file_check(check, settings, known) for check in checks]
+    specs += [prepare_file_check(check, settings, known) for check in checks]
     others = FoldedDict((key, entry) for key, entry in registered_checks.items() if entry.source != FILE)
     return FileDefinitions(prepared, _assign_unique_ids(specs, others))
 
@@ -180,7 +177,18 @@ def _assign_unique_ids(specs: list[CheckSpec], others: Mapping[str, CheckEntry])
     return FoldedDict(reversed(list(unique.items())))
 
 
-def _prepare_file_check(spec: CheckSpec, settings: Settings, services: Container[str]) -> CheckSpec:
+def prepare_file_service(
+    spec: ServiceSpec, settings: Settings, registered: Mapping[str, ServiceEntry], reserved_ports: Iterable[int]
+) -> list[PreparedService]:
+    """Call `prepare_service` for a definition from a file. Raises `RequestFailed`, which names the service."""
+    try:
+        return prepare_service(spec, FILE, settings, registered, reserved_ports)
+    except DiscoveryError as error:
+        raise RequestFailed(f'Failed to register service "{spec.name}": {error.text}') from None
+
+
+def prepare_file_check(spec: CheckSpec, settings: Settings, services: Container[str]) -> CheckSpec:
+    """Call `prepare_check` for a definition from a file. Raises `RequestFailed`, which names the check."""
     try:
         return prepare_check(spec, FILE, settings, services)
     except DiscoveryError as error:

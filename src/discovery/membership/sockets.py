@@ -15,6 +15,7 @@ from discovery.gossip.swim import InboundStream, OutboundStream
 from discovery.model.identifiers import is_ipv6_wildcard, join_host_port, remove_mapped_prefix
 from discovery.model.limits import ClientQuota
 from discovery.telemetry import Metrics, fields
+from discovery.telemetry.logs import describe_error
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
 from .allowed_networks import AllowedNetworks
@@ -296,7 +297,7 @@ async def run_stream(
     except TimeoutError:
         stream.fail(f"dial tcp {address}: i/o timeout")
     except OSError as error:
-        reason = os.strerror(error.errno).lower() if error.errno else str(error)
+        reason = os.strerror(error.errno).lower() if error.errno else describe_error(error)
         stream.fail(f"dial tcp {address}: connect: {reason}")
     if stream.is_push_pull:
         metrics.memberlist_push_pull_node.observe(time.monotonic() - started_at)

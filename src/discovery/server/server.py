@@ -508,7 +508,7 @@ class Server:
             async with asyncio.timeout(max(_MIN_TRANSFER_SECONDS, self.replica.timings.election_timeout)):
                 await self.replica.transfer_leadership(target.id)
         except (DiscoveryError, TimeoutError) as error:
-            self._log.warning("failed to transfer leadership", extra=fields(target=target.id, error=str(error) or "timeout"))
+            self._log.warning("failed to transfer leadership", extra=fields(target=target.id, error=error))
 
     async def leave_raft(self) -> None:
         """Ask the leader to remove this server from the Raft configuration, if another voter remains.
@@ -526,7 +526,7 @@ class Server:
         except (DiscoveryError, TimeoutError) as error:
             self._log.warning(
                 "leader did not remove this server from the cluster, it will do so when this server has stopped",
-                extra=fields(error=str(error) or "timeout"),
+                extra=fields(error=error),
             )
 
     async def _try_removal(self, request: RaftRemovePeerRequest) -> bool:

@@ -50,6 +50,9 @@ _SYSLOG_SEVERITIES: Final = {logging.CRITICAL: 2, logging.ERROR: 3, logging.WARN
 _SYSLOG_TIMEOUT_SECONDS: Final = 0.05
 """Time for which a line waits for a busy daemon, unless the previous line has failed."""
 
+_SILENT_ERRORS: Final = ((TimeoutError, "timeout"), (ConnectionError, "connection closed"), (EOFError, "connection closed"))
+_REASON_FIELDS: Final = ("error", "reason")
+
 _log = logging.getLogger(__name__)
 
 logging.addLevelName(TRACE, "TRACE")
@@ -72,6 +75,11 @@ class LogOptions(msgspec.Struct, frozen=True, kw_only=True):
 def fields(**values: object) -> dict[str, object]:
     """Return the argument `extra` of a logging call that adds `values` to the line."""
     return {"fields": values}
+
+
+def describe_error(error: BaseException) -> str:
+    """Return the text of an exception, which is never empty. Timeouts and closed connections often have none of their own."""
+    return str(error) or next((text for kind, text in _SILENT_ERRORS if isinstance(error, kind)), type(error).__name__)
 
 
 def parse_level(text: str) -> int:
@@ -358,7 +366,13 @@ def _outputs(options: LogOptions, stream: TextIO) -> dict[str, logging.Handler]:
 
 def _fields_of(record: logging.LogRecord) -> Mapping[str, object]:
     values: Mapping[str, object] = getattr(record, "fields", {})
-    return values
+    return {key: _fill_empty_reason(key, value) for key, value in values.items()}
+
+
+def _fill_empty_reason(key: str, value: object) -> object:
+    if isinstance(value, BaseException):
+        return describe_error(value)
+    return "none given" if key in _REASON_FIELDS and value in ("", None) else value
 
 
 def _quoted(value: object) -> str:

@@ -103,7 +103,7 @@ async def export_metrics(metrics: Metrics, protocol: str, address: tuple[str, in
         except (OSError, UnicodeError) as error:
             if time.monotonic() >= next_warning:
                 next_warning = time.monotonic() + _WARNING_INTERVAL_SECONDS
-                details = fields(collector=protocol, retry_seconds=_INTERVAL_SECONDS, error=str(error) or "timeout")
+                details = fields(collector=protocol, retry_seconds=_INTERVAL_SECONDS, error=error)
                 _log.warning("metrics not sent, will retry", extra=details)
         await asyncio.sleep(_INTERVAL_SECONDS)
 

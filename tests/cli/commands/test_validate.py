@@ -10,7 +10,7 @@ from discovery.__main__ import load_schema
 from discovery.cli.commands import validate
 from tests.transport.certificates import Authority
 
-SERVER = 'data_dir = "/d"\nbind_addr = "127.0.0.1"\nnode_name = "n"\nserver = true\nbootstrap_expect = 3\n'
+SERVER = 'data_dir = "d"\nbind_addr = "127.0.0.1"\nnode_name = "n"\nserver = true\nbootstrap_expect = 3\n'
 
 
 def run(capsys: pytest.CaptureFixture[str], *arguments: str) -> tuple[int, str, str]:

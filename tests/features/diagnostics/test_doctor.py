@@ -6,14 +6,17 @@ import os
 import re
 import signal
 import socket
+import threading
 import time
 from collections.abc import Callable, Iterator
+from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 
 import pytest
 
+from discovery.features.diagnostics.doctor.target import Target
 from tests.cli.programs import FakeAgent, run_in_process
-from tests.cluster.agents import DNS_PORT, HTTP_PORT, SERVER_PORT, Agent, Cluster, running, until
+from tests.cluster.agents import DNS_PORT, HTTP_PORT, SERVER_PORT, Agent, Cluster, fresh_address, running, until
 from tests.transport.certificates import Authority
 
 KEY, OTHER_KEY = (base64.b64encode(letter * 32).decode() for letter in (b"a", b"b"))
@@ -119,7 +122,8 @@ def test_wrong_clock_gets_a_warning(server: Agent, monkeypatch: pytest.MonkeyPat
 def test_wrong_gossip_key_is_found_despite_corrected_option(tmp_path: Path, server: Agent, start: Start) -> None:
     client = start(Agent(tmp_path, "client", f"-encrypt={OTHER_KEY}", f"-retry-join={server.address}"))
     report = examine(client, f"-encrypt={KEY}")
-    assert list_errors(report) == ["gossip", "members", "raft"]
+    assert list_errors(report) == ["gossip"]
+    assert 'error in "gossip" first' in report["skipped members"]
     assert "gossip keys differ" in report["error gossip"]
     assert "ignores encrypt" in report["warning gossip"]
 
@@ -172,6 +176,7 @@ def test_refused_token_leaves_the_other_checks(tmp_path: Path, start: Start) -> 
         report = examine(agent, f"-token={token}")
         assert list_errors(report) == ["agent"]
         assert "agent:read" in report["error agent"]
+        assert ("Pass a token" in "".join(report.values())) == (not token)
         assert "ok raft" in report
     assert list_errors(examine(agent, "-token=management-secret")) == []
 
@@ -199,3 +204,30 @@ def test_lost_quorum_names_the_missing_servers(tmp_path: Path) -> None:
         text = examine(survivor)["error raft"]
     assert "reaches 1 of 3 servers" in text
     assert all(server.address in text for server in lost)
+
+
+def test_equal_findings_become_one(tmp_path: Path) -> None:
+    first, second = fresh_address(), fresh_address()
+    text = examine(Agent(tmp_path, "new", f"-retry-join={first}", f"-retry-join={second}"))["warning gossip"]
+    assert (text.count("Cannot reach"), first in text, second in text) == (1, True, True)
+
+
+def test_page_of_another_web_server_is_not_printed() -> None:
+    with HTTPServer((fresh_address(), 0), BaseHTTPRequestHandler) as web:
+        threading.Thread(target=web.serve_forever, daemon=True).start()
+        report = doctor(f"-http-addr={web.socket.getsockname()[0]}:{web.server_port}")
+        web.shutdown()
+    assert list_errors(report) == ["agent"]
+    assert "another program" in report["error agent"]
+    assert "<" not in "".join(report.values())
+
+
+def test_different_releases_get_a_warning(server: Agent, monkeypatch: pytest.MonkeyPatch) -> None:
+    read_agent = Target._read_agent
+
+    def add_member(target: Target) -> None:
+        read_agent(target)
+        target.members.append({**target.members[0], "Name": "old", "Tags": {"role": "node", "build": "1.16.4:abc"}})
+
+    monkeypatch.setattr(Target, "_read_agent", add_member)
+    assert "different releases: 1.16.4 on old; discovery-" in examine(server)["warning members"]

@@ -9,10 +9,11 @@ from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.config.load import Sources, load
 from discovery.config.tree import ConfigError
-from discovery.daemon.certificates import read_certificates
+from discovery.daemon.preflight import check_configuration, check_data_dir, find_unusable_paths
 
 _FLAGS: Final = (
     Flag("config-format", FlagType.TEXT, "Format of all files, `hcl` or `json`, regardless of their extensions."),
+    Flag("data-dir", FlagType.TEXT, "Data directory, if the agent gets it from its own -data-dir."),
     Flag("etcd-config", FlagType.TEXT, "YAML file of etcd, which is validated together with the other files."),
     Flag("quiet", FlagType.BOOL, "Whether to print only errors."),
 )
@@ -23,15 +24,19 @@ def _run(parsed: Arguments) -> int:
     paths, etcd_file = tuple(map(Path, parsed.positional)), parsed.text("etcd-config")
     if not all(parsed.positional) or not (paths or etcd_file):
         raise CommandError("Must specify at least one config file or directory")
+    features = parsed.load_schema().features
+    flags: dict[str, tuple[str, ...]] = {"data_dir": (parsed.text("data-dir"),)} if parsed.text("data-dir") else {}
     try:
-        loaded = load(
-            parsed.load_schema().features, Sources(paths=paths, etcd_file=etcd_file, format=parsed.text("config-format"))
-        )
-        read_certificates(loaded)
+        loaded = load(features, Sources(paths=paths, etcd_file=etcd_file, format=parsed.text("config-format"), flags=flags))
+        check_configuration(features, loaded)
+        # These are no errors, because the agent may run as another user, and systemd creates directories for it.
+        unusable = [f"{text}. An agent of this user would not start." for text in find_unusable_paths(loaded)]
+        if not unusable:
+            check_data_dir(features, loaded)
     except ConfigError as error:
         raise CommandError(f"Config validation failed: {error}") from None
     if not parsed.flag("quiet"):
-        for warning in loaded.warnings:
+        for warning in (*loaded.warnings, *unusable):
             print(warning, file=sys.stderr)
         print("Configuration is valid!")
     return 0

@@ -32,7 +32,7 @@ def validate(options: Options, errors: ErrorCollector) -> None:
     try:
         read_bootstrap_entries(options)
     except ConfigError as error:
-        errors.add(str(error))
+        errors.add_for_item(str(error))
 
 
 def _validate_authority(connect: Connect, errors: ErrorCollector) -> None:

@@ -15,6 +15,7 @@ from discovery.cli.errors import CommandError, UsageError
 from discovery.cli.flags import Arguments, Flag, FlagType, program_name
 from discovery.config.load import INHERITED_DEFAULTS, load
 from discovery.config.tree import ConfigError
+from discovery.daemon.preflight import check_configuration, check_data_dir, find_unusable_paths
 from discovery.model.limits import MAX_PORT
 from discovery.model.redaction import Redactor
 
@@ -29,6 +30,7 @@ from .takeover.server_process import RUN_SERVER
 from .takeover.settings import inherit_settings
 from .takeover.steps import FAILURES, Choices, Migration
 from .takeover.takeover import ConsulCommands
+from .takeover.unit import describe_unit_override
 
 _SERVER_FLAGS: Final = {flag.name: flag._replace(group="Options of the New Server") for flag in agent.FLAGS}
 
@@ -46,6 +48,9 @@ def _check_and_run(args: Arguments) -> None:
     print_step(1, "Check the configuration and Consul's data")
     features, sources = args.load_schema().features, agent.create_sources(args)
     loaded = load(features, sources)
+    check_configuration(features, loaded)
+    if unusable := list(find_unusable_paths(loaded)):
+        raise CommandError("\n  - ".join(("create these paths as root, and give them to the user of this command:", *unusable)))
     for warning in loaded.warnings:
         print_detail(f"Warning: {warning}")
     with error_context("cannot read from Consul. Check -http-addr, and with ACLs pass a management token"):
@@ -53,6 +58,7 @@ def _check_and_run(args: Arguments) -> None:
         client = create_client(args)._replace(scope={}, timeout_seconds=TIMEOUT_SECONDS)
         plan = create_plan(loaded.options, ConsulAgent(client))
         conversion = plan.consul.read_state(plan.options.data_dir)
+    check_data_dir(features, loaded)
     fragments, warnings = inherit_settings(loaded, plan.server.config)
     for warning in warnings:
         print_detail(f"Warning: {warning}")
@@ -60,17 +66,21 @@ def _check_and_run(args: Arguments) -> None:
         print_detail("\n  ".join(("Taken from the running Consul, whose defaults differ from ours:", *fragments)))
         plan = plan._replace(options=load(features, replace(sources, fragments=(*sources.fragments, *fragments))).options)
     _review(args, plan, conversion)
+    arguments = [f"-{name}={text}" for name, text in args.raw_flags if name in _SERVER_FLAGS]
+    redact = Redactor(loaded.secrets)
+    override = redact(describe_unit_override(arguments, sources.paths))
     if args.flag("dry-run"):
+        print_detail(override)
         print_detail("This server is ready for the migration. Nothing was changed.")
         return
-    arguments = [f"-{name}={text}" for name, text in args.raw_flags if name in _SERVER_FLAGS]
     commands = ConsulCommands(args.text("stop-command"), args.text("start-command"))
     choices = Choices(commands, args.number("temporary-port"), args.flag("yes"), args.flag("accept-broken-agents"))
     with tempfile.TemporaryDirectory(prefix="discovery-") as directory:
         has_authority = bool(conversion.sections.get("ca_authority"))
         server = NewServer(plan, arguments, Path(directory) / "http", fragments, copies_authority=has_authority)
         Migration(plan, server, conversion, choices).run()
-    _print_result(plan, server, fragments, Redactor(loaded.secrets)(shlex.join([program_name(), "agent", *arguments])))
+    _print_result(plan, server, fragments, redact(shlex.join([program_name(), "agent", *arguments])))
+    print_detail(override)
 
 
 def _review(args: Arguments, plan: Plan, conversion: Conversion) -> None:

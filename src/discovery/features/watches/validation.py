@@ -65,7 +65,7 @@ def validate(options: Options, errors: ErrorCollector) -> None:
     try:
         read_watches(options)
     except ValueError as error:
-        errors.add(str(error), "watches")
+        errors.add_for_item(str(error))
 
 
 def read_watches(options: Options) -> list[Watch]:

@@ -10,6 +10,7 @@ from typing import Final
 from urllib.parse import unquote
 
 from discovery.model.varint import encode_varint, read_varint
+from discovery.telemetry.logs import describe_error
 
 from .http2 import Connection, ProtocolError, Response
 from .open_connection import DialError
@@ -63,7 +64,7 @@ class GrpcProbe:
             text = f'connection error: desc = "transport: Error while dialing {error}"'
             return critical(str(_RpcError("Unavailable", text)))
         except (ProtocolError, OSError, EOFError) as error:
-            return critical(str(_RpcError("Unavailable", str(error))))
+            return critical(str(_RpcError("Unavailable", describe_error(error))))
         if status != _SERVING:
             return critical(f"gRPC {self._target} serving status: {_STATES.get(status, status)}")
         return passing(f"gRPC check {self._target}: success")

@@ -12,6 +12,8 @@ import h2.events
 import h2.exceptions
 import msgspec
 
+from discovery.telemetry.logs import describe_error
+
 from .open_connection import DialError, connect
 from .result import Result, critical, passing
 
@@ -129,7 +131,7 @@ class H2PingProbe:
         except TimeoutError:
             return critical("HTTP2 ping failed: context deadline exceeded")
         except (DialError, ProtocolError, OSError, EOFError) as error:
-            return critical(f"HTTP2 ping failed: {error}")
+            return critical(f"HTTP2 ping failed: {describe_error(error)}")
         return passing("HTTP2 ping was successful")
 
     async def _ping(self) -> None:

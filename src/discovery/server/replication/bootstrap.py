@@ -24,6 +24,7 @@ from discovery.model.requests import BootstrapReply, BootstrapRequest
 from discovery.model.server_members import ALIVE, LEFT, Member, ServerMember, find_servers
 from discovery.raft.messages import Configuration, Server
 from discovery.telemetry import fields
+from discovery.telemetry.logs import describe_error
 from discovery.transport.rpc.client import NoReply, RpcError, RpcPool
 
 from .replica import Replica
@@ -151,7 +152,7 @@ class Bootstrap:
         except (NoReply, RpcError, OSError) as error:
             if self._expect == 1:
                 return
-            raise _NotReady(f"server {server.name} ({server.rpc_address}) cannot be reached: {error}") from None
+            raise _NotReady(f"server {server.name} ({server.rpc_address}) cannot be reached: {describe_error(error)}") from None
         if reply.peers:
             raise _NotReady(f"server {server.name} already has a cluster of {reply.peers}; waiting to be added to it")
         if not reply.agreed and self._expect != 1:

@@ -99,7 +99,7 @@ class TlsListener:
         except HandshakeRefused as refusal:
             _log.warning("refused TLS connection", port=self._name, client=client, reason=refusal, setting=refusal.setting)
         except OSError as error:
-            _log.warning("TLS handshake failed", port=self._name, client=client, error=error or type(error).__name__)
+            _log.warning("TLS handshake failed", port=self._name, client=client, error=error)
         finally:
             self._handshakes.release(host)
             if not established:

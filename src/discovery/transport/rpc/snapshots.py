@@ -19,6 +19,7 @@ from discovery.model.records import Record
 from discovery.model.requests import QueryMeta
 from discovery.tasks import start_task
 from discovery.telemetry import fields
+from discovery.telemetry.logs import describe_error
 from discovery.transport.connection import Connection
 from discovery.transport.connection_types import SNAPSHOT
 from discovery.transport.dialer import Dialer
@@ -349,7 +350,7 @@ class _ServerConnection(_StreamConnection):
             else:
                 raise RequestFailed(f"unrecognized snapshot op: {request.op}")
         except (DiscoveryError, ConnectionError) as failure:
-            self._refuse(str(failure), get_client_status(failure))
+            self._refuse(describe_error(failure), get_client_status(failure))
         except Exception as failure:
             log.exception("snapshot request failed with an internal error", extra=fields(peer=self.peer))
             self._refuse(str(failure) or type(failure).__name__)

@@ -36,9 +36,12 @@ def check_agent(target: Target) -> Findings:
         yield Finding(Level.OK, f"{kind} {config['NodeName']} in {config['Datacenter']} responds.{program}")
     elif isinstance(error, OtherNodeError):
         yield Finding(Level.ERROR, str(error), "Pass all options of the agent, including -node, or correct -http-addr.")
-    elif isinstance(error, StatusError) and error.status == 403:
-        action = "Pass a token with agent:read in -token-file. Without a leader, use acl.tokens.agent_recovery."
-        yield Finding(Level.ERROR, f"The agent refuses the request: {error.text}", action)
+    elif isinstance(error, StatusError) and error.status == 403 and target.is_responding:
+        if target.client.endpoint.token:
+            action = "The token needs agent:read, and a server must confirm it. Only acl.tokens.agent_recovery works without one."
+        else:
+            action = "Pass a token with agent:read in -token-file. Without a leader, use acl.tokens.agent_recovery."
+        yield Finding(Level.ERROR, f"The agent refuses the request: {error.text}", action, is_symptom=True)
     else:
         yield Finding(Level.ERROR, f"Cannot query the agent: {error}", _suggest_action(str(error)))
 

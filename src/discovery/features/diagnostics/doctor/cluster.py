@@ -3,6 +3,7 @@
 from typing import Any, Final
 
 from discovery.cli.client import RequestError, StatusError
+from discovery.cli.commands.members import get_build
 from discovery.cli.output import get_status
 from discovery.config.options import Ports
 from discovery.features.diagnostics.connections import try_connections
@@ -25,13 +26,25 @@ def check_members(target: Target) -> Findings:
     if failed := [member["Name"] for member in target.members if get_status(member) == "failed"]:
         action = 'Start them or repair their network. Remove those that will not return with "discovery force-leave NAME".'
         yield Finding(Level.WARNING, f"Failed members: {format_names(failed)}.", action)
+    yield from _check_releases(target)
     if is_filtered:
-        yield Finding(Level.SKIPPED, f"The token may not read {hidden} of the members.", "Pass a token with node:read.")
+        yield Finding(Level.SKIPPED, f"The token may not read {hidden} of the members.", "It needs node:read.")
     elif servers := target.list_servers():
         alive = sum(get_status(member) == "alive" for member in target.members)
         yield Finding(Level.OK, f"Members alive: {alive}. Servers among them: {len(servers)}.")
     else:
-        yield Finding(Level.ERROR, "The agent knows no running server.", _CHECK_JOIN)
+        yield Finding(Level.ERROR, "The agent knows no running server.", _CHECK_JOIN, is_symptom=True)
+
+
+def _check_releases(target: Target) -> Findings:
+    names: dict[str, list[str]] = {}
+    for member in target.members:
+        if get_status(member) == "alive":
+            names.setdefault(get_build(member) or "unknown", []).append(member["Name"])
+    if len(names) > 1:
+        releases = "; ".join(f"{build} on {format_names(names[build])}" for build in sorted(names))
+        action = "Finish the upgrade (docs/upgrading.md) or the migration. A number alone is Consul, or discovery up to 0.2.0."
+        yield Finding(Level.WARNING, f"The members run different releases: {releases}.", action)
 
 
 def check_raft(target: Target) -> Findings:
@@ -40,8 +53,8 @@ def check_raft(target: Target) -> Findings:
     try:
         leader = target.client.get("/v1/status/leader").json()
     except RequestError as error:
-        action = "Correct the problems above. Check that the servers run, and that their TLS settings match those of this agent."
-        yield Finding(Level.ERROR, f"The agent gets no response from a server: {error}", action)
+        action = "Check that the servers run, and that their TLS settings match those of this agent."
+        yield Finding(Level.ERROR, f"The agent gets no response from a server: {error}", action, is_symptom=True)
         return
     if leader:
         yield Finding(Level.OK, f"The leader is {leader}.")

@@ -5,21 +5,22 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
 from discovery.cli.client import RequestError, StatusError
+from discovery.telemetry.logs import describe_error
 
 from . import agent, clocks, cluster, gossip, ports, resources
-from .findings import Finding, Findings, Level
+from .findings import SUBJECTS, Finding, Findings, Level, format_names
 from .target import Target
 
 _CHECKS: Final[Mapping[str, Callable[[Target], Findings]]] = {
     "configuration": agent.check_configuration,
-    "ports": ports.check_ports,
+    "disk": resources.check_disk,
     "certificates": agent.check_certificates,
+    "ports": ports.check_ports,
+    "gossip": gossip.check_gossip,
     "agent": agent.check_agent,
     "clocks": clocks.check_clocks,
-    "disk": resources.check_disk,
     "memory": resources.check_memory,
     "descriptors": resources.check_descriptors,
-    "gossip": gossip.check_gossip,
     "members": cluster.check_members,
     "raft": cluster.check_raft,
 }
@@ -30,11 +31,24 @@ def examine(target: Target) -> list[dict[str, str]]:
     """Return all findings as JSON objects without secrets. The checks run in parallel, so that their timeouts do not add up."""
     with ThreadPoolExecutor(len(_CHECKS)) as threads:
         results = {topic: threads.submit(_collect, check(target)) for topic, check in _CHECKS.items()}
-    return [
-        {"Topic": topic, "Level": finding.level, "Text": target.redact(finding.text), "Action": finding.action}
-        for topic, result in results.items()
-        for finding in result.result()
-    ]
+    report, cause = [], ""
+    for topic, result in results.items():
+        for finding in _merge(result.result()):
+            level, text, action = finding.level, finding.text, finding.action
+            if finding.is_symptom and cause:
+                level, action = Level.SKIPPED, f'Correct the error in "{cause}" first, which may be the cause.'
+            elif level is Level.ERROR and not cause:
+                cause = topic
+            report.append({"Topic": topic, "Level": level, "Text": target.redact(text), "Action": action})
+    return report
+
+
+def _merge(findings: list[Finding]) -> Findings:
+    subjects: dict[Finding, set[str]] = {}
+    for finding in findings:
+        subjects.setdefault(finding._replace(subject=""), set()).add(finding.subject)
+    for finding, names in subjects.items():
+        yield finding._replace(text=finding.text.replace(SUBJECTS, format_names(names)))
 
 
 def _collect(check: Findings) -> list[Finding]:
@@ -45,9 +59,9 @@ def _collect(check: Findings) -> list[Finding]:
             found.append(finding)
     except (RequestError, OSError, ValueError) as error:
         if isinstance(error, StatusError) and error.status == 403:
-            action = "Pass a token with agent:read, node:read, operator:read and keyring:read."
+            action = "It needs agent:read, node:read, operator:read and keyring:read."
             found.append(Finding(Level.SKIPPED, f"The token does not allow the whole check: {error.text}", action))
         else:
             action = "Correct the other problems first. If this one remains, read the log of the agent."
-            found.append(Finding(Level.ERROR, f"The check failed: {error}", action))
+            found.append(Finding(Level.ERROR, f"The check failed: {describe_error(error)}", action, is_symptom=True))
     return found or [Finding(Level.SKIPPED, "This check needs access to the running agent.")]

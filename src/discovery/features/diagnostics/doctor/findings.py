@@ -4,6 +4,7 @@ from collections.abc import Iterable, Iterator
 from enum import StrEnum
 from typing import Final, NamedTuple, TypeAlias
 
+SUBJECTS: Final = "{subjects}"
 _MAX_NAMES: Final = 10
 
 
@@ -19,6 +20,10 @@ class Finding(NamedTuple):
     text: str
     action: str = ""
     """What the operator should do. Every warning and error has one."""
+    subject: str = ""
+    """Replaces `SUBJECTS` in `text`. Findings that differ only in their subject become one."""
+    is_symptom: bool = False
+    """Whether an earlier error may be the cause. If there is one, this finding counts as skipped."""
 
 
 Findings: TypeAlias = Iterator[Finding]

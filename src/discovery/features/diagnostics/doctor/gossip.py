@@ -17,7 +17,7 @@ from discovery.gossip.security import Keyring
 from discovery.membership.pool import split_address
 from discovery.model.identifiers import join_host_port
 
-from .findings import Finding, Findings, Level, format_names
+from .findings import SUBJECTS, Finding, Findings, Level, format_names
 from .target import Target
 
 _PING_ATTEMPTS: Final = 3
@@ -74,14 +74,15 @@ def _find_problem(peer: tuple[str, int], ping: bytes) -> Finding | None:
     address = join_host_port(*peer)
     if error := try_connection(peer):
         action = "Start that agent, allow the port for TCP and UDP in firewalls, or correct retry_join."
-        return Finding(Level.WARNING, f"Cannot reach {address}: {error}.", action)
+        return Finding(Level.WARNING, f"Cannot reach {SUBJECTS}: {error}.", action, address)
     if any(_is_acknowledged(peer, ping) for _ in range(_PING_ATTEMPTS)):
         return None
     return Finding(
         Level.ERROR,
-        f"{address} accepts connections but ignores a gossip ping: the gossip keys differ, or UDP is blocked.",
+        f"The gossip keys differ, or UDP is blocked: connections to {SUBJECTS} work, but a gossip ping is ignored.",
         'Compare encrypt with "discovery keyring -list" on that agent. To change the key, also delete serf/*.keyring in '
         "data_dir. If the keys match, check firewalls and serf_lan_allowed_cidrs.",
+        address,
     )
 
 

@@ -10,7 +10,7 @@ from discovery.config.options import Options
 from discovery.features.diagnostics.connections import try_connections
 from discovery.model.identifiers import join_host_port
 
-from .findings import Finding, Findings, Level
+from .findings import SUBJECTS, Finding, Findings, Level
 from .target import Target
 
 _WITH_UDP: Final = ("dns", "serf_lan", "serf_wan")
@@ -36,8 +36,9 @@ def _check_server_ports(target: Target) -> Findings:
     errors = try_connections(addresses)
     for server, address, error in zip(servers, addresses, errors, strict=True):
         if error:
-            text = f"This machine cannot reach server {server['Name']} at {join_host_port(*address)}: {error}."
-            yield Finding(Level.ERROR, text, "Check that the server runs, and that firewalls allow this TCP port for all agents.")
+            action = "Check that the server runs, and that firewalls allow this TCP port for all agents."
+            subject = f"server {server['Name']} at {join_host_port(*address)}"
+            yield Finding(Level.ERROR, f"This machine cannot reach {SUBJECTS}: {error}.", action, subject)
     if not servers:
         yield Finding(Level.SKIPPED, "No running server is known.")
     elif not any(errors):

@@ -9,7 +9,9 @@ import time
 from pathlib import Path
 from typing import Final
 
+from discovery.config.tree import ConfigError
 from discovery.daemon.open_files import RECOMMENDED_LIMIT
+from discovery.daemon.preflight import check_data_dir, find_unusable_paths
 from discovery.server.replication.disk_space import SpaceReserve
 from discovery.telemetry.process_memory import HIGH_MEMORY_USAGE
 
@@ -29,7 +31,9 @@ _FREE_SPACE: Final = "Free disk space or enlarge the disk."
 
 def check_disk(target: Target) -> Findings:
     directory = target.find_data_dir()
-    if directory is None:
+    if problems := list(_check_paths(target)):
+        yield from problems
+    elif directory is None:
         yield Finding(Level.SKIPPED, "No data directory of the agent is known on this machine.")
     else:
         try:
@@ -41,6 +45,19 @@ def check_disk(target: Target) -> Findings:
             )
     if any(gauge["Value"] for gauge in target.read_gauges("raft.disk_low")):
         yield Finding(Level.ERROR, "The server refuses writes because its disk is almost full.", _FREE_SPACE)
+
+
+def _check_paths(target: Target) -> Findings:
+    if target.config is None:
+        return
+    unusable = list(find_unusable_paths(target.config))
+    for text in unusable:
+        yield Finding(Level.ERROR, f"{text}.", "Run this command as the user of the agent, and give this path to that user.")
+    if not unusable and not target.config_error:
+        try:
+            check_data_dir(target.features, target.config)
+        except ConfigError as error:
+            yield Finding(Level.ERROR, str(error), "The agent cannot start with this data_dir.")
 
 
 def _check_directory(directory: Path, *, is_server: bool) -> Findings:

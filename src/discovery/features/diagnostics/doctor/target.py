@@ -14,6 +14,7 @@ from discovery.config.addresses import UNIX_PREFIX, is_unspecified
 from discovery.config.load import LoadedConfig, load
 from discovery.config.options import Options
 from discovery.config.tree import ConfigError
+from discovery.daemon.preflight import check_definitions
 from discovery.model.duration import Duration
 from discovery.model.identifiers import join_host_port
 from discovery.model.redaction import Redactor
@@ -34,6 +35,7 @@ class Target:
             raise CommandError(f'Unexpected argument "{args.positional[0]}". Pass files with -config-file or -config-dir.')
         self.config: LoadedConfig | None = None
         self.config_error: ConfigError | None = None
+        self.features = args.load_schema().features
         if args.explicit & {flag.name for flag in agent.FLAGS}:
             self._load_config(args)
         self.options = self.config.options if self.config else None
@@ -53,7 +55,8 @@ class Target:
 
     def _load_config(self, args: Arguments) -> None:
         try:
-            self.config = load(args.load_schema().features, agent.create_sources(args))
+            self.config = load(self.features, agent.create_sources(args))
+            check_definitions(self.features, self.config)
         except ConfigError as error:
             self.config_error = error
 
@@ -69,8 +72,9 @@ class Target:
 
     @property
     def is_responding(self) -> bool:
-        """Whether an agent responds, even if with an error. Status 404 comes from a different program."""
-        return bool(self.description) or (isinstance(self.agent_error, StatusError) and self.agent_error.status != 404)
+        """Whether an agent responds, even if with an error. Status 404 and HTML come from a different program."""
+        error = self.agent_error
+        return bool(self.description) or (isinstance(error, StatusError) and error.status != 404 and not error.is_html)
 
     @property
     def is_server(self) -> bool:

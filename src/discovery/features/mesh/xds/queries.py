@@ -8,6 +8,7 @@ from typing import Any, Concatenate, Final, Generic, ParamSpec, TypeAlias, TypeV
 from discovery.acl.identity import is_refusal
 from discovery.model.errors import DiscoveryError, RequestFailed
 from discovery.tasks import cancel_task, keep_running, report_failure, start_task
+from discovery.telemetry.logs import describe_error
 
 _log = logging.getLogger("discovery.xds")
 
@@ -51,7 +52,7 @@ class Query(Generic[T]):
             except Exception as error:
                 if not isinstance(error, DiscoveryError):
                     report_failure("query for a proxy failed, will retry", error)
-                self._publish(self.value, RequestFailed(str(error)))
+                self._publish(self.value, RequestFailed(describe_error(error)))
                 index, pause = 0, _REFUSAL_RETRY_SECONDS if self.is_refused else _RETRY_SECONDS
             else:
                 self._publish(value, None)

@@ -1,0 +1,33 @@
+"""Settings with which the packaged systemd unit runs a migrated server. Source: systemd.service(5)."""
+
+import grp
+import os
+import pwd
+import shlex
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+_PROGRAM: Final = "/usr/bin/discovery"
+_VALIDATE_FLAGS: Final = ("-config-format=", "-data-dir=", "-etcd-config=")
+
+
+def describe_unit_override(arguments: Sequence[str], config_paths: Sequence[Path]) -> str:
+    """Return the lines for `systemctl edit` that run an agent with `arguments` as the current user in this directory."""
+    user, group = str(os.getuid()), str(os.getgid())
+    with suppress(KeyError):
+        user, group = pwd.getpwuid(os.getuid()).pw_name, grp.getgrgid(os.getgid()).gr_name
+    lines = ["[Service]", f"User={user}", f"Group={group}", f"WorkingDirectory={os.getcwd().replace('%', '%%')}"]
+    lines += ["ExecStart=", f"ExecStart={_format_command('agent', *arguments)}", "ExecReload="]
+    flags = [argument for argument in arguments if not argument.startswith(("-config-dir=", "-config-file="))]
+    # Without the other flags, `validate` could refuse a configuration that is valid with them.
+    if config_paths and all(flag.startswith(_VALIDATE_FLAGS) for flag in flags):
+        lines.append(f"ExecReload={_format_command('validate', '-quiet', *flags, *map(str, config_paths))}")
+    lines.append("ExecReload=/bin/sh -c 'kill -HUP ${MAINPID}'")
+    heading = 'To run this server with the packaged unit afterwards, enter these lines in "systemctl edit discovery":'
+    return "\n    ".join((heading, *lines))
+
+
+def _format_command(*arguments: str) -> str:
+    return shlex.join((_PROGRAM, *arguments)).replace("\\", "\\\\").replace("%", "%%").replace("$", "$$")
