@@ -50,10 +50,10 @@ class FollowerReads:
         self._callbacks[callback] = None
         if not self._is_checking:
             self._is_checking = True
-            self._tasks.spawn(self._check_regularly())
+            self._tasks.spawn(self._check_while_watched())
         return lambda: self._callbacks.pop(callback, None)
 
-    async def _check_regularly(self) -> None:
+    async def _check_while_watched(self) -> None:
         try:
             while self._callbacks:
                 await self._replica.wait_for_leadership_change(_CHECK_SECONDS)
