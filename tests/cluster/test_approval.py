@@ -3,7 +3,7 @@
 import asyncio
 import json
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 import msgspec
@@ -42,7 +42,7 @@ def convert(spec: msgspec.Struct, shape: str) -> dict[str, object]:
 
 
 CHECKS = [convert(check, "check") for check, _ in INVALID_CHECKS]
-INVALID: list[dict[str, object]] = [
+INVALID: list[Mapping[str, object]] = [
     *({"service": convert(service, "service")} for service, _ in INVALID_SERVICES),
     *({"service": {"name": "x", "check": check}} for check in CHECKS),
     *({"check": {"name": "x", **check}} for check in CHECKS),
@@ -112,7 +112,7 @@ def agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
 
 
 @pytest.mark.parametrize("document", INVALID, ids=lambda document: json.dumps(document)[:70])
-def test_invalid_definition_is_refused_everywhere(agent: Agent, document: dict[str, object]) -> None:
+def test_invalid_definition_is_refused_everywhere(agent: Agent, document: Mapping[str, object]) -> None:
     folder = agent.data_dir.parent
     (folder / "b.json").write_text(f"\n\n{json.dumps(document)}")
     (folder / "c.hcl").write_text(ADDED)
