@@ -2,6 +2,7 @@
 
 import os
 import re
+import shlex
 import subprocess
 import sys
 import textwrap
@@ -10,14 +11,23 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.network import can_create_namespaces
+from tests.transport.peers import find
 
 ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
 CLUSTER_PAGE = DOCS / "running-a-cluster.md"
+CONTINUATIONS = {
+    "Open the web interface": [("ui.md", "Open it over HTTPS")],
+    "Collect metrics": [("monitoring.md", "Prometheus and Grafana")],
+    "Save a backup": [("backups.md", "Fetch a scheduled backup")],
+    "Renew the certificates": [("certificates.md", "Renew"), ("certificates.md", "Change the authority")],
+}
+"""Sections of other pages that run on the cluster of `CLUSTER_PAGE`, by the heading there that links to them."""
 
 needs_namespaces = pytest.mark.skipif(not can_create_namespaces(), reason="this user cannot create namespaces")
 
 _SHELL_BLOCK = re.compile(r"^ *```sh\n(.*?)^ *```$", re.MULTILINE | re.DOTALL)
+_OUTSIDE_PROGRAMS = re.compile(r"(?<![\w./=-])(certutil|consul|curl|dig|envoy|jq|prometheus|promtool) ")
 _PROLOGUE = "set -euo pipefail; PS4='+ ${SECONDS}s: '; exec {BASH_XTRACEFD}>&2; set -x\n"
 # When the first process of a PID namespace ends, the kernel ends all others, so no agent outlives its page.
 _UNSHARE = ["unshare", "--pid", "--fork", "--kill-child", "--mount-proc"]
@@ -27,6 +37,25 @@ _SHOWN_LOG_LINES = 25
 def read_commands(markdown: str) -> str:
     """Return the content of all blocks with the language `sh`."""
     return "".join(textwrap.dedent(block) for block in _SHELL_BLOCK.findall(markdown))
+
+
+def read_sections(page: Path) -> dict[str, str]:
+    """Return the commands of a page by the heading of their section."""
+    return {text.partition("\n")[0]: read_commands(text) for text in re.split(r"(?m)^## ", page.read_text())}
+
+
+def read_own_commands(page: Path) -> str:
+    """Return the commands of a page that do not need the cluster of `CLUSTER_PAGE`."""
+    on_cluster = {heading for links in CONTINUATIONS.values() for name, heading in links if DOCS / name == page}
+    return "".join(commands for heading, commands in read_sections(page).items() if heading not in on_cluster)
+
+
+def add_programs_to_path(commands: str) -> str:
+    """Return `commands` with a PATH that has the programs which they call. Skip the test if one is missing."""
+    for program in sorted(set(_OUTSIDE_PROGRAMS.findall(commands))):
+        path = find(program) or pytest.skip(f"{program} is neither in PATH nor in the folder that PEERS names")
+        commands = f"PATH+=:{shlex.quote(str(Path(path).parent))}\n{commands}"
+    return commands
 
 
 def run_commands(commands: str, folder: Path, timeout_seconds: float = 240) -> None:

@@ -1,34 +1,22 @@
 """One test for each documentation page, which runs its commands in order."""
 
-import re
-import shlex
 from pathlib import Path
 
 import pytest
 
 from tests.cluster.network import network
-from tests.transport.peers import find
 
-from .pages import CLUSTER_PAGE, DOCS, needs_namespaces, read_commands, run_commands
+from .pages import CLUSTER_PAGE, DOCS, add_programs_to_path, needs_namespaces, read_commands, read_own_commands, run_commands
 
 pytestmark = needs_namespaces
 
-PAGES = [page for page in sorted(DOCS.rglob("*.md")) if page != CLUSTER_PAGE and read_commands(page.read_text())]
-OUTSIDE_PROGRAMS = re.compile(r"(?<![\w./=-])(consul|curl|dig|envoy|jq|promtool) ")
-
-
-def add_programs_to_path(commands: str) -> str:
-    """Return `commands` with a PATH that has the programs which they call. Skip the test if one is missing."""
-    for program in sorted(set(OUTSIDE_PROGRAMS.findall(commands))):
-        path = find(program) or pytest.skip(f"{program} is neither in PATH nor in the folder that PEERS names")
-        commands = f"PATH+=:{shlex.quote(str(Path(path).parent))}\n{commands}"
-    return commands
+PAGES = [page for page in sorted(DOCS.rglob("*.md")) if page != CLUSTER_PAGE and read_own_commands(page)]
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
 def test_commands_of_page_succeed(page: Path, tmp_path: Path) -> None:
     with network(0):
-        run_commands(add_programs_to_path(read_commands(page.read_text())), tmp_path)
+        run_commands(add_programs_to_path(read_own_commands(page)), tmp_path)
 
 
 @pytest.mark.parametrize("command", ["false", "false | cat", "echo $UNDEFINED"])

@@ -1,10 +1,12 @@
-"""The commands of docs/running-a-cluster.md on fresh machines, from the installation to a restored backup.
+"""The commands of the operator's pages, one after the other on the same cluster, from fresh machines to a restored backup.
+
+docs/running-a-cluster.md gives the order. The test follows its links to the pages on the web interface, monitoring, backups
+and certificates.
 
 Each machine has its own network, host name and system folders. The folder `machine` has replacements for ssh, scp and systemctl.
 The machines cannot reach a package registry, so their pip finds the dependencies among the libraries of the tests.
 """
 
-import re
 import shlex
 import shutil
 import subprocess
@@ -17,9 +19,9 @@ from discovery import __version__
 from tests.cluster.network import Network, network
 from tests.transport.peers import needs
 
-from .pages import CLUSTER_PAGE, ROOT, needs_namespaces, read_commands, run_commands
+from .pages import CLUSTER_PAGE, CONTINUATIONS, DOCS, ROOT, add_programs_to_path, needs_namespaces, read_sections, run_commands
 
-pytestmark = [needs_namespaces, needs("curl"), needs("dig"), needs("jq")]
+pytestmark = [needs_namespaces, needs("chromium")]
 
 NEXT_VERSION = "99.0.0"
 """The upgrade installs the same code under this number. `tests/upgrade` has the upgrades from earlier releases."""
@@ -30,6 +32,18 @@ get() { https --fail --retry 30 --retry-delay 1 -H "X-Consul-Token: $CONSUL_HTTP
 expect_voters() { test "$(get operator/raft/configuration | jq -r '.Servers[] | select(.Voter).Node' | sort | xargs)" = "$*"; }
 expect_release() { for host in $servers; do test "$(get agent/version "$host" | jq -r .HumanVersion)" = "$1"; done; }
 expect_color() { test "$(get 'kv/app/color?raw')" = "$1"; }
+expect_in_browser() {
+  PYTHONPATH=$repository python -m tests.docs.browser "$PWD/browser" "$CONSUL_HTTP_ADDR/ui/" operator/management.token "$1"
+}
+expect_scraped_since() {
+  query="query=up == 1 and timestamp(up) > $1 and on (instance) process_resident_memory_bytes"
+  until test "$(curl -s localhost:9090/api/v1/query --data-urlencode "$query" |
+    jq -r '.data.result[].metric.instance | rtrimstr(":8501")' | sort | xargs)" = "$servers"; do sleep 1; done
+}
+expect_shop_at_client() {
+  until ssh root@10.77.0.5 curl -s -H @- "'localhost:8500/v1/health/service/shop?passing&consistent'" \\
+    <<<"X-Consul-Token: $CONSUL_HTTP_TOKEN" | jq -e 'length == 1'; do sleep 1; done
+}
 """
 RESULTS = {
     "Secure and start": f"""
@@ -39,13 +53,33 @@ RESULTS = {
         https -X PUT "$CONSUL_HTTP_ADDR/v1/kv/without-token" | grep 'Permission denied'
         if curl --cacert "$CONSUL_CACERT" "$CONSUL_HTTP_ADDR/v1/status/leader"; then exit 1; fi
     """,
+    "Open it over HTTPS": "expect_in_browser consul",
+    "Fetch a scheduled backup": "expect_scraped_since 0; cp -r operator/tls ../former",
+    "Renew": "if cmp operator/tls/agent.pem ../former/agent.pem; then exit 1; fi",
+    "Change the authority": """
+        changed_at=$(date +%s.%N)
+        expect_in_browser shop
+        for host in $servers; do
+          get agent/self "$host" >/dev/null
+          if CONSUL_CACERT=../former/ca.pem https "https://$host:8501/v1/status/leader"; then exit 1; fi
+          if CONSUL_CLIENT_CERT=../former/agent.pem https "https://$host:8501/v1/status/leader"; then exit 1; fi
+        done
+        expect_scraped_since "$changed_at"
+    """,
     "Lose a server": "expect_color green",
-    "Replace a server": "expect_voters host1 host2 host4",
+    "Replace a server": "expect_voters host1 host2 host4; kill -HUP $prometheus_pid",
     "Upgrade": f"expect_release {NEXT_VERSION}; expect_voters host1 host2 host4; expect_color green",
-    "Restore a backup": "expect_color blue; get catalog/service/web | jq -e 'length == 1'",
+    "Restore a backup": """
+        expect_color blue
+        get catalog/service/web | jq -e 'length == 1'
+        expect_shop_at_client
+        restoring_at=$(date +%s)
+    """,
     "Restore after a total loss": """
         expect_color blue
         expect_voters host1 host2 host4
+        expect_shop_at_client
+        expect_scraped_since "$restoring_at"
         node_id=$(get agent/self | jq .Config.NodeID)
         until get 'health/service/web?passing' | jq -e "map(.Node.ID) == [$node_id]"; do sleep 1; done
     """,
@@ -55,9 +89,13 @@ RESULTS = {
 
 
 def read_commands_with_checks() -> str:
-    sections = {text.partition("\n")[0]: text for text in re.split(r"(?m)^## ", CLUSTER_PAGE.read_text())}
-    assert RESULTS.keys() <= sections.keys()
-    return HELPERS + "".join(f"{read_commands(text)}{RESULTS.get(heading, '')}\n" for heading, text in sections.items())
+    sections = []
+    for heading, commands in read_sections(CLUSTER_PAGE).items():
+        sections.append((heading, commands))
+        sections += [(other, read_sections(DOCS / page)[other]) for page, other in CONTINUATIONS.get(heading, ())]
+    assert RESULTS.keys() | CONTINUATIONS.keys() <= dict(sections).keys()
+    steps = "".join(f"{commands}{RESULTS.get(heading, '')}\n" for heading, commands in sections)
+    return add_programs_to_path(f"repository={shlex.quote(str(ROOT))}{HELPERS}{steps}")
 
 
 def provide_releases(work: Path, source: Path) -> None:
@@ -86,11 +124,11 @@ def prepare_machines(folder: Path, hosts: Network) -> str:
     commands = [f"export MACHINES={shlex.quote(str(folder))} PATH={shlex.quote(str(Path(__file__).parent))}/machine:$PATH"]
     for host, address in enumerate(hosts.addresses):
         commands.append(shlex.join([*hosts.prefix(host), "unshare", "--mount", "--uts", "boot", f"host{host + 1}", address]))
-    return "\n".join(commands)
+    return "\n".join([*commands, ""])
 
 
-@pytest.mark.timeout(700)
+@pytest.mark.timeout(1300)
 def test_page_leads_from_fresh_machines_to_restored_backup(tmp_path: Path) -> None:
     provide_releases(tmp_path / "work", tmp_path / "source")
-    with network(4) as hosts:
-        run_commands(prepare_machines(tmp_path / "machines", hosts) + read_commands_with_checks(), tmp_path, timeout_seconds=600)
+    with network(5) as hosts:
+        run_commands(prepare_machines(tmp_path / "machines", hosts) + read_commands_with_checks(), tmp_path, timeout_seconds=1200)

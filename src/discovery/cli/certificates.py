@@ -80,6 +80,11 @@ def load_authority(certificate_path: str, key_path: str) -> Authority:
     return authority
 
 
+def load_key(path: str) -> ec.EllipticCurvePrivateKey:
+    """Read a private key. Raises `CommandError`."""
+    return _parse_key(path, read_file(path, "Error reading the key"))
+
+
 def _parse_authority(path: str, data: bytes) -> x509.Certificate:
     try:
         return x509.load_pem_x509_certificate(data)

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 from cryptography import x509
+from cryptography.hazmat.primitives.serialization import pkcs12
 
 from discovery.cli.commands.init import INIT
 from discovery.cli.commands.tls import TLS
@@ -44,7 +45,9 @@ def test_renewed_certificate_keeps_its_key_and_names(folder: Path, capsys: pytes
     renewed.verify_directly_issued_by(load_certificate(folder / "consul-agent-ca.pem"))
     assert {name for name, data in read_all(folder).items() if data != before[name]} == {
         f"{host}/tls/agent.pem" for host in (*SERVERS, "client", "operator", "prometheus")
-    }
+    } | {"operator/browser.p12"}
+    bundle = pkcs12.load_key_and_certificates((folder / "operator/browser.p12").read_bytes(), b"discovery")
+    assert bundle[1] == load_certificate(folder / "operator/tls/agent.pem")
 
 
 def test_renew_can_select_certificates_by_their_expiry(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -13,7 +13,16 @@ from cryptography import x509
 from cryptography.exceptions import InvalidSignature
 
 from discovery.cli.action import Action
-from discovery.cli.certificates import Authority, encode_certificate, load_authority, replace_file, sign_certificate
+from discovery.cli.certificates import (
+    BROWSER_FILE,
+    Authority,
+    encode_certificate,
+    encode_for_browser,
+    load_authority,
+    load_key,
+    replace_file,
+    sign_certificate,
+)
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import FORMAT, print_result
@@ -34,12 +43,18 @@ def _renew(args: Arguments) -> None:
     latest = datetime.datetime.now(datetime.UTC) + datetime.timedelta(days=limit)
     due = {path: former for path, former in certificates.items() if not limit or former.not_valid_after_utc <= latest}
     renewed = {path: _sign_again(former, authority, args.number("days")) for path, former in due.items()}
-    for path, certificate in renewed.items():
-        replace_file(Path(path), encode_certificate(certificate))
+    files = {Path(path): encode_certificate(certificate) for path, certificate in renewed.items()}
+    for path, certificate in list(renewed.items()):
+        if bundle := _find_browser_file(Path(path)):
+            files[bundle] = encode_for_browser(certificate, load_key(str(Path(path).with_name("agent-key.pem"))))
+            renewed[str(bundle)] = certificate
+    for file, data in files.items():
+        replace_file(file, data)
     rows = [{"Certificate": path, "ValidUntil": f"{one.not_valid_after_utc:%Y-%m-%d}"} for path, one in renewed.items()]
     lines = [f"==> Renewed {row['Certificate']}, valid until {row['ValidUntil']}" for row in rows]
     if lines:
         lines.append("==> Copy each certificate to its host. A running agent uses it within a few seconds.")
+        lines += [f"==> Import {file} into your browser again." for file in files if file.name == BROWSER_FILE]
     else:
         lines.append(f"==> No certificate expires within {limit} days")
     for path, reason in others.items():
@@ -60,7 +75,8 @@ def _find_certificates(authority_path: str) -> tuple[Sequence[str], dict[str, st
         if path in hosts:
             paths.append(str(path))
         elif path.suffix in _BUNDLE_SUFFIXES:
-            others[str(path)] = "is a PKCS #12 file. Create it again from the renewed certificate."
+            if path not in map(_find_browser_file, hosts):
+                others[str(path)] = "is a PKCS #12 file. Create it again from the renewed certificate."
         elif all(map(is_authority, found)):
             continue
         elif path.read_bytes().count(b"-----BEGIN") > 1:
@@ -70,6 +86,12 @@ def _find_certificates(authority_path: str) -> tuple[Sequence[str], dict[str, st
         else:
             others[str(path)] = "is from an authority that the hosts do not trust. To give it access, pass it as FILE."
     return paths, others
+
+
+def _find_browser_file(certificate: Path) -> Path | None:
+    """Return the file in which `init` has put the same certificate for a browser, if there is one."""
+    bundle = certificate.parent.parent / BROWSER_FILE
+    return bundle if certificate.match("tls/agent.pem") and bundle.is_file() else None
 
 
 def _read_all(path: Path) -> list[x509.Certificate]:
