@@ -100,7 +100,8 @@ def test_selectors_match_only_their_pods(installation: Installation) -> None:
     objects = installation.objects
     servers, clients = objects["StatefulSet/discovery-server"]["spec"], objects["DaemonSet/discovery-client"]["spec"]
     labels, pod = servers["template"]["metadata"]["labels"], servers["template"]["spec"]
-    (spread,), (apart,) = pod["topologySpreadConstraints"], *pod["affinity"]["podAntiAffinity"].values()
+    (spread,) = pod["topologySpreadConstraints"]
+    (apart,) = pod["affinity"]["podAntiAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]
     budget = objects["PodDisruptionBudget/discovery-server"]["spec"]
     assert objects["Service/discovery-server"]["spec"]["selector"] == labels
     assert objects["Service/discovery"]["spec"]["selector"] == clients["template"]["metadata"]["labels"] != labels
