@@ -21,6 +21,18 @@ class Cluster(NamedTuple):
     backup_dir: str = "/var/lib/discovery/backups"
 
 
+_TLS: Final = """\
+tls {{
+  defaults {{
+    ca_file                = "{config_dir}/tls/ca.pem"
+    cert_file              = "{config_dir}/tls/agent.pem"
+    key_file               = "{config_dir}/tls/agent-key.pem"
+    verify_incoming        = true
+    verify_outgoing        = true
+    verify_server_hostname = true
+  }}
+}}
+"""
 _COMMON: Final = """\
 # {title}
 # "discovery init" writes this file, the certificates in tls/, and secrets.hcl with the gossip key and the tokens.
@@ -36,17 +48,7 @@ retry_join = {servers}
 bind_addr = {address}
 
 # All TLS connections need a certificate of the cluster's authority on both sides.
-tls {{
-  defaults {{
-    ca_file                = "{config_dir}/tls/ca.pem"
-    cert_file              = "{config_dir}/tls/agent.pem"
-    key_file               = "{config_dir}/tls/agent-key.pem"
-    verify_incoming        = true
-    verify_outgoing        = true
-    verify_server_hostname = true
-  }}
-}}
-
+{tls}
 # Requests need a token with a rule that allows them.
 acl {{
   enabled        = true
@@ -135,6 +137,7 @@ def format_configuration(cluster: Cluster, role: str, *, address: str = "", name
         if role == "server"
         else "Client agent for a machine that runs services. It registers them, and forwards requests to the servers.",
         config_dir=cluster.config_dir,
+        tls=format_tls(cluster.config_dir),
         datacenter=json.dumps(cluster.datacenter),
         domain=json.dumps(cluster.domain),
         servers=json.dumps(cluster.servers),
@@ -149,6 +152,11 @@ def format_configuration(cluster: Cluster, role: str, *, address: str = "", name
         origins=f'http_config {{\n  allowed_origins = ["https://{format_https_address(name)}"]\n}}\n' if name else "",
         backup_dir=cluster.backup_dir,
     )
+
+
+def format_tls(config_dir: str) -> str:
+    """Return the HCL block for mutual TLS with the files in the folder `tls` of `config_dir`."""
+    return _TLS.format(config_dir=json.dumps(config_dir, ensure_ascii=False)[1:-1])
 
 
 def format_secrets(role: str, gossip_key: str, tokens: Mapping[str, str], recovery_token: str) -> str:

@@ -4,11 +4,9 @@ The command writes one folder for each host, one for the operator and one for Pr
 it creates what is missing, with the same authority and secrets. It prepares all files before it writes the first one.
 """
 
-import base64
 import ipaddress
 import os
 import re
-import secrets
 import uuid
 from collections.abc import Sequence
 from pathlib import Path
@@ -21,41 +19,35 @@ from discovery.cli.action import Action
 from discovery.cli.certificates import (
     BROWSER_FILE,
     BROWSER_PASSWORD,
-    CERTIFICATE_MODE,
-    SECRET_MODE,
-    USAGES,
     Authority,
-    create_alternative_names,
-    create_authority,
-    create_key,
-    create_name,
-    encode_certificate,
-    encode_for_browser,
-    encode_key,
-    load_authority,
     replace_file,
-    sign_certificate,
-    write_new_file,
 )
-from discovery.cli.errors import CommandError, UsageError
+from discovery.cli.cluster_files import (
+    GOSSIP_KEY_FILE,
+    RECORD_FILE,
+    SHARED_CLIENT,
+    Files,
+    check_names,
+    create_gossip_key,
+    create_tls_files,
+    is_ip,
+    list_hosts,
+    open_authority,
+    write_new_files,
+)
+from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType, program_name
 from discovery.cli.output import FORMAT, print_result
 from discovery.cli.recommended import Cluster, format_configuration, format_https_address, format_prometheus, format_secrets
 from discovery.cli.values import read_file
 
-_RECORD_FILE: Final = "cluster.json"
-_GOSSIP_KEY_BYTES: Final = 32
-_SHARED_CLIENT: Final = "client"
-"""Folder for all client agents that are not named."""
 _OPERATOR: Final = "operator"
 _PROMETHEUS: Final = "prometheus"
 _TOKENS: Final = ("management", *INITIAL_POLICIES)
 _LABEL: Final = r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?"
 # A last label of digits is a mistyped IP address.
 _DNS_NAME: Final = re.compile(rf"(?=.{{1,253}}\Z)(?:{_LABEL}\.)*(?!\d+\Z){_LABEL}")
-_DATACENTER: Final = re.compile(r"[a-z0-9_-]+")
 _DIRECTORY: Final = re.compile(r"(?:/[\w.@:+-]+)+")
-_CA_DAYS: Final = 1825
 _DEFAULTS: Final = Cluster(())
 
 _ENVIRONMENT: Final = """\
@@ -99,9 +91,6 @@ class _Record(msgspec.Struct, frozen=True):
     tokens: dict[str, str]
 
 
-Files = dict[Path, bytes]
-
-
 def _init(args: Arguments) -> None:
     cluster, clients = _parse_arguments(args)
     _check_directory(cluster, clients)
@@ -109,13 +98,13 @@ def _init(args: Arguments) -> None:
     settings: Files = {}
     roles = dict.fromkeys(cluster.servers, "server") | dict.fromkeys(clients, "client")
     for host, role in roles.items():
-        address = host if _is_ip(host) else ""
-        name = "" if address or host == _SHARED_CLIENT else host
-        files |= _create_tls_files(cluster, authority, host, role, args.number("days"))
+        address = host if is_ip(host) else ""
+        name = "" if address or host == SHARED_CLIENT else host
+        files |= create_tls_files(cluster, authority, host, role, args.number("days"))
         files[Path(host, "secrets.hcl")] = format_secrets(role, record.gossip_key, record.tokens, str(uuid.uuid4())).encode()
         settings[Path(host, f"{role}.hcl")] = format_configuration(cluster, role, address=address, name=name).encode()
     for folder in (_OPERATOR, _PROMETHEUS):
-        files |= _create_tls_files(cluster, authority, folder, "cli", args.number("days"))
+        files |= create_tls_files(cluster, authority, folder, "cli", args.number("days"), for_browser=folder == _OPERATOR)
     files[Path(_OPERATOR, "management.token")] = f"{record.tokens['management']}\n".encode()
     files[Path(_PROMETHEUS, "discovery.token")] = f"{record.tokens['metrics']}\n".encode()
     settings[Path(_OPERATOR, "env.sh")] = _ENVIRONMENT.format(address=format_https_address(cluster.servers[0])).encode()
@@ -124,7 +113,7 @@ def _init(args: Arguments) -> None:
     new = {path: data for path, data in (files | settings).items() if not os.path.lexists(path)}
     different = [path for path, data in settings.items() if path not in new and read_file(str(path), "Error comparing") != data]
     replaced, kept = (different, []) if args.flag("overwrite") else ([], different)
-    _write_new_files(new)
+    write_new_files(new)
     for path in replaced:
         replace_file(path, settings[path])
     changed = list(dict.fromkeys(path.parts[0] for path in (*new, *replaced) if path.parent.name))
@@ -137,31 +126,25 @@ def _init(args: Arguments) -> None:
 
 def _parse_arguments(args: Arguments) -> tuple[Cluster, tuple[str, ...]]:
     """Return the cluster, and the folders of client agents, including those of earlier runs."""
-    if not args.positional:
-        raise UsageError("Missing HOST: name the IP addresses or DNS names of all servers")
     servers, clients = tuple(map(_parse_host, args.positional)), tuple(map(_parse_host, args.texts("client")))
+    check_names(servers, clients, args.text("dc"))
     hosts = servers + clients
-    for host in hosts:
-        if hosts.count(host) > 1:
-            raise CommandError(f"{host} is named twice, expected each host once")
-    if len({":" in host for host in hosts if _is_ip(host)}) > 1:
+    if len({":" in host for host in hosts if is_ip(host)}) > 1:
         raise CommandError("The hosts have IPv4 and IPv6 addresses, which cannot reach each other. Use one kind for all hosts.")
-    if not _DATACENTER.fullmatch(args.text("dc")):
-        raise CommandError(f"-dc={args.text('dc')} is not a datacenter name, use only [a-z0-9-_]")
     if not _DNS_NAME.fullmatch(args.text("domain")):
         raise CommandError(f"-domain={args.text('domain')} is not a DNS name in lower case")
     directories = {flag: args.text(flag).rstrip("/") for flag in ("config-dir", "backup-dir")}
     for flag, directory in directories.items():
         if not _DIRECTORY.fullmatch(directory):
             raise CommandError(f"-{flag}={args.text(flag)} is not an absolute path of letters, digits and the signs ._-@:+")
-    known = [host for host in _list_hosts("client") if host not in servers]
+    known = [host for host in list_hosts("client") if host not in servers]
     cluster = Cluster(servers, args.text("dc"), args.text("domain"), directories["config-dir"], directories["backup-dir"])
-    return cluster, tuple(dict.fromkeys((*clients, *known, _SHARED_CLIENT)))
+    return cluster, tuple(dict.fromkeys((*clients, *known, SHARED_CLIENT)))
 
 
 def _parse_host(text: str) -> str:
     """Return the usual spelling of an IP address or DNS name, so that each host has one folder."""
-    if _is_ip(text):
+    if is_ip(text):
         address = ipaddress.ip_address(text)
         address = getattr(address, "ipv4_mapped", None) or address
         if address.is_unspecified or address.is_multicast or "%" in text:
@@ -170,34 +153,24 @@ def _parse_host(text: str) -> str:
     name = text.lower()
     if not text.isascii() or not _DNS_NAME.fullmatch(name):
         raise CommandError(f"{text!r} is neither an IP address nor a DNS name. Name the host without a port or brackets.")
-    if name in (_SHARED_CLIENT, _OPERATOR, _PROMETHEUS, _RECORD_FILE) or name.endswith(".pem"):
+    if name in (SHARED_CLIENT, _OPERATOR, _PROMETHEUS, RECORD_FILE) or name.endswith(".pem"):
         raise CommandError(f"{name} is the name of other files of this command. Use the address or the full name of the host.")
     return name
 
 
-def _is_ip(host: str) -> bool:
-    try:
-        ipaddress.ip_address(host)
-    except ValueError:
-        return False
-    return True
-
-
-def _list_hosts(role: str) -> list[str]:
-    return sorted(file.parent.name for file in Path().glob(f"*/{role}.hcl"))
-
-
 def _check_directory(cluster: Cluster, clients: Sequence[str]) -> None:
     """Refuse hosts that do not fit the files of earlier runs."""
-    known, count = _list_hosts("server"), len(cluster.servers)
-    if not Path(_RECORD_FILE).exists():
+    known, count = list_hosts("server"), len(cluster.servers)
+    if not Path(RECORD_FILE).exists():
+        if known and Path(GOSSIP_KEY_FILE).exists():
+            raise CommandError("This directory is from `tls init`. Add hosts with that command, or use an empty directory.")
         # New secrets would not fit the files that are there.
         if others := [
             *known,
-            *_list_hosts("client"),
+            *list_hosts("client"),
             *filter(os.path.lexists, (*cluster.servers, *clients, _OPERATOR, _PROMETHEUS)),
         ]:
-            raise CommandError(f"{others[0]} exists, but {_RECORD_FILE} does not. Restore that file, or use an empty directory.")
+            raise CommandError(f"{others[0]} exists, but {RECORD_FILE} does not. Restore that file, or use an empty directory.")
         if count % 2 == 0:
             raise CommandError(f"{count} servers tolerate no more failures than {count - 1}. Name an odd number, usually 3 or 5.")
     if missing := [host for host in known if host not in cluster.servers]:
@@ -205,7 +178,7 @@ def _check_directory(cluster: Cluster, clients: Sequence[str]) -> None:
         raise CommandError(
             f"The cluster in this directory has more servers: {' '.join(missing)}. Name them too, or delete their folders."
         )
-    if former := [host for host in _list_hosts("client") if host in cluster.servers]:
+    if former := [host for host in list_hosts("client") if host in cluster.servers]:
         raise CommandError(f"{former[0]} has the files of a client agent. To make it a server, delete its folder.")
 
 
@@ -214,74 +187,30 @@ def _check_directory(cluster: Cluster, clients: Sequence[str]) -> None:
 
 def _open_cluster(cluster: Cluster) -> tuple[_Record, Authority, Files]:
     """Return the secrets and the authority in this directory, and the files for those that had to be created."""
-    files: Files = {}
-    certificate, key = Path(f"{cluster.domain}-agent-ca.pem"), Path(f"{cluster.domain}-agent-ca-key.pem")
-    is_new = not Path(_RECORD_FILE).exists()
+    is_new = not Path(RECORD_FILE).exists()
     if is_new:
-        gossip_key = base64.b64encode(secrets.token_bytes(_GOSSIP_KEY_BYTES)).decode()
-        record = _Record(cluster.datacenter, cluster.domain, gossip_key, {name: str(uuid.uuid4()) for name in _TOKENS})
+        record = _Record(cluster.datacenter, cluster.domain, create_gossip_key(), {name: str(uuid.uuid4()) for name in _TOKENS})
     else:
         record = _read_record()
     if (record.datacenter, record.domain) != (cluster.datacenter, cluster.domain):
         raise CommandError(f"The cluster in this directory needs the options -dc={record.datacenter} -domain={record.domain}")
-    if is_new and not certificate.exists() and not key.exists():
-        authority = create_authority("", _CA_DAYS)
-        files = {key: encode_key(authority.key), certificate: encode_certificate(authority.certificate)}
-    else:
-        authority = load_authority(str(certificate), str(key))
-    return record, authority, files | {Path(_RECORD_FILE): msgspec.json.format(msgspec.json.encode(record)) + b"\n"}
+    authority, files = open_authority(cluster.domain, may_create=is_new)
+    return record, authority, files | {Path(RECORD_FILE): msgspec.json.format(msgspec.json.encode(record)) + b"\n"}
 
 
 def _read_record() -> _Record:
     try:
-        record = msgspec.json.decode(read_file(_RECORD_FILE, "Error reading the secrets"), type=_Record)
+        record = msgspec.json.decode(read_file(RECORD_FILE, "Error reading the secrets"), type=_Record)
     except msgspec.DecodeError as error:
-        raise CommandError(f"{_RECORD_FILE} is damaged: {error}. Restore it from your copy.") from None
+        raise CommandError(f"{RECORD_FILE} is damaged: {error}. Restore it from your copy.") from None
     if missing := [name for name in _TOKENS if not record.tokens.get(name)]:
-        raise CommandError(f"{_RECORD_FILE} is damaged: it lacks the token {missing[0]}. Restore it from your copy.")
+        raise CommandError(f"{RECORD_FILE} is damaged: it lacks the token {missing[0]}. Restore it from your copy.")
     return record
-
-
-def _create_tls_files(cluster: Cluster, authority: Authority, folder: str, role: str, days: int) -> Files:
-    """Return a new key and certificate, unless the folder has them. All folders use the same file names."""
-    key_path, certificate_path = Path(folder, "tls/agent-key.pem"), Path(folder, "tls/agent.pem")
-    files = {Path(folder, "tls/ca.pem"): encode_certificate(authority.certificate)}
-    if key_path.exists() != certificate_path.exists():
-        raise CommandError(f"{folder}/tls has only one of agent.pem and agent-key.pem. Delete it to get a new pair.")
-    if key_path.exists():
-        return files
-    common_name = f"{role}.{cluster.datacenter}.{cluster.domain}"
-    hosts = [common_name]
-    if role != "cli":
-        hosts += ["localhost", "127.0.0.1", *([] if folder == _SHARED_CLIENT else [folder])]
-    if role == "client" and f".{folder}".endswith(f".{cluster.domain}") and "server" in folder.split("."):
-        raise CommandError(f"A certificate for {folder} would let a client agent act as a server. Use its address.")
-    names = create_alternative_names([host for host in hosts if not _is_ip(host)], filter(_is_ip, hosts))
-    key = create_key()
-    certificate = sign_certificate(authority, create_name(common_name), names, USAGES[role], key.public_key(), days)
-    files |= {key_path: encode_key(key), certificate_path: encode_certificate(certificate)}
-    if folder == _OPERATOR:
-        files[Path(folder, BROWSER_FILE)] = encode_for_browser(certificate, key)
-    return files
-
-
-def _write_new_files(files: Files) -> None:
-    directories = sorted({directory for path in files for directory in path.parents[:-1]})
-    if obstacles := [path for path in directories if os.path.lexists(path) and not path.is_dir()]:
-        raise CommandError(f"{obstacles[0]} exists and is not a directory. Move it away.")
-    for path, data in files.items():
-        for directory in reversed(path.parents[:-1]):
-            try:
-                directory.mkdir(mode=0o700, exist_ok=True)
-            except OSError as error:
-                raise CommandError(f"{directory} cannot be created: {error.strerror}") from None
-        is_certificate = path.suffix == ".pem" and not path.stem.endswith("-key")
-        write_new_file(path, data, CERTIFICATE_MODE if is_certificate else SECRET_MODE)
 
 
 def _describe(cluster: Cluster, changed: Sequence[str], kept: Sequence[Path]) -> str:
     targets = {
-        _SHARED_CLIENT: f"every other machine with a client agent, {cluster.config_dir}",
+        SHARED_CLIENT: f"every other machine with a client agent, {cluster.config_dir}",
         _OPERATOR: "your workstation only",
         _PROMETHEUS: "the machine of Prometheus, /etc/prometheus (or add the job to your prometheus.yml)",
     }

@@ -150,6 +150,10 @@ _CERT: Final = Group(
 TLS: Final = Group(
     "tls",
     "Creates certificate authorities and certificates",
-    {"ca": _CA, "cert": _CERT},
+    {
+        "ca": _CA,
+        "cert": _CERT,
+        "init": LazyCommand("tls_init:INIT", "Creates the certificates and configuration files of a cluster"),
+    },
     examples=("tls ca create", "tls cert create -server", "tls cert renew"),
 )
