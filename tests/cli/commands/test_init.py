@@ -123,6 +123,17 @@ def test_later_runs_add_hosts_and_replace_settings_only_on_request(capsys: pytes
     assert changed == {*(f"{host}/server.hcl" for host in SERVERS), "client/client.hcl", "prometheus/prometheus.yml"}
 
 
+def test_later_runs_keep_the_directories_until_they_are_overwritten() -> None:
+    assert INIT(["-config-dir=/srv/discovery", "-backup-dir=/mnt/old", *SERVERS]) == 0
+    assert INIT(["-overwrite", "-client=web1", *SERVERS]) == 0
+    assert '"/srv/discovery/tls/ca.pem"' in Path("web1/client.hcl").read_text()
+    assert '"/mnt/old"' in Path("10.0.1.10/server.hcl").read_text()
+    assert INIT(["-overwrite", "-backup-dir=/mnt/new", *SERVERS]) == 0
+    assert INIT([*SERVERS, "10.0.1.13"]) == 0
+    assert '"/mnt/new"' in Path("10.0.1.13/server.hcl").read_text()
+    assert stat.S_IMODE(Path("cluster.json").stat().st_mode) == 0o600
+
+
 @pytest.mark.parametrize(
     ("arguments", "text"),
     [

@@ -89,12 +89,15 @@ class _Record(msgspec.Struct, frozen=True):
     domain: str
     gossip_key: str
     tokens: dict[str, str]
+    config_dir: str
+    backup_dir: str
 
 
 def _init(args: Arguments) -> None:
-    cluster, clients = _parse_arguments(args)
+    former = _read_record() if Path(RECORD_FILE).exists() else None
+    cluster, clients = _parse_arguments(args, former)
     _check_directory(cluster, clients)
-    record, authority, files = _open_cluster(cluster)
+    record, authority, files = _open_cluster(cluster, former)
     settings: Files = {}
     roles = dict.fromkeys(cluster.servers, "server") | dict.fromkeys(clients, "client")
     for host, role in roles.items():
@@ -116,6 +119,8 @@ def _init(args: Arguments) -> None:
     write_new_files(new)
     for path in replaced:
         replace_file(path, settings[path])
+    if args.flag("overwrite") and former not in (None, record):
+        replace_file(Path(RECORD_FILE), files[Path(RECORD_FILE)])
     changed = list(dict.fromkeys(path.parts[0] for path in (*new, *replaced) if path.parent.name))
     result = {"Created": list(map(str, new)), "Replaced": list(map(str, replaced)), "Different": list(map(str, kept))}
     print_result(args, _describe(cluster, changed, kept), result)
@@ -124,7 +129,7 @@ def _init(args: Arguments) -> None:
 # --- Arguments ------------------------------------------------------------------------------------------------------
 
 
-def _parse_arguments(args: Arguments) -> tuple[Cluster, tuple[str, ...]]:
+def _parse_arguments(args: Arguments, former: _Record | None) -> tuple[Cluster, tuple[str, ...]]:
     """Return the cluster, and the folders of client agents, including those of earlier runs."""
     servers, clients = tuple(map(_parse_host, args.positional)), tuple(map(_parse_host, args.texts("client")))
     check_names(servers, clients, args.text("dc"))
@@ -134,9 +139,12 @@ def _parse_arguments(args: Arguments) -> tuple[Cluster, tuple[str, ...]]:
     if not _DNS_NAME.fullmatch(args.text("domain")):
         raise CommandError(f"-domain={args.text('domain')} is not a DNS name in lower case")
     directories = {flag: args.text(flag).rstrip("/") for flag in ("config-dir", "backup-dir")}
+    if former:
+        recorded = {"config-dir": former.config_dir, "backup-dir": former.backup_dir}
+        directories |= {flag: directory for flag, directory in recorded.items() if flag not in args.explicit}
     for flag, directory in directories.items():
         if not _DIRECTORY.fullmatch(directory):
-            raise CommandError(f"-{flag}={args.text(flag)} is not an absolute path of letters, digits and the signs ._-@:+")
+            raise CommandError(f"-{flag}={directory} is not an absolute path of letters, digits and the signs ._-@:+")
     known = [host for host in list_hosts("client") if host not in servers]
     cluster = Cluster(servers, args.text("dc"), args.text("domain"), directories["config-dir"], directories["backup-dir"])
     return cluster, tuple(dict.fromkeys((*clients, *known, SHARED_CLIENT)))
@@ -185,16 +193,16 @@ def _check_directory(cluster: Cluster, clients: Sequence[str]) -> None:
 # --- Files ----------------------------------------------------------------------------------------------------------
 
 
-def _open_cluster(cluster: Cluster) -> tuple[_Record, Authority, Files]:
+def _open_cluster(cluster: Cluster, former: _Record | None) -> tuple[_Record, Authority, Files]:
     """Return the secrets and the authority in this directory, and the files for those that had to be created."""
-    is_new = not Path(RECORD_FILE).exists()
-    if is_new:
-        record = _Record(cluster.datacenter, cluster.domain, create_gossip_key(), {name: str(uuid.uuid4()) for name in _TOKENS})
+    if former is None:
+        tokens = {name: str(uuid.uuid4()) for name in _TOKENS}
+        record = _Record(cluster.datacenter, cluster.domain, create_gossip_key(), tokens, cluster.config_dir, cluster.backup_dir)
     else:
-        record = _read_record()
+        record = msgspec.structs.replace(former, config_dir=cluster.config_dir, backup_dir=cluster.backup_dir)
     if (record.datacenter, record.domain) != (cluster.datacenter, cluster.domain):
         raise CommandError(f"The cluster in this directory needs the options -dc={record.datacenter} -domain={record.domain}")
-    authority, files = open_authority(cluster.domain, may_create=is_new)
+    authority, files = open_authority(cluster.domain, may_create=former is None)
     return record, authority, files | {Path(RECORD_FILE): msgspec.json.format(msgspec.json.encode(record)) + b"\n"}
 
 
