@@ -5,6 +5,7 @@ from collections.abc import Iterator
 import pytest
 from playwright.sync_api import expect
 
+from discovery import __version__
 from tests.cluster.agents import HTTP_PORT, Cluster, running
 
 from .browser import Tab
@@ -38,6 +39,11 @@ def test_actions_reach_agent_of_different_node(tab: Tab, cluster: Cluster) -> No
             tab.fill("Type 1 to confirm", "1")
         tab.confirm(verb)
         expect(tab.sentence).to_contain_text(result)
+
+
+def test_members_show_their_release(tab: Tab, cluster: Cluster) -> None:
+    tab.open(cluster.servers[0], "dc1/overview/members")
+    tab.expect_text(f"{cluster.clients[0].address}:8301, discovery {__version__}")
 
 
 def test_gossip_keys_are_listed_without_their_secret(tab: Tab, cluster: Cluster) -> None:

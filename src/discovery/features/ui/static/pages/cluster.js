@@ -30,6 +30,9 @@ function ClusterHeadline({ leader, voters, quorum, tolerance, lastContact }) {
     <//>`;
 }
 
+/** Return the program and release of a member. Our release 0.2.0 and Consul gossip only Consul's version. */
+const describeRelease = (tags) => (tags.release ? `discovery ${tags.release}` : `build ${(tags.build ?? "").split(":")[0]}`);
+
 function Members({ members }) {
   const toRow = (member) => ({
     ...member,
@@ -43,7 +46,7 @@ function Members({ members }) {
     <span class=${state === "critical" ? state : "quiet"}>
       ${Tags.role === "consul" ? "Server" : "Client"}, ${MEMBER_STATES[Status]}
     </span>
-    <span class="cut quiet">${hostAndPort(Addr, Port)}</span>`;
+    <span class="cut quiet">${hostAndPort(Addr, Port)}, ${describeRelease(Tags)}</span>`;
   return html`<${List} items=${items} label="Members" kind="plain" renderRow=${renderRow} />`;
 }
 
