@@ -4,6 +4,7 @@ An invalid request must get a status below 500. Other statuses, tracebacks in th
 """
 
 import json
+import re
 from collections.abc import Iterator
 from typing import Any, Final
 
@@ -35,6 +36,10 @@ NETWORK_FIELDS: Final = ("HTTP", "TCP", "UDP", "GRPC", "H2PING", "OSService", "A
 
 CLUSTER_ERRORS: Final = ("No path to datacenter", "Failed to reload: ")
 """Starts of the errors whose cause may be the state of the cluster or of the agent."""
+KNOWN_TO_PROGRAMS: Final = re.compile(
+    r"Invalid Session TTL |(raft apply failed: )?(invalid session \"|apply failed: (Missing (node|check)|Check ))"
+)
+"""Starts of the errors of sessions that keep Consul's status 500, because programs rely on it (docs/divergences.md)."""
 
 DOCUMENT: Final[Any] = build_document(list_routes(load_schema()))
 
@@ -76,7 +81,8 @@ def is_expected(operation: Any, response: requests.Response) -> bool:
     if response.status_code == 503:
         return "/agent/health/" in operation.path
     is_unencrypted = operation.path == "/v1/operator/keyring" and "(encryption not enabled)" in response.text
-    return response.status_code == 500 and (is_unencrypted or response.text.startswith(CLUSTER_ERRORS))
+    is_known = response.text.startswith(CLUSTER_ERRORS) or KNOWN_TO_PROGRAMS.match(response.text) is not None
+    return response.status_code == 500 and (is_unencrypted or is_known)
 
 
 @pytest.fixture(scope="module")
