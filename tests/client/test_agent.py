@@ -25,6 +25,8 @@ async def test_agent_sends_current_token_and_exact_key(tmp_path: Path, monkeypat
             assert (missing.status, missing.index > 0) == (404, True)
             assert (await agent.request("PUT", f"/v1/kv/{key}", data="1", params={"cas": 0})).body is True
             assert (await agent.request("GET", "/v1/kv/", params={"keys": ""})).body == [key]
+        async with Agent(token="secret\n") as agent:
+            assert (await agent.request("GET", "/v1/kv/", params={"keys": ""})).body == [key]
 
 
 async def test_closed_port_is_reported_with_its_address() -> None:

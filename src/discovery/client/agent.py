@@ -84,7 +84,8 @@ class Agent:
         self._tls_server_name = (tls_server_name or os.environ.get("CONSUL_TLS_SERVER_NAME") or None) if has_tls else None
         if token is None and token_file is None:
             token, token_file = os.environ.get("CONSUL_HTTP_TOKEN"), os.environ.get("CONSUL_HTTP_TOKEN_FILE")
-        self._token = token
+        # A secret that was made from a file often ends with a line break, which no header may contain.
+        self._token = token and token.strip()
         self._token_file = token_file
         self._session: aiohttp.ClientSession | None = None
 

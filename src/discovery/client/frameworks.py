@@ -12,7 +12,7 @@ from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
-from .registration import Registration, Service
+from .registration import Registration, Service, log
 
 AsgiApplication = Callable[[Any, Any, Any], Awaitable[None]]
 
@@ -20,9 +20,10 @@ AsgiApplication = Callable[[Any, Any, Any], Awaitable[None]]
 def register_asgi(app: AsgiApplication, service: Service) -> AsgiApplication:
     """Return an application that is registered while a server runs it. The server must send lifespan events."""
     registration: Registration | None = None
+    has_warned = False
 
     async def registered(scope: Any, receive: Any, send: Any) -> None:
-        nonlocal registration
+        nonlocal registration, has_warned
         if scope["type"] == "lifespan":
             started = registration = Registration(service)
 
@@ -37,6 +38,9 @@ def register_asgi(app: AsgiApplication, service: Service) -> AsgiApplication:
             return
         if registration:
             registration.has_served = True
+        elif not has_warned:
+            has_warned = True
+            log.warning("%s is not registered, because the server sent no lifespan event: turn them on", service.instance_id)
         if scope["type"] == "http" and scope["path"].endswith(service.builtin_health_path):
             await send({"type": "http.response.start", "status": 200, "headers": [(b"content-length", b"0")]})
             await send({"type": "http.response.body"})

@@ -6,6 +6,7 @@ import hashlib
 import ipaddress
 import logging
 import os
+import re
 import signal
 import socket
 import threading
@@ -64,8 +65,14 @@ class Service:
             raise ValueError(f"invalid port {self.port!r}: expected the number, from 1 to 65535, to which callers connect")
         if self.address in ("0.0.0.0", "::"):
             raise ValueError(f"callers cannot connect to {self.address}: leave out `address`, or pass that of this machine")
-        if isinstance(self.tags, str):
+        if isinstance(self.tags, str) or not all(isinstance(tag, str) for tag in self.tags):
             raise ValueError(f"invalid tags {self.tags!r}: expected a list of strings")
+        if not all(isinstance(value, str) for value in self.meta.values()):
+            raise ValueError(f"invalid meta {self.meta!r}: expected strings as values")
+        if not isinstance(self.weight, int) or not 0 < self.weight < 65536:
+            raise ValueError(f"invalid weight {self.weight!r}: expected a number from 1 to 65535")
+        if not re.fullmatch(r"[\w-]+", self.name, re.ASCII):
+            log.warning("callers may not reach %r by a host name: use only ASCII letters, digits, - and _", self.name)
 
     @cached_property
     def instance_id(self) -> str:
