@@ -23,6 +23,9 @@ SERVERS = {
     "uvicorn-workers": f"{UVICORN} --workers 2 --factory {APPLICATIONS}:create_django_asgi",
     "gunicorn": f"{GUNICORN} --workers 2 {APPLICATIONS}:create_django_wsgi()",
     "gunicorn-preload": f"{GUNICORN} --workers 2 --threads 2 --preload {APPLICATIONS}:create_flask()",
+    "gunicorn-uvicorn": (
+        f"{GUNICORN} --graceful-timeout 1000 -k uvicorn.workers.UvicornWorker {APPLICATIONS}:create_django_asgi()"
+    ),
     "gunicorn-restarts": f"{GUNICORN} --max-requests 3 {APPLICATIONS}:create_flask()",
 }
 
@@ -91,6 +94,16 @@ def test_instance_outlives_the_replacement_of_all_workers(agent: Agent, kind: st
         assert [instance["CreateIndex"] for instance in list_instances(agent, tmp_path)] == [created]
         server.stop()
         wait_for(lambda: not list_instances(agent, tmp_path), "the deregistration")
+
+
+def test_ctrl_c_stops_uvicorn_worker_of_gunicorn(agent: Agent, tmp_path: Path) -> None:
+    with serve(agent, "gunicorn-uvicorn", tmp_path, drain_seconds=1000) as server:
+        wait_until_passing(agent, tmp_path)
+        # A terminal signals all processes at once. Here, the worker is certain to get SIGINT before the master's SIGQUIT.
+        psutil.Process(server.read_process_id()).send_signal(signal.SIGINT)
+        wait_for(lambda: not list_instances(agent, tmp_path), "the deregistration")
+        server.process.send_signal(signal.SIGINT)
+        assert server.process.wait(WAIT_SECONDS) == 0
 
 
 def test_instance_outlives_the_restart_of_its_only_worker(agent: Agent, tmp_path: Path) -> None:

@@ -112,19 +112,20 @@ class Registration:
             self._thread.join()
 
     def _run(self) -> None:
-        request = _EXIT
+        numbers: Sequence[int] = ()
         try:
             self._group.join()
             request = self._keep_registered()
+            numbers = [request]
             self._group.leave()
             if request != _EXIT:
-                request = self._drain(request)
+                numbers = self._drain(request)
             # A worker that exits after some requests is replaced. One that exits earlier has failed to start, or the server
             # has received its stop signal before this object existed.
             elif not (self.has_served and self._group.has_supervisor()):
                 self._deregister_if_last()
         finally:
-            self._signals.release(request)
+            self._signals.release(numbers)
 
     def _keep_registered(self) -> int:
         """Return the first stop request."""
@@ -152,8 +153,8 @@ class Registration:
         except Empty:
             return None
 
-    def _drain(self, first: int) -> int:
-        """Let the server work while callers learn of the deregistration. Return the signal that the server gets afterwards."""
+    def _drain(self, first: int) -> list[int]:
+        """Let the server work while callers learn of the deregistration. Return the signals that the server gets afterwards."""
         urgent = first if first == signal.SIGQUIT else None
 
         def pause(seconds: float) -> None:
@@ -173,7 +174,10 @@ class Registration:
         if not is_done:
             # The remaining members may have exited without a signal, or been killed.
             self._deregister_if_last()
-        return first if urgent is None else urgent
+        # Uvicorn's worker for Gunicorn does not stop at SIGQUIT, so it needs the first signal too.
+        if urgent == signal.SIGQUIT != first:
+            return [first, signal.SIGQUIT]
+        return [first if urgent is None else urgent]
 
     async def _register(self) -> None:
         service = self._service

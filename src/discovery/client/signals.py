@@ -7,7 +7,7 @@ import os
 import signal
 import socket
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from types import FrameType
 from typing import Final
@@ -30,10 +30,10 @@ class SignalDelay:
         # With `--preload`, Gunicorn's master replaces the handlers after it has loaded the application, and then forks.
         os.register_at_fork(after_in_parent=self._install)
 
-    def release(self, number: int | None) -> None:
-        """End the delay, and send the signal `number` to the server."""
+    def release(self, numbers: Iterable[int]) -> None:
+        """End the delay, and send the signals `numbers` to the server. Zeros are left out."""
         self._is_delaying = False
-        if number:
+        for number in filter(None, numbers):
             signal.pthread_kill(threading.main_thread().ident or 0, number)
 
     def _is_active(self) -> bool:
