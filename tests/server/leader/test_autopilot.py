@@ -289,7 +289,10 @@ async def test_raft_configuration_lists_all_servers(tmp_path: Path) -> None:
                 )
                 for node in cluster.nodes
             ]
-            assert sorted(reply.servers, key=lambda each: each.id) == expected
+            servers = sorted(reply.servers, key=lambda each: each.id)
+            assert [msgspec.structs.replace(each, last_index=0) for each in servers] == expected
+            # Only the leader knows the positions in the log.
+            assert request.allow_stale or any(each.leader and each.last_index > 0 for each in servers)
 
 
 @pytest.mark.parametrize("by", ["id", "address"])
