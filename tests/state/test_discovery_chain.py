@@ -66,6 +66,7 @@ def test_chain_without_config_entries_is_one_resolver() -> None:
             "ConnectTimeout": "5s",
             "MeshGateway": {},
             "Subset": {},
+            "TransparentProxy": {},
             "SNI": "web.default.dc1.internal.td.consul",
             "Name": "web.default.dc1.internal.td.consul",
         }
