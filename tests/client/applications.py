@@ -20,7 +20,8 @@ def create_flask() -> Any:
 
     app = Flask(__name__)
     app.add_url_rule("/", "pid", lambda: str(os.getpid()))
-    app.wsgi_app = register_wsgi(app.wsgi_app, SERVICE)  # type: ignore[method-assign, assignment]  # Flask documents this form.
+    # Flask adds middleware by replacing this method, which mypy refuses. The test must use the form that users write.
+    app.wsgi_app = register_wsgi(app.wsgi_app, SERVICE)  # type: ignore[method-assign, assignment]
     return app
 
 
