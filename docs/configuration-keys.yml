@@ -130,6 +130,8 @@ etcd's API:
   etcd.grpc_keepalive_interval: Idle time after which the server pings a client. 0s disables pings.
   etcd.grpc_keepalive_timeout: Time that a client has to reply to a ping.
   etcd.watch_progress_notify_interval: Time between progress notifications for idle watches that request them.
+  etcd.enable_lease_checkpoint: Whether the leader stores the remaining time of leases, so that the next leader does not give them their full TTL.
+  etcd.lease_checkpoint_interval: Greatest time that a lease gains at a change of the leader while checkpoints are on.
   etcd.auth_token_ttl: Time after which an unused token expires.
   etcd.bcrypt_cost: Cost of new password hashes, from 4 to 31. Each step doubles the time of a login.
   etcd.cert_file: Certificate for the `https` URLs.

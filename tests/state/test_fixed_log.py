@@ -22,9 +22,9 @@ from tests.schema import SCHEMA
 
 from .store_helpers import check, config_entry, coordinates, intention, kv_op, query, registration, serf, service, session, uuid
 
-BLOCKS = "01d1ac8c7a71d3d8bd642dbd245a641978d4ef788e7d1383904e29cf547fe0b5"
-SNAPSHOT = "d25dd5e45b26aa8ef3c982f224b1843a051859ac5ac708221f0d7565a5fa8172"
-SNAPSHOT_AFTER_RESTORE = "f31fe3e36a7d34c77c6a82c4961697f26fd4a2506af5e5355da6b694647a0017"
+BLOCKS = "3fb2efd21b6e884034bc667388d435388c5901d9e2f46186d70f115a1f4ac919"
+SNAPSHOT = "45e4cdb99f7828d92317bc30acf17de4eadc653a7eb76770da1c2e30d646702e"
+SNAPSHOT_AFTER_RESTORE = "0568df4b1a9892e3b3212a2436bf2902e48254b380359903d8440ca47dc1fefb"
 
 TIME = "2026-01-02T03:04:05Z"
 POLICY = a.AclPolicy(id=uuid(31), name="policy", rules='operator = "read"')

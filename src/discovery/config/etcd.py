@@ -65,7 +65,7 @@ def _check_numbers(etcd: Etcd) -> Iterator[tuple[str, str]]:
     for name, (least, most) in _RANGES.items():
         if not least <= getattr(etcd, name) <= most:
             yield name, f"expected a number from {least} to {most}, got {getattr(etcd, name)}"
-    for name in ("watch_progress_notify_interval", "auth_token_ttl"):
+    for name in ("watch_progress_notify_interval", "lease_checkpoint_interval", "auth_token_ttl"):
         if getattr(etcd, name) == 0:
             yield name, "expected a duration greater than zero"
 

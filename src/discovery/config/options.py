@@ -248,6 +248,8 @@ class Etcd(Section, frozen=True, kw_only=True):
     grpc_keepalive_interval: Seconds = 7200.0
     grpc_keepalive_timeout: Seconds = 20.0
     watch_progress_notify_interval: Seconds = 600.0
+    enable_lease_checkpoint: bool = False
+    lease_checkpoint_interval: Seconds = 60.0
     auth_token_ttl: Seconds = 300.0
     bcrypt_cost: int = 10
     cert_file: str = ""

@@ -92,6 +92,8 @@ class RestoreChunk(msgspec.Struct, array_like=True, tag=12, frozen=True):
     restore_id: str
     data: bytes
     last: bool = False
+    unix_seconds: float = 0.0
+    """The leader's time at the last chunk. Only features that release 0.2.0 lacks may depend on it."""
 
 
 class RegisterMany(msgspec.Struct, array_like=True, tag=13, frozen=True):

@@ -70,8 +70,12 @@ class FeatureState:
         """Raise `ValueError` for the rows that `load` refuses. It need not store them, and may run in another thread."""
         self.load(section, rows)
 
-    def take_over(self, replaced: Self, index: int) -> Iterator[None]:
-        """Prepare the state from a backup to follow `replaced` at the state index `index`, in steps."""
+    def take_over(self, replaced: Self, unix_seconds: float) -> Iterator[None]:
+        """Prepare the state from a backup to follow `replaced`, in steps. `unix_seconds` is the leader's time, or 0."""
+        return iter(())
+
+    def recover(self) -> Iterator[None]:
+        """Prepare the state to continue after the loss of a majority, which may have had later writes, in steps."""
         return iter(())
 
     def release(self) -> Iterator[None]:

@@ -247,6 +247,11 @@ class StateStore:
         self._add_keys_to_feed(keys_in_feed)
         yield from self._fire_watches()
 
+    def recover(self) -> Iterator[None]:
+        """Apply the log entry of a recovery without a majority, in steps. It takes no state index, as in release 0.2.0."""
+        for state in list(self._database.features.values()):
+            yield from state.recover()
+
     def _add_handler(self, kind: type) -> Handler:
         """Return the handler for the first command of a type, and record that the state now needs its capability."""
         if (capability := self.schema.capability_of.get(kind)) and not capability.disposable:
@@ -435,13 +440,13 @@ class StateStore:
         try:
             yield from restore.add(command.data, self.keep_chunk(command.data))
             if command.last:
-                yield from self._finish_restore(restore)
+                yield from self._finish_restore(restore, command.unix_seconds)
                 self._restore = None
         except InvalidSnapshot:
             self._restore = None
             raise
 
-    def _finish_restore(self, restore: "_PendingRestore") -> Steps[None]:
+    def _finish_restore(self, restore: "_PendingRestore", unix_seconds: float) -> Steps[None]:
         index = restore.verifier.finish()
         loader = SnapshotLoader(self.schema, self._changes)
         try:
@@ -451,11 +456,11 @@ class StateStore:
         except Exception as error:
             raise StateLost(f"failed to load the verified chunks of a restore: {error}") from error
         self.index = max(self.index, index)
-        yield from self._restore_partially(loader) if loader.scopes else self._restore_fully(loader.database)
+        yield from self._restore_partially(loader) if loader.scopes else self._restore_fully(loader.database, unix_seconds)
 
-    def _restore_fully(self, database: Database) -> Steps[None]:
+    def _restore_fully(self, database: Database, unix_seconds: float) -> Steps[None]:
         for kind in {**self._database.features, **database.features}:
-            yield from database.feature(kind).take_over(self.feature(kind), self.index)
+            yield from database.feature(kind).take_over(self.feature(kind), unix_seconds)
         yield from self._replace_database(database)
 
     def _restore_partially(self, loader: SnapshotLoader) -> Steps[None]:

@@ -32,6 +32,11 @@ def last_entry(recovered: RecoveredState) -> tuple[int, int]:
     return (recovered.snapshot.term, recovered.snapshot.index) if recovered.snapshot is not None else (0, 0)
 
 
+def is_forced(entry: Entry, previous_term: int) -> bool:
+    """Return whether `force_configuration` has written an entry. A leader never begins its term with a configuration."""
+    return entry.kind is EntryKind.CONFIGURATION and entry.term == previous_term + TERM_GAP
+
+
 def force_configuration(log: LogStore, recovered: RecoveredState, configuration: Configuration) -> None:
     """Append `configuration` to the log, unless it is already the last entry. Raise `ConfigurationRefused` or `StorageFailed`.
 

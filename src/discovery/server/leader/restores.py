@@ -5,6 +5,7 @@ Each server verifies the chunks while it applies them. At the last one it drops 
 
 import asyncio
 import logging
+import time
 import uuid
 from collections import deque
 from collections.abc import Iterator
@@ -61,7 +62,7 @@ class Restores:
                     await _wait_for_results(proposed, remaining=_CHUNKS_IN_FLIGHT - 1)
                     proposed.append(self._propose(c.RestoreChunk(restore_id, chunk, last=False), term))
                 await _wait_for_results(proposed, remaining=0)
-                proposed.append(self._propose(c.RestoreChunk(restore_id, b"", last=True), term))
+                proposed.append(self._propose(c.RestoreChunk(restore_id, b"", last=True, unix_seconds=time.time()), term))
             except (NoLeader, OutcomeUnknown):
                 # Only the last chunk changes the state, so the outcome is known.
                 reason = self._replica.space.describe() or "the leader changed"

@@ -44,6 +44,7 @@ from discovery.raft.ready import LogRead
 from discovery.server.timestamps import current_time
 from discovery.state.store import ReadChunk, Result, StateLost, StateStore
 from discovery.storage.errors import StorageError
+from discovery.storage.force_configuration import is_forced
 from discovery.storage.log import LogStore
 from discovery.tasks import BackgroundTasks, read_in_thread
 from discovery.telemetry import Metrics, fields
@@ -114,13 +115,13 @@ T = TypeVar("T")
 
 
 class _Application:
-    """Execution of an entry with commands, which may take several passes."""
+    """Execution of an entry, which may take several passes. `commands` is None for a forced configuration."""
 
     __slots__ = ("results", "steps")
 
-    def __init__(self, store: StateStore, commands: Sequence[c.Command]) -> None:
+    def __init__(self, store: StateStore, commands: Sequence[c.Command] | None) -> None:
         self.results: list[Result] = []
-        self.steps = store.apply_in_steps(commands, self.results)
+        self.steps = store.recover() if commands is None else store.apply_in_steps(commands, self.results)
 
 
 class Replica:
@@ -810,7 +811,11 @@ class Replica:
         if entry.kind is EntryKind.COMMAND:
             return self._continue_application(entry, deadline)
         if entry.kind is EntryKind.CONFIGURATION:
-            self.hooks.configuration_changed(self._raft.configuration)
+            if self._application is None:
+                self.hooks.configuration_changed(self._raft.configuration)
+            if is_forced(entry, self.term_at(entry.index - 1)):
+                self._application = self._application or _Application(self._store, None)
+                return self._continue_application(entry, deadline)
         elif self.is_leader and entry.term == self._raft.term:
             self._ready_term = entry.term
         self._applied.add(0, len(entry.data))

@@ -31,5 +31,7 @@ def install(server: ServerContext) -> ServerBackend:
     server.protections.append(protection)
     server.on_applied.append(backend.notify)
     server.add_leader_task(backend.leader.expire_leases)
+    if (etcd := server.agent_options.etcd).enable_lease_checkpoint:
+        server.add_leader_task(lambda: backend.leader.checkpoint_leases(etcd.lease_checkpoint_interval))
     backend.start(server.tasks)
     return backend

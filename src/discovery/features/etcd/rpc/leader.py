@@ -1,4 +1,4 @@
-"""Work that only the leader does: proposals, and the renewal and expiry of leases.
+"""Work that only the leader does: proposals, and the renewal, checkpoints and expiry of leases.
 
 `NoLeader` means that the next leader may execute the call instead.
 """
@@ -6,7 +6,7 @@
 import asyncio
 import math
 import time
-from collections.abc import Callable, Generator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -16,11 +16,12 @@ from discovery.features.etcd.state import errors
 from discovery.features.etcd.state import operations as o
 from discovery.features.etcd.state.leases import Lease
 from discovery.features.etcd.state.store import EtcdStore, needs_space
-from discovery.model.errors import NoLeader
+from discovery.model.errors import NoLeader, OutcomeUnknown, RequestFailed
 from discovery.server.replication.replica import Replica
-from discovery.tasks import run_in_steps
+from discovery.tasks import Pauses, run_in_steps
 
 _EXPIRIES_PER_PROPOSAL: Final = 256
+_LEASES_PER_CHECKPOINT: Final = 1000
 TICK_SECONDS: Final = 0.1
 _NEW_LEADER_SECONDS: Final = 1.0
 """Addition to the TTL of the leases of an earlier leader, in which their clients find the new one."""
@@ -40,13 +41,13 @@ class LeaseTimers:
         self._next_tick = _tick_of(clock())
 
     def start_all(self) -> Generator[None, None, None]:
-        """Give all leases their full TTL, in steps."""
+        """Give all leases their full TTL, or the time of their last checkpoint, in steps."""
         for lease_id in list(self.leases):
-            if lease_id not in self._deadlines:
-                self.restart(lease_id, _NEW_LEADER_SECONDS)
+            if lease_id not in self._deadlines and (lease := self.leases.get(lease_id)):
+                self._start(lease_id, max(0, lease.stored_ttl) + _NEW_LEADER_SECONDS)
             yield
 
-    def restart(self, lease_id: int, extra_seconds: float = 0.0) -> None:
+    def restart(self, lease_id: int) -> None:
         """Give a lease its full TTL, or remove its timer if it no longer exists."""
         if lease_id in self._deadlines:
             tick = _tick_of(self._deadlines.pop(lease_id))
@@ -54,15 +55,28 @@ class LeaseTimers:
             if not self._by_tick[tick]:
                 del self._by_tick[tick]
         if lease := self.leases.get(lease_id):
-            deadline = self._deadlines[lease_id] = self._clock() + max(0, lease.ttl) + extra_seconds
-            self._by_tick.setdefault(_tick_of(deadline), set()).add(lease_id)
+            self._start(lease_id, max(0, lease.ttl))
+
+    def _start(self, lease_id: int, seconds: float) -> None:
+        deadline = self._deadlines[lease_id] = self._clock() + seconds
+        self._by_tick.setdefault(_tick_of(deadline), set()).add(lease_id)
 
     def remaining(self, lease_id: int) -> int:
         """Return the whole seconds that a lease has left, or -1 if it does not exist."""
         lease = self.leases.get(lease_id)
         if lease is None:
             return -1
-        return int(max(0, min(lease.ttl, self._deadlines.get(lease_id, math.inf) - self._clock())))
+        return int(max(0, min(lease.stored_ttl, self._deadlines.get(lease_id, math.inf) - self._clock())))
+
+    def find_checkpoints(self, lease_ids: Iterable[int], min_seconds: float) -> list[tuple[Lease, int]]:
+        """Return those leases whose stored time is at least `min_seconds` too long, each with the seconds that it has left."""
+        now, found = self._clock(), []
+        for lease_id in lease_ids:
+            if (deadline := self._deadlines.get(lease_id, now)) > now:
+                lease, seconds = self.leases[lease_id], math.ceil(deadline - now)
+                if lease.stored_ttl - seconds >= min_seconds:
+                    found.append((lease, seconds))
+        return found
 
     def take_expired(self, limit: int) -> list[Lease]:
         """Remove up to `limit` timers that have expired, and return their leases."""
@@ -89,8 +103,8 @@ class EtcdLeader:
         self._get_store = get_store
         self._timers: LeaseTimers | None = None
         self._timers_term = -1
-        self._revocations: dict[asyncio.Future[Any], set[int]] = {}
-        """Ids of the leases that each unfinished proposal revokes."""
+        self._lease_changes: dict[asyncio.Future[Any], set[int]] = {}
+        """Ids of the leases that each unfinished proposal revokes, or for which it stores a checkpoint."""
 
     # --- Writes ---
 
@@ -111,13 +125,13 @@ class EtcdLeader:
         results = iter(await self._propose(allowed, revoked, tracker_id) if allowed else ())
         return [errors.NO_SPACE if is_refused else next(results) for is_refused in refusals]
 
-    def _propose(self, requests: Sequence[bytes], revoked: set[int], tracker_id: int) -> asyncio.Future[list[Any]]:
+    def _propose(self, requests: Sequence[bytes], lease_ids: set[int], tracker_id: int) -> asyncio.Future[list[Any]]:
         proposal = self._replica.propose_keys([Etcd(each, tracker_id) for each in requests])
-        if not revoked:
+        if not lease_ids:
             return proposal
-        self._revocations[proposal] = revoked
-        proposal.add_done_callback(self._revocations.pop)
-        # The revocation continues if its caller gives up.
+        self._lease_changes[proposal] = lease_ids
+        proposal.add_done_callback(self._lease_changes.pop)
+        # The change continues if its caller gives up.
         return asyncio.shield(proposal)
 
     # --- Leases ---
@@ -144,16 +158,51 @@ class EtcdLeader:
         else:
             await asyncio.sleep(TICK_SECONDS)
 
+    async def checkpoint_leases(self, interval_seconds: float) -> None:
+        """Keep the stored time of each lease within about `interval_seconds` of its timer, until this is cancelled."""
+        # Half of the interval is the time between passes. The other half saves the writes for leases that are renewed often.
+        seconds, pauses = interval_seconds / 2, Pauses()
+        while True:
+            await asyncio.sleep(seconds)
+            lease_ids = list(self._get_store().leases)
+            for start in range(0, len(lease_ids), _LEASES_PER_CHECKPOINT):
+                await pauses.pause_if_due()
+                # No keep-alive may come between the reading of the timers and the proposal.
+                if self._timers and (
+                    due := self._timers.find_checkpoints(lease_ids[start : start + _LEASES_PER_CHECKPOINT], seconds)
+                ):
+                    await self._propose_checkpoints(due)
+
+    async def _propose_checkpoints(self, checkpoints: Sequence[tuple[Lease, int]]) -> None:
+        self._require_timers()
+        operation = o.LeaseCheckpoint([(lease.id, lease.granted_at, seconds) for lease, seconds in checkpoints])
+        request = o.encode(o.Request(operation, caller=o.SERVER))
+        [result] = await self._propose([request], {lease.id for lease, _ in checkpoints}, 0)
+        if isinstance(result, o.Failure):
+            raise RequestFailed(f"failed to store the remaining time of leases: {result.text}")
+
     async def query_leases(self, lease_ids: Sequence[int], *, renew: bool) -> list[int]:
         """Return the results of `Backend.keep_alive` if `renew` is set, and otherwise those of `Backend.time_to_live`."""
         if renew:
             # The leases must not expire while this call waits for a quorum.
             self._renew(lease_ids)
         await self._replica.read_barrier()
-        # The store may refuse a revocation, so only its result tells whether the lease still exists.
-        while proposals := [each for each, revoked in self._revocations.items() if not revoked.isdisjoint(lease_ids)]:
-            await asyncio.wait(proposals)
-        return self._renew(lease_ids) if renew else list(map(self._require_timers().remaining, lease_ids))
+        while True:
+            # The store may refuse a revocation, so only its result tells whether the lease still exists.
+            while proposals := [each for each, changed in self._lease_changes.items() if not changed.isdisjoint(lease_ids)]:
+                await asyncio.wait(proposals)
+            timers = self._require_timers()
+            if not renew:
+                return list(map(timers.remaining, lease_ids))
+            ttls = self._renew(lease_ids)
+            # The next leader would go by the checkpoint, so the client gets no response until a quorum has removed it.
+            outdated = [(lease, 0) for lease in map(timers.leases.get, lease_ids) if lease and lease.remaining]
+            if not outdated:
+                return ttls
+            try:
+                await self._propose_checkpoints(outdated[:_LEASES_PER_CHECKPOINT])
+            except OutcomeUnknown:
+                raise NoLeader from None
 
     def _renew(self, lease_ids: Sequence[int]) -> list[int]:
         timers = self._require_timers()

@@ -48,10 +48,14 @@ class State(FeatureState):
     def verify(self, section: str, rows: list[Any]) -> None:
         self.load(section, rows, stores_versions=False)
 
-    def take_over(self, replaced: Self, index: int) -> Iterator[None]:
+    def take_over(self, replaced: Self, unix_seconds: float) -> Iterator[None]:
         # Revisions never decrease, even if the backup has no such data.
         if self.store or replaced.store:
-            yield from self._use_store().take_over(replaced.store, index)
+            yield from self._use_store().take_over(replaced.store, unix_seconds)
+
+    def recover(self) -> Iterator[None]:
+        if self.store:
+            yield from self.store.raise_revision(0)
 
     def release(self) -> Iterator[None]:
         if self.store:

@@ -96,6 +96,13 @@ class LeaseRevoke(Record, tag=7, frozen=True):
     granted_at: int = 0
 
 
+class LeaseCheckpoint(Record, tag=15, frozen=True):
+    """New values of `Lease.remaining`."""
+
+    leases: list[tuple[Int64, int, Int64]]
+    """The `id`, `granted_at` and `remaining` of each lease."""
+
+
 class Alarm(Record, frozen=True, order=True):
     member_id: MemberId
     kind: Annotated[int, msgspec.Meta(ge=NOSPACE, le=CORRUPT)]
@@ -193,7 +200,8 @@ UserChange = UserAdd | UserDelete | UserChangePassword | UserGrantRole | UserRev
 RoleChange = RoleAdd | RoleDelete | RoleGrantPermission | RoleRevokePermission
 AuthChange = AuthEnable | AuthDisable | UserChange | RoleChange
 KeyOperation = Put | DeleteRange | Range | Txn
-Operation = KeyOperation | AuthChange | Compact | LeaseGrant | LeaseRevoke | SetAlarm | PublishMember | Announcement
+LeaseChange = LeaseGrant | LeaseRevoke | LeaseCheckpoint
+Operation = KeyOperation | AuthChange | Compact | LeaseChange | SetAlarm | PublishMember | Announcement
 
 
 class Caller(Record, frozen=True):

@@ -24,12 +24,14 @@ class _Summary(o.Record, tag=1, frozen=True):
     alarms: list[o.Alarm]
     members: list[o.PublishMember]
     announcements: list[o.Announcement]
+    keeps_revisions: bool = False
 
 
 class _LeaseRow(o.Record, tag=2, frozen=True):
     id: o.Int64
     ttl: o.Int64
     granted_at: int
+    remaining: _Natural = 0
 
 
 class _AuthRow(o.Record, tag=10, frozen=True):
@@ -63,7 +65,10 @@ class Captured(NamedTuple):
 def capture(store: EtcdStore) -> Captured:
     """Capture the state without copying its versions. Another thread may encode it while the store changes."""
     members = [store.members[member_id] for member_id in sorted(store.members)]
-    summary = _Summary(store.revision, store.compact_revision, sorted(store.alarms), members, list(store.announcements.values()))
+    announcements = list(store.announcements.values())
+    summary = _Summary(
+        store.revision, store.compact_revision, sorted(store.alarms), members, announcements, store.keeps_revisions
+    )
     # All servers have the leases in the order of their grants.
     leases = list(store.leases.values())
     history = store.keyspace.history.copy()
@@ -75,7 +80,7 @@ def capture(store: EtcdStore) -> Captured:
         yield o.encode(summary)
         yield from map(o.encode, auth_rows)
         for lease in leases:
-            yield o.encode(_LeaseRow(lease.id, lease.ttl, lease.granted_at))
+            yield o.encode(_LeaseRow(lease.id, lease.ttl, lease.granted_at, lease.remaining))
 
     return Captured(
         {"etcd": encode_rows, "etcd_versions": lambda: map(_encode_version, history.between(0, summary.revision))}, history
@@ -102,7 +107,7 @@ class Loader:
                 case _Summary():
                     self._load_summary(row)
                 case _LeaseRow():
-                    self.store.leases[row.id] = Lease(row.id, row.ttl, row.granted_at)
+                    self.store.leases[row.id] = Lease(row.id, row.ttl, row.granted_at, row.remaining)
                 case _AuthRow():
                     auth.is_enabled, auth.revision = row.is_enabled, row.revision
                     auth.enabled_revision, auth.token_key = row.enabled_revision, row.token_key
@@ -116,7 +121,7 @@ class Loader:
             raise ValueError(f"compacted revision {summary.compact_revision} is after the current one, {summary.revision}")
         store = self.store
         store.keyspace.revision, store.keyspace.compact_revision = summary.revision, summary.compact_revision
-        store.alarms = set(summary.alarms)
+        store.alarms, store.keeps_revisions = set(summary.alarms), summary.keeps_revisions
         store.members = {member.member_id: member for member in summary.members}
         store.announcements = {each.member_id: each for each in summary.announcements}
 

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
 from discovery.state.tables import Steps
 
@@ -24,6 +25,7 @@ from .leases import Lease
 from .operations import Announcement
 from .pairs import VERSION_OVERHEAD_BYTES, Pair
 from .ranges import read_key, sort_in_steps
+from .revisions import choose_revision
 from .transactions import Transaction, check_key, check_lease, put
 from .validation import iterate_operations, validate
 
@@ -44,6 +46,8 @@ class EtcdStore:
         self.announcements: dict[int, o.Announcement] = {}
         self.auth = AuthState()
         self.authorizer = Authorizer(self.auth, self.leases)
+        self.keeps_revisions = False
+        """Set by a migration, which loses no write. The restore of such a store keeps its revision and its history."""
         self.on_lease_change: Callable[[int], None] | None = None
         """Set by the leader. Called with the id after a lease was added to `leases` or removed."""
         self.before_compaction: Callable[[], Steps[None]] | None = None
@@ -165,6 +169,8 @@ class EtcdStore:
                 return self._grant(operation, revision)
             case o.LeaseRevoke():
                 yield from self._revoke(operation, revision)
+            case o.LeaseCheckpoint():
+                self._store_checkpoints(operation)
             case o.Compact():
                 yield from self._compact(operation)
             case o.SetAlarm():
@@ -204,26 +210,43 @@ class EtcdStore:
         if self.on_lease_change:
             self.on_lease_change(lease.id)
 
+    def _store_checkpoints(self, checkpoint: o.LeaseCheckpoint) -> None:
+        for lease_id, granted_at, remaining in checkpoint.leases:
+            if (lease := self.leases.get(lease_id)) and lease.granted_at == granted_at:
+                self.leases[lease_id] = replace(lease, remaining=remaining)
+
     def _publish(self, member: o.PublishMember) -> None:
         if member.name or member.client_urls:
             self.members[member.member_id] = member
         else:
             self.members.pop(member.member_id, None)
 
-    def take_over(self, replaced: "EtcdStore | None", index: int) -> Steps[None]:
-        """Prepare a store from a backup for use from state index `index` on.
+    # --- Restores -----------------------------------------------------------------------------------------------------
 
-        All older revisions count as compacted, so that watchers read again. Members and alarms in the backup are dropped,
-        because they may be those of another cluster.
+    def take_over(self, replaced: "EtcdStore | None", unix_seconds: float) -> Steps[None]:
+        """Prepare a store from a backup to follow `replaced`. `unix_seconds` is the leader's time.
+
+        Members and alarms in the backup are dropped, because they may be those of another cluster.
         """
-        self.members = replaced.members if replaced else {}
-        self.announcements = replaced.announcements if replaced else {}
+        replaced = replaced or EtcdStore()
+        self.members, self.announcements = replaced.members, replaced.announcements
         self.alarms.clear()
-        if replaced:
-            # Earlier logins must end, because the users in the backup may have the same names and other passwords.
-            self.auth.revision = self.auth.enabled_revision = max(self.auth.revision, replaced.auth.revision + 1)
-        # An up-to-date watcher waits for `replaced.revision + 1`, so that revision must be compacted too.
-        self.keyspace.revision = max(index, self.revision + 1, replaced.revision + 2 if replaced else 0)
+        # Earlier logins must end, because the users in the backup may have the same names and other passwords.
+        auth_revision = max(self.auth.revision, replaced.auth.revision + 1)
+        if self.auth.is_enabled and not self.keeps_revisions:
+            auth_revision = choose_revision(auth_revision, unix_seconds)
+        self.auth.revision = self.auth.enabled_revision = auth_revision
+        self.keyspace.revision = max(self.revision, replaced.revision)
+        if not self.keeps_revisions:
+            yield from self.raise_revision(unix_seconds)
+        self.keeps_revisions = False
+
+    def raise_revision(self, unix_seconds: float) -> Steps[None]:
+        """Continue above every revision that a client may have seen, and compact all older ones, so that watchers read again."""
+        # A watcher must not see the new revision before the compaction, so there must be no pause between them.
+        yield from self.keyspace.finish_cleanup()
+        # An up-to-date watcher waits for the next revision, so that one must be compacted too.
+        self.keyspace.revision = choose_revision(self.revision + 1, unix_seconds)
         yield from self.keyspace.compact(self.revision)
 
 

@@ -112,7 +112,7 @@ def _encode_lease_id(lease: Lease) -> bytes:
 
 def _encode_lease(lease: Lease) -> Row:
     """Encode a `leasepb.Lease`."""
-    return _encode_lease_id(lease), number_field(1, lease.id) + number_field(2, lease.ttl)
+    return _encode_lease_id(lease), number_field(1, lease.id) + number_field(2, lease.ttl) + number_field(3, lease.remaining)
 
 
 def _encode_user(user: User) -> Row:
