@@ -22,9 +22,9 @@ from tests.schema import SCHEMA
 
 from .store_helpers import check, config_entry, coordinates, intention, kv_op, query, registration, serf, service, session, uuid
 
-BLOCKS = "3fb2efd21b6e884034bc667388d435388c5901d9e2f46186d70f115a1f4ac919"
-SNAPSHOT = "45e4cdb99f7828d92317bc30acf17de4eadc653a7eb76770da1c2e30d646702e"
-SNAPSHOT_AFTER_RESTORE = "0568df4b1a9892e3b3212a2436bf2902e48254b380359903d8440ca47dc1fefb"
+BLOCKS = "f0e36658212b8882888dee6eb2bfebbe64aa49157bb6d43e36f4ee664337e362"
+SNAPSHOT = "0c9c7dfb5909182fe4ab762ad32733ee90a25238ab6641af3868794dacf9673d"
+SNAPSHOT_AFTER_RESTORE = "7f7602ff3e25d3cfa9a8b5b43cd74a95f39ff4b46be060937b6789ee08b51199"
 
 TIME = "2026-01-02T03:04:05Z"
 POLICY = a.AclPolicy(id=uuid(31), name="policy", rules='operator = "read"')

@@ -1,13 +1,13 @@
 """Rules of the leader for low disk space, revocations in progress, and compaction by revision."""
 
 import asyncio
+import logging
 from pathlib import Path
 
-from discovery.features.etcd.rpc.compaction import find_by_count
+from discovery.features.etcd.rpc.compaction import Compactor
 from discovery.features.etcd.state import errors
 from discovery.features.etcd.state import operations as o
 from discovery.server.replication.disk_space import SpaceReserve
-from discovery.tasks import run_in_steps
 from tests.server.rig import start_cluster, wait_until
 
 from .helpers import write
@@ -34,9 +34,12 @@ async def test_keep_alive_waits_for_a_proposed_revocation(tmp_path: Path) -> Non
         assert ttls == [0, 600]
 
 
-async def test_compaction_counts_only_existing_revisions(tmp_path: Path) -> None:
+async def test_compaction_keeps_the_configured_number_of_revisions(tmp_path: Path) -> None:
     async with start_cluster(tmp_path, 1) as cluster:
         backend = await cluster.nodes[0].server.context.load_feature("etcd")
         results = await write(backend, *(o.Put(b"a"), o.DeleteRange(b"missing")) * 4)
-        assert o.PutResult(await run_in_steps(find_by_count(backend.store, 2))) == results[2]
-        assert await run_in_steps(find_by_count(backend.store, 4)) == 0
+        compactor = Compactor(backend, logging.getLogger(__name__))
+        await compactor._check(o.PublishMember(0, retention_revisions=4))
+        assert backend.store.compact_revision == -1
+        await compactor._check(o.PublishMember(0, retention_revisions=2))
+        assert o.PutResult(backend.store.compact_revision) == results[2]

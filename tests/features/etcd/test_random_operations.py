@@ -1,4 +1,4 @@
-"""Random operations give the same responses and events here and on etcd, after revisions are replaced by their ranks."""
+"""Random operations give the same responses and events here and on etcd, with revisions counted from the first write."""
 
 from random import Random
 from typing import Any
@@ -47,13 +47,13 @@ class Server:
 
     def __init__(self, client: Client) -> None:
         self._client = client
-        self._ranks = {client.call("Put", key=b"a").header.revision: 0}
+        self._first = self._last = client.call("Put", key=b"a").header.revision
         self._watch = client.open("Watch")
         self._watch.send(create_request={"key": b"\0", "range_end": b"\0", "prev_kv": True})
         assert self._watch.receive().created
 
     def choose(self, seed: int) -> o.Operation:
-        return RandomOperations(Random(seed), [*list(self._ranks)[-15:], 10**9]).any()
+        return RandomOperations(Random(seed), [*range(self._first, self._last + 1)[-15:], 10**9]).any()
 
     def run(self, seed: int) -> object:
         operation = self.choose(seed)
@@ -61,14 +61,14 @@ class Server:
             response = self._client.call(type(operation).__name__, **to_fields(operation))
         except grpc.RpcError as error:
             return error.code(), error.details()
-        if response.header.revision in self._ranks:
+        if response.header.revision == self._last:
             return self._describe(response)
-        self._ranks[response.header.revision] = len(self._ranks)
+        self._last = response.header.revision
         return self._describe(response), self._describe(self._watch.receive())
 
     def _describe(self, value: Any, name: str = "") -> object:
         if isinstance(value, int | bytes | str):
-            return self._ranks[value] if name.endswith("revision") else value
+            return value - self._first if isinstance(value, int) and name.endswith("revision") else value
         if not hasattr(value, "ListFields"):
             return list(map(self._describe, value))
         ignored = ("cluster_id", "member_id", "raft_term")
@@ -80,6 +80,6 @@ def test_responses_and_events_equal_those_of_etcd(agent: Agent, client: Client, 
         ours, real = Server(client), Server(real_client)
         for seed in range(_OPERATIONS):
             if seed % 20 == 0:
-                agent.put("a", b"takes a state index")
+                agent.put("a", b"takes no revision")
             operation = ours.choose(seed)
             assert ours.run(seed) == real.run(seed), operation

@@ -176,7 +176,7 @@ def test_hash_never_sees_a_part_of_a_command() -> None:
     for number in range(1200):
         store.write(o.Put(b"%d" % number))
     etcd = etcd_of(store)
-    for operation in (o.DeleteRange(b"\0", o.NO_END), o.Compact(5000)):
+    for operation in (o.DeleteRange(b"\0", o.NO_END), o.Compact(etcd.revision + 1)):
         before = hash_store(etcd)
         steps = etcd.apply(o.encode(o.Request(operation)), 5000)
         assert isinstance(steps, Iterator)

@@ -31,10 +31,11 @@ class Model:
             raise EtcdError(errors.FUTURE_REVISION)
         if revision < self.compacted:
             raise EtcdError(errors.COMPACTED)
-        return self.states[max(each for each in self.states if each <= revision)]
+        return self.states[revision]
 
-    def apply(self, operation: o.Operation, index: int) -> o.Result:
-        self._index, self._revision = index, max(self.states)
+    def apply(self, operation: o.Operation) -> o.Result:
+        self._revision = max(self.states)
+        self._next = self._revision + 1
         self._before = self.states[self._revision]
         self._state = dict(self._before)
         self._events: list[Any] = []
@@ -60,10 +61,10 @@ class Model:
             raise EtcdError(errors.KEY_NOT_FOUND)
         if put.lease not in {0, *self.leases}:
             raise EtcdError(errors.LEASE_NOT_FOUND)
-        old = self._state.get(put.key, KeyValue(create_revision=self._index))
-        new = KeyValue(key=put.key, create_revision=old.create_revision, mod_revision=self._index, version=old.version + 1)
+        old = self._state.get(put.key, KeyValue(create_revision=self._next))
+        new = KeyValue(key=put.key, create_revision=old.create_revision, mod_revision=self._next, version=old.version + 1)
         new.value, new.lease = (old if put.ignore_value else put).value, (old if put.ignore_lease else put).lease
-        self._state[put.key], self._revision = new, self._index
+        self._state[put.key], self._revision = new, self._next
         self._events.append(new)
         return o.PutResult(self._revision, encode(old) if put.prev_kv and old.version else None)
 
@@ -71,8 +72,8 @@ class Model:
         pairs = select(self._state, delete)
         for pair in pairs:
             del self._state[pair.key]
-            self._events.append(KeyValue(key=pair.key, mod_revision=self._index))
-            self._revision = self._index
+            self._events.append(KeyValue(key=pair.key, mod_revision=self._next))
+            self._revision = self._next
         return o.DeleteResult(self._revision, len(pairs), [encode(pair) for pair in pairs if delete.prev_kv])
 
     def _range(self, read: o.Range) -> o.Result:

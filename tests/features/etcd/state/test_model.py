@@ -48,8 +48,9 @@ def test_store_equals_model(random: Random, rounds: list[int]) -> None:
         captured, saved = leader.capture(), leader.save()
         follower.restore([saved])
         for _ in range(length):
-            operation = RandomOperations(random, list(range(max(1, leader.index - 25), leader.index + 2))).any()
-            assert leader.write(operation) == follower.write(operation) == model.apply(operation, leader.index), operation
+            revision = max(model.states)
+            operation = RandomOperations(random, list(range(max(1, revision - 10), revision + 2))).any()
+            assert leader.write(operation) == follower.write(operation) == model.apply(operation), operation
         check_history(leader, model)
         check_history(follower, model)
         assert (leader.save(), etcd_of(leader).size) == (follower.save(), etcd_of(follower).size)
@@ -60,11 +61,11 @@ def test_store_equals_model(random: Random, rounds: list[int]) -> None:
 @given(st.randoms(use_true_random=True), st.integers(1, 4))
 def test_paused_read_sees_one_revision(random: Random, pause_at: int) -> None:
     store, model = Store(), Model()
-    store.apply([c.Skipped()])
     steps = None
     for number in range(100):
-        operation = RandomOperations(random, [store.index, max(1, store.index - 30)]).any()
-        assert store.write(operation) == model.apply(operation, store.index)
+        revision = max(model.states)
+        operation = RandomOperations(random, [revision + 1, max(1, revision - 15)]).any()
+        assert store.write(operation) == model.apply(operation)
         if number == 70:
             steps = etcd_of(store).read(o.Txn([], [o.Range(b"\0", b"\0")] * 2))
             for _ in range(pause_at):

@@ -102,7 +102,7 @@ def test_quota_refuses_only_growth_until_automatic_compaction() -> None:
     for operation in (PUT, o.LeaseGrant(1, 5), o.Txn([], [o.Txn([], [PUT])])):
         assert store.write(operation) == errors.NO_SPACE
     assert store.write(o.Compact(etcd_of(store).revision, disarms=True), **quota) == o.Done(etcd_of(store).revision)
-    assert store.write(PUT, **quota) == o.PutResult(store.index)
+    assert store.write(PUT, **quota) == o.PutResult(etcd_of(store).revision)
 
 
 def test_leases_expire_during_a_corruption_alarm() -> None:

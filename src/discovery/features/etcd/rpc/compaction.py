@@ -4,14 +4,11 @@ import asyncio
 import logging
 import time
 from collections import deque
-from collections.abc import Generator
 from typing import Final
 
 from discovery.features.etcd.state import operations as o
 from discovery.features.etcd.state.backend import Backend
 from discovery.features.etcd.state.errors import EtcdError
-from discovery.features.etcd.state.store import EtcdStore
-from discovery.tasks import run_in_steps
 from discovery.telemetry import fields
 
 _MIN_INTERVAL: Final = 1.0
@@ -50,9 +47,9 @@ class Compactor:
         revision = self._find_by_age(settings.retention_seconds) if settings.retention_seconds else 0
         if backend.status().leader_id != backend.member_id:
             return
+        if settings.retention_revisions:
+            revision = backend.store.revision - settings.retention_revisions
         try:
-            if settings.retention_revisions:
-                revision = await run_in_steps(find_by_count(backend.store, settings.retention_revisions))
             if revision > max(1, backend.store.compact_revision):
                 [result] = await backend.write([o.encode(o.Request(o.Compact(revision, disarms=True), caller=o.SERVER))])
                 if isinstance(result, o.Failure):
@@ -68,15 +65,3 @@ class Compactor:
         while len(samples) > 1 and samples[1][0] <= now - seconds:
             samples.popleft()
         return samples[0][1] if samples[0][0] <= now - seconds else 0
-
-
-def find_by_count(store: EtcdStore, count: int) -> Generator[None, None, int]:
-    """Return the revision that `count` others follow, or 0. Revisions skip numbers, so a subtraction would keep too few."""
-    newest: deque[int] = deque()
-    for pair in store.changes_from(max(1, store.compact_revision)):
-        if not newest or pair.mod_revision != newest[-1]:
-            newest.append(pair.mod_revision)
-            if len(newest) > count + 1:
-                newest.popleft()
-        yield
-    return newest[0] if len(newest) > count else 0

@@ -55,7 +55,7 @@ class EtcdStore:
 
     @property
     def revision(self) -> int:
-        """State index of the newest command that changed a key, or 1."""
+        """1 in an empty store. As in etcd, each command that changes keys adds 1."""
         return self.keyspace.revision
 
     @property
@@ -115,31 +115,29 @@ class EtcdStore:
         operation, keyspace = request.operation, self.keyspace
         if index % _COMMANDS_PER_CLEANUP == 0:
             keyspace.continue_cleanup()
-        # The empty store already has revision 1, which is also the first state index.
-        revision = index if index > keyspace.revision else keyspace.revision + 1
         try:
             validate(operation)
             if self.auth.is_enabled and (checks := self.authorizer.check_write(request.caller, operation)):
-                return _catch_failure(self._execute_after(checks, request, len(encoded), revision))
+                return _catch_failure(self._execute_after(checks, request, len(encoded), index))
             self._check_space(request, len(encoded))
             if type(operation) is not o.Put:
-                return _catch_failure(self._execute(operation, revision))
+                return _catch_failure(self._execute(operation, index))
             # etcd checks these in the opposite order within a transaction.
             check_lease(keyspace, operation)
             check_key(keyspace, operation)
         except EtcdError as error:
             return error.failure
-        result = put(keyspace, operation, revision)
-        keyspace.revision = revision
+        result = put(keyspace, operation, keyspace.revision + 1)
+        keyspace.revision = result.revision
         return result
 
-    def _execute_after(self, checks: Steps[None], request: o.Request, size: int, revision: int) -> Steps[o.Result]:
+    def _execute_after(self, checks: Steps[None], request: o.Request, size: int, index: int) -> Steps[o.Result]:
         yield from checks
         self._check_space(request, size)
         if type(request.operation) is o.Put:
             # The error must not depend on whether this server had the checks in its cache.
             check_lease(self.keyspace, request.operation)
-        return (yield from self._execute(request.operation, revision))
+        return (yield from self._execute(request.operation, index))
 
     def _check_space(self, request: o.Request, size: int) -> None:
         """Raise `EtcdError` if the quota or an alarm forbids the request."""
@@ -159,14 +157,15 @@ class EtcdStore:
         if o.NOSPACE in kinds and needs_space(operation):
             raise EtcdError(errors.NO_SPACE)
 
-    def _execute(self, operation: o.Operation, revision: int) -> Steps[o.Result]:
+    def _execute(self, operation: o.Operation, index: int) -> Steps[o.Result]:
+        revision = self.revision + 1
         match operation:
             case o.Txn() | o.DeleteRange() | o.Range() | o.Put():
                 result = yield from Transaction(self.keyspace, revision).run(operation)
                 self.keyspace.revision = result.revision
                 return result
             case o.LeaseGrant():
-                return self._grant(operation, revision)
+                return self._grant(operation, index)
             case o.LeaseRevoke():
                 yield from self._revoke(operation, revision)
             case o.LeaseCheckpoint():
