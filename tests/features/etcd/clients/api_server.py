@@ -5,10 +5,12 @@ import json
 import secrets
 import ssl
 import urllib.request
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from http.client import HTTPResponse
 from pathlib import Path
 from typing import Any
+
+import httpx
 
 from tests.cluster.agents import fresh_address, until
 from tests.transport.peers import find
@@ -18,13 +20,22 @@ from .servers import Server
 
 
 class ApiServer:
-    def __init__(self, folder: Path) -> None:
-        self._folder, self._address, self._token = folder, fresh_address(), secrets.token_hex()
+    """API server at `address`. `prefix` has the first words of its command, to run it in another network namespace."""
+
+    def __init__(self, folder: Path, address: str = "", prefix: Sequence[str] = ()) -> None:
+        self._folder, self._address, self._token = folder, address or fresh_address(), secrets.token_hex()
+        self._prefix = prefix
+
+    def running(self, servers: list[Server]) -> contextlib.AbstractContextManager[None]:
+        """Run the program with its objects in `servers`, and with frequent compactions."""
+        endpoints = ",".join(f"http://{server.endpoint}" for server in servers)
+        return self.running_with(f"--etcd-servers={endpoints}", "--etcd-compaction-interval=10s")
 
     @contextlib.contextmanager
-    def running(self, servers: list[Server]) -> Iterator[None]:
-        """Start the program with its objects in `servers`, wait until it is ready, and kill it afterwards."""
-        with run_in_background(self._folder / "apiserver.log", str(find("kube-apiserver")), *self._prepare(servers)):
+    def running_with(self, *flags: str) -> Iterator[None]:
+        """Start the program, wait until it is ready, and kill it afterwards."""
+        command = [*self._prefix, str(find("kube-apiserver")), *self._prepare(), *flags]
+        with run_in_background(self._folder / "apiserver.log", *command):
             until(lambda: self.open("GET", "/readyz").read() == b"ok", "the API server to be ready", 180)
             yield
 
@@ -39,13 +50,11 @@ class ApiServer:
         path.touch(0o600)
         path.write_text(json.dumps(config))
 
-    def _prepare(self, servers: list[Server]) -> list[str]:
+    def _prepare(self) -> list[str]:
         """Write the credentials, and return the flags of the program."""
         (self._folder / "tokens.csv").write_text(f"{self._token},admin,1,system:masters\n")
         run("openssl", "genrsa", "-out", self._folder / "accounts.key")
         return [
-            f"--etcd-servers={','.join(f'http://{server.endpoint}' for server in servers)}",
-            "--etcd-compaction-interval=10s",
             f"--bind-address={self._address}",
             f"--advertise-address={self._address}",
             "--endpoint-reconciler-type=none",
@@ -57,6 +66,16 @@ class ApiServer:
             "--service-account-signing-key-file=accounts.key",
             "--service-cluster-ip-range=10.0.0.0/24",
         ]
+
+    def connect(self) -> httpx.Client:
+        """Return a client that reuses its connections."""
+        return httpx.Client(
+            base_url=f"https://{self._address}:6443",
+            headers={"Authorization": f"Bearer {self._token}"},
+            verify=ssl.create_default_context(cafile=self._folder / "apiserver.crt"),
+            timeout=120,
+            trust_env=False,
+        )
 
     def open(self, method: str, path: str, body: object = None) -> HTTPResponse:
         headers = {"Authorization": f"Bearer {self._token}", "Content-Type": "application/json"}
