@@ -18,19 +18,35 @@ from collections.abc import Callable, Iterable, Mapping
 from functools import reduce
 from operator import or_
 from types import GenericAlias
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 import msgspec
 
 from .capabilities import DELAYS, Capability
 from .commands import CORE_COMMANDS, FIRST_DISPOSABLE, Command, Skipped, UnknownCommand, convert_field
-from .errors import NEWER_FORMAT_ADVICE, RequestFailed
+from .errors import NEWER_FORMAT_ADVICE
 from .extras import format_install_command
 from .methods import CORE_METHODS, Method
 from .snapshot_rows import CORE_SECTIONS
 
+START_BYTES: Final = 64
+"""Bytes by which the format of a state or a file is recognized."""
+
 _K = TypeVar("_K")
 _V = TypeVar("_V")
+
+
+class SnapshotFormat(NamedTuple):
+    """Format of the snapshots of another program. They have `signature` at `offset` of the state, or of a file without archive.
+
+    `module` has a class `Conversion`, whose constructor verifies a seekable file or raises `RequestFailed`. It has `meta`, yields
+    the state in our format from `encode()`, and reports with `describe()`, `count_rows()` and `describe_losses()`.
+    """
+
+    program: str
+    module: str
+    signature: bytes
+    offset: int = 0
 
 
 class Feature(NamedTuple):
@@ -66,8 +82,8 @@ class Feature(NamedTuple):
     validated_keys: tuple[str, ...] = ()
     """Prefixes of the configuration keys that its `validation.py` checks."""
 
-    archive_conversion: str = ""
-    """Its module with the class `Conversion`, which converts Consul's snapshots. See `Schema.find_conversion`."""
+    snapshot_format: SnapshotFormat | None = None
+    """Snapshots of another program that it converts."""
 
     cli: Mapping[str, str] = {}
     """Synopsis of each command of the program, by its words. `acl auth-method` adds `auth-method` to the group `acl`.
@@ -135,15 +151,10 @@ class Schema:
         """Return those of `names` that are not capabilities of this release, sorted."""
         return sorted(name for name in names if name not in self.capabilities)
 
-    def find_conversion(self) -> str:
-        """Return the name of the module that converts Consul's snapshots. Raises `RequestFailed` if no feature has one.
-
-        Its `Conversion(file)` yields the state in our format from `encode()`, and names what is lost in `describe_losses()`.
-        """
-        for feature in self.features:
-            if feature.archive_conversion:
-                return f"{feature.package}.{feature.archive_conversion}"
-        raise RequestFailed("Consul wrote this snapshot, and this program was built without the feature that converts it")
+    def find_format(self, start: bytes) -> SnapshotFormat | None:
+        """Return the format of another program that begins with `start`, if a feature converts it."""
+        formats = (feature.snapshot_format for feature in self.features)
+        return next((each for each in formats if each and start.startswith(each.signature, each.offset)), None)
 
     def decode_block(self, data: bytes) -> list[Command]:
         """Decode a block of the log. Raises `UnknownCommand`, or another `msgspec.DecodeError` if it is malformed."""

@@ -35,11 +35,13 @@ class RestoreRow(msgspec.Struct, frozen=True, gc=False):
     data: bytes
 
 
-class ScopeRow(msgspec.Struct, frozen=True):
+class ScopeRow(msgspec.Struct, frozen=True, omit_defaults=True):
     """Mark of a partial snapshot. It replaces only these keys and nodes (folded), and all sessions, queries and coordinates."""
 
     keys: list[str]
     nodes: list[str]
+    section: str = ""
+    """If set, it instead replaces only the state of the feature with this section, whose capability the snapshot must name."""
 
 
 CORE_SECTIONS: Final[Mapping[int, tuple[str, Any]]] = {

@@ -1,16 +1,18 @@
 """Snapshot archives for operators: `consul snapshot save` and `consul snapshot restore`."""
 
 import asyncio
+import os
 import time
 import uuid
-from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import BinaryIO, Final, ParamSpec, TypeVar
 
 from discovery.acl.permissions import ACL, Access
 from discovery.model.delegate import ArchiveSink
 from discovery.model.errors import NoLeader, RequestFailed
+from discovery.model.feature import Schema
 from discovery.model.requests import QueryMeta
 from discovery.raft.messages import SnapshotMeta
 from discovery.server.leader.restores import Restores
@@ -40,31 +42,46 @@ _MAX_CONCURRENT: Final = 4
 class ArchiveReceiver:
     """Stores archives in `directory` and verifies them before their use. Only a few at a time, because they need disk space."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, schema: Schema, directory: Path) -> None:
+        self._schema = schema
         self._directory = directory
         self._receiving = 0
 
     @asynccontextmanager
     async def receive(self, chunks: AsyncIterable[bytes]) -> AsyncIterator[BinaryIO]:
-        """Yield a file with a complete and verified archive. It is deleted afterwards. Raises `RequestFailed`."""
+        """Yield a file with a verified archive, or with a file of another program. It is deleted afterwards.
+
+        Raises `RequestFailed`.
+        """
         if self._receiving >= _MAX_CONCURRENT:
             raise RequestFailed(f"{_MAX_CONCURRENT} other snapshots are being restored, try again later")
         self._receiving += 1
         try:
-            writer, file = await self._run(self._create_file)
-            try:
-                async for chunk in chunks:
-                    await self._run(writer.write, chunk)
-                await self._run(writer.finish)
-                meta = await self._run(archive.verify, file)
+            async with AsyncExitStack() as files:
+                file = await files.enter_async_context(self._store(chunks))
+                # The HTTP API has compressed a file that is not an archive.
+                if self._schema.find_format(await self._run(archive.peek_compressed, file)):
+                    file = await files.enter_async_context(self._store(_iterate_in_thread(archive.decompress(file))))
+                    size = os.fstat(file.fileno()).st_size
+                else:
+                    size = (await self._run(archive.verify, file)).size
                 # The state is written to the log, on the same disk.
-                await self._run(require_space, self._directory, meta.size)
+                await self._run(require_space, self._directory, size)
                 yield file
-            finally:
-                # The file system needs time to free gigabytes.
-                await asyncio.shield(asyncio.to_thread(_close, writer, file))
         finally:
             self._receiving -= 1
+
+    @asynccontextmanager
+    async def _store(self, chunks: AsyncIterable[bytes]) -> AsyncIterator[BinaryIO]:
+        writer, file = await self._run(self._create_file)
+        try:
+            async for chunk in chunks:
+                await self._run(writer.write, chunk)
+            await self._run(writer.finish)
+            yield file
+        finally:
+            # The file system needs time to free gigabytes.
+            await asyncio.shield(asyncio.to_thread(_close, writer, file))
 
     def _create_file(self) -> tuple[ArchiveFile, BinaryIO]:
         """Return both ends of a file without a name, so that not even a crash leaves it behind."""
@@ -80,6 +97,11 @@ class ArchiveReceiver:
             return await asyncio.to_thread(function, *args, **kwargs)
         except OSError as error:
             raise RequestFailed(f"cannot store the snapshot in {self._directory}: {error.strerror}") from None
+
+
+async def _iterate_in_thread(chunks: Iterator[bytes]) -> AsyncIterator[bytes]:
+    while chunk := await asyncio.to_thread(next, chunks, b""):
+        yield chunk
 
 
 def _close(writer: ArchiveFile, file: BinaryIO) -> None:
@@ -117,7 +139,7 @@ class SnapshotArchive:
         self._no_leader_reason = no_leader_reason
         self._restores = restores
         self._guard = guard
-        self._archives = ArchiveReceiver(directory)
+        self._archives = ArchiveReceiver(store.schema, directory)
         self._downloads = asyncio.Semaphore(_MAX_DOWNLOADS)
 
     async def save(self, sink: ArchiveSink, *, datacenter: str, token: str, stale: bool) -> None:

@@ -36,7 +36,7 @@ from discovery.model.snapshot_rows import RestoreRow, ScopeRow
 from .catalog import CHECKS, NODES, SERVICES, Catalog
 from .change_feed import ChangeBatch, ChangeFeed, to_change, watched_topics
 from .database import ALL_KEYS, Database, SnapshotLoader, SnapshotVerifier
-from .features import FeatureState, Handler
+from .features import FeatureState, Handler, import_state
 from .snapshot import InvalidSnapshot, Snapshot
 from .tables import START, Changes, Steps, Table
 from .txn import Txn, TxnOutcome
@@ -449,14 +449,38 @@ class StateStore:
     def _finish_restore(self, restore: "_PendingRestore", unix_seconds: float) -> Steps[None]:
         index = restore.verifier.finish()
         loader = SnapshotLoader(self.schema, self._changes)
+        scopes = restore.verifier.scopes
+        feature = self._find_replaced_feature(scopes)
         try:
-            if not restore.verifier.scopes:
+            if feature:
+                self.drops += 1
+                yield from self.feature(feature).release()
+            elif not scopes:
                 yield from self._drop_large_tables()
             yield from _load(loader, self.read_ahead(read() for read in restore.chunks))
         except Exception as error:
             raise StateLost(f"failed to load the verified chunks of a restore: {error}") from error
         self.index = max(self.index, index)
-        yield from self._restore_partially(loader) if loader.scopes else self._restore_fully(loader.database, unix_seconds)
+        if feature:
+            yield from self._restore_feature(loader.database, feature, unix_seconds)
+        else:
+            yield from self._restore_partially(loader) if scopes else self._restore_fully(loader.database, unix_seconds)
+
+    def _find_replaced_feature(self, scopes: list[ScopeRow]) -> type[FeatureState] | None:
+        """Return the state that a partial snapshot replaces, if it is that of a feature. Raises `InvalidSnapshot`."""
+        if not any(scope.section for scope in scopes):
+            return None
+        if len(scopes) > 1 or scopes[0].section not in self.schema.owners:
+            raise InvalidSnapshot("scope: expected one row with a section of a feature")
+        return import_state(self.schema.owners[scopes[0].section])
+
+    def _restore_feature(self, source: Database, kind: type[FeatureState], unix_seconds: float) -> Steps[None]:
+        state = source.feature(kind)
+        yield from state.take_over(self.feature(kind), unix_seconds)
+        self._database.features[kind] = state
+        self.used_capabilities.update(source.used_capabilities)
+        self._handlers.clear()
+        yield from self.watches.fire_all()
 
     def _restore_fully(self, database: Database, unix_seconds: float) -> Steps[None]:
         for kind in {**self._database.features, **database.features}:

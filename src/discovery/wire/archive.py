@@ -17,12 +17,12 @@ from typing import BinaryIO, Final, NoReturn
 import msgspec
 
 from discovery.model.errors import NEWER_FORMAT_ADVICE, InvalidRequest, NewerFormat, RequestFailed
+from discovery.model.feature import START_BYTES
 
 _META, _STATE, _CHECKSUMS = "meta.json", "state.bin", "SHA256SUMS"
 _MEMBERS: Final = (_META, _STATE, _CHECKSUMS)
 _SIZE_LIMITS: Final = {_META: 1 << 20, _STATE: 1 << 63, _CHECKSUMS: 4096}
 """Limits for the members in bytes."""
-_CONSUL_HEADER: Final = b"\x81\xa9LastIndex"
 VERSION: Final = 1
 _CHUNK_BYTES: Final = 256 * 1024
 _MAX_PADDING_BYTES: Final = 64 * 1024
@@ -143,12 +143,19 @@ def read_state(file: BinaryIO) -> Iterator[bytes]:
     return (chunk for name, chunk in _read_members(file) if name == _STATE and chunk)
 
 
-def is_from_consul(file: BinaryIO) -> bool:
-    """Return whether Consul wrote the state of an archive, and rewind the file. Raises `RequestFailed`."""
+def read_start(file: BinaryIO) -> bytes:
+    """Return the start of the state of an archive, or of any other file, and rewind the file. Raises `RequestFailed`."""
     file.seek(0)
-    start = next(read_state(file), b"")
+    start = file.read(START_BYTES)
+    if is_compressed(start):
+        file.seek(0)
+        start = next(read_state(file), b"")
     file.seek(0)
-    return start.startswith(_CONSUL_HEADER)
+    return start
+
+
+def is_compressed(start: bytes) -> bool:
+    return start.startswith(_GZIP_HEADER[:3])
 
 
 def _parse_checksums(text: bytes) -> dict[str, str]:
@@ -201,7 +208,7 @@ def _parse_header(block: bytes) -> tarfile.TarInfo:
 
 
 def _check_gzip_header(start: bytes) -> None:
-    if not start.startswith(_GZIP_HEADER[:3]):
+    if not is_compressed(start):
         reason = "EOF" if not start else "unexpected EOF" if len(start) < len(_GZIP_HEADER) else "gzip: invalid header"
         raise InvalidRequest(f"failed to decompress snapshot: {reason}")
 
@@ -231,6 +238,24 @@ class EndFinder:
         _refuse("unexpected EOF")
 
 
+def peek_compressed(file: BinaryIO) -> bytes:
+    """Return the start of the content of a gzip file, and rewind it. Empty if it is damaged, which `verify` reports."""
+    try:
+        return _GzipReader(file).read(START_BYTES)
+    except InvalidRequest:
+        return b""
+    finally:
+        file.seek(0)
+
+
+def decompress(file: BinaryIO) -> Iterator[bytes]:
+    """Yield the content of a gzip file in chunks. Raises `RequestFailed`."""
+    reader = _GzipReader(file)
+    while chunk := reader.read_some(_CHUNK_BYTES):
+        yield chunk
+    reader.finish()
+
+
 class _GzipReader:
     """Reader of a gzip stream. It decompresses no more than the caller needs."""
 
@@ -245,7 +270,7 @@ class _GzipReader:
         """Return exactly `size` bytes. Raises `RequestFailed` if the stream ends before."""
         chunks: list[bytes] = []
         while size:
-            chunk = self._decompress(size)
+            chunk = self.read_some(size)
             if not chunk:
                 _refuse("unexpected EOF")
             chunks.append(chunk)
@@ -255,14 +280,14 @@ class _GzipReader:
     def finish(self) -> None:
         """Check that only padding follows, and that the stream is complete, which includes its own checksum."""
         padding = 0
-        while chunk := self._decompress(_CHUNK_BYTES):
+        while chunk := self.read_some(_CHUNK_BYTES):
             padding += len(chunk)
             if any(chunk) or padding > _MAX_PADDING_BYTES:
                 _refuse("there is data after the end of the archive")
         if not self._decompressor.eof:
             _refuse("unexpected EOF")
 
-    def _decompress(self, size: int) -> bytes:
+    def read_some(self, size: int) -> bytes:
         """Return between 1 and `size` bytes. Empty at the end of the stream or of the file."""
         while not self._decompressor.eof:
             compressed = self._compressed or self._file.read(_CHUNK_BYTES)

@@ -77,11 +77,11 @@ def _encode_value(value: object) -> bytes:
 
 
 class Message:
-    """Decoded message without repeated fields. Missing fields have their zero value. Raises `InvalidMessage`."""
+    """Decoded message. Missing fields have their zero value. Raises `InvalidMessage`."""
 
     def __init__(self, data: bytes) -> None:
         self._integers: dict[int, int] = {}
-        self._delimited: dict[int, bytes] = {}
+        self._delimited: dict[int, list[bytes]] = {}
         position = 0
         try:
             while position < len(data):
@@ -99,7 +99,7 @@ class Message:
             return position
         if kind == _DELIMITED:
             size, position = read_varint(data, position)
-            self._delimited[number] = data[position : position + size]
+            self._delimited.setdefault(number, []).append(data[position : position + size])
             return position + size
         if kind not in _FIXED_SIZES:
             raise InvalidMessage(f"field {number} has the unknown wire type {kind}")
@@ -109,7 +109,11 @@ class Message:
         return self._integers.get(number, 0)
 
     def get_bytes(self, number: int) -> bytes:
-        return self._delimited.get(number, b"")
+        return self._delimited.get(number, (b"",))[-1]
+
+    def get_repeated(self, number: int) -> Sequence[bytes]:
+        """Return the values of a repeated field of bytes, texts or messages."""
+        return self._delimited.get(number, ())
 
     def get_text(self, number: int) -> str:
         """Return a text field. Raises `InvalidMessage`."""

@@ -24,12 +24,12 @@ from discovery.cli.output import FORMAT, escape_unprintable, format_table, print
 from discovery.cli.terminal import Progress
 from discovery.cli.values import require_arguments
 from discovery.model.errors import RequestFailed
-from discovery.model.feature import Schema
+from discovery.model.feature import Schema, SnapshotFormat
 from discovery.model.go_text import format_fields
 from discovery.model.records import DirEntry
 from discovery.state.snapshot import read_rows
 from discovery.storage.files import LargeFile, fsync_dir
-from discovery.wire.archive import ArchiveMeta, is_from_consul, read_state, verify
+from discovery.wire.archive import ArchiveMeta, read_start, read_state, verify
 
 if TYPE_CHECKING:
     from _typeshed import WriteableBuffer
@@ -108,11 +108,12 @@ def _write_verified(path: Path, chunks: Iterable[bytes], progress: Progress) -> 
 def _inspect(args: Arguments) -> None:
     require_arguments(1, args.positional, _MISSING_FILE)
     with Progress("Verifying snapshot", "bytes read") as progress, _open_archive(args.positional[0], progress) as file:
-        meta = _verify(file)
-        report, text = _describe_conversion(args, file)
+        conversion = _convert(args.load_schema(), file)
+        meta = conversion.meta if conversion else _verify(file)
+        report, text = _describe_conversion(args.load_schema(), file, conversion)
         table = ""
         if args.flag("kvdetails"):
-            report["StatsKV"] = groups = _measure_keys(args, file)
+            report["StatsKV"] = groups = _measure_keys(args, file, conversion)
             rows = ([escape_unprintable(group["Name"]), str(group["Count"]), str(group["Sum"])] for group in groups)
             table = "\n" + format_table([["Key Name", "Count", "Bytes"], *rows])
     print(text, end="", file=sys.stderr)
@@ -122,7 +123,7 @@ def _inspect(args: Arguments) -> None:
     )
 
 
-def _measure_keys(args: Arguments, file: BinaryIO) -> list[dict[str, Any]]:
+def _measure_keys(args: Arguments, file: BinaryIO, conversion: Any) -> list[dict[str, Any]]:
     """Return the number of keys and their size with values in bytes, for each prefix. The largest is first."""
     if not file.seekable():
         raise CommandError("Error opening snapshot file: -kvdetails cannot read from a pipe. Save the snapshot to a file first.")
@@ -130,7 +131,7 @@ def _measure_keys(args: Arguments, file: BinaryIO) -> list[dict[str, Any]]:
     counts: Counter[str] = Counter()
     sizes: Counter[str] = Counter()
     try:
-        for entry in _read_entries(schema, file, _convert(schema, file) if is_from_consul(file) else None):
+        for entry in _read_entries(schema, file, conversion):
             if entry.key.startswith(args.text("kvfilter")):
                 prefix = "/".join(entry.key.split("/")[: args.number("kvdepth") or None])
                 counts[prefix] += 1
@@ -140,20 +141,31 @@ def _measure_keys(args: Arguments, file: BinaryIO) -> list[dict[str, Any]]:
     return [{"Name": prefix, "Count": counts[prefix], "Sum": size} for prefix, size in sizes.most_common()]
 
 
-def _convert(schema: Schema, file: BinaryIO) -> Any:
-    """Return the `Conversion` of an archive that Consul wrote. Raises `RequestFailed`."""
-    return import_module(schema.find_conversion()).Conversion(file)
-
-
-def _describe_conversion(args: Arguments, file: BinaryIO) -> tuple[dict[str, object], str]:
-    """Return what a restore takes over from an archive of Consul, as fields and as text. Empty for ours, and for pipes."""
+def _find_format(schema: Schema, file: BinaryIO) -> SnapshotFormat | None:
+    """Return the format of a snapshot of another program. None for ours, for pipes, and if `verify` will report damage."""
+    if not file.seekable():
+        return None
     try:
-        if not file.seekable() or not is_from_consul(file):
-            return {}, ""
-        conversion = _convert(args.load_schema(), file)
+        return schema.find_format(read_start(file))
+    except RequestFailed:
+        file.seek(0)
+        return None
+
+
+def _convert(schema: Schema, file: BinaryIO) -> Any:
+    """Return the `Conversion` of a snapshot of another program, or None. Raises `CommandError`."""
+    foreign = _find_format(schema, file)
+    try:
+        return import_module(foreign.module).Conversion(file) if foreign else None
     except RequestFailed as error:
         raise CommandError(f"Error verifying snapshot: {error}") from None
-    text = f"Consul wrote this snapshot. Our servers convert it in a restore.\n{conversion.describe()}\n\n"
+
+
+def _describe_conversion(schema: Schema, file: BinaryIO, conversion: Any) -> tuple[dict[str, object], str]:
+    """Return what a restore takes over from a snapshot of another program, as fields and as text. Empty for other files."""
+    if not (foreign := _find_format(schema, file)):
+        return {}, ""
+    text = f"{foreign.program} wrote this snapshot. Our servers convert it in a restore.\n{conversion.describe()}\n\n"
     return {"TakenOver": conversion.count_rows(), "NotTakenOver": conversion.describe_losses()}, text
 
 
@@ -180,7 +192,8 @@ def _restore_all(args: Arguments, name: str) -> None:
     with _open_archive(name) as archive, error_context("Error restoring snapshot"):
         with Progress("Restoring snapshot", "bytes sent", os.fstat(archive.fileno()).st_size) as progress:
             create_client(args).with_progress(progress.advance).put("/v1/snapshot", archive)
-        report, text = _describe_conversion(args, archive)
+        schema = args.load_schema()
+        report, text = _describe_conversion(schema, archive, _convert(schema, archive))
     print(text, end="", file=sys.stderr)
     print_result(args, "Restored snapshot", {"File": name} | report)
 
@@ -217,8 +230,10 @@ def _read_saved_keys(
     if not file.seekable():
         raise CommandError("Error opening snapshot file: -only cannot read from a pipe. Save the snapshot to a file first.")
     try:
-        verify(file)
-        read_entries = partial(_read_entries, schema, file, _convert(schema, file) if is_from_consul(file) else None)
+        conversion = _convert(schema, file)
+        if not conversion:
+            verify(file)
+        read_entries = partial(_read_entries, schema, file, conversion)
         saved = {each.key: _digest(each.flags, each.value or b"") for each in read_entries() if each.key.startswith(prefixes)}
     except RequestFailed as error:
         raise CommandError(f"Error verifying snapshot: {error}") from None

@@ -2,9 +2,10 @@
 
 from typing import Final
 
-from discovery.model.feature import Feature
+from discovery.model.feature import Feature, SnapshotFormat
 
 from . import schema
+from .files.layout import MAGIC, PAGE_HEADER
 
 FEATURE: Final = Feature(
     package=__name__,
@@ -15,5 +16,6 @@ FEATURE: Final = Feature(
     methods=(schema.ETCD_WRITE, schema.ETCD_LEASES, schema.ETCD_MEMBER),
     without_journal=(schema.Etcd,),
     sections={25: ("etcd", bytes), 26: ("etcd_versions", bytes)},
+    snapshot_format=SnapshotFormat("etcd", f"{__name__}.files.conversion", MAGIC.to_bytes(4, "little"), PAGE_HEADER.size),
     capabilities=(schema.ETCD,),
 )

@@ -2,11 +2,13 @@
 
 from typing import Final
 
-from discovery.model.feature import Feature
+from discovery.model.feature import Feature, SnapshotFormat
+
+CONSUL_FORMAT: Final = SnapshotFormat("Consul", f"{__name__}.snapshot.conversion", b"\x81\xa9LastIndex")
 
 FEATURE: Final = Feature(
     package=__name__,
     cli={"migrate": "Moves a running cluster to discovery"},
-    archive_conversion="snapshot.conversion",
+    snapshot_format=CONSUL_FORMAT,
     requires=("mesh",),
 )

@@ -5,6 +5,8 @@ from __future__ import annotations
 import logging
 import socket
 import struct
+import zlib
+from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING, Final
 
 from discovery.http.openapi.operation import documented
@@ -13,6 +15,7 @@ from discovery.http.response.cache_policy import meta_headers
 from discovery.http.response.reply import Reply
 from discovery.http.routes import Route
 from discovery.model.errors import DiscoveryError
+from discovery.model.feature import START_BYTES, Schema
 from discovery.model.requests import QueryMeta
 from discovery.telemetry import fields
 
@@ -75,11 +78,26 @@ class _Download:
 @documented("Replaces the whole state with the state in a snapshot archive.", params=("dc", "token"), body=bytes)
 async def restore(context: RequestContext) -> Reply:
     # The leader limits the size by its free disk space.
-    archive = context.iterate_body()
+    archive = _compress_foreign(context.api.schema, context.iterate_body())
     await context.api.delegate.restore_snapshot(
         archive, datacenter=context.datacenter, token=context.token, via_socket_file=not context.request.remote
     )
     return DONE
+
+
+async def _compress_foreign(schema: Schema, chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+    """Pass on an archive, and wrap a file of another program in gzip. Agents that forward either need that to find its end."""
+    chunk = b""
+    while len(chunk) < START_BYTES and (more := await anext(chunks, b"")):
+        chunk += more
+    # Level 0 only copies the data, so it needs no thread.
+    compressor = zlib.compressobj(0, wbits=16 + zlib.MAX_WBITS) if schema.find_format(chunk) else None
+    while chunk:
+        if piece := compressor.compress(chunk) if compressor else chunk:
+            yield piece
+        chunk = await anext(chunks, b"")
+    if compressor:
+        yield compressor.flush()
 
 
 ROUTES: Final = (Route("/v1/snapshot", {"GET": save, "PUT": restore}, server_decides, streams=True),)

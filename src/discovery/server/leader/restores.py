@@ -8,18 +8,16 @@ import logging
 import time
 import uuid
 from collections import deque
-from collections.abc import Iterator
-from types import ModuleType
+from collections.abc import Iterable, Iterator
 from typing import BinaryIO, Final
 
 from discovery.model import commands as c
 from discovery.model.errors import DiscoveryError, NoLeader, OutcomeUnknown, RequestFailed
-from discovery.model.feature import Schema
 from discovery.server.replication.replica import Replica
 from discovery.state.store import Result, StateStore, verify_snapshot
 from discovery.tasks import load_module
 from discovery.telemetry import fields
-from discovery.wire.archive import is_from_consul, read_state
+from discovery.wire.archive import read_start, read_state
 
 from .duties import LeaderDuties
 
@@ -41,19 +39,26 @@ class Restores:
         duties.add(self._discard_unfinished)
 
     async def restore(self, archive: BinaryIO) -> None:
-        """Replace the state by that of our own or of Consul's archive.
+        """Replace the state by that of our own archive, or of a snapshot of another program.
 
         Raises `RequestFailed` if the state is unchanged, and the errors of `Replica.propose` for the last chunk.
         """
-        schema, used_capabilities = self._store.schema, set[str]()
-        if await asyncio.to_thread(is_from_consul, archive):
-            chunks = await asyncio.to_thread(_convert, schema, await load_module(schema.find_conversion()), archive)
+        schema = self._store.schema
+        if foreign := schema.find_format(await asyncio.to_thread(read_start, archive)):
+            conversion = await asyncio.to_thread((await load_module(foreign.module)).Conversion, archive)
+            used_capabilities = await asyncio.to_thread(verify_snapshot, schema, conversion.encode())
+            for loss in conversion.describe_losses():
+                _log.warning(f"part of {foreign.program}'s snapshot is not restored", extra=fields(part=loss))
+            await self.replace_state(conversion.encode(), used_capabilities)
         else:
             used_capabilities = await asyncio.to_thread(verify_snapshot, schema, read_state(archive))
             archive.seek(0)
-            chunks = read_state(archive)
+            await self.replace_state(read_state(archive), used_capabilities)
+
+    async def replace_state(self, chunks: Iterator[bytes], used_capabilities: Iterable[str]) -> None:
+        """Replace the state by a verified snapshot, whose chunks are read in a thread. Raises what `restore` raises."""
         for name in used_capabilities:
-            self._replica.hooks.require_capability(schema.capabilities[name])
+            self._replica.hooks.require_capability(self._store.schema.capabilities[name])
         async with self._lock:
             restore_id, term = str(uuid.uuid4()), self._replica.term
             proposed: deque[asyncio.Future[Result]] = deque()
@@ -100,12 +105,3 @@ def _join_chunks(chunks: Iterator[bytes]) -> bytes:
     while len(joined) < _CHUNK_BYTES and (chunk := next(chunks, None)) is not None:
         joined += chunk
     return bytes(joined)
-
-
-def _convert(schema: Schema, module: ModuleType, file: BinaryIO) -> Iterator[bytes]:
-    """Check the state of Consul's archive, and return it in our format. Call this in a thread."""
-    conversion = module.Conversion(file)
-    verify_snapshot(schema, conversion.encode())
-    for loss in conversion.describe_losses():
-        _log.warning("part of Consul's snapshot is not restored", extra=fields(part=loss))
-    return iter(conversion.encode())

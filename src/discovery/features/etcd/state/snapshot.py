@@ -83,11 +83,11 @@ def capture(store: EtcdStore) -> Captured:
             yield o.encode(_LeaseRow(lease.id, lease.ttl, lease.granted_at, lease.remaining))
 
     return Captured(
-        {"etcd": encode_rows, "etcd_versions": lambda: map(_encode_version, history.between(0, summary.revision))}, history
+        {"etcd": encode_rows, "etcd_versions": lambda: map(encode_version, history.between(0, summary.revision))}, history
     )
 
 
-def _encode_version(pair: Pair) -> bytes:
+def encode_version(pair: Pair) -> bytes:
     return o.encode(_VersionRow(pair.key, pair.create_revision, pair.mod_revision, pair.version, pair.value, pair.lease))
 
 

@@ -10,11 +10,12 @@ import msgspec
 
 from discovery.cli.client import Client, RequestError
 from discovery.cli.errors import CommandError
+from discovery.features.migration import CONSUL_FORMAT
 from discovery.features.migration.snapshot.conversion import Conversion
 from discovery.model.agent import MemberInfo
 from discovery.model.identifiers import join_host_port
 from discovery.model.records import RaftServer
-from discovery.wire.archive import is_from_consul
+from discovery.wire.archive import read_start
 
 
 @contextmanager
@@ -83,7 +84,7 @@ class ConsulAgent:
     def read_state(self, data_dir: str, previous: Conversion | None = None) -> Conversion:
         """Convert a new snapshot. A server returns its own state, also without a leader."""
         with store_temporarily(self.client.download("/v1/snapshot", {"stale": True}), data_dir) as archive:
-            if not is_from_consul(archive):
+            if not read_start(archive).startswith(CONSUL_FORMAT.signature):
                 raise CommandError(f"the servers behind {self.client.endpoint.url} run discovery already, expected Consul")
             # The next copy is compared with these keys.
             return Conversion(archive, previous, holds_keys=True)

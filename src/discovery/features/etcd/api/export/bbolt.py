@@ -5,36 +5,36 @@ follows its children, so only one unfinished node for each level is in memory. T
 are read twice: `measure` finds the layout, and `encode_file` produces the bytes.
 """
 
-import struct
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 
+from discovery.features.etcd.files.layout import (
+    BRANCH_ELEMENT,
+    BRANCH_PAGE,
+    BUCKET,
+    FORMAT_VERSION,
+    FREELIST_PAGE,
+    LEAF_ELEMENT,
+    LEAF_PAGE,
+    MAGIC,
+    META,
+    META_PAGE,
+    META_PAGES,
+    PAGE_HEADER,
+    Row,
+    compute_checksum,
+)
 from discovery.state.tables import Steps
 
-Row = tuple[bytes, bytes]
 Buckets = Mapping[bytes, Callable[[], Iterable[Row]]]
 """For each name, a function that returns the keys and values, sorted by key. Each call must return the same rows."""
 
 _PAGE_BYTES: Final = 4096
-_MAGIC: Final = 0xED0CDAED
-_FORMAT_VERSION: Final = 2
-_BRANCH_PAGE, _LEAF_PAGE, _META_PAGE, _FREELIST_PAGE = 0x01, 0x02, 0x04, 0x10
-_FREELIST_ID: Final = 2
+_FREELIST_ID: Final = META_PAGES
 _CHILDREN_PER_BRANCH: Final = 118
 """With the keys of etcd's versions, this about fills a page."""
 _MIN_CHILDREN: Final = 2
 """bbolt panics when it rebalances a branch with fewer children."""
-
-_PAGE_HEADER: Final = struct.Struct("<QHHI")
-"""Page id, type, number of elements, number of overflow pages."""
-_LEAF_ELEMENT: Final = struct.Struct("<IIII")
-"""Whether the value is a bucket, distance from the element to its key, size of the key, size of the value."""
-_BRANCH_ELEMENT: Final = struct.Struct("<IIQ")
-"""Distance from the element to its key, size of the key, page of the child."""
-_BUCKET: Final = struct.Struct("<Q8x")
-"""Page of the root, and an unused sequence number."""
-_META: Final = struct.Struct("<III4x16sQQQ")
-"""Magic number, version, page size, root bucket, page of the free list, number of pages, transaction id."""
 
 
 class Layout(NamedTuple):
@@ -61,12 +61,10 @@ def measure(buckets: Buckets) -> Steps[Layout]:
 
 def encode_file(buckets: Buckets, layout: Layout) -> Iterator[bytes]:
     """Yield the file, one node at a time."""
-    for page in range(_FREELIST_ID):
-        meta = _META.pack(
-            _MAGIC, _FORMAT_VERSION, _PAGE_BYTES, _BUCKET.pack(layout.root_page), _FREELIST_ID, layout.page_count, page
-        )
-        yield _encode_page(page, _META_PAGE, 0, meta + _hash_fnv1a(meta).to_bytes(8, "little"))
-    yield _encode_page(_FREELIST_ID, _FREELIST_PAGE, 0, b"")
+    for page in range(META_PAGES):
+        meta = META.pack(MAGIC, FORMAT_VERSION, _PAGE_BYTES, BUCKET.pack(layout.root_page), _FREELIST_ID, layout.page_count, page)
+        yield _encode_page(page, META_PAGE, 0, meta + compute_checksum(meta))
+    yield _encode_page(_FREELIST_ID, FREELIST_PAGE, 0, b"")
     yield from _TreeWriter().encode_buckets(buckets)
 
 
@@ -83,7 +81,7 @@ class _TreeWriter:
         roots = []
         for name in sorted(buckets):
             yield from self._encode_tree(buckets[name](), has_buckets=False)
-            roots.append((name, _BUCKET.pack(self.last_node)))
+            roots.append((name, BUCKET.pack(self.last_node)))
         yield from self._encode_tree(roots, has_buckets=True)
 
     def _encode_tree(self, rows: Iterable[Row], *, has_buckets: bool) -> Iterator[bytes]:
@@ -97,7 +95,7 @@ class _TreeWriter:
 
     def _add_node(self, level: int, first_key: bytes, count: int, body: bytes) -> Iterator[bytes]:
         self.last_node = self.page_count
-        encoded = _encode_page(self.last_node, _BRANCH_PAGE if level else _LEAF_PAGE, count, body)
+        encoded = _encode_page(self.last_node, BRANCH_PAGE if level else LEAF_PAGE, count, body)
         self.page_count += len(encoded) // _PAGE_BYTES
         yield encoded
         if level == len(self._levels):
@@ -116,42 +114,34 @@ class _TreeWriter:
 def _split_into_leaves(rows: Iterable[Row]) -> Iterator[list[Row]]:
     """Yield the rows of each leaf. A row that exceeds a page has its own leaf. An empty tree has one empty leaf."""
     leaf: list[Row] = []
-    size = _PAGE_HEADER.size
+    size = PAGE_HEADER.size
     for row in rows:
-        row_size = _LEAF_ELEMENT.size + len(row[0]) + len(row[1])
+        row_size = LEAF_ELEMENT.size + len(row[0]) + len(row[1])
         if leaf and size + row_size > _PAGE_BYTES:
             yield leaf
-            leaf, size = [], _PAGE_HEADER.size
+            leaf, size = [], PAGE_HEADER.size
         leaf.append(row)
         size += row_size
     yield leaf
 
 
 def _encode_leaf(rows: list[Row], *, has_buckets: bool) -> bytes:
-    elements, distance = [], len(rows) * _LEAF_ELEMENT.size
+    elements, distance = [], len(rows) * LEAF_ELEMENT.size
     for key, value in rows:
-        elements.append(_LEAF_ELEMENT.pack(has_buckets, distance, len(key), len(value)))
-        distance += len(key) + len(value) - _LEAF_ELEMENT.size
+        elements.append(LEAF_ELEMENT.pack(has_buckets, distance, len(key), len(value)))
+        distance += len(key) + len(value) - LEAF_ELEMENT.size
     return b"".join(elements + [part for row in rows for part in row])
 
 
 def _encode_branch(children: list[_Child]) -> bytes:
-    elements, distance = [], len(children) * _BRANCH_ELEMENT.size
+    elements, distance = [], len(children) * BRANCH_ELEMENT.size
     for key, page in children:
-        elements.append(_BRANCH_ELEMENT.pack(distance, len(key), page))
-        distance += len(key) - _BRANCH_ELEMENT.size
+        elements.append(BRANCH_ELEMENT.pack(distance, len(key), page))
+        distance += len(key) - BRANCH_ELEMENT.size
     return b"".join(elements + [child.first_key for child in children])
 
 
 def _encode_page(page: int, kind: int, count: int, body: bytes) -> bytes:
     """Encode a page, followed by the overflow pages that its body needs."""
-    size = _PAGE_HEADER.size + len(body)
-    return b"".join((_PAGE_HEADER.pack(page, kind, count, (size - 1) // _PAGE_BYTES), body, bytes(-size % _PAGE_BYTES)))
-
-
-def _hash_fnv1a(data: bytes) -> int:
-    """Return the 64-bit FNV-1a hash."""
-    result = 0xCBF29CE484222325
-    for byte in data:
-        result = (result ^ byte) * 0x100000001B3 % 2**64
-    return result
+    size = PAGE_HEADER.size + len(body)
+    return b"".join((PAGE_HEADER.pack(page, kind, count, (size - 1) // _PAGE_BYTES), body, bytes(-size % _PAGE_BYTES)))

@@ -1,26 +1,23 @@
 """The content of a store as the buckets of etcd 3.5."""
 
 import json
-import struct
 import zlib
 from collections.abc import Callable, Iterator
-from typing import Final, TypeVar
+from typing import TypeVar
 
 from discovery.features.etcd.api.services.encoding import message_field, number_field
 from discovery.features.etcd.api.version import CLUSTER_VERSION
+from discovery.features.etcd.files import layout
+from discovery.features.etcd.files.layout import Row
 from discovery.features.etcd.state.auth import Role, User
 from discovery.features.etcd.state.leases import Lease
 from discovery.features.etcd.state.ranges import sort_in_steps
 from discovery.features.etcd.state.store import EtcdStore
 from discovery.state.tables import Steps
 
-from .bbolt import Buckets, Row
+from .bbolt import Buckets
 
 T = TypeVar("T")
-
-_REVISION: Final = struct.Struct(">QcQ")
-"""Revision, `_`, and the position of a change within the revision."""
-_DELETION_MARK: Final = b"t"
 
 
 class StoreView:
@@ -35,7 +32,7 @@ class StoreView:
         self._leases = list(store.leases.values())
         auth = store.auth
         self._users, self._roles = list(auth.users.values()), list(auth.roles.values())
-        self._auth_rows = [(b"authEnabled", bytes([auth.is_enabled])), (b"authRevision", auth.revision.to_bytes(8))]
+        self._auth_rows = [(layout.AUTH_ENABLED, bytes([auth.is_enabled])), (layout.AUTH_REVISION, auth.revision.to_bytes(8))]
 
     def prepare(self) -> Steps[None]:
         # The store may have been between two steps of a compaction.
@@ -50,32 +47,33 @@ class StoreView:
 
     def key_buckets(self, revision: int) -> Buckets:
         """Return the versions up to `revision`."""
-        return {b"key": lambda: self._encode_versions(revision)}
+        return {layout.KEYS: lambda: self._encode_versions(revision)}
 
     def data_buckets(self) -> Buckets:
         """Return the versions, leases, users and roles, which are equal on all servers."""
         return {
             **self.key_buckets(self.revision),
-            b"lease": lambda: map(_encode_lease, self._leases),
-            b"auth": lambda: self._auth_rows,
-            b"authUsers": lambda: map(_encode_user, self._users),
-            b"authRoles": lambda: map(_encode_role, self._roles),
+            layout.LEASES: lambda: map(_encode_lease, self._leases),
+            layout.AUTH: lambda: self._auth_rows,
+            layout.USERS: lambda: map(_encode_user, self._users),
+            layout.ROLES: lambda: map(_encode_role, self._roles),
         }
 
     def file_buckets(self, index: int, term: int, voter_ids: list[int]) -> Buckets:
         """Return all buckets of a snapshot. It has no members and alarms, because a restore creates a new cluster."""
         meta = {
-            b"consistent_index": index.to_bytes(8),
-            b"term": term.to_bytes(8),
+            layout.APPLIED_INDEX: index.to_bytes(8),
+            layout.TERM: term.to_bytes(8),
             b"confState": json.dumps({"voters": voter_ids, "auto_leave": False}).encode(),
         }
         if self.compact_revision > 0:
-            meta[b"scheduledCompactRev"] = meta[b"finishedCompactRev"] = _REVISION.pack(self.compact_revision, b"_", 0)
+            compacted = layout.REVISION.pack(self.compact_revision, b"_", 0)
+            meta[layout.SCHEDULED_COMPACTION] = meta[layout.FINISHED_COMPACTION] = compacted
         return {
             **self.data_buckets(),
-            **dict.fromkeys((b"alarm", b"members", b"members_removed"), lambda: ()),
+            **dict.fromkeys((b"alarm", layout.MEMBERS, b"members_removed"), lambda: ()),
             b"cluster": lambda: [(b"clusterVersion", CLUSTER_VERSION.encode())],
-            b"meta": lambda: sorted(meta.items()),
+            layout.SETTINGS: lambda: sorted(meta.items()),
         }
 
     def _encode_versions(self, last_revision: int) -> Iterator[Row]:
@@ -83,8 +81,8 @@ class StoreView:
         for pair in self._history.between(0, last_revision):
             position = position + 1 if pair.mod_revision == revision else 0
             revision = pair.mod_revision
-            key = _REVISION.pack(revision, b"_", position)
-            yield (key, pair.encoded) if pair.version else (key + _DELETION_MARK, message_field(1, pair.key))
+            key = layout.REVISION.pack(revision, b"_", position)
+            yield (key, pair.encoded) if pair.version else (key + layout.DELETION_MARK, message_field(1, pair.key))
 
 
 def hash_buckets(buckets: Buckets) -> Steps[int]:

@@ -1,0 +1,147 @@
+"""Content of a database of etcd 3.4 to 3.6: a snapshot, or the file `member/snap/db`."""
+
+from collections.abc import Callable, Iterator
+from typing import BinaryIO, Final, TypeVar
+
+import msgspec
+
+from discovery.features.etcd.state import operations as o
+from discovery.features.etcd.state.auth import ROOT, AuthState, Role, User
+from discovery.features.etcd.state.leases import Lease
+from discovery.features.etcd.state.pairs import Pair, make_deletion, make_pair
+from discovery.features.etcd.state.store import EtcdStore
+from discovery.wire.protobuf import Message
+
+from . import layout
+from .bbolt import BoltFile, DamagedFile
+
+T = TypeVar("T")
+
+_MAX_NUMBER: Final = 2**62
+"""Limit for revisions and indexes. They must still fit into 64 bits after a restore has raised them."""
+
+
+class Member(msgspec.Struct, frozen=True):
+    id: int
+    name: str = ""
+    peer_urls: list[str] = msgspec.field(name="peerURLs", default=[])
+
+
+class Database:
+    """Database in a seekable file. The constructor reads all versions once. All methods raise `DamagedFile`."""
+
+    def __init__(self, file: BinaryIO) -> None:
+        self.file = BoltFile(file)
+        if not (self.file.has_bucket(layout.KEYS) and self.file.has_bucket(layout.SETTINGS)):
+            raise DamagedFile('it lacks the bucket "key" or "meta", so another program has written it')
+        settings = dict(self.file.read_bucket(layout.SETTINGS))
+        self.consistent_index = _decode_number(settings, layout.APPLIED_INDEX)
+        """Index of the last entry of etcd's log that the database contains."""
+        self.term = _decode_number(settings, layout.TERM)
+        # Clients were told of a compaction when it was scheduled, and it may have removed some versions already.
+        compactions = (layout.SCHEDULED_COMPACTION, layout.FINISHED_COMPACTION)
+        self.compact_revision = max(_decode_number(settings, name) for name in compactions) or -1
+        # A compaction may have removed all changes of the newest revision.
+        self.revision = max(1, self.compact_revision)
+        for revision, _ in self._read_rows(layout.KEYS, _decode_version):
+            self.revision = max(self.revision, revision)
+
+    def read_versions(self) -> Iterator[Pair]:
+        """Yield the retained puts and deletions, the oldest first."""
+        return (pair for _, pair in self._read_rows(layout.KEYS, _decode_version) if pair is not None)
+
+    def read_members(self) -> list[Member]:
+        return list(self._read_rows(layout.MEMBERS, lambda _, value: msgspec.json.decode(value, type=Member)))
+
+    def read_store(self) -> EtcdStore:
+        """Return a store with the revisions, leases, users and roles, but without versions and without a key for tokens."""
+        store = EtcdStore()
+        store.keyspace.revision, store.keyspace.compact_revision = self.revision, self.compact_revision
+        store.leases.update((lease.id, lease) for lease in self._read_rows(layout.LEASES, _decode_lease))
+        self._read_auth(store.auth)
+        return store
+
+    def _read_auth(self, auth: AuthState) -> None:
+        settings = dict(self.file.read_bucket(layout.AUTH))
+        switch = settings.get(layout.AUTH_ENABLED, b"\x00")
+        if switch not in (b"\x00", b"\x01"):
+            raise DamagedFile(f"authEnabled is {switch!r:.40}, expected 0 or 1")
+        auth.is_enabled = switch == b"\x01"
+        auth.revision = auth.enabled_revision = _decode_number(settings, layout.AUTH_REVISION) or 1
+        auth.roles = {role.name: role for role in self._read_rows(layout.ROLES, _decode_role)}
+        users = self._read_rows(layout.USERS, lambda key, value: _decode_user(key, value, auth.revision))
+        auth.users = {user.name: user for user in users}
+        if auth.is_enabled and ROOT not in auth.users:
+            raise DamagedFile("authentication is on, but the user root is missing")
+
+    def _read_rows(self, bucket: bytes, decode: Callable[[bytes, bytes], T]) -> Iterator[T]:
+        for key, value in self.file.read_bucket(bucket):
+            try:
+                yield decode(key, value)
+            except (ValueError, RecursionError) as error:
+                raise DamagedFile(f'row {key[:32].hex()} of the bucket "{bucket.decode()}" is invalid: {error}') from None
+
+
+def _decode_number(settings: dict[bytes, bytes], name: bytes) -> int:
+    """Return a number or a revision, or 0 if it is missing."""
+    encoded = settings.get(name, bytes(8))
+    number = int.from_bytes(encoded[:8])
+    if len(encoded) not in (8, layout.REVISION.size) or number > _MAX_NUMBER:
+        raise DamagedFile(f"{name.decode()} is {encoded[:32].hex()}, expected a number")
+    return number
+
+
+def _get_signed(message: Message, field: int) -> int:
+    return (message.get_integer(field) + 2**63) % 2**64 - 2**63
+
+
+def _decode_version(row_key: bytes, encoded: bytes) -> tuple[int, Pair | None]:
+    """Decode an `mvccpb.KeyValue`, and return it with its revision."""
+    revision, suffix = int.from_bytes(row_key[:8]), row_key[layout.REVISION.size :]
+    if len(row_key) < layout.REVISION.size or suffix not in (b"", layout.DELETION_MARK) or not 0 < revision <= _MAX_NUMBER:
+        raise ValueError("its key is not a revision")
+    if not encoded:
+        # `etcdutl snapshot restore --bump-revision` raises the revision with an empty row.
+        return revision, None
+    message = Message(encoded)
+    key, created, modified, version = message.get_bytes(1), message.get_integer(2), message.get_integer(3), message.get_integer(4)
+    if not key:
+        raise ValueError("it has no key")
+    if suffix:
+        return revision, make_deletion(key, revision)
+    if not (0 < created <= modified == revision and 0 < version <= _MAX_NUMBER):
+        raise ValueError(f"it states version {version} and the revisions {created} and {modified}, expected {revision}")
+    return revision, make_pair(key, created, revision, version, message.get_bytes(5), _get_signed(message, 6))
+
+
+def _decode_lease(key: bytes, encoded: bytes) -> Lease:
+    """Decode a `leasepb.Lease`."""
+    message = Message(encoded)
+    lease_id = _get_signed(message, 1)
+    if not lease_id or key != lease_id.to_bytes(8, signed=True):
+        raise ValueError(f"it has the id {lease_id}")
+    return Lease(lease_id, _get_signed(message, 2), granted_at=1, remaining=max(0, _get_signed(message, 3)))
+
+
+def _decode_name(key: bytes, message: Message) -> str:
+    if message.get_bytes(1) != key:
+        raise ValueError("its name differs from its key")
+    return message.get_text(1)
+
+
+def _decode_user(key: bytes, encoded: bytes, auth_revision: int) -> User:
+    """Decode an `authpb.User`."""
+    message = Message(encoded)
+    no_password = bool(Message(message.get_bytes(4)).get_integer(1))
+    roles = tuple(role.decode() for role in message.get_repeated(3))
+    return User(_decode_name(key, message), message.get_bytes(2), no_password, auth_revision, roles)
+
+
+def _decode_role(key: bytes, encoded: bytes) -> Role:
+    """Decode an `authpb.Role`."""
+    message = Message(encoded)
+    fields = map(Message, message.get_repeated(2))
+    permissions = tuple(o.Permission(each.get_integer(1), each.get_bytes(2), each.get_bytes(3)) for each in fields)
+    if any(each.kind not in (o.READ, o.WRITE, o.READ_WRITE) for each in permissions):
+        raise ValueError("a permission has an unknown type")
+    return Role(_decode_name(key, message), permissions)

@@ -1,0 +1,47 @@
+"""Layout of etcd's database: bbolt's file format, version 2, for little-endian machines, and the names of etcd's buckets."""
+
+import struct
+from typing import Final
+
+MAGIC: Final = 0xED0CDAED
+FORMAT_VERSION: Final = 2
+BRANCH_PAGE, LEAF_PAGE, META_PAGE, FREELIST_PAGE = 0x01, 0x02, 0x04, 0x10
+META_PAGES: Final = 2
+"""Number of meta pages at the start of a file. Transactions overwrite them in turn."""
+
+PAGE_HEADER: Final = struct.Struct("<QHHI")
+"""Page id, type, number of elements, number of overflow pages."""
+LEAF_ELEMENT: Final = struct.Struct("<IIII")
+"""Whether the value is a bucket, distance from the element to its key, size of the key, size of the value."""
+BRANCH_ELEMENT: Final = struct.Struct("<IIQ")
+"""Distance from the element to its key, size of the key, page of the child."""
+BUCKET: Final = struct.Struct("<Q8x")
+"""Page of the root, and an unused sequence number. With page 0, the only leaf of the bucket follows."""
+META: Final = struct.Struct("<III4x16sQQQ")
+"""Magic number, version, page size, root bucket, page of the free list, number of pages, transaction id."""
+
+KEYS, LEASES, AUTH, USERS, ROLES, SETTINGS, MEMBERS = b"key", b"lease", b"auth", b"authUsers", b"authRoles", b"meta", b"members"
+"""Names of buckets."""
+AUTH_ENABLED, AUTH_REVISION = b"authEnabled", b"authRevision"
+"""Keys in the bucket `AUTH`."""
+APPLIED_INDEX, TERM, SCHEDULED_COMPACTION, FINISHED_COMPACTION = (
+    b"consistent_index",
+    b"term",
+    b"scheduledCompactRev",
+    b"finishedCompactRev",
+)
+"""Keys in the bucket `SETTINGS`."""
+REVISION: Final = struct.Struct(">QcQ")
+"""Revision, `_`, and the position of a change within the revision."""
+DELETION_MARK: Final = b"t"
+
+Row = tuple[bytes, bytes]
+"""Key and value."""
+
+
+def compute_checksum(meta: bytes) -> bytes:
+    """Return the checksum that follows an encoded `META`: its 64-bit FNV-1a hash."""
+    result = 0xCBF29CE484222325
+    for byte in meta:
+        result = (result ^ byte) * 0x100000001B3 % 2**64
+    return result.to_bytes(8, "little")
