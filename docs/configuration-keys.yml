@@ -145,6 +145,7 @@ etcd's API:
   etcd.enable_grpc_gateway: Whether the client port serves the JSON gateway.
   etcd.require_member_add:
     Whether a new server needs `etcdctl member add` while etcd's authentication is on, or its clients need certificates.
+  etcd.advertise_peer_port: Port under which other agents reach `ports.server`, if it is forwarded. 0 means the same port.
   etcd.verify_peer_address: Whether connections to servers require a certificate with their IP address, unless `verify_server_hostname` is set.
 
 Services and checks:

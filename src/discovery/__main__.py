@@ -21,12 +21,15 @@ def load_schema() -> "Schema":
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run a command and return the exit code. By default, `arguments` are those of the process."""
+    """Run a command and return the exit code. By default, `arguments` are those of the process.
+
+    Called by the name `etcd`, the program runs its command `etcd`.
+    """
     if sys.platform == "win32":
         print("discovery does not run on Windows; use WSL 2 or a Linux container instead.", file=sys.stderr)
         return 1
     if arguments is None:
-        arguments = sys.argv[1:]
+        arguments = ["etcd", *sys.argv[1:]] if sys.argv[0].rpartition("/")[2] == "etcd" else sys.argv[1:]
         # Collections during the imports and at the exit find almost nothing. An agent sets its own thresholds later.
         gc.set_threshold(200_000)
         atexit.register(gc.freeze)

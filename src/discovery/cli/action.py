@@ -40,6 +40,8 @@ class Action(NamedTuple):
     """Text of the help page after the synopsis."""
     own_arguments: int | None = None
     """Number of arguments before those that are passed on to a program or command. None: nothing is passed on."""
+    flag_error_code: int = 1
+    """Exit code after an invalid flag."""
 
     @property
     def takes_arguments(self) -> bool:
@@ -50,7 +52,7 @@ class Action(NamedTuple):
     def __call__(self, arguments: Sequence[str], load_schema: LoadSchema = lack_schema) -> int:
         help_text = CommandHelp(self.usage, f"{self.synopsis}. {self.description}".strip().replace("\n", " "))
         try:
-            args = parse(help_text, self.flags, arguments, own_arguments=self.own_arguments)
+            args = parse(help_text, self.flags, arguments, own_arguments=self.own_arguments, error_code=self.flag_error_code)
             if args.positional and not self.takes_arguments:
                 raise CommandError(self._describe_surplus(args.positional))
             if reason := find_ineffective_flag(args, self.flags):

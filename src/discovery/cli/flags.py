@@ -155,14 +155,19 @@ class Arguments(NamedTuple):
         return value
 
 
-class _FlagError(Exception):
+class _FlagError(ValueError):
     """Invalid flag. The text is Go's."""
 
 
 def parse(
-    help_text: CommandHelp, flags: Sequence[Flag], arguments: Sequence[str], *, own_arguments: int | None = None
+    help_text: CommandHelp,
+    flags: Sequence[Flag],
+    arguments: Sequence[str],
+    *,
+    own_arguments: int | None = None,
+    error_code: int = 1,
 ) -> Arguments:
-    """Parse arguments. Raise `SystemExit` with code 0 after a help page, and with code 1 after an error.
+    """Parse arguments. Raise `SystemExit` with code 0 after a help page, and with `error_code` after an error.
 
     If `own_arguments` is set, the positional arguments after that many belong to a different program, and may be any flags.
     Raise `CommandError` if one of the others is a flag of the command.
@@ -171,9 +176,14 @@ def parse(
         return _parse({flag.name: flag for flag in flags}, list(arguments), own_arguments)
     except _FlagError as error:
         if not _has_help_flag(arguments):
-            exit_with_usage(str(error), flags)
+            exit_with_usage(str(error), flags, error_code)
         print(format_help(help_text, flags))
         raise SystemExit(0) from None
+
+
+def read_flags(flags: Sequence[Flag], arguments: Sequence[str]) -> Arguments:
+    """Parse the arguments of another program, and print nothing. Raises `ValueError` or `CommandError`."""
+    return _parse({flag.name: flag for flag in flags}, list(arguments), None)
 
 
 def find_ineffective_flag(args: Arguments, flags: Sequence[Flag]) -> str:
@@ -198,10 +208,10 @@ def _format_name(name: str) -> str:
     return name if name == ARGUMENTS else f"-{name}"
 
 
-def exit_with_usage(error: str, flags: Sequence[Flag]) -> NoReturn:
-    """Print an error with the list of flags, and end the program with exit code 1. Raises `SystemExit`."""
+def exit_with_usage(error: str, flags: Sequence[Flag], code: int = 1) -> NoReturn:
+    """Print an error with the list of flags, and end the program with `code`. Raises `SystemExit`."""
     print(f"{error}\n{format_flag_list(flags)}", file=sys.stderr)
-    raise SystemExit(1)
+    raise SystemExit(code)
 
 
 def program_name() -> str:

@@ -47,7 +47,7 @@ _UNKNOWN_COMMAND: Final = 127
 
 def run_program(load_schema: LoadSchema, arguments: Sequence[str]) -> int:
     """Run a command and return the exit code. Raises `SystemExit` after a help page or an invalid flag."""
-    if arguments and arguments[0] == "agent":
+    if arguments and arguments[0] in ("agent", "etcd"):
         _hold_signals()
     for stream in (sys.stdout, sys.stderr):
         # Like Consul, use UTF-8 for every locale. Invalid bytes in names and values are passed through unchanged.

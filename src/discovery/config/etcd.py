@@ -8,7 +8,8 @@ from msgspec.structs import replace
 
 from discovery.model.duration import Duration
 from discovery.model.extras import format_install_command
-from discovery.model.urls import Url, parse_url
+from discovery.model.limits import MAX_PORT
+from discovery.model.urls import Url, parse_socket_url, parse_url, uses_tls
 
 from .addresses import is_ip, is_unspecified
 from .decode import Settings
@@ -18,7 +19,12 @@ from .options import Etcd, Options
 _CLIENT_PORT: Final = 2379
 _LIBRARIES: Final = ("google", "google.protobuf", "bcrypt")
 """Modules of the extra `etcd`, each after its parent."""
-_RANGES: Final = {"bcrypt_cost": (4, 31), "max_request_bytes": (1, 32 << 20), "max_txn_ops": (1, 1 << 20)}
+RANGES: Final = {
+    "advertise_peer_port": (0, MAX_PORT),
+    "bcrypt_cost": (4, 31),
+    "max_request_bytes": (1, 32 << 20),
+    "max_txn_ops": (1, 1 << 20),
+}
 _MIN_HEARTBEATS_PER_TIMEOUT: Final = 5
 _ELECTION_SECONDS: Final = (0.01, 50.0)
 
@@ -45,10 +51,16 @@ def complete_etcd(options: Options, errors: ErrorCollector) -> Options:
     for name, problem in problems:
         errors.add(f"etcd.{name}: {problem}", f"etcd.{name}")
     if not problems and not etcd.advertise_client_urls:
-        urls = map(parse_url, etcd.listen_client_urls)
-        reachable = (url._replace(host=options.advertise_addr) if is_unspecified(url.host) else url for url in urls)
-        etcd = replace(etcd, advertise_client_urls=tuple(dict.fromkeys(map(str, reachable))))
+        reachable = (_make_reachable(url, options.advertise_addr) for url in etcd.listen_client_urls)
+        etcd = replace(etcd, advertise_client_urls=tuple(dict.fromkeys(reachable)))
     return replace(options, etcd=etcd)
+
+
+def _make_reachable(text: str, address: str) -> str:
+    if parse_socket_url(text):
+        return text
+    url = parse_url(text)
+    return str(url._replace(host=address) if is_unspecified(url.host) else url)
 
 
 # --- Errors: each function yields the name of a key and its problem ---
@@ -62,7 +74,7 @@ def _check_agent(options: Options) -> Iterator[tuple[str, str]]:
 
 
 def _check_numbers(etcd: Etcd) -> Iterator[tuple[str, str]]:
-    for name, (least, most) in _RANGES.items():
+    for name, (least, most) in RANGES.items():
         if not least <= getattr(etcd, name) <= most:
             yield name, f"expected a number from {least} to {most}, got {getattr(etcd, name)}"
     for name in ("watch_progress_notify_interval", "lease_checkpoint_interval", "auth_token_ttl"):
@@ -93,11 +105,11 @@ def _check_urls(etcd: Etcd) -> Iterator[tuple[str, str]]:
     for name, is_listener in (("listen_client_urls", True), ("listen_metrics_urls", True), ("advertise_client_urls", False)):
         for text in getattr(etcd, name):
             try:
-                url = parse_url(text)
+                url = parse_socket_url(text) or parse_url(text)
             except ValueError as error:
                 yield name, str(error)
                 continue
-            if is_listener and not is_ip(url.host):
+            if is_listener and isinstance(url, Url) and not is_ip(url.host):
                 yield name, f"expected an IP address or localhost in {text}"
             elif is_listener and url.has_tls and not etcd.cert_file:
                 yield name, f"{text} needs a certificate, set etcd.cert_file and etcd.key_file"
@@ -108,7 +120,7 @@ def _check_tls(etcd: Etcd) -> Iterator[tuple[str, str]]:
         yield "key_file", "there is no TLS without etcd.cert_file, set it"
     elif etcd.client_cert_auth and not etcd.trusted_ca_file:
         yield "client_cert_auth", "certificates cannot be verified without etcd.trusted_ca_file, set it"
-    elif etcd.trusted_ca_file and not any(parse_url(url).has_tls for url in etcd.listen_client_urls):
+    elif etcd.trusted_ca_file and not any(map(uses_tls, (*etcd.listen_client_urls, *etcd.listen_metrics_urls))):
         yield "trusted_ca_file", "client certificates need TLS, set etcd.cert_file and use https:// in etcd.listen_client_urls"
 
 
@@ -123,7 +135,7 @@ def find_etcd_warnings(options: Options, settings: Settings) -> Iterator[str]:
             yield "the etcd block has no effect without etcd.enabled = true"
         return
     for url in etcd.listen_client_urls:
-        if etcd.cert_file and not parse_url(url).has_tls:
+        if etcd.cert_file and not uses_tls(url):
             yield f"etcd: certificates have no effect on {url}, use https:// to protect it"
     if etcd.election_timeout and "performance.raft_multiplier" in settings and not options.dev_mode:
         yield "performance.raft_multiplier has no effect, because etcd.election_timeout is set"

@@ -19,6 +19,7 @@ from .cloud_join import JOIN_KEYS, is_cloud_join, is_usable
 from .decode import Decoded, Settings, decode
 from .defaults import apply_defaults
 from .error_collector import ErrorCollector
+from .etcd_settings.values import EtcdValue
 from .features import check_missing_features, refuse_missing_protection, validate_features
 from .interfaces import InterfaceAddress, list_interfaces
 from .log_subsystems import check_log_subsystems
@@ -50,12 +51,19 @@ class Sources(msgspec.Struct, frozen=True, kw_only=True):
     """Values of `-config-file` and `-config-dir`, in their order."""
     etcd_file: str = ""
     """Value of `-etcd-config`. All other files and flags override it."""
+    etcd_flags: tuple[EtcdValue, ...] | None = None
+    """Flags and variables of the command `etcd`. They have no effect if there is an `etcd_file`."""
     format: str = ""
     """Value of `-config-format`: `hcl`, `json`, or empty to use the extension of each file."""
     fragments: tuple[str, ...] = ()
     """Values of `-hcl`."""
     flags: Mapping[str, tuple[str, ...]] = msgspec.field(default_factory=dict)
     """Values of the other flags, by the path of their key. A repeated flag has several values."""
+
+    @property
+    def replaces_etcd(self) -> bool:
+        """Whether the agent starts from the settings of etcd."""
+        return bool(self.etcd_file) or self.etcd_flags is not None
 
 
 class LoadedConfig(msgspec.Struct, frozen=True):
@@ -88,9 +96,10 @@ def load(
     warnings: list[str] = []
     versions = read_config_versions(sources.paths, sources.format)
     files = _decode_all([*read_files(sources.paths, sources.format, warnings)])
-    if sources.etcd_file:
+    if sources.replaces_etcd:
         # The module needs the library yaml.
-        files.insert(0, import_module(".etcd_file", __package__).read_etcd_file(Path(sources.etcd_file), dev=sources.dev))
+        translation = import_module(".etcd_settings.translation", __package__)
+        files.insert(0, translation.translate(sources.etcd_file, sources.etcd_flags or (), dev=sources.dev))
     fragments = _decode_all([*read_fragments(sources.fragments)])
     lists, others = decode_flags(sources.flags)
     for decoded in (*files, *fragments):

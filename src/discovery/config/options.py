@@ -264,6 +264,8 @@ class Etcd(Section, frozen=True, kw_only=True):
     """0: `performance.raft_multiplier` decides."""
     heartbeat_interval: Seconds = 0.0
     """0: a tenth of the election timeout."""
+    advertise_peer_port: int = 0
+    """Port under which other agents reach `ports.server`. 0: the same."""
     verify_peer_address: bool = False
     require_member_add: bool = False
     enable_grpc_gateway: bool = True

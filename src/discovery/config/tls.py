@@ -15,7 +15,7 @@ from .options import GrpcTls, InternalRpcTls, Options, Tls, TlsInterface
 
 _VERSIONS: Final = ("tls10", "tls11", "tls12", "tls13")
 _VERSION_ALIASES: Final = {f"TLSv1_{minor}": f"tls1{minor}" for minor in range(4)} | {"TLS_AUTO": "tls12"}
-_CIPHER_SUITE: Final = re.compile(
+CIPHER_SUITE: Final = re.compile(
     r"TLS_(RSA|ECDHE_RSA|ECDHE_ECDSA)_WITH_(AES_(128|256)_(CBC_SHA|CBC_SHA256|GCM_SHA256|GCM_SHA384)|CHACHA20_POLY1305(_SHA256)?)"
 )
 _INHERITED: Final = ("cert_file", "key_file", "tls_min_version", "tls_cipher_suites")
@@ -92,7 +92,7 @@ def validate_tls(options: Options, errors: ErrorCollector) -> None:
             text = f"TLSMinVersion: value {version} not supported, please specify one of [{known}]"
             errors.add(text, f"{path}tls_min_version", "tls_min_version")
         for suite in filter(None, (part.strip() for part in suites.split(","))):
-            if not _CIPHER_SUITE.fullmatch(suite):
+            if not CIPHER_SUITE.fullmatch(suite):
                 text = f'tls_cipher_suites: invalid tls cipher suites: unsupported cipher "{suite}"'
                 errors.add(text, f"{path}tls_cipher_suites", "tls_cipher_suites")
 

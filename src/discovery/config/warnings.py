@@ -29,7 +29,8 @@ LAN_KEYRING: Final = "serf/local.keyring"
 
 def find_warnings(options: Options, settings: Settings) -> Iterator[str]:
     """Yield the warnings about the complete configuration."""
-    yield from _check_node_name(options.node_name)
+    if options.ports.dns > 0 or not options.etcd.enabled:
+        yield from _check_node_name(options.node_name)
     yield from _check_server_count(options, settings)
     if options.config_entries.bootstrap and not options.server:
         yield "config_entries.bootstrap has no effect on a client agent. Move it to the configuration of the servers."
@@ -82,7 +83,8 @@ def _check_node_name(name: str) -> Iterator[str]:
 
 
 def _check_server_count(options: Options, settings: Settings) -> Iterator[str]:
-    if not options.server or options.dev_mode:
+    # etcd's settings set this key under another name. Their users know nothing of Consul's bootstrap modes.
+    if not options.server or options.dev_mode or ("bootstrap_expect" in settings and settings["bootstrap_expect"].alias):
         return
     expect = options.bootstrap_expect
     if "bootstrap_expect" in settings and expect == 1:

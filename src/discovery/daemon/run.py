@@ -117,7 +117,7 @@ class _Process:
         if self._shutting_down or not graceful:
             _log.info("Graceful shutdown disabled. Exiting")
             # With Consul's status 1, systemd would mark the unit of a server as failed after every `systemctl stop`.
-            self._agent.finish(0 if self._agent.systemd.is_enabled else 1)
+            self._agent.finish(0 if self._agent.systemd.is_enabled or self._sources.replaces_etcd else 1)
             return
         self._shutting_down = True
         _log.info("Gracefully shutting down agent...")

@@ -85,7 +85,7 @@ def gossip_tags(schema: Schema, options: Options, node_id: str, *, wan: bool = F
         tags[EXTERNAL_CHECKS_TAG] = "1"
     if not options.server:
         return tags
-    tags |= {"raft_vsn": "3", "port": str(options.ports.server), CONNECT_CA_TAG: "1"}
+    tags |= {"raft_vsn": "3", "port": str(options.etcd.advertise_peer_port or options.ports.server), CONNECT_CA_TAG: "1"}
     if options.ports.serf_wan > 0 and not wan:
         tags["wan_join_port"] = str(options.ports.serf_wan)
     if is_bootstrap_server(options):
@@ -156,6 +156,7 @@ def server_options(options: Options, node_id: str, directory: Path, access: Acce
         bind_address=options.bind_addr,
         advertise_address=options.advertise_addr,
         port=options.ports.server,
+        advertise_port=options.etcd.advertise_peer_port,
         bootstrap_expect=options.bootstrap_expect,
         raft=raft_options(options),
         snapshots=snapshot_policy(options),

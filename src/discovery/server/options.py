@@ -35,6 +35,8 @@ class ServerOptions(msgspec.Struct, frozen=True, kw_only=True):
     bind_address: str
     advertise_address: str
     port: int
+    advertise_port: int = 0
+    """Port under which other agents reach `port`. 0: the same."""
     bootstrap_expect: int
     raft: RaftOptions
     snapshots: SnapshotPolicy

@@ -213,7 +213,7 @@ class Server:
         options = self._options
         return RaftNode(
             server_id=options.node_id,
-            address=join_host_port(options.advertise_address, options.port),
+            address=join_host_port(options.advertise_address, options.advertise_port or options.port),
             datacenter=options.datacenter,
             directory=options.directory,
             options=options.raft,

@@ -115,13 +115,10 @@ def test_other_sources_override_the_file_and_unknown_keys_warn(tmp_path: Path) -
         ("max-txn-ops: many", r"max-txn-ops: expected a whole number.*etcd.conf:1:14"),
         ("heartbeat-interval: 500", "at least 5 times"),
         ("initial-cluster: a=http://localhost:2380", "expected the entry default="),
-        ("initial-advertise-peer-urls: http://localhost:1", "same scheme and port"),
         ("listen-peer-urls: https://localhost:2380", "peer-cert-file is missing"),
         ("cert-file: a\nclient-transport-security: {cert-file: b}", "two different values"),
-        ("peer-transport-security: {allowed-cn: [a]}", "peer-allowed-cn is not supported"),
-        ("peer-transport-security: {client-cert-auth: true}", "certificates need TLS"),
+        ("peer-transport-security: {allowed-cn: [a]}", "peer-cert-allowed-cn is not supported"),
         ("client-crl-file: a", "not supported"),
-        ("key-file: a", "without etcd.cert_file"),
     ],
 )
 def test_invalid_file_is_refused(tmp_path: Path, text: str, message: str) -> None:

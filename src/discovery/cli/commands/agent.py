@@ -11,6 +11,7 @@ from discovery.config.load import Sources, load
 from discovery.config.schema import known_keys
 from discovery.config.tree import ConfigError
 from discovery.daemon.run import run_agent
+from discovery.model.feature import Schema
 from discovery.model.value_types import LISTS, MAPS, ValueType
 
 
@@ -156,10 +157,18 @@ def _run(parsed: Arguments) -> int:
     """Run the agent and return its exit code."""
     try:
         sources = create_sources(parsed)
-        loaded = load(parsed.load_schema().features, sources)
     except ConfigError as error:
         raise CommandError(f"==> {error}") from None
-    return run_agent(parsed.load_schema(), sources, loaded)
+    return start_agent(parsed.load_schema(), sources)
+
+
+def start_agent(schema: Schema, sources: Sources) -> int:
+    """Run an agent and return its exit code. Raises `CommandError` if the configuration is invalid."""
+    try:
+        loaded = load(schema.features, sources)
+    except ConfigError as error:
+        raise CommandError(f"==> {error}") from None
+    return run_agent(schema, sources, loaded)
 
 
 def create_sources(parsed: Arguments) -> Sources:

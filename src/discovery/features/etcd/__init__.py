@@ -12,6 +12,7 @@ FEATURE: Final = Feature(
     starts_on_server=lambda options: options.etcd.enabled or options.etcd.require_member_add,
     is_enabled=lambda options: options.server and options.etcd.enabled,
     extra="etcd",
+    cli={"etcd": "Runs a server with the flags and variables of etcd"},
     commands=(schema.Etcd,),
     methods=(schema.ETCD_WRITE, schema.ETCD_LEASES, schema.ETCD_MEMBER),
     without_journal=(schema.Etcd,),

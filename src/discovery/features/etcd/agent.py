@@ -11,7 +11,7 @@ from discovery.daemon.certificates import rpc_options
 from discovery.daemon.errors import StartFailed, opening
 from discovery.daemon.features import AgentContext
 from discovery.model.identifiers import expand_wildcard
-from discovery.model.urls import Url, parse_url
+from discovery.model.urls import Url, parse_socket_url, parse_url
 from discovery.storage.files import LOG_FILE, fsync_dir
 from discovery.storage.log import LogStore
 from discovery.telemetry import fields
@@ -76,7 +76,11 @@ async def run(agent: AgentContext) -> AsyncIterator[None]:
     etcd, timeout = options.etcd, options.limits.https_handshake_timeout
     try:
         for texts, listen in ((etcd.listen_client_urls, server.listen), (etcd.listen_metrics_urls, server.listen_for_monitoring)):
-            for url in _list_bound_urls(texts):
+            for socket_url in dict.fromkeys(filter(None, map(parse_socket_url, texts))):
+                context = agent.certificates.etcd if socket_url.has_tls else None
+                with opening(f"etcd's API on {socket_url.path}"):
+                    await listen(Listener(unix_path=socket_url.path, tls_context=context, handshake_timeout=timeout))
+            for url in _list_bound_urls([text for text in texts if not parse_socket_url(text)]):
                 context = agent.certificates.etcd if url.has_tls else None
                 with opening(f"etcd's API on {url}"):
                     await listen(Listener(host=url.host, port=url.port, tls_context=context, handshake_timeout=timeout))

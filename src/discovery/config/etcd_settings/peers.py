@@ -1,0 +1,157 @@
+"""Translation of etcd's settings about its members: their URLs, the start of a cluster, and TLS between them."""
+
+import ipaddress
+import os
+import socket
+import ssl
+from pathlib import Path
+from typing import Final
+
+from discovery.config.addresses import is_ip, is_unspecified
+from discovery.config.options import Ports
+from discovery.model.identifiers import join_host_port
+from discovery.model.limits import MAX_PORT
+from discovery.model.urls import Url, parse_url
+
+from .values import Values, choose
+
+_LISTEN, _ADVERTISE, _CLUSTER = "listen-peer-urls", "initial-advertise-peer-urls", "initial-cluster"
+_PEER_PORT: Final = 2380
+_GOSSIP_OFFSET: Final = Ports().serf_lan - _PEER_PORT
+_DISCOVERY: Final = ("discovery", "discovery-srv", "discovery-endpoints")
+_FILES: Final = {"peer-cert-file": "cert_file", "peer-key-file": "key_file"}
+_AUTHORITY, _CERT_AUTH = "peer-trusted-ca-file", "peer-client-cert-auth"
+
+
+def translate_peers(values: Values, name: str, data_dir: Path) -> None:
+    """Translate the settings of the member `name`. Raises `ConfigError`."""
+    listen, own = _read_own_urls(values)
+    _translate_addresses(values, listen, own)
+    with values.reporting(_CLUSTER):
+        members = _parse_members(values.read_list(_CLUSTER, f"{name}={own}"))
+    is_listed = any(_is_same(url, own) for url in members.pop(name, ()))
+    if not is_listed:
+        problem = f"expected the entry {name}={own}, from name and {_ADVERTISE}"
+        # etcd reads the list only at its first start.
+        if not any(os.access(data_dir / folder, os.F_OK) for folder in ("member", "raft")):
+            raise values.refuse(_CLUSTER, f"lacks this member: {problem}")
+        values.warn(_CLUSTER, problem)
+    others = [urls[0] for urls in members.values()]
+    if is_listed and len({own, *others}) <= len(others):
+        raise values.refuse(_CLUSTER, "has the same URL for two members")
+    _translate_cluster(values, others, is_listed=is_listed)
+    if any(url.has_tls != listen.has_tls for url in (own, *others)):
+        values.warn(_CLUSTER, f"the schemes of the peer URLs differ. This member reaches only those with the scheme of {listen}")
+    if listen.has_tls:
+        _translate_tls(values, [own, *others])
+    else:
+        values.ignore(f"members connect without TLS. Use https:// in {_LISTEN}", *_FILES, _AUTHORITY, _CERT_AUTH)
+        values.set("etcd.require_member_add", True, _LISTEN)
+
+
+def find_gossip_port(peer_port: int) -> int:
+    """Return the gossip port of a member. It follows from the peer port, so that several members can share an address."""
+    port = peer_port + _GOSSIP_OFFSET
+    return port if port <= MAX_PORT else peer_port - _GOSSIP_OFFSET
+
+
+def _read_own_urls(values: Values) -> tuple[Url, Url]:
+    """Return the URL on which this member listens, and the one under which the others know it."""
+    listening = _read_urls(values, _LISTEN, f"http://localhost:{_PEER_PORT}")
+    first = listening[0]
+    advertised = _read_urls(values, _ADVERTISE, str(first._replace(host="localhost") if is_unspecified(first.host) else first))
+    own = advertised[0]
+    listen = max(listening, key=lambda url: (url.port == own.port, url.host == own.host, not _is_loopback(url.host)))
+    for name, urls, used in ((_LISTEN, listening, listen), (_ADVERTISE, advertised, own)):
+        if unused := [str(url) for url in urls if url != used]:
+            values.warn(name, f"{','.join(unused)} has no effect, a server has one address")
+    return listen, own
+
+
+def _read_urls(values: Values, name: str, default: str) -> list[Url]:
+    with values.reporting(name):
+        return [parse_url(text, allows_any_port=True) for text in values.read_list(name, default) or [default]]
+
+
+def _translate_addresses(values: Values, listen: Url, own: Url) -> None:
+    values.set("bind_addr", listen.host, _LISTEN)
+    if listen.port and own.port:
+        values.set("ports.server", listen.port, _LISTEN)
+        values.set("ports.serf_lan", find_gossip_port(own.port), _ADVERTISE)
+        if own.port != listen.port:
+            values.set("etcd.advertise_peer_port", own.port, _ADVERTISE)
+    else:
+        # Test frameworks start single members in this way, several at once.
+        with socket.create_server(("", 0)) as server, socket.create_server(("", 0)) as gossip:
+            values.set("ports.server", listen.port or server.getsockname()[1], _LISTEN)
+            values.set("ports.serf_lan", gossip.getsockname()[1], _LISTEN)
+    address = _resolve(own.host)
+    if not address or is_unspecified(address):
+        values.warn(_ADVERTISE, f"{own.host} is not the address of a host, so the address follows from {_LISTEN}")
+        return
+    values.set("advertise_addr", address, _ADVERTISE)
+    if _is_loopback(address):
+        # Members on different loopback addresses would otherwise compete for the ports of HTTP and DNS, if these are opened.
+        values.set("client_addr", address, _ADVERTISE)
+
+
+def _translate_cluster(values: Values, others: list[Url], *, is_listed: bool) -> None:
+    with values.reporting("initial-cluster-state"):
+        is_new = choose(values.read("initial-cluster-state", "new"), {"new": True, "existing": False})
+    # Without the list that a lookup would return, each member would start a cluster of its own.
+    is_complete = is_listed and not any(map(values.peek, _DISCOVERY))
+    values.ignore(f"members are not looked up. A new cluster waits until you list them in {_CLUSTER} instead", *_DISCOVERY)
+    if is_new and is_complete:
+        values.set("bootstrap_expect", len(others) + 1, _CLUSTER)
+        values.set("etcd.cluster_name", values.read("initial-cluster-token", "etcd-cluster"), "initial-cluster-token")
+    values.set("retry_join", [join_host_port(url.host, find_gossip_port(url.port)) for url in others], _CLUSTER)
+    values.set("retry_interval", 5.0, _CLUSTER)
+
+
+def _translate_tls(values: Values, members: list[Url]) -> None:
+    for name, key in _FILES.items():
+        if not values.read(name):
+            raise values.refuse(name, f"is missing, but https:// in {_LISTEN} needs it")
+        values.set(f"tls.internal_rpc.{key}", values.read(name), name)
+    authority = values.read(_AUTHORITY)
+    if values.read_bool(_CERT_AUTH) and not authority:
+        raise values.refuse(_AUTHORITY, f"is missing, but {_CERT_AUTH} needs it")
+    values.set("tls.internal_rpc.ca_file", authority or ssl.get_default_verify_paths().cafile or "", _AUTHORITY)
+    values.set("tls.internal_rpc.verify_outgoing", True, _AUTHORITY)
+    if authority:
+        # In etcd, an authority alone makes certificates mandatory. They name the host, and not the role of a server.
+        values.set("tls.internal_rpc.verify_incoming", True, _AUTHORITY)
+        values.set("verify_raft_hostname", False, "peer-cert-file")
+    else:
+        values.set("etcd.require_member_add", True, _LISTEN)
+    if all(is_ip(url.host) for url in members) and "//localhost:" not in values.peek(_CLUSTER):
+        values.set("etcd.verify_peer_address", True, _AUTHORITY)
+    else:
+        values.warn(_CLUSTER, "host names are not compared with the certificates of the members")
+
+
+def _parse_members(entries: list[str]) -> dict[str, list[Url]]:
+    """Return the peer URLs of each member. Raises `ValueError`."""
+    members: dict[str, list[Url]] = {}
+    for entry in entries:
+        name, separator, url = entry.partition("=")
+        if not separator:
+            raise ValueError(f'expected NAME=URL, got "{entry}"')
+        members.setdefault(name, []).append(parse_url(url, allows_any_port=True))
+    return members
+
+
+def _is_same(first: Url, second: Url) -> bool:
+    return first == second or len({url._replace(host=_resolve(url.host) or url.host) for url in (first, second)}) == 1
+
+
+def _is_loopback(host: str) -> bool:
+    return is_ip(host) and ipaddress.ip_address(host).is_loopback
+
+
+def _resolve(host: str) -> str:
+    """Return an IP address of `host`, preferably IPv4, or empty text."""
+    try:
+        return host if is_ip(host) else str(min(socket.getaddrinfo(host, None, type=socket.SOCK_STREAM))[4][0])
+    except (OSError, ValueError):
+        return ""

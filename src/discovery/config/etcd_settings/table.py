@@ -1,0 +1,136 @@
+"""All settings of etcd 3.5 and 3.6, by the name of their flag without `experimental-`."""
+
+from collections.abc import Mapping
+from enum import Enum, auto
+from typing import Final, NamedTuple
+
+EXPERIMENTAL_PREFIX: Final = "experimental-"
+
+
+class Kind(Enum):
+    BOOL = auto()
+    TEXT = auto()
+    LIST = auto()
+    """Texts, separated by commas."""
+    NUMBER = auto()
+    DURATION = auto()
+    """Text such as `5s`. In the file also a number of nanoseconds."""
+    MILLISECONDS = auto()
+    SECONDS = auto()
+
+
+class EtcdSetting(NamedTuple):
+    kind: Kind
+    key: str = ""
+    """Our key that gets the value unchanged."""
+    effect: str = ""
+    """What the translation does with a setting that needs more than `key`. A setting with neither has no effect."""
+    refusal: str = ""
+    """Why the agent does not start if the setting is on, and what to do."""
+
+
+def _block(kind: Kind, *names: str) -> dict[str, EtcdSetting]:
+    return {name: EtcdSetting(kind, f"etcd.{name.replace('-', '_')}") for name in names}
+
+
+def _translated(kind: Kind, effect: str, *names: str) -> dict[str, EtcdSetting]:
+    return dict.fromkeys(names, EtcdSetting(kind, effect=effect))
+
+
+def _refused(kind: Kind, refusal: str, *names: str) -> dict[str, EtcdSetting]:
+    return dict.fromkeys(names, EtcdSetting(kind, refusal=refusal))
+
+
+def _ignored(kind: Kind, names: str) -> dict[str, EtcdSetting]:
+    return dict.fromkeys(names.split(), EtcdSetting(kind))
+
+
+SETTINGS: Final[Mapping[str, EtcdSetting]] = {
+    "name": EtcdSetting(Kind.TEXT, "node_name"),
+    "data-dir": EtcdSetting(Kind.TEXT, "data_dir"),
+    "snapshot-count": EtcdSetting(Kind.NUMBER, "raft_snapshot_threshold"),
+    **_block(Kind.LIST, "advertise-client-urls", "listen-metrics-urls"),
+    **_block(Kind.TEXT, "wal-dir", "metrics", "auto-compaction-mode", "auto-compaction-retention"),
+    **_block(Kind.MILLISECONDS, "heartbeat-interval", "election-timeout"),
+    **_block(Kind.NUMBER, "quota-backend-bytes", "max-request-bytes", "max-txn-ops", "bcrypt-cost"),
+    **_block(Kind.DURATION, "grpc-keepalive-min-time", "grpc-keepalive-interval", "grpc-keepalive-timeout"),
+    **_block(Kind.DURATION, "watch-progress-notify-interval"),
+    **_block(Kind.SECONDS, "auth-token-ttl"),
+    **_block(Kind.BOOL, "enable-grpc-gateway"),
+    **_translated(Kind.LIST, "URLs that serve clients", "listen-client-urls", "listen-client-http-urls"),
+    **_translated(Kind.TEXT, "File for TLS with clients", "cert-file", "key-file", "trusted-ca-file"),
+    **_translated(Kind.BOOL, "Whether the common name of a client's certificate is its user", "client-cert-auth"),
+    **_translated(Kind.LIST, "Cipher suites of TLS 1.2", "cipher-suites"),
+    **_translated(Kind.TEXT, "TLS1.2 or TLS1.3", "tls-min-version"),
+    **_translated(Kind.LIST, "Origins of web pages that may call the gateway", "cors"),
+    **_translated(Kind.TEXT, "simple or jwt. Of jwt, only ttl applies", "auth-token"),
+    **_translated(Kind.TEXT, "debug, info, warn, error, panic or fatal", "log-level"),
+    **_translated(Kind.TEXT, "json or console", "log-format"),
+    **_translated(Kind.LIST, "Log file, in addition to stdout", "log-outputs"),
+    **_translated(Kind.LIST, "NAME=true or NAME=false. Only the gates for lease checkpoints apply", "feature-gates"),
+    **_translated(Kind.BOOL, "Whether leases keep their remaining time", "enable-lease-checkpoint"),
+    **_translated(Kind.BOOL, "Whether leases keep their remaining time", "enable-lease-checkpoint-persist"),
+    **_translated(Kind.LIST, "URL that serves the other members", "listen-peer-urls"),
+    **_translated(Kind.LIST, "URL under which the other members reach this one", "initial-advertise-peer-urls"),
+    **_translated(Kind.LIST, "NAME=URL of each member", "initial-cluster"),
+    **_translated(Kind.TEXT, "new or existing", "initial-cluster-state"),
+    **_translated(Kind.TEXT, "Name of a new cluster", "initial-cluster-token"),
+    **_translated(Kind.TEXT, "File for TLS between members", "peer-cert-file", "peer-key-file", "peer-trusted-ca-file"),
+    **_translated(Kind.BOOL, "Whether members need certificates", "peer-client-cert-auth"),
+    **_refused(Kind.BOOL, "certificates are not generated. Remove it, and set the files of one", "auto-tls", "peer-auto-tls"),
+    **_refused(
+        Kind.TEXT, "revocation lists are not checked. Remove it, and replace the authority", "client-crl-file", "peer-crl-file"
+    ),
+    **_refused(
+        Kind.LIST,
+        "all certificates of the authority are accepted. Remove it, and use a separate authority",
+        *("client-cert-allowed-cn", "client-cert-allowed-hostname", "peer-cert-allowed-cn", "peer-cert-allowed-hostname"),
+    ),
+    **_refused(Kind.LIST, "remove it, and require client certificates", "host-whitelist"),
+    **_refused(Kind.TEXT, "TLS 1.3 cannot be turned off. Remove it", "tls-max-version"),
+    **_refused(Kind.TEXT, "there is no proxy mode. Point the clients to the servers", "proxy"),
+    **_ignored(
+        Kind.BOOL,
+        """compact-hash-check-enabled discovery-insecure-skip-tls-verify discovery-insecure-transport enable-distributed-tracing
+        enable-log-rotation enable-pprof enable-v2 force-new-cluster initial-corrupt-check initial-election-tick-advance
+        memory-mlock peer-skip-client-san-verification pre-vote socket-reuse-address socket-reuse-port stop-grpc-service-on-defrag
+        strict-reconfig-check txn-mode-write-with-shared-buffer unsafe-no-fsync""",
+    ),
+    **_ignored(
+        Kind.TEXT,
+        """backend-bbolt-freelist-type client-cert-file client-key-file discovery discovery-cacert discovery-cert
+        discovery-endpoints discovery-fallback discovery-key discovery-password discovery-proxy discovery-srv discovery-srv-name
+        discovery-token discovery-user distributed-tracing-address distributed-tracing-instance-id
+        distributed-tracing-service-name enable-v2v3 log-rotation-config-json logger peer-client-cert-file peer-client-key-file
+        v2-deprecation""",
+    ),
+    **_ignored(
+        Kind.NUMBER,
+        """backend-batch-limit bootstrap-defrag-threshold-megabytes compaction-batch-limit distributed-tracing-sampling-rate
+        max-concurrent-streams max-learners max-snapshots max-wals proxy-dial-timeout proxy-failure-wait proxy-read-timeout
+        proxy-refresh-interval proxy-write-timeout self-signed-cert-validity snapshot-catchup-entries""",
+    ),
+    **_ignored(
+        Kind.DURATION,
+        """backend-batch-interval compact-hash-check-time compaction-sleep-interval corrupt-check-time discovery-dial-timeout
+        discovery-keepalive-time discovery-keepalive-timeout discovery-request-timeout downgrade-check-time raft-read-timeout
+        raft-write-timeout warning-apply-duration warning-unary-request-duration""",
+    ),
+    # Flags of etcd 0.4, which later releases still accept.
+    **_ignored(
+        Kind.BOOL,
+        """cluster-active-size cluster-remove-delay cluster-sync-interval config force max-result-buffer max-retry-attempts
+        peer-election-timeout peer-heartbeat-interval retry-interval snapshot v vv""",
+    ),
+}
+
+EXPERIMENTAL: Final = (
+    "bootstrap-defrag-threshold-megabytes", "compact-hash-check-enabled", "compact-hash-check-time", "compaction-batch-limit",
+    "compaction-sleep-interval", "corrupt-check-time", "distributed-tracing-address", "distributed-tracing-instance-id",
+    "distributed-tracing-sampling-rate", "distributed-tracing-service-name", "downgrade-check-time", "enable-distributed-tracing",
+    "enable-lease-checkpoint", "enable-lease-checkpoint-persist", "enable-v2v3", "initial-corrupt-check", "max-learners",
+    "memory-mlock", "peer-skip-client-san-verification", "snapshot-catchup-entries", "stop-grpc-service-on-defrag",
+    "txn-mode-write-with-shared-buffer", "warning-apply-duration", "warning-unary-request-duration",
+    "watch-progress-notify-interval",
+)  # fmt: skip
+"""Settings whose flag also exists with `EXPERIMENTAL_PREFIX`."""
