@@ -64,7 +64,8 @@ def test_every_command_has_a_help_page(path: tuple[str, ...], capsys: pytest.Cap
 def test_every_command_refuses_unknown_flags(path: tuple[str, ...], capsys: pytest.CaptureFixture[str]) -> None:
     code = call(path, "-bogus")
     output = capsys.readouterr()
-    assert (code, output.out) == (1, "")
+    # etcd has an exit code of its own for this.
+    assert (code, output.out) == (2 if path == ("etcd",) else 1, "")
     if isinstance(COMMANDS[path[:1]], Action):
         assert output.err.startswith("flag provided but not defined: -bogus\nUsage:\n")
 
