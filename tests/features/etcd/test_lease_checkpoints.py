@@ -1,0 +1,109 @@
+"""Checkpoints of the remaining time of leases. The timers use a clock that only the test advances."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from discovery.config.options import Etcd
+from discovery.features.etcd.rpc import leader as leader_module
+from discovery.features.etcd.state import operations as o
+from discovery.features.etcd.state.leases import Lease
+from tests.server.rig import Cluster, start_cluster, wait_until
+
+from .helpers import write
+
+HOUR = 3600
+
+
+class Clock:
+    seconds = 0.0
+
+    def monotonic(self) -> float:
+        return self.seconds
+
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
+    monkeypatch.setattr(leader_module, "time", clock := Clock())
+    return clock
+
+
+def set_checkpoints(cluster: Cluster, *, enabled: bool) -> None:
+    etcd = Etcd(enable_lease_checkpoint=enabled, lease_checkpoint_interval=0.05)
+    cluster.agent_options = replace(cluster.agent_options, etcd=etcd)
+
+
+async def find_leader(cluster: Cluster) -> Any:
+    """Return the backend of the leader when its timers run."""
+    backend = await (await cluster.leader()).server.context.load_feature("etcd")
+    # The first write creates the store, and the timers then start again.
+    await write(backend, o.Put(b"a"))
+    await backend.time_to_live(1)
+    return backend
+
+
+@asynccontextmanager
+async def start_with_checkpoint(folder: Path, size: int, clock: Clock) -> AsyncIterator[Cluster]:
+    """Start a cluster with the leases 1 and 2 of an hour, and with checkpoints from five minutes later."""
+    async with start_cluster(folder) as cluster:
+        set_checkpoints(cluster, enabled=True)
+        await cluster.bootstrap(size)
+        backend = await find_leader(cluster)
+        await write(backend, o.LeaseGrant(1, HOUR), o.LeaseGrant(2, HOUR))
+        clock.seconds += 300
+        await wait_until(lambda: backend.store.leases[2].remaining, "a checkpoint")
+        yield cluster
+
+
+async def test_next_leader_knows_checkpoints_and_the_last_keep_alive(tmp_path: Path, clock: Clock) -> None:
+    async with start_with_checkpoint(tmp_path, 3, clock) as cluster:
+        first, backend = await cluster.leader(), await find_leader(cluster)
+        assert await backend.keep_alive([2]) == [HOUR]
+        with first.isolated():
+            await first.stop()
+        backend = await find_leader(cluster)
+        assert [await backend.time_to_live(each) for each in (1, 2)] == [HOUR - 300, HOUR]
+
+        clock.seconds += HOUR - 298
+        await wait_until(lambda: 1 not in backend.store.leases, "the expiry")
+        assert await backend.keep_alive([1, 2]) == [0, HOUR]
+
+
+async def test_checkpoint_survives_a_restart_and_ends_with_a_keep_alive(tmp_path: Path, clock: Clock) -> None:
+    async with start_with_checkpoint(tmp_path, 1, clock) as cluster:
+        # A keep-alive must remove a checkpoint even if the leader writes none.
+        set_checkpoints(cluster, enabled=False)
+        await cluster.nodes[0].restart()
+        backend = await find_leader(cluster)
+        assert await backend.time_to_live(1) == HOUR - 300
+        await backend.keep_alive([1])
+        clock.seconds += 100
+        await cluster.nodes[0].restart()
+        backend = await find_leader(cluster)
+        assert [await backend.time_to_live(each) for each in (1, 2)] == [HOUR, HOUR - 300]
+
+
+async def test_keep_alive_removes_a_checkpoint_that_is_still_proposed(tmp_path: Path) -> None:
+    async with start_cluster(tmp_path, 1) as cluster:
+        backend = await find_leader(cluster)
+        await write(backend, o.LeaseGrant(1, HOUR))
+        checkpoint = backend.leader._propose_checkpoints([(backend.store.leases[1], 5)])
+        await asyncio.gather(checkpoint, backend.keep_alive([1]))
+        assert backend.store.leases[1].remaining == 0
+
+
+def test_only_leases_with_an_outdated_time_get_a_checkpoint() -> None:
+    clock, ttls = Clock(), {1: HOUR, 2: HOUR, 3: 10}
+    leases = {each: Lease(each, ttl, 1) for each, ttl in ttls.items()}
+    timers = leader_module.LeaseTimers(leases, clock.monotonic)
+    for each in leases:
+        timers.restart(each)
+    clock.seconds += 20
+    timers.restart(2)
+    clock.seconds += 20.5
+    assert timers.find_checkpoints([1, 2, 3, 4], 30) == [(leases[1], HOUR - 40)]
