@@ -22,9 +22,9 @@ from tests.schema import SCHEMA
 
 from .store_helpers import check, config_entry, coordinates, intention, kv_op, query, registration, serf, service, session, uuid
 
-BLOCKS = "f0e36658212b8882888dee6eb2bfebbe64aa49157bb6d43e36f4ee664337e362"
-SNAPSHOT = "0c9c7dfb5909182fe4ab762ad32733ee90a25238ab6641af3868794dacf9673d"
-SNAPSHOT_AFTER_RESTORE = "7f7602ff3e25d3cfa9a8b5b43cd74a95f39ff4b46be060937b6789ee08b51199"
+BLOCKS = "c6b3b56b2dc4a68cc53f0568def0ab023288b27745219b3f1034607605ad129b"
+SNAPSHOT = "c9001eeb5e24da94d3b379c62dced3f61ea244dfa24c4e55d4b2dca6075a5540"
+SNAPSHOT_AFTER_RESTORE = "815a7f9e3af674e4c4f00b56e1b58da13fbbade95fe23d9aada63a93fd607b14"
 
 TIME = "2026-01-02T03:04:05Z"
 POLICY = a.AclPolicy(id=uuid(31), name="policy", rules='operator = "read"')

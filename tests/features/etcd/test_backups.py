@@ -11,7 +11,7 @@ import pytest
 from discovery.cli.commands import operator_recover
 from discovery.features.etcd.state import operations as o
 from discovery.server.replication.peers_file import PEERS_FILE
-from tests.cluster.agents import TIMEOUT_SECONDS, Agent
+from tests.cluster.agents import TIMEOUT_SECONDS, Agent, until
 from tests.server.rig import start_cluster
 
 from .helpers import Client, etcdctl, run_etcd_agent, write
@@ -42,11 +42,14 @@ def test_restore_brings_back_keys_and_leases_and_cancels_watches(agent: Agent, c
 
 
 def test_watchers_of_lost_clusters_end_as_compacted(agent: Agent, client: Client, tmp_path: Path) -> None:
-    backup = agent.exchange("GET", "/v1/snapshot")[2]
+    client.call("Put", key=b"saved")
+    archive = agent.exchange("GET", "/v1/snapshot")[2]
+    etcd_file = b"".join(response.blob for response in client.call("Snapshot"))
     seen = max(client.call("Put", key=b"lost").header.revision for _ in range(20))
-    for name in ("second", "third"):
+    for name, backup in (("second", archive), ("third", etcd_file)):
         (tmp_path / name).mkdir()
         with run_etcd_agent(tmp_path / name) as new, Client(new.address) as new_client:
+            until(lambda: not new_client.start("Range", key=b"lost").exception(), "etcd's API")
             early, late = new_client.open("Watch"), new_client.open("Watch")
             early.send(create_request={"key": b"lost", "start_revision": seen + 1})
             assert early.receive().created

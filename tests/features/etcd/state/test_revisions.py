@@ -2,6 +2,7 @@
 
 import pytest
 
+from discovery.features.etcd.api.export.buckets import StoreView
 from discovery.features.etcd.state import errors
 from discovery.features.etcd.state import operations as o
 from discovery.model import commands as c
@@ -64,13 +65,15 @@ def test_restore_into_a_new_cluster_ends_logins() -> None:
     assert restore(backup, NOW).write(PUT, caller=caller) == errors.INVALID_AUTH_TOKEN
 
 
-def test_checkpoint_is_part_of_a_backup() -> None:
+def test_checkpoint_is_part_of_both_kinds_of_backups() -> None:
     store = Store()
     store.apply([command(o.LeaseGrant(1, 3600)), command(o.Put(b"a", lease=1))])
     store.write(o.LeaseCheckpoint([(1, etcd_of(store).leases[1].granted_at, 50)]))
     for each in (store, restore(store.save(), NOW)):
         lease = etcd_of(each).leases[1]
         assert (lease.ttl, lease.remaining, list(lease.keys)) == (3600, 50, [b"a"])
+    # The fields ID, TTL and RemainingTTL of etcd's message.
+    assert [row for _, row in StoreView(etcd_of(store)).data_buckets()[b"lease"]()] == [bytes.fromhex("0801 10901c 1832")]
 
 
 def test_checkpoint_and_expiry_spare_a_later_lease_with_the_same_id() -> None:

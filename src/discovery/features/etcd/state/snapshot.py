@@ -24,7 +24,6 @@ class _Summary(o.Record, tag=1, frozen=True):
     alarms: list[o.Alarm]
     members: list[o.PublishMember]
     announcements: list[o.Announcement]
-    keeps_revisions: bool = False
 
 
 class _LeaseRow(o.Record, tag=2, frozen=True):
@@ -65,10 +64,7 @@ class Captured(NamedTuple):
 def capture(store: EtcdStore) -> Captured:
     """Capture the state without copying its versions. Another thread may encode it while the store changes."""
     members = [store.members[member_id] for member_id in sorted(store.members)]
-    announcements = list(store.announcements.values())
-    summary = _Summary(
-        store.revision, store.compact_revision, sorted(store.alarms), members, announcements, store.keeps_revisions
-    )
+    summary = _Summary(store.revision, store.compact_revision, sorted(store.alarms), members, list(store.announcements.values()))
     # All servers have the leases in the order of their grants.
     leases = list(store.leases.values())
     history = store.keyspace.history.copy()
@@ -121,7 +117,7 @@ class Loader:
             raise ValueError(f"compacted revision {summary.compact_revision} is after the current one, {summary.revision}")
         store = self.store
         store.keyspace.revision, store.keyspace.compact_revision = summary.revision, summary.compact_revision
-        store.alarms, store.keeps_revisions = set(summary.alarms), summary.keeps_revisions
+        store.alarms = set(summary.alarms)
         store.members = {member.member_id: member for member in summary.members}
         store.announcements = {each.member_id: each for each in summary.announcements}
 

@@ -46,8 +46,6 @@ class EtcdStore:
         self.announcements: dict[int, o.Announcement] = {}
         self.auth = AuthState()
         self.authorizer = Authorizer(self.auth, self.leases)
-        self.keeps_revisions = False
-        """Set by a migration, which loses no write. The restore of such a store keeps its revision and its history."""
         self.on_lease_change: Callable[[int], None] | None = None
         """Set by the leader. Called with the id after a lease was added to `leases` or removed."""
         self.before_compaction: Callable[[], Steps[None]] | None = None
@@ -232,13 +230,11 @@ class EtcdStore:
         self.alarms.clear()
         # Earlier logins must end, because the users in the backup may have the same names and other passwords.
         auth_revision = max(self.auth.revision, replaced.auth.revision + 1)
-        if self.auth.is_enabled and not self.keeps_revisions:
+        if self.auth.is_enabled:
             auth_revision = choose_revision(auth_revision, unix_seconds)
         self.auth.revision = self.auth.enabled_revision = auth_revision
         self.keyspace.revision = max(self.revision, replaced.revision)
-        if not self.keeps_revisions:
-            yield from self.raise_revision(unix_seconds)
-        self.keeps_revisions = False
+        yield from self.raise_revision(unix_seconds)
 
     def raise_revision(self, unix_seconds: float) -> Steps[None]:
         """Continue above every revision that a client may have seen, and compact all older ones, so that watchers read again."""
