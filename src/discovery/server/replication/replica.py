@@ -813,7 +813,7 @@ class Replica:
         if entry.kind is EntryKind.CONFIGURATION:
             if self._application is None:
                 self.hooks.configuration_changed(self._raft.configuration)
-            if is_forced(entry, self.term_at(entry.index - 1)):
+            if is_forced(entry, self._raft.term_at(entry.index - 1) or 0):
                 self._application = self._application or _Application(self._store, None)
                 return self._continue_application(entry, deadline)
         elif self.is_leader and entry.term == self._raft.term:
