@@ -98,7 +98,7 @@ Servers:
   config_entries.bootstrap: List of [configuration entries](config-entries.md) that the leader creates if they do not exist.
 
 Autopilot of a new cluster:
-  autopilot.cleanup_dead_servers: Whether the leader removes failed servers.
+  autopilot.cleanup_dead_servers: Whether the leader removes failed servers. It does not while a server offers etcd's API.
   autopilot.last_contact_threshold: Longest time without contact to the leader for a healthy server.
   autopilot.max_trailing_logs: Largest number of log entries that a healthy server may lack.
   autopilot.min_quorum:
@@ -146,6 +146,8 @@ etcd's API:
   etcd.require_member_add:
     Whether a new server needs `etcdctl member add` while etcd's authentication is on, or its clients need certificates.
   etcd.advertise_peer_port: Port under which other agents reach `ports.server`, if it is forwarded. 0 means the same port.
+  etcd.max_learners: Number of learners from which `etcdctl member add --learner` is refused.
+  etcd.strict_reconfig_check: Whether `etcdctl member add` is refused while a member with a vote is down or has not started.
   etcd.verify_peer_address: Whether connections to servers require a certificate with their IP address, unless `verify_server_hostname` is set.
 
 Services and checks:

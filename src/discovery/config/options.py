@@ -268,6 +268,8 @@ class Etcd(Section, frozen=True, kw_only=True):
     """Port under which other agents reach `ports.server`. 0: the same."""
     verify_peer_address: bool = False
     require_member_add: bool = False
+    max_learners: int = 1
+    strict_reconfig_check: bool = True
     enable_grpc_gateway: bool = True
 
 

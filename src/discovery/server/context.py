@@ -11,7 +11,7 @@ from typing import Any, Protocol, TypeVar
 from discovery.config.options import Options
 from discovery.model.delegate import ArchiveSink
 from discovery.model.errors import DiscoveryError
-from discovery.model.identifiers import Address, ServerId
+from discovery.model.identifiers import ServerId
 from discovery.model.methods import Method, Reply, Request
 from discovery.model.query import QueryResult
 from discovery.model.requests import Empty, QueryOptions
@@ -45,7 +45,7 @@ class Protection(Protocol):
     async def admit_snapshot(self, token: str, datacenter: str, *, via_socket_file: bool) -> str:
         """Return the token with which to execute a snapshot request of this agent's HTTP API. Raises `DiscoveryError`."""
 
-    def may_join(self, name: str, address: Address) -> bool:
+    def may_join(self, server: ServerMember) -> bool:
         """Return whether the leader may add a server, and log why not. The feature must have `starts_on_server` for this."""
 
 

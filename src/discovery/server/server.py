@@ -265,7 +265,8 @@ class Server:
             has_contact=self.raft_node.has_contact,
             address_of=self.raft_node.addresses.find,
             new_servers=NewServers(self._ping, self._tasks),
-            may_join=lambda name, address: all(each.may_join(name, address) for each in self.context.protections),
+            may_join=lambda server: all(each.may_join(server) for each in self.context.protections),
+            keeps_dead_servers=lambda: self.autopilot.hooks.keeps_dead_servers(),
             metrics=self._metrics,
             log=self._log,
         )

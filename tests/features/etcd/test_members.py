@@ -8,8 +8,8 @@ from typing import Any
 import grpc
 import pytest
 
-from discovery.features.etcd.state.backend import derive_id
 from discovery.features.etcd.state.errors import EtcdError
+from discovery.features.etcd.state.roster import derive_id
 from discovery.raft.messages import AppendEntries
 from tests.cluster.agents import Agent, Cluster, running, until
 from tests.server.rig import start_cluster
@@ -71,6 +71,7 @@ def test_unstarted_members_and_errors_are_those_of_etcd(agent: Agent, real_etcd:
         taken = [[*urls, "http://127.0.0.1:3"], own.peerURLs]
         refusals = [
             *(describe_error(client, "MemberAdd", peerURLs=each, isLearner=True) for each in ([], ["a"], *taken)),
+            describe_error(client, "MemberAdd", peerURLs=["http://127.0.0.1:4"], isLearner=True),
             *(describe_error(client, "MemberPromote", ID=each) for each in (1, own.ID, added.ID)),
             *(describe_error(client, "MemberUpdate", ID=each, peerURLs=own.peerURLs) for each in (1, added.ID)),
             *(describe_error(client, "MemberRemove", ID=each)[1] for each in (1, own.ID)),
@@ -82,12 +83,6 @@ def test_unstarted_members_and_errors_are_those_of_etcd(agent: Agent, real_etcd:
 
     with Client(agent.address) as ours, SequentialClient(real_etcd) as theirs:
         assert run(ours) == run(theirs)
-
-
-@pytest.mark.parametrize("url", ["http://{}:1", "https://{}:8300"])
-def test_new_peer_url_of_a_server_needs_a_restart(agent: Agent, url: str) -> None:
-    flag = f"--peer-urls={url.format(agent.address)}"
-    assert "restart" in etcdctl(agent.address, "member", "update", find_id(agent), flag, succeeds=False)
 
 
 def move_leader(cluster: Cluster) -> Agent:
@@ -106,10 +101,12 @@ def add_and_promote(cluster: Cluster, old: Agent, tmp_path: Path) -> Agent:
     assert "unstarted" in etcdctl(old.address, "member", "list")
     new.start().ready()
     until(lambda: all(member.clientURLs for member in list_members(old).values()), "all servers to publish their URLs")
+    assert find_id(new) == added_id
     assert list_members(old)["new"].isLearner
-    with Client(new.address) as client:
+    with Client(old.address) as client:
         until(lambda: client.start("MemberPromote", ID=int(added_id, 16)).exception() is None, "the promotion")
     assert not list_members(old)["new"].isLearner
+    until(lambda: "false, false" in etcdctl(new.address, "endpoint", "status"), "the new server to learn of its promotion")
     return new
 
 
@@ -128,6 +125,7 @@ def test_members_change_without_loss_of_the_quorum(cluster: Cluster, tmp_path: P
     dead_id = find_id(dead)
     dead.kill()
     assert "unhealthy cluster" in etcdctl(leader.address, "member", "remove", find_id(alive), succeeds=False)
+    assert "unhealthy cluster" in etcdctl(alive.address, "member", "add", "x", "--peer-urls=http://127.0.0.1:1", succeeds=False)
     etcdctl(alive.address, "member", "remove", dead_id)
     assert set(list_members(leader)) == {leader.name, alive.name}
     assert old.wait() == 0
@@ -158,3 +156,5 @@ def test_etcd_clients_cannot_change_servers_while_acls_are_on(tmp_path: Path) ->
     with run_etcd_agent(tmp_path, "", "-hcl=acl { enabled = true }") as agent:
         for words in (("member", "remove"), ("member", "promote"), ("move-leader",)):
             assert "ACLs are enabled" in etcdctl(agent.address, *words, find_id(agent), succeeds=False)
+        learner = ("member", "add", "x", "--learner", "--peer-urls=http://127.0.0.1:1")
+        assert "ACLs are enabled" in etcdctl(agent.address, *learner, succeeds=False)

@@ -52,11 +52,11 @@ SETTINGS: Final[Mapping[str, EtcdSetting]] = {
     **_block(Kind.LIST, "advertise-client-urls", "listen-metrics-urls"),
     **_block(Kind.TEXT, "wal-dir", "metrics", "auto-compaction-mode", "auto-compaction-retention"),
     **_block(Kind.MILLISECONDS, "heartbeat-interval", "election-timeout"),
-    **_block(Kind.NUMBER, "quota-backend-bytes", "max-request-bytes", "max-txn-ops", "bcrypt-cost"),
+    **_block(Kind.NUMBER, "quota-backend-bytes", "max-request-bytes", "max-txn-ops", "bcrypt-cost", "max-learners"),
     **_block(Kind.DURATION, "grpc-keepalive-min-time", "grpc-keepalive-interval", "grpc-keepalive-timeout"),
     **_block(Kind.DURATION, "watch-progress-notify-interval"),
     **_block(Kind.SECONDS, "auth-token-ttl"),
-    **_block(Kind.BOOL, "enable-grpc-gateway"),
+    **_block(Kind.BOOL, "enable-grpc-gateway", "strict-reconfig-check"),
     **_translated(Kind.LIST, "URLs that serve clients", "listen-client-urls", "listen-client-http-urls"),
     **_translated(Kind.TEXT, "File for TLS with clients", "cert-file", "key-file", "trusted-ca-file"),
     **_translated(Kind.BOOL, "Whether the common name of a client's certificate is its user", "client-cert-auth"),
@@ -94,7 +94,7 @@ SETTINGS: Final[Mapping[str, EtcdSetting]] = {
         """compact-hash-check-enabled discovery-insecure-skip-tls-verify discovery-insecure-transport enable-distributed-tracing
         enable-log-rotation enable-pprof enable-v2 force-new-cluster initial-corrupt-check initial-election-tick-advance
         memory-mlock peer-skip-client-san-verification pre-vote socket-reuse-address socket-reuse-port stop-grpc-service-on-defrag
-        strict-reconfig-check txn-mode-write-with-shared-buffer unsafe-no-fsync""",
+        txn-mode-write-with-shared-buffer unsafe-no-fsync""",
     ),
     **_ignored(
         Kind.TEXT,
@@ -107,7 +107,7 @@ SETTINGS: Final[Mapping[str, EtcdSetting]] = {
     **_ignored(
         Kind.NUMBER,
         """backend-batch-limit bootstrap-defrag-threshold-megabytes compaction-batch-limit distributed-tracing-sampling-rate
-        max-concurrent-streams max-learners max-snapshots max-wals proxy-dial-timeout proxy-failure-wait proxy-read-timeout
+        max-concurrent-streams max-snapshots max-wals proxy-dial-timeout proxy-failure-wait proxy-read-timeout
         proxy-refresh-interval proxy-write-timeout self-signed-cert-validity snapshot-catchup-entries""",
     ),
     **_ignored(

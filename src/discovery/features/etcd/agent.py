@@ -3,7 +3,9 @@
 import logging
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
+from functools import partial
 from pathlib import Path
+from typing import Final
 
 from discovery.config.options import Options
 from discovery.daemon import open_files, settings
@@ -12,7 +14,7 @@ from discovery.daemon.errors import StartFailed, opening
 from discovery.daemon.features import AgentContext
 from discovery.model.identifiers import expand_wildcard
 from discovery.model.urls import Url, parse_socket_url, parse_url
-from discovery.storage.files import LOG_FILE, fsync_dir
+from discovery.storage.files import LOG_FILE, atomic_write, fsync_dir
 from discovery.storage.log import LogStore
 from discovery.telemetry import fields
 from discovery.transport.listeners.options import Listener
@@ -23,6 +25,8 @@ from .api.server import EtcdServer
 from .rpc.backend import ServerBackend
 
 _log = logging.getLogger("discovery.daemon")
+
+_REMOVED_FILE: Final = "member-removed"
 
 
 def check_directories(options: Options) -> None:
@@ -60,6 +64,11 @@ def link_raft_directory(link: Path, wal_dir: Path) -> None:
 
 def prepare(agent: AgentContext) -> None:
     options = agent.options
+    if not options.dev_mode and Path(options.data_dir, _REMOVED_FILE).exists():
+        raise StartFailed(
+            f"the member has been permanently removed from the cluster. To let it join again, empty {options.data_dir} "
+            'and run "etcdctl member add"'
+        )
     agent.metrics.raft_observer = RaftMeasurements(settings.raft_options(options).timings().heartbeat_interval)
     if options.etcd.wal_dir and not options.dev_mode:
         link_raft_directory(Path(options.data_dir) / "raft", Path(options.etcd.wal_dir))
@@ -71,7 +80,7 @@ async def run(agent: AgentContext) -> AsyncIterator[None]:
     assert agent.server is not None
     options = agent.options
     backend: ServerBackend = await agent.server.load_feature("etcd")
-    backend.membership.start_leaving = agent.start_leaving
+    backend.membership.start_leaving = partial(_leave_for_good, agent)
     server = EtcdServer(backend, _etcd_options(options), agent.metrics)
     etcd, timeout = options.etcd, options.limits.https_handshake_timeout
     try:
@@ -90,6 +99,16 @@ async def run(agent: AgentContext) -> AsyncIterator[None]:
         await server.stop()
 
 
+def _leave_for_good(agent: AgentContext) -> None:
+    """Exit, and mark the data directory. After a restart, the server might not find a leader that tells it of its removal."""
+    agent.start_leaving()
+    if not agent.options.dev_mode:
+        try:
+            atomic_write(Path(agent.options.data_dir, _REMOVED_FILE), b"")
+        except OSError as error:
+            _log.warning("failed to mark data_dir as that of a removed member, do not start it again", extra=fields(error=error))
+
+
 def _list_bound_urls(texts: Sequence[str]) -> list[Url]:
     """Return one URL for each socket."""
     hosts: dict[Url, list[str]] = {}
@@ -104,6 +123,9 @@ def _etcd_options(options: Options) -> EtcdOptions:
         name=options.node_name,
         advertise_client_urls=etcd.advertise_client_urls,
         has_peer_tls=rpc_options(options).verify_outgoing,
+        has_acls=options.acl.enabled,
+        max_learners=etcd.max_learners,
+        strict_reconfig_check=etcd.strict_reconfig_check,
         quota_backend_bytes=max(0, etcd.quota_backend_bytes),
         max_request_bytes=etcd.max_request_bytes,
         max_txn_ops=etcd.max_txn_ops,

@@ -27,11 +27,14 @@ class EtcdLeasesRequest(Request, frozen=True, kw_only=True):
     renew: bool = False
 
 
-EtcdMemberAction = Literal["lead", "promote", "remove", "leave"]
+EtcdMemberAction = Literal["lead", "promote", "remove", "check", "leave"]
 
 
 class EtcdMemberRequest(Request, frozen=True, kw_only=True):
-    """Change of a server. The leader executes all actions except `leave`, which it sends to the server that it removes."""
+    """Change of a member. The leader executes all actions except `leave`, which it sends to the server that it has removed.
+
+    `check` changes nothing, and fails unless all voters reply.
+    """
 
     action: EtcdMemberAction = "lead"
     member_id: int = 0

@@ -8,6 +8,7 @@ import asyncio
 import logging
 import math
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Final
 
@@ -75,6 +76,17 @@ class Observation(msgspec.Struct, frozen=True):
     meta: dict[str, str]
 
 
+@dataclass
+class AutopilotHooks:
+    """Rules that a feature may replace if its clients manage the servers themselves."""
+
+    keeps_dead_servers: Callable[[], bool] = lambda: False
+    """Whether dead servers stay in the Raft configuration until an operator removes them, even if gossip forgets them."""
+    may_promote: Callable[[ServerId], bool] = lambda server_id: True
+    skips_stabilization: Callable[[ServerId], bool] = lambda server_id: False
+    """Whether a server gets its vote as soon as it is healthy."""
+
+
 def _find_stable_non_voters(observations: Iterable[Observation]) -> set[ServerId]:
     return {each.server.id for each in observations if each.status.stable and not each.status.voter}
 
@@ -105,6 +117,7 @@ class Autopilot:
         self._health: dict[str, _HealthRecord] = {}
         self._replicas_since: dict[ServerId, float] = {}
         """Times since when gossip has called servers read replicas, by id."""
+        self.hooks = AutopilotHooks()
         self.refusal = ""
         """Reason why the last pass has not removed dead servers, or an empty string."""
 
@@ -136,7 +149,7 @@ class Autopilot:
         decision = decide(
             [each.status for each in observations],
             zones=bool(settings.redundancy_zone_tag),
-            cleanup=settings.cleanup_dead_servers,
+            cleanup=settings.cleanup_dead_servers and not self.hooks.keeps_dead_servers(),
             min_quorum=settings.min_quorum,
         )
         if decision.refusal and decision.refusal != self.refusal:
@@ -196,14 +209,15 @@ class Autopilot:
         health = self._record_health(server.id, healthy)
         meta = self._node_meta(server.id)
         now = asyncio.get_running_loop().time()
+        stabilization = 0.0 if self.hooks.skips_stabilization(server.id) else settings.server_stabilization_time.seconds
         status = ServerStatus(
             id=server.id,
             name=member.name if member is not None else "",
             voter=server.voter,
             leader=leader,
-            may_vote=self._may_vote(server, member, settings),
+            may_vote=self._may_vote(server, member, settings) and (server.voter or self.hooks.may_promote(server.id)),
             healthy=healthy,
-            stable=healthy and now - health.since >= settings.server_stabilization_time.seconds,
+            stable=healthy and now - health.since >= stabilization,
             dead=not leader and is_dead(gossip_status, last_contact, DEAD_SERVER_TIMEOUT),
             zone=meta.get(settings.redundancy_zone_tag, "") if settings.redundancy_zone_tag else "",
         )

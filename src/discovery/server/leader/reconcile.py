@@ -82,7 +82,8 @@ class Reconciler:
         has_contact: Callable[[ServerId], bool],
         address_of: Callable[[ServerId], Address],
         new_servers: NewServers,
-        may_join: Callable[[str, Address], bool],
+        may_join: Callable[[ServerMember], bool],
+        keeps_dead_servers: Callable[[], bool],
         metrics: Metrics,
         log: logging.Logger,
     ) -> None:
@@ -92,6 +93,7 @@ class Reconciler:
         self._address_of = address_of
         self._new_servers = new_servers
         self._may_join = may_join
+        self._keeps_dead_servers = keeps_dead_servers
         self._limited_log = RateLimitedLog(log)
         self._replica = replica
         self._store = store
@@ -300,7 +302,8 @@ class Reconciler:
         if _id_of(member) == self._replica.server_id.lower():
             return
         server = parse_server(member)
-        if server is not None and not self._is_alive(server.id) and not await self._remove_from_raft(server):
+        is_kept = member.status == FAILED and self._keeps_dead_servers()
+        if server is not None and not is_kept and not self._is_alive(server.id) and not await self._remove_from_raft(server):
             self.queue.postpone(member)
         if self._owns_node(member):
             self._log.info("deregistering member", extra=fields(member=member.name, reason=reason))
@@ -354,7 +357,7 @@ class Reconciler:
         if known is not None and self._has_contact(server.id) and self._address_of(server.id) != server.rpc_address:
             self._log_contradiction(known, f"its address is {server.rpc_address}")
             return False
-        if known is None and not self._may_join(server.name, server.rpc_address):
+        if known is None and not self._may_join(server):
             return False
         previous_owners = [
             other for other in configuration.servers if other.address == server.rpc_address and other.id != server.id

@@ -24,6 +24,9 @@ class EtcdOptions(msgspec.Struct, frozen=True, kw_only=True):
     advertise_client_urls: tuple[str, ...] = ()
     has_peer_tls: bool = False
     """Whether connections to other servers use TLS."""
+    has_acls: bool = False
+    max_learners: int = 1
+    strict_reconfig_check: bool = True
     quota_backend_bytes: int = 2 * 1024**3
     """0: no quota."""
     max_request_bytes: int = 1536 * 1024

@@ -15,6 +15,7 @@ from discovery.transport.listeners.listener_set import ListenerSet
 from discovery.transport.listeners.options import Listener
 
 from .access.guard import Guard
+from .access.learners import restrict_learner
 from .gateway.connection import HttpConnection
 from .gateway.replies import PageHandler
 from .gateway.routing import Gateway
@@ -49,6 +50,7 @@ class EtcdServer:
         )
         watches, health = WatchService(context), Health(backend)
         self._add_services(context, router, watches)
+        restrict_learner(router, backend)
         guard.protect(router)
         gateway.pages = health.list_pages() | {"/metrics": MetricsPage(context, router, watches, health, metrics).serve}
         self._monitoring = _create_monitoring_connections(gateway.pages, options)

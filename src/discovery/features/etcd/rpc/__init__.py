@@ -1,7 +1,7 @@
 """Server side of the etcd API. A server installs it if the API is enabled, if its state has etcd data, or if another one calls.
 
 `backend.py` finds the leader for the API, and `leader.py` executes what arrives there and ends leases. `compaction.py` decides
-when history ends.
+when history ends. `membership.py` changes the members, and `autopilot.py` keeps autopilot from undoing that.
 """
 
 from discovery.acl.identity import PermissionDenied
@@ -9,6 +9,7 @@ from discovery.features.etcd import schema
 from discovery.server.access.call import SERVERS_ONLY
 from discovery.server.context import ServerContext
 
+from .autopilot import create_hooks
 from .backend import ServerBackend
 from .protection import EtcdProtection
 
@@ -16,7 +17,7 @@ from .protection import EtcdProtection
 def install(server: ServerContext) -> ServerBackend:
     """Return the backend of the API."""
     backend = ServerBackend(server)
-    protection = EtcdProtection(server, backend)
+    protection = EtcdProtection(server, backend, backend.membership)
 
     async def handle(request: schema.EtcdWriteRequest | schema.EtcdLeasesRequest | schema.EtcdMemberRequest) -> schema.EtcdReply:
         # Also without access control lists, because the caller would bypass the client certificates of the etcd port.
@@ -33,5 +34,7 @@ def install(server: ServerContext) -> ServerBackend:
     server.add_leader_task(backend.leader.expire_leases)
     if (etcd := server.agent_options.etcd).enable_lease_checkpoint:
         server.add_leader_task(lambda: backend.leader.checkpoint_leases(etcd.lease_checkpoint_interval))
+    server.add_leader_task(backend.membership.match_servers)
+    server.autopilot.hooks = create_hooks(server, backend)
     backend.start(server.tasks)
     return backend

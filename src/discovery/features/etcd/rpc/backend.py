@@ -23,8 +23,9 @@ from discovery.features.etcd.schema import (
 from discovery.features.etcd.state import State as EtcdState
 from discovery.features.etcd.state import errors
 from discovery.features.etcd.state import operations as o
-from discovery.features.etcd.state.backend import Member, RaftStatus, Tracker, derive_id
+from discovery.features.etcd.state.backend import RaftStatus, Tracker
 from discovery.features.etcd.state.errors import EtcdError
+from discovery.features.etcd.state.roster import Member, Roster, derive_id
 from discovery.features.etcd.state.store import EtcdStore
 from discovery.model.errors import DiscoveryError, NoLeader, OutcomeUnknown
 from discovery.model.identifiers import Address
@@ -62,11 +63,12 @@ class ServerBackend:
         self._tracker_ids = itertools.count(1 + secrets.randbits(62))
         self._forwarded_bytes = 0
         self._forwarding_ended = asyncio.Event()
+        self._roster_sources: tuple[object, object] = (None, None)
+        self._roster = Roster((), ())
         self.member_id = derive_id(server.options.node_id)
+        self.awaits_promotion = False
         self.has_caught_up = False
-        self.membership = Membership(
-            replica, server.autopilot, server.leader_link, has_acls=server.identities.enabled, log=server.log
-        )
+        self.membership = Membership(server, self)
         self.leader = EtcdLeader(replica, lambda: self.store)
 
     def start(self, tasks: BackgroundTasks) -> None:
@@ -96,16 +98,39 @@ class ServerBackend:
 
     def status(self) -> RaftStatus:
         replica = self._replica
-        return RaftStatus(derive_id(replica.leader_id) if replica.leader_id else 0, replica.commit_index, replica.applied_index)
+        leader_id = self.roster.id_of(replica.leader_id) if replica.leader_id else 0
+        return RaftStatus(leader_id, replica.commit_index, replica.applied_index)
 
-    def members(self) -> list[Member]:
-        servers = self._replica.configuration.servers
-        return sorted(Member(derive_id(each.id), self._name_of(each.id), each.address, each.voter) for each in servers)
+    @property
+    def roster(self) -> Roster:
+        self._refresh_roster()
+        return self._roster
+
+    def _refresh_roster(self) -> None:
+        """Update the roster, and the attributes that each call reads. A change replaces its sources as a whole."""
+        configuration, announcements = self._replica.configuration, self.store.announcements
+        if self._roster_sources[0] is configuration and self._roster_sources[1] is announcements:
+            return
+        self._roster_sources = configuration, announcements
+        self._roster = Roster(configuration.servers, announcements.values())
+        own = self._roster.find_by_server(self._options.node_id)
+        self.member_id = self._roster.id_of(self._options.node_id)
+        self.awaits_promotion = own is not None and own.awaits_promotion
+
+    def find_published(self, member: Member) -> o.PublishMember | None:
+        return self.store.members.get(derive_id(member.server.id)) if member.server else None
+
+    def name_of(self, member: Member) -> str:
+        if published := self.find_published(member):
+            return published.name
+        # Clients take a name as the sign that an added member serves, so it waits for the client URLs.
+        return self._name_of(member.server.id) if member.server and (member.has_vote or not member.announcement) else ""
 
     def subscribe(self, callback: Callable[[], None]) -> None:
         self._subscribers.append(callback)
 
     def notify(self) -> None:
+        self._refresh_roster()
         for callback in self._subscribers:
             callback()
 
@@ -253,28 +278,21 @@ class ServerBackend:
     async def _keep_published(self) -> None:
         """Keep the client URLs and the retention of this server in the store. Remove them if etcd is off here."""
         etcd, log = self._etcd_options, RateLimitedLog(self._log)
-        wanted = absent = o.PublishMember(self.member_id)
+        own_id = derive_id(self._options.node_id)
+        wanted = absent = o.PublishMember(own_id)
         if etcd.enabled:
             retention = read_retention(etcd)
             seconds, revisions = (float(retention), 0) if etcd.auto_compaction_mode == "periodic" else (0.0, int(retention))
-            wanted = o.PublishMember(self.member_id, self._options.node_name, etcd.advertise_client_urls, seconds, revisions)
+            wanted = o.PublishMember(own_id, self._options.node_name, etcd.advertise_client_urls, seconds, revisions)
         while True:
             try:
                 if not self.has_caught_up:
                     await self.barrier()
-                await self._claim_announcement()
-                if self.store.members.get(self.member_id, absent) != wanted:
+                if self.store.members.get(own_id, absent) != wanted:
                     await self.write([o.encode(o.Request(wanted, caller=o.SERVER))])
             except EtcdError as error:
                 log.warning("failed to publish the etcd settings of this server, will retry", error=error)
             await asyncio.sleep(_PUBLISH_INTERVAL)
-
-    async def _claim_announcement(self) -> None:
-        """Record that this server is the member that a client has added with its address."""
-        own = self._replica.configuration.get(self._replica.server_id)
-        for announced in list(self.store.announcements.values()):
-            if own and own.address in announced.addresses and not announced.joined_as:
-                await self.write([o.encode(o.Request(replace(announced, joined_as=self.member_id), caller=o.SERVER))])
 
 
 def _may_have_pairs(result: o.Result) -> bool:

@@ -36,11 +36,8 @@ class Compactor:
 
     def _find_settings(self) -> o.PublishMember:
         """Return the settings of this server. If etcd is off here, return those of another one."""
-        published = self._backend.store.members
-        member_ids = [self._backend.member_id]
-        if member_ids[0] not in published:
-            member_ids = sorted(member.id for member in self._backend.members())
-        return next((published[each] for each in member_ids if each in published), o.PublishMember(0))
+        members = sorted(self._backend.roster.members, key=lambda member: member.id != self._backend.member_id)
+        return next(filter(None, map(self._backend.find_published, members)), o.PublishMember(0))
 
     async def _check(self, settings: o.PublishMember) -> None:
         backend = self._backend

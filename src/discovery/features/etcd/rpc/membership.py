@@ -1,100 +1,125 @@
 """Changes of the Raft configuration and of the leader that clients of etcd's API request."""
 
 import asyncio
-import logging
 import time
 from collections.abc import Callable
 from typing import Final
 
+from discovery.features.etcd.peer_urls import resolve
 from discovery.features.etcd.schema import ETCD_MEMBER, EtcdMemberRequest, EtcdReply
 from discovery.features.etcd.state import errors
 from discovery.features.etcd.state import operations as o
-from discovery.features.etcd.state.backend import derive_id
+from discovery.features.etcd.state.backend import Backend
 from discovery.features.etcd.state.errors import EtcdError
-from discovery.model.errors import NoLeader
-from discovery.model.identifiers import ServerId
-from discovery.server.execution.dispatch import LeaderLink
-from discovery.server.leader.autopilot import Autopilot, Observation
-from discovery.server.replication.replica import Replica
+from discovery.features.etcd.state.roster import Member, derive_id
+from discovery.model.errors import DiscoveryError, NoLeader
+from discovery.model.identifiers import Address, ServerId
+from discovery.model.server_members import ServerMember
+from discovery.raft.messages import Server
+from discovery.server.context import ServerContext
+from discovery.server.leader.autopilot import Observation
 from discovery.telemetry import fields
+from discovery.telemetry.rate_limited_log import RateLimitedLog
 
 _MIN_REPLY_SECONDS: Final = 1.5
 _POLL_SECONDS: Final = 0.05
+_MATCH_INTERVAL: Final = 1.0
 
 
 class Membership:
     """Executes `EtcdMemberRequest`s one at a time, so that concurrent removals cannot break the quorum."""
 
-    def __init__(self, replica: Replica, autopilot: Autopilot, link: LeaderLink, *, has_acls: bool, log: logging.Logger) -> None:
-        self._replica = replica
-        self._autopilot = autopilot
-        self._link = link
-        self._has_acls = has_acls
-        self._log = log
+    def __init__(self, server: ServerContext, backend: Backend) -> None:
+        self._server = server
+        self._backend = backend
+        self._replica = server.replica
+        self._log = server.log
+        self._limited_log = RateLimitedLog(server.log)
         self._lock = asyncio.Lock()
+        self._is_leaving = False
         self.start_leaving: Callable[[], object] | None = None
         """Makes this agent leave the cluster and exit. None: etcd's API is off here."""
 
+    # --- Requests ---
+
     async def execute(self, request: EtcdMemberRequest) -> None:
         """Execute a request. Raises `EtcdError` and `DiscoveryError`; after `NoLeader`, the caller tries again."""
-        if self._has_acls:
-            # etcd's root user is no substitute for a token: while authentication is off, any client can create that user.
-            raise EtcdError(errors.SERVERS_NEED_TOKEN)
         if request.action == "leave":
             self._leave(request.member_id)
             return
+        # A change has several steps, which must not end when the client disconnects.
+        await asyncio.shield(self._server.tasks.spawn(self._lead_change(request), expected=(EtcdError, DiscoveryError)))
+
+    async def _lead_change(self, request: EtcdMemberRequest) -> None:
         async with self._lock:
             await self._replica.read_barrier()
-            target = next((each for each in self._autopilot.observe() if derive_id(each.server.id) == request.member_id), None)
-            if request.action == "lead":
-                await self._move_leader(target)
-            elif target is None:
+            member = self._backend.roster.find(request.member_id)
+            if member and member.server:
+                self._refuse_with_acls()
+            if request.action == "check":
+                await self._require_replies(lambda replying: replying.issuperset(self._replica.configuration.voters()))
+            elif request.action == "lead":
+                await self._move_leader(member)
+            elif member is None:
                 raise EtcdError(errors.MEMBER_NOT_FOUND)
             elif request.action == "promote":
-                await self._promote(target)
+                await self._promote(member)
+            elif member.server is None:
+                await self._write(o.RemoveMember(member.id))
             else:
-                await self._remove(target, request.datacenter)
+                await self._remove(member, member.server)
 
-    async def _move_leader(self, target: Observation | None) -> None:
-        if target is None or not target.server.voter:
+    def _refuse_with_acls(self) -> None:
+        # etcd's root user is no substitute for a token: while authentication is off, any client can create that user.
+        if self._server.identities.enabled:
+            raise EtcdError(errors.SERVERS_NEED_TOKEN)
+
+    async def _move_leader(self, member: Member | None) -> None:
+        if member is None or member.server is None or not member.has_vote:
             raise EtcdError(errors.BAD_LEADER_TRANSFEREE)
-        if not target.status.leader:
-            await self._replica.transfer_leadership(target.server.id)
+        if member.server.id != self._replica.server_id:
+            await self._replica.transfer_leadership(member.server.id)
             # The next leader confirms that it is the target.
             raise NoLeader
 
-    async def _promote(self, target: Observation) -> None:
-        if target.server.voter:
+    async def _promote(self, member: Member) -> None:
+        server = member.server
+        if not member.is_learner:
             raise EtcdError(errors.NOT_LEARNER)
-        if not (target.status.healthy and target.status.may_vote):
+        gossiped = self._observe(server).member if server else None
+        if server is None or gossiped is None or not gossiped.voter:
             raise EtcdError(errors.LEARNER_NOT_READY)
-        self._log.info("promoting server for an etcd client", extra=fields(name=target.status.name, id=target.server.id))
-        await self._replica.add_server(target.server.id, target.server.address, voter=True)
+        await self._require_replies(lambda replying: server.id in replying, errors.LEARNER_NOT_READY)
+        self._log.info("promoting server for an etcd client", extra=fields(name=gossiped.name, id=server.id))
+        if member.announcement:
+            # If the leader fails after this step, autopilot does the next one.
+            await self._write(o.UpdateMember(member.id, is_learner=False))
+        await self._replica.add_server(server.id, server.address, voter=True)
 
-    async def _remove(self, target: Observation, datacenter: str) -> None:
-        server = target.server
-        running, up_to_date = await self._probe_servers()
-        self._require_quorum_without(server.id, up_to_date)
-        if target.status.leader:
-            candidates = up_to_date.intersection(self._replica.configuration.voters()) - {server.id}
-            await self._replica.transfer_leadership(min(candidates))
+    async def _remove(self, member: Member, server: Server) -> None:
+        status = self._observe(server).status
+        others = set(self._replica.configuration.voters()) - {server.id}
+        if not others:
+            raise EtcdError(errors.NOT_ENOUGH_MEMBERS)
+        replying = await self._require_replies(lambda replying: len(replying & others) > len(others) // 2)
+        if status.leader:
+            await self._replica.transfer_leadership(min(replying & others))
             raise NoLeader
-        if server.id in running:
-            # The leader would add a server again that stays in the gossip pool.
-            request = EtcdMemberRequest(
-                datacenter=datacenter,
-                token=self._replica.configuration.cluster_id,
-                action="leave",
-                member_id=derive_id(server.id),
-            )
-            raise_refusal(await self._link.call(server.address, ETCD_MEMBER, request))
-            await self._replica.remove_server(server.id)
-        else:
-            await self._autopilot.remove_failed(target.status)
-        self._log.info("server removed for an etcd client", extra=fields(name=target.status.name, id=server.id))
+        is_running = self._replica.seconds_since_contact(server.id) <= self._replica.timings.election_timeout
+        # This comes first, because the leader would add a server again that stays in the gossip pool.
+        await self._write(o.RemoveMember(member.id, derive_id(server.id), server.address))
+        await self._replica.remove_server(server.id)
+        self._log.info("server removed for an etcd client", extra=fields(name=status.name, id=server.id))
+        if not (is_running and await self._dismiss(server.id, server.address)):
+            await self._server.autopilot.remove_failed(status)
 
-    async def _probe_servers(self) -> tuple[set[ServerId], set[ServerId]]:
-        """Return the servers that reply in Raft from now on, and the subset that has stored all entries committed so far.
+    def _observe(self, server: Server) -> Observation:
+        return next(each for each in self._server.autopilot.observe() if each.server.id == server.id)
+
+    async def _require_replies(
+        self, are_enough: Callable[[set[ServerId]], bool], failure: o.Failure = errors.UNHEALTHY
+    ) -> set[ServerId]:
+        """Return the servers that reply from now on and have all committed entries, once they are enough. Raises `EtcdError`.
 
         Recent contact would include a server that has just failed. A server with a full disk replies, but stores nothing.
         """
@@ -102,26 +127,89 @@ class Membership:
         while True:
             await asyncio.sleep(_POLL_SECONDS)
             await replica.read_barrier()
-            servers, elapsed = set(replica.configuration.ids()), time.monotonic() - started
-            running = {each for each in servers if replica.seconds_since_contact(each) <= elapsed}
-            up_to_date = {each for each in running if replica.follower_state(each)[0] >= committed}
-            if up_to_date == servers or elapsed >= max(_MIN_REPLY_SECONDS, replica.timings.election_timeout / 2):
-                return running, up_to_date
+            elapsed = time.monotonic() - started
+            running = (each for each in replica.configuration.ids() if replica.seconds_since_contact(each) <= elapsed)
+            replying = {each for each in running if replica.follower_state(each)[0] >= committed}
+            if are_enough(replying):
+                return replying
+            if elapsed >= max(_MIN_REPLY_SECONDS, replica.timings.election_timeout / 2):
+                raise EtcdError(failure)
 
-    def _require_quorum_without(self, removed: ServerId, up_to_date: set[ServerId]) -> None:
-        voters = [each for each in self._replica.configuration.voters() if each != removed]
-        if not voters:
-            raise EtcdError(errors.NOT_ENOUGH_MEMBERS)
-        if len(up_to_date.intersection(voters)) <= len(voters) // 2:
-            raise EtcdError(errors.UNHEALTHY)
+    async def _write(self, change: o.MemberChange) -> None:
+        [result] = await self._backend.write([o.encode(o.Request(change, caller=o.SERVER))])
+        if isinstance(result, o.Failure):
+            raise EtcdError(result)
 
-    def _leave(self, member_id: int) -> None:
-        if member_id != derive_id(self._replica.server_id):
+    # --- Servers that join ---
+
+    def admit(self, server: ServerMember, *, needs_member_add: bool) -> bool:
+        """Return whether the leader may add a server, and log why not. Tell a removed one to exit."""
+        roster, names = self._backend.roster, {"server": server.name, "address": server.rpc_address}
+        if roster.is_removed(server.id):
+            self._limited_log.warning('server was removed, it needs an empty data_dir and "etcdctl member add"', **names)
+            self._server.tasks.spawn(self._dismiss(server.id, server.rpc_address))
+            return False
+        if any(member.announcement for member in roster.find_at([server.rpc_address])):
+            return True
+        # A supervisor may restart a removed member after its data was deleted. With ACLs, clients must not block addresses.
+        was_removed = not self._server.identities.enabled and any(server.rpc_address in each.addresses for each in roster.removed)
+        if not (needs_member_add or was_removed):
+            return True
+        reason = "a member with this address was removed" if was_removed else "etcd.require_member_add is set"
+        self._limited_log.warning(
+            'server not added, announce it with "etcdctl member add" if it belongs to this cluster', **names, reason=reason
+        )
+        return False
+
+    async def match_servers(self) -> None:
+        """Record which servers have joined as added members, so that they keep their ids if they move. Only for the leader."""
+        while True:
+            for member in self._backend.roster.members:
+                try:
+                    await self._match(member)
+                except EtcdError as error:
+                    self._limited_log.warning("failed to update etcd member, will retry", member=f"{member.id:x}", error=error)
+            await asyncio.sleep(_MATCH_INTERVAL)
+
+    async def _match(self, member: Member) -> None:
+        if member.announcement is None:
+            return
+        if member.server is None:
+            # A host name may get its address only when the member starts.
+            addresses = await resolve(member.announcement.peer_urls)
+            if addresses != member.announcement.addresses:
+                await self._write(o.UpdateMember(member.id, addresses=addresses))
+        elif member.announcement.joined_as != derive_id(member.server.id):
+            await self._write(o.UpdateMember(member.id, joined_as=derive_id(member.server.id)))
+
+    # --- Removed servers ---
+
+    async def _dismiss(self, server_id: ServerId, address: Address) -> bool:
+        """Tell a removed server to exit, and return whether it does."""
+        request = EtcdMemberRequest(
+            datacenter=self._server.options.datacenter,
+            token=self._replica.configuration.cluster_id,
+            action="leave",
+            member_id=derive_id(server_id),
+        )
+        try:
+            async with asyncio.timeout(_MIN_REPLY_SECONDS):
+                raise_refusal(await self._server.leader_link.call(address, ETCD_MEMBER, request))
+        except (EtcdError, DiscoveryError, TimeoutError) as error:
+            self._limited_log.warning("failed to stop removed server, stop it if it still runs", address=address, error=error)
+            return False
+        return True
+
+    def _leave(self, derived_id: int) -> None:
+        self._refuse_with_acls()
+        if derived_id != derive_id(self._replica.server_id):
             raise EtcdError(errors.MEMBER_NOT_FOUND)
         if self.start_leaving is None:
             raise EtcdError(errors.NOT_REMOVABLE)
-        self._log.warning("an etcd client has removed this server, the agent will exit")
-        self.start_leaving()
+        if not self._is_leaving:
+            self._is_leaving = True
+            self._log.warning("the member has been permanently removed from the cluster, the agent will exit")
+            self.start_leaving()
 
 
 def raise_refusal(reply: EtcdReply) -> None:

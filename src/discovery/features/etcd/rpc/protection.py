@@ -11,21 +11,22 @@ from discovery.features.etcd.state import State as EtcdState
 from discovery.features.etcd.state.backend import Backend
 from discovery.features.etcd.state.errors import EtcdError
 from discovery.model.errors import NoLeader
-from discovery.model.identifiers import Address
+from discovery.model.server_members import ServerMember
 from discovery.server.context import ServerContext
-from discovery.telemetry.rate_limited_log import RateLimitedLog
+
+from .membership import Membership
 
 
 class EtcdProtection:
     """Implementation of `server.context.Protection`."""
 
-    def __init__(self, server: ServerContext, backend: Backend) -> None:
+    def __init__(self, server: ServerContext, backend: Backend, membership: Membership) -> None:
+        self._membership = membership
         self._backend = backend
         self._options = server.options
         self._etcd = server.agent_options.etcd
         self._replica = server.replica
         self._store = server.store
-        self._log = RateLimitedLog(server.log)
 
     def require_server(self, token: str) -> None:
         """Refuse a forwarded call whose token is not the cluster id. Raises `NoLeader`, so that a new server tries again."""
@@ -59,21 +60,9 @@ class EtcdProtection:
         self.check_snapshot("")
         return ""
 
-    def may_join(self, name: str, address: Address) -> bool:
-        """Return whether the leader may add the server at `address`, which then gets all data."""
-        if not (self._etcd.require_member_add and self._is_protected()):
-            return True
-        etcd = self._store.feature(EtcdState).store
-        announcements = etcd.announcements.values() if etcd else ()
-        if any(address in each.addresses for each in announcements):
-            return True
-        self._log.warning(
-            'server not added, announce it with "etcdctl member add" if it belongs to this cluster',
-            server=name,
-            address=address,
-            setting="etcd.require_member_add",
-        )
-        return False
+    def may_join(self, server: ServerMember) -> bool:
+        """Return whether the leader may add a server, which then gets all data."""
+        return self._membership.admit(server, needs_member_add=self._etcd.require_member_add and self._is_protected())
 
     def _guards_snapshots(self) -> bool:
         return not self._options.access.enabled and (self._etcd.enabled or self._store.feature(EtcdState).store is not None)

@@ -2,22 +2,13 @@
 
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
-from hashlib import sha256
 from typing import NamedTuple, Protocol
 
 from discovery.features.etcd.schema import EtcdMemberAction
 
-from .operations import Result
+from .operations import PublishMember, Result
+from .roster import Member, Roster
 from .store import EtcdStore
-
-
-class Member(NamedTuple):
-    """Server in the Raft configuration. `address` is its server port, as `ip:port`."""
-
-    id: int
-    name: str
-    address: str
-    is_voter: bool
 
 
 class RaftStatus(NamedTuple):
@@ -46,7 +37,15 @@ class Backend(Protocol):
         """State of this server. Do not keep it: a snapshot replaces the object."""
 
     @property
-    def member_id(self) -> int: ...
+    def member_id(self) -> int:
+        """Id of this member. Do not keep it: a new server learns it from the log."""
+
+    @property
+    def awaits_promotion(self) -> bool:
+        """Whether a client has added this member as a learner, and none has promoted it."""
+
+    @property
+    def roster(self) -> Roster: ...
 
     @property
     def cluster_id(self) -> int:
@@ -65,7 +64,11 @@ class Backend(Protocol):
 
     def status(self) -> RaftStatus: ...
 
-    def members(self) -> list[Member]: ...
+    def find_published(self, member: Member) -> PublishMember | None:
+        """Return the settings of a member. None if it has not started, or if etcd's API is off there."""
+
+    def name_of(self, member: Member) -> str:
+        """Return the name of a member. Empty if it has not started."""
 
     def subscribe(self, callback: Callable[[], None]) -> None:
         """Call `callback` after each pass of apply, and after `store` was replaced. It must be quick, and must not raise."""
@@ -86,13 +89,9 @@ class Backend(Protocol):
         """Return the remaining seconds of a lease, or -1 if it is unknown. This is also a `barrier`."""
 
     async def change_member(self, action: EtcdMemberAction, member_id: int) -> None:
-        """Make a server the leader, promote it, or remove it. A removed server exits."""
+        """Let the leader execute an action (see `EtcdMemberRequest`). A removed server exits."""
 
 
 def is_learner(backend: Backend) -> bool:
-    return any(member.id == backend.member_id and not member.is_voter for member in backend.members())
-
-
-def derive_id(text: str) -> int:
-    """Return the 64-bit id for the id of a server or cluster. It does not reveal the latter, which is a secret."""
-    return int.from_bytes(sha256(text.encode()).digest()[:8]) or 1
+    member = backend.roster.find(backend.member_id)
+    return member is not None and member.is_learner

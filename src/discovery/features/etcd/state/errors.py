@@ -65,6 +65,8 @@ INVALID_MEMBER_URLS: Final = _define(_INVALID_ARGUMENT, "given member URLs are i
 WRONG_DOWNGRADE_FORMAT: Final = _define(_INVALID_ARGUMENT, "wrong downgrade target version format")
 INVALID_DOWNGRADE_TARGET: Final = _define(_INVALID_ARGUMENT, "invalid downgrade target version")
 MEMBER_NOT_FOUND: Final = _define(_NOT_FOUND, "member not found")
+MEMBER_EXISTS: Final = _define(_FAILED_PRECONDITION, "member ID already exist")
+TOO_MANY_LEARNERS: Final = _define(_FAILED_PRECONDITION, "too many learner members in cluster")
 PEER_URLS_EXIST: Final = _define(_FAILED_PRECONDITION, "Peer URLs already exists")
 NOT_ENOUGH_MEMBERS: Final = _define(_FAILED_PRECONDITION, "re-configuration failed due to not enough started members")
 NOT_LEARNER: Final = _define(_FAILED_PRECONDITION, "can only promote a learner member")
@@ -72,13 +74,11 @@ LEARNER_NOT_READY: Final = _define(_FAILED_PRECONDITION, "can only promote a lea
 NOT_LEADER: Final = _define(_FAILED_PRECONDITION, "not leader")
 BAD_LEADER_TRANSFEREE: Final = _define(_FAILED_PRECONDITION, "bad leader transferee")
 NO_DOWNGRADE: Final = _define(_FAILED_PRECONDITION, "no inflight downgrade job")
+NOT_FOR_LEARNER: Final = _define(_UNAVAILABLE, "rpc not supported for learner")
 UNHEALTHY: Final = _define(_UNAVAILABLE, "unhealthy cluster")
 
 # etcd does not have these errors.
 NOT_REMOVABLE: Final = _define(_FAILED_PRECONDITION, "etcd's API is off on that server; run `discovery leave` there")
-PEER_URL_IS_CONFIGURED: Final = _define(
-    _FAILED_PRECONDITION, "a server takes its only peer URL from its configuration; change it there and restart the server"
-)
 SERVERS_NEED_TOKEN: Final = _define(
     _PERMISSION_DENIED, "ACLs are enabled, so changes of servers need a token; use `discovery leave` or `discovery operator raft`"
 )

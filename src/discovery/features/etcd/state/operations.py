@@ -114,7 +114,7 @@ class SetAlarm(Record, tag=8, frozen=True):
 
 
 class PublishMember(Record, tag=9, frozen=True):
-    """Name and client URLs of a server. Without both, the entry is removed."""
+    """Name and client URLs of a server. Without both, the entry is removed. `member_id` is the result of `derive_id`."""
 
     member_id: MemberId
     name: str = ""
@@ -124,8 +124,8 @@ class PublishMember(Record, tag=9, frozen=True):
     """History that automatic compaction keeps, also at a leader on which etcd is off. Both 0: all of it."""
 
 
-class Announcement(Record, tag=10, frozen=True):
-    """Member that a client has added before its start. Without `peer_urls`, the entry is removed."""
+class Announcement(Record, frozen=True):
+    """What clients have declared about a member. Servers that no client has added, updated or removed have none."""
 
     member_id: MemberId
     peer_urls: tuple[str, ...] = ()
@@ -133,7 +133,31 @@ class Announcement(Record, tag=10, frozen=True):
     """The resolved URLs, as `host:port`."""
     is_learner: bool = False
     joined_as: MemberId = 0
-    """Id of the server that has joined with one of the addresses, or 0."""
+    """Result of `derive_id` for the server that has joined with one of the addresses, or 0."""
+    is_removed: bool = False
+
+
+class AddMember(Record, tag=40, frozen=True):
+    member: Announcement
+    max_learners: int | None = None
+
+
+class UpdateMember(Record, tag=41, frozen=True):
+    """Change of the fields of an `Announcement` that are not None. With `joined_as`, a missing one is created."""
+
+    member_id: MemberId
+    peer_urls: tuple[str, ...] | None = None
+    addresses: tuple[str, ...] | None = None
+    is_learner: bool | None = None
+    joined_as: MemberId | None = None
+
+
+class RemoveMember(Record, tag=42, frozen=True):
+    """Removal of a member. `joined_as` and `address` are those of its server, if it has one."""
+
+    member_id: MemberId
+    joined_as: MemberId = 0
+    address: str = ""
 
 
 class Permission(Record, frozen=True):
@@ -199,9 +223,10 @@ class RoleRevokePermission(Record, tag=30, frozen=True):
 UserChange = UserAdd | UserDelete | UserChangePassword | UserGrantRole | UserRevokeRole
 RoleChange = RoleAdd | RoleDelete | RoleGrantPermission | RoleRevokePermission
 AuthChange = AuthEnable | AuthDisable | UserChange | RoleChange
+MemberChange = AddMember | UpdateMember | RemoveMember
 KeyOperation = Put | DeleteRange | Range | Txn
 LeaseChange = LeaseGrant | LeaseRevoke | LeaseCheckpoint
-Operation = KeyOperation | AuthChange | Compact | LeaseChange | SetAlarm | PublishMember | Announcement
+Operation = KeyOperation | AuthChange | Compact | LeaseChange | SetAlarm | PublishMember | MemberChange
 
 
 class Caller(Record, frozen=True):

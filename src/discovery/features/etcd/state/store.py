@@ -17,12 +17,12 @@ from discovery.state.tables import Steps
 
 from . import errors
 from . import operations as o
+from .announcements import change_announcements
 from .auth import AuthState
 from .authorization import Authorizer
 from .errors import EtcdError
 from .keyspace import Keyspace
 from .leases import Lease
-from .operations import Announcement
 from .pairs import VERSION_OVERHEAD_BYTES, Pair
 from .ranges import read_key, sort_in_steps
 from .revisions import choose_revision
@@ -172,8 +172,8 @@ class EtcdStore:
                 yield from self._compact(operation)
             case o.SetAlarm():
                 self.alarms = self.alarms | {operation.alarm} if operation.is_active else self.alarms - {operation.alarm}
-            case o.Announcement():
-                self.announcements = apply_announcement(self.announcements, operation)
+            case o.AddMember() | o.UpdateMember() | o.RemoveMember():
+                self.announcements = change_announcements(self.announcements, operation)
             case o.PublishMember():
                 self._publish(operation)
             case _:
@@ -254,21 +254,3 @@ def _catch_failure(steps: Steps[o.Result]) -> Steps[o.Result]:
         return (yield from steps)
     except EtcdError as error:
         return error.failure
-
-
-_MAX_UNSTARTED: Final = 16
-
-
-def apply_announcement(existing: dict[int, Announcement], new: Announcement) -> dict[int, Announcement]:
-    """Return the announcements after a change, by member id. Raises `EtcdError`.
-
-    They come from `MemberAdd`, and have no effect on Raft, because servers join by gossip.
-    """
-    others = [each for each in existing.values() if each.member_id != new.member_id]
-    same_address = [each for each in others if not set(each.addresses).isdisjoint(new.addresses)]
-    if any(not each.joined_as for each in same_address):
-        raise EtcdError(errors.PEER_URLS_EXIST)
-    kept = [each for each in (*others, new) if each.peer_urls and each not in same_address]
-    if sum(not each.joined_as for each in kept) > _MAX_UNSTARTED:
-        raise EtcdError(errors.NOT_ENOUGH_MEMBERS)
-    return {each.member_id: each for each in kept}

@@ -10,7 +10,7 @@ from discovery.features.etcd.api.services.context import Context
 from discovery.features.etcd.api.services.maintenance import MIN_SIZE
 from discovery.features.etcd.api.services.watch import WatchService
 from discovery.features.etcd.api.version import CLUSTER_VERSION, SERVER_VERSION
-from discovery.features.etcd.state.backend import Backend, derive_id, is_learner
+from discovery.features.etcd.state.backend import Backend, is_learner
 from discovery.features.etcd.state.store import EtcdStore
 from discovery.tasks import load_module, run_in_steps
 from discovery.telemetry.instruments import Histogram
@@ -105,8 +105,8 @@ def _list_raft(raft: RaftMeasurements) -> Iterator[Series]:
 
 
 def _list_peers(raft: RaftMeasurements, backend: Backend) -> Iterator[Series]:
-    members = {member.id for member in backend.members()}
-    peers = [((f"{derive_id(server):x}",), peer) for server, peer in raft.peers.items() if derive_id(server) in members]
+    roster = backend.roster
+    peers = [((f"{roster.id_of(server):x}",), peer) for server, peer in raft.peers.items() if roster.find_by_server(server)]
     round_trips = {member: peer.round_trips for member, peer in peers}
     sent = {member: peer.sent_bytes for member, peer in peers}
     received = {member: peer.received_bytes for member, peer in peers}

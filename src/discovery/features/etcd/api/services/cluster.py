@@ -1,24 +1,16 @@
-"""The Cluster service. Its members are the servers in the Raft configuration, and the announced ones that have not joined."""
+"""The Cluster service. `state/roster.py` says who the members are."""
 
-import asyncio
 import secrets
-import socket
-from collections.abc import Sequence
-from typing import Final
 
 from discovery.features.etcd.api import messages as m
+from discovery.features.etcd.peer_urls import resolve
 from discovery.features.etcd.state import errors
 from discovery.features.etcd.state import operations as o
-from discovery.features.etcd.state.backend import Member
 from discovery.features.etcd.state.errors import EtcdError
-from discovery.model.identifiers import join_host_port
-from discovery.model.urls import parse_url
+from discovery.features.etcd.state.roster import Member, derive_id
 from discovery.transport.grpc.calls import Call, Router
 
 from .context import Context, parse
-
-_MAX_PEER_URLS: Final = 16
-_MAX_URL_LENGTH: Final = 512
 
 
 class ClusterService:
@@ -41,100 +33,77 @@ class ClusterService:
 
     async def _add(self, data: bytes, call: Call) -> bytes:
         self._context.admit(call)
-        request = parse(m.MemberAddRequest, data)
-        addresses = await _resolve(request.peerURLs)
-        await self._backend.barrier()
-        if self._find_server_at(addresses):
+        request, options = parse(m.MemberAddRequest, data), self._context.options
+        addresses = await resolve(request.peerURLs)
+        await self._catch_up(call)
+        if request.isLearner and options.has_acls:
+            # Nobody could promote it.
+            raise EtcdError(errors.SERVERS_NEED_TOKEN)
+        if options.strict_reconfig_check:
+            await self._require_all_voters(adds_voter=not request.isLearner)
+        if self._backend.roster.find_at(addresses):
             raise EtcdError(errors.PEER_URLS_EXIST)
         added = o.Announcement(secrets.randbits(64) or 1, tuple(request.peerURLs), addresses, request.isLearner)
-        await self._context.write(added, call.caller, o.Done)
-        return self._context.encode(m.MemberAddResponse(member=_describe_unstarted(added), members=self._describe_all()), 0)
+        await self._context.write(o.AddMember(added, options.max_learners), call.caller, o.Done)
+        member = self._describe(Member(added.member_id, None, added))
+        return self._context.encode(m.MemberAddResponse(member=member, members=self._describe_all()), 0)
+
+    async def _require_all_voters(self, *, adds_voter: bool) -> None:
+        """Raise the `EtcdError` of etcd's `strict-reconfig-check` unless all voters run."""
+        voters = [member for member in self._backend.roster.members if not member.is_learner]
+        started = sum(member.server is not None for member in voters)
+        if started < len(voters):
+            lacks_quorum = adds_voter and started <= (len(voters) + 1) // 2
+            raise EtcdError(errors.NOT_ENOUGH_MEMBERS if lacks_quorum else errors.UNHEALTHY)
+        await self._backend.change_member("check", 0)
 
     async def _update(self, data: bytes, call: Call) -> bytes:
         self._context.admit(call)
         request = parse(m.MemberUpdateRequest, data)
-        addresses = await _resolve(request.peerURLs)
-        member, owner = await self._find(call, request.ID), self._find_server_at(addresses)
-        if owner not in (None, member):
+        addresses = await resolve(request.peerURLs)
+        await self._catch_up(call)
+        member = self._backend.roster.find(request.ID)
+        if member is None:
+            raise EtcdError(errors.MEMBER_NOT_FOUND)
+        if any(owner.id != member.id for owner in self._backend.roster.find_at(addresses)):
             raise EtcdError(errors.PEER_URLS_EXIST)
-        if isinstance(member, o.Announcement):
-            await self._context.write(
-                o.Announcement(request.ID, tuple(request.peerURLs), addresses, member.is_learner), call.caller, o.Done
-            )
-        elif owner is None or [parse_url(url).has_tls for url in request.peerURLs] != [self._context.options.has_peer_tls]:
-            raise EtcdError(errors.PEER_URL_IS_CONFIGURED)
+        joined_as = derive_id(member.server.id) if member.server else None
+        change = o.UpdateMember(member.id, tuple(request.peerURLs), addresses, joined_as=joined_as)
+        await self._context.write(change, call.caller, o.Done)
         return self._context.encode(m.MemberUpdateResponse(members=self._describe_all()), 0)
 
     async def _promote(self, data: bytes, call: Call) -> bytes:
         self._context.admit(call)
-        member = await self._find(call, parse(m.MemberPromoteRequest, data).ID)
-        if isinstance(member, o.Announcement):
-            raise EtcdError(errors.LEARNER_NOT_READY if member.is_learner else errors.NOT_LEARNER)
-        await self._backend.change_member("promote", member.id)
+        member_id = parse(m.MemberPromoteRequest, data).ID
+        await self._catch_up(call)
+        await self._backend.change_member("promote", member_id)
         return self._context.encode(m.MemberPromoteResponse(members=self._describe_all()), 0)
 
     async def _remove(self, data: bytes, call: Call) -> bytes:
         self._context.admit(call)
-        member = await self._find(call, parse(m.MemberRemoveRequest, data).ID)
-        if isinstance(member, o.Announcement):
-            await self._context.write(o.Announcement(member.member_id), call.caller, o.Done)
-            remaining = self._describe_all()
-        else:
-            await self._backend.change_member("remove", member.id)
-            # A server may not receive the log entry of its own removal.
-            remaining = [each for each in self._describe_all() if member.id != each.ID]
+        member_id = parse(m.MemberRemoveRequest, data).ID
+        await self._catch_up(call)
+        await self._backend.change_member("remove", member_id)
+        # A server may not receive the log entry of its own removal.
+        remaining = [each for each in self._describe_all() if member_id != each.ID]
         return self._context.encode(m.MemberRemoveResponse(members=remaining), 0)
 
-    async def _find(self, call: Call, member_id: int) -> Member | o.Announcement:
-        """Return a server or an unstarted member. The id from `MemberAdd` also names the server that has joined for it."""
+    async def _catch_up(self, call: Call) -> None:
         await self._backend.barrier()
         # The barrier may have brought changes of authentication or of the roles.
         self._backend.store.authorizer.require_root(call.caller)
-        if announced := self._backend.store.announcements.get(member_id):
-            if not announced.joined_as:
-                return self._find_server_at(announced.addresses) or announced
-            member_id = announced.joined_as
-        for member in self._backend.members():
-            if member.id == member_id:
-                return member
-        raise EtcdError(errors.MEMBER_NOT_FOUND)
-
-    def _find_server_at(self, addresses: Sequence[str]) -> Member | None:
-        return next((member for member in self._backend.members() if member.address in addresses), None)
 
     def _describe_all(self) -> list[m.Member]:
-        announced = self._backend.store.announcements.values()
-        unstarted = [each for each in announced if not (each.joined_as or self._find_server_at(each.addresses))]
-        members = [*map(self._describe, self._backend.members()), *map(_describe_unstarted, unstarted)]
-        return sorted(members, key=lambda member: member.ID)
+        return [self._describe(member) for member in self._backend.roster.members]
 
     def _describe(self, member: Member) -> m.Member:
-        """Describe a server. It has no client URLs if etcd is off there."""
-        published = self._backend.store.members.get(member.id)
-        name, urls = (published.name, published.client_urls) if published else (member.name, ())
-        if member.id == self._backend.member_id:
-            urls = self._context.options.advertise_client_urls
-        peer_urls = [f"{'https' if self._context.options.has_peer_tls else 'http'}://{member.address}"]
-        return m.Member(ID=member.id, name=name, peerURLs=peer_urls, clientURLs=list(urls), isLearner=not member.is_voter)
-
-
-def _describe_unstarted(announced: o.Announcement) -> m.Member:
-    return m.Member(ID=announced.member_id, peerURLs=list(announced.peer_urls), isLearner=announced.is_learner)
-
-
-async def _resolve(peer_urls: Sequence[str]) -> tuple[str, ...]:
-    """Return all addresses of the URLs as `host:port`. Raises `EtcdError` if the URLs are invalid."""
-    if not 0 < len(peer_urls) <= _MAX_PEER_URLS or max(map(len, peer_urls)) > _MAX_URL_LENGTH:
-        raise EtcdError(errors.INVALID_MEMBER_URLS)
-    try:
-        return tuple([join_host_port(host, url.port) for url in map(parse_url, peer_urls) for host in await _look_up(url.host)])
-    except ValueError:
-        raise EtcdError(errors.INVALID_MEMBER_URLS) from None
-
-
-async def _look_up(host: str) -> list[str]:
-    """Return the IP addresses of a host, or its name if it has none yet."""
-    try:
-        return [str(found[4][0]) for found in await asyncio.get_running_loop().getaddrinfo(host, None, type=socket.SOCK_STREAM)]
-    except socket.gaierror:
-        return [host]
+        """Describe a member. It has no client URLs before its start, and if etcd's API is off there."""
+        backend, options = self._backend, self._context.options
+        published = backend.find_published(member)
+        name, client_urls = backend.name_of(member), published.client_urls if published else ()
+        if member.id == backend.member_id:
+            name, client_urls = options.name, options.advertise_client_urls
+        peer_urls = list(member.announcement.peer_urls) if member.announcement else []
+        if member.server and not peer_urls:
+            peer_urls = [f"{'https' if options.has_peer_tls else 'http'}://{member.server.address}"]
+        return m.Member(ID=member.id, name=name, peerURLs=peer_urls, clientURLs=list(client_urls), isLearner=member.is_learner)

@@ -39,7 +39,6 @@ class Writer:
     def __init__(self, backend: Backend, options: EtcdOptions, tasks: BackgroundTasks) -> None:
         self._backend = backend
         self._tasks = tasks
-        self._member_id = backend.member_id
         self._quota = options.quota_backend_bytes or _NO_QUOTA
         self._max_bytes = options.max_request_bytes
         self._groups: GroupCommit[_Write] = GroupCommit(tasks, self._execute)
@@ -51,7 +50,7 @@ class Writer:
         self, operation: o.Operation, caller: o.Caller | None, done: Callable[[o.Result], None], tracker: Tracker | None = None
     ) -> None:
         """Start a write, and call `done` later. Raises `EtcdError` if the write is too large, or too many are waiting."""
-        encoded = o.encode(o.Request(operation, self._member_id, self._quota, caller))
+        encoded = o.encode(o.Request(operation, self._backend.member_id, self._quota, caller))
         size = len(encoded)
         if size > self._max_bytes:
             raise EtcdError(errors.REQUEST_TOO_LARGE)
@@ -100,7 +99,7 @@ class Context:
         self.tasks = BackgroundTasks()
         self.tokens = Tokens(options.auth_token_ttl)
         self.writer = Writer(backend, options, self.tasks)
-        self._header_term = self._header_revision = -1
+        self._header_term = self._header_member_id = self._header_revision = -1
         self._header = self._encoded_ids = self._encoded_term = b""
         self._is_starting = True
         """Whether the server still waits for its first leader. A refusal then would end the watches of reconnecting clients."""
@@ -153,11 +152,12 @@ class Context:
 
     def header(self, revision: int) -> bytes:
         """Return the encoded first field of a response. The other encoded fields follow it directly."""
-        term = self.backend.term
-        if term != self._header_term:
+        term, member_id = self.backend.term, self.backend.member_id
+        if term != self._header_term or member_id != self._header_member_id:
             cluster_id = self.backend.cluster_id
-            self._encoded_ids = number_field(1, cluster_id) + number_field(2, self.backend.member_id)
+            self._encoded_ids = number_field(1, cluster_id) + number_field(2, member_id)
             self._encoded_term = number_field(4, term)
+            self._header_member_id = member_id
             self._header_term = term if cluster_id else -1
         elif revision == self._header_revision:
             return self._header

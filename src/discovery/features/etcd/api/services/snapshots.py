@@ -58,7 +58,7 @@ class SnapshotService:
         backend = self._backend
         async with self._open_view(call) as view:
             store, rate = backend.store, MinimumRate()
-            voter_ids = [member.id for member in backend.members() if member.is_voter]
+            voter_ids = [member.id for member in backend.roster.members if member.has_vote]
             buckets = view.file_buckets(backend.status().applied_index, backend.term, voter_ids)
             layout = await run_in_steps(bbolt.measure(buckets))
             remaining, digest, pauses = layout.size, sha256(), Pauses()
