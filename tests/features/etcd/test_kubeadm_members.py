@@ -136,10 +136,11 @@ def test_machine_joins_is_reset_and_joins_again(tmp_path: Path) -> None:
         repeat(first, "MemberPromote", ID=second_id)
         assert repeat(second, "Put", key=b"a").header.member_id == second_id
 
+        until(lambda: list(second.log_file.parent.glob("m2/raft/etcd-member-id")), "the id to be stored")
         for member in (second, first):
             member.signal(signal.SIGTERM)
-            member.wait()
-        second.start()
+            assert member.wait() == 0
+        assert repeat(second.start(), "Status").header.member_id == second_id
         first.start()
         assert not find(second, second_id).isLearner
         assert repeat(second, "Range", key=b"a").header.member_id == second_id

@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path
+from typing import Literal
 from unittest import mock
 
 import pytest
@@ -16,7 +17,7 @@ from discovery.features.etcd.state.errors import EtcdError
 from discovery.features.etcd.state.roster import derive_id
 from discovery.features.etcd.state.store import EtcdStore
 from discovery.model.duration import Duration
-from discovery.server.leader import autopilot
+from discovery.server.leader import autopilot, promotion
 from discovery.server.replication.snapshots import SnapshotPolicy
 from tests.server.rig import Cluster, Node, start_cluster, unused_host, wait_until
 
@@ -56,22 +57,19 @@ async def add_learner(servers: Cluster, node: Node, member_id: int = ADDED_ID) -
     assert isinstance(result, o.Done)
 
 
-async def wait_for_autopilot(servers: Cluster, *, healthy: Node | None = None, dead: Node | None = None) -> Node:
+async def wait_for_autopilot(servers: Cluster, node: Node, state: Literal["stable", "dead"]) -> Node:
     """Wait until autopilot has finished a pass in which it saw a server in this state, and return the leader."""
-    with mock.patch.object(autopilot, "decide", wraps=autopilot.decide) as decide:
+    with mock.patch.object(autopilot, "decide", wraps=promotion.decide) as decide:
 
         def count_passes() -> int:
-            statuses = [status for call in decide.call_args_list for status in call.args[0]]
-            return sum(
-                (each.stable and each.id == healthy.id) if healthy else each.dead and each.id == dead.id for each in statuses
-            )
+            return sum(each.id == node.id and getattr(each, state) for call in decide.call_args_list for each in call.args[0])
 
         await wait_until(lambda: count_passes() > 1, "two passes of autopilot")
     return await servers.leader()
 
 
 async def assert_is_learner(servers: Cluster, learner: Node) -> None:
-    leader = await wait_for_autopilot(servers, healthy=learner)
+    leader = await wait_for_autopilot(servers, learner, "stable")
     assert learner.id not in leader.voters()
     backend = await backend_of(learner)
     assert (backend.member_id, backend.awaits_promotion) == (ADDED_ID, True)
@@ -100,7 +98,7 @@ async def test_learner_keeps_its_id_and_role_until_it_is_promoted(servers: Clust
 
     backend = await backend_of(await servers.leader())
     await backend.change_member("promote", ADDED_ID)
-    assert successor.id in (await wait_for_autopilot(servers, healthy=successor)).voters()
+    assert successor.id in (await wait_for_autopilot(servers, successor, "stable")).voters()
     await backend.change_member("lead", ADDED_ID)
     assert (await backend_of(successor)).status().leader_id == ADDED_ID
 
@@ -110,7 +108,7 @@ async def test_dead_member_stays_until_it_is_removed_and_cannot_return(
 ) -> None:
     dead = (await servers.followers())[0]
     await dead.stop()
-    leader = await wait_for_autopilot(servers, dead=dead)
+    leader = await wait_for_autopilot(servers, dead, "dead")
     servers.pool.reap(dead.name)
     await wait_until(lambda: leader.serf_status(dead.name) is None, "the node to be deregistered")
     assert dead.id in leader.voters()

@@ -36,6 +36,7 @@ from discovery.telemetry.rate_limited_log import RateLimitedLog
 from .compaction import Compactor
 from .leader import EtcdLeader
 from .membership import Membership, raise_refusal
+from .stored_id import StoredId
 
 T = TypeVar("T")
 
@@ -65,7 +66,8 @@ class ServerBackend:
         self._forwarding_ended = asyncio.Event()
         self._roster_sources: tuple[object, object] = (None, None)
         self._roster = Roster((), ())
-        self.member_id = derive_id(server.options.node_id)
+        self._stored_id = StoredId(server.options.directory, derive_id(server.options.node_id))
+        self.member_id = self._stored_id.value
         self.awaits_promotion = False
         self.has_caught_up = False
         self.membership = Membership(server, self)
@@ -114,7 +116,9 @@ class ServerBackend:
         self._roster_sources = configuration, announcements
         self._roster = Roster(configuration.servers, announcements.values())
         own = self._roster.find_by_server(self._options.node_id)
-        self.member_id = self._roster.id_of(self._options.node_id)
+        known_id = self._roster.id_of(self._options.node_id)
+        # A derived id may also mean that the log is not applied yet.
+        self.member_id = self._stored_id.value if known_id == derive_id(self._options.node_id) else known_id
         self.awaits_promotion = own is not None and own.awaits_promotion
 
     def find_published(self, member: Member) -> o.PublishMember | None:
@@ -290,7 +294,8 @@ class ServerBackend:
                     await self.barrier()
                 if self.store.members.get(own_id, absent) != wanted:
                     await self.write([o.encode(o.Request(wanted, caller=o.SERVER))])
-            except EtcdError as error:
+                await self._stored_id.save(self.member_id)
+            except (EtcdError, OSError) as error:
                 log.warning("failed to publish the etcd settings of this server, will retry", error=error)
             await asyncio.sleep(_PUBLISH_INTERVAL)
 
