@@ -174,7 +174,7 @@ class ServerBackend:
         """Repeat `attempt` while it raises `NoLeader`, which means that it had no effect. Convert all errors to `EtcdError`."""
         try:
             async with asyncio.timeout(self._options.rpc_hold_time):
-                while not self._replica.stopped:
+                while not (self._replica.stopped or self.membership.is_leaving):
                     try:
                         return await attempt()
                     except NoLeader:

@@ -36,7 +36,8 @@ class Membership:
         self._log = server.log
         self._limited_log = RateLimitedLog(server.log)
         self._lock = asyncio.Lock()
-        self._is_leaving = False
+        self.is_leaving = False
+        """Whether this server was removed. It gets no further entries, so calls must fail and not wait for them."""
         self.start_leaving: Callable[[], object] | None = None
         """Makes this agent leave the cluster and exit. None: etcd's API is off here."""
 
@@ -206,8 +207,8 @@ class Membership:
             raise EtcdError(errors.MEMBER_NOT_FOUND)
         if self.start_leaving is None:
             raise EtcdError(errors.NOT_REMOVABLE)
-        if not self._is_leaving:
-            self._is_leaving = True
+        if not self.is_leaving:
+            self.is_leaving = True
             self._log.warning("the member has been permanently removed from the cluster, the agent will exit")
             self.start_leaving()
 
