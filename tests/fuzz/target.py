@@ -28,6 +28,7 @@ TARGETS: Final = (
     "etcd_gateway",
     "key_requests",
     "write_batches",
+    "etcd_databases",
 )
 """Names of the modules in `targets/`."""
 SEPARATOR: Final = b"\xfe\xfd"

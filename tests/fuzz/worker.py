@@ -27,6 +27,7 @@ INSTRUMENTED: Final = [
     *("discovery.acl", "discovery.features.migration.snapshot", "discovery.http.filters"),
     *(
         "discovery.features.etcd.api.gateway",
+        "discovery.features.etcd.files",
         "discovery.transport.grpc",
         "discovery.wire.http2",
         "discovery.transport.rpc.batches",

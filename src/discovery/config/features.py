@@ -32,6 +32,14 @@ _FEATURE_BY_KEY: Final = {
 _PROTECTIONS: Final = ("auto_encrypt.allow_tls", "auto_encrypt.tls", "default_intention_policy")
 
 
+def adjust_settings(features: Iterable[Feature], settings: Settings) -> Settings:
+    """Return the settings with those that features derive from their own files."""
+    for feature in features:
+        if feature.adjusting_key in settings:
+            settings = settings | import_module(f"{feature.package}.settings").adjust(settings)
+    return settings
+
+
 def validate_features(features: Iterable[Feature], options: Options, settings: Settings, errors: ErrorCollector) -> None:
     """Add the errors that the features find in their keys. A feature is imported only if one of those is set."""
     for feature in features:

@@ -20,7 +20,7 @@ from .decode import Decoded, Settings, decode
 from .defaults import apply_defaults
 from .error_collector import ErrorCollector
 from .etcd_settings.values import EtcdValue
-from .features import check_missing_features, refuse_missing_protection, validate_features
+from .features import adjust_settings, check_missing_features, refuse_missing_protection, validate_features
 from .interfaces import InterfaceAddress, list_interfaces
 from .log_subsystems import check_log_subsystems
 from .merge import create_dev_settings, decode_flags, merge, replace_deprecated_keys
@@ -106,7 +106,7 @@ def load(
         warnings += decoded.warnings
     layers = [lists, *(decoded.settings for decoded in files), others, *(decoded.settings for decoded in fragments)]
     merged = merge([create_dev_settings() if sources.dev else _read_inherited_defaults(merge(layers), warnings), *layers])
-    settings = replace_deprecated_keys(merged)
+    settings = adjust_settings(features, replace_deprecated_keys(merged))
     secrets = find_secrets(settings)
     while True:
         errors = ErrorCollector(settings)

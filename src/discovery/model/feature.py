@@ -11,6 +11,7 @@ A feature is a folder in `features/`. Its modules have the same names in every f
 | `http.py`     | `ROUTES`, each with its access rule                       | with the first request below one of `paths`       |
 | `agent.py`    | `run(agent)`, an asynchronous context manager             | if enabled                                        |
 | `validation.py` | `validate(options, errors)`: checks of its configuration | if one of `validated_keys` is set                |
+| `settings.py` | `adjust(settings)`: settings from its own files           | if `adjusting_key` is set                         |
 | `commands.py` | commands of the program                                   | when called                                       |
 """
 
@@ -81,6 +82,8 @@ class Feature(NamedTuple):
     """Whether a reload can enable it. Its keys must be reloadable then."""
     validated_keys: tuple[str, ...] = ()
     """Prefixes of the configuration keys that its `validation.py` checks."""
+    adjusting_key: str = ""
+    """Configuration key with which its `settings.py` is asked for settings that replace the configured ones."""
 
     snapshot_format: SnapshotFormat | None = None
     """Snapshots of another program that it converts."""

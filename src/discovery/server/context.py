@@ -3,7 +3,7 @@
 import logging
 import random
 import time
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Protocol, TypeVar
@@ -79,6 +79,8 @@ class ServerContext:
     """Returns whether the present request comes from a server of this datacenter."""
     save_backup: Callable[[ArchiveSink], Awaitable[None]]
     """Writes an archive of the state of this server without requiring a token. Never call it for a client."""
+    replace_state: Callable[[Iterator[bytes], Iterable[str]], Awaitable[None]]
+    """Restores a verified snapshot with these capabilities on the leader, without requiring a token."""
     add_leader_task: Callable[[Callable[[], Awaitable[None]]], None]
     """Adds a task that runs while this server leads. It starts again when it ends."""
     load_feature: Callable[[str], Awaitable[Any]]

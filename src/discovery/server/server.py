@@ -355,6 +355,7 @@ class Server:
             name_of=self._find_name,
             is_called_by_server=self._is_called_by_server,
             save_backup=self._archive.save_own_state,
+            replace_state=self._restores.replace_state,
             add_leader_task=self.duties.add,
             load_feature=self._features.load,
         )

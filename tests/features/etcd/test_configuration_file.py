@@ -110,10 +110,10 @@ def test_members_share_an_address_and_need_the_same_token(tmp_path: Path) -> Non
             assert etcdctl(f"http://{address}:22379", "get", "a") == "a\n1\n"
 
 
-def test_directory_of_etcd_is_refused_and_unchanged(tmp_path: Path) -> None:
+def test_directory_of_a_running_etcd_is_refused_and_unchanged(tmp_path: Path) -> None:
     with run_real_etcd(tmp_path) as address:
         member = Member(tmp_path, "member", f"data-dir: {tmp_path}/etcd", address)
-    with run_members([member]):
-        assert member.wait() == 1
+        with run_members([member]):
+            assert member.wait() == 1
     assert "belongs to an etcd server" in member.log()
     assert [path.name for path in (tmp_path / "etcd").iterdir()] == ["member"]

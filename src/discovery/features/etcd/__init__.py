@@ -11,6 +11,7 @@ FEATURE: Final = Feature(
     package=__name__,
     starts_on_server=lambda options: options.etcd.enabled or options.etcd.require_member_add,
     is_enabled=lambda options: options.server and options.etcd.enabled,
+    adjusting_key="etcd.enabled",
     extra="etcd",
     cli={"etcd": "Runs a server with the flags and variables of etcd"},
     commands=(schema.Etcd,),

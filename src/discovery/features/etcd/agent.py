@@ -22,6 +22,7 @@ from discovery.transport.listeners.options import Listener
 from .api.monitoring.raft import RaftMeasurements
 from .api.options import EtcdOptions
 from .api.server import EtcdServer
+from .files.folder import EtcdFolder, UnusableFolder
 from .rpc.backend import ServerBackend
 
 _log = logging.getLogger("discovery.daemon")
@@ -30,19 +31,12 @@ _REMOVED_FILE: Final = "member-removed"
 
 
 def check_directories(options: Options) -> None:
-    """Raise `StartFailed` if etcd itself has written to the directories. A start would look like the loss of all keys."""
-    for directory, pattern in (
-        (options.data_dir, "member/snap"),
-        (options.data_dir, "member/wal"),
-        (options.etcd.wal_dir, "*.wal"),
-    ):
-        with opening(directory):
-            found = next(Path(directory).glob(pattern), None) if directory else None
-        if found:
-            raise StartFailed(
-                f"{directory} belongs to an etcd server (it contains {found}) and was left unchanged. Use an empty directory, "
-                'and copy the keys from the running etcd with "etcdctl make-mirror" (see docs/etcd.md)'
-            )
+    """Raise `StartFailed` if the directories have files of etcd whose data would be lost."""
+    try:
+        with opening(options.data_dir):
+            EtcdFolder(options.data_dir, options.etcd.wal_dir).check()
+    except UnusableFolder as error:
+        raise StartFailed(str(error)) from None
 
 
 def link_raft_directory(link: Path, wal_dir: Path) -> None:
@@ -70,7 +64,11 @@ def prepare(agent: AgentContext) -> None:
             'and run "etcdctl member add"'
         )
     agent.metrics.raft_observer = RaftMeasurements(settings.raft_options(options).timings().heartbeat_interval)
-    if options.etcd.wal_dir and not options.dev_mode:
+    if options.dev_mode:
+        return
+    with opening(options.data_dir):
+        EtcdFolder(options.data_dir, options.etcd.wal_dir).claim()
+    if options.etcd.wal_dir:
         link_raft_directory(Path(options.data_dir) / "raft", Path(options.etcd.wal_dir))
 
 

@@ -43,21 +43,21 @@ class Database:
         self.compact_revision = max(_decode_number(settings, name) for name in compactions) or -1
         # A compaction may have removed all changes of the newest revision.
         self.revision = max(1, self.compact_revision)
-        for revision, _ in self._read_rows(layout.KEYS, _decode_version):
+        for revision, _ in _read_rows(self.file, layout.KEYS, _decode_version):
             self.revision = max(self.revision, revision)
 
     def read_versions(self) -> Iterator[Pair]:
         """Yield the retained puts and deletions, the oldest first."""
-        return (pair for _, pair in self._read_rows(layout.KEYS, _decode_version) if pair is not None)
+        return (pair for _, pair in _read_rows(self.file, layout.KEYS, _decode_version) if pair is not None)
 
     def read_members(self) -> list[Member]:
-        return list(self._read_rows(layout.MEMBERS, lambda _, value: msgspec.json.decode(value, type=Member)))
+        return read_members(self.file)
 
     def read_store(self) -> EtcdStore:
         """Return a store with the revisions, leases, users and roles, but without versions and without a key for tokens."""
         store = EtcdStore()
         store.keyspace.revision, store.keyspace.compact_revision = self.revision, self.compact_revision
-        store.leases.update((lease.id, lease) for lease in self._read_rows(layout.LEASES, _decode_lease))
+        store.leases.update((lease.id, lease) for lease in _read_rows(self.file, layout.LEASES, _decode_lease))
         self._read_auth(store.auth)
         return store
 
@@ -68,18 +68,24 @@ class Database:
             raise DamagedFile(f"authEnabled is {switch!r:.40}, expected 0 or 1")
         auth.is_enabled = switch == b"\x01"
         auth.revision = auth.enabled_revision = _decode_number(settings, layout.AUTH_REVISION) or 1
-        auth.roles = {role.name: role for role in self._read_rows(layout.ROLES, _decode_role)}
-        users = self._read_rows(layout.USERS, lambda key, value: _decode_user(key, value, auth.revision))
+        auth.roles = {role.name: role for role in _read_rows(self.file, layout.ROLES, _decode_role)}
+        users = _read_rows(self.file, layout.USERS, lambda key, value: _decode_user(key, value, auth.revision))
         auth.users = {user.name: user for user in users}
         if auth.is_enabled and ROOT not in auth.users:
             raise DamagedFile("authentication is on, but the user root is missing")
 
-    def _read_rows(self, bucket: bytes, decode: Callable[[bytes, bytes], T]) -> Iterator[T]:
-        for key, value in self.file.read_bucket(bucket):
-            try:
-                yield decode(key, value)
-            except (ValueError, RecursionError) as error:
-                raise DamagedFile(f'row {key[:32].hex()} of the bucket "{bucket.decode()}" is invalid: {error}') from None
+
+def read_members(file: BoltFile) -> list[Member]:
+    """Return the members of the cluster, without reading the versions. Raises `DamagedFile`."""
+    return list(_read_rows(file, layout.MEMBERS, lambda _, value: msgspec.json.decode(value, type=Member)))
+
+
+def _read_rows(file: BoltFile, bucket: bytes, decode: Callable[[bytes, bytes], T]) -> Iterator[T]:
+    for key, value in file.read_bucket(bucket):
+        try:
+            yield decode(key, value)
+        except (ValueError, RecursionError, msgspec.DecodeError) as error:
+            raise DamagedFile(f'row {key[:32].hex()} of the bucket "{bucket.decode()}" is invalid: {error}') from None
 
 
 def _decode_number(settings: dict[bytes, bytes], name: bytes) -> int:

@@ -2,6 +2,7 @@
 
 `backend.py` finds the leader for the API, and `leader.py` executes what arrives there and ends leases. `compaction.py` decides
 when history ends. `membership.py` changes the members, and `autopilot.py` keeps autopilot from undoing that.
+`takeover.py` restores the database in a folder of `etcdutl snapshot restore`.
 """
 
 from discovery.acl.identity import PermissionDenied

@@ -37,6 +37,7 @@ from .compaction import Compactor
 from .leader import EtcdLeader
 from .membership import Membership, raise_refusal
 from .stored_id import StoredId
+from .takeover import Takeover
 
 T = TypeVar("T")
 
@@ -71,10 +72,13 @@ class ServerBackend:
         self.awaits_promotion = False
         self.has_caught_up = False
         self.membership = Membership(server, self)
+        self._takeover = Takeover(server)
         self.leader = EtcdLeader(replica, lambda: self.store)
 
     def start(self, tasks: BackgroundTasks) -> None:
         self._watch_restores()
+        if self._takeover.is_pending:
+            tasks.spawn(self._takeover.run())
         tasks.spawn(keep_running(self._keep_published))
         tasks.spawn(keep_running(Compactor(self, self._log).run))
 
@@ -186,6 +190,7 @@ class ServerBackend:
         raise EtcdError(errors.STOPPED)
 
     async def _try_write(self, requests: Sequence[bytes], tracker: Tracker | None) -> list[o.Result]:
+        self._takeover.require_finished()
         if self._replica.is_leader:
             return await self.leader.write(requests, tracker.id if tracker else 0)
         with nullcontext(tracker) if tracker else self.track() as applied:
@@ -216,6 +221,7 @@ class ServerBackend:
     async def _try_barrier(self) -> None:
         if not await self._confirm_consistency():
             raise NoLeader
+        self._takeover.require_finished()
         self.has_caught_up = True
 
     async def _try_leases(self, lease_ids: Sequence[int], *, renew: bool) -> EtcdReply:
@@ -258,6 +264,7 @@ class ServerBackend:
 
     async def execute(self, request: EtcdWriteRequest | EtcdLeasesRequest | EtcdMemberRequest) -> EtcdReply:
         """Execute a request of another server. Raises `DiscoveryError`."""
+        self._takeover.require_finished()
         results, ttls = b"", []
         if isinstance(request, EtcdWriteRequest):
             written = await self.leader.write(request.requests, request.tracker_id)

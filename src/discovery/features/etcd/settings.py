@@ -1,0 +1,38 @@
+"""Settings that a folder of `etcdutl snapshot restore` determines.
+
+etcd takes the members from such a folder and ignores `initial-cluster`. kubeadm relies on that: in its manifests, the flag names
+only the members that existed when each one joined.
+"""
+
+from contextlib import suppress
+from typing import Final, cast
+
+from discovery.config.decode import Setting, Settings
+from discovery.config.etcd_settings.peers import find_gossip_port
+from discovery.model.identifiers import join_host_port
+from discovery.model.urls import parse_url
+
+from .files.bbolt import DamagedFile
+from .files.folder import EtcdFolder
+
+_SOURCE: Final = "initial-cluster"
+
+
+def adjust(settings: Settings) -> Settings:
+    """Return the settings that replace those from `initial-cluster`. Empty unless a restored folder names this member."""
+    values = {key: setting.value for key, setting in settings.items()}
+    is_explicit = "bootstrap" in settings or ("bootstrap_expect" in settings and settings["bootstrap_expect"].alias != _SOURCE)
+    if is_explicit or not (values.get("etcd.enabled") and values.get("data_dir")):
+        return {}
+    folder = EtcdFolder(str(values["data_dir"]), str(values.get("etcd.wal_dir", "")))
+    # The check of the data directory reports these errors.
+    with suppress(OSError, DamagedFile, ValueError):
+        members = folder.read_members()
+        others = [member for member in members if member.name != values.get("node_name")]
+        if len(others) == len(members) - 1:
+            urls = [parse_url(text) for member in others for text in member.peer_urls[:1]]
+            joins = [join_host_port(url.host, find_gossip_port(url.port)) for url in urls]
+            configured = cast(list[str], values.get("retry_join", []))
+            found = {"bootstrap_expect": len(members), "retry_join": list(dict.fromkeys([*configured, *joins]))}
+            return {key: Setting(value, str(folder.database), _SOURCE) for key, value in found.items()}
+    return {}

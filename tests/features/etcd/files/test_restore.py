@@ -1,0 +1,192 @@
+"""Restores of etcd's snapshots: into a running cluster, and through a folder of etcdutl."""
+
+import shutil
+import subprocess
+import sys
+import urllib.request
+from contextlib import suppress
+from pathlib import Path
+
+import grpc
+import pytest
+
+from discovery.features.etcd.files.folder import EtcdFolder, UnusableFolder
+from tests.cluster.agents import TIMEOUT_SECONDS, Agent, fresh_address, run_agent, until
+from tests.features.etcd.helpers import ETCD_PORT, Client, etcdctl, run_etcd_agent, run_real_etcd
+from tests.features.etcd.test_configuration_file import Member, run_members
+from tests.features.etcd.test_snapshots import etcdutl
+
+from .databases import add_digest, build_file
+
+ANN = "--user=ann:word"
+
+
+@pytest.fixture(scope="module")
+def backup(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Return a snapshot of a real etcd with authentication. Its key `a` has the value `saved` and a lease."""
+    folder = tmp_path_factory.mktemp("backup")
+    commands = ["user add root:secret", "user grant-role root root", "user add ann:word", "role add writer"]
+    commands += ["role grant-permission writer readwrite a", "user grant-role ann writer", "auth enable"]
+    with run_real_etcd(folder, "--bcrypt-cost=4", "--heartbeat-interval=10", "--election-timeout=100") as address:
+        with Client(address) as etcd:
+            etcd.call("LeaseGrant", ID=7, TTL=3600)
+            etcd.call("Put", key=b"a", value=b"saved", lease=7)
+        for command in (*commands, f"--user=root:secret snapshot save {folder}/backup.db"):
+            etcdctl(address, *command.split())
+    return folder / "backup.db"
+
+
+def run_snapshot_command(*words: str | Path) -> str:
+    command = [sys.executable, "-m", "discovery", "snapshot", *words]
+    return subprocess.run(command, check=True, capture_output=True, text=True, timeout=2 * TIMEOUT_SECONDS).stderr
+
+
+def read_files(folder: Path) -> dict[Path, bytes]:
+    return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+
+
+def read_first_answer(address: str) -> list[bytes]:
+    """Return the values of `a` in the first response of a server that is starting."""
+
+    answers: list[list[bytes]] = []
+
+    def ask() -> bool:
+        with Client(address) as client, suppress(grpc.RpcError):
+            answers.append([pair.value for pair in client.call("Range", key=b"a", serializable=True).kvs])
+        return bool(answers)
+
+    until(ask, f"an answer of {address}", 4 * TIMEOUT_SECONDS)
+    return answers[0]
+
+
+def test_restore_through_a_client_agent_replaces_only_the_data_of_etcd(backup: Path, tmp_path: Path) -> None:
+    with run_etcd_agent(tmp_path) as server, run_agent(tmp_path, "client", f"-retry-join={server.address}") as agent:
+        assert agent.put("kept", b"1")
+        etcdctl(server.address, "put", "a", "replaced")
+        content = backup.read_bytes()
+        for damaged in (content[:9000], content[:-1] + bytes([content[-1] ^ 1]), add_digest(build_file({b"logs": {}}))):
+            status, _, text = agent.status_of("PUT", "/v1/snapshot", damaged)
+            assert (status, text.partition(b":")[0]) == (400, b"failed to read snapshot file of etcd")
+        assert etcdctl(server.address, "get", "a") == "a\nreplaced\n"
+
+        report = run_snapshot_command("restore", f"-http-addr={agent.address}:8500", backup)
+        assert report == run_snapshot_command("inspect", backup)
+        assert "Keys 1 Leases 1 Users 2 Roles 1 Revision 2 Authentication on Unchanged: the catalog" in " ".join(report.split())
+        assert etcdctl(server.address, ANN, "get", "a") == "a\nsaved\n"
+        assert "permission denied" in etcdctl(server.address, ANN, "get", "b", succeeds=False)
+        assert "keys([a])" in etcdctl(server.address, ANN, "lease", "timetolive", "7", "--keys")
+        etcdctl(server.address, ANN, "put", "a", "later")
+        server.kill()
+        assert server.start().ready().get("kept") == b"1"
+        assert etcdctl(server.address, ANN, "get", "a") == "a\nlater\n"
+
+
+def create_member(folder: Path, addresses: list[str], number: int) -> Agent:
+    """Return a member as kubeadm configures it: `initial-cluster` has only the members up to itself."""
+    address = addresses[number]
+    text = f"""
+        name: m{number}
+        data-dir: {folder}/m{number}
+        wal-dir: {folder}/wal{number}
+        listen-client-urls: http://{address}:{ETCD_PORT}
+        listen-peer-urls: http://{address}:2380
+        initial-cluster: {format_cluster(addresses[: number + 1])}
+        initial-cluster-state: {"existing" if number else "new"}
+    """
+    return Member(folder, f"m{number}", text, address)
+
+
+def format_cluster(addresses: list[str]) -> str:
+    return ",".join(f"m{number}=http://{address}:2380" for number, address in enumerate(addresses))
+
+
+def restore_folder(file: Path, folder: Path, addresses: list[str], number: int, *flags: str) -> None:
+    places = (f"--data-dir={folder}/m{number}", f"--wal-dir={folder}/wal{number}")
+    cluster = (f"--initial-cluster={format_cluster(addresses)}", f"--initial-advertise-peer-urls=http://{addresses[number]}:2380")
+    etcdutl("restore", file, f"--name=m{number}", *places, *cluster, *flags)
+
+
+def test_three_members_take_over_their_folders_once(tmp_path: Path) -> None:
+    file, addresses = tmp_path / "backup.db", [fresh_address() for _ in range(3)]
+    with run_etcd_agent(tmp_path) as old:
+        etcdctl(old.address, "put", "a", "saved")
+        etcdctl(old.address, "snapshot", "save", str(file))
+    for number in range(3):
+        restore_folder(file, tmp_path, addresses, number, "--bump-revision=1000", "--mark-compacted")
+    files = read_files(tmp_path / "m0") | read_files(tmp_path / "wal0")
+    members = [create_member(tmp_path, addresses, number) for number in range(3)]
+    with run_members(members):
+        assert [read_first_answer(address) for address in addresses] == [[b"saved"]] * 3
+        etcdctl(addresses[0], "put", "a", "later")
+        assert etcdctl(addresses[2], "get", "a") == "a\nlater\n"
+    with run_members(members):
+        assert [read_first_answer(address) for address in addresses] == [[b"later"]] * 3
+    assert all(path.read_bytes() == content for path, content in files.items())
+
+
+def test_start_resumes_an_interrupted_takeover_and_takes_a_later_restore(backup: Path, tmp_path: Path) -> None:
+    file, addresses = tmp_path / "large.db", [fresh_address()]
+    with run_real_etcd(tmp_path, "--heartbeat-interval=10", "--election-timeout=100") as address, Client(address) as etcd:
+        for value in (*[bytes(1_000_000)] * 20, b"saved"):
+            etcd.call("Put", key=b"a", value=value)
+        etcdctl(address, "snapshot", "save", str(file))
+    restore_folder(file, tmp_path, addresses, 0)
+    member = create_member(tmp_path, addresses, 0)
+    with run_members([member]):
+        until(lambda: sum(path.stat().st_size for path in tmp_path.glob("wal0/raft.db*")) > 2 << 20, "the first chunks", 120)
+    with run_members([member]):
+        assert read_first_answer(addresses[0]) == [b"saved"]
+
+    for name in ("m0", "wal0"):
+        shutil.rmtree(tmp_path / name)
+    restore_folder(backup, tmp_path, addresses, 0)
+    with run_members([member]):
+        until(lambda: "revision=2\n" in member.log(), "the takeover", 120)
+        assert etcdctl(addresses[0], ANN, "get", "a") == "a\nsaved\n"
+
+
+def test_folder_that_would_be_ignored_or_is_damaged_is_refused(backup: Path, tmp_path: Path) -> None:
+    etcdutl("restore", backup, f"--data-dir={tmp_path}/data")
+    folder, log = EtcdFolder(f"{tmp_path}/data", ""), tmp_path / "data/raft/raft.db"
+    log.parent.mkdir()
+    log.touch()
+    with pytest.raises(UnusableFolder, match="has appeared or changed"):
+        folder.check()
+    log.unlink()
+    folder.claim()
+    log.touch()
+    folder.check()
+    folder.database.write_bytes(folder.database.read_bytes()[:9000])
+    with pytest.raises(UnusableFolder, match="has appeared or changed"):
+        folder.check()
+    log.unlink()
+    with pytest.raises(UnusableFolder, match="it is incomplete"):
+        folder.check()
+
+
+def test_folder_in_which_etcd_has_run_needs_all_writes_in_its_database(tmp_path: Path) -> None:
+    folder = EtcdFolder(f"{tmp_path}/etcd", "")
+    with run_real_etcd(tmp_path, "--heartbeat-interval=10", "--election-timeout=100") as address:
+        # etcd writes the version to its log some time after its start.
+        version = f"http://{address}:{ETCD_PORT}/version"
+        until(lambda: b'"etcdcluster":"3.' in urllib.request.urlopen(version, timeout=TIMEOUT_SECONDS).read(), "the version")
+        etcdctl(address, "put", "a", "1")
+        # A snapshot makes etcd write its database.
+        etcdctl(address, "snapshot", "save", f"{tmp_path}/early.db")
+        with pytest.raises(UnusableFolder, match="etcd is still running"):
+            folder.check()
+        etcdctl(address, "put", "a", "2")
+        etcdctl(address, "snapshot", "save", f"{tmp_path}/single.db")
+        shutil.copytree(tmp_path / "etcd", tmp_path / "single")
+        etcdctl(address, "member", "add", "other", "--learner", "--peer-urls=http://127.0.0.1:1")
+        etcdctl(address, "put", "a", "3")
+        etcdctl(address, "snapshot", "save", f"{tmp_path}/late.db")
+    EtcdFolder(f"{tmp_path}/single", "").check()
+    with pytest.raises(UnusableFolder, match="other members may have later writes"):
+        folder.check()
+    shutil.copy(tmp_path / "early.db", folder.database)
+    with pytest.raises(UnusableFolder, match=r"log ends at index .* migrate etcd"):
+        folder.check()
+    shutil.rmtree(tmp_path / "etcd/member/wal")
+    with pytest.raises(UnusableFolder, match="log was not found"):
+        folder.check()
