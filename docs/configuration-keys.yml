@@ -148,6 +148,9 @@ etcd's API:
   etcd.advertise_peer_port: Port under which other agents reach `ports.server`, if it is forwarded. 0 means the same port.
   etcd.max_learners: Number of learners from which `etcdctl member add --learner` is refused.
   etcd.strict_reconfig_check: Whether `etcdctl member add` is refused while a member with a vote is down or has not started.
+  etcd.exchange_gossip_keys: >-
+    Whether servers give each other their gossip keys through the server port, which must require certificates. Without `encrypt`,
+    each creates a key at its start. Client agents then cannot join.
   etcd.verify_peer_address: Whether connections to servers require a certificate with their IP address, unless `verify_server_hostname` is set.
 
 Services and checks:

@@ -26,7 +26,7 @@ RANGES: Final = {
     "max_txn_ops": (1, 1 << 20),
 }
 _MIN_HEARTBEATS_PER_TIMEOUT: Final = 5
-_ELECTION_SECONDS: Final = (0.01, 50.0)
+_ELECTION_SECONDS: Final = (0.005, 50.0)
 
 
 def read_retention(etcd: Etcd) -> float:
@@ -45,6 +45,8 @@ def complete_etcd(options: Options, errors: ErrorCollector) -> Options:
     default = (str(Url(bool(etcd.cert_file), host, _CLIENT_PORT)) for host in options.client_addr)
     etcd = replace(etcd, listen_client_urls=tuple(dict.fromkeys(etcd.listen_client_urls or default)))
     problems = [*_check_agent(options), *_check_numbers(etcd), *_check_timing(etcd), *_check_compaction(etcd)]
+    if etcd.exchange_gossip_keys and not (options.tls.internal_rpc.verify_incoming and options.tls.internal_rpc.verify_outgoing):
+        problems.append(("exchange_gossip_keys", "the keys would be open to all. Set verify_incoming and verify_outgoing"))
     if etcd.metrics not in ("basic", "extensive"):
         problems.append(("metrics", f'expected "basic" or "extensive", got "{etcd.metrics}"'))
     problems += [*_check_urls(etcd)] or _check_tls(etcd)

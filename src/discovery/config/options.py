@@ -266,6 +266,7 @@ class Etcd(Section, frozen=True, kw_only=True):
     """0: a tenth of the election timeout."""
     advertise_peer_port: int = 0
     """Port under which other agents reach `ports.server`. 0: the same."""
+    exchange_gossip_keys: bool = False
     verify_peer_address: bool = False
     require_member_add: bool = False
     max_learners: int = 1

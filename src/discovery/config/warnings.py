@@ -160,6 +160,8 @@ def check_gossip_encryption(options: Options) -> Iterator[str]:
     """Yield a warning if gossip has no key and other machines can reach it."""
     if options.encrypt or ipaddress.ip_address(options.serf_lan).is_loopback:
         return
+    if options.etcd.exchange_gossip_keys and options.ports.serf_wan <= 0:
+        return
     if not options.disable_keyring_file and not options.dev_mode and (Path(options.data_dir) / LAN_KEYRING).exists():
         return
     yield (

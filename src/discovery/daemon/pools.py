@@ -4,6 +4,7 @@ The rules and their error texts are those of Consul agents.
 """
 
 import random
+import secrets
 from collections.abc import Callable, Sequence
 from logging import getLogger
 from pathlib import Path
@@ -36,6 +37,7 @@ def create_lan_pool(
     tags = gossip_tags(schema, options, node_id)
     rules = MergeRules(options.datacenter, options.node_name, node_id, tags.get(CLUSTER_NAME_TAG, ""))
     snapshot, key_file = _pool_files(options, data_dir, _LAN_FILES)
+    own_keys = [secrets.token_bytes(32)] if options.etcd.exchange_gossip_keys else None
     pool = PoolOptions(
         name=options.node_name,
         bind_address=options.serf_lan or options.bind_addr,
@@ -43,7 +45,7 @@ def create_lan_pool(
         port=options.ports.serf_lan,
         timing=lan_timing(options),
         tags=tags,
-        keyring=keyring.load(key_file, options.encrypt, pool="LAN"),
+        keyring=keyring.load(key_file, options.encrypt, pool="LAN") or own_keys,
         verify_incoming=options.encrypt_verify_incoming,
         verify_outgoing=options.encrypt_verify_outgoing,
         snapshot_path=snapshot,

@@ -207,6 +207,7 @@ class GossipPool:
         self._rng = rng
         self._log = log
         self._metrics = metrics or Metrics()
+        self._keyring = Keyring(options.keyring) if options.keyring else None
         self._core: Serf | None = None
         self._udp_socket: UdpSocket | None = None
         self._server: asyncio.Server | None = None
@@ -253,7 +254,7 @@ class GossipPool:
         options = self._options
         protection = Protection(
             self._rng,
-            Keyring(options.keyring) if options.keyring else None,
+            self._keyring,
             verify_incoming=options.verify_incoming,
             verify_outgoing=options.verify_outgoing,
             compress=options.compress,
@@ -473,6 +474,12 @@ class GossipPool:
         """Force a failed member into the left state. `prune` also removes it. Raises `UnknownMember`."""
         self._require_core().force_leave(name, prune, time.monotonic())
         self._process_output()
+
+    @property
+    def keyring(self) -> Keyring:
+        """Keys of this member, if gossip is encrypted. A change is neither sent to other members nor stored."""
+        assert self._keyring is not None
+        return self._keyring
 
     async def install_key(self, key: bytes, *, relay_factor: int = 0) -> KeyResult:
         """Install a key on all members. Raises `KeyRefused` for an invalid key, before anything is sent.

@@ -17,6 +17,8 @@ from .values import Values, choose
 
 _LISTEN, _ADVERTISE, _CLUSTER = "listen-peer-urls", "initial-advertise-peer-urls", "initial-cluster"
 _PEER_PORT: Final = 2380
+_FIRST_PORT: Final = 1024
+"""Lower ports need privileges."""
 _GOSSIP_OFFSET: Final = Ports().serf_lan - _PEER_PORT
 _DISCOVERY: Final = ("discovery", "discovery-srv", "discovery-endpoints")
 _FILES: Final = {"peer-cert-file": "cert_file", "peer-key-file": "key_file"}
@@ -42,17 +44,26 @@ def translate_peers(values: Values, name: str, data_dir: Path) -> None:
     _translate_cluster(values, others, is_listed=is_listed)
     if any(url.has_tls != listen.has_tls for url in (own, *others)):
         values.warn(_CLUSTER, f"the schemes of the peer URLs differ. This member reaches only those with the scheme of {listen}")
+    # Also with TLS, because clients often have certificates of the same authority.
+    values.set("etcd.require_member_add", True, _LISTEN)
     if listen.has_tls:
         _translate_tls(values, [own, *others])
     else:
         values.ignore(f"members connect without TLS. Use https:// in {_LISTEN}", *_FILES, _AUTHORITY, _CERT_AUTH)
-        values.set("etcd.require_member_add", True, _LISTEN)
 
 
 def find_gossip_port(peer_port: int) -> int:
     """Return the gossip port of a member. It follows from the peer port, so that several members can share an address."""
-    port = peer_port + _GOSSIP_OFFSET
-    return port if port <= MAX_PORT else peer_port - _GOSSIP_OFFSET
+    return _wrap_port(peer_port + _GOSSIP_OFFSET)
+
+
+def find_peer_port(gossip_port: int) -> int:
+    """Return the peer port from which `gossip_port` follows."""
+    return _wrap_port(gossip_port - _GOSSIP_OFFSET)
+
+
+def _wrap_port(port: int) -> int:
+    return _FIRST_PORT + (port - _FIRST_PORT) % (MAX_PORT + 1 - _FIRST_PORT)
 
 
 def _read_own_urls(values: Values) -> tuple[Url, Url]:
@@ -122,8 +133,7 @@ def _translate_tls(values: Values, members: list[Url]) -> None:
         # In etcd, an authority alone makes certificates mandatory. They name the host, and not the role of a server.
         values.set("tls.internal_rpc.verify_incoming", True, _AUTHORITY)
         values.set("verify_raft_hostname", False, "peer-cert-file")
-    else:
-        values.set("etcd.require_member_add", True, _LISTEN)
+        values.set("etcd.exchange_gossip_keys", True, _AUTHORITY)
     if all(is_ip(url.host) for url in members) and "//localhost:" not in values.peek(_CLUSTER):
         values.set("etcd.verify_peer_address", True, _AUTHORITY)
     else:

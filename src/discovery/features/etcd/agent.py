@@ -16,6 +16,7 @@ from discovery.model.identifiers import expand_wildcard
 from discovery.model.urls import Url, parse_socket_url, parse_url
 from discovery.storage.files import LOG_FILE, atomic_write, fsync_dir
 from discovery.storage.log import LogStore
+from discovery.tasks import keep_running
 from discovery.telemetry import fields
 from discovery.transport.listeners.options import Listener
 
@@ -79,6 +80,9 @@ async def run(agent: AgentContext) -> AsyncIterator[None]:
     options = agent.options
     backend: ServerBackend = await agent.server.load_feature("etcd")
     backend.membership.start_leaving = partial(_leave_for_good, agent)
+    if options.etcd.exchange_gossip_keys:
+        backend.gossip_keys.attach(agent.gossip.lan)
+        agent.tasks.spawn(keep_running(backend.gossip_keys.run))
     server = EtcdServer(backend, _etcd_options(options), agent.metrics)
     etcd, timeout = options.etcd, options.limits.https_handshake_timeout
     try:

@@ -49,6 +49,13 @@ class EtcdReply(Record, frozen=True, kw_only=True):
     term: int = 0
 
 
+class GossipKey(Record, frozen=True, kw_only=True):
+    """Key with which a server encrypts its gossip."""
+
+    node_id: str = ""
+    key: bytes = b""
+
+
 class Etcd(msgspec.Struct, array_like=True, tag=19, frozen=True, gc=False, omit_defaults=True):
     """Operation of the etcd API: an encoded `etcd_store.operations.Request`. Its result is a `Result` of that module."""
 
@@ -60,8 +67,10 @@ class Etcd(msgspec.Struct, array_like=True, tag=19, frozen=True, gc=False, omit_
 ETCD_WRITE: Final = Method("Etcd.Write", EtcdWriteRequest, EtcdReply, write=True, servers_only=True)
 ETCD_LEASES: Final = Method("Etcd.Leases", EtcdLeasesRequest, EtcdReply, servers_only=True)
 ETCD_MEMBER: Final = Method("Etcd.Member", EtcdMemberRequest, EtcdReply, write=True, servers_only=True)
+ETCD_GOSSIP_KEY: Final = Method("Etcd.GossipKey", GossipKey, GossipKey)
 
-
+GOSSIP_KEYS: Final = Capability("gkeys", methods=(ETCD_GOSSIP_KEY,), disposable=True)
+"""Disposable, because servers call the method before gossip can tell them what the others support."""
 ETCD: Final = Capability(
     "etcd", commands=(Etcd,), methods=(ETCD_WRITE, ETCD_LEASES, ETCD_MEMBER), sections=("etcd", "etcd_versions")
 )

@@ -7,7 +7,7 @@ when history ends. `membership.py` changes the members, and `autopilot.py` keeps
 
 from discovery.acl.identity import PermissionDenied
 from discovery.features.etcd import schema
-from discovery.server.access.call import SERVERS_ONLY
+from discovery.server.access.call import SELF_CHECKED, SERVERS_ONLY
 from discovery.server.context import ServerContext
 
 from .autopilot import create_hooks
@@ -30,6 +30,7 @@ def install(server: ServerContext) -> ServerBackend:
     server.add_endpoint(schema.ETCD_WRITE, handle, rule=SERVERS_ONLY, any_server=True)
     server.add_endpoint(schema.ETCD_LEASES, handle, rule=SERVERS_ONLY, any_server=True)
     server.add_endpoint(schema.ETCD_MEMBER, handle, rule=SERVERS_ONLY, any_server=True)
+    server.add_endpoint(schema.ETCD_GOSSIP_KEY, backend.gossip_keys.handle, rule=SELF_CHECKED, any_server=True)
     server.protections.append(protection)
     server.on_applied.append(backend.notify)
     server.add_leader_task(backend.leader.expire_leases)

@@ -34,6 +34,7 @@ from discovery.tasks import BackgroundTasks, keep_running
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
 from .compaction import Compactor
+from .gossip_keys import GossipKeys
 from .leader import EtcdLeader
 from .membership import Membership, raise_refusal
 from .stored_id import StoredId
@@ -73,6 +74,7 @@ class ServerBackend:
         self.has_caught_up = False
         self.membership = Membership(server, self)
         self._takeover = Takeover(server)
+        self.gossip_keys = GossipKeys(server)
         self.leader = EtcdLeader(replica, lambda: self.store)
 
     def start(self, tasks: BackgroundTasks) -> None:
