@@ -73,7 +73,8 @@ consul | discovery)
 agent | -v | -version | --version | -h | -help | --help) ;;
 -*) set -- agent "$@" ;;
 *)
-    if ! consul --help | awk '/^ / { print $1 }' | grep -qxF -e "$1"; then
+    # As in etcd's image, this command keeps the user of the container.
+    if [ "$1" = etcd ] || ! consul --help | awk '/^ / { print $1 }' | grep -qxF -e "$1"; then
         # A shell does not pass signals on, so they go to its whole process group.
         [ $$ != 1 ] || set -- tini -g -- "$@"
         exec "$@"

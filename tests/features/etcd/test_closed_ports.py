@@ -3,6 +3,7 @@
 import asyncio
 import inspect
 import os
+import re
 import signal
 import urllib.request
 from pathlib import Path
@@ -15,7 +16,6 @@ from discovery.__main__ import load_schema
 from discovery.features.etcd.schema import ETCD_GOSSIP_KEY, ETCD_WRITE, EtcdWriteRequest, GossipKey
 from discovery.features.etcd.state import operations as o
 from discovery.model import methods
-from discovery.model.errors import DiscoveryError
 from discovery.model.requests import Empty
 from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.client import NoReply, RpcError, RpcPool
@@ -84,7 +84,7 @@ async def attack_server_port(member: Agent, tls: Tls | None) -> None:
         write = EtcdWriteRequest(requests=[o.encode(o.Request(o.Put(b"key", b"changed")))])
         with pytest.raises(RpcError, match="cluster id"):
             await pool.call(address, ETCD_WRITE, write)
-        with pytest.raises(DiscoveryError, match="Permission denied"):
+        with pytest.raises(RpcError, match="Permission denied"):
             await save_snapshot(dialer, address, AsyncMock(), datacenter="dc1", token="", stale=True)
         reads = [method for method in load_schema().methods.values() if not method.write and _has_defaults(method.request_type)]
         replies = await asyncio.gather(*(pool.call(address, read, read.request_type()) for read in reads), return_exceptions=True)
@@ -111,6 +111,7 @@ def test_without_peer_tls_no_port_avoids_the_authentication(tmp_path: Path) -> N
     member = create_member(tmp_path, "a", cluster, None)
     stranger = create_member(tmp_path, "x", cluster | {"x": fresh_address()}, None, "--initial-cluster-state=existing")
     with run_members([member]):
+        wait_for_log(member, "cluster id created")
         wait_until_ready(member)
         for words in (("put", "key", SECRET), ("user", "add", "root:password"), ("auth", "enable")):
             etcdctl(member.address, *words)
@@ -134,10 +135,11 @@ def test_with_peer_tls_gossip_needs_a_certificate_and_data_needs_member_add(tmp_
     client = (f"https://{first.address}:2379", f"--cacert={authority.file}", f"--cert={certificate}", f"--key={key}")
     anonymous = TlsOptions(ca_file=authority.file, verify_outgoing=True)
     with run_members([first, second, stranger]):
+        until(lambda: "cluster id created" in first.log() + second.log(), "the cluster id", 120)
         wait_until_ready(first)
         etcdctl(*client, "put", "key", SECRET)
         assert list_ports(first) == {"tcp 2379", "tcp 2380", "tcp 2381", "tcp 8301", "udp 8301"}
-        wait_for_log(first, "not encrypted")
+        until(lambda: re.search(rf"Failed to join {first.address}: (?!dial)", stranger.log()), "the refusal of the stranger", 120)
         assert "member=x" not in first.log() + second.log()
         for tls in (None, Tls(anonymous)):
             with pytest.raises((NoReply, RpcError)):
