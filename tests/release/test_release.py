@@ -136,6 +136,7 @@ def test_archive_runs_without_python(dist: Path, root: DebianRoot, tmp_path: Pat
     assert not list(root.path.glob("usr/bin/python*"))
     run("tar", "-C", root.path / "opt", "-xzf", dist / ARCHIVE)
     root.run("ln -s /opt/discovery/discovery /usr/bin/consul")
+    assert root.run("/opt/discovery/etcd --version").startswith("etcd Version: 3.")
     assert "-data-dir" in root.run("/opt/discovery/discovery -P -m discovery migrate run-server -help")
     flags = ("-dev", "-grpc-port=8502", "-enable-script-checks", '-hcl=telemetry { prometheus_retention_time = "1m" }')
     with started(Agent(tmp_path, "archive", *flags), *root.prefix(), "/opt/discovery/discovery") as agent:

@@ -150,7 +150,7 @@ UNUSUAL = {
     "--grpc-keepalive-interval=0 --grpc-keepalive-timeout=-1s --grpc-keepalive-min-time=0s": "",
     "--metrics=all": "metrics",
     "--cipher-suites=TLS_AES_128_GCM_SHA256,TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256": "TLS_AES_128_GCM_SHA256",
-    "--tls-max-version=TLS1.3 --host-whitelist=* --cors=http://a.example": "",
+    "--tls-max-version=TLS1.3 --host-whitelist=* --cors=http://a.example:8080": "",
     "--log-outputs=stderr --log-level=INFO": "log-outputs",
     "--force-new-cluster": "force-new-cluster",
 }

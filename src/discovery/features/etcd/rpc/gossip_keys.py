@@ -80,7 +80,9 @@ class GossipKeys:
             async with asyncio.timeout(_CALL_SECONDS):
                 self._install(pool, await self._server.leader_link.call(address, ETCD_GOSSIP_KEY, self._get_own(pool)))
         except (DiscoveryError, TimeoutError) as error:
-            self._log.warning("cannot exchange gossip keys, will retry", address=address, error=str(error) or "timed out")
+            # The link calls every server that it cannot reach the leader. The original error does not.
+            reason = str(error.__context__ or error) or "timed out"
+            self._log.warning("cannot exchange gossip keys, will retry", address=address, error=reason)
         else:
             self._contacted.add(address)
             if self._server.replica.configuration.servers:
