@@ -283,6 +283,13 @@ def test_container_selects_its_user(container: Container, environment: dict[str,
     assert {(path.stat().st_uid, path.stat().st_gid) for path in (data, data / "consul-agent-ca.pem")} == {owner}
 
 
+def test_container_runs_etcd_as_root(container: Container) -> None:
+    data = container.mount("/consul/data")
+    (data / "etcd.yml").write_text("auto-tls: true")
+    (data / "etcd.yml").chmod(0o600)
+    assert "auto-tls is not supported" in container.run("etcd", "--config-file=/consul/data/etcd.yml").stdout
+
+
 def test_wheel_runs_in_a_new_environment(build: Path, dist: Path, tmp_path: Path) -> None:
     run_pip(build, "install", "--no-compile", "--no-index", dist / WHEEL)
     with started(Agent(tmp_path, "wheel", "-dev"), str(build / "venv/bin/discovery")) as agent:
