@@ -122,7 +122,8 @@ def test_without_peer_tls_no_port_avoids_the_authentication(tmp_path: Path) -> N
         with run_members([stranger]):
             wait_for_log(member, "server not added")
             assert etcdctl(member.address, "--user=root:password", "get", "key") == f"key\n{SECRET}\n"
-        assert has_secret(member) and not has_secret(stranger)
+        assert has_secret(member)
+        assert not has_secret(stranger)
 
 
 def test_with_peer_tls_gossip_needs_a_certificate_and_data_needs_member_add(tmp_path: Path) -> None:
@@ -155,4 +156,4 @@ def test_with_peer_tls_gossip_needs_a_certificate_and_data_needs_member_add(tmp_
             until(lambda: "server not added" in first.log() + second.log(), "the leader to refuse the server", 120)
             wait_until_ready(first)
             assert etcdctl(*client, "member", "list").count("started") == 2
-    assert has_secret(first) and not has_secret(stranger) and not has_secret(certified)
+    assert [has_secret(each) for each in (first, stranger, certified)] == [True, False, False]

@@ -106,7 +106,8 @@ def test_each_setting_without_effect_is_named() -> None:
 def test_all_flags_in_the_help_of_etcd_are_accepted_with_their_defaults() -> None:
     page = subprocess.run([require("etcd"), "--help"], capture_output=True, text=True)
     listed = dict(re.findall(r"^  --([a-z0-9-]+)(?: '?(.*?)'?)?$", page.stdout + page.stderr, re.MULTILINE))
-    assert len(listed) > 90 and set(listed) <= {flag.name for flag in FLAGS}
+    assert len(listed) > 90
+    assert set(listed) <= {flag.name for flag in FLAGS}
     # These two are not values.
     del listed["max-concurrent-streams"], listed["data-dir"]
     loaded = load_command(shlex.join(f"--{name}={text}" for name, text in listed.items() if text))
@@ -121,7 +122,8 @@ def test_stale_list_of_members_is_accepted_once_there_is_data(tmp_path: Path) ->
 
 def test_each_peer_port_has_its_own_unprivileged_gossip_port() -> None:
     for port in range(1024, 65536):
-        assert 1024 <= find_gossip_port(port) <= 65535 and find_peer_port(find_gossip_port(port)) == port
+        assert 1024 <= find_gossip_port(port) <= 65535
+        assert find_peer_port(find_gossip_port(port)) == port
 
 
 UNUSUAL = {

@@ -1,7 +1,7 @@
 """Gossip encryption without a configured key (`etcd.exchange_gossip_keys`).
 
-etcd's settings have no secret that all members share, but they have certificates. So each server encrypts its gossip with a key of
-its own, and gives that key to the others through the server port, which requires a certificate. A call carries one key in each
+etcd's settings have no secret that all members share, but they have certificates. So each server encrypts its gossip with a key
+of its own, and gives that key to the others through the server port, which requires a certificate. A call carries one key in each
 direction. The keys are only in memory: a server that starts has a new one, and calls all servers that it knows of.
 """
 
