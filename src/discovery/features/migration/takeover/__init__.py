@@ -1,6 +1,6 @@
-"""`migrate consul`: replacement of the servers of a running Consul cluster.
+"""The steps of a migration that do not depend on the replaced program.
 
-The command runs once for each new server. Each run checks its configuration (`plan.py`) and starts its server (`new_server.py`,
-`server_process.py`). One of them is the coordinator: it copies the state and has Consul stopped (`takeover.py`, `consul.py`). The
-others wait for its decision. `steps.py` has the order of all this.
+The command runs once for each new server, and starts it (`new_server.py`, `server_process.py`). One run is the coordinator: it
+copies the state and has the old servers stopped (`old_servers.py`). The others wait for its decision (`decision.py`). `steps.py`
+has the order of all this, and `Source` there is what `consul/` and `etcd/` implement.
 """

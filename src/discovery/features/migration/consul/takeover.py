@@ -4,12 +4,10 @@ The leader is stopped last. Without its followers it cannot commit, so that its 
 """
 
 import os
-import shlex
-import subprocess
 import time
 from collections.abc import Iterable, Sequence
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -17,33 +15,27 @@ from discovery.cli.client import Client
 from discovery.cli.errors import CommandError
 from discovery.features.migration.snapshot.conversion import Conversion
 from discovery.features.migration.snapshot.difference import encode_difference
+from discovery.features.migration.takeover.old_servers import OldServer, ServerControl, format_servers
+from discovery.features.migration.takeover.polling import is_closed
+from discovery.features.migration.takeover.temporary_file import store_temporarily
 from discovery.model.records import RaftServer
 from discovery.wire import archive
 
-from .consul import RaftStatus, find_host, store_temporarily
-from .new_server import NewServer
+from .client import RaftStatus, find_host
+from .new_server import ConsulReplacement
 from .plan import Plan
-from .polling import is_closed
-from .report import print_detail
 
 _FINAL_COPY_SECONDS: Final = 20.0
 """Time for which the final copy is repeated if Consul's state has changed meanwhile."""
 
 
-class ConsulCommands(NamedTuple):
-    """Shell commands for one Consul server, with the placeholders `{name}` and `{host}`. Empty: the operator acts."""
-
-    stop: str
-    start: str
-
-
 class Takeover:
     """Takeover by the cluster of `server`. The operator has accepted the losses of `conversion`."""
 
-    def __init__(self, plan: Plan, server: NewServer, commands: ConsulCommands, conversion: Conversion) -> None:
+    def __init__(self, plan: Plan, server: ConsulReplacement, control: ServerControl, conversion: Conversion) -> None:
         self._plan = plan
         self._server = server
-        self._commands = commands
+        self._control = control
         self._conversion = conversion
 
     @property
@@ -96,12 +88,7 @@ class Takeover:
 
     def undo(self) -> None:
         """Start the stopped Consul servers again, or tell the operator to do so."""
-        stopped = [server for server in self._plan.servers if is_closed(server.address)]
-        if stopped and self._commands.start:
-            print_detail(f"Starting Consul on {_format_servers(stopped)}.")
-            stopped = _run_for_each(self._commands.start, stopped)
-        if stopped:
-            print_detail(f"NOW START Consul again on {_format_servers(stopped)}.")
+        self._control.start([_describe(server) for server in self._plan.servers if is_closed(server.address)])
 
     def _find_roles(self) -> None:
         servers = self._plan.consul.list_servers()
@@ -134,8 +121,8 @@ class Takeover:
             raise CommandError("Consul has elected a new leader, so the copy may be incomplete: run the command again")
 
     def _check_stopped_followers(self) -> None:
-        if running := [server for server in self._followers if not is_closed(server.address)]:
-            raise CommandError(f"Consul runs again on {_format_servers(running)}: stop it so that nothing restarts it")
+        if running := [_describe(server) for server in self._followers if not is_closed(server.address)]:
+            raise CommandError(f"Consul runs again on {format_servers(running)}: stop it so that nothing restarts it")
 
     def _copy_again(self, *, is_complete: bool = False) -> None:
         conversion = self._consul.read_state(self._plan.options.data_dir, self._conversion)
@@ -153,25 +140,8 @@ class Takeover:
         self._conversion = conversion
 
     def _stop(self, servers: Sequence[RaftServer], consequence: str) -> None:
-        if not servers:
-            return
-        names, command = _format_servers(servers), self._commands.stop
-        print_detail(f"Stopping Consul on {names}." if command else f"NOW STOP Consul on {names}. {consequence}")
-        if command and (failed := _run_for_each(command, servers)):
-            raise CommandError(f"-stop-command failed for {_format_servers(failed)}")
-        self._server.wait_until(
-            lambda: all(is_closed(server.address) for server in servers), f"the stop of {names}", needs_operator=not command
-        )
+        self._control.stop(list(map(_describe, servers)), consequence)
 
 
-def _run_for_each(command: str, servers: Sequence[RaftServer]) -> list[RaftServer]:
-    """Run a shell command for all servers at once, and return those for which it failed."""
-    lines = (
-        command.replace("{name}", shlex.quote(each.node)).replace("{host}", shlex.quote(find_host(each))) for each in servers
-    )
-    processes = [subprocess.Popen(line, shell=True, stdin=subprocess.DEVNULL) for line in lines]
-    return [server for server, process in zip(servers, processes, strict=True) if process.wait()]
-
-
-def _format_servers(servers: Sequence[RaftServer]) -> str:
-    return ", ".join(f"{server.node} ({find_host(server)})" for server in servers)
+def _describe(server: RaftServer) -> OldServer:
+    return OldServer(server.node, find_host(server), server.address)

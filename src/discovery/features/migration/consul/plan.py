@@ -8,13 +8,13 @@ from typing import NamedTuple
 from discovery.cli.errors import CommandError
 from discovery.config.cloud_join import is_cloud_join
 from discovery.config.options import Options
+from discovery.features.migration.takeover.polling import probe
 from discovery.model.agent import MemberInfo
 from discovery.model.identifiers import join_host_port
 from discovery.model.records import RaftServer
 from discovery.model.server_members import ALIVE
 
-from .consul import ConsulAgent, format_gossip_address
-from .polling import probe
+from .client import ConsulAgent, format_gossip_address
 
 
 class Plan(NamedTuple):

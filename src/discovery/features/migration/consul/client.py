@@ -1,10 +1,6 @@
 """The running Consul cluster, as its HTTP API shows it."""
 
-import tempfile
-from collections.abc import Iterable, Iterator
-from contextlib import ExitStack, contextmanager
-from pathlib import Path
-from typing import Any, BinaryIO, NamedTuple
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -12,26 +8,11 @@ from discovery.cli.client import Client, RequestError
 from discovery.cli.errors import CommandError
 from discovery.features.migration import CONSUL_FORMAT
 from discovery.features.migration.snapshot.conversion import Conversion
+from discovery.features.migration.takeover.temporary_file import store_temporarily
 from discovery.model.agent import MemberInfo
 from discovery.model.identifiers import join_host_port
 from discovery.model.records import RaftServer
 from discovery.wire.archive import read_start
-
-
-@contextmanager
-def store_temporarily(chunks: Iterable[bytes], data_dir: str) -> Iterator[BinaryIO]:
-    """Yield a file without a name on the disk of `data_dir`, which need not exist yet. Raises `CommandError`."""
-    path = Path(data_dir).absolute()
-    directory = next(each for each in (path, *path.parents) if each.is_dir())
-    with ExitStack() as cleanup:
-        try:
-            file = cleanup.enter_context(tempfile.TemporaryFile(dir=directory, buffering=0))
-            with open(file.fileno(), "wb", closefd=False) as writer:
-                writer.writelines(chunks)
-        except OSError as error:
-            raise CommandError(f"cannot store a snapshot in {directory}: {error.strerror}") from None
-        file.seek(0)
-        yield file
 
 
 class RaftStatus(NamedTuple):

@@ -1,0 +1,99 @@
+"""`migrate consul`: the checks of the first step, and the result."""
+
+import shlex
+import tempfile
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from discovery.cli.client import create_client, error_context
+from discovery.cli.commands import agent
+from discovery.cli.errors import CommandError
+from discovery.cli.flags import Arguments, program_name
+from discovery.config.load import INHERITED_DEFAULTS, load
+from discovery.daemon.preflight import check_data_dir
+from discovery.features.migration.snapshot.conversion import Conversion
+from discovery.features.migration.takeover.configuration import list_server_arguments, load_checked
+from discovery.features.migration.takeover.old_servers import ServerControl
+from discovery.features.migration.takeover.polling import TIMEOUT_SECONDS
+from discovery.features.migration.takeover.report import print_completion, print_detail, print_step
+from discovery.features.migration.takeover.steps import Migration
+from discovery.features.migration.takeover.unit import describe_unit_override
+from discovery.model.redaction import Redactor
+
+from .agents import require_working_agents
+from .client import ConsulAgent
+from .new_server import ConsulReplacement
+from .plan import Plan, create_plan
+from .settings import inherit_settings
+from .source import ConsulSource
+from .takeover import Takeover
+
+
+def migrate(args: Arguments) -> None:
+    """Run all steps. Raises `ConfigError` and the errors in `steps.FAILURES`."""
+    print_step(1, "Check the configuration and Consul's data")
+    features, sources = args.load_schema().features, agent.create_sources(args)
+    loaded = load_checked(features, sources)
+    with error_context("cannot read from Consul. Check -http-addr, and with ACLs pass a management token"):
+        # -datacenter is an option of the new server here.
+        client = create_client(args)._replace(scope={}, timeout_seconds=TIMEOUT_SECONDS)
+        plan = create_plan(loaded.options, ConsulAgent(client))
+        conversion = plan.consul.read_state(plan.options.data_dir)
+    check_data_dir(features, loaded)
+    fragments, warnings = inherit_settings(loaded, plan.server.config)
+    for warning in warnings:
+        print_detail(f"Warning: {warning}")
+    if fragments:
+        print_detail("\n  ".join(("Taken from the running Consul, whose defaults differ from ours:", *fragments)))
+        plan = plan._replace(options=load(features, replace(sources, fragments=(*sources.fragments, *fragments))).options)
+    _review(args, plan, conversion)
+    arguments = list_server_arguments(args)
+    redact = Redactor(loaded.secrets)
+    override = redact(describe_unit_override(arguments, sources.paths))
+    if args.flag("dry-run"):
+        print_detail(override)
+        print_detail("This server is ready for the migration. Nothing was changed.")
+        return
+    with tempfile.TemporaryDirectory(prefix="discovery-") as directory:
+        has_authority = bool(conversion.sections.get("ca_authority"))
+        socket_path, port = Path(directory) / "http", args.number("temporary-port")
+        server = ConsulReplacement(plan, arguments, socket_path, port, fragments, copies_authority=has_authority)
+        control = ServerControl(ConsulSource.program, args.text("stop-command"), args.text("start-command"), server)
+        takeover = Takeover(plan, server, control, conversion)
+        source = ConsulSource(plan, server, takeover, accepts_broken_agents=args.flag("accept-broken-agents"))
+        Migration(source, server, is_confirmed=args.flag("yes")).run()
+    _print_result(plan, server, fragments, redact(shlex.join([program_name(), "agent", *arguments])))
+    print_detail(override)
+
+
+def _review(args: Arguments, plan: Plan, conversion: Conversion) -> None:
+    """Show what the migration does, and refuse it if it would lose something that the operator has not accepted."""
+    names = {server.node for server in plan.servers}
+    kind = "take over their addresses" if plan.replaced else "have addresses of their own"
+    print_detail(f"Consul's servers: {', '.join(sorted(names))}. The new servers {kind}.\n{conversion.describe()}")
+    used_servers = [] if plan.replaced else [node.node for node in conversion.sections["nodes"] if node.node in names]
+    if used_servers:
+        print_detail(
+            f"Services, checks and sessions on {', '.join(used_servers)} END with these agents. Move them to client agents."
+        )
+    if not args.flag("accept-broken-agents"):
+        require_working_agents(plan, conversion)
+    if (conversion.losses or used_servers) and not args.flag("accept-losses"):
+        raise CommandError("some data cannot be taken over, see above. Remove it from Consul, or pass -accept-losses")
+    if sum(server.voter for server in plan.servers) == 1 and not args.flag("writers-stopped"):
+        raise CommandError(
+            "a single Consul server accepts writes until it stops, also after the final copy. Stop the programs that write keys "
+            "or take locks and pass -writers-stopped, or join a second Consul server first"
+        )
+
+
+def _print_result(plan: Plan, server: ConsulReplacement, fragments: list[str], command: str) -> None:
+    print_completion(ConsulSource.program, server.name, server.pid, command)
+    if fragments:
+        heading = f"- Configure these lines on servers that you add later. This one has them in {INHERITED_DEFAULTS}:"
+        print_detail("\n    ".join((heading, *fragments)))
+    if plan.replaced is None:
+        print_detail(
+            "- Put the new addresses into retry_join of the client agents, and into programs that use a server directly."
+        )

@@ -1,0 +1,75 @@
+"""Agreement between the runs of the command, through keys in the new cluster."""
+
+import contextlib
+import threading
+from collections.abc import Sequence
+from enum import StrEnum
+from typing import Final
+
+from discovery.cli.client import RequestError
+from discovery.cli.errors import CommandError
+
+from .new_server import NewServer
+from .polling import is_closed
+
+_PREFIX: Final = "/v1/kv/_discovery-migration/"
+_DECISION: Final = f"{_PREFIX}decision"
+_CONFIRMATIONS: Final = f"{_PREFIX}confirmed/"
+
+
+class Decision(StrEnum):
+    """Decision of the coordinator, which the other runs of the command read from a key in the new cluster."""
+
+    STOP = "stop"
+    """Each run stops the old server on its machine. One of the other decisions follows."""
+    SWITCH = "switch"
+    UNDO = "undo"
+
+
+class DecisionChannel:
+    """Keys of one run. `name` is that of its server, and `peers` are the Raft addresses of all new servers."""
+
+    def __init__(self, server: NewServer, name: str, peers: Sequence[str]) -> None:
+        self._server = server
+        self._name = name
+        self._peers = peers
+
+    def require_all_servers(self) -> None:
+        """Fail if the operator has cancelled one of the other runs."""
+        if stopped := list(filter(is_closed, self._peers)):
+            raise CommandError(f"the new server at {stopped[0]} has stopped")
+
+    def publish(self, decision: Decision) -> None:
+        self._server.client.put(_DECISION, decision.encode())
+        # This server may be a follower, and `confirm` reads its own state.
+        self._server.wait_until(lambda: self._read() == decision, "the decision to be replicated")
+
+    def receive(self, after: Decision | None = None) -> Decision:
+        """Wait for a decision other than `after`."""
+        # With ACLs, requests are refused until the coordinator has copied the tokens.
+        self._server.wait_until(lambda: self._read() != after, "the coordinator", needs_operator=True)
+        return Decision(self._read())
+
+    def _read(self) -> str:
+        return self._server.client.get(_DECISION, {"raw": True, "stale": True}).body.decode()
+
+    def confirm(self) -> None:
+        """Return when all runs know the decision. Only then may a server stop, because the keys need a quorum."""
+        # The other runs may see the confirmation and stop their servers before this request has its response.
+        threading.Thread(target=self._write_confirmation, daemon=True).start()
+        self._server.wait_until(self._is_confirmed, "the command on the other new servers")
+
+    def _write_confirmation(self) -> None:
+        # If the write is lost, `confirm` reports a timeout.
+        with contextlib.suppress(RequestError):
+            self._server.client.put(_CONFIRMATIONS + self._name, b"")
+
+    def _is_confirmed(self) -> bool:
+        if any(map(is_closed, self._peers)):
+            return True
+        keys = self._server.client.get(_PREFIX, {"keys": True, "stale": True}, accept=(200, 404))
+        return keys.status == 404 or len(keys.json()) > len(self._peers)
+
+    def clear(self) -> None:
+        """Delete the keys. Call this after `confirm`."""
+        self._server.wait_until(lambda: self._server.client.delete(_PREFIX, params={"recurse": True}), "a leader")
