@@ -22,9 +22,9 @@ from tests.schema import SCHEMA
 
 from .store_helpers import check, config_entry, coordinates, intention, kv_op, query, registration, serf, service, session, uuid
 
-BLOCKS = "c6b3b56b2dc4a68cc53f0568def0ab023288b27745219b3f1034607605ad129b"
-SNAPSHOT = "c9001eeb5e24da94d3b379c62dced3f61ea244dfa24c4e55d4b2dca6075a5540"
-SNAPSHOT_AFTER_RESTORE = "815a7f9e3af674e4c4f00b56e1b58da13fbbade95fe23d9aada63a93fd607b14"
+BLOCKS = "087d6bda383b70e39d687ecd427e1a83799c0e63b901eb513b37163dc4531ffb"
+SNAPSHOT = "d2ff039dab189ee2c739cdf0466c5ee685b046a5f7c17bef66162ea2a74e53ec"
+SNAPSHOT_AFTER_RESTORE = "b1ba3eaa4e652936e7428192e74eea99f11103ab728ee550ae327e12a6a6d767"
 
 TIME = "2026-01-02T03:04:05Z"
 POLICY = a.AclPolicy(id=uuid(31), name="policy", rules='operator = "read"')

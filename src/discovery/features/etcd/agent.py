@@ -1,6 +1,7 @@
 """Start of etcd's API, and the directories of a server that was configured like a member of etcd."""
 
 import logging
+import os
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
@@ -29,10 +30,17 @@ from .rpc.backend import ServerBackend
 _log = logging.getLogger("discovery.daemon")
 
 _REMOVED_FILE: Final = "member-removed"
+INCOMPLETE_MARKER: Final = "migration-incomplete"
+"""File in the data directory while it has only a part of the copy that `migrate etcd` makes."""
 
 
 def check_directories(options: Options) -> None:
-    """Raise `StartFailed` if the directories have files of etcd whose data would be lost."""
+    """Raise `StartFailed` if the directories have files of etcd whose data would be lost, or an unfinished copy."""
+    if os.path.exists(marker := Path(options.data_dir) / INCOMPLETE_MARKER):
+        raise StartFailed(
+            f'{marker} shows that "migrate etcd" has not finished. If it has on the other servers, delete this file. Otherwise '
+            'delete all in this directory except the folder member, start etcd, and run "etcdctl alarm disarm"'
+        )
     try:
         with opening(options.data_dir):
             EtcdFolder(options.data_dir, options.etcd.wal_dir).check()
@@ -68,7 +76,9 @@ def prepare(agent: AgentContext) -> None:
     if options.dev_mode:
         return
     with opening(options.data_dir):
-        EtcdFolder(options.data_dir, options.etcd.wal_dir).claim()
+        # A migration copies from the running etcd, and not from its files.
+        if not Path(options.data_dir, INCOMPLETE_MARKER).exists():
+            EtcdFolder(options.data_dir, options.etcd.wal_dir).claim()
     if options.etcd.wal_dir:
         link_raft_directory(Path(options.data_dir) / "raft", Path(options.etcd.wal_dir))
 

@@ -1,4 +1,4 @@
-"""Takeover of a Consul cluster, and conversion of Consul's snapshots."""
+"""Takeover of a Consul or etcd cluster, and conversion of Consul's snapshots."""
 
 from typing import Final
 
@@ -10,5 +10,5 @@ FEATURE: Final = Feature(
     package=__name__,
     cli={"migrate": "Moves a running cluster to discovery"},
     snapshot_format=CONSUL_FORMAT,
-    requires=("mesh",),
+    requires=("etcd", "mesh"),
 )

@@ -9,6 +9,7 @@ from discovery.cli.endpoint import AGENT_FLAGS
 from discovery.cli.errors import CommandError, UsageError
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.config.tree import ConfigError
+from discovery.features.etcd import FEATURE as ETCD_FEATURE
 from discovery.model.limits import MAX_PORT
 
 from .takeover.configuration import SERVER_FLAGS
@@ -16,50 +17,80 @@ from .takeover.server_process import RUN_SERVER
 from .takeover.steps import FAILURES
 
 
-def _migrate(package: str, args: Arguments) -> None:
+def _migrate(program: str, args: Arguments) -> None:
     if not 0 < args.number("temporary-port") < MAX_PORT:
         raise UsageError("-temporary-port must be between 1 and 65534")
     try:
         # Only etcd's part needs the libraries of that extra.
-        import_module(f".{package}.command", __package__).migrate(args)
+        import_module(f".from_{program}.command", __package__).migrate(args)
+    except ModuleNotFoundError as error:
+        raise CommandError(ETCD_FEATURE.describe_missing_library(error)) from None
     except (*FAILURES, ConfigError) as error:
         raise CommandError(f"Error migrating: {error}") from None
 
 
+def _list_shared_flags(program: str) -> tuple[Flag, ...]:
+    stop_example = f"ssh {{host}} systemctl stop {program.lower()}"
+    return (
+        Flag("dry-run", FlagType.BOOL, "Whether to only check the configuration and show what would be taken over."),
+        Flag("yes", FlagType.BOOL, f"Whether to skip the confirmation before {program} is stopped."),
+        Flag(
+            "stop-command",
+            help=f"Shell command that stops the {program} server {{name}}, such as `{stop_example}`. "
+            "Default: you stop each server when this command tells you to.",
+        ),
+        Flag("start-command", help=f"Shell command that starts a stopped {program} server if the migration is undone."),
+        Flag(
+            "temporary-port",
+            FlagType.UINT,
+            f"First of the ports between the new servers while {program} occupies theirs. Default: 8310.",
+            default=8310,
+        ),
+        *SERVER_FLAGS.values(),
+    )
+
+
+_CONSUL: Final = Action(
+    "migrate consul [options]",
+    "Replaces the servers of a running Consul cluster",
+    partial(_migrate, "consul"),
+    (
+        *AGENT_FLAGS,
+        Flag("accept-losses", FlagType.BOOL, "Whether to continue although the listed data cannot be taken over."),
+        Flag("accept-broken-agents", FlagType.BOOL, "Whether to continue although the listed agents may stop working."),
+        Flag("writers-stopped", FlagType.BOOL, "Whether no program writes to Consul. Required for a single server."),
+        *_list_shared_flags("Consul"),
+    ),
+    "Run it once for each new server, with the flags of `agent` and an empty data directory. -http-addr and -token are "
+    "those of Consul. The command starts the server, copies all data and tells you each step. Ctrl-C undoes it until the "
+    "last Consul server has stopped. Client agents continue to run.",
+)
+_ETCD: Final = Action(
+    "migrate etcd [options] [-- ETCD_FLAGS]",
+    "Replaces the members of a running etcd cluster",
+    partial(_migrate, "etcd"),
+    (
+        Flag("manifest", help="File with etcd's pod, such as /etc/kubernetes/manifests/etcd.yaml, from which to take its flags."),
+        Flag("endpoints", help="Client URLs of etcd, separated by commas. Default: those of the new server."),
+        Flag("cacert", help="File with the authority of etcd's certificates. Default: trusted-ca-file."),
+        Flag("cert", help="File with a client certificate for etcd. Default: cert-file."),
+        Flag("key", help="File with the key of -cert."),
+        Flag("user", help="User of etcd with the role root, as `NAME` or `NAME:PASSWORD`."),
+        *_list_shared_flags("etcd"),
+    ),
+    "Run it once for each member, with that member's flags and ETCD_* variables, with -manifest, or with the flags of `agent`. "
+    "The variables of etcdctl apply too. The command starts the server, copies all data and tells you each step. If "
+    "-stop-command has neither {name} nor {host}, each run stops and starts only its own member. Ctrl-C undoes the migration "
+    "until the last member has stopped.",
+    own_arguments=0,
+)
 MIGRATE: Final = Group(
     "migrate",
     "Moves a running cluster to discovery",
-    {
-        "consul": Action(
-            "migrate consul [options]",
-            "Replaces the servers of a running Consul cluster",
-            partial(_migrate, "consul"),
-            (
-                *AGENT_FLAGS,
-                Flag("dry-run", FlagType.BOOL, "Whether to only check the configuration and show what would be taken over."),
-                Flag("yes", FlagType.BOOL, "Whether to skip the confirmation before Consul is stopped."),
-                Flag("accept-losses", FlagType.BOOL, "Whether to continue although the listed data cannot be taken over."),
-                Flag("accept-broken-agents", FlagType.BOOL, "Whether to continue although the listed agents may stop working."),
-                Flag("writers-stopped", FlagType.BOOL, "Whether no program writes to Consul. Required for a single server."),
-                Flag(
-                    "stop-command",
-                    help="Shell command that stops the Consul server {name}, such as `ssh {host} systemctl stop consul`. "
-                    "Default: you stop each server when this command tells you to.",
-                ),
-                Flag("start-command", help="Shell command that starts a Consul server again if the migration is undone."),
-                Flag(
-                    "temporary-port",
-                    FlagType.UINT,
-                    "First of two ports between the new servers while Consul occupies theirs. Default: 8310.",
-                    default=8310,
-                ),
-                *SERVER_FLAGS.values(),
-            ),
-            "Run it once for each new server, with the flags of `agent` and an empty data directory. -http-addr and -token are "
-            "those of Consul. The command starts the server, copies all data and tells you each step. Ctrl-C undoes it until the "
-            "last Consul server has stopped. Client agents continue to run.",
-        )
-    },
-    examples=("migrate consul -config-dir=/etc/consul.d -data-dir=/var/lib/discovery",),
+    {"consul": _CONSUL, "etcd": _ETCD},
+    examples=(
+        "migrate consul -config-dir=/etc/consul.d -data-dir=/var/lib/discovery",
+        "migrate etcd -manifest=/etc/kubernetes/manifests/etcd.yaml",
+    ),
     internal={"run-server": RUN_SERVER},
 )

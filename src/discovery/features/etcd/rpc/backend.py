@@ -93,7 +93,7 @@ class ServerBackend:
     @property
     def cluster_id(self) -> int:
         secret = self._replica.configuration.cluster_id
-        return derive_id(secret) if secret else 0
+        return self.store.cluster_id or (derive_id(secret) if secret else 0)
 
     @property
     def term(self) -> int:

@@ -7,6 +7,7 @@ import asyncio
 import math
 import time
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
+from functools import partial
 from typing import Any, Final
 
 import msgspec
@@ -47,15 +48,15 @@ class LeaseTimers:
                 self._start(lease_id, max(0, lease.stored_ttl) + _NEW_LEADER_SECONDS)
             yield
 
-    def restart(self, lease_id: int) -> None:
-        """Give a lease its full TTL, or remove its timer if it no longer exists."""
+    def restart(self, lease_id: int, *, is_renewal: bool = True) -> None:
+        """Give a lease its full TTL after a renewal and otherwise its stored time, or remove its timer if it no longer exists."""
         if lease_id in self._deadlines:
             tick = _tick_of(self._deadlines.pop(lease_id))
             self._by_tick[tick].remove(lease_id)
             if not self._by_tick[tick]:
                 del self._by_tick[tick]
         if lease := self.leases.get(lease_id):
-            self._start(lease_id, max(0, lease.ttl))
+            self._start(lease_id, max(0, lease.ttl if is_renewal else lease.stored_ttl))
 
     def _start(self, lease_id: int, seconds: float) -> None:
         deadline = self._deadlines[lease_id] = self._clock() + seconds
@@ -142,7 +143,7 @@ class EtcdLeader:
             store = self._get_store()
             timers = self._timers = LeaseTimers(store.leases, time.monotonic)
             self._timers_term = self._replica.term
-            store.on_lease_change = timers.restart
+            store.on_lease_change = partial(timers.restart, is_renewal=False)
             try:
                 await run_in_steps(timers.start_all())
                 while store is self._get_store():

@@ -9,6 +9,7 @@ from typing import Annotated, Final
 import msgspec
 
 Int64 = Annotated[int, msgspec.Meta(le=2**63 - 1)]
+Natural = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 MemberId = Annotated[int, msgspec.Meta(ge=0)]
 
 DEFAULT_QUOTA_BYTES: Final = 2 * 1024**3
@@ -220,13 +221,49 @@ class RoleRevokePermission(Record, tag=30, frozen=True):
     range_end: bytes = b""
 
 
+class Version(Record, frozen=True):
+    """Put or deletion in the history of a key. A deletion has `version` 0."""
+
+    key: bytes
+    create_revision: Natural
+    mod_revision: Natural
+    version: Natural
+    value: bytes
+    lease: Int64 = 0
+
+
+class ImportVersions(Record, tag=50, frozen=True):
+    """Next part of etcd's history, the oldest version first. `imports.py` describes these operations."""
+
+    versions: list[Version]
+
+
+class ImportSummary(Record, tag=51, frozen=True):
+    """End of etcd's snapshot, whose `revision` may be above that of its versions."""
+
+    revision: Natural
+    compact_revision: int
+    cluster_id: MemberId
+
+
+class ImportAuth(Record, tag=52, frozen=True):
+    accounts: bytes
+
+
+class ImportLeases(Record, tag=53, frozen=True):
+    leases: list[tuple[Int64, Int64, Natural]]
+    """Id, granted seconds and remaining seconds of each."""
+    is_last: bool
+
+
+Import = ImportVersions | ImportSummary | ImportAuth | ImportLeases
 UserChange = UserAdd | UserDelete | UserChangePassword | UserGrantRole | UserRevokeRole
 RoleChange = RoleAdd | RoleDelete | RoleGrantPermission | RoleRevokePermission
 AuthChange = AuthEnable | AuthDisable | UserChange | RoleChange
 MemberChange = AddMember | UpdateMember | RemoveMember
 KeyOperation = Put | DeleteRange | Range | Txn
 LeaseChange = LeaseGrant | LeaseRevoke | LeaseCheckpoint
-Operation = KeyOperation | AuthChange | Compact | LeaseChange | SetAlarm | PublishMember | MemberChange
+Operation = KeyOperation | Import | AuthChange | Compact | LeaseChange | SetAlarm | PublishMember | MemberChange
 
 
 class Caller(Record, frozen=True):

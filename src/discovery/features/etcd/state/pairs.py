@@ -8,6 +8,8 @@ import msgspec
 
 from discovery.model.varint import encode_varint
 
+from .operations import Version
+
 VERSION_OVERHEAD_BYTES: Final = 200
 """Memory of a version besides its encoded bytes. It counts towards the quota, so all releases must use the same number."""
 
@@ -51,6 +53,16 @@ def make_deletion(key: bytes, revision: int) -> Pair:
     encoded = b"\x0a%b%b\x18%b" % (encode_varint(len(key)), key, encode_varint(revision))
     # A watch from the compacted revision must still get the deletions of that revision.
     return Pair(key, 0, revision, 0, 0, encoded, len(encoded), revision + 1)
+
+
+def convert_version(row: Version) -> Pair:
+    if not row.version:
+        return make_deletion(row.key, row.mod_revision)
+    return make_pair(row.key, row.create_revision, row.mod_revision, row.version, row.value, row.lease)
+
+
+def describe_version(pair: Pair) -> Version:
+    return Version(pair.key, pair.create_revision, pair.mod_revision, pair.version, pair.value, pair.lease)
 
 
 def _encode_lease(lease: int) -> bytes:

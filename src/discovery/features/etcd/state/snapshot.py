@@ -4,7 +4,7 @@ Section `etcd` has one `_Summary` and the other small rows. Section `etcd_versio
 """
 
 from collections.abc import Callable, Iterable, Iterator
-from typing import Annotated, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -12,46 +12,36 @@ from . import operations as o
 from .auth import Role, User
 from .history import History
 from .leases import Lease
-from .pairs import Pair, make_deletion, make_pair
+from .pairs import Pair, convert_version, describe_version
 from .store import EtcdStore
-
-_Natural = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 
 
 class _Summary(o.Record, tag=1, frozen=True):
-    revision: _Natural
+    revision: o.Natural
     compact_revision: int
     alarms: list[o.Alarm]
     members: list[o.PublishMember]
     announcements: list[o.Announcement]
+    cluster_id: o.MemberId = 0
 
 
 class _LeaseRow(o.Record, tag=2, frozen=True):
     id: o.Int64
     ttl: o.Int64
     granted_at: int
-    remaining: _Natural = 0
+    remaining: o.Natural = 0
 
 
 class _AuthRow(o.Record, tag=10, frozen=True):
     is_enabled: bool
-    revision: _Natural
-    enabled_revision: _Natural
+    revision: o.Natural
+    enabled_revision: o.Natural
     token_key: bytes
-
-
-class _VersionRow(o.Record, frozen=True):
-    key: bytes
-    create_revision: _Natural
-    mod_revision: _Natural
-    version: _Natural
-    value: bytes
-    lease: o.Int64 = 0
 
 
 _Row = _Summary | _LeaseRow | _AuthRow | User | Role
 _row_decoder: Final[msgspec.msgpack.Decoder[_Row]] = msgspec.msgpack.Decoder(_Row)
-_version_decoder: Final = msgspec.msgpack.Decoder(_VersionRow)
+_version_decoder: Final = msgspec.msgpack.Decoder(o.Version)
 
 
 class Captured(NamedTuple):
@@ -64,7 +54,8 @@ class Captured(NamedTuple):
 def capture(store: EtcdStore) -> Captured:
     """Capture the state without copying its versions. Another thread may encode it while the store changes."""
     members = [store.members[member_id] for member_id in sorted(store.members)]
-    summary = _Summary(store.revision, store.compact_revision, sorted(store.alarms), members, list(store.announcements.values()))
+    announcements = list(store.announcements.values())
+    summary = _Summary(store.revision, store.compact_revision, sorted(store.alarms), members, announcements, store.cluster_id)
     # All servers have the leases in the order of their grants.
     leases = list(store.leases.values())
     history = store.keyspace.history.copy()
@@ -84,7 +75,7 @@ def capture(store: EtcdStore) -> Captured:
 
 
 def encode_version(pair: Pair) -> bytes:
-    return o.encode(_VersionRow(pair.key, pair.create_revision, pair.mod_revision, pair.version, pair.value, pair.lease))
+    return o.encode(describe_version(pair))
 
 
 class Loader:
@@ -117,24 +108,21 @@ class Loader:
             raise ValueError(f"compacted revision {summary.compact_revision} is after the current one, {summary.revision}")
         store = self.store
         store.keyspace.revision, store.keyspace.compact_revision = summary.revision, summary.compact_revision
-        store.alarms = set(summary.alarms)
+        store.alarms, store.cluster_id = set(summary.alarms), summary.cluster_id
         store.members = {member.member_id: member for member in summary.members}
         store.announcements = {each.member_id: each for each in summary.announcements}
 
     def load_versions(self, rows: list[bytes]) -> None:
         add = self.store.keyspace.add
         for row in map(self._decode_version, rows):
-            if row.version:
-                add(make_pair(row.key, row.create_revision, row.mod_revision, row.version, row.value, row.lease))
-            else:
-                add(make_deletion(row.key, row.mod_revision))
+            add(convert_version(row))
 
     def check_versions(self, rows: list[bytes]) -> None:
         """Refuse the rows that `load_versions` refuses, but do not store them."""
         for row in rows:
             self._decode_version(row)
 
-    def _decode_version(self, encoded: bytes) -> _VersionRow:
+    def _decode_version(self, encoded: bytes) -> o.Version:
         row, first, last = _version_decoder.decode(encoded), self._last_revision or 1, self.store.revision
         if not first <= row.mod_revision <= last:
             raise ValueError(f"found revision {row.mod_revision}, expected {first} to {last}")

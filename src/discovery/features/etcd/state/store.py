@@ -21,6 +21,7 @@ from .announcements import change_announcements
 from .auth import AuthState
 from .authorization import Authorizer
 from .errors import EtcdError
+from .imports import import_auth, import_leases, import_versions
 from .keyspace import Keyspace
 from .leases import Lease
 from .pairs import VERSION_OVERHEAD_BYTES, Pair
@@ -44,6 +45,8 @@ class EtcdStore:
         self.alarms: set[o.Alarm] = set()
         self.members: dict[int, o.PublishMember] = {}
         self.announcements: dict[int, o.Announcement] = {}
+        self.cluster_id = 0
+        """Id of the etcd cluster that this one has taken over, or 0."""
         self.auth = AuthState()
         self.authorizer = Authorizer(self.auth, self.leases)
         self.on_lease_change: Callable[[int], None] | None = None
@@ -176,10 +179,26 @@ class EtcdStore:
                 self.announcements = change_announcements(self.announcements, operation)
             case o.PublishMember():
                 self._publish(operation)
+            case o.ImportVersions() | o.ImportSummary() | o.ImportAuth() | o.ImportLeases():
+                yield from self._import(operation, index)
             case _:
                 self.auth.apply(operation)
                 self.authorizer.clear_caches()
         return o.Done(self.revision)
+
+    def _import(self, operation: o.Import, index: int) -> Steps[None]:
+        match operation:
+            case o.ImportVersions():
+                yield from import_versions(self.keyspace, self.leases, operation.versions)
+            case o.ImportSummary():
+                self.cluster_id, self.keyspace.revision = operation.cluster_id, max(self.revision, operation.revision)
+                if operation.compact_revision > self.compact_revision:
+                    yield from self.keyspace.compact(operation.compact_revision)
+            case o.ImportAuth():
+                import_auth(self.auth, operation)
+            case o.ImportLeases():
+                yield from import_leases(self.leases, operation, index, self.on_lease_change or (lambda _: None))
+        self.authorizer.clear_caches()
 
     def _compact(self, compact: o.Compact) -> Steps[None]:
         if self.before_compaction:
@@ -227,6 +246,7 @@ class EtcdStore:
         """
         replaced = replaced or EtcdStore()
         self.members, self.announcements = replaced.members, replaced.announcements
+        self.cluster_id = replaced.cluster_id
         self.alarms.clear()
         # Earlier logins must end, because the users in the backup may have the same names and other passwords.
         auth_revision = max(self.auth.revision, replaced.auth.revision + 1)

@@ -1,13 +1,16 @@
 """Configuration of the new server, which the command gets like `agent`."""
 
-from collections.abc import Sequence
+import os
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 from discovery.cli.commands import agent
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments
 from discovery.config.load import LoadedConfig, Sources, load
+from discovery.config.options import Options
 from discovery.daemon.preflight import check_configuration, find_unusable_paths
+from discovery.features.etcd import commands as etcd_commands
 from discovery.model.feature import Feature
 
 from .report import print_detail
@@ -17,6 +20,16 @@ SERVER_FLAGS: Final = {flag.name: flag._replace(group="Options of the New Server
 
 def list_server_arguments(args: Arguments) -> list[str]:
     return [f"-{name}={text}" for name, text in args.raw_flags if name in SERVER_FLAGS]
+
+
+def create_server_sources(args: Arguments) -> Sources:
+    """Return the sources from the flags of `agent`, or from arguments that begin with `etcd`. Raises `ConfigError`."""
+    return etcd_commands.create_sources(args.positional[1:], os.environ) if args.positional else agent.create_sources(args)
+
+
+def check_http_access(options: Options) -> Iterator[str]:
+    if options.http_config.allow_write_http_from or options.http_config.block_endpoints:
+        yield "http_config.allow_write_http_from and block_endpoints may refuse this command: set them after the migration."
 
 
 def load_checked(features: Sequence[Feature], sources: Sources) -> LoadedConfig:

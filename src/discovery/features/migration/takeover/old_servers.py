@@ -2,7 +2,7 @@
 
 import shlex
 import subprocess
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from discovery.cli.errors import CommandError
@@ -41,12 +41,14 @@ class ServerControl(NamedTuple):
         if self.stop_command and (failed := _run_for_each(self.stop_command, servers)):
             raise CommandError(f"-stop-command failed for {format_servers(failed)}")
 
-    def wait_for_stop(self, servers: Sequence[OldServer]) -> None:
-        self.new_server.wait_until(
-            lambda: all(is_closed(server.address) for server in servers),
-            f"the stop of {format_servers(servers)}",
-            needs_operator=not self.stop_command,
-        )
+    def wait_for_stop(self, servers: Sequence[OldServer], check: Callable[[], None] = lambda: None) -> None:
+        """Wait until all ports are closed. `check` is called meanwhile, and may raise an error."""
+
+        def has_stopped() -> bool:
+            check()
+            return all(is_closed(server.address) for server in servers)
+
+        self.new_server.wait_until(has_stopped, f"the stop of {format_servers(servers)}", needs_operator=not self.stop_command)
 
     def start(self, servers: Sequence[OldServer]) -> None:
         """Start stopped servers again, or tell the operator to do so."""

@@ -8,6 +8,7 @@ from typing import Final
 
 from discovery.cli.client import RequestError
 from discovery.cli.errors import CommandError
+from discovery.model.identifiers import join_host_port
 
 TIMEOUT_SECONDS: Final = 120.0
 """Limit for everything that needs no action of the operator."""
@@ -37,6 +38,14 @@ def probe(address: str) -> OSError | None:
     except OSError as error:
         return error
     return None
+
+
+def resolve(host: str, port: int) -> set[str]:
+    """Return all pairs of IP address and port, or none if the name is unknown."""
+    try:
+        return {join_host_port(str(info[4][0]), port) for info in socket.getaddrinfo(host, None)}
+    except OSError:
+        return set()
 
 
 def is_closed(address: str) -> bool:

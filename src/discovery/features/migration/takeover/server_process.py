@@ -11,14 +11,20 @@ import msgspec
 from msgspec.structs import replace
 
 from discovery.cli.action import Action
-from discovery.cli.commands.agent import FLAGS, create_sources
+from discovery.cli.commands.agent import FLAGS
 from discovery.cli.flags import Arguments
 from discovery.config.load import load
 from discovery.config.options import Backup, ListenAddresses, Options, Ports
 from discovery.daemon.run import run_agent
+from discovery.features.etcd import FEATURE as ETCD
 from discovery.features.mesh.ca.settings import PROVIDER
+from discovery.model.feature import Feature, Schema
+
+from .configuration import create_server_sources
 
 LOADED_LINE = "==> Waiting for the migration to start this server"
+_ETCD_IMPORT: Final = Feature("discovery.features.migration.from_etcd", is_enabled=ETCD.is_enabled, extra=ETCD.extra)
+"""Runs `from_etcd/agent.py` in place of that of the feature `etcd`."""
 
 
 class Overrides(msgspec.Struct, frozen=True, kw_only=True):
@@ -34,6 +40,8 @@ class Overrides(msgspec.Struct, frozen=True, kw_only=True):
     node_id: str = ""
     temporary_port: int = 0
     copies_authority: bool = False
+    imports_etcd: bool = False
+    """Whether the server replaces etcd. It is not restarted, and `temporary_port` replaces only the port for Raft."""
 
 
 def apply_overrides(options: Options, overrides: Overrides) -> Options:
@@ -50,6 +58,12 @@ def apply_overrides(options: Options, overrides: Overrides) -> Options:
         start_join_wan=(),
         retry_join_wan=(),
     )
+    if overrides.imports_etcd:
+        if port := overrides.temporary_port:
+            options = replace(
+                options, ports=replace(options.ports, server=port), etcd=replace(options.etcd, advertise_peer_port=0)
+            )
+        return options
     if overrides.copies_authority:
         # Until the copy, the empty cluster would set up Vault from the file, and could replace the intermediate that Consul uses.
         options = replace(options, connect=replace(options.connect, ca_provider=PROVIDER, ca_config={}))
@@ -76,7 +90,7 @@ def apply_overrides(options: Options, overrides: Overrides) -> Options:
 
 
 def _run(args: Arguments) -> int:
-    schema, sources = args.load_schema(), create_sources(args)
+    schema, sources = args.load_schema(), create_server_sources(args)
     loaded = load(schema.features, sources)
     print(LOADED_LINE, flush=True)
     message = sys.stdin.buffer.read()
@@ -84,7 +98,12 @@ def _run(args: Arguments) -> int:
         return 1
     overrides = msgspec.json.decode(message, type=Overrides)
     loaded = replace(loaded, options=apply_overrides(loaded.options, overrides))
+    if overrides.imports_etcd:
+        features = (each._replace(is_enabled=None) if each is ETCD else each for each in schema.features)
+        return run_agent(Schema((*features, _ETCD_IMPORT)), sources, loaded)
     return run_agent(schema, sources, loaded, is_standby=bool(overrides.temporary_port))
 
 
-RUN_SERVER: Final = Action("migrate run-server [options]", "Runs a server for a migration", _run, FLAGS)
+RUN_SERVER: Final = Action(
+    "migrate run-server [options] [ETCD_COMMAND]", "Runs a server for a migration", _run, FLAGS, own_arguments=0
+)

@@ -29,6 +29,9 @@ class Source(Protocol):
     def start_server(self) -> None:
         """Start the new server on this machine, without serving clients."""
 
+    def admit_servers(self) -> None:
+        """Let the new cluster, which has a leader, accept all its servers."""
+
     def find_coordinator(self, peers: Sequence[str]) -> tuple[str, bool]:
         """Return the address of the coordinator's server, and whether it is that of this run. `peers` are all new servers."""
 
@@ -96,9 +99,9 @@ class Migration:
         print_detail(f"{server.name} logs to {server.log_file}. Press Ctrl-C to undo the migration.")
         if source.size > 1:
             print_detail(f"Waiting for {source.size} servers. NOW RUN this command for each of the others, on its machine.")
-        server.wait_until(
-            lambda: server.has_leader() and len(server.list_peers()) >= source.size, "the other servers", needs_operator=True
-        )
+        server.wait_until(server.has_leader, "the other servers", needs_operator=True)
+        source.admit_servers()
+        server.wait_until(lambda: len(server.list_peers()) >= source.size, "the other servers", needs_operator=True)
         peers = server.list_peers()
         self._channel = DecisionChannel(server, server.name, peers)
         coordinator, self._is_coordinator = source.find_coordinator(peers)

@@ -37,6 +37,9 @@ class ConsulSource:
     def start_server(self) -> None:
         self._server.start()
 
+    def admit_servers(self) -> None:
+        """Do nothing, because all servers have founded the cluster."""
+
     def find_coordinator(self, peers: Sequence[str]) -> tuple[str, bool]:
         plan = self._plan
         # Consul's HTTP API often listens only on the loopback address, so the run beside its leader coordinates if there is one.

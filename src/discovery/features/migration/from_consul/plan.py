@@ -1,6 +1,5 @@
 """Checks before a migration: whether a server with the given configuration can replace those of Consul."""
 
-import socket
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
@@ -8,7 +7,8 @@ from typing import NamedTuple
 from discovery.cli.errors import CommandError
 from discovery.config.cloud_join import is_cloud_join
 from discovery.config.options import Options
-from discovery.features.migration.takeover.polling import probe
+from discovery.features.migration.takeover.configuration import check_http_access
+from discovery.features.migration.takeover.polling import probe, resolve
 from discovery.model.agent import MemberInfo
 from discovery.model.identifiers import join_host_port
 from discovery.model.records import RaftServer
@@ -68,8 +68,7 @@ def _check_server(plan: Plan) -> Iterator[str]:
         yield "The configuration is not that of a server: pass -server, without -dev. Client agents need no migration."
     elif Path(options.data_dir).exists() and any(path.name != "lost+found" for path in Path(options.data_dir).iterdir()):
         yield f"data_dir {options.data_dir} is not empty: pass a new directory with -data-dir. Consul's own must stay as it is."
-    if options.http_config.allow_write_http_from or options.http_config.block_endpoints:
-        yield "http_config.allow_write_http_from and block_endpoints may refuse this command: set them after the migration."
+    yield from check_http_access(options)
     if options.datacenter != datacenter:
         yield f'datacenter is "{options.datacenter}": set it to "{datacenter}", as in Consul.'
 
@@ -126,7 +125,6 @@ def _resolve(address: str, default_port: int) -> set[str]:
     """Return all pairs of IP address and port for `host`, `host:port` or `[v6]:port`."""
     has_port = address.count(":") == 1 or "]:" in address
     host, port = address.rsplit(":", 1) if has_port else (address, str(default_port))
-    try:
-        return {join_host_port(str(info[4][0]), int(port)) for info in socket.getaddrinfo(host.strip("[]"), port)}
-    except OSError as error:
-        raise CommandError(f"cannot resolve {address} ({error}): correct retry_join") from None
+    if not (addresses := resolve(host.strip("[]"), int(port) if port.isdecimal() else 0)):
+        raise CommandError(f"cannot resolve {address}: correct retry_join")
+    return addresses

@@ -1,0 +1,172 @@
+"""etcd's part of each step of a migration.
+
+The alarm CORRUPT ends etcd's writes. It is an entry of etcd's log, so every member refuses all later changes of keys and leases,
+including expiries, whichever member leads and also after a restart. Reads, watches and keep-alives continue until the stop.
+"""
+
+import threading
+import time
+from collections.abc import Sequence
+from contextlib import closing, suppress
+from typing import Final
+
+from discovery.cli.client import RequestError
+from discovery.cli.errors import CommandError
+from discovery.features.etcd.state.operations import CORRUPT
+from discovery.features.migration.takeover.decision import Decision, DecisionChannel
+from discovery.features.migration.takeover.old_servers import OldServer, ServerControl
+from discovery.features.migration.takeover.polling import is_closed, wait_until
+from discovery.features.migration.takeover.report import print_detail, print_step
+
+from .client import EtcdClient
+from .copy import Copy
+from .new_server import EtcdReplacement
+from .plan import Plan, read_members
+
+_CHECK_SECONDS: Final = 0.1
+_SHORT_COPY_SECONDS: Final = 0.5
+_MAX_ROUNDS: Final = 20
+
+
+class EtcdSource:
+    """Implementation of `steps.Source`."""
+
+    program = "etcd"
+    repair_advice = 'delete the file "migration-incomplete" beside it, and restart the new servers'
+
+    def __init__(self, plan: Plan, etcd: EtcdClient, server: EtcdReplacement, control: ServerControl) -> None:
+        self.size = plan.size
+        self._plan = plan
+        self._etcd = etcd
+        self._server = server
+        self._control = control
+        self._members = [member.as_old_server() for member in plan.members]
+        self._own_members = self._members
+        """Members that this run stops and starts if it coordinates, or if `_acts_locally`."""
+        has_placeholder = "{name}" in control.stop_command or "{host}" in control.stop_command
+        self._acts_locally = bool(plan.replaced and control.stop_command and not has_placeholder)
+        if plan.replaced and self._acts_locally:
+            self._own_members = [plan.replaced.as_old_server()]
+        self._has_run_stop_command = False
+        self._may_have_alarm = False
+        self._violation: CommandError | None = None
+
+    def start_server(self) -> None:
+        self._server.start()
+
+    def admit_servers(self) -> None:
+        self._server.adopt_members()
+
+    def find_coordinator(self, peers: Sequence[str]) -> tuple[str, bool]:
+        return peers[0], peers[0] == self._plan.raft_address
+
+    def copy(self) -> float:
+        self._copy = Copy(self._plan, self._etcd, self._server)
+        self._copy.copy_snapshot()
+        seconds = self._catch_up()
+        size, quota = self._server.read_size(), self._plan.options.etcd.quota_backend_bytes
+        if 0 < quota <= size:
+            raise CommandError(f"the copy counts {size} bytes, but quota-backend-bytes is {quota}: raise it, or compact etcd")
+        return seconds
+
+    def _catch_up(self) -> float:
+        """Copy changes until few remain, and return the seconds of the last round."""
+        for _ in range(_MAX_ROUNDS):
+            started = time.monotonic()
+            self._copy.copy_changes()
+            if (seconds := time.monotonic() - started) < _SHORT_COPY_SECONDS:
+                break
+        return seconds
+
+    def stop(self, channel: DecisionChannel) -> None:
+        copy, etcd = self._copy, self._etcd
+        copy.update_users()
+        copy.retry(lambda: copy.leases.read_all(etcd))
+        self._catch_up()
+        channel.require_all_servers()
+        print_step(4, "End etcd's writes and copy the last changes")
+        print_detail('etcd gets the alarm CORRUPT. If this command is killed before step 5, run "etcdctl alarm disarm".')
+        self._may_have_alarm = True
+        copy.retry(lambda: etcd.refuse_writes(self._plan.members[0].id, is_active=True))
+        copy.copy_changes()
+        copy.changes.close()
+        copy.retry(lambda: self._check_final_state(etcd))
+        channel.require_all_servers()
+        print_step(5, "Stop etcd and switch the clients")
+        self._stop_members(channel)
+        channel.require_all_servers()
+        copy.start_leases()
+
+    def _check_final_state(self, etcd: EtcdClient) -> None:
+        """Read what the alarm does not prevent. Raises `CommandError` if the copy lacks a change, and `RequestError`."""
+        copy = self._copy
+        if CORRUPT not in {alarm.alarm for alarm in etcd.list_alarms()} or etcd.read_revision() != copy.revision:
+            raise CommandError("another program has cleared etcd's alarm: stop it, and run the command again")
+        copy.leases.update(etcd)
+        if etcd.read_auth_state() != copy.auth_state:
+            raise CommandError("etcd's users or roles have changed after the final copy: run the command again")
+        if read_members(etcd.list_members()) != self._plan.members:
+            raise CommandError("etcd's members have changed: run the command again when they are stable")
+
+    def _stop_members(self, channel: DecisionChannel) -> None:
+        """Stop all at once, because many clients know only one member."""
+        has_stopped = threading.Event()
+        threading.Thread(target=self._keep_checking, args=(has_stopped,), daemon=True).start()
+        try:
+            if self._acts_locally:
+                channel.publish(Decision.STOP)
+            self._request_stop(self._own_members)
+            self._control.wait_for_stop(self._members, self._raise_violation)
+        finally:
+            has_stopped.set()
+        self._raise_violation()
+
+    def _raise_violation(self) -> None:
+        if self._violation:
+            raise self._violation
+
+    def _request_stop(self, members: Sequence[OldServer]) -> None:
+        self._has_run_stop_command = bool(self._control.stop_command)
+        self._control.request_stop(members, "Clients cannot write until then. After that, the migration can no longer be undone.")
+
+    def _keep_checking(self, has_stopped: threading.Event) -> None:
+        """Check for as long as etcd responds. This has its own thread, because calls hang when the quorum is lost."""
+        with closing(EtcdClient(self._etcd.access)) as etcd:
+            try:
+                while not has_stopped.wait(_CHECK_SECONDS):
+                    with suppress(RequestError):
+                        self._check_final_state(etcd)
+            except CommandError as error:
+                self._violation = error
+
+    def follow(self, channel: DecisionChannel) -> Decision:
+        decision = channel.receive()
+        if decision is not Decision.STOP:
+            return decision
+        if not self._acts_locally:
+            print_detail("The coordinator has a -stop-command for its own member only. NOW STOP etcd on this machine.")
+        else:
+            self._request_stop(self._own_members)
+        return channel.receive(after=Decision.STOP)
+
+    def undo(self, *, is_coordinator: bool) -> None:
+        # A stop command may take effect only later.
+        stopped = [each for each in self._own_members if self._has_run_stop_command or is_closed(each.address)]
+        if is_coordinator or self._acts_locally:
+            self._control.start(stopped)
+        if self._may_have_alarm:
+            print_detail("Clearing etcd's alarm.")
+            try:
+                wait_until(self._clear_alarm, "a quorum of etcd")
+            except CommandError as error:
+                print_detail(f'etcd still refuses writes ({error}). NOW RUN "etcdctl alarm disarm" when it has a quorum.')
+
+    def _clear_alarm(self) -> bool:
+        self._etcd.refuse_writes(self._plan.members[0].id, is_active=False)
+        return True
+
+    def switch(self, channel: DecisionChannel, *, is_coordinator: bool) -> None:
+        if is_coordinator:
+            channel.publish(Decision.SWITCH)
+        self._server.serve_clients()
+        channel.confirm()
