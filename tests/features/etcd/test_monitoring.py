@@ -34,6 +34,7 @@ def agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
     folder, address = tmp_path_factory.mktemp("agent"), fresh_address()
     text = f"""
         data-dir: {folder}/data
+        listen-client-urls: http://{address}:2379
         listen-peer-urls: http://{address}:2380
         listen-metrics-urls: http://{address}:{METRICS_PORT}
         metrics: extensive
