@@ -19,6 +19,11 @@ from .helpers import Client, require
 from .test_configuration_file import Member
 
 
+class RealMember(Member):
+    def command(self) -> list[str]:
+        return [require("etcd"), f"--config-file={self.log_file.with_suffix('.yml')}"]
+
+
 class Machines(ExitStack):
     """Members of one cluster. All use the same ports, each at its own address."""
 
@@ -42,11 +47,8 @@ class Machines(ExitStack):
             initial-cluster: {",".join([*cluster, f"{name}={peer_url}"])}
             initial-cluster-state: {"existing" if others else "new"}
         """
-        member = Member(self._folder, name, text, address)
+        member = (RealMember if self._runs_etcd else Member)(self._folder, name, text, address)
         member.flags += ('-hcl=performance { leave_drain_time = "1ms" }',)
-        if self._runs_etcd:
-            command = [require("etcd"), f"--config-file={self._folder / name}.yml"]
-            member.command = lambda: command
         self.callback(member.start().kill)
         return member
 
@@ -140,7 +142,8 @@ def test_machine_joins_is_reset_and_joins_again(tmp_path: Path) -> None:
         for member in (second, first):
             member.signal(signal.SIGTERM)
             assert member.wait() == 0
-        assert repeat(second.start(), "Status").header.member_id == second_id
+        second.start()
+        assert repeat(second, "Status").header.member_id == second_id
         first.start()
         assert not find(second, second_id).isLearner
         assert repeat(second, "Range", key=b"a").header.member_id == second_id

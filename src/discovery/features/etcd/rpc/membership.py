@@ -22,6 +22,8 @@ from discovery.telemetry import fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
 _MIN_REPLY_SECONDS: Final = 1.5
+"""Below kubeadm's limit of two seconds for a call, so that it gets the result of a change."""
+_MIN_CHECK_SECONDS: Final = 4.0
 _POLL_SECONDS: Final = 0.05
 _MATCH_INTERVAL: Final = 1.0
 
@@ -47,9 +49,12 @@ class Membership:
         """Execute a request. Raises `EtcdError` and `DiscoveryError`; after `NoLeader`, the caller tries again."""
         if request.action == "leave":
             self._leave(request.member_id)
-            return
-        # A change has several steps, which must not end when the client disconnects.
-        await asyncio.shield(self._server.tasks.spawn(self._lead_change(request), expected=(EtcdError, DiscoveryError)))
+        elif request.action == "check":
+            voters = self._replica.configuration.voters()
+            await self._require_replies(lambda replying: replying.issuperset(voters), min_seconds=_MIN_CHECK_SECONDS)
+        else:
+            # A change has several steps, which must not end when the client disconnects.
+            await asyncio.shield(self._server.tasks.spawn(self._lead_change(request), expected=(EtcdError, DiscoveryError)))
 
     async def _lead_change(self, request: EtcdMemberRequest) -> None:
         async with self._lock:
@@ -57,9 +62,7 @@ class Membership:
             member = self._backend.roster.find(request.member_id)
             if member and member.server:
                 self._refuse_with_acls()
-            if request.action == "check":
-                await self._require_replies(lambda replying: replying.issuperset(self._replica.configuration.voters()))
-            elif request.action == "lead":
+            if request.action == "lead":
                 await self._move_leader(member)
             elif member is None:
                 raise EtcdError(errors.MEMBER_NOT_FOUND)
@@ -118,7 +121,11 @@ class Membership:
         return next(each for each in self._server.autopilot.observe() if each.server.id == server.id)
 
     async def _require_replies(
-        self, are_enough: Callable[[set[ServerId]], bool], failure: o.Failure = errors.UNHEALTHY
+        self,
+        are_enough: Callable[[set[ServerId]], bool],
+        failure: o.Failure = errors.UNHEALTHY,
+        *,
+        min_seconds: float = _MIN_REPLY_SECONDS,
     ) -> set[ServerId]:
         """Return the servers that reply from now on and have all committed entries, once they are enough. Raises `EtcdError`.
 
@@ -133,7 +140,7 @@ class Membership:
             replying = {each for each in running if replica.follower_state(each)[0] >= committed}
             if are_enough(replying):
                 return replying
-            if elapsed >= max(_MIN_REPLY_SECONDS, replica.timings.election_timeout / 2):
+            if elapsed >= max(min_seconds, replica.timings.election_timeout / 2):
                 raise EtcdError(failure)
 
     async def _write(self, change: o.MemberChange) -> None:
