@@ -87,6 +87,10 @@ class Plan(NamedTuple):
             is_derived = own_port == find_gossip_port(self.replaced.peer_url.port)
             urls = (member.peer_url for member in self.members if member != self.replaced)
             joins += (join_host_port(url.host, find_gossip_port(url.port) if is_derived else own_port) for url in urls)
+        if self.options.etcd.exchange_gossip_keys and self.own_temporary_port:
+            # The exchange of keys derives server ports from these entries. Members of one host have other ports than this one.
+            ports = ((member.peer_url.host, self.find_raft_port(member)) for member in self.members)
+            joins += (join_host_port(host, find_gossip_port(port)) for host, port in ports if port != self.own_temporary_port)
         return list(dict.fromkeys(joins))
 
 
