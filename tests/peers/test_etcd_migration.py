@@ -1,6 +1,7 @@
 """`migrate etcd` with real etcd clusters under load. Run with `-s` to see the failed requests and the interruptions."""
 
 import contextlib
+import itertools
 import os
 import re
 import signal
@@ -17,7 +18,7 @@ import yaml
 from discovery.features.migration.takeover.polling import is_closed
 
 from ..cluster.agents import Agent, fresh_address, until
-from ..features.etcd.helpers import Client, require
+from ..features.etcd.helpers import Client, etcd_flag, require
 from ..transport.certificates import Authority
 from ..transport.peers import needs
 from .migration import Job, MigrationRun, running_jobs, start_runs, wait_for_output
@@ -25,7 +26,7 @@ from .migration import Job, MigrationRun, running_jobs, start_runs, wait_for_out
 pytestmark = needs("etcd")
 
 ALL_KEYS = {"key": b"\0", "range_end": b"\0"}
-KEPT_LEASE, LONG_LEASE, REVOKED_LEASE, ABANDONED_LEASE = 1, 2, 3, 4
+KEPT_LEASE, LONG_LEASE, REVOKED_LEASE = 1, 2, 3
 
 
 @pytest.fixture
@@ -160,15 +161,33 @@ def read_files(folder: Path) -> dict[Path, tuple[int, int]]:
     return {path: (path.stat().st_size, path.stat().st_mtime_ns) for path in folder.rglob("*")}
 
 
-def create_writer(cluster: Cluster, revisions: dict[bytes, int], member: Agent | None = None) -> Job:
-    def write(number: int) -> bool:
-        key = b"/app/%d" % number
-        revision = cluster.call("Put", member, key=key, value=b"x").header.revision
-        is_rising = revision > max(revisions.values(), default=0)
-        revisions[key] = revision
-        return is_rising
+def create_job(name: str, connect: Callable[[], contextlib.AbstractContextManager[Client]], request: Callable[[Client, int], bool]) -> Job:
+    """Return a job that keeps its connection until a request fails."""
 
-    return Job("writes", write)
+    def run_requests() -> Iterator[bool]:
+        with connect() as client:
+            while True:
+                yield request(client, next(numbers))
+
+    def run_next(_number: int) -> bool:
+        nonlocal results
+        try:
+            return next(results)
+        except OSError:
+            results = run_requests()
+            raise
+
+    numbers, results = itertools.count(), run_requests()
+    return Job(name, run_next)
+
+
+def create_writer(cluster: Cluster, revisions: dict[bytes, int], member: Agent | None = None) -> Job:
+    def write(client: Client, number: int) -> bool:
+        key, newest = b"/app/%d" % number, max(revisions.values(), default=0)
+        revisions[key] = client.call("Put", key=key, value=b"x").header.revision
+        return revisions[key] > newest
+
+    return create_job("writes", partial(cluster.connect, member), write)
 
 
 def require_writes(cluster: Cluster, revisions: dict[bytes, int], member: Agent) -> None:
@@ -186,11 +205,10 @@ def enable_authentication(cluster: Cluster) -> None:
     cluster.password = "secret"
 
 
-def renew_lease(cluster: Cluster, _number: int) -> bool:
-    with cluster.connect() as client:
-        stream = client.open("LeaseKeepAlive")
+def renew_lease(client: Client, _number: int) -> bool:
+    with contextlib.closing(client.open("LeaseKeepAlive")) as stream:
         stream.send(ID=KEPT_LEASE)
-        return bool(stream.receive().TTL == 60)
+        return bool(stream.receive().TTL == 3000)
 
 
 def test_members_with_tls_and_users_lose_nothing(tmp_path: Path, stack: contextlib.ExitStack) -> None:
@@ -198,7 +216,7 @@ def test_members_with_tls_and_users_lose_nothing(tmp_path: Path, stack: contextl
     cluster.start_members(2)
     learner, members = cluster.add_learner(), cluster.members
     enable_authentication(cluster)
-    for lease, ttl in ((KEPT_LEASE, 60), (LONG_LEASE, 3600), (REVOKED_LEASE, 3600)):
+    for lease, ttl in ((KEPT_LEASE, 3000), (LONG_LEASE, 3600), (REVOKED_LEASE, 3600)):
         cluster.wait_for("LeaseGrant", ID=lease, TTL=ttl)
         cluster.wait_for("Put", key=b"leased/%d" % lease, lease=lease)
     compacted = cluster.wait_for("Put", key=b"large", value=bytes(300_000)).header.revision
@@ -211,7 +229,7 @@ def test_members_with_tls_and_users_lose_nothing(tmp_path: Path, stack: contextl
     runs = cluster.create_runs("-user=root:secret", "-yes", f"-endpoints={members[0].address}:2379")
     for run, member in zip(runs, members, strict=True):
         run.flags = (cluster.stop_command.replace("{name}", member.name), *run.flags)
-    with running_jobs(create_writer(cluster, revisions, members[1]), Job("keep-alives", partial(renew_lease, cluster))):
+    with running_jobs(create_writer(cluster, revisions, members[1]), create_job("keep-alives", cluster.connect, renew_lease)):
         start_runs(stack, runs)
         for run in runs:
             run.finish()
@@ -306,8 +324,31 @@ def test_single_member_is_undone_then_loses_nothing(tmp_path: Path, stack: conte
         run.log_file.unlink()
         start_runs(stack, runs)
         wait_for_output(runs, "NOW STOP etcd")
+        # A supervisor restarts the member faster than the command can notice its stop.
+        run.signal(signal.SIGSTOP)
         member.kill()
+        cluster.start(member)
+        cluster.wait_for("Range", key=b"a")
+        with pytest.raises(OSError, match="corrupt cluster"):
+            cluster.call("Put", key=b"refused")
+        member.kill()
+        run.signal(signal.SIGCONT)
         run.finish()
     assert cluster.wait_for("RoleList").roles == ["late"]
     cluster.restart_as_discovery(member, run)
     require_writes(cluster, revisions, member)
+
+
+def test_server_with_addresses_of_its_own_serves_only_after_the_stop(tmp_path: Path, stack: contextlib.ExitStack) -> None:
+    cluster = Cluster(tmp_path, stack)
+    cluster.start_members(1)
+    new = Agent(tmp_path, "new", "-server", "-bootstrap", etcd_flag('election_timeout = "1s"'))
+    flags = new.command()[len(new.program) + 1 :]
+    runs = [Run(tmp_path, "run", "-yes", f"-endpoints={cluster.members[0].address}:2379", *flags)]
+    revision = cluster.wait_for("Put", key=b"a").header.revision
+    start_runs(stack, runs)
+    wait_for_output(runs, "NOW STOP etcd")
+    assert is_closed(f"{new.address}:2379")
+    cluster.members[0].kill()
+    runs[0].finish()
+    assert cluster.wait_for("Range", new, key=b"a").kvs[0].mod_revision == revision

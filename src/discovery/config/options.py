@@ -304,6 +304,8 @@ class Options(Section, frozen=True, kw_only=True):
 
     dev_mode: bool = False
     """Single server without persistence (`-dev`). This is a flag, not a key."""
+    never_votes: bool = False
+    """Server that does not found the cluster and gets no vote. This is not a key: a migration sets it for a learner of etcd."""
 
     datacenter: str = "dc1"
     primary_datacenter: str = ""

@@ -204,7 +204,7 @@ _RELOADABLE: Final = (
 """Keys that a reload applies. A dot at the end stands for a whole section."""
 _RELOADABLE_SECTIONS: Final = tuple(name for name in _RELOADABLE if name.endswith("."))
 
-_FLAGS_ONLY: Final = frozenset({"dev_mode"})
+_FLAGS_ONLY: Final = frozenset({"dev_mode", "never_votes"})
 _TYPES_BY_ANNOTATION: Final[Mapping[Any, ValueType]] = {
     bool: ValueType.BOOL,
     int: ValueType.INT,

@@ -2,7 +2,7 @@
 
 import ssl
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, NamedTuple, TypeVar
 
 from discovery.cli.client import RequestError
@@ -33,7 +33,7 @@ class Access(NamedTuple):
 
 
 class EtcdClient:
-    """Client for one thread. Methods raise `RequestError`; the next call then uses the next endpoint."""
+    """Client for one thread. Methods raise `RequestError`; if the endpoint has not responded, later calls use the next."""
 
     def __init__(self, access: Access) -> None:
         self.access = access
@@ -50,21 +50,23 @@ class EtcdClient:
         (result,) = self.stream([request], response)
         return result
 
-    def stream(self, requests: Iterable[m.Message], response: type[M], seconds: float = _TIMEOUT_SECONDS) -> Iterator[M]:
+    def stream(self, requests: Sequence[m.Message], response: type[M], seconds: float = _TIMEOUT_SECONDS) -> Iterator[M]:
         """Yield the responses to requests of one method. `seconds` is the longest time without data."""
-        pending = list(requests)
-        if not pending:
+        if not requests:
             return
-        url, is_complete = self._endpoints[0], False
+        url, has_responded, is_complete = self._endpoints[0], False, False
         try:
             connection = self._connection = self._connection or Connection(url, self.access.tls, _TIMEOUT_SECONDS)
             connection.socket.settimeout(seconds)
             self._token = self._token or self._log_in(connection)
-            encoded = (request.SerializeToString() for request in pending)
-            yield from map(response.FromString, connection.call(_PATHS[type(pending[0])], encoded, self._token))
+            encoded = (request.SerializeToString() for request in requests)
+            for message in connection.call(_PATHS[type(requests[0])], encoded, self._token):
+                has_responded = True
+                yield response.FromString(message)
             is_complete = True
         except (OSError, GrpcError, m.DecodeError) as error:
-            self._endpoints.rotate(-1)
+            if not has_responded:
+                self._endpoints.rotate(-1)
             raise RequestError(f"{url}: {error}") from None
         finally:
             # This also ends a call that the caller has left, or that Ctrl-C has interrupted.
@@ -101,7 +103,7 @@ class EtcdClient:
 
     def read_leases(self, lease_ids: Iterable[int]) -> Iterator[m.LeaseTimeToLiveResponse]:
         """Yield the times of those leases that still exist."""
-        responses = self.stream((m.LeaseTimeToLiveRequest(ID=each) for each in lease_ids), m.LeaseTimeToLiveResponse)
+        responses = self.stream([m.LeaseTimeToLiveRequest(ID=each) for each in lease_ids], m.LeaseTimeToLiveResponse)
         return (lease for lease in responses if lease.grantedTTL)
 
     def list_alarms(self) -> list[m.AlarmMember]:

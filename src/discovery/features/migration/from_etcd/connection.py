@@ -82,6 +82,8 @@ class Connection:
             ":path": path,
             "content-type": "application/grpc",
             "te": "trailers",
+            # A member that is cut off from its leader then fails, instead of sending no changes.
+            "hasleader": "true",
         }
         self._http2.send_headers(stream_id, [*headers.items(), *([("token", token)] if token else [])])
         self._http2.send_data(stream_id, MESSAGE_PREFIX.pack(False, len(request)) + request, end_stream=True)

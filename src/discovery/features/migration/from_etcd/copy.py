@@ -1,5 +1,6 @@
 """Copy of etcd's state in the new cluster: first a snapshot with its history, then the changes, and last the leases."""
 
+import heapq
 import secrets
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
@@ -40,22 +41,29 @@ class LeaseTimes:
     """Granted and remaining seconds of etcd's leases, by id."""
 
     def __init__(self) -> None:
-        self.times: dict[int, tuple[int, int]] = {}
+        self._times: dict[int, tuple[int, int]] = {}
+        self._term = 0
 
     def read_all(self, etcd: EtcdClient) -> None:
-        self.times = {lease.ID: (lease.grantedTTL, lease.TTL) for lease in etcd.read_leases(etcd.list_leases())}
+        leases = list(etcd.read_leases(etcd.list_leases()))
+        self._times = {lease.ID: (lease.grantedTTL, lease.TTL) for lease in leases}
+        self._term = max((lease.header.raft_term for lease in leases), default=0)
 
     def update(self, etcd: EtcdClient) -> None:
         """Notice new, ended and renewed leases. The time since the earlier reading does not count against a lease."""
         existing = etcd.list_leases()
-        times = {each: self.times[each] for each in existing if each in self.times}
-        oldest = sorted(times, key=lambda each: times[each][1])[:_REREAD_LEASES]
+        times = {each: self._times[each] for each in existing if each in self._times}
+        oldest = heapq.nsmallest(_REREAD_LEASES, times, key=lambda each: times[each][1])
         for lease in etcd.read_leases([*(each for each in existing if each not in times), *oldest]):
-            times[lease.ID] = (lease.grantedTTL, max(lease.TTL, times.get(lease.ID, (0, 0))[1]))
-        self.times = times
+            ttl, left = times.get(lease.ID, (0, 0))
+            self._term = self._term or lease.header.raft_term
+            # A leader that stops hands over first, and its successor gives all leases their full time.
+            if ttl != lease.grantedTTL or (lease.TTL > left and lease.header.raft_term == self._term):
+                times[lease.ID] = (lease.grantedTTL, lease.TTL)
+        self._times = times
 
     def encode(self) -> Iterator[o.ImportLeases]:
-        leases = [(each, ttl, min(max(0, left), ttl) + _RECONNECT_SECONDS) for each, (ttl, left) in self.times.items()]
+        leases = [(each, ttl, min(max(0, left), ttl) + _RECONNECT_SECONDS) for each, (ttl, left) in self._times.items()]
         for start in range(0, len(leases) + 1, _LEASES_PER_BATCH):
             yield o.ImportLeases(leases[start : start + _LEASES_PER_BATCH], is_last=start + _LEASES_PER_BATCH > len(leases))
 

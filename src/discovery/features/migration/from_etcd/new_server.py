@@ -10,13 +10,14 @@ from discovery.features.etcd.state import errors
 from discovery.features.etcd.state import operations as o
 from discovery.features.etcd.state.roster import derive_id
 from discovery.features.migration.takeover.new_server import NewServer
-from discovery.features.migration.takeover.polling import resolve
+from discovery.features.migration.takeover.polling import probe, resolve
 from discovery.features.migration.takeover.report import print_detail
 from discovery.features.migration.takeover.server_process import Overrides
+from discovery.model.identifiers import join_host_port
 from discovery.storage.files import atomic_write, fsync_dir
 
 from .agent import SOCKET_NAME
-from .plan import Plan
+from .plan import Plan, parse_tcp_urls
 
 
 class EtcdReplacement(NewServer):
@@ -75,18 +76,9 @@ class EtcdReplacement(NewServer):
         """Open etcd's URLs. Call this when the server has the final state."""
         (self._data_dir / INCOMPLETE_MARKER).unlink()
         fsync_dir(self._data_dir)
-        reported: set[str] = set()
-
-        def attempt() -> bool:
-            try:
-                self._importer.put("/serve")
-            except StatusError as error:
-                if error.text not in reported:
-                    reported.add(error.text)
-                    print_detail(
-                        f"{error.text}\nIf etcd runs again, NOW STOP it so that nothing restarts it. It takes no writes."
-                    )
-                raise
-            return True
-
-        self.wait_until(attempt, "the ports of etcd to be free")
+        etcd = self._plan.options.etcd
+        addresses = [join_host_port(url.host, url.port) for url in parse_tcp_urls(etcd.listen_client_urls + etcd.listen_metrics_urls)]
+        if taken := [address for address in addresses if not probe(address)]:
+            print_detail(f"{taken[0]} is in use. If etcd runs again, NOW STOP it so that nothing restarts it. It takes no writes.")
+        self.wait_until(lambda: all(map(probe, taken)), "the ports of etcd to be free")
+        self.wait_until(lambda: self._importer.put("/serve"), "the new server to open its ports")

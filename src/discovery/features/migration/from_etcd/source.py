@@ -85,7 +85,7 @@ class EtcdSource:
         self._catch_up()
         channel.require_all_servers()
         print_step(4, "End etcd's writes and copy the last changes")
-        print_detail('etcd gets the alarm CORRUPT. If this command is killed before step 5, run "etcdctl alarm disarm".')
+        print_detail('etcd gets the alarm CORRUPT. To continue with etcd if this command is killed, run "etcdctl alarm disarm".')
         self._may_have_alarm = True
         copy.retry(lambda: etcd.refuse_writes(self._plan.members[0].id, is_active=True))
         copy.copy_changes()
@@ -111,7 +111,7 @@ class EtcdSource:
     def _stop_members(self, channel: DecisionChannel) -> None:
         """Stop all at once, because many clients know only one member."""
         has_stopped = threading.Event()
-        threading.Thread(target=self._keep_checking, args=(has_stopped,), daemon=True).start()
+        threading.Thread(target=self._keep_checking, args=(channel, has_stopped), daemon=True).start()
         try:
             if self._acts_locally:
                 channel.publish(Decision.STOP)
@@ -129,11 +129,12 @@ class EtcdSource:
         self._has_run_stop_command = bool(self._control.stop_command)
         self._control.request_stop(members, "Clients cannot write until then. After that, the migration can no longer be undone.")
 
-    def _keep_checking(self, has_stopped: threading.Event) -> None:
+    def _keep_checking(self, channel: DecisionChannel, has_stopped: threading.Event) -> None:
         """Check for as long as etcd responds. This has its own thread, because calls hang when the quorum is lost."""
         with closing(EtcdClient(self._etcd.access)) as etcd:
             try:
                 while not has_stopped.wait(_CHECK_SECONDS):
+                    channel.require_all_servers()
                     with suppress(RequestError):
                         self._check_final_state(etcd)
             except CommandError as error:

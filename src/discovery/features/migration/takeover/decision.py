@@ -4,6 +4,7 @@ import contextlib
 import threading
 from collections.abc import Sequence
 from enum import StrEnum
+from functools import partial
 from typing import Final
 
 from discovery.cli.client import RequestError
@@ -40,7 +41,12 @@ class DecisionChannel:
             raise CommandError(f"the new server at {stopped[0]} has stopped")
 
     def publish(self, decision: Decision) -> None:
-        self._server.client.put(_DECISION, decision.encode())
+        write = partial(self._server.client.put, _DECISION, decision.encode())
+        if decision is Decision.UNDO:
+            # The other servers may have gone, so there may be no further leader.
+            write()
+        else:
+            self._server.wait_until(write, "a leader")
         # This server may be a follower, and `confirm` reads its own state.
         self._server.wait_until(lambda: self._read() == decision, "the decision to be replicated")
 

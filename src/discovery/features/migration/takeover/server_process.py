@@ -41,7 +41,10 @@ class Overrides(msgspec.Struct, frozen=True, kw_only=True):
     temporary_port: int = 0
     copies_authority: bool = False
     imports_etcd: bool = False
-    """Whether the server replaces etcd. It is not restarted, and `temporary_port` replaces only the port for Raft."""
+    """Whether the server replaces etcd. It is not restarted, and `temporary_port` replaces only the port for Raft.
+
+    A learner has the `size` 0.
+    """
 
 
 def apply_overrides(options: Options, overrides: Overrides) -> Options:
@@ -63,7 +66,7 @@ def apply_overrides(options: Options, overrides: Overrides) -> Options:
             options = replace(
                 options, ports=replace(options.ports, server=port), etcd=replace(options.etcd, advertise_peer_port=0)
             )
-        return options
+        return replace(options, never_votes=not overrides.size)
     if overrides.copies_authority:
         # Until the copy, the empty cluster would set up Vault from the file, and could replace the intermediate that Consul uses.
         options = replace(options, connect=replace(options.connect, ca_provider=PROVIDER, ca_config={}))
