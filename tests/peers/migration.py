@@ -1,4 +1,4 @@
-"""Runs of `migrate consul`, and client programs that use a cluster meanwhile."""
+"""Runs of `migrate`, and client programs that use a cluster meanwhile."""
 
 import contextlib
 import itertools

@@ -161,7 +161,9 @@ def read_files(folder: Path) -> dict[Path, tuple[int, int]]:
     return {path: (path.stat().st_size, path.stat().st_mtime_ns) for path in folder.rglob("*")}
 
 
-def create_job(name: str, connect: Callable[[], contextlib.AbstractContextManager[Client]], request: Callable[[Client, int], bool]) -> Job:
+def create_job(
+    name: str, connect: Callable[[], contextlib.AbstractContextManager[Client]], request: Callable[[Client, int], bool]
+) -> Job:
     """Return a job that keeps its connection until a request fails."""
 
     def run_requests() -> Iterator[bool]:

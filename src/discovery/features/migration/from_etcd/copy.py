@@ -58,7 +58,7 @@ class LeaseTimes:
             ttl, left = times.get(lease.ID, (0, 0))
             self._term = self._term or lease.header.raft_term
             # A leader that stops hands over first, and its successor gives all leases their full time.
-            if ttl != lease.grantedTTL or (lease.TTL > left and lease.header.raft_term == self._term):
+            if ttl != lease.grantedTTL or (left < lease.TTL and lease.header.raft_term == self._term):
                 times[lease.ID] = (lease.grantedTTL, lease.TTL)
         self._times = times
 

@@ -3,7 +3,6 @@
 from collections.abc import Sequence
 from pathlib import Path
 
-from discovery.cli.client import StatusError
 from discovery.cli.errors import CommandError
 from discovery.features.etcd.agent import INCOMPLETE_MARKER
 from discovery.features.etcd.state import errors
@@ -77,8 +76,12 @@ class EtcdReplacement(NewServer):
         (self._data_dir / INCOMPLETE_MARKER).unlink()
         fsync_dir(self._data_dir)
         etcd = self._plan.options.etcd
-        addresses = [join_host_port(url.host, url.port) for url in parse_tcp_urls(etcd.listen_client_urls + etcd.listen_metrics_urls)]
+        addresses = [
+            join_host_port(url.host, url.port) for url in parse_tcp_urls(etcd.listen_client_urls + etcd.listen_metrics_urls)
+        ]
         if taken := [address for address in addresses if not probe(address)]:
-            print_detail(f"{taken[0]} is in use. If etcd runs again, NOW STOP it so that nothing restarts it. It takes no writes.")
+            print_detail(
+                f"{taken[0]} is in use. If etcd runs again, NOW STOP it so that nothing restarts it. It takes no writes."
+            )
         self.wait_until(lambda: all(map(probe, taken)), "the ports of etcd to be free")
         self.wait_until(lambda: self._importer.put("/serve"), "the new server to open its ports")
