@@ -266,7 +266,8 @@ def describe_members(listed: Any) -> object:
 def run_to_end(run: Run, status: int) -> str:
     run.log_file.unlink(missing_ok=True)
     try:
-        run.start().finish(status)
+        run.start()
+        run.finish(status)
     finally:
         run.stop()
     return run.log()

@@ -85,14 +85,26 @@ def prepare(agent: AgentContext) -> None:
 
 @asynccontextmanager
 async def run(agent: AgentContext) -> AsyncIterator[None]:
-    """Serve the API on all configured URLs. Raises `StartFailed`."""
+    """Run the member and its API. Raises `StartFailed`."""
+    async with serve(agent, await start_member(agent)):
+        yield
+
+
+async def start_member(agent: AgentContext) -> ServerBackend:
+    """Start what the server needs among its peers, and return the backend of the API."""
     assert agent.server is not None
-    options = agent.options
     backend: ServerBackend = await agent.server.load_feature("etcd")
     backend.membership.start_leaving = partial(_leave_for_good, agent)
-    if options.etcd.exchange_gossip_keys:
+    if agent.options.etcd.exchange_gossip_keys:
         backend.gossip_keys.attach(agent.gossip.lan)
         agent.tasks.spawn(keep_running(backend.gossip_keys.run))
+    return backend
+
+
+@asynccontextmanager
+async def serve(agent: AgentContext, backend: ServerBackend) -> AsyncIterator[None]:
+    """Serve the API on all configured URLs. Raises `StartFailed`."""
+    options = agent.options
     server = EtcdServer(backend, _etcd_options(options), agent.metrics)
     etcd, timeout = options.etcd, options.limits.https_handshake_timeout
     try:

@@ -12,7 +12,6 @@ from discovery.daemon.errors import StartFailed
 from discovery.daemon.features import AgentContext
 from discovery.features.etcd import agent as etcd_agent
 from discovery.features.etcd.state import operations as o
-from discovery.features.etcd.state.backend import Backend
 from discovery.features.etcd.state.errors import EtcdError
 
 SOCKET_NAME: Final = "import"
@@ -25,8 +24,7 @@ def prepare(agent: AgentContext) -> None:
 
 @asynccontextmanager
 async def run(agent: AgentContext) -> AsyncIterator[None]:
-    assert agent.server is not None
-    backend: Backend = await agent.server.load_feature("etcd")
+    backend = await etcd_agent.start_member(agent)
 
     async def write(request: web.Request) -> web.Response:
         try:
@@ -39,7 +37,7 @@ async def run(agent: AgentContext) -> AsyncIterator[None]:
 
     async def serve_clients(_request: web.Request) -> web.Response:
         try:
-            await cleanup.enter_async_context(etcd_agent.run(agent))
+            await cleanup.enter_async_context(etcd_agent.serve(agent, backend))
         except StartFailed as error:
             return web.Response(status=503, text=str(error))
         return web.Response()
