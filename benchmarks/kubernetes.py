@@ -29,7 +29,7 @@ OBJECTS_PER_LIST = 50
 
 def run_client(api: ApiServer, objects: int, path: str) -> list[float]:
     """Send the requests for `objects` ConfigMaps below `path` on one connection. Return the duration of each in seconds."""
-    durations = []
+    durations: list[float] = []
 
     def call(method: str, target: str, body: object = None) -> Any:
         response = connection.request(method, target, json=body).raise_for_status()

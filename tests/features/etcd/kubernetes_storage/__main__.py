@@ -57,7 +57,7 @@ def main() -> None:
     parser.add_argument("--run", default="", metavar="PATTERN", help="regular expression for the names of the tests")
     options = parser.parse_args()
     module, known = prepare_module(), read_known_failures(HERE / "known_failures.txt")
-    problems = []
+    problems: list[str] = []
     for package in options.packages:
         print(f"{package}: compiling and running the tests", flush=True)
         results = run_package(module, package, options.run)
