@@ -171,6 +171,8 @@ def create_job(
             while True:
                 yield request(client, next(numbers))
 
+    numbers, results = itertools.count(), run_requests()
+
     def run_next(_number: int) -> bool:
         nonlocal results
         try:
@@ -179,7 +181,6 @@ def create_job(
             results = run_requests()
             raise
 
-    numbers, results = itertools.count(), run_requests()
     return Job(name, run_next)
 
 

@@ -35,7 +35,8 @@ class Access(NamedTuple):
 class EtcdClient:
     """Client for one thread. Methods raise `RequestError`; if the endpoint has not responded, later calls use the next."""
 
-    def __init__(self, access: Access) -> None:
+    def __init__(self, access: Access, timeout_seconds: float = _TIMEOUT_SECONDS) -> None:
+        self._timeout_seconds = timeout_seconds
         self.access = access
         self._endpoints = deque(access.endpoints)
         self._connection: Connection | None = None
@@ -50,14 +51,14 @@ class EtcdClient:
         (result,) = self.stream([request], response)
         return result
 
-    def stream(self, requests: Sequence[m.Message], response: type[M], seconds: float = _TIMEOUT_SECONDS) -> Iterator[M]:
-        """Yield the responses to requests of one method. `seconds` is the longest time without data."""
+    def stream(self, requests: Sequence[m.Message], response: type[M], seconds: float = 0) -> Iterator[M]:
+        """Yield the responses to requests of one method. `seconds` replaces the longest time without data."""
         if not requests:
             return
         url, has_responded, is_complete = self._endpoints[0], False, False
         try:
-            connection = self._connection = self._connection or Connection(url, self.access.tls, _TIMEOUT_SECONDS)
-            connection.socket.settimeout(seconds)
+            connection = self._connection = self._connection or Connection(url, self.access.tls, self._timeout_seconds)
+            connection.socket.settimeout(seconds or self._timeout_seconds)
             self._token = self._token or self._log_in(connection)
             encoded = (request.SerializeToString() for request in requests)
             for message in connection.call(_PATHS[type(requests[0])], encoded, self._token):

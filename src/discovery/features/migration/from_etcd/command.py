@@ -6,6 +6,7 @@ import tempfile
 from collections.abc import Sequence
 from contextlib import closing
 from pathlib import Path
+from typing import Final
 
 from discovery.cli.client import RequestError
 from discovery.cli.errors import CommandError
@@ -23,6 +24,9 @@ from .new_server import EtcdReplacement
 from .plan import Plan, create_plan
 from .settings import create_access, read_manifest
 from .source import EtcdSource
+
+_CHECK_TIMEOUT_SECONDS: Final = 20.0
+"""Longer than in the later steps, which repeat their calls."""
 
 
 def migrate(args: Arguments) -> None:
@@ -68,7 +72,7 @@ def _read_etcd_flags(args: Arguments) -> Sequence[str]:
 def _find_cluster(options: Options, access: Access, temporary_port: int) -> tuple[Plan, Access]:
     """Return the plan from the first endpoint that works, and the access to all voters."""
     errors = []
-    with closing(EtcdClient(access)) as etcd:
+    with closing(EtcdClient(access, _CHECK_TIMEOUT_SECONDS)) as etcd:
         for _ in access.endpoints:
             try:
                 plan = create_plan(options, etcd, temporary_port)
