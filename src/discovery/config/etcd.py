@@ -139,5 +139,7 @@ def find_etcd_warnings(options: Options, settings: Settings) -> Iterator[str]:
     for url in etcd.listen_client_urls:
         if etcd.cert_file and not uses_tls(url):
             yield f"etcd: certificates have no effect on {url}, use https:// to protect it"
+    if options.autopilot.cleanup_dead_servers and "autopilot.cleanup_dead_servers" in settings:
+        yield 'autopilot.cleanup_dead_servers has no effect with etcd.enabled: remove dead servers with "etcdctl member remove"'
     if etcd.election_timeout and "performance.raft_multiplier" in settings and not options.dev_mode:
         yield "performance.raft_multiplier has no effect, because etcd.election_timeout is set"

@@ -224,3 +224,9 @@ def test_link_serves_a_socket_file_notifies_systemd_and_stops_with_success(tmp_p
             assert member.wait() == 0
         finally:
             member.kill()
+
+
+def test_cleanup_of_dead_servers_is_named_only_if_it_is_asked_for() -> None:
+    [warning] = load_command(DISCOVERY_HCL="autopilot { cleanup_dead_servers = true }").warnings
+    assert warning.startswith("autopilot.cleanup_dead_servers has no effect")
+    assert load_command(DISCOVERY_HCL="autopilot { cleanup_dead_servers = false }").warnings == ()
