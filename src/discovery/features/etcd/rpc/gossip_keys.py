@@ -62,8 +62,11 @@ class GossipKeys:
         peers = {peer.id: peer.address for peer in server.replica.configuration.servers}
         known = peers | {other.id: other.rpc_address for other in server.find_other_servers()}
         missing = {address for node_id, address in known.items() if node_id not in (*self._keys, server.options.node_id)}
+        if not peers:
+            # A member that restarts with a new key does not call a server that has not been added yet.
+            return missing | self._list_join_addresses()
         # Servers that come later call this one. So the join addresses, which are often outdated, are not needed for ever.
-        return missing if peers and not missing else missing | (self._list_join_addresses() - self._contacted)
+        return missing | (self._list_join_addresses() - self._contacted) if missing else missing
 
     def _list_join_addresses(self) -> set[Address]:
         """Return where the members in `retry_join` may have their server port: as etcd's settings imply, or like this server."""
