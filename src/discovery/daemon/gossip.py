@@ -193,9 +193,9 @@ class GossipPools:
         datacenters = {member.tags.get("dc") for member in self.wan_members() if member.status == ALIVE}
         return "" if datacenters - {self._options.datacenter} else "no live server of another datacenter is known"
 
-    def set_cluster_id(self, cluster_id: str) -> None:
+    def set_cluster_id(self, cluster_id: str, tags: Mapping[str, str]) -> None:
         """Keep the agents of other clusters out of the LAN pool. Only a hash is published, because the id is a secret."""
-        self.lan.set_cluster(hashlib.sha256(cluster_id.encode()).hexdigest()[:16])
+        self.lan.set_cluster(hashlib.sha256(cluster_id.encode()).hexdigest()[:16], tags)
 
     async def _stay_joined(
         self, cluster: str, pool: GossipPool, goal: Goal, addresses: Sequence[str], interval: float, max_attempts: int

@@ -11,7 +11,7 @@ import random
 import socket
 import time
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from ipaddress import ip_address
 from pathlib import Path
 from typing import Final
@@ -458,12 +458,13 @@ class GossipPool:
         self._require_core().update_tags(tags, time.monotonic())
         self._process_output()
 
-    def set_cluster(self, cluster: str) -> None:
+    def set_cluster(self, cluster: str, other_tags: Mapping[str, str] | None = None) -> None:
         """Name the cluster whose data this member stores. Members of other clusters are then refused. Also before `start`."""
+        tags = {CLUSTER_TAG: cluster, **(other_tags or {})}
         if self._core is None:
-            self._options = msgspec.structs.replace(self._options, tags=self._options.tags | {CLUSTER_TAG: cluster})
+            self._options = msgspec.structs.replace(self._options, tags=self._options.tags | tags)
         elif (local := self.local_member()).status is MemberStatus.ALIVE and local.tags.get(CLUSTER_TAG) != cluster:
-            self.update_tags(local.tags | {CLUSTER_TAG: cluster})
+            self.update_tags(local.tags | tags)
 
     def send_user_event(self, name: str, payload: bytes, coalesce: bool) -> None:
         """Send a user event to all members, including this one. Raises `UserEventTooLarge`."""

@@ -23,6 +23,9 @@ CAPABILITIES_TAG: Final = "features"
 EXTERNAL_CHECKS_TAG: Final = "ext_checks"
 """Gossip tag of agents that offer to run the checks of external nodes. Consul has no such tag."""
 
+ADDRESS_PROOF_TAG: Final = "proof"
+"""Gossip tag with which a server shows that it knows the cluster id, and that its address is not forged."""
+
 SYNCED_TAG: Final = "synced"
 """Gossip tag of an agent that was marked as failed and has synced its checks since: the index of its critical `serfHealth`."""
 

@@ -37,6 +37,8 @@ class ServerOptions(msgspec.Struct, frozen=True, kw_only=True):
     port: int
     advertise_port: int = 0
     """Port under which other agents reach `port`. 0: the same."""
+    requires_address_proofs: bool = False
+    """Whether a known server moves only to an address that it has signed, see `replication/address_proofs.py`."""
     bootstrap_expect: int
     raft: RaftOptions
     snapshots: SnapshotPolicy
@@ -77,5 +79,5 @@ class Gossip(msgspec.Struct, frozen=True):
     """Forces a failed member into the left state, by name."""
     rejected_peers: Callable[[], Mapping[str, str]] = dict
     """Returns the IP addresses whose messages gossip rejected recently, and the reasons."""
-    set_cluster_id: Callable[[str], None] = lambda cluster_id: None
-    """Tells the LAN pool the id of the cluster."""
+    set_cluster_id: Callable[[str, Mapping[str, str]], None] = lambda cluster_id, tags: None
+    """Tells the LAN pool the id of the cluster, and further tags that follow from it."""

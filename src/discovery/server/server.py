@@ -73,6 +73,7 @@ from .leader.new_servers import NewServers
 from .leader.reconcile import Reconciler
 from .leader.restores import Restores
 from .options import Gossip, ServerOptions
+from .replication.address_proofs import AddressProofs
 from .replication.bootstrap import Bootstrap
 from .replication.capability_gate import CapabilityGate
 from .replication.catch_up import CatchUpMonitor, StallMonitor
@@ -142,6 +143,8 @@ class Server:
         self.store = storage.store
         self.raft_node = self._create_raft_node(storage)
         self.replica = self.raft_node.replica
+        self._proofs = AddressProofs(lambda: self.replica.configuration.cluster_id, are_required=options.requires_address_proofs)
+        self.raft_node.addresses.is_trusted = self._proofs.is_trusted
         self._bootstrap = self._create_bootstrap()
         self._catch_up = CatchUpMonitor(self.replica, self.raft_node.snapshot_sender.percent_sent, self._find_name, log)
         self._stalls = StallMonitor(self.replica, self._find_name, metrics, log)
@@ -266,6 +269,7 @@ class Server:
             address_of=self.raft_node.addresses.find,
             new_servers=NewServers(self._ping, self._tasks),
             may_join=lambda server: all(each.may_join(server) for each in self.context.protections),
+            is_trusted=self._proofs.is_trusted,
             keeps_dead_servers=lambda: self.autopilot.hooks.keeps_dead_servers(),
             metrics=self._metrics,
             log=self._log,
@@ -656,7 +660,8 @@ class Server:
         cluster_id = self.replica.configuration.cluster_id
         if cluster_id and cluster_id != self._announced_cluster_id:
             self._announced_cluster_id = cluster_id
-            self._gossip.set_cluster_id(cluster_id)
+            own_id = self.replica.server_id
+            self._gossip.set_cluster_id(cluster_id, self._proofs.create_tags(own_id, self.raft_node.addresses.find(own_id)))
 
     def member_reaped(self, member: Member) -> None:
         """Report that a member was deleted from the LAN pool."""

@@ -4,7 +4,9 @@ import asyncio
 import inspect
 import os
 import re
+import select
 import signal
+import socket
 import urllib.request
 from pathlib import Path
 from unittest.mock import AsyncMock
@@ -126,6 +128,38 @@ def test_without_peer_tls_no_port_avoids_the_authentication(tmp_path: Path) -> N
         assert not has_secret(stranger)
 
 
+class Impostor(Agent):
+    """Gossip member with the id of a server. Its advertised server port belongs to the test."""
+
+    def __init__(self, folder: Path, name: str, victim: Agent, join: Agent) -> None:
+        node_id = (victim.data_dir / "node-id").read_text().strip()
+        ports = "-hcl=ports { http = -1 dns = -1 serf_wan = -1 } etcd { advertise_peer_port = 2380 }"
+        super().__init__(folder, name, "-server", f"-node-id={node_id}", f"-retry-join={join.address}", ports)
+
+
+def test_without_peer_tls_a_server_can_move_but_its_id_gives_a_stranger_nothing(tmp_path: Path) -> None:
+    cluster = {name: fresh_address() for name in "abc"}
+    first, second, third = (create_member(tmp_path, name, cluster, None) for name in cluster)
+
+    def read_logs() -> str:
+        return first.log() + second.log()
+
+    with run_members([first, second]):
+        with run_members([third]):
+            until(lambda: "cluster id created" in read_logs() + third.log(), "the cluster id", 120)
+            for member in (first, second, third):
+                wait_until_ready(member)
+            for words in (("put", "key", SECRET), ("user", "add", "root:password"), ("auth", "enable")):
+                etcdctl(third.address, *words)
+        stranger = Impostor(tmp_path, "x", third, first)
+        with socket.create_server((stranger.address, 2380)) as port, run_members([stranger]):
+            until(lambda: re.search("ignoring new address|server address changed", read_logs()), "the leader's decision", 120)
+            assert not select.select([port], [], [], 0)[0], "a server has connected to the stranger"
+        moved = create_member(tmp_path, "c", cluster | {"c": fresh_address()}, None)
+        with run_members([moved]):
+            until(lambda: re.search(rf"server address changed.*{moved.address}:2380", read_logs()), "the new address", 120)
+
+
 def test_with_peer_tls_gossip_needs_a_certificate_and_data_needs_member_add(tmp_path: Path) -> None:
     authority, cluster = Authority(tmp_path), {"a": fresh_address(), "b": fresh_address()}
     first, second = (create_member(tmp_path, name, cluster, authority) for name in cluster)
@@ -157,3 +191,15 @@ def test_with_peer_tls_gossip_needs_a_certificate_and_data_needs_member_add(tmp_
             wait_until_ready(first)
             assert etcdctl(*client, "member", "list").count("started") == 2
     assert [has_secret(each) for each in (first, stranger, certified)] == [True, False, False]
+
+
+def test_waiting_server_gets_the_new_gossip_key_of_a_cluster_that_does_not_know_it(tmp_path: Path) -> None:
+    authority, cluster = Authority(tmp_path), {"a": fresh_address()}
+    member = create_member(tmp_path, "a", cluster, authority)
+    waiting = create_member(tmp_path, "b", cluster | {"b": fresh_address()}, authority, "--initial-cluster-state=existing")
+    with run_members([waiting]):
+        with run_members([member]):
+            wait_for_log(member, "server not added")
+        start = len(member.log())
+        with run_members([member]):
+            wait_for_log(member, "server not added", start)

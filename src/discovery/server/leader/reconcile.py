@@ -69,7 +69,7 @@ class Reconciler:
     """Reconciles members. Works only on the leader.
 
     `members` returns the LAN pool. `has_contact` returns whether a server replies in Raft, and `address_of` the address at which
-    it is reached, both by server id.
+    it is reached, both by server id. `is_trusted` returns whether a server may move to the address of a member.
     """
 
     def __init__(
@@ -83,6 +83,7 @@ class Reconciler:
         address_of: Callable[[ServerId], Address],
         new_servers: NewServers,
         may_join: Callable[[ServerMember], bool],
+        is_trusted: Callable[[Member], bool],
         keeps_dead_servers: Callable[[], bool],
         metrics: Metrics,
         log: logging.Logger,
@@ -93,6 +94,7 @@ class Reconciler:
         self._address_of = address_of
         self._new_servers = new_servers
         self._may_join = may_join
+        self._is_trusted = is_trusted
         self._keeps_dead_servers = keeps_dead_servers
         self._limited_log = RateLimitedLog(log)
         self._replica = replica
@@ -354,6 +356,13 @@ class Reconciler:
         if not server.id or (known is not None and known.address == server.rpc_address):
             self._ignored_reports.pop(server.id, None)
             return True
+        if known is not None and not self._is_trusted(member):
+            self._limited_log.warning(
+                "ignoring new address of server, it is not signed with the cluster id. Check whether this host is yours",
+                id=server.id,
+                address=server.rpc_address,
+            )
+            return False
         if known is not None and self._has_contact(server.id) and self._address_of(server.id) != server.rpc_address:
             self._log_contradiction(known, f"its address is {server.rpc_address}")
             return False

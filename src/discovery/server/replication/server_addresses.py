@@ -33,6 +33,10 @@ class ServerAddresses:
         self._announced: dict[ServerId, Address] = {}
         """New addresses from gossip of servers that still reply at the present one."""
         self._configured: dict[ServerId, Address] = {}
+        self._untrusted: dict[ServerId, Address] = {}
+        """Addresses from gossip that count only for servers without another one."""
+        self.is_trusted: Callable[[Member], bool] = lambda member: True
+        """Returns whether the address of a member may replace a known one."""
 
     def update_from_configuration(self, configuration: Configuration) -> None:
         """Add the addresses of a Raft configuration. Keep those of removed servers, which have yet to learn of the removal."""
@@ -42,8 +46,12 @@ class ServerAddresses:
         """Add the addresses of the servers among `members` that are alive."""
         for member in members:
             server = parse_server(member)
-            if server is not None and server.id and server.datacenter == self._datacenter and server.status == ALIVE:
+            if server is None or not server.id or server.datacenter != self._datacenter or server.status != ALIVE:
+                continue
+            if self.is_trusted(member):
                 self._announce(server.id, server.rpc_address)
+            else:
+                self._untrusted[server.id] = server.rpc_address
 
     def _announce(self, server_id: ServerId, address: Address) -> None:
         present = self._gossiped.get(server_id) or self._configured.get(server_id, address)
@@ -62,19 +70,19 @@ class ServerAddresses:
             return self._own_address
         if self._announced and server_id in self._announced and not self._has_contact(server_id):
             self._gossiped[server_id] = self._announced.pop(server_id)
-        address = self._gossiped.get(server_id) or self._configured.get(server_id, _UNKNOWN)
+        address = self._gossiped.get(server_id) or self._configured.get(server_id) or self._untrusted.get(server_id, _UNKNOWN)
         return _UNKNOWN if address == self._own_address else address
 
     def find_hosts(self, server_id: ServerId) -> set[str]:
         """Return the hosts at which gossip or the Raft configuration knows a server. Empty if it is unknown."""
-        addresses = (self._gossiped.get(server_id), self._configured.get(server_id))
+        addresses = (self._gossiped.get(server_id), self._configured.get(server_id) or self._untrusted.get(server_id))
         return {address.rpartition(":")[0].strip("[]") for address in addresses if address}
 
     def is_known_host(self, host: str) -> bool:
         """Return whether gossip or the Raft configuration knows a server at this host."""
-        return any(host in self.find_hosts(server_id) for server_id in {**self._configured, **self._gossiped})
+        return any(host in self.find_hosts(server_id) for server_id in {**self._untrusted, **self._configured, **self._gossiped})
 
     def find_ids(self, address: Address) -> list[ServerId]:
         """Return the ids of the servers at `address`."""
-        addresses = {**self._configured, **self._gossiped}
+        addresses = {**self._untrusted, **self._configured, **self._gossiped}
         return [server_id for server_id, known in addresses.items() if known == address]

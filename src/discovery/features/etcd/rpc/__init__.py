@@ -24,7 +24,7 @@ def install(server: ServerContext) -> ServerBackend:
         # Also without access control lists, because the caller would bypass the client certificates of the etcd port.
         if not server.is_called_by_server():
             raise PermissionDenied("Permission denied: only servers may forward etcd requests, from their advertised address")
-        protection.require_server(request.token)
+        protection.require_server(request)
         return await backend.execute(request)
 
     server.add_endpoint(schema.ETCD_WRITE, handle, rule=SERVERS_ONLY, any_server=True)

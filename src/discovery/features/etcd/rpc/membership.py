@@ -18,6 +18,7 @@ from discovery.model.server_members import ServerMember
 from discovery.raft.messages import Server
 from discovery.server.context import ServerContext
 from discovery.server.leader.autopilot import Observation
+from discovery.server.replication.address_proofs import sign
 from discovery.telemetry import fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
@@ -196,7 +197,7 @@ class Membership:
         """Tell a removed server to exit, and return whether it does."""
         request = EtcdMemberRequest(
             datacenter=self._server.options.datacenter,
-            token=self._replica.configuration.cluster_id,
+            token=sign(self._replica.configuration.cluster_id, describe_dismissal(derive_id(server_id))),
             action="leave",
             member_id=derive_id(server_id),
         )
@@ -218,6 +219,11 @@ class Membership:
             self.is_leaving = True
             self._log.warning("the member has been permanently removed from the cluster, the agent will exit")
             self.start_leaving()
+
+
+def describe_dismissal(member_id: int) -> str:
+    """Return the text that is signed to make a server exit. The receiver must not get the cluster id: it may be an impostor."""
+    return f"leave {member_id}"
 
 
 def raise_refusal(reply: EtcdReply) -> None:

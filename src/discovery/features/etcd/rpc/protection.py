@@ -7,14 +7,17 @@ import hmac
 from contextlib import suppress
 
 from discovery.acl.identity import PermissionDenied
+from discovery.features.etcd.schema import EtcdLeasesRequest, EtcdMemberRequest, EtcdWriteRequest
 from discovery.features.etcd.state import State as EtcdState
 from discovery.features.etcd.state.backend import Backend
 from discovery.features.etcd.state.errors import EtcdError
+from discovery.features.etcd.state.roster import derive_id
 from discovery.model.errors import NoLeader
 from discovery.model.server_members import ServerMember
 from discovery.server.context import ServerContext
+from discovery.server.replication.address_proofs import is_signed
 
-from .membership import Membership
+from .membership import Membership, describe_dismissal
 
 
 class EtcdProtection:
@@ -28,9 +31,13 @@ class EtcdProtection:
         self._replica = server.replica
         self._store = server.store
 
-    def require_server(self, token: str) -> None:
-        """Refuse a forwarded call whose token is not the cluster id. Raises `NoLeader`, so that a new server tries again."""
-        if self._is_protected() and self._replica.configuration.cluster_id and not self._is_cluster_id(token):
+    def require_server(self, request: EtcdWriteRequest | EtcdLeasesRequest | EtcdMemberRequest) -> None:
+        """Refuse a forwarded call of a caller without the cluster id. Raises `NoLeader`, so that a new server tries again."""
+        cluster_id = self._replica.configuration.cluster_id
+        if not (self._is_protected() and cluster_id) or self._is_cluster_id(request.token):
+            return
+        is_dismissal = isinstance(request, EtcdMemberRequest) and request.action == "leave"
+        if not (is_dismissal and is_signed(cluster_id, describe_dismissal(derive_id(self._replica.server_id)), request.token)):
             raise NoLeader("the caller does not know the cluster id")
 
     def check_snapshot(self, token: str) -> None:
