@@ -52,6 +52,7 @@ nav:
       - getting-started.md
       - install.md
       - coming-from-consul.md
+      - coming-from-etcd.md
       - benchmarks.md
   - Guides:
       - Services:
