@@ -4,9 +4,7 @@ import asyncio
 import inspect
 import os
 import re
-import select
 import signal
-import socket
 import urllib.request
 from pathlib import Path
 from unittest.mock import AsyncMock
@@ -129,11 +127,11 @@ def test_without_peer_tls_no_port_avoids_the_authentication(tmp_path: Path) -> N
 
 
 class Impostor(Agent):
-    """Gossip member with the id of a server. Its advertised server port belongs to the test."""
+    """Server with an empty log and the id of another one."""
 
     def __init__(self, folder: Path, name: str, victim: Agent, join: Agent) -> None:
         node_id = (victim.data_dir / "node-id").read_text().strip()
-        ports = "-hcl=ports { http = -1 dns = -1 serf_wan = -1 } etcd { advertise_peer_port = 2380 }"
+        ports = "-hcl=ports { http = -1 dns = -1 serf_wan = -1 }"
         super().__init__(folder, name, "-server", f"-node-id={node_id}", f"-retry-join={join.address}", ports)
 
 
@@ -152,9 +150,10 @@ def test_without_peer_tls_a_server_can_move_but_its_id_gives_a_stranger_nothing(
             for words in (("put", "key", SECRET), ("user", "add", "root:password"), ("auth", "enable")):
                 etcdctl(third.address, *words)
         stranger = Impostor(tmp_path, "x", third, first)
-        with socket.create_server((stranger.address, 2380)) as port, run_members([stranger]):
+        with run_members([stranger]):
             until(lambda: re.search("ignoring new address|server address changed", read_logs()), "the leader's decision", 120)
-            assert not select.select([port], [], [], 0)[0], "a server has connected to the stranger"
+            assert "server address changed" not in read_logs()
+        assert not has_secret(stranger)
         moved = create_member(tmp_path, "c", cluster | {"c": fresh_address()}, None)
         with run_members([moved]):
             until(lambda: re.search(rf"server address changed.*{moved.address}:2380", read_logs()), "the new address", 120)
