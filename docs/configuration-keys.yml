@@ -139,6 +139,7 @@ etcd's API:
   etcd.trusted_ca_file: Authorities of client certificates. If it is set, clients of the `https` URLs need a certificate.
   etcd.client_cert_auth: Whether the common name of a client certificate is the user of gRPC calls without a token. Needs `etcd.trusted_ca_file`.
   etcd.wal_dir: Folder for the Raft log and snapshots of both APIs. Defaults to `raft` in `data_dir`.
+  etcd.has_restored_folder: Set by the server itself on a folder of etcdutl, so that the other members of a new cluster wait for its data.
   etcd.cluster_name: Name of the cluster. Servers with different names refuse to join each other.
   etcd.election_timeout: Time without a leader before an election. Defaults to `performance.raft_multiplier` seconds.
   etcd.heartbeat_interval: Time between the heartbeats of the leader. Defaults to a tenth of the election timeout.

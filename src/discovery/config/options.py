@@ -260,6 +260,7 @@ class Etcd(Section, frozen=True, kw_only=True):
     """Whether the common name of a client certificate is the name of a user."""
     wal_dir: str = ""
     cluster_name: str = ""
+    has_restored_folder: bool = False
     election_timeout: Seconds = 0.0
     """0: `performance.raft_multiplier` decides."""
     heartbeat_interval: Seconds = 0.0

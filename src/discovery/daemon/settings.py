@@ -26,7 +26,7 @@ from discovery.model.duration import Duration, decode_duration
 from discovery.model.feature import Schema
 from discovery.model.identifiers import ServerId, expand_wildcard
 from discovery.model.records import AutopilotConfig, Locality
-from discovery.model.server_members import CAPABILITIES_TAG, CONNECT_CA_TAG, EXTERNAL_CHECKS_TAG, RELEASE_TAG
+from discovery.model.server_members import CAPABILITIES_TAG, CONNECT_CA_TAG, EXTERNAL_CHECKS_TAG, RELEASE_TAG, RESTORED_FOLDER_TAG
 from discovery.raft.core import Options as RaftOptions
 from discovery.server.options import COORDINATE_UPDATE_PERIOD
 from discovery.server.replication.snapshots import SnapshotPolicy
@@ -96,6 +96,8 @@ def gossip_tags(schema: Schema, options: Options, node_id: str, *, wan: bool = F
         tags["nonvoter"] = "1"
     if options.tls.internal_rpc.cert_file:
         tags["use_tls"] = "1"
+    if options.etcd.has_restored_folder and not wan:
+        tags[RESTORED_FOLDER_TAG] = "1"
     if options.etcd.cluster_name and not wan:
         tags[CLUSTER_NAME_TAG] = hashlib.sha256(options.etcd.cluster_name.encode()).hexdigest()[:16]
     return tags

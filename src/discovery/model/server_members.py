@@ -26,6 +26,9 @@ EXTERNAL_CHECKS_TAG: Final = "ext_checks"
 ADDRESS_PROOF_TAG: Final = "proof"
 """Gossip tag with which a server shows that it knows the cluster id, and that its address is not forged."""
 
+RESTORED_FOLDER_TAG: Final = "etcd_folder"
+"""Gossip tag of a server that has started on a folder of `etcdutl snapshot restore`."""
+
 SYNCED_TAG: Final = "synced"
 """Gossip tag of an agent that was marked as failed and has synced its checks since: the index of its critical `serfHealth`."""
 

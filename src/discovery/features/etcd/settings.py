@@ -4,6 +4,7 @@ etcd takes the members from such a folder and ignores `initial-cluster`. kubeadm
 only the members that existed when each one joined.
 """
 
+from collections.abc import Mapping
 from contextlib import suppress
 from typing import Final, cast
 
@@ -13,26 +14,34 @@ from discovery.model.identifiers import join_host_port
 from discovery.model.urls import parse_url
 
 from .files.bbolt import DamagedFile
+from .files.database import Member
 from .files.folder import EtcdFolder
 
 _SOURCE: Final = "initial-cluster"
 
 
 def adjust(settings: Settings) -> Settings:
-    """Return the settings that replace those from `initial-cluster`. Empty unless a restored folder names this member."""
+    """Return the settings that follow from a restored folder. Empty if there is none."""
     values = {key: setting.value for key, setting in settings.items()}
-    is_explicit = "bootstrap" in settings or ("bootstrap_expect" in settings and settings["bootstrap_expect"].alias != _SOURCE)
-    if is_explicit or not (values.get("etcd.enabled") and values.get("data_dir")):
+    if not (values.get("etcd.enabled") and values.get("data_dir")):
         return {}
+    is_explicit = "bootstrap" in settings or ("bootstrap_expect" in settings and settings["bootstrap_expect"].alias != _SOURCE)
     folder = EtcdFolder(str(values["data_dir"]), str(values.get("etcd.wal_dir", "")))
     # The check of the data directory reports these errors.
     with suppress(OSError, DamagedFile, ValueError):
-        members = folder.read_members()
-        others = [member for member in members if member.name != values.get("node_name")]
-        if len(others) == len(members) - 1:
-            urls = [parse_url(text) for member in others for text in member.peer_urls[:1]]
-            joins = [join_host_port(url.host, find_gossip_port(url.port)) for url in urls]
-            configured = cast(list[str], values.get("retry_join", []))
-            found = {"bootstrap_expect": len(members), "retry_join": list(dict.fromkeys([*configured, *joins]))}
+        if members := folder.read_members():
+            found: dict[str, object] = {} if is_explicit else _describe_cluster(members, values)
+            found["etcd.has_restored_folder"] = True
             return {key: Setting(value, str(folder.database), _SOURCE) for key, value in found.items()}
     return {}
+
+
+def _describe_cluster(members: list[Member], values: Mapping[str, object]) -> dict[str, object]:
+    """Return the values that replace those from `initial-cluster`. Empty unless this server is one of the members."""
+    others = [member for member in members if member.name != values.get("node_name")]
+    if len(others) != len(members) - 1:
+        return {}
+    urls = [parse_url(text) for member in others for text in member.peer_urls[:1]]
+    joins = [join_host_port(url.host, find_gossip_port(url.port)) for url in urls]
+    configured = cast(list[str], values.get("retry_join", []))
+    return {"bootstrap_expect": len(members), "retry_join": list(dict.fromkeys([*configured, *joins]))}

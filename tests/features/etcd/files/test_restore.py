@@ -1,5 +1,6 @@
 """Restores of etcd's snapshots: into a running cluster, and through a folder of etcdutl."""
 
+import os
 import shutil
 import subprocess
 import sys
@@ -16,7 +17,7 @@ from tests.features.etcd.helpers import ETCD_PORT, Client, etcdctl, run_etcd_age
 from tests.features.etcd.test_configuration_file import Member, run_members
 from tests.features.etcd.test_snapshots import etcdutl
 
-from .databases import add_digest, build_file
+from .databases import add_digest, build_file, encode_put
 
 ANN = "--user=ann:word"
 
@@ -162,6 +163,47 @@ def test_folder_that_would_be_ignored_or_is_damaged_is_refused(backup: Path, tmp
     log.unlink()
     with pytest.raises(UnusableFolder, match="it is incomplete"):
         folder.check()
+
+
+def test_second_restore_of_the_same_file_is_refused(backup: Path, tmp_path: Path) -> None:
+    etcdutl("restore", backup, f"--data-dir={tmp_path}/data")
+    folder = EtcdFolder(f"{tmp_path}/data", "")
+    os.utime(folder.database, (1e9, 1e9))
+    folder.claim()
+    (tmp_path / "data/raft").mkdir()
+    (tmp_path / "data/raft/raft.db").touch()
+    folder.check()
+    shutil.rmtree(tmp_path / "data/member")
+    etcdutl("restore", backup, f"--data-dir={tmp_path}/restored")
+    (tmp_path / "restored/member").rename(tmp_path / "data/member")
+    with pytest.raises(UnusableFolder, match="has appeared or changed"):
+        folder.check()
+
+
+def test_restored_folder_is_refused_if_wal_dir_has_earlier_logs(backup: Path, tmp_path: Path) -> None:
+    etcdutl("restore", backup, f"--data-dir={tmp_path}/data")
+    (tmp_path / "wal").mkdir()
+    for name in ("raft.db", "0000000000000001-0000000000000100.wal"):
+        (tmp_path / "wal" / name).touch()
+        with pytest.raises(UnusableFolder, match="has appeared or changed"):
+            EtcdFolder(f"{tmp_path}/data", f"{tmp_path}/wal").check()
+
+
+def test_leader_without_a_folder_lets_the_restored_member_take_over(tmp_path: Path) -> None:
+    file, addresses = tmp_path / "backup.db", [fresh_address() for _ in range(3)]
+    file.write_bytes(add_digest(build_file({b"key": encode_put(2, b"a", b"saved"), b"meta": {}}, 4096)))
+    restore_folder(file, tmp_path, addresses, 0)
+    members = [create_member(tmp_path, addresses, number) for number in range(3)]
+    for number in (1, 2):
+        settings = tmp_path / f"m{number}.yml"
+        text = settings.read_text().replace(format_cluster(addresses[: number + 1]), format_cluster(addresses))
+        settings.write_text(text.replace("existing", "new"))
+    with (tmp_path / "m0.yml").open("a") as slow:
+        # So the first leader is almost always another member.
+        slow.write("    election-timeout: 10000\n")
+    with run_members(members):
+        assert [read_first_answer(address) for address in reversed(addresses)] == [[b"saved"]] * 3
+        assert "NOT taken over" not in members[0].log()
 
 
 def test_folder_in_which_etcd_has_run_needs_all_writes_in_its_database(tmp_path: Path) -> None:

@@ -1,6 +1,6 @@
 """The files of etcd in the data directory, as `etcdutl snapshot restore` writes them. They are only ever read.
 
-The first start checks them, and records the SHA-256 of the database beside them before it creates the Raft log. So later starts
+The first start checks them, and records the SHA-256 and the time of the database before it creates the Raft log. So later starts
 can tell the database that they have accepted from one that an operator has put there since.
 """
 
@@ -34,6 +34,7 @@ class EtcdFolder:
     def __init__(self, data_dir: str, wal_dir: str) -> None:
         self._data_dir = root = Path(data_dir)
         self._wal_dirs = [root / "member/wal", *([Path(wal_dir)] if wal_dir else [])]
+        self._raft_dirs = [root / "raft", *self._wal_dirs[1:]]
         self._claim = root / "etcd-database.sha256"
         self.database = root / "member/snap/db"
 
@@ -46,7 +47,7 @@ class EtcdFolder:
     def is_new(self) -> bool:
         """Whether there are files of etcd, and no Raft log of ours."""
         has_files = self.database.parent.exists() or self._wal_dirs[0].exists() or bool(self._list_log_files())
-        return has_files and not (self._data_dir / "raft" / LOG_FILE).exists()
+        return has_files and not any((directory / LOG_FILE).exists() for directory in self._raft_dirs)
 
     def check(self) -> None:
         """Raise `UnusableFolder` if a start would ignore data of etcd, or take over only a part of it."""
@@ -55,14 +56,14 @@ class EtcdFolder:
         elif self.database.exists() and self._is_unexpected():
             raise UnusableFolder(
                 f"{self.database} has appeared or changed since the first start in {self._data_dir}, and would be ignored. "
-                f'To use it, run "etcdutl snapshot restore" into an empty directory, or "discovery snapshot restore" in the '
-                f"running cluster. To keep the present data, remove {self._data_dir / 'member'}"
+                f"To use it, stop ALL members, and on each move away everything else in the data directory, and all files "
+                f"except *.wal in wal-dir. To keep the present data, remove {self._data_dir / 'member'}"
             )
 
     def claim(self) -> None:
         """Record a database that `check` has accepted. Call this before the Raft log is created."""
         if self.is_new:
-            atomic_write(self._claim, self._hash_database().encode())
+            atomic_write(self._claim, self._identify_database().encode())
 
     def read_members(self) -> list[Member]:
         """Return the members that `etcdutl snapshot restore` has named. Empty for other folders. Raises `DamagedFile`."""
@@ -73,7 +74,7 @@ class EtcdFolder:
 
     def _is_unexpected(self) -> bool:
         if self.is_claimed:
-            return read_surviving_text(self._claim) != self._hash_database()
+            return read_surviving_text(self._claim) != self._identify_database()
         # A migration leaves the files of an etcd that has run.
         return self._is_freshly_restored()
 
@@ -115,15 +116,21 @@ class EtcdFolder:
         return 0
 
     def _is_freshly_restored(self) -> bool:
-        files = self._list_log_files()
-        try:
-            return len(files) == 1 and all(position.term <= _FIRST_TERM for position in read_positions(files[0]))
-        except InvalidMessage:
-            return False
+        # One of the directories may still have the log of the etcd that ran here before.
+        return any(map(_has_only_first_term, self._wal_dirs))
 
     def _list_log_files(self) -> list[Path]:
         return sorted((file for directory in self._wal_dirs for file in directory.glob("*.wal")), key=lambda file: file.name)
 
-    def _hash_database(self) -> str:
+    def _identify_database(self) -> str:
+        # A second restore of the same snapshot writes the same bytes. Whole seconds survive a copy with tar.
         with self.database.open("rb") as file:
-            return hashlib.file_digest(file, "sha256").hexdigest()
+            return f"{hashlib.file_digest(file, 'sha256').hexdigest()} {int(self.database.stat().st_mtime)}"
+
+
+def _has_only_first_term(wal_dir: Path) -> bool:
+    files = list(wal_dir.glob("*.wal"))
+    try:
+        return len(files) == 1 and all(position.term <= _FIRST_TERM for position in read_positions(files[0]))
+    except InvalidMessage:
+        return False

@@ -1,7 +1,8 @@
 """Takeover of the database that `etcdutl snapshot restore` has put into the data directory.
 
-Each founding member has a copy, and the leader restores its own through the log. The replicated state alone tells whether that
-is still to do, so a crash, a second start or a member that joins later cannot repeat it.
+The leader restores its own copy through the log. A leader without one transfers leadership to a server whose gossip tag says that
+it has one. The replicated state alone tells whether this is still to do, so a crash, a second start or a member that joins later
+cannot repeat it.
 """
 
 import asyncio
@@ -11,7 +12,9 @@ from discovery.features.etcd.files.conversion import Conversion
 from discovery.features.etcd.files.folder import EtcdFolder
 from discovery.features.etcd.schema import ETCD
 from discovery.features.etcd.state import State as EtcdState
+from discovery.features.etcd.state.revisions import choose_revision
 from discovery.model.errors import DiscoveryError, NoLeader
+from discovery.model.server_members import ALIVE, RESTORED_FOLDER_TAG, ServerMember, find_servers
 from discovery.server.context import ServerContext
 from discovery.telemetry import fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
@@ -26,34 +29,50 @@ class Takeover:
         options = server.agent_options
         self._server = server
         self._folder = EtcdFolder(options.data_dir, options.etcd.wal_dir)
-        self.is_pending = options.etcd.enabled and not options.dev_mode and self._folder.is_claimed
+        self.is_pending = options.etcd.enabled and not options.dev_mode
+        self._has_database = self.is_pending and self._folder.is_claimed
+        self._written_at = self._folder.database.stat().st_mtime if self._has_database else 0.0
 
     def require_finished(self) -> None:
         """Raise `NoLeader` while the data is still to come. Clients would take the empty store for the deletion of all keys."""
-        if self.is_pending and not self._is_store_in_use():
+        if self.is_pending and not self._is_store_in_use() and (self._has_database or self._find_restored_servers()):
             raise NoLeader("the data of etcd's folder is not taken over yet")
 
     async def run(self) -> None:
-        """Wait until the cluster has data, and restore the database if this server leads before that."""
+        """Wait until the cluster has data. If this server leads before that, restore the database, or let another one do it."""
         server, log = self._server, RateLimitedLog(self._server.log)
         while not self._is_store_in_use():
             try:
                 if server.replica.leader_ready:
-                    await self._restore()
+                    await (self._restore() if self._has_database else self._hand_over())
             except (DiscoveryError, OSError) as error:
                 log.warning("failed to take over etcd's database, will retry", file=self._folder.database, error=error)
             await asyncio.sleep(_PAUSE_SECONDS)
         self.is_pending = False
-        store = server.store.feature(EtcdState).store
-        # Every restore compacts.
-        if store and store.compact_revision > 0:
-            server.log.info("the cluster has data, so etcd's database is not needed", extra=fields(file=self._folder.database))
-        else:
+        if self._has_database and not self._is_restored_since_folder():
             server.log.warning(
-                "etcd's database was NOT taken over, because the cluster was already in use. If you need its data, "
-                'run "discovery snapshot restore" with it, or restore the directories of ALL members with etcdutl',
+                "etcd's database was NOT taken over, because the cluster was already in use. That is right if other members "
+                'have just restored the same file. Otherwise run "discovery snapshot restore" with it, or stop ALL members '
+                "and restore their directories with etcdutl",
                 extra=fields(file=self._folder.database),
             )
+
+    def _is_restored_since_folder(self) -> bool:
+        """Return whether the cluster has had a restore since the folder was written. Only a restore catches up with the clock."""
+        store = self._server.store.feature(EtcdState).store
+        return store is not None and store.revision >= choose_revision(0, self._written_at)
+
+    def _find_restored_servers(self) -> list[ServerMember]:
+        """Return the servers that have a restored folder, also those that have failed."""
+        members = (member for member in self._server.members() if RESTORED_FOLDER_TAG in member.tags)
+        return find_servers(members, self._server.options.datacenter)
+
+    async def _hand_over(self) -> None:
+        servers = self._find_restored_servers()
+        if alive := [server.id for server in servers if server.status == ALIVE]:
+            await self._server.replica.transfer_leadership(self._server.rng.choice(alive))
+        elif servers:
+            raise NoLeader(f"this member has no restored folder, and {servers[0].name}, which has one, is not running")
 
     async def _restore(self) -> None:
         server = self._server
