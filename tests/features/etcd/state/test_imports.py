@@ -26,6 +26,13 @@ def test_repeated_and_late_batches_add_no_versions() -> None:
     assert store.revision == 7
 
 
+def test_batch_may_end_with_a_key_that_its_revision_has_deleted() -> None:
+    store = EtcdStore()
+    rest = o.ImportVersions([o.Version(b"a", 0, 7, 0, b""), o.Version(b"b", 7, 7, 1, b"again")])
+    apply(store, FIRST, DELETION, rest, DELETION, rest)
+    assert [(pair.key, pair.version) for pair in store.changes_from(7)] == [(b"b", 0), (b"a", 0), (b"b", 1)]
+
+
 def test_summary_survives_a_snapshot() -> None:
     store, loaded = EtcdStore(), EtcdStore()
     apply(store, FIRST, *[o.ImportSummary(revision=9, compact_revision=9, cluster_id=2**64 - 1)] * 2)

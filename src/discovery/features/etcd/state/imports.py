@@ -55,7 +55,9 @@ def import_versions(keyspace: Keyspace, leases: dict[int, Lease], versions: list
 def _contains(keyspace: Keyspace, version: o.Version) -> bool:
     if version.mod_revision != keyspace.revision:
         return version.mod_revision < keyspace.revision
-    return any(pair.key == version.key for pair in keyspace.history.between(keyspace.revision, keyspace.revision))
+    # One transaction of etcd can delete all keys from some key on, and put one of them again.
+    newest = keyspace.history.between(keyspace.revision, keyspace.revision)
+    return any((pair.key, pair.version) == (version.key, version.version) for pair in newest)
 
 
 def import_leases(
