@@ -1,9 +1,8 @@
 """Copy of etcd's state in the new cluster: first a snapshot with its history, then the changes, and last the leases."""
 
-import heapq
 import secrets
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from typing import Final, TypeVar
 
 from discovery.cli.errors import CommandError
@@ -15,6 +14,7 @@ from discovery.features.migration.takeover.temporary_file import store_temporari
 
 from .changes import ChangeFeed
 from .client import EtcdClient
+from .leases import LeaseTimes
 from .new_server import EtcdReplacement
 from .plan import Plan
 
@@ -23,11 +23,6 @@ T = TypeVar("T")
 _BATCH_BYTES: Final = 256 * 1024
 _VERSION_BYTES: Final = 128
 """What a version counts towards a batch besides its key and value."""
-_LEASES_PER_BATCH: Final = 4096
-_REREAD_LEASES: Final = 500
-"""Number of the leases whose times are read again while writes pause. Those that expire first are chosen."""
-_RECONNECT_SECONDS: Final = 5
-"""Addition to the remaining time of each lease, in which its client finds the new servers."""
 
 
 @contextmanager
@@ -35,37 +30,6 @@ def download_database(etcd: EtcdClient, data_dir: str) -> Iterator[Database]:
     """Yield a new snapshot. Raises `RequestError`, `CommandError`, and `InvalidRequest` if it is damaged."""
     with store_temporarily(etcd.download_snapshot(), data_dir) as file:
         yield Database(file)
-
-
-class LeaseTimes:
-    """Granted and remaining seconds of etcd's leases, by id."""
-
-    def __init__(self) -> None:
-        self._times: dict[int, tuple[int, int]] = {}
-        self._term = 0
-
-    def read_all(self, etcd: EtcdClient) -> None:
-        leases = list(etcd.read_leases(etcd.list_leases()))
-        self._times = {lease.ID: (lease.grantedTTL, lease.TTL) for lease in leases}
-        self._term = max((lease.header.raft_term for lease in leases), default=0)
-
-    def update(self, etcd: EtcdClient) -> None:
-        """Notice new, ended and renewed leases. The time since the earlier reading does not count against a lease."""
-        existing = etcd.list_leases()
-        times = {each: self._times[each] for each in existing if each in self._times}
-        oldest = heapq.nsmallest(_REREAD_LEASES, times, key=lambda each: times[each][1])
-        for lease in etcd.read_leases([*(each for each in existing if each not in times), *oldest]):
-            ttl, left = times.get(lease.ID, (0, 0))
-            self._term = self._term or lease.header.raft_term
-            # A leader that stops hands over first, and its successor gives all leases their full time.
-            if ttl != lease.grantedTTL or (left < lease.TTL and lease.header.raft_term == self._term):
-                times[lease.ID] = (lease.grantedTTL, lease.TTL)
-        self._times = times
-
-    def encode(self) -> Iterator[o.ImportLeases]:
-        leases = [(each, ttl, min(max(0, left), ttl) + _RECONNECT_SECONDS) for each, (ttl, left) in self._times.items()]
-        for start in range(0, len(leases) + 1, _LEASES_PER_BATCH):
-            yield o.ImportLeases(leases[start : start + _LEASES_PER_BATCH], is_last=start + _LEASES_PER_BATCH > len(leases))
 
 
 class Copy:
@@ -110,8 +74,14 @@ class Copy:
     @contextmanager
     def _download(self) -> Iterator[Database]:
         """Yield a snapshot, after copying its users and roles."""
-        self.auth_state = self.retry(self._etcd.read_auth_state)
-        with download_database(self._etcd, self._plan.options.data_dir) as database:
+
+        def download() -> Database:
+            # Each attempt may reach another member, which has applied this state only after this call.
+            self.auth_state = self._etcd.read_auth_state()
+            return cleanup.enter_context(download_database(self._etcd, self._plan.options.data_dir))
+
+        with ExitStack() as cleanup:
+            database = self.retry(download)
             self._server.write(encode_auth(database.read_store().auth, secrets.token_bytes(32)))
             yield database
 
