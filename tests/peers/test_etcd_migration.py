@@ -5,6 +5,7 @@ import itertools
 import os
 import re
 import signal
+import socket
 import subprocess
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
@@ -15,6 +16,7 @@ import grpc
 import pytest
 import yaml
 
+from discovery.features.etcd.agent import INCOMPLETE_MARKER
 from discovery.features.migration.takeover.polling import is_closed
 
 from ..cluster.agents import Agent, fresh_address, until
@@ -27,6 +29,12 @@ pytestmark = needs("etcd")
 
 ALL_KEYS = {"key": b"\0", "range_end": b"\0"}
 KEPT_LEASE, LONG_LEASE, REVOKED_LEASE = 1, 2, 3
+ERRORS_OF_REPETITIONS = {
+    **dict.fromkeys(("MemberAdd", "UserAdd", "RoleAdd", "LeaseGrant"), "already exist"),
+    "AuthEnable": "etcdserver: user name",
+    "Compact": "has been compacted",
+    "LeaseRevoke": "lease not found",
+}
 
 
 @pytest.fixture
@@ -126,9 +134,36 @@ class Cluster:
             return client.call(method, **fields)
 
     def wait_for(self, method: str, member: Agent | None = None, /, **fields: Any) -> Any:
-        return until(lambda: [self.call(method, member, **fields)], method, 60)[0]
+        """Repeat a call until it succeeds. Return None if an attempt has taken effect although it has failed."""
+        attempts = itertools.count()
+
+        def attempt() -> list[Any]:
+            is_repeated = next(attempts) > 0
+            try:
+                return [self.call(method, member, **fields)]
+            except OSError as error:
+                if is_repeated and method in ERRORS_OF_REPETITIONS and ERRORS_OF_REPETITIONS[method] in str(error):
+                    return [None]
+                raise
+
+        return until(attempt, method, 60)[0]
+
+    def wait_for_refusal(self, reason: str, method: str, user: str = "root", /, **fields: Any) -> None:
+        """Fail if the call succeeds. Repeat it after other errors, such as those of an election."""
+
+        def attempt() -> bool:
+            with pytest.raises(OSError) as refusal, self.connect(user=user) as client:
+                client.call(method, **fields)
+            if reason not in str(refusal.value):
+                raise refusal.value
+            return True
+
+        until(attempt, reason, 60)
 
     def read_history(self, first: int, last: int, member: Agent | None = None) -> list[Any]:
+        return until(lambda: self._watch(first, last, member), "the history", 60)
+
+    def _watch(self, first: int, last: int, member: Agent | None) -> list[Any]:
         events: list[Any] = []
         with self.connect(member) as client:
             stream = client.open("Watch")
@@ -240,16 +275,18 @@ def test_members_with_tls_and_users_lose_nothing(tmp_path: Path, stack: contextl
     assert cluster.read_history(compacted, last) == history
     newest = max(revisions.values())
     assert [each.kv.mod_revision for each in cluster.read_history(last, newest, members[1])] == [*range(last, newest + 1)]
-    with pytest.raises(OSError, match="compacted"):
-        cluster.call("Range", key=b"large", revision=compacted - 1)
+    cluster.wait_for_refusal("compacted", "Range", key=b"large", revision=compacted - 1)
     assert {each.ID for each in cluster.wait_for("LeaseLeases").leases} == {KEPT_LEASE, LONG_LEASE}
     lease = cluster.wait_for("LeaseTimeToLive", ID=LONG_LEASE, keys=True)
     assert (lease.grantedTTL, lease.keys) == (3600, [b"leased/%d" % LONG_LEASE])
     assert 3000 < lease.TTL <= 3605
-    with pytest.raises(OSError, match="permission denied"), cluster.connect(user="app") as client:
-        client.call("Put", key=b"/app/read-only")
-    with cluster.connect(user="app") as client:
-        assert client.call("Range", key=b"/app/", range_end=b"/app0").count >= len(revisions)
+    cluster.wait_for_refusal("permission denied", "Put", "app", key=b"/app/read-only")
+
+    def count_as_app() -> int:
+        with cluster.connect(user="app") as client:
+            return int(client.call("Range", key=b"/app/", range_end=b"/app0").count)
+
+    assert until(count_as_app, "the keys of the user app", 60) >= len(revisions)
 
     etcd_files = [read_files(member.data_dir / "member") for member in members]
     for member, run in zip(members, runs, strict=True):
@@ -290,9 +327,12 @@ def test_checks_change_nothing(tmp_path: Path, stack: contextlib.ExitStack) -> N
     assert "in one way" in check("-node=other")
     assert [path.name for path in member.data_dir.iterdir()] == ["member"]
     (member.data_dir / "raft").mkdir()
+    (member.data_dir / INCOMPLETE_MARKER).touch()
     cluster.wait_for("Alarm", action="ACTIVATE", memberID=1, alarm="NOSPACE")
-    output = check("-user=root:secret")
-    assert "contains raft" in output
+    with socket.create_server((member.address, 8310)):
+        output = check("-user=root:secret")
+    assert "raft, expected only etcd's folder member: delete these, which a killed migration has left" in output
+    assert f"{member.address}:8310 is in use" in output
     assert "alarm NOSPACE" in output
 
 

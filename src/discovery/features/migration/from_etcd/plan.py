@@ -9,8 +9,9 @@ from typing import Final, NamedTuple
 from discovery.cli.errors import CommandError
 from discovery.config.etcd_settings.peers import find_gossip_port
 from discovery.config.options import Options
+from discovery.features.etcd.agent import INCOMPLETE_MARKER
 from discovery.features.etcd.api import messages as m
-from discovery.features.etcd.state.operations import ALARM_NAMES
+from discovery.features.etcd.state.operations import ALARM_NAMES, CORRUPT
 from discovery.features.migration.takeover.configuration import check_http_access
 from discovery.features.migration.takeover.old_servers import OldServer
 from discovery.features.migration.takeover.polling import probe, resolve
@@ -147,6 +148,11 @@ def _check_server(plan: Plan) -> Iterator[str]:
     yield from check_http_access(options)
     if options.acl.enabled:
         yield "ACLs would refuse this command: enable them after the migration."
+    if not probe(plan.raft_address):
+        yield (
+            f'{plan.raft_address} is in use: end the process "migrate run-server" if an earlier run has left it, '
+            "or choose another port, such as with -temporary-port."
+        )
     if plan.replaced is None:
         known = ", ".join(str(member.peer_url) for member in plan.members)
         if not options.bootstrap_expect:
@@ -157,7 +163,8 @@ def _check_server(plan: Plan) -> Iterator[str]:
 
 def _check_data_dir(directory: Path) -> Iterator[str]:
     if surplus := sorted(path.name for path in directory.glob("*") if path.name not in _FOREIGN_FOLDERS):
-        yield f"{directory} contains {', '.join(surplus)}, expected only etcd's folder member: move these away."
+        advice = "delete these, which a killed migration has left" if INCOMPLETE_MARKER in surplus else "move these away"
+        yield f"{directory} contains {', '.join(surplus)}, expected only etcd's folder member: {advice}."
     owned = directory / "member"
     if owned.exists() and owned.stat().st_uid != os.geteuid():
         yield f"{owned} belongs to user {owned.stat().st_uid}, who could not open the new files: run this command as that user."
@@ -168,4 +175,5 @@ def _check_etcd(plan: Plan, etcd: EtcdClient) -> Iterator[str]:
         if error := probe(server.address):
             yield f"The member {server.name} cannot be reached at {server.address} ({error}): start it or remove it."
     for kind in {alarm.alarm for alarm in etcd.list_alarms()}:
-        yield f'etcd has the alarm {ALARM_NAMES.get(kind, kind)}: remove its cause, and run "etcdctl alarm disarm".'
+        advice = "unless a killed migration has left it, repair etcd" if kind == CORRUPT else "remove its cause"
+        yield f'etcd has the alarm {ALARM_NAMES.get(kind, kind)}: {advice}. Then run "etcdctl alarm disarm".'

@@ -15,7 +15,7 @@ from discovery.cli.errors import CommandError
 from discovery.features.etcd.state.operations import CORRUPT
 from discovery.features.migration.takeover.decision import Decision, DecisionChannel
 from discovery.features.migration.takeover.old_servers import OldServer, ServerControl
-from discovery.features.migration.takeover.polling import is_closed, wait_until
+from discovery.features.migration.takeover.polling import TIMEOUT_SECONDS, is_closed, wait_until
 from discovery.features.migration.takeover.report import print_detail, print_step
 
 from .client import EtcdClient
@@ -41,12 +41,10 @@ class EtcdSource:
         self._server = server
         self._control = control
         self._members = [member.as_old_server() for member in plan.members]
-        self._own_members = self._members
-        """Members that this run stops and starts if it coordinates, or if `_acts_locally`."""
-        has_placeholder = "{name}" in control.stop_command or "{host}" in control.stop_command
-        self._acts_locally = bool(plan.replaced and control.stop_command and not has_placeholder)
-        if plan.replaced and self._acts_locally:
-            self._own_members = [plan.replaced.as_old_server()]
+        self._own_members = [plan.replaced.as_old_server()] if plan.replaced else []
+        self._stops_locally = bool(plan.replaced) and _is_local(control.stop_command)
+        """Whether each run stops its own member. Otherwise the coordinator has all stopped."""
+        self._starts_locally = self._stops_locally or (bool(plan.replaced) and _is_local(control.start_command))
         self._has_run_stop_command = False
         self._may_have_alarm = False
         self._violation: CommandError | None = None
@@ -113,9 +111,9 @@ class EtcdSource:
         has_stopped = threading.Event()
         threading.Thread(target=self._keep_checking, args=(channel, has_stopped), daemon=True).start()
         try:
-            if self._acts_locally:
+            if self._stops_locally:
                 channel.publish(Decision.STOP)
-            self._request_stop(self._own_members)
+            self._request_stop(self._own_members if self._stops_locally else self._members)
             self._control.wait_for_stop(self._members, self._raise_violation)
         finally:
             has_stopped.set()
@@ -144,19 +142,19 @@ class EtcdSource:
         decision = channel.receive()
         if decision is not Decision.STOP:
             return decision
-        if not self._acts_locally:
+        if not self._stops_locally:
             print_detail("The coordinator has a -stop-command for its own member only. NOW STOP etcd on this machine.")
         else:
             self._request_stop(self._own_members)
         return channel.receive(after=Decision.STOP)
 
     def undo(self, *, is_coordinator: bool) -> None:
-        # A stop command may take effect only later.
-        stopped = [each for each in self._own_members if self._has_run_stop_command or is_closed(each.address)]
-        if is_coordinator or self._acts_locally:
-            self._control.start(stopped)
+        if is_coordinator or self._starts_locally:
+            members = self._own_members if self._starts_locally else self._members
+            # A stop command may take effect only later.
+            self._control.start([each for each in members if self._has_run_stop_command or is_closed(each.address)])
         if self._may_have_alarm:
-            print_detail("Clearing etcd's alarm.")
+            print_detail(f"Clearing etcd's alarm. If most members do not run, START them: this waits {TIMEOUT_SECONDS:g} s.")
             try:
                 wait_until(self._clear_alarm, "a quorum of etcd")
             except CommandError as error:
@@ -171,3 +169,8 @@ class EtcdSource:
             channel.publish(Decision.SWITCH)
         self._server.serve_clients()
         channel.confirm()
+
+
+def _is_local(command: str) -> bool:
+    """Return whether a shell command can act only on the member of its own machine."""
+    return bool(command) and "{name}" not in command and "{host}" not in command
