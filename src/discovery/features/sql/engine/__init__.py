@@ -5,6 +5,6 @@ from its own templates. No name from the client reaches DuckDB, and a construct 
 """
 
 from .database import Connection, Database
-from .parsing import Statement, parse
+from .parsing import Statement, parse, parse_tree
 
-__all__ = ["Connection", "Database", "Statement", "parse"]
+__all__ = ["Connection", "Database", "Statement", "parse", "parse_tree"]

@@ -125,7 +125,9 @@ class Connection:
 
     def run(self, statement: Statement, parameters: Sequence[object] = (), types: Sequence[SqlType | None] = ()) -> list[Row]:
         """Return the rows. `types` is what `describe` returned. A write without `RETURNING` gives an empty row for each change."""
-        rows = self.execute(statement.tree.sql("duckdb"), parameters)
+        from sqlglot import exp
+        used = {each.name: parameters[int(each.name) - 1] for each in statement.tree.find_all(exp.Parameter)}
+        rows = self.execute(statement.tree.sql("duckdb"), used)
         return [()] * rows[0][0] if statement.target and not statement.tree.args.get("returning") else list(rows)
 
     def interrupt(self) -> None:

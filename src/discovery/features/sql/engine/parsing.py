@@ -50,6 +50,11 @@ class Statement:
 
 def parse(text: str) -> Statement:
     """Return the only statement in `text`. Raise `SqlError`."""
+    return Statement(parse_tree(text))
+
+
+def parse_tree(text: str) -> exp.Expr:
+    """Return the tree of the only statement in `text`, which may be of any kind. Raise `SqlError`."""
     dialect = Postgres()
     try:
         with limit_depth():
@@ -68,7 +73,7 @@ def parse(text: str) -> Statement:
     for identifier in trees[0].find_all(exp.Identifier):
         if not identifier.quoted:
             identifier.set("this", identifier.name.translate(_LOWER_CASE))
-    return Statement(trees[0])
+    return trees[0]
 
 
 @contextmanager
