@@ -32,6 +32,7 @@ Addresses and ports:
   addresses.http: Listen addresses of HTTP, or `unix://PATH`. Defaults to `client_addr`.
   addresses.https: Listen addresses of HTTPS, or `unix://PATH`. Defaults to `client_addr`.
   addresses.grpc: Listen addresses of gRPC, or `unix://PATH`. Defaults to `client_addr`.
+  addresses.sql: Listen addresses of the SQL port. Defaults to `client_addr`.
   addresses.grpc_tls: Listen addresses of gRPC with TLS, or `unix://PATH`. Defaults to `client_addr`.
   unix_sockets.user: Owner of socket files, as a name or number. Defaults to the agent's user.
   unix_sockets.group: Group of socket files, as a name or number. Defaults to the agent's group.
@@ -41,6 +42,7 @@ Addresses and ports:
   ports.https: Port of the HTTP API with TLS. -1 disables it.
   ports.grpc: Port of gRPC, for Envoy and health checks. 8502 with `-dev`. -1 disables it.
   ports.grpc_tls: Port of gRPC with TLS. -1 disables it.
+  ports.sql: Port for SQL over PostgreSQL's protocol, such as 8432. It needs the extra `sql`. -1 disables it.
   ports.serf_lan: Port of gossip within the datacenter, for UDP and TCP.
   ports.serf_wan: Port of gossip between the servers of all datacenters. -1 disables it.
   ports.server: Port of a server for Raft and for requests of other agents.
@@ -153,6 +155,11 @@ etcd's API:
     Whether servers give each other their gossip keys through the server port, which must require certificates. Without `encrypt`,
     each creates a key at its start. Client agents then cannot join.
   etcd.verify_peer_address: Whether connections to servers require a certificate with their IP address, unless `verify_server_hostname` is set.
+
+SQL:
+  sql.statement_timeout: Time after which a statement is cancelled.
+  sql.max_memory: Memory that the SQL process may use, such as `512MiB` or `2GiB`.
+  sql.max_connections: Largest number of clients that are logged in to the SQL port.
 
 Services and checks:
   services: Services of this node, with the fields of [a registration](http/agent.md#put-v1agentserviceregister).
@@ -290,6 +297,13 @@ TLS:
   tls.grpc.tls_min_version: Oldest TLS version for gRPC. Defaults to `tls_min_version`.
   tls.grpc.tls_cipher_suites: Cipher suites for gRPC. Defaults to `tls_cipher_suites`.
   tls.grpc.use_auto_cert: Whether gRPC uses the certificate from `auto_encrypt` if it has no `cert_file`.
+  tls.sql.ca_file: File with the trusted authorities for the SQL port. Defaults to `ca_file`.
+  tls.sql.ca_path: Folder with the trusted authorities for the SQL port. Defaults to `ca_path`.
+  tls.sql.cert_file: Certificate for the SQL port. Defaults to `cert_file`, or to the one from `auto_encrypt`.
+  tls.sql.key_file: Private key for the SQL port. Defaults to `key_file`.
+  tls.sql.verify_incoming: Whether the SQL port requires client certificates. Defaults to `verify_incoming`.
+  tls.sql.tls_min_version: Oldest TLS version for the SQL port. Defaults to `tls_min_version`.
+  tls.sql.tls_cipher_suites: Cipher suites for the SQL port. Defaults to `tls_cipher_suites`.
 
 Issued certificates:
   auto_encrypt.allow_tls: Whether this server issues certificates to client agents. Implies `connect.enabled`.

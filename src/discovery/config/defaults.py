@@ -153,6 +153,7 @@ def _resolve_addresses(options: Options, errors: ErrorCollector, resolver: Addre
             https=resolver.resolve_addresses("addresses.https", client, unix=True) or client,
             grpc=resolver.resolve_addresses("addresses.grpc", client, unix=True) or client,
             grpc_tls=resolver.resolve_addresses("addresses.grpc_tls", client, unix=True) or client,
+            sql=resolver.resolve_addresses("addresses.sql", client) or client,
         ),
     )
     return msgspec.structs.replace(result, tagged_addresses=_build_tagged_addresses(result, errors))

@@ -24,6 +24,7 @@ _FEATURE_BY_KEY: Final = {
     "enable_debug": "diagnostics",
     "enable_external_checks": "external_checks",
     "etcd.enabled": "etcd",
+    "ports.sql": "sql",
     "ui": "ui",
     "ui_dir": "ui",
     "watches": "watches",

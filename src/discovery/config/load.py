@@ -189,6 +189,7 @@ _DERIVED_FROM: Final[Mapping[str, tuple[str, ...]]] = {
     "addresses.grpc_tls": ("client_addr",),
     "addresses.http": ("client_addr",),
     "addresses.https": ("client_addr",),
+    "addresses.sql": ("client_addr",),
     "advertise_addr": ("bind_addr",),
     "advertise_addr_wan": ("advertise_addr", "bind_addr"),
     "autopilot.min_quorum": ("autopilot.redundancy_zone_tag", "bootstrap_expect"),

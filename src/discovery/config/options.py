@@ -45,18 +45,20 @@ class Ports(Section, frozen=True, kw_only=True):
     serf_lan: int = 8301
     serf_wan: int = 8302
     server: int = 8300
+    sql: int = -1
     sidecar_min_port: int = 21000
     sidecar_max_port: int = 21255
 
 
 class ListenAddresses(Section, frozen=True, kw_only=True):
-    """Addresses of the client interfaces. All except DNS may use `unix://path`. The default is `client_addr`."""
+    """Addresses of the client interfaces. All except DNS and SQL may use `unix://path`. The default is `client_addr`."""
 
     dns: Addresses = ()
     http: Addresses = ()
     https: Addresses = ()
     grpc: Addresses = ()
     grpc_tls: Addresses = ()
+    sql: Addresses = ()
 
 
 class UnixSockets(Section, frozen=True, kw_only=True):
@@ -98,6 +100,7 @@ class Tls(Section, frozen=True, kw_only=True):
     internal_rpc: InternalRpcTls = InternalRpcTls()
     https: TlsInterface = TlsInterface()
     grpc: GrpcTls = GrpcTls()
+    sql: TlsInterface = TlsInterface()
 
 
 class Performance(Section, frozen=True, kw_only=True):
@@ -275,6 +278,15 @@ class Etcd(Section, frozen=True, kw_only=True):
     enable_grpc_gateway: bool = True
 
 
+class Sql(Section, frozen=True, kw_only=True):
+    """Limits of the process that serves `ports.sql`."""
+
+    statement_timeout: Seconds = 30.0
+    max_memory: str = "1GiB"
+    """Size with a unit (`sizes.parse_size`)."""
+    max_connections: int = 100
+
+
 class ConfigEntries(Section, frozen=True, kw_only=True):
     bootstrap: Annotated[tuple[dict[str, object], ...], ValueType.OBJECTS] = ()
     """Configuration entries that the leader creates if they do not exist."""
@@ -437,6 +449,7 @@ class Options(Section, frozen=True, kw_only=True):
     config_entries: ConfigEntries = ConfigEntries()
     connect: Connect = Connect()
     etcd: Etcd = Etcd()
+    sql: Sql = Sql()
 
     services: Annotated[Definitions, ValueType.SERVICES] = ()
     checks: Annotated[Definitions, ValueType.CHECKS] = ()

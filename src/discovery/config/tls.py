@@ -37,7 +37,9 @@ def complete_tls(options: Options, settings: Settings) -> Options:
     https = TlsInterface(
         **_complete_interface(https, defaults, settings, "tls.https", verify_incoming=defaults.verify_incoming_https)
     )
-    return msgspec.structs.replace(defaults, tls=Tls(internal_rpc=rpc, https=https, grpc=_complete_grpc(defaults, settings)))
+    sql = TlsInterface(**_complete_interface(options.tls.sql, defaults, settings, "tls.sql", verify_incoming=False))
+    tls = Tls(internal_rpc=rpc, https=https, grpc=_complete_grpc(defaults, settings), sql=sql)
+    return msgspec.structs.replace(defaults, tls=tls)
 
 
 def _complete_grpc(defaults: Options, settings: Settings) -> GrpcTls:
@@ -99,6 +101,6 @@ def validate_tls(options: Options, errors: ErrorCollector) -> None:
 
 def _list_values(options: Options) -> Iterator[tuple[str, str, str]]:
     yield "", options.tls_min_version, options.tls_cipher_suites
-    for name in ("internal_rpc", "https", "grpc"):
+    for name in ("internal_rpc", "https", "grpc", "sql"):
         interface: TlsInterface = getattr(options.tls, name)
         yield f"tls.{name}.", interface.tls_min_version, interface.tls_cipher_suites

@@ -58,6 +58,8 @@ _POSITIVE: Final = (
     "dns_config.recursor_timeout",
     "retry_interval",
     "retry_interval_wan",
+    "sql.max_connections",
+    "sql.statement_timeout",
     *(
         f"{pool}.{name}"
         for pool in ("gossip_lan", "gossip_wan")
@@ -369,7 +371,8 @@ def _validate_ports(options: Options, errors: ErrorCollector) -> None:
 def _list_listeners(options: Options) -> Iterator[tuple[str, str, tuple[str, ...]]]:
     """Yield the label, the address and the related keys of each listener."""
     ports, addresses = options.ports, options.addresses
-    for label, name in (("DNS", "dns"), ("HTTP", "http"), ("HTTPS", "https"), ("gRPC", "grpc"), ("gRPC-TLS", "grpc_tls")):
+    for label in ("DNS", "HTTP", "HTTPS", "gRPC", "gRPC-TLS", "SQL"):
+        name = label.lower().replace("-", "_")
         port = getattr(ports, name)
         for address in getattr(addresses, name) if port > 0 else ():
             location = address.removeprefix(UNIX_PREFIX) if address.startswith(UNIX_PREFIX) else join_host_port(address, port)

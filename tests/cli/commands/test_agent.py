@@ -57,7 +57,7 @@ def read_error(capsys: pytest.CaptureFixture[str], *arguments: str) -> str:
 
 
 def test_agent_supports_all_consul_flags() -> None:
-    assert sorted(flag.name for flag in agent.FLAGS) == sorted([*CONSUL_FLAGS, "etcd-config"])
+    assert sorted(flag.name for flag in agent.FLAGS) == sorted([*CONSUL_FLAGS, "etcd-config", "sql-port"])
 
 
 def test_agent_flags_have_help_texts() -> None:

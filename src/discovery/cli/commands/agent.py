@@ -110,6 +110,7 @@ _CONFIG_FLAGS: Final = (
     _ConfigFlag("serf-wan-port", "ports.serf_wan", "Port for gossip in the WAN pool. -1 disables the WAN pool."),
     _ConfigFlag("server", "server", "Whether the agent is a server."),
     _ConfigFlag("server-port", "ports.server", "Port for RPC between agents and servers."),
+    _ConfigFlag("sql-port", "ports.sql", "Port for SQL over PostgreSQL's protocol."),
     _ConfigFlag("syslog", "enable_syslog", "Whether to log to syslog as well."),
     _ConfigFlag("ui", "ui", "Whether to serve the web UI."),
     _ConfigFlag("ui-content-path", "ui_content_path", "URL path of the web UI. Default: /ui/."),

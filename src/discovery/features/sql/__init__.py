@@ -6,5 +6,6 @@ from discovery.model.feature import Feature
 
 FEATURE: Final = Feature(
     package=__name__,
+    validated_keys=("ports.sql", "sql."),
     cli={"sql": "Queries the catalog, keys, sessions and members with SQL"},
 )

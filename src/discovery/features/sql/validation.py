@@ -1,0 +1,36 @@
+"""Checks of the configuration of the SQL port."""
+
+import ipaddress
+from typing import Final
+
+from discovery.config.error_collector import ErrorCollector
+from discovery.config.options import Options
+from discovery.config.sizes import parse_size
+
+_MIN_MEMORY: Final = "256MiB"
+"""The libraries alone need about half of this."""
+
+
+def validate(options: Options, errors: ErrorCollector) -> None:
+    limits = options.sql
+    _validate_memory(limits.max_memory, errors)
+    if options.ports.sql <= 0 or options.tls.sql.cert_file or options.auto_encrypt.tls:
+        return
+    remedy = "set tls.sql.cert_file and tls.sql.key_file"
+    if options.tls.sql.verify_incoming:
+        errors.add(f"the SQL port cannot verify clients without a certificate: {remedy}", "tls.sql.verify_incoming", "ports.sql")
+    elif exposed := [host for host in options.addresses.sql if options.acl.enabled and not is_loopback(host)]:
+        text = f"the SQL port on {exposed[0]} needs TLS, because its passwords are ACL tokens: {remedy}"
+        errors.add(f'{text}, or addresses.sql = "127.0.0.1"', "addresses.sql", "ports.sql")
+
+
+def is_loopback(host: str) -> bool:
+    return ipaddress.ip_address(host).is_loopback
+
+
+def _validate_memory(text: str, errors: ErrorCollector) -> None:
+    try:
+        if parse_size(text) < parse_size(_MIN_MEMORY):
+            errors.add(f'sql.max_memory cannot be "{text}": expected at least "{_MIN_MEMORY}"', "sql.max_memory")
+    except ValueError as error:
+        errors.add(f'sql.max_memory cannot be "{text}": {error}', "sql.max_memory")
