@@ -24,6 +24,7 @@ class SqlType(IntEnum):
     TIMESTAMPTZ = 1184  # datetime in UTC
     INTERVAL = 1186  # Interval
     NUMERIC = 1700  # Decimal or int
+    JSONB = 3802  # str, the encoded document
 
 
 class Interval(NamedTuple):

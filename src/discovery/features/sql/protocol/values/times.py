@@ -1,0 +1,77 @@
+"""Dates and timestamps. Python has only the years 1 to 9999, so an infinite parameter becomes the first or last of them."""
+
+import re
+import struct
+from datetime import UTC, date, datetime, timedelta
+from typing import Final
+
+from .codec import Codec
+
+_EPOCH: Final = datetime(2000, 1, 1)
+_MICROSECOND: Final = timedelta(microseconds=1)
+_WORDS: Final = {"infinity": datetime.max, "-infinity": datetime.min, "epoch": datetime(1970, 1, 1)}
+_INFINITE_DAYS: Final = {2**31 - 1: date.max, -(2**31): date.min}
+_INFINITE_MICROSECONDS: Final = {2**63 - 1: datetime.max, -(2**63): datetime.min}
+_TIME: Final = re.compile(
+    r"""(?P<year>\d{4})-(?P<month>\d\d?)-(?P<day>\d\d?)
+    (?:[ t](?P<hour>\d\d?):(?P<minute>\d\d)(?::(?P<second>\d\d)(?P<fraction>\.\d+)?)?)?
+    [ ]?(?:z|utc|gmt|(?P<sign>[+-])(?P<hours>0?\d|1[0-5])(?::?(?P<minutes>[0-5]\d)(?::(?P<seconds>[0-5]\d))?)?)?""",
+    re.VERBOSE | re.ASCII,
+)
+
+
+def _parse(text: str) -> tuple[datetime, timedelta]:
+    """Return the local time and the offset of its zone. JDBC sends a zone even with a date, because it declares no type."""
+    text = text.strip().lower()
+    if text in _WORDS:
+        return _WORDS[text], timedelta()
+    if not (match := _TIME.fullmatch(text)):
+        raise ValueError
+    year, month, day, hour, minute, second = (
+        int(match[name] or 0) for name in ("year", "month", "day", "hour", "minute", "second")
+    )
+    local = datetime(year, month, day, hour, minute, second) + round(float(match["fraction"] or 0) * 1e6) * _MICROSECOND
+    offset = timedelta(**{unit: int(match[unit] or 0) for unit in ("hours", "minutes", "seconds")})
+    return local, -offset if match["sign"] == "-" else offset
+
+
+def _parse_with_zone(text: str) -> datetime:
+    local, offset = _parse(text)
+    return (local - offset).replace(tzinfo=UTC)
+
+
+def _remove_zone(value: datetime) -> datetime:
+    return value.replace(tzinfo=None) - (value.utcoffset() or timedelta())
+
+
+def _format_timestamp(value: datetime) -> str:
+    return _remove_zone(value).isoformat(" ", "microseconds").rstrip("0").removesuffix(".")
+
+
+def _pack_timestamp(value: datetime) -> bytes:
+    return struct.pack("!q", (_remove_zone(value) - _EPOCH) // _MICROSECOND)
+
+
+def _unpack_timestamp(data: bytes) -> datetime:
+    microseconds: int = struct.unpack("!q", data)[0]
+    return _INFINITE_MICROSECONDS.get(microseconds) or _EPOCH + microseconds * _MICROSECOND
+
+
+def _pack_date(value: date) -> bytes:
+    return struct.pack("!i", (value - _EPOCH.date()).days)
+
+
+def _unpack_date(data: bytes) -> date:
+    days: int = struct.unpack("!i", data)[0]
+    return _INFINITE_DAYS.get(days) or _EPOCH.date() + timedelta(days)
+
+
+DATE: Final = Codec("date", date.isoformat, lambda text: _parse(text)[0].date(), _pack_date, _unpack_date)
+TIMESTAMP: Final = Codec("timestamp", _format_timestamp, lambda text: _parse(text)[0], _pack_timestamp, _unpack_timestamp)
+TIMESTAMPTZ: Final = Codec(
+    "timestamp with time zone",
+    lambda value: f"{_format_timestamp(value)}+00",
+    _parse_with_zone,
+    _pack_timestamp,
+    lambda data: _unpack_timestamp(data).replace(tzinfo=UTC),
+)
