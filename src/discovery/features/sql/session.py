@@ -1,0 +1,328 @@
+"""State of one client: its transaction, settings and channels. Both the SQL port and `discovery sql` execute statements here.
+
+No transaction of the engine is open between statements, so an idle session blocks nothing.
+"""
+
+import contextlib
+import random
+import time
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Final, NamedTuple
+
+from discovery.cli.client import Client
+
+from .engine import Statement, parse
+from .engine.parsing import limit_depth
+from .errors import SqlError, State
+from .results import Prepared, Result
+from .statements import commands
+from .statements.channels import Channels
+from .statements.executor import Arguments, Executor
+from .statements.interruption import Interruption
+from .statements.keys import Conflict
+from .statements.lexer import split_statements
+from .statements.settings import Settings, is_transaction_mode, spell_name
+from .statements.transaction import Transaction
+from .statements.writes import WRITES, Write
+from .tables import Instances
+from .types import Column, SqlType
+
+IDLE: Final = "I"
+IN_TRANSACTION: Final = "T"
+FAILED: Final = "E"
+MAX_REPEATS: Final = 5
+_FIRST_PAUSE_SECONDS: Final = 0.02
+_MAX_SAVEPOINTS: Final = 1000
+
+
+class _Savepoint(NamedTuple):
+    name: str
+    restorers: Sequence[Callable[[], None]]
+
+
+class Session:
+    """One thread at a time may call the methods, except `interrupt`. They block, and raise `SqlError`."""
+
+    def __init__(self, instances: Instances, client: Client, timeout_seconds: float = 0) -> None:
+        """Start idle. `timeout_seconds` is the highest `statement_timeout`, which the caller enforces; 0 is no limit."""
+        self.status = IDLE
+        self.notifications: deque[tuple[str, str]] = deque()
+        """Channels and payloads that wait for the client. The caller removes them, and limits their number."""
+        self.on_notification: Callable[[], None] = lambda: None
+        """Called from any thread after a notification has been added."""
+        self.on_deallocate: Callable[[str | None], None] = lambda _: None
+        """Removes a prepared statement of the protocol, or all for None."""
+        self.on_close_portals: Callable[[], None] = lambda: None
+        self._instances = instances
+        self._client = client
+        self._settings = Settings(timeout_seconds)
+        self._channels = Channels(self._notify)
+        self._executor: Executor | None = None
+        self._interruption = Interruption(self._stop_engine)
+        self._transaction = Transaction(client, self._interruption.check)
+        self._savepoints: list[_Savepoint] = []
+        self._is_implicit = False
+        self._has_queried = False
+        self._warnings: list[str] = []
+
+    @property
+    def settings(self) -> dict[str, str]:
+        """Settings whose changes the protocol reports."""
+        return self._settings.list_reported()
+
+    def start(self, parameters: Mapping[str, str]) -> None:
+        """Apply the parameters of a startup message."""
+        self._warnings += self._settings.start(parameters)
+
+    def split(self, text: str) -> list[str]:
+        return split_statements(text)
+
+    def prepare(self, text: str, parameter_types: Sequence[SqlType | None] = ()) -> Prepared:
+        """Check one statement. None stands for a type that is to be inferred."""
+        with self._run_statement():
+            statements = split_statements(text) or [""]
+            if len(statements) > 1:
+                raise SqlError(State.SYNTAX_ERROR, "cannot insert multiple commands into a prepared statement")
+            command = commands.parse_command(statements[0])
+            self._require_usable(command)
+            if command is not None:
+                return Prepared(command, [each or SqlType.TEXT for each in parameter_types], _describe_command(command))
+            statement = parse(statements[0])
+            if (kind := WRITES.get(type(statement.tree))) is not None:
+                write = kind(statement.tree, self._connect(), parameter_types)
+                return Prepared(write, write.parameter_types, write.columns)
+            return Prepared(statement, *self._connect().describe(statement, parameter_types))
+
+    def execute(self, prepared: Prepared, parameters: Sequence[object] = ()) -> Result:
+        """Execute a statement. Outside a transaction, commit it, and repeat it if another client has changed its keys."""
+        with self._run_statement():
+            self._require_usable(prepared.statement)
+            if len(parameters) != len(prepared.parameter_types):
+                message = f"the statement requires {len(prepared.parameter_types)} parameters, but has {len(parameters)}"
+                raise SqlError(State.UNDEFINED_PARAMETER, message)
+            if self._is_in_block():
+                result = self._execute_once(prepared, parameters)
+            else:
+                result = self._execute_alone(prepared, parameters)
+            warnings = list(dict.fromkeys(self._warnings))
+            self._warnings.clear()
+            return result._replace(warnings=() if self._settings.get("client_min_messages") == "error" else warnings)
+
+    def begin_implicit(self) -> None:
+        """Make the statements until `end_implicit` one transaction, unless they begin or end one themselves."""
+        self._is_implicit = True
+
+    def end_implicit(self) -> None:
+        """Commit, unless `BEGIN` has opened a transaction. The call needs no `begin_implicit` before it."""
+        was_implicit, self._is_implicit = self._is_implicit, False
+        if was_implicit and self.status == IDLE:
+            self._commit()
+
+    def fail(self) -> None:
+        """Abort the transaction after an error. The methods of the session do so themselves."""
+        if self.status == IDLE:
+            self._rollback()
+        else:
+            self.status = FAILED
+
+    def interrupt(self, *, is_timeout: bool = False) -> None:
+        """Make the running statement fail with `57014`, unless its write has been sent. Any thread may call this."""
+        self._interruption.request(is_timeout=is_timeout)
+
+    def close(self) -> None:
+        """Roll back, and free everything."""
+        self._rollback()
+        self._channels.unlisten(None)
+        self._channels.commit()
+        executor, self._executor = self._executor, None
+        if executor is not None:
+            executor.close()
+            self._instances.release(executor.instance)
+
+    # --- Statements ---------------------------------------------------------------------------------------------------
+
+    @contextlib.contextmanager
+    def _run_statement(self) -> Iterator[None]:
+        try:
+            with self._interruption.allow(self._settings.lowered_timeout_seconds), limit_depth():
+                yield
+        except BaseException:
+            self.fail()
+            raise
+
+    def _require_usable(self, statement: object) -> None:
+        match statement:
+            case commands.End() | commands.Empty() | commands.Savepoint(action="ROLLBACK"):
+                return
+        if self.status == FAILED:
+            message = "current transaction is aborted, commands ignored until end of transaction block"
+            raise SqlError(State.IN_FAILED_SQL_TRANSACTION, message)
+
+    def _connect(self) -> Executor:
+        if self._executor is None:
+            with contextlib.ExitStack() as on_error:
+                instance = self._instances.open(self._client)
+                on_error.callback(self._instances.release, instance)
+                self._executor = Executor(instance, self._client, self._interruption.check, self._warnings)
+                on_error.pop_all()
+        return self._executor
+
+    def _notify(self, channel: str, payload: str) -> None:
+        self.notifications.append((channel, payload))
+        self.on_notification()
+
+    def _stop_engine(self) -> None:
+        if self._executor is not None:
+            self._executor.interrupt()
+
+    def _execute_alone(self, prepared: Prepared, parameters: Sequence[object]) -> Result:
+        repeats = 0
+        while True:
+            result = self._execute_once(prepared, parameters)
+            try:
+                if self.status == IDLE:
+                    self._interruption.check()
+                    self._commit()
+            except Conflict:
+                if repeats == MAX_REPEATS:
+                    raise
+            else:
+                return result
+            # Without a random pause, the same clients would conflict again.
+            time.sleep(random.uniform(0, _FIRST_PAUSE_SECONDS * 2**repeats))
+            repeats += 1
+
+    def _execute_once(self, prepared: Prepared, parameters: Sequence[object]) -> Result:
+        statement = prepared.statement
+        if not isinstance(statement, Statement | Write):
+            return self._execute_command(statement)
+        self._has_queried = True
+        arguments = Arguments(self._transaction, parameters, prepared.parameter_types)
+        if isinstance(statement, Statement):
+            rows = self._connect().run(statement, arguments)
+            return Result(f"SELECT {len(rows)}", rows)
+        if self._settings.get("transaction_read_only") == "on":
+            raise SqlError(State.READ_ONLY_SQL_TRANSACTION, f"cannot execute {statement.verb} in a read-only transaction")
+        return statement.execute(arguments)
+
+    def _execute_command(self, command: object) -> Result:
+        match command:
+            case commands.Begin():
+                if self.status == IN_TRANSACTION:
+                    self._warnings.append("there is already a transaction in progress")
+                self._assign(command.modes, is_local=True)
+                self.status = IN_TRANSACTION
+                return Result(command.tag)
+            case commands.End():
+                return Result(self._end(command))
+            case commands.Savepoint():
+                self._use_savepoint(command)
+                return Result(command.action)
+            case commands.Set():
+                if command.is_local and not self._is_in_block():
+                    self._warnings.append("SET LOCAL and SET TRANSACTION can only be used in transaction blocks")
+                self._assign(command.assignments, is_local=command.is_local)
+                return Result(command.tag)
+            case commands.ResetAll():
+                self._settings.reset_all()
+                return Result("RESET")
+            case commands.Show(name):
+                return Result("SHOW", self._settings.list_all() if name is None else [(self._settings.get(name),)])
+            case commands.Listen(channel):
+                self._channels.listen(self._connect().instance, channel)
+                return Result("LISTEN")
+            case commands.Unlisten(channel):
+                self._channels.unlisten(channel)
+                return Result("UNLISTEN")
+            case commands.Deallocate(name):
+                self.on_deallocate(name)
+                return Result("DEALLOCATE ALL" if name is None else "DEALLOCATE")
+            case commands.CloseAll():
+                self.on_close_portals()
+                return Result("CLOSE CURSOR ALL")
+            case commands.Discard(subject):
+                if subject == "ALL":
+                    self._discard_all()
+                return Result(f"DISCARD {subject}")
+        return Result("")
+
+    def _assign(self, assignments: commands.Assignments, *, is_local: bool) -> None:
+        for name, value in assignments:
+            was_read_only = self._settings.get("transaction_read_only") == "on"
+            self._settings.set(name, value, is_local=is_local)
+            if self._has_queried and was_read_only and self._settings.get("transaction_read_only") == "off":
+                raise SqlError(State.ACTIVE_SQL_TRANSACTION, "transaction read-write mode must be set before any query")
+
+    def _discard_all(self) -> None:
+        if self.status != IDLE:
+            raise SqlError(State.ACTIVE_SQL_TRANSACTION, "DISCARD ALL cannot run inside a transaction block")
+        self.on_close_portals()
+        self.on_deallocate(None)
+        self._settings.reset_all()
+        self._channels.unlisten(None)
+
+    # --- Transactions -------------------------------------------------------------------------------------------------
+
+    def _is_in_block(self) -> bool:
+        return self._is_implicit or self.status != IDLE
+
+    def _end(self, command: commands.End) -> str:
+        """Commit or roll back, and return the tag."""
+        if self.status == IDLE:
+            if command.is_chained:
+                raise SqlError(State.NO_ACTIVE_SQL_TRANSACTION, "AND CHAIN can only be used in transaction blocks")
+            self._warnings.append("there is no transaction in progress")
+        modes = tuple((name, value) for name, value in self._settings.list_all() if is_transaction_mode(name))
+        is_commit = command.is_commit and self.status != FAILED
+        if is_commit:
+            self._commit()
+        else:
+            self._rollback()
+        if command.is_chained:
+            self._assign(modes, is_local=True)
+            self.status = IN_TRANSACTION
+        return "COMMIT" if is_commit else "ROLLBACK"
+
+    def _use_savepoint(self, command: commands.Savepoint) -> None:
+        if self.status == IDLE:
+            raise SqlError(State.NO_ACTIVE_SQL_TRANSACTION, "savepoints can only be used in transaction blocks")
+        if command.action == "SAVEPOINT":
+            if len(self._savepoints) >= _MAX_SAVEPOINTS:
+                raise SqlError(State.PROGRAM_LIMIT_EXCEEDED, f"a transaction can have at most {_MAX_SAVEPOINTS} savepoints")
+            restorers = (self._transaction.save(), self._settings.save(), self._channels.save())
+            self._savepoints.append(_Savepoint(command.name, restorers))
+            return
+        positions = [position for position, savepoint in enumerate(self._savepoints) if savepoint.name == command.name]
+        if not positions:
+            raise SqlError(State.INVALID_SAVEPOINT_SPECIFICATION, f'savepoint "{command.name}" does not exist')
+        del self._savepoints[positions[-1] + 1 :]
+        if command.action == "RELEASE":
+            self._savepoints.pop()
+            return
+        for restore in self._savepoints[-1].restorers:
+            restore()
+        self.status = IN_TRANSACTION
+
+    def _commit(self) -> None:
+        """Store the changes. The transaction also ends if that fails."""
+        try:
+            self._transaction.commit()
+            self._settings.commit()
+            self._channels.commit()
+        finally:
+            self._rollback()
+
+    def _rollback(self) -> None:
+        self._transaction = Transaction(self._client, self._interruption.check)
+        self._settings.rollback()
+        self._channels.rollback()
+        self._savepoints.clear()
+        self._has_queried = False
+        self.status = IDLE
+
+
+def _describe_command(command: commands.Command) -> list[Column] | None:
+    if not isinstance(command, commands.Show):
+        return None
+    return [Column(name, SqlType.TEXT) for name in (("name", "setting") if command.name is None else (spell_name(command.name),))]

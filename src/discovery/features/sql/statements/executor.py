@@ -1,0 +1,89 @@
+"""Queries of one session, on the tables that they name."""
+
+import contextlib
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from operator import attrgetter
+from typing import Final, NamedTuple
+
+from discovery.cli.client import Client
+
+from ..engine import Statement
+from ..results import Row
+from ..tables import TABLES, Instance
+from ..types import Column, SqlType
+from .bounds import find_bounds
+from .keys import Entry
+from .transaction import Transaction, measure
+
+KV_COLUMNS: Final = TABLES["kv"].columns
+TARGET_ROWS: Final = "kv (target rows)"
+EXCLUDED_ROWS: Final = "kv (excluded rows)"
+"""Temporary tables like `kv`, for the clauses of a write that see only some rows."""
+_BYTES_PER_LOAD: Final = 4 * 1024 * 1024
+"""Loading makes several copies of its rows."""
+_to_row: Final = attrgetter(*(column.name for column in KV_COLUMNS))
+
+
+class Arguments(NamedTuple):
+    """Everything that one execution of a statement depends on."""
+
+    transaction: Transaction
+    values: Sequence[object]
+    types: Sequence[SqlType]
+
+
+class Executor:
+    """Connection to the engine instance of a token. Its methods raise `SqlError`."""
+
+    def __init__(self, instance: Instance, client: Client, check_interruption: Callable[[], None], warnings: list[str]) -> None:
+        """Connect. Queries append their warnings to `warnings`."""
+        self.instance = instance
+        self._warnings = warnings
+        self._client = client
+        self._check_interruption = check_interruption
+        self._connection = instance.database.connect()
+        for name in ("kv", TARGET_ROWS, EXCLUDED_ROWS):
+            self._clear(name)
+
+    def describe(self, query: Statement, types: Sequence[SqlType | None]) -> tuple[list[SqlType], list[Column]]:
+        """Return the types of the parameters, and the columns."""
+        inferred, columns = self._connection.describe(query, types)
+        return list(inferred), list(columns or ())
+
+    def run(self, query: Statement, arguments: Arguments, rows: Mapping[str, Sequence[Entry]] | None = None) -> list[Row]:
+        """Bring the tables of a query up to date, and return its result. `rows` has the content of temporary tables."""
+        self._warnings += self.instance.refresh(query.tables, self._connection, self._client)
+        contents = dict(rows or {})
+        if "kv" in query.tables:
+            contents["kv"] = arguments.transaction.read(find_bounds(query.tree, arguments.values))
+        with contextlib.ExitStack() as cleanup:
+            for name, entries in contents.items():
+                # An interruption can have stopped the previous cleanup.
+                self._clear(name)
+                cleanup.callback(self._clear, name)
+                for batch in _split(entries):
+                    self._check_interruption()
+                    self._connection.load(name, batch)
+            self._check_interruption()
+            return self._connection.run(query, arguments.values, arguments.types)
+
+    def interrupt(self) -> None:
+        self._connection.interrupt()
+
+    def close(self) -> None:
+        self._connection.close()
+
+    def _clear(self, name: str) -> None:
+        self._connection.create_table(name, KV_COLUMNS, temporary=True)
+
+
+def _split(entries: Sequence[Entry]) -> Iterator[list[Row]]:
+    batch: list[Row] = []
+    batch_bytes = 0
+    for entry in entries:
+        batch.append(_to_row(entry))
+        batch_bytes += measure(entry)
+        if batch_bytes >= _BYTES_PER_LOAD:
+            yield batch
+            batch, batch_bytes = [], 0
+    yield batch
