@@ -102,7 +102,8 @@ async def test_stream_resumes_after_last_event_id(api: ApiHarness) -> None:
 async def test_stream_sends_reset_if_changes_are_missing(api: ApiHarness) -> None:
     ScriptedChanges(api, build_reply(50, complete=False), build_reply(60, build_key_change(60, "a"), complete=False))
     client = await open_stream(api, "?index=3")
-    reset, second_reset, event = await receive_events(client, 3)
+    reset, end, second_reset, event, second_end = await receive_events(client, 5)
+    assert end == second_end == ":"
     assert reset == 'event: reset\nid: 50\ndata: {"Index":50}'
     assert second_reset == 'event: reset\ndata: {"Index":60}'
     assert event.startswith("event: key\nid: 60\n")
@@ -118,6 +119,7 @@ async def test_stream_continues_after_leader_loss(api: ApiHarness, monkeypatch: 
     assert comment == ": No cluster leader"
     assert event.startswith("event: key\nid: 8\n")
     assert [request.min_query_index for request in changes.requests[:3]] == [0, 7, 7]
+    assert changes.requests[2].max_query_time == 1
 
 
 @pytest.mark.parametrize(

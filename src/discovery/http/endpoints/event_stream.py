@@ -108,16 +108,19 @@ async def _wait_for_changes(context: RequestContext, request: ChangesRequest, re
             if is_refusal(error):
                 return None
             await asyncio.sleep(_RETRY_PAUSE_SECONDS)
+            # The client learns at once that the servers respond again.
+            request = msgspec.structs.replace(request, max_query_time=_MIN_WAIT_NS)
 
 
 def _encode_changes(reply: ChangesReply, last_index: int) -> Iterator[bytes]:
     if last_index and not reply.complete:
         yield _encode_event("reset", {"Index": reply.index}, None if reply.changes else reply.index)
-    elif last_index and not reply.changes:
-        yield b":\n\n"
     for next_position, change in enumerate(reply.changes, 1):
         is_last_at_index = next_position == len(reply.changes) or reply.changes[next_position].index != change.index
         yield _encode_event(change.kind, change, change.index if is_last_at_index else None)
+    if last_index:
+        # Only here has the client a state that really existed: an object that changed twice comes with its second change.
+        yield b":\n\n"
 
 
 def _encode_event(name: str, data: Change | dict[str, int], index: int | None) -> bytes:
