@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from discovery.features.sql.tables import TABLES
+from discovery.features.sql.query_tables import TABLES
 from tests.cli.programs import FakeAgent, Result, run_in_process
 from tests.cluster.agents import Agent
 

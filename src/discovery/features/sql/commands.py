@@ -15,7 +15,7 @@ from discovery.cli.output import escape_unprintable, format_table, is_json, prin
 from discovery.cli.values import read_value
 
 from .query import run_query
-from .tables import Source, Value, describe_tables
+from .query_tables import Source, Value, describe_tables
 
 
 def _query(args: Arguments) -> None:

@@ -12,7 +12,7 @@ from discovery.cli.client import error_context
 from discovery.cli.errors import CommandError
 from discovery.cli.terminal import Progress
 
-from .tables import TABLES, Source, Value, describe_tables
+from .query_tables import TABLES, Source, Value, describe_tables
 
 _QUERY_START: Final = re.compile(r"(?:\s|--[^\n]*|/\*.*?\*/)*+(?:select|with|values)\b", re.IGNORECASE | re.DOTALL)
 _WRITE_ACTIONS: Final = (sqlite3.SQLITE_INSERT, sqlite3.SQLITE_UPDATE, sqlite3.SQLITE_DELETE)

@@ -52,7 +52,7 @@ class Executor:
 
     def run(self, query: Statement, arguments: Arguments, rows: Mapping[str, Sequence[Entry]] | None = None) -> list[Row]:
         """Bring the tables of a query up to date, and return its result. `rows` has the content of temporary tables."""
-        self._warnings += self.instance.refresh(query.tables, self._connection, self._client)
+        self._warnings += self.instance.refresh(query.tables, self._connection, self._client, self._check_interruption)
         contents = dict(rows or {})
         if "kv" in query.tables:
             contents["kv"] = arguments.transaction.read(find_bounds(query.tree, arguments.values))

@@ -1,0 +1,210 @@
+"""Names and columns of all tables, and how the records of the HTTP API become rows."""
+
+import base64
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from operator import itemgetter
+from typing import Any, Final, NamedTuple, TypeAlias
+
+import msgspec
+
+from discovery.cli.client import Client
+from discovery.cli.output import get_status, get_type
+from discovery.model.duration import Duration
+
+from ..results import Row
+from ..types import Column, SqlType
+
+Record: TypeAlias = dict[str, Any]
+
+
+class Table(NamedTuple):
+    columns: tuple[Column, ...]
+    getters: tuple[Callable[[Record], object], ...] = ()
+    """For each column, the function that takes its value from a record. Empty if the table has its own module."""
+    read: Callable[[Client], list[Record]] | None = None
+    """Function that returns all records, if the table is read for each statement."""
+
+    def to_rows(self, records: Iterable[Record]) -> Iterator[Row]:
+        return ([get(record) for get in self.getters] for record in records)
+
+
+_Field: TypeAlias = tuple[SqlType, Callable[[Record], object]]
+
+
+def list_columns(**types: SqlType) -> tuple[Column, ...]:
+    return tuple(map(Column, types, types.values()))
+
+
+def encode_json(value: object) -> str:
+    return msgspec.json.encode(value).decode()
+
+
+def _define(read: Callable[[Client], list[Record]] | None, /, **fields: _Field) -> Table:
+    columns = tuple(Column(name, sql_type) for name, (sql_type, _) in fields.items())
+    return Table(columns, tuple(get for _, get in fields.values()), read)
+
+
+def _read_list(path: str) -> Callable[[Client], list[Record]]:
+    return lambda client: client.get(path).json() or []
+
+
+def _read_servers(client: Client) -> list[Record]:
+    return client.get("/v1/operator/raft/configuration").json()["Servers"] or []
+
+
+def _read_gaps(client: Client) -> list[Record]:
+    """Return all gaps. They are few, and the last one may have grown."""
+    gaps: list[Record] = []
+    page: Record = {"Cursor": "", "More": True}
+    while page["More"]:
+        page = client.get("/v1/history/gaps", {"after": page["Cursor"] or True}).json()
+        gaps = page["Rows"] if page["Reset"] else gaps + page["Rows"]
+    return gaps
+
+
+def _text(field: str) -> _Field:
+    return SqlType.TEXT, lambda record: record.get(field, "")
+
+
+def _text_or_null(field: str, sql_type: SqlType = SqlType.TEXT) -> _Field:
+    return sql_type, lambda record: record.get(field) or None
+
+
+def _time(field: str) -> _Field:
+    return _text_or_null(field, SqlType.TIMESTAMPTZ)
+
+
+def _index(field: str) -> _Field:
+    return SqlType.INT8, lambda record: record.get(field, 0)
+
+
+def _json(field: str, empty: object) -> _Field:
+    return SqlType.JSON, lambda record: encode_json(record.get(field) or empty)
+
+
+def _decode_text(record: Record) -> str | None:
+    """Return the value of a key, or None if it has none or if it is not a valid text. No text of PostgreSQL contains NUL."""
+    if record["Value"] is None:
+        return None
+    value = base64.b64decode(record["Value"])
+    try:
+        return None if b"\0" in value else value.decode()
+    except UnicodeDecodeError:
+        return None
+
+
+_TEXT, _TEXTS, _JSON, _TIME = SqlType.TEXT, SqlType.TEXT_ARRAY, SqlType.JSON, SqlType.TIMESTAMPTZ
+_INT4, _INT8 = SqlType.INT4, SqlType.INT8
+
+# fmt: off
+CATALOG_TABLES: Final[Mapping[str, Table]] = {
+    "nodes": Table(list_columns(
+        name=_TEXT, id=_TEXT, address=_TEXT, datacenter=_TEXT, tagged_addresses=_JSON, meta=_JSON,
+        create_index=_INT8, modify_index=_INT8,
+    )),
+    "services": Table(list_columns(name=_TEXT, tags=_TEXTS, instances=_INT8, passing=_INT8, warning=_INT8, critical=_INT8)),
+    "instances": Table(list_columns(
+        service=_TEXT, id=_TEXT, node=_TEXT, address=_TEXT, port=_INT4, status=_TEXT, status_since=_TIME, kind=_TEXT,
+        tags=_TEXTS, meta=_JSON, create_index=_INT8, modify_index=_INT8,
+    )),
+    "checks": Table(list_columns(
+        node=_TEXT, id=_TEXT, name=_TEXT, status=_TEXT, status_since=_TIME, service=_TEXT, service_id=_TEXT, type=_TEXT,
+        notes=_TEXT, output=_TEXT, create_index=_INT8, modify_index=_INT8,
+    )),
+}
+
+_KV: Final = Table(list_columns(
+    key=_TEXT, value=_TEXT, data=SqlType.BYTEA, size=_INT4, flags=SqlType.NUMERIC, session=_TEXT, lock_index=_INT8,
+    create_index=_INT8, modify_index=_INT8,
+))
+# fmt: on
+
+HISTORY_PATHS: Final = {
+    "check_history": "/v1/history/checks",
+    "catalog_history": "/v1/history/catalog",
+    "kv_history": "/v1/history/kv",
+}
+STATUS_TABLE: Final = "sql_status"
+
+TABLES: Final[Mapping[str, Table]] = {
+    **CATALOG_TABLES,
+    "kv": _KV,
+    "sessions": _define(
+        _read_list("/v1/session/list"),
+        id=_text("ID"),
+        name=_text("Name"),
+        node=_text("Node"),
+        behavior=_text("Behavior"),
+        ttl=(SqlType.FLOAT8, lambda session: Duration.parse(session["TTL"]).seconds if session["TTL"] else None),
+        lock_delay=(SqlType.FLOAT8, lambda session: Duration(session["LockDelay"]).seconds),
+        node_checks=(_TEXTS, lambda session: session.get("NodeChecks") or []),
+        service_checks=(_TEXTS, lambda session: [check["ID"] for check in session.get("ServiceChecks") or ()]),
+        create_index=_index("CreateIndex"),
+        modify_index=_index("ModifyIndex"),
+    ),
+    "members": _define(
+        _read_list("/v1/agent/members"),
+        name=_text("Name"),
+        address=_text("Addr"),
+        port=(_INT4, itemgetter("Port")),
+        status=(_TEXT, get_status),
+        type=(_TEXT, get_type),
+        datacenter=(_TEXT, lambda member: member["Tags"].get("dc", "")),
+        tags=_json("Tags", {}),
+    ),
+    "servers": _define(
+        _read_servers,
+        node=_text("Node"),
+        id=_text("ID"),
+        address=_text("Address"),
+        leader=(SqlType.BOOL, itemgetter("Leader")),
+        voter=(SqlType.BOOL, itemgetter("Voter")),
+        last_index=_index("LastIndex"),
+    ),
+    "intentions": _define(
+        _read_list("/v1/connect/intentions"),
+        source=_text("SourceName"),
+        destination=_text("DestinationName"),
+        action=_text_or_null("Action"),
+        permissions=_json("Permissions", []),
+        precedence=(_INT4, itemgetter("Precedence")),
+        id=_text_or_null("ID"),
+        source_peer=_text_or_null("SourcePeer"),
+        description=_text("Description"),
+        meta=_json("Meta", {}),
+        create_index=_index("CreateIndex"),
+        modify_index=_index("ModifyIndex"),
+    ),
+    "check_history": _define(
+        None,
+        time=_time("Time"),
+        index=_index("Index"),
+        node=_text("Node"),
+        service=_text_or_null("ServiceName"),
+        service_id=_text_or_null("ServiceID"),
+        check_id=_text("CheckID"),
+        old_status=_text_or_null("OldStatus"),
+        status=_text_or_null("Status"),
+        output=_text("Output"),
+    ),
+    "catalog_history": _define(
+        None,
+        time=_time("Time"),
+        index=_index("Index"),
+        kind=_text("Kind"),
+        action=_text("Action"),
+        node=_text("Node"),
+        service=_text_or_null("ServiceName"),
+        service_id=_text_or_null("ServiceID"),
+    ),
+    "kv_history": _define(
+        None, time=_time("Time"), index=_index("Index"), key=_text("Key"), action=_text("Action"), value=(_TEXT, _decode_text)
+    ),
+    "history_gaps": _define(_read_gaps, start_time=_time("StartTime"), end_time=_time("EndTime"), reason=_text("Reason")),
+    STATUS_TABLE: Table(list_columns(index=_INT8, age_seconds=SqlType.FLOAT8, connected=SqlType.BOOL)),
+}
+
+
+def describe_tables() -> str:
+    """Return one line for each table, with its columns."""
+    return "\n".join(f"{name}({', '.join(column.name for column in table.columns)})" for name, table in TABLES.items())

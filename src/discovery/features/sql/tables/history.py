@@ -1,0 +1,83 @@
+"""Copy of one table of the history, which grows by the rows that the agent has recorded since the last statement."""
+
+import threading
+import time
+from typing import Final
+
+from discovery.cli.client import Client, RequestError, StatusError
+
+from ..engine import Connection
+from .definitions import HISTORY_PATHS, TABLES, Record
+from .reading import decode
+
+_PAGE_ROWS: Final = 10_000
+_MIN_REMOVED_ROWS: Final = 50_000
+"""Number of deleted rows from which the table is rewritten. In memory, DuckDB does not free them by itself."""
+_OUTAGES: Final = (429, 500, 503)
+
+
+class HistoryCopy:
+    """Rows that one token may read. Any thread may use it."""
+
+    def __init__(self, connection: Connection, name: str) -> None:
+        self._connection = connection
+        self._name = name
+        self._table = TABLES[name]
+        self._lock = threading.Lock()
+        self._cursor = ""
+        self._removed_rows = 0
+        self._read_time = 0.0
+        self._invalid = threading.Event()
+        self.clear()
+
+    def refresh(self, client: Client) -> float | None:
+        """Add new rows and delete expired ones. Return the age of the table in seconds if the history is unreachable.
+
+        Raises `RequestError` if there are no earlier rows to show, and `SqlError`.
+        """
+        with self._lock:
+            while True:
+                if self._invalid.is_set():
+                    self._invalid.clear()
+                    self._cursor = ""
+                try:
+                    self._read(client)
+                except RequestError as error:
+                    is_outage = not isinstance(error, StatusError) or error.status in _OUTAGES
+                    if not is_outage or not self._cursor or self._invalid.is_set():
+                        raise
+                    return time.monotonic() - self._read_time
+                if not self._invalid.is_set():
+                    return None
+
+    def invalidate(self) -> None:
+        """Make the next statement read all rows again, and fail if it cannot."""
+        self._invalid.set()
+
+    def clear(self) -> None:
+        with self._lock:
+            self._cursor = ""
+            self._connection.create_table(self._name, self._table.columns)
+
+    def _read(self, client: Client) -> None:
+        connection = self._connection
+        page: Record = {"Cursor": self._cursor, "More": True}
+        # One transaction, so that no concurrent statement sees a table that is half loaded.
+        with connection.transaction():
+            while page["More"]:
+                cursor = page["Cursor"]
+                page = decode(client.get(HISTORY_PATHS[self._name], {"after": cursor or True, "limit": _PAGE_ROWS}).body, dict)
+                if page["Reset"] or not cursor:
+                    connection.create_table(self._name, self._table.columns)
+                connection.load(self._name, self._table.to_rows(page["Rows"]))
+            if page["Start"]:
+                self._remove_before(page["Start"])
+        self._cursor = page["Cursor"]
+        self._read_time = time.monotonic()
+
+    def _remove_before(self, start: str) -> None:
+        deleted = self._connection.execute(f"DELETE FROM {self._name} WHERE time < ?::TIMESTAMPTZ", [start])
+        self._removed_rows += deleted[0][0]
+        if self._removed_rows > _MIN_REMOVED_ROWS:
+            self._connection.execute(f"CREATE OR REPLACE TABLE {self._name} AS SELECT * FROM {self._name}")
+            self._removed_rows = 0

@@ -1,0 +1,175 @@
+"""Engine instance of one token. It holds only what this token may read."""
+
+import threading
+import time
+from collections.abc import Callable, Collection
+from concurrent.futures import Future, wait
+from typing import Final, TypeVar
+
+from discovery.cli.client import Client
+
+from ..engine import Connection, Database
+from ..errors import SqlError, State
+from ..results import Row
+from .catalog_copy import CatalogCopy
+from .definitions import CATALOG_TABLES, HISTORY_PATHS, STATUS_TABLE, TABLES
+from .history import HistoryCopy
+from .listeners import CATALOG_KINDS, KEY_KINDS, Listeners, parse_channel
+from .reading import request_errors
+from .stream import Batch, ChangeStream
+
+T = TypeVar("T")
+
+_INTERRUPTION_POLL_SECONDS: Final = 0.1
+
+
+class Instance:
+    """Database with all tables, which the connections of a token share. Any thread may use it.
+
+    With `follows`, the catalog is updated by the event stream. Otherwise it is read once, and no thread is started.
+    """
+
+    def __init__(self, client: Client, max_memory_bytes: int, *, follows: bool) -> None:
+        self.database = Database(max_memory_bytes)
+        self.last_use_time = time.monotonic()
+        self._client = client
+        self._follows = follows
+        # The agent may be configured to serve stale reads, which can be older than the start of the stream.
+        reader = client._replace(scope={**client.scope, "consistent": True}) if follows else client
+        self._catalog = CatalogCopy(self.database.connect(), reader)
+        self._histories = {name: HistoryCopy(self.database.connect(), name) for name in HISTORY_PATHS}
+        self._listeners = Listeners()
+        self._streams: dict[tuple[str, ...], ChangeStream] = {}
+        self._stream_locks = {kinds: threading.Lock() for kinds in (CATALOG_KINDS, KEY_KINDS)}
+        self._use_lock = threading.Lock()
+        self._is_closed = False
+        connection = self.database.connect()
+        for name in TABLES.keys() - CATALOG_TABLES.keys() - HISTORY_PATHS.keys():
+            connection.create_table(name, TABLES[name].columns)
+        connection.close()
+
+    def refresh(
+        self,
+        names: Collection[str],
+        connection: Connection,
+        client: Client,
+        check_interruption: Callable[[], None] = lambda: None,
+    ) -> list[str]:
+        """Bring the named tables, except `kv`, up to date for the next query of `connection`. Return warnings.
+
+        `check_interruption` is called while this waits for the agent, and may raise. Raises `SqlError`.
+        """
+        self._record_use()
+        wanted = [name for name in TABLES if name in names and name != "kv"]
+        if not wanted:
+            return []
+        private_rows, warnings = self._run(lambda: self._read(wanted, client), check_interruption)
+        for name, rows in private_rows.items():
+            connection.create_table(name, TABLES[name].columns, temporary=True)
+            connection.load(name, rows)
+        return warnings
+
+    def listen(
+        self, channel: str, callback: Callable[[str], None], check_interruption: Callable[[], None] = lambda: None
+    ) -> Callable[[], None]:
+        """Pass the payload of each later change to `callback`, which must not block. Return the function that ends this.
+
+        Raises `SqlError`.
+        """
+        selected = parse_channel(channel)
+        self._record_use()
+        remove = self._listeners.add(selected, callback)
+        try:
+            with request_errors(f"listen to {channel}"):
+                self._run(lambda: self._follow(KEY_KINDS if selected.kind in KEY_KINDS else CATALOG_KINDS), check_interruption)
+        except BaseException:
+            remove()
+            raise
+        return remove
+
+    def invalidate(self) -> None:
+        """Stop showing the rows that were read with earlier permissions. This does not block."""
+        self._catalog.invalidate()
+        for history in self._histories.values():
+            history.invalidate()
+        self._listeners.notify((*CATALOG_KINDS, *KEY_KINDS), Batch(0, [], is_reset=True))
+
+    def clear_if_unused_since(self, oldest_time: float) -> None:
+        """Free all rows and end the streams without listeners, unless a statement has started after `oldest_time`."""
+        with self._use_lock:
+            if self.last_use_time > oldest_time:
+                return
+            self._catalog.clear()
+            for history in self._histories.values():
+                history.clear()
+            for kinds in [kinds for kinds in self._streams if not self._listeners.has_any(kinds)]:
+                self._streams.pop(kinds).stop()
+
+    def close(self) -> None:
+        """End the streams. This does not block: the memory is freed when the last thread has left the instance."""
+        self._is_closed = True
+        self._catalog.invalidate()
+        for stream in list(self._streams.values()):
+            stream.stop()
+
+    def _record_use(self) -> None:
+        with self._use_lock:
+            self.last_use_time = time.monotonic()
+
+    def _read(self, names: list[str], client: Client) -> tuple[dict[str, list[Row]], list[str]]:
+        """Update the shared tables. Return the rows of the other tables, and warnings."""
+        private_rows: dict[str, list[Row]] = {}
+        warnings = []
+        for name in names:
+            table = TABLES[name]
+            with request_errors(f"read the table {name}"):
+                if table.read is not None:
+                    private_rows[name] = list(table.to_rows(table.read(client)))
+                elif name in self._histories and (age := self._histories[name].refresh(client)) is not None:
+                    warnings.append(f"the history cannot be read at present: {name} is {age:.0f} s old")
+        if any(name in CATALOG_TABLES or name == STATUS_TABLE for name in names):
+            with request_errors("read the catalog"):
+                stream = self._follow(CATALOG_KINDS) if self._follows else None
+                self._catalog.refresh()
+            age = stream.age_seconds if stream else 0.0
+            if age:
+                warnings.append(f"no contact to the servers: the catalog is up to {age:.0f} s old")
+            if STATUS_TABLE in names:
+                private_rows[STATUS_TABLE] = [(self._catalog.index, age, not age)]
+        return private_rows, warnings
+
+    def _follow(self, kinds: tuple[str, ...]) -> ChangeStream:
+        """Return the stream with the events of `kinds`, and open it first if necessary. Raises `RequestError`, `SqlError`."""
+        catalog, listeners = self._catalog, self._listeners
+
+        def deliver(batch: Batch) -> None:
+            # In this order, a query that follows a notification sees the change.
+            if kinds == CATALOG_KINDS:
+                catalog.receive(batch)
+            listeners.notify(kinds, batch)
+
+        with self._stream_locks[kinds]:
+            if kinds not in self._streams:
+                self._streams[kinds] = ChangeStream(self._client, kinds, deliver)
+            stream = self._streams[kinds]
+        if self._is_closed:
+            stream.stop()
+            raise SqlError(State.ADMIN_SHUTDOWN, "the tables of this token have been closed", "Connect again.")
+        return stream
+
+    def _run(self, function: Callable[[], T], check_interruption: Callable[[], None]) -> T:
+        """Call `function` in another thread, which finishes a long read even if its statement is cancelled."""
+        if not self._follows:
+            return function()
+        future: Future[T] = Future()
+
+        def call() -> None:
+            try:
+                future.set_result(function())
+            except Exception as error:
+                future.set_exception(error)
+
+        threading.Thread(target=call, name="sql-read", daemon=True).start()
+        while not wait([future], _INTERRUPTION_POLL_SECONDS).done:
+            check_interruption()
+        return future.result()
