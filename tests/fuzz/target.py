@@ -29,6 +29,7 @@ TARGETS: Final = (
     "key_requests",
     "write_batches",
     "etcd_databases",
+    "sql_messages",
 )
 """Names of the modules in `targets/`."""
 SEPARATOR: Final = b"\xfe\xfd"
