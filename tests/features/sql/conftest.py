@@ -7,8 +7,9 @@ import pytest
 from tests.cli.conftest import address, agent, fake_agent, loopback_address
 
 from .agents import SqlAgent, run_secure_agent, run_sql_agent
+from .postgres import postgres
 
-__all__ = ["address", "agent", "fake_agent", "loopback_address"]
+__all__ = ["address", "agent", "fake_agent", "loopback_address", "postgres"]
 
 
 @pytest.fixture(scope="package")
