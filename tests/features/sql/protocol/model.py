@@ -24,6 +24,7 @@ class ModelSession:
         self.settings = {"application_name": ""}
         self.notifications: deque[tuple[str, str]] = deque()
         self.on_deallocate: Callable[[str | None], None] = lambda name: None
+        self.on_close_portals: Callable[[], None] = lambda: None
         self.on_notification: Callable[[], None] = lambda: None
         self.calls: list[str] = []
 

@@ -67,10 +67,10 @@ def test_single_statement_is_its_own_transaction_even_if_sync_arrives_later() ->
     assert session.calls == ["begin_implicit", "echo", "echo", "end_implicit"]
 
 
-@pytest.mark.parametrize("end", [FLUSH, SYNC])
-def test_responses_are_returned_before_the_next_statement_of_a_pipeline_runs(end: bytes) -> None:
+@pytest.mark.parametrize("data", [*(run("echo") + end + run("begin") + SYNC for end in (b"", FLUSH, SYNC)), query("echo; begin")])
+def test_responses_are_returned_before_the_next_statement_runs(data: bytes) -> None:
     backend, session = start()
-    backend.receive(run("echo") + end + run("begin") + SYNC)
+    backend.receive(data)
     assert "CSELECT 1" in summarize(backend.respond())
     assert "begin" not in session.calls
 

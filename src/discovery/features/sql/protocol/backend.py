@@ -21,14 +21,15 @@ _SYNC: Final = b"S"
 _FLUSH: Final = b"H"
 _FUNCTION_CALL: Final = b"F"
 _ENDS_WITH_READY: Final = (_QUERY, _SYNC, _FUNCTION_CALL)
-_SEND_NOW: Final = b""
-"""Item among the responses that makes `Backend.respond` return, because the client may be waiting for the previous ones."""
+_PAUSE: Final = b""
+"""Item among the responses that makes `Backend.respond` return."""
 
 
 class Executor(Protocol):
     """What the protocol needs of a `Session`."""
 
     on_deallocate: Callable[[str | None], None]
+    on_close_portals: Callable[[], None]
     on_notification: Callable[[], None]
 
     @property
@@ -64,6 +65,7 @@ class Backend:
         )
         self._portals = Names[Portal]("portal", State.INVALID_CURSOR_NAME, State.DUPLICATE_CURSOR, MAX_PORTAL_BYTES)
         session.on_deallocate = self._deallocate
+        session.on_close_portals = self._portals.clear
 
     def start(self, key: messages.BackendKey) -> bytes:
         """Return the messages that follow `AuthenticationOk`."""
@@ -77,12 +79,15 @@ class Backend:
         return not self.is_closed and (self._responses is not None or self._has_message())
 
     def respond(self) -> bytes:
-        """Handle the messages that have arrived, and return the next part of the responses. The session may block."""
+        """Handle the messages that have arrived, and return the next part of the responses.
+
+        One call executes at most one statement, so the caller can limit the time of each.
+        """
         self._responses = self._responses or self._handle_messages()
         output = bytearray()
         for response in self._responses:
             output += response
-            if len(output) >= OUTPUT_BYTES or (response == _SEND_NOW and self._has_message()):
+            if len(output) >= OUTPUT_BYTES or response == _PAUSE:
                 break
         else:
             self._responses = None
@@ -139,8 +144,9 @@ class Backend:
             yield from self._fail(kind, SqlError(State.OUT_OF_MEMORY, "out of memory", "Select fewer or smaller values."))
         if kind in _ENDS_WITH_READY:
             yield self._become_ready()
-        if kind in _ENDS_WITH_READY or kind == _FLUSH:
-            yield _SEND_NOW
+        is_response_due = kind in (*_ENDS_WITH_READY, _FLUSH) or (kind == _EXECUTE and not self._input.startswith(_SYNC))
+        if is_response_due and self._has_message():
+            yield _PAUSE
 
     def _fail(self, kind: bytes, error: SqlError) -> Iterator[bytes]:
         self._session.fail()
@@ -167,6 +173,8 @@ class Backend:
         self._portals.remove("")
         texts = self._session.split(messages.decode_string(body)) or [""]
         for number, text in enumerate(texts, 1):
+            if number > 1:
+                yield _PAUSE
             if len(texts) > 1:
                 self._session.begin_implicit()
             prepared = self._session.prepare(text, ())
@@ -184,7 +192,7 @@ class Backend:
 
     def _run(self, portal: Portal) -> Result:
         result = self._session.execute(portal.prepared, portal.parameters)
-        if result.tag in ("COMMIT", "ROLLBACK", "CLOSE CURSOR ALL", "DISCARD ALL"):
+        if result.tag in ("COMMIT", "ROLLBACK") and self._session.status == "I":
             self._portals.clear()
         return result
 
