@@ -310,6 +310,8 @@ def send_request(
 
 
 def _connect(endpoint: Endpoint, timeout_seconds: float) -> socket.socket:
+    if endpoint.connect is not None:
+        return endpoint.connect()
     if endpoint.socket_path:
         connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         connection.settimeout(_CONNECT_SECONDS)

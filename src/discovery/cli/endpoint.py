@@ -4,6 +4,7 @@ Source: Consul documentation, "Commands (CLI)"; the precedence of its Go client,
 """
 
 import os
+import socket
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -72,6 +73,8 @@ class Endpoint(NamedTuple):
     token: str = ""
     user: str | None = None
     """`name:password` for basic authentication."""
+    connect: Callable[[], socket.socket] | None = None
+    """Opens each connection, instead of `host` and `port`. Child processes of the agent use it."""
 
     @property
     def url(self) -> str:

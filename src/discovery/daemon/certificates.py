@@ -1,9 +1,10 @@
-"""TLS contexts of the agent: for the server port, HTTPS, gRPC, etcd's API, outgoing connections and checks.
+"""TLS contexts of the agent: for the server port, HTTPS, gRPC, etcd's API, SQL, outgoing connections and checks.
 
 They have one owner, so that a reload reads and checks all files first, and then replaces either all contexts or none.
 """
 
 import ssl
+from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
@@ -18,6 +19,7 @@ from discovery.local.checks.tls import TlsContexts as CheckContexts
 from discovery.model.errors import DiscoveryError
 from discovery.transport.tls import (
     InvalidTls,
+    PortableTls,
     Tls,
     TlsContexts,
     TlsOptions,
@@ -37,6 +39,7 @@ class Contexts(msgspec.Struct, frozen=True):
     https: TlsContexts
     grpc: TlsContexts
     etcd: TlsContexts | None
+    sql: TlsContexts | None
     checks: CheckContexts
     files: FileVersions
     """Versions of all files from before they were read."""
@@ -58,17 +61,28 @@ class Certificates:
         self._contexts = contexts
         self._issued: _Issued | None = None
         self._trusted = ""
+        self._callbacks: list[Callable[[], None]] = []
+
+    def on_change(self, callback: Callable[[], None]) -> None:
+        """Call `callback` after each `replace` and `use_issued`."""
+        self._callbacks.append(callback)
+
+    def _notify(self) -> None:
+        for callback in self._callbacks:
+            callback()
 
     def replace(self, contexts: Contexts) -> None:
         """Use `contexts` for all later connections. Open connections stay open."""
         self._complete(contexts)
         self.rpc.replace(contexts.rpc)
         self._contexts = contexts
+        self._notify()
 
     def use_issued(self, certificate: str, key: str, *, check_names: bool) -> None:
         """Use a certificate that a server has issued to this client agent. `check_names`: servers must have their name."""
         self._issued = _Issued(certificate, key, check_names)
         self._complete(self._contexts)
+        self._notify()
 
     def trust(self, authorities: str) -> None:
         """Accept clients of these authorities too. Those of earlier calls remain trusted until the next reload."""
@@ -111,6 +125,15 @@ class Certificates:
         """Return the context for the next TLS connection to etcd's API, or None without a certificate."""
         return self._contexts.etcd.incoming if self._contexts.etcd else None
 
+    def sql(self) -> PortableTls | None:
+        """Return the settings of the SQL port, or None if the configuration has no such port."""
+        sql, issued = self._contexts.sql, self._issued
+        if sql is None:
+            return None
+        if issued is None or not sql.options.awaits_certificate:
+            return PortableTls(sql.options)
+        return PortableTls(sql.options, issued.certificate, issued.key)
+
     def _get_incoming(self, interface: TlsContexts) -> ssl.SSLContext | None:
         return None if interface.options.awaits_certificate and self._issued is None else interface.incoming
 
@@ -124,12 +147,14 @@ def read_certificates(loaded: LoadedConfig) -> Contexts:
     options = loaded.options
     rpc, https, grpc = rpc_options(options), https_options(options), grpc_options(options)
     etcd = _etcd_options(options)
-    files = read_file_versions(_list_files(rpc, https, grpc, etcd))
+    sql = _listener_options(options, options.tls.sql, uses_issued=True) if options.ports.sql > 0 else None
+    files = read_file_versions(_list_files(rpc, https, grpc, etcd, sql or TlsOptions()))
     return Contexts(
         rpc=_read(rpc, "tls.internal_rpc", loaded),
         https=_read(https, "tls.https", loaded),
         grpc=_read(grpc, "tls.grpc", loaded),
         etcd=_read(etcd, "etcd", loaded) if etcd.cert_file else None,
+        sql=_read(sql, "tls.sql", loaded) if sql else None,
         checks=_read_for_checks(options, loaded),
         files=files,
     )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+import socket
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
@@ -111,6 +112,13 @@ class HttpServer:
         except OSError:
             await self.stop()
             raise
+
+    async def serve_connection(self, connection: socket.socket, remote: str) -> None:
+        """Serve one end of a socket pair as a connection from the IP address `remote`. The server must have started."""
+        assert self._connections is not None
+        protocol = self._connections()
+        protocol.remote = remote
+        await asyncio.get_running_loop().connect_accepted_socket(lambda: protocol, connection)
 
     async def stop(self) -> None:
         """Close the listeners, answer blocking queries, wait briefly for requests in progress, and close all connections."""

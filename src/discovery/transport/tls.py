@@ -18,7 +18,7 @@ from typing import Final
 
 import msgspec
 
-from .tls_handshake import AlertingContext, TlsFailure
+from .tls_handshake import AlertingContext, TlsFailure, load_issued_certificate
 
 _VERSIONS: Final = {
     "tls10": ssl.TLSVersion.TLSv1,
@@ -80,6 +80,24 @@ class TlsContexts(msgspec.Struct, frozen=True):
     outgoing: ssl.SSLContext | None
     incoming_uncertified: ssl.SSLContext | None = None
     """Context for clients that request their first certificate. It does not require one."""
+
+
+class PortableTls(msgspec.Struct, frozen=True):
+    """TLS settings of a listener in a child process. `certificate` and `key` are from `auto_encrypt`, in PEM, or empty."""
+
+    options: TlsOptions
+    certificate: str = ""
+    key: str = ""
+
+    def create_context(self) -> ssl.SSLContext | None:
+        """Return the context for incoming connections, or None without a certificate. Raises `InvalidTls`."""
+        context = read_contexts(self.options).incoming
+        if context is None or not self.options.awaits_certificate:
+            return context
+        if not self.certificate:
+            return None
+        load_issued_certificate(context, self.certificate, self.key)
+        return context
 
 
 def read_contexts(options: TlsOptions) -> TlsContexts:

@@ -6,6 +6,8 @@ from discovery.model.feature import Feature
 
 FEATURE: Final = Feature(
     package=__name__,
+    is_enabled=lambda options: options.ports.sql > 0,
+    extra="sql",
     validated_keys=("ports.sql", "sql."),
     cli={"sql": "Queries the catalog, keys, sessions and members with SQL"},
 )

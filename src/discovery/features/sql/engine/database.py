@@ -26,7 +26,25 @@ _CONFIGURATION: Final[dict[str, Any]] = {
     "temp_directory": "",
     "threads": 1,
 }
-_T = {"BOOL":"BOOLEAN","BYTEA":"BLOB","INT8":"BIGINT","INT2":"SMALLINT","INT4":"INTEGER","TEXT":"VARCHAR","JSON":"JSON","FLOAT4":"FLOAT","FLOAT8":"DOUBLE","INT4_ARRAY":"INTEGER[]","TEXT_ARRAY":"VARCHAR[]","INT8_ARRAY":"BIGINT[]","DATE":"DATE","TIMESTAMP":"TIMESTAMP","TIMESTAMPTZ":"TIMESTAMP WITH TIME ZONE","INTERVAL":"INTERVAL","NUMERIC":"DECIMAL(38,0)"}
+_T = {
+    "BOOL": "BOOLEAN",
+    "BYTEA": "BLOB",
+    "INT8": "BIGINT",
+    "INT2": "SMALLINT",
+    "INT4": "INTEGER",
+    "TEXT": "VARCHAR",
+    "JSON": "JSON",
+    "FLOAT4": "FLOAT",
+    "FLOAT8": "DOUBLE",
+    "INT4_ARRAY": "INTEGER[]",
+    "TEXT_ARRAY": "VARCHAR[]",
+    "INT8_ARRAY": "BIGINT[]",
+    "DATE": "DATE",
+    "TIMESTAMP": "TIMESTAMP",
+    "TIMESTAMPTZ": "TIMESTAMP WITH TIME ZONE",
+    "INTERVAL": "INTERVAL",
+    "NUMERIC": "DECIMAL(38,0)",
+}
 
 
 class Database:
@@ -114,6 +132,7 @@ class Connection:
     ) -> tuple[list[SqlType], list[Column] | None]:
         """Return the types of the parameters, and the columns; `None` for a write without `RETURNING`."""
         from sqlglot import exp
+
         count = max([len(parameter_types), *(int(each.name) for each in statement.tree.find_all(exp.Parameter))])
         types = [each or SqlType.TEXT for each in [*parameter_types, *[None] * count][:count]]
         if statement.target and not statement.tree.args.get("returning"):
@@ -121,11 +140,15 @@ class Connection:
         tree = exp.select(*statement.tree.args["returning"].expressions).from_("kv") if statement.target else statement.tree
         sql = tree.transform(lambda n: exp.null() if isinstance(n, exp.Parameter) else n).sql("duckdb")
         back = {v: SqlType[k] for k, v in _T.items()}
-        return types, [Column(r[0].replace("count_star()", "count"), back.get(r[1], SqlType.NUMERIC)) for r in self.execute("DESCRIBE " + sql)]
+        return types, [
+            Column(r[0].replace("count_star()", "count"), back.get(r[1], SqlType.NUMERIC))
+            for r in self.execute("DESCRIBE " + sql)
+        ]
 
     def run(self, statement: Statement, parameters: Sequence[object] = (), types: Sequence[SqlType | None] = ()) -> list[Row]:
         """Return the rows. `types` is what `describe` returned. A write without `RETURNING` gives an empty row for each change."""
         from sqlglot import exp
+
         used = {each.name: parameters[int(each.name) - 1] for each in statement.tree.find_all(exp.Parameter)}
         rows = self.execute(statement.tree.sql("duckdb"), used)
         return [()] * rows[0][0] if statement.target and not statement.tree.args.get("returning") else list(rows)

@@ -30,7 +30,10 @@ _BY_CLASS: Final = {
     MemoryError: _MEMORY,
     duckdb.ConstraintException: (State.UNIQUE_VIOLATION, "duplicate key value violates unique constraint"),
     duckdb.OutOfRangeException: _RANGE,
-    duckdb.ConversionException: (State.INVALID_TEXT_REPRESENTATION, "invalid input syntax: a value cannot be converted to its type"),
+    duckdb.ConversionException: (
+        State.INVALID_TEXT_REPRESENTATION,
+        "invalid input syntax: a value cannot be converted to its type",
+    ),
     duckdb.InvalidInputException: (State.INVALID_PARAMETER_VALUE, "invalid argument of a function or an operator"),
     duckdb.BinderException: (State.FEATURE_NOT_SUPPORTED, "this combination of clauses and expressions is not supported"),
     duckdb.ParserException: (State.FEATURE_NOT_SUPPORTED, "this combination of clauses and expressions is not supported"),

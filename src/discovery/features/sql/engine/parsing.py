@@ -37,7 +37,9 @@ class Statement:
 
     def __init__(self, tree: exp.Expr) -> None:
         if not isinstance(tree, (exp.Query, exp.Values, *_WRITES)):
-            raise SqlError(State.FEATURE_NOT_SUPPORTED, "this statement is not supported", "Use SELECT, INSERT, UPDATE or DELETE.")
+            raise SqlError(
+                State.FEATURE_NOT_SUPPORTED, "this statement is not supported", "Use SELECT, INSERT, UPDATE or DELETE."
+            )
         if any(node is not tree for node in tree.find_all(*_WRITES)):
             raise SqlError(State.FEATURE_NOT_SUPPORTED, "a write inside another statement is not supported")
         self.tree = tree

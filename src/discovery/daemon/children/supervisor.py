@@ -1,0 +1,121 @@
+"""The agent's side of a child process: its start, its log, its restart and its end."""
+
+import asyncio
+import logging
+import os
+import signal
+import socket
+import sys
+import time
+from asyncio.subprocess import DEVNULL, PIPE, Process
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import closing, suppress
+from typing import Final
+
+import msgspec
+
+from discovery.tasks import start_task
+from discovery.telemetry import Counter, fields
+
+from .channel import Channel, LogLine
+
+_log = logging.getLogger(__name__)
+
+_FIRST_PAUSE_SECONDS: Final = 0.1
+_MAX_PAUSE_SECONDS: Final = 10.0
+_STABLE_SECONDS: Final = 10.0
+"""Lifetime after which the pause before a restart is the shortest one again."""
+_EXIT_SECONDS: Final = 2.0
+"""Time that a child has to end after its channel has closed."""
+_VARIABLES: Final = ("PATH", "HOME", "TMPDIR", "TZ", "LANG", "LC_", "LD_", "DYLD_", "PYTHON", "OPENSSL_")
+"""Prefixes of the variables that a child inherits. Others may contain tokens or the credentials of a cloud."""
+
+
+class Supervisor:
+    """Supervisor of one child process, which runs `module`. That calls `child.run_child`, and inherits `sockets`.
+
+    `serve` is called for each start. It sends the settings, and handles messages until the channel closes.
+    """
+
+    def __init__(
+        self, name: str, module: str, sockets: Sequence[socket.socket], serve: Callable[[Channel], Awaitable[None]]
+    ) -> None:
+        self._name = name
+        self._module = module
+        self._sockets = sockets
+        self._serve = serve
+
+    async def run(self, restarts: Counter) -> None:
+        """Keep the process running. When this is cancelled, end the process and wait for that."""
+        pause = _FIRST_PAUSE_SECONDS
+        while True:
+            started = time.monotonic()
+            try:
+                reason = _describe_status(await self._run_once())
+            except OSError as error:
+                reason = f"it cannot be started: {error}"
+            if time.monotonic() - started > _STABLE_SECONDS:
+                pause = _FIRST_PAUSE_SECONDS
+            restarts.inc()
+            _log.error("child process ended, will restart", extra=fields(process=self._name, reason=reason, retry_seconds=pause))
+            await asyncio.sleep(pause)
+            pause = min(2 * pause, _MAX_PAUSE_SECONDS)
+
+    async def _run_once(self) -> int:
+        own_end, child_end = socket.socketpair()
+        with child_end, closing(await Channel.open(own_end)) as channel:
+            process = await self._start([child_end, *self._sockets])
+            child_end.close()
+            _log.info("child process started", extra=fields(process=self._name, pid=process.pid))
+            assert process.stderr is not None
+            logging_task = start_task(self._copy_log(process.stderr))
+            try:
+                await self._serve(channel)
+            finally:
+                channel.close()
+                status = await _wait_or_kill(process)
+                await logging_task
+        return status
+
+    async def _start(self, sockets: Sequence[socket.socket]) -> Process:
+        descriptors = [each.fileno() for each in sockets]
+        return await asyncio.create_subprocess_exec(
+            # The program of the release archive accepts these arguments too.
+            *(sys.executable, "-P", "-m", self._module, *map(str, descriptors)),
+            stdin=DEVNULL,
+            stdout=DEVNULL,
+            stderr=PIPE,
+            pass_fds=descriptors,
+            env={name: value for name, value in os.environ.items() if name.startswith(_VARIABLES)},
+            # Ctrl-C in a terminal must reach only the agent, which then ends its children.
+            start_new_session=True,
+        )
+
+    async def _copy_log(self, stderr: asyncio.StreamReader) -> None:
+        while not stderr.at_eof():
+            # A line above the reader's limit is dropped.
+            with suppress(ValueError):
+                if text := (await stderr.readline()).strip():
+                    self._log_line(text)
+
+    def _log_line(self, text: bytes) -> None:
+        try:
+            line = msgspec.json.decode(text, type=LogLine)
+        except ValueError:
+            _log.warning("output of a child process", extra=fields(process=self._name, text=text.decode(errors="replace")))
+        else:
+            logging.getLogger(line.logger).log(line.level, "%s", line.event, extra=fields(**line.fields))
+
+
+async def _wait_or_kill(process: Process) -> int:
+    try:
+        with suppress(TimeoutError):
+            await asyncio.wait_for(process.wait(), _EXIT_SECONDS)
+    finally:
+        if process.returncode is None:
+            process.kill()
+    return await process.wait()
+
+
+def _describe_status(status: int) -> str:
+    return f"exit status {status}" if status >= 0 else f"signal {-status} ({signal.strsignal(-status)})"

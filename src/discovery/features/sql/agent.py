@@ -1,0 +1,111 @@
+"""The agent's part of the SQL port: it binds the port and supervises the SQL process. It imports none of the libraries."""
+
+import logging
+import socket
+from collections.abc import AsyncIterator
+from contextlib import ExitStack, asynccontextmanager
+from functools import partial
+from importlib.util import find_spec
+from typing import Final
+
+from msgspec.structs import replace
+
+from discovery.config.sizes import parse_size
+from discovery.daemon.children import private_http
+from discovery.daemon.children.channel import Channel
+from discovery.daemon.children.supervisor import Supervisor
+from discovery.daemon.errors import opening
+from discovery.daemon.features import AgentContext
+from discovery.model.identifiers import expand_wildcard, join_host_port
+from discovery.telemetry import fields
+from discovery.transport.tls import PortableTls, TlsOptions
+
+from .control import Connections, Executed, Login, Settings, ToAgent, Unwatch
+from .token_watcher import TokenWatcher
+
+_log = logging.getLogger(__name__)
+
+_BACKLOG: Final = 1024
+_SLOW_SECONDS: Final = 5.0
+
+# The start and `validate` import this module to learn whether the extra is installed.
+for _library in ("duckdb", "sqlglot"):
+    if find_spec(_library) is None:
+        raise ModuleNotFoundError(f"No module named {_library!r}", name=_library)
+
+
+@asynccontextmanager
+async def run(agent: AgentContext) -> AsyncIterator[None]:
+    """Bind the port. It stays open while the process restarts, so that new clients wait and are not refused."""
+    options = agent.options
+    with ExitStack() as sockets:
+        listeners = [sockets.enter_context(_listen(host, options.ports.sql)) for host in expand_wildcard(options.addresses.sql)]
+        receiver, sender = map(sockets.enter_context, private_http.create_pair())
+        supervisor = Supervisor("sql", f"{__package__}.process", [sender, *listeners], _ProcessLink(agent).serve)
+        agent.start_task(partial(private_http.accept_connections, receiver, agent.http.serve_connection))
+        agent.start_task(partial(supervisor.run, agent.metrics.sql_restarts))
+        yield
+
+
+def _listen(host: str, port: int) -> socket.socket:
+    address = join_host_port(host, port)
+    with opening(f"SQL on {address}"):
+        listener = socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET, backlog=_BACKLOG)
+    _log.info("SQL port opened", extra=fields(address=address))
+    return listener
+
+
+class _ProcessLink:
+    """Sends settings to the present SQL process, and handles its messages."""
+
+    def __init__(self, agent: AgentContext) -> None:
+        self._agent = agent
+        self._channel: Channel | None = None
+        limits = agent.options.sql
+        self._settings = Settings(
+            has_acls=agent.mode.identities.enabled,
+            tls=agent.certificates.sql() or PortableTls(TlsOptions()),
+            statement_timeout_seconds=limits.statement_timeout,
+            max_memory_bytes=parse_size(limits.max_memory),
+            max_connections=limits.max_connections,
+        )
+        agent.on_reload(self._update_settings)
+        agent.certificates.on_change(self._update_settings)
+
+    def _update_settings(self) -> None:
+        limits = self._agent.options.sql
+        self._settings = replace(
+            self._settings,
+            # A reload that removes `ports.sql` leaves the port open until a restart, so it keeps its protection.
+            tls=self._agent.certificates.sql() or self._settings.tls,
+            statement_timeout_seconds=limits.statement_timeout,
+            max_connections=limits.max_connections,
+        )
+        if self._channel is not None:
+            self._channel.send(self._settings)
+
+    async def serve(self, channel: Channel) -> None:
+        metrics, tokens = self._agent.metrics, TokenWatcher(self._agent.mode.identities, channel)
+        self._channel = channel
+        channel.send(self._settings)
+        try:
+            async for message in channel.receive(ToAgent):
+                match message:
+                    case Login():
+                        tokens.check(message)
+                    case Unwatch():
+                        tokens.unwatch(message.token)
+                    case Connections():
+                        metrics.sql_connections.set(message.count)
+                    case Executed():
+                        metrics.sql_request.observe(message.seconds)
+                        _log_request(message)
+        finally:
+            metrics.sql_connections.set(0)
+            await tokens.close()
+
+
+def _log_request(request: Executed) -> None:
+    level = logging.INFO if request.seconds >= _SLOW_SECONDS else logging.DEBUG
+    values = fields(client=request.client, accessor=request.accessor, duration=f"{request.seconds * 1000:.1f}ms")
+    _log.log(level, "SQL request finished", extra=values)
