@@ -60,3 +60,8 @@ backup {
   interval  = "1h"
   retain    = 48
 }
+
+# Changes of checks and registrations. To record the values of keys too, add for example: kv_prefixes = ["config/"]
+history {
+  retention = "30d"
+}

@@ -116,6 +116,12 @@ Backups:
   backup.args: Command that runs after each backup, with the path of the file in `DISCOVERY_BACKUP_FILE`.
   backup.timeout: Time after which the command is killed.
 
+History:
+  history.retention: Time for which this agent's [history](history.md) covers the past, such as `"30d"`. 0 turns it off. A day with `-dev`.
+  history.max_rows: Largest number of rows in the history. The oldest are removed first.
+  history.max_bytes: Largest size of the file `history.db`, at least 16 MiB. 64 MiB of memory with `-dev`.
+  history.kv_prefixes: Prefixes of the keys whose values are recorded, such as `["config/"]`.
+
 etcd's API:
   etcd.enabled: Whether this server offers [etcd's v3 API](etcd.md).
   etcd.listen_client_urls: URLs of the listeners. Defaults to port 2379 of `client_addr`, with TLS if `etcd.cert_file` is set.
@@ -253,6 +259,7 @@ Access control:
   acl.tokens.master: Secret of a management token that the leader creates.
   acl.tokens.replication: Token with which a secondary datacenter copies from the primary one.
   acl.tokens.config_file_service_registration: Token for services and checks from files that have none.
+  acl.tokens.history: Token with which a client agent records its history. Defaults to `acl.tokens.agent`. Servers need none.
   acl.tokens.dns: Token for DNS lookups. Defaults to `acl.tokens.default`.
   acl.initial_tokens.agent: Secret of a token for `acl.tokens.agent`, which the leader of a new cluster creates.
   acl.initial_tokens.dns: Secret of a token for `acl.tokens.dns`, which the leader of a new cluster creates.

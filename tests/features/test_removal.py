@@ -66,6 +66,7 @@ def load_without(name: str, text: str) -> LoadedConfig:
         ("etcd", "server = true etcd { enabled = true }"),
         ("external_checks", "enable_external_checks = true"),
         ("mesh", "connect { enabled = true }"),
+        ("history", 'history { retention = "24h" }'),
         ("ui", "ui = true"),
         ("ui", "ui_config { enabled = true }"),
         ("watches", 'watches { type = "nodes" args = ["true"] }'),

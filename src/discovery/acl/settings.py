@@ -16,6 +16,7 @@ class TokenSlots(msgspec.Struct):
     replication: str = ""
     config_file_service_registration: str = ""
     dns: str = ""
+    history: str = ""
 
     @property
     def node_token(self) -> str:
@@ -30,6 +31,11 @@ class TokenSlots(msgspec.Struct):
     @property
     def dns_token(self) -> str:
         return self.dns or self.default
+
+    @property
+    def history_token(self) -> str:
+        """Token with which a client agent reads what its history records."""
+        return self.history or self.node_token
 
 
 class AccessOptions(msgspec.Struct, frozen=True, kw_only=True):

@@ -87,6 +87,11 @@ backup {{
   interval  = "1h"
   retain    = 48
 }}
+
+# Changes of checks and registrations. To record the values of keys too, add for example: kv_prefixes = ["config/"]
+history {{
+  retention = "30d"
+}}
 """
 _CLIENT: Final = """
 # Allow script checks, but only if they are defined in the files of this folder.

@@ -74,6 +74,8 @@ def parse_value(value_type: ValueType, text: str) -> object:
 
 _GO_TYPES: Final = {bool: "bool", int: "int", float: "float64", str: "string"}
 _EXPECTED_GO_TYPES: Final = {ValueType.BOOL: "bool", ValueType.INT: "int", ValueType.FLOAT: "float64"}
+_KEYS_WITH_DAYS: Final = ("history.retention",)
+"""Durations that may have the unit `d`. Consul refuses it in its own keys."""
 _MAP_TYPES: Final = frozenset({ValueType.MAP, ValueType.DURATIONS, ValueType.HEADERS, ValueType.OBJECT})
 _INT64: Final = range(-(2**63), 2**63)
 _SHAPES_BY_TYPE: Final = {ValueType.SERVICES: "service", ValueType.CHECKS: "check"}
@@ -258,7 +260,7 @@ class _Decoder:
     def _decode_duration(self, node: Node, label: str) -> float:
         text = _expect_string(ValueType.DURATION, node, label)
         try:
-            return Duration.parse(text).seconds
+            return Duration.parse(text, with_days=label in _KEYS_WITH_DAYS).seconds
         except InvalidDuration as error:
             self._add_error(f'{label}: invalid duration: "{text}": {error}', node.offset, f"expected {ValueType.DURATION}")
             return 0.0

@@ -25,6 +25,7 @@ _FEATURE_BY_KEY: Final = {
     "enable_external_checks": "external_checks",
     "etcd.enabled": "etcd",
     "ports.sql": "sql",
+    "history.retention": "history",
     "ui": "ui",
     "ui_dir": "ui",
     "watches": "watches",

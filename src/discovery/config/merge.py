@@ -20,6 +20,8 @@ _DEV_GOSSIP_SETTINGS: Final = {"gossip_interval": 0.1, "probe_interval": 0.1, "p
 _DEV_SETTINGS: Final[Mapping[str, object]] = {
     "bind_addr": "127.0.0.1",
     "disable_keyring_file": True,
+    "history.max_bytes": 64 << 20,
+    "history.retention": 24 * 3600.0,
     "log_level": "DEBUG",
     "performance.raft_multiplier": 1,
     "ports.grpc": 8502,

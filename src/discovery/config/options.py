@@ -161,6 +161,8 @@ class AclTokens(Section, frozen=True, kw_only=True):
     replication: Secret = ""
     config_file_service_registration: Secret = ""
     dns: Secret = ""
+    history: Secret = ""
+    """For the history of a client agent. Consul does not have this token."""
 
 
 class InitialTokens(Section, frozen=True, kw_only=True):
@@ -230,6 +232,17 @@ class Backup(Section, frozen=True, kw_only=True):
     """Command that runs after each backup, with the path of the file in `DISCOVERY_BACKUP_FILE`."""
     timeout: Seconds = 600.0
     """Time after which the command is killed."""
+
+
+class History(Section, frozen=True, kw_only=True):
+    """History of checks, registrations and keys that this agent records. Consul does not have this block."""
+
+    retention: Seconds = 0.0
+    """Time for which a state remains after it has ended. 0: no history."""
+    max_rows: int = 1_000_000
+    max_bytes: int = 512 << 20
+    kv_prefixes: tuple[str, ...] = ()
+    """Prefixes of the keys whose values are recorded."""
 
 
 class Etcd(Section, frozen=True, kw_only=True):
@@ -443,6 +456,7 @@ class Options(Section, frozen=True, kw_only=True):
     telemetry: Telemetry = Telemetry()
     audit: Audit = Audit()
     backup: Backup = Backup()
+    history: History = History()
 
     acl: Acl = Acl()
     auto_encrypt: AutoEncrypt = AutoEncrypt()

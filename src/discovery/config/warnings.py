@@ -39,6 +39,7 @@ def find_warnings(options: Options, settings: Settings) -> Iterator[str]:
     if options.auto_encrypt.allow_tls and not options.tls.internal_rpc.cert_file:
         yield "auto_encrypt.allow_tls has no effect without cert_file and key_file: clients cannot get a certificate. Set both."
     yield from _check_backup(options, settings)
+    yield from _check_history(options, settings)
     if any(key.startswith("etcd.") for key in settings):
         yield from find_etcd_warnings(options, settings)
     yield from _check_client_interfaces(options)
@@ -67,6 +68,13 @@ def _check_backup(options: Options, settings: Settings) -> Iterator[str]:
         yield "backup has no effect on a client agent. Move it to the configuration of the servers."
     elif not options.backup.directory:
         yield "backup has no effect without backup.directory. Set it to turn backups on."
+
+
+def _check_history(options: Options, settings: Settings) -> Iterator[str]:
+    if "history.retention" not in settings and any(key.startswith("history.") for key in settings):
+        yield 'history has no effect without history.retention. Set it to turn the history on, for example to "30d".'
+    if options.acl.tokens.history and options.server:
+        yield "acl.tokens.history has no effect on a server, which records its own data. Only client agents need it."
 
 
 def _check_node_name(name: str) -> Iterator[str]:

@@ -36,6 +36,7 @@ _SLOTS: Final = {
     "acl_replication_token": "replication",
     "config_file_service_registration": "config_file_service_registration",
     "dns": "dns",
+    "history": "history",
 }
 """Field of `TokenSlots` by the names that the API and the file use, also those of older releases."""
 _STORED_NAMES: Final = {"agent_recovery": "agent_master"}

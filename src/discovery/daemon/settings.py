@@ -127,6 +127,7 @@ def token_slots(options: Options) -> TokenSlots:
         replication=tokens.replication,
         config_file_service_registration=tokens.config_file_service_registration,
         dns=tokens.dns,
+        history=tokens.history,
     )
 
 

@@ -2,7 +2,21 @@
 
 from typing import Final
 
-from . import agent_commands, backups, cloud_join, diagnostics, etcd, external_checks, login, mesh, migration, sql, ui, watches
+from . import (
+    agent_commands,
+    backups,
+    cloud_join,
+    diagnostics,
+    etcd,
+    external_checks,
+    history,
+    login,
+    mesh,
+    migration,
+    sql,
+    ui,
+    watches,
+)
 
 FEATURES: Final = (
     agent_commands.FEATURE,
@@ -11,6 +25,7 @@ FEATURES: Final = (
     diagnostics.FEATURE,
     etcd.FEATURE,
     external_checks.FEATURE,
+    history.FEATURE,
     login.FEATURE,
     mesh.FEATURE,
     migration.FEATURE,

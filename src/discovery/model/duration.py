@@ -12,6 +12,7 @@ Nanoseconds = NewType("Nanoseconds", int)
 """Duration that requests may give as text, but that responses always show as a number."""
 
 _UNITS: Final = {"ns": 1, "us": 10**3, "µs": 10**3, "μs": 10**3, "ms": 10**6, "s": 10**9, "m": 60 * 10**9, "h": 3600 * 10**9}
+_UNITS_WITH_DAYS: Final = {**_UNITS, "d": 24 * _UNITS["h"]}
 _PART: Final = re.compile(r"(\d+\.?\d*|\.\d+)([^\d.]*)", re.ASCII)
 _MIN: Final = -(2**63)
 _MAX: Final = 2**63 - 1
@@ -32,8 +33,9 @@ class Duration(int):
     __slots__ = ()
 
     @classmethod
-    def parse(cls, text: str) -> "Duration":
-        """Return the duration that `text` describes. Raises `InvalidDuration`."""
+    def parse(cls, text: str, *, with_days: bool = False) -> "Duration":
+        """Return the duration that `text` describes. `with_days` adds the unit `d`. Raises `InvalidDuration`."""
+        units = _UNITS_WITH_DAYS if with_days else _UNITS
         body = text[1:] if text[:1] in ("+", "-") else text
         sign = -1 if text.startswith("-") else 1
         if body == "0":
@@ -44,12 +46,12 @@ class Duration(int):
         for number, unit in _PART.findall(body):
             if not unit:
                 raise InvalidDuration(f'time: missing unit in duration "{text}"')
-            if unit not in _UNITS:
+            if unit not in units:
                 raise InvalidDuration(f'time: unknown unit "{unit}" in duration "{text}"')
             whole, _, fraction = number.partition(".")
             if len(whole.lstrip("0")) > _MAX_DIGITS:
                 raise InvalidDuration(f'time: invalid duration "{text}"')
-            total += _to_nanoseconds(whole, fraction[:_MAX_DIGITS], _UNITS[unit])
+            total += _to_nanoseconds(whole, fraction[:_MAX_DIGITS], units[unit])
         if not _MIN <= sign * total <= _MAX:
             raise InvalidDuration(f'time: invalid duration "{text}"')
         return cls(sign * total)

@@ -9,14 +9,14 @@ The latest transitions of the catalog are stored separately with their content, 
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import islice
+from itertools import islice, takewhile
 from typing import Any, Final
 
 import msgspec
 
 from discovery.model.identifiers import fold
 from discovery.model.query import Topic
-from discovery.model.records import PASSING, HealthCheck, Node, NodeService
+from discovery.model.records import HealthCheck, Node, NodeService
 from discovery.model.requests import Change, ChangesRequest
 
 from .catalog import CHECKS, NODES, SERVICES, Catalog
@@ -30,7 +30,7 @@ CAPACITY: Final = 16_384
 BATCH_SIZE: Final = 1_000
 """Approximate number of changes in one response. The changes of one command are never split."""
 
-_MAX_TRANSITIONS: Final = 2_048
+_MAX_TRANSITIONS: Final = 8_192
 _STEP_MASK: Final = 0x3FF
 
 KEY: Final = "key"
@@ -60,7 +60,7 @@ _Row = Node | NodeService | HealthCheck | None
 
 
 class Transition(msgspec.Struct, frozen=True, gc=False):
-    """Change of a node, of an instance, or of the status of a check. A check that does not exist counts as passing."""
+    """Change of a node, of an instance, or of the existence, the status or the service of a check."""
 
     index: int
     time: str
@@ -86,7 +86,7 @@ class ChangeFeed:
 
     def __init__(self, index: int) -> None:
         self._records: deque[ChangeRecord | _KeyRecord] = deque(maxlen=CAPACITY)
-        self._complete_after = self.started_at = index
+        self._complete_after = self._transitions_after = self.started_at = index
         self.transitions: deque[Transition] = deque(maxlen=_MAX_TRANSITIONS)
         self.time = ""
         """Time (RFC 3339) for the next commands that have none of their own. The server sets it. Empty: it is not known."""
@@ -98,7 +98,7 @@ class ChangeFeed:
         self._records.clear()
         self.transitions.clear()
         self._key_times.clear()
-        self._complete_after = self.started_at = index
+        self._complete_after = self._transitions_after = self.started_at = index
 
     def add_keys(self, indexes: Sequence[int], keys: Sequence[str], start: int = 0) -> None:
         """Add the changed keys from position `start` on. `indexes` has the state index of each change, in ascending order."""
@@ -127,21 +127,34 @@ class ChangeFeed:
                     node = former_nodes.get(key[0])
                 self._add(ChangeRecord(index, (SERVICE, *key), _service_names(old, new)))
                 if node and (old or new):
-                    self.transitions.append(Transition(index, time, node.node, old, new))
+                    self._add_transition(Transition(index, time, node.node, old, new))
             elif table is catalog.checks:
                 self._add_check(index, time, key, old, table.rows.get(key))
             elif table is catalog.nodes:
                 node = table.rows.get(key)
                 self._add(ChangeRecord(index, (NODE, key), former_node=old.node if old else ""))
                 if old or node:
-                    self.transitions.append(Transition(index, time, (node or old).node, old, node))
+                    self._add_transition(Transition(index, time, (node or old).node, old, node))
 
     def _add_check(self, index: int, time: str, key: Key, old: HealthCheck | None, new: HealthCheck | None) -> None:
         first, last = old or new, new or old
         service_ids = (first.service_id, last.service_id) if first and last else ()
         self._add(ChangeRecord(index, (CHECK, *key), _service_names(old, new), service_ids))
-        if last and (old.status if old else PASSING) != (new.status if new else PASSING):
-            self.transitions.append(Transition(index, time, last.node, old, new))
+        if last and _summarize(old) != _summarize(new):
+            self._add_transition(Transition(index, time, last.node, old, new))
+
+    def _add_transition(self, transition: Transition) -> None:
+        if len(self.transitions) == self.transitions.maxlen:
+            self._transitions_after = self.transitions[0].index
+        self.transitions.append(transition)
+
+    def has_transitions_after(self, index: int) -> bool:
+        """Return whether the feed still has all transitions after `index`."""
+        return index >= self._transitions_after
+
+    def list_transitions_after(self, index: int) -> list[Transition]:
+        """Return the present transitions after `index`, oldest first."""
+        return list(takewhile(lambda transition: transition.index > index, reversed(self.transitions)))[::-1]
 
     def _add(self, record: ChangeRecord) -> None:
         if len(self._records) == CAPACITY:
@@ -179,6 +192,10 @@ class ChangeFeed:
         """Return the time of a key's change, or an empty text."""
         position = bisect_right(self._key_times, index, key=lambda mark: mark[0])
         return self._key_times[position - 1][1] if position else ""
+
+
+def _summarize(check: HealthCheck | None) -> tuple[str, str, str] | None:
+    return None if check is None else (check.status, check.service_name, check.service_id)
 
 
 def _find_former_nodes(journal: Iterable[tuple[Any, Any, Any]], catalog: Catalog) -> Steps[dict[str, Node]]:

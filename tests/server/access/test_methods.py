@@ -21,6 +21,7 @@ from discovery.features.agent_commands.schema import (
     SendRequest,
     TakeRequest,
 )
+from discovery.features.history import records as history
 from discovery.features.mesh.ca.certificates import create_intermediate_request, create_key
 from discovery.features.mesh.schema import (
     CATALOG_GATEWAY_SERVICES,
@@ -117,6 +118,9 @@ CASES: Final = (
     Case(INTERNAL_NODE_HEALTH, ui.HealthRowsRequest(), ("node:read:n1",), "rows"),
     Case(INTERNAL_RECENT_CHANGES, ui.RecentChangesRequest(service="web"), INSTANCE, "changes"),
     Case(INTERNAL_RECENT_CHANGES, ui.RecentChangesRequest(), ("key:read:k/1",), "changes"),
+    Case(history.HISTORY_CATALOG_CHANGES, history.CatalogChangesRequest(max_query_time=1), ("node:read:*", "service:read:*")),
+    Case(history.HISTORY_KEY_CHANGES, history.KeyChangesRequest(max_query_time=1, prefixes=["k/"]), ("key:read:k/*",)),
+    Case(history.HISTORY_KEY_VALUES, history.KeyValuesRequest(prefix="k/"), ("key:read:k/*",)),
     Case(KVS_LOCKS, r.QueryOptions(), ("key:read:locked",), "locks"),
     Case(KVS_SEARCH, ui.KeySearchRequest(text="v"), ("key:read:k/1",), "matches"),
     Case(methods.INTERNAL_CHANGES, r.ChangesRequest(min_query_index=1, kinds=["key"]), ("key:read:k*",), "changes"),

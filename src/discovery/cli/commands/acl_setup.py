@@ -33,6 +33,7 @@ _TOKEN_TYPES: Final = {
     "replication": "replication",
     "config_file_service_registration": "config_file_service_registration",
     "dns": "dns",
+    "history": "history",
 }
 """Names of token slots in the API, by the names on the command line."""
 
@@ -232,7 +233,7 @@ SET_AGENT_TOKEN: Final = Action(
     "Sets a token that the agent uses for its own requests",
     _set_agent_token,
     (*AGENT_FLAGS, FORMAT),
-    "TYPE is default, agent, recovery, replication, config_file_service_registration or dns.",
+    "TYPE is default, agent, recovery, replication, config_file_service_registration, dns or history.",
 )
 TRANSLATE_RULES: Final = Action(
     "acl translate-rules [options] TRANSLATE",

@@ -1,7 +1,6 @@
 """Latest changes of keys, nodes, services and checks, with their times and former states."""
 
 from collections.abc import Callable, Iterable
-from itertools import takewhile
 from operator import attrgetter
 
 from msgspec.structs import replace
@@ -9,7 +8,7 @@ from msgspec.structs import replace
 from discovery.acl import permissions
 from discovery.features.ui.schema import MAX_RESULTS, RecentChange, RecentChanges, RecentChangesRequest
 from discovery.model.identifiers import fold
-from discovery.model.records import HealthCheck, NodeService
+from discovery.model.records import PASSING, HealthCheck, NodeService
 from discovery.state.change_feed import CHECK, KEY, KINDS, NODE, SERVICE, Transition
 from discovery.state.store import StateStore
 from discovery.state.tables import Steps
@@ -25,7 +24,7 @@ def list_changes(store: StateStore, request: RecentChangesRequest, may_read: May
     index, limit = store.index, min(request.limit, MAX_RESULTS)
     since = request.since if request.since <= index else 0
     keys = store.feed.list_keys_after(since) if includes_keys(request) else []
-    transitions = takewhile(lambda transition: transition.index > since, reversed(list(store.feed.transitions)))
+    transitions = filter(_is_notable, reversed(store.feed.list_transitions_after(since)))
     catalog_changes = yield from _select_transitions(transitions, request, may_read, limit)
     key_changes = yield from _select_keys(store, keys, request.key_prefix, may_read, limit)
     changes = sorted(catalog_changes + key_changes, key=attrgetter("index"), reverse=True)
@@ -34,6 +33,14 @@ def list_changes(store: StateStore, request: RecentChangesRequest, may_read: May
 
 def includes_keys(request: RecentChangesRequest) -> bool:
     return KEY in (request.kinds or KINDS) and not request.node and not request.service
+
+
+def _is_notable(transition: Transition) -> bool:
+    """Return False for a check that has the same status as before. One that does not exist counts as passing."""
+    if not isinstance(transition.new or transition.old, HealthCheck):
+        return True
+    before, after = (row.status if isinstance(row, HealthCheck) else PASSING for row in (transition.old, transition.new))
+    return before != after
 
 
 def _select_keys(

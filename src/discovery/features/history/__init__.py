@@ -1,0 +1,18 @@
+"""History of checks, registrations and chosen keys, which an agent records in a file of its own."""
+
+from typing import Final
+
+from discovery.model.capabilities import Capability
+from discovery.model.feature import Feature
+
+from . import records
+
+_METHODS: Final = (records.HISTORY_CATALOG_CHANGES, records.HISTORY_KEY_CHANGES, records.HISTORY_KEY_VALUES)
+
+FEATURE: Final = Feature(
+    package=__name__,
+    is_enabled=lambda options: options.history.retention > 0,
+    validated_keys=("history.",),
+    methods=_METHODS,
+    capabilities=(Capability("history", methods=_METHODS, disposable=True),),
+)

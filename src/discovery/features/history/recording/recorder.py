@@ -1,0 +1,149 @@
+"""Task that records the history. After any failure it reports the cause, and starts again from the position in the file."""
+
+import asyncio
+import errno
+import logging
+import sqlite3
+from collections.abc import Awaitable, Callable
+from datetime import UTC, datetime
+from functools import partial
+from typing import Final
+
+from discovery.acl.identity import is_refusal
+from discovery.config.options import History
+from discovery.features.history.records import SECOND, TABLES, Gap, Reason
+from discovery.features.history.store import HistoryStore
+from discovery.model.errors import DiscoveryError, NewerFormat
+from discovery.telemetry import Metrics, fields
+
+from .followers import Followers, Source, read_clock
+from .limits import check_free_space
+from .writer import CATALOG_TABLES, KEY_TABLES, Position, Writer
+
+_log = logging.getLogger(__name__)
+
+_RETRY_SECONDS: Final = (1.0, 2.0, 4.0, 8.0)
+_EXPIRY_SECONDS: Final = 60.0
+_MAX_WAITING_BYTES: Final = 8 << 20
+_JOB_BYTES: Final = 8 << 10
+_ADVICE: Final = {
+    Reason.DISK_FULL: "history has stopped for lack of disk space, and continues when there is more; free disk space",
+    Reason.FILE_ERROR: "history has stopped because its file cannot be used; correct its permissions, or move it away if damaged",
+    Reason.PERMISSION_DENIED: "history has stopped; acl.tokens.history must read all nodes, all services and history.kv_prefixes",
+    Reason.NO_SERVERS: "history waits for a server that sends changes",
+}
+"""Log message by the reason of an interruption."""
+
+
+class Recorder:
+    """Recorder of one agent. `catch_up` waits until `source` has reached a state index, or it is certain that it will not."""
+
+    def __init__(
+        self, store: HistoryStore, source: Source, catch_up: Callable[[int], Awaitable[None]], options: History, metrics: Metrics
+    ) -> None:
+        self._store = store
+        self._source = source
+        self._catch_up = catch_up
+        self._options = options
+        self._metrics = metrics
+        self._interruption = Reason.AGENT_DOWN
+        self._failures = 0
+        self._recorded_until = read_clock()
+        self._expired_at = 0
+        self._jobs: asyncio.Queue[Callable[[], None]] = asyncio.Queue()
+        self._waiting_bytes = 0
+        metrics.history_stopped.set(0)
+
+    async def run(self) -> None:
+        """Record until cancelled."""
+        while True:
+            try:
+                await self._record()
+            except* (DiscoveryError, sqlite3.Error, OSError) as errors:
+                self._report_failure(errors.exceptions[0])
+            await self._store.close()
+            await asyncio.sleep(_RETRY_SECONDS[min(self._failures, len(_RETRY_SECONDS)) - 1])
+
+    async def _record(self) -> None:
+        self._jobs, self._waiting_bytes = asyncio.Queue(), 0
+        writer, catalog, keys = await self._store.run(self._open)
+        self._report_gaps(writer)
+        await self._catch_up(max(position.index if position else 0 for position in (catalog, keys)))
+        followers = Followers(self._source, writer, self._submit, self._options, self._interruption)
+        await followers.check_keys()
+        async with asyncio.TaskGroup() as group:
+            group.create_task(followers.follow_catalog(catalog))
+            group.create_task(followers.follow_keys(keys))
+            group.create_task(self._write(writer))
+
+    def _open(self, connection: sqlite3.Connection) -> tuple[Writer, Position | None, Position | None]:
+        writer = Writer(connection, self._options)
+        if catalog := writer.read_position(CATALOG_TABLES):
+            self._recorded_until = catalog.time
+        # This comes before the check of the disk, so that lower limits free space.
+        writer.start(read_clock())
+        self._check_disk()
+        return writer, catalog, writer.read_position(KEY_TABLES)
+
+    def _check_disk(self) -> None:
+        if self._store.path is not None:
+            check_free_space(self._store.path.parent)
+
+    async def _submit(self, job: Callable[[], None], size: int) -> None:
+        self._jobs.put_nowait(job)
+        self._waiting_bytes += size + _JOB_BYTES
+        if self._waiting_bytes > _MAX_WAITING_BYTES:
+            await self._jobs.join()
+
+    async def _write(self, writer: Writer) -> None:
+        while True:
+            jobs = [await self._jobs.get(), *(self._jobs.get_nowait() for _ in range(self._jobs.qsize()))]
+            self._waiting_bytes = 0
+            self._metrics.history_size_bytes.set(await self._store.run(partial(self._run_jobs, writer, jobs)))
+            self._report_success()
+            self._report_gaps(writer)
+            for _ in jobs:
+                self._jobs.task_done()
+
+    def _run_jobs(self, writer: Writer, jobs: list[Callable[[], None]], _connection: sqlite3.Connection) -> int:
+        """Return the size of the file afterwards. Runs in a thread."""
+        self._check_disk()
+        for job in jobs:
+            job()
+        now = self._recorded_until = read_clock()
+        if abs(now - self._expired_at) >= min(_EXPIRY_SECONDS, self._options.retention) * SECOND:
+            self._expired_at = now
+            writer.expire(now)
+        return writer.limits.file_bytes
+
+    def _report_success(self) -> None:
+        if self._failures:
+            _log.info("history continues")
+            self._failures, self._store.open_gap = 0, None
+            self._metrics.history_stopped.set(0)
+
+    def _report_gaps(self, writer: Writer) -> None:
+        gaps, writer.new_gaps = writer.new_gaps, []
+        for gap in gaps:
+            since = datetime.fromtimestamp(gap.start_time / SECOND, UTC).isoformat(timespec="seconds")
+            _log.info("history has a gap", extra=fields(reason=gap.reason.value, since=since, tables=",".join(gap.tables)))
+            self._metrics.history_gaps.inc()
+
+    def _report_failure(self, error: BaseException) -> None:
+        reason, previous = _find_reason(error), self._store.open_gap
+        if previous is None or previous.reason != reason:
+            level = logging.INFO if reason == Reason.NO_SERVERS else logging.ERROR
+            _log.log(level, _ADVICE[reason], extra=fields(file=self._store.path, error=error))
+        # An agent that has just started seldom knows a server, and that is not why it has missed changes.
+        if reason != Reason.NO_SERVERS or (not self._failures and self._expired_at):
+            self._interruption = reason
+        self._failures += 1
+        self._store.open_gap = Gap(start_time=self._recorded_until, end_time=read_clock(), reason=reason, tables=TABLES)
+        self._metrics.history_stopped.set(1)
+
+
+def _find_reason(error: BaseException) -> Reason:
+    if isinstance(error, DiscoveryError) and not isinstance(error, NewerFormat):
+        return Reason.PERMISSION_DENIED if is_refusal(error) else Reason.NO_SERVERS
+    is_full = getattr(error, "errno", 0) in (errno.ENOSPC, errno.EDQUOT)
+    return Reason.DISK_FULL if is_full or getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_FULL else Reason.FILE_ERROR

@@ -1,0 +1,222 @@
+"""Reads of a server that give a recorder the changes after an index, or the whole state if the change feed no longer has them."""
+
+import asyncio
+import time
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from datetime import datetime
+from functools import lru_cache
+from itertools import takewhile
+from typing import Final
+
+from discovery.acl.permissions import KEY, NODE, SERVICE
+from discovery.features.history import records as r
+from discovery.model.query import Topic
+from discovery.model.records import NODE_MAINTENANCE, SERVICE_MAINTENANCE_PREFIX, DirEntry, HealthCheck, Node, NodeService
+from discovery.server.access.call import READ, Call, Rule
+from discovery.server.context import ServerContext
+from discovery.server.execution.store_reads import LongReadLimit
+from discovery.state import catalog
+from discovery.state.change_feed import Transition
+from discovery.state.tables import Steps
+from discovery.state.watches import PREFIX
+from discovery.tasks import run_in_steps
+
+MAX_OUTPUT_CHARACTERS: Final = 4096
+_PAGE_ROWS: Final = 1000
+_PAGE_BYTES: Final = 2 << 20
+_KEY_POLL_SECONDS: Final = 0.2
+"""Time after which a waiting query passes over the changes of other keys, before they displace its index from the feed."""
+_CATALOG_TOPICS: Final = (catalog.NODES, catalog.SERVICES, catalog.CHECKS)
+
+
+def install(server: ServerContext) -> None:
+    """Add the methods for client agents. They refuse a token that cannot read everything, so that no row is missing silently."""
+    source = ChangeSource(server)
+
+    def require(check: Callable[[Call], None]) -> Rule:
+        return Rule() if server.options.access.report_only else Rule(check=check)
+
+    server.add_endpoint(r.HISTORY_CATALOG_CHANGES, source.read_catalog, rule=require(_check_catalog))
+    server.add_endpoint(r.HISTORY_KEY_CHANGES, source.read_keys, rule=require(_check_prefixes))
+    server.add_endpoint(r.HISTORY_KEY_VALUES, source.list_keys, rule=require(_check_prefixes))
+
+
+def _check_catalog(call: Call) -> None:
+    for resource in (NODE, SERVICE):
+        if not call.sees_all([resource]):
+            call.refuse(resource, READ, "", is_prefix=True)
+
+
+def _check_prefixes(call: Call) -> None:
+    request = call.request
+    for prefix in request.prefixes if isinstance(request, r.KeyChangesRequest) else [request.prefix]:
+        if not call.identity.authorizer.allows_tree(READ, prefix):
+            call.refuse(KEY, READ, prefix, is_prefix=True)
+
+
+class ChangeSource:
+    """Changes in the store of one server, without a check of permissions."""
+
+    def __init__(self, server: ServerContext) -> None:
+        self._server = server
+        self._store = server.store
+        self._long_reads = LongReadLimit()
+
+    async def read_catalog(self, request: r.CatalogChangesRequest) -> r.CatalogChanges:
+        store, feed, after = self._store, self._store.feed, request.min_query_index
+        await self._server.replica.finish_entry()
+        if store.read_last_change(with_keys=False).index <= after <= store.index:
+            await self._wait(_CATALOG_TOPICS, self._limit_wait(request.max_query_time))
+        if loss := self._find_loss(after, is_complete=feed.has_transitions_after(after)):
+            async with self._long_reads.acquire():
+                await self._server.replica.finish_entry()
+                return r.CatalogChanges(index=store.index, loss=loss, state=await self._read_state())
+        waiting = feed.list_transitions_after(after)
+        last_index = waiting[_PAGE_ROWS].index if len(waiting) > _PAGE_ROWS else store.index
+        page = list(takewhile(lambda transition: transition.index <= last_index, waiting))
+        state = await self._read_state() if request.wants_state and last_index == store.index else None
+        return r.CatalogChanges(index=last_index, changes=await run_in_steps(_describe_transitions(page)), state=state)
+
+    async def _read_state(self) -> r.CatalogRows:
+        """Return all items as they are at the call. Rows never change, so copies of the tables suffice."""
+        tables = self._store.catalog
+        return await run_in_steps(
+            _describe_state(dict(tables.nodes.rows), dict(tables.services.rows), list(tables.checks.rows.values()))
+        )
+
+    async def read_keys(self, request: r.KeyChangesRequest) -> r.KeyChanges:
+        store, after, prefixes = self._store, request.min_query_index, tuple(request.prefixes)
+        deadline = time.monotonic() + self._limit_wait(request.max_query_time)
+        await self._server.replica.finish_entry()
+        while True:
+            if loss := self._find_loss(after, is_complete=store.feed.is_complete_after(after)):
+                return r.KeyChanges(index=store.index, loss=loss)
+            changes = [change for change in store.feed.list_keys_after(after) if change[1].startswith(prefixes)]
+            if changes or time.monotonic() >= deadline:
+                return self._describe_keys(changes[::-1])
+            after = store.index
+            await self._wait([(PREFIX, prefix) for prefix in prefixes], _KEY_POLL_SECONDS)
+
+    def _describe_keys(self, changes: list[tuple[int, str]]) -> r.KeyChanges:
+        """Return the first page for the indexes and keys of changes, oldest first. Each key counts at its last change."""
+        store, last_changes = self._store, {key: index for index, key in changes}
+        has_skipped = len(last_changes) < len(set(changes))
+        rows: list[r.KeyRow] = []
+        size = 0
+        for key, index in sorted(last_changes.items(), key=lambda change: change[1]):
+            if (len(rows) >= _PAGE_ROWS or size >= _PAGE_BYTES) and index != rows[-1].state_index:
+                return r.KeyChanges(index=rows[-1].state_index, rows=rows, has_skipped=has_skipped, has_more=True)
+            entry, changed_at = store.kv.rows.get(key), _parse_time(store.feed.find_key_time(index))
+            if entry is None:
+                rows.append(r.KeyRow(time=changed_at, state_index=index, action=r.DELETED, key=key))
+            else:
+                rows.append(_describe_key(entry, r.CREATED if entry.create_index == index else r.MODIFIED, changed_at))
+            size += len(rows[-1].value or b"")
+        return r.KeyChanges(index=store.index, rows=rows, has_skipped=has_skipped)
+
+    async def list_keys(self, request: r.KeyValuesRequest) -> r.KeyValues:
+        await self._server.replica.finish_entry()
+        kv, rows, size = self._store.kv, list[r.KeyRow](), 0
+        key = kv.ordered.first_key_from(max(request.prefix, request.start))
+        while key is not None and key.startswith(request.prefix):
+            if len(rows) >= _PAGE_ROWS or size >= _PAGE_BYTES:
+                return r.KeyValues(index=self._store.index, rows=rows, next_key=key)
+            rows.append(_describe_key(kv.rows[key], r.FOUND))
+            size += len(rows[-1].value or b"")
+            key = kv.ordered.first_key_from(key + "\0")
+        return r.KeyValues(index=self._store.index, rows=rows)
+
+    def _find_loss(self, after: int, *, is_complete: bool) -> str:
+        if not self._store.feed.started_at <= after <= self._store.index:
+            return r.Reason.SNAPSHOT.value
+        return "" if is_complete else r.Reason.TOO_MANY_CHANGES.value
+
+    def _limit_wait(self, wait_ns: int) -> float:
+        return self._server.blocking_queries.limit_wait(wait_ns / 1e9)
+
+    async def _wait(self, topics: Sequence[Topic], seconds: float) -> None:
+        """Wait for a change, and until the store may be read. Unlike a blocking query, this also works for the index 0."""
+        has_changed = asyncio.Event()
+        watch = self._store.watches.watch(topics)
+        watch.on_fire(has_changed.set)
+        try:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(seconds):
+                    await has_changed.wait()
+        finally:
+            watch.cancel()
+        await self._server.replica.finish_entry()
+
+
+def _describe_transitions(transitions: Iterable[Transition]) -> Steps[r.CatalogRows]:
+    rows = r.CatalogRows()
+    for transition in transitions:
+        old, new = transition.old, transition.new
+        action = r.CREATED if old is None else r.DELETED if new is None else r.MODIFIED
+        row, changed_at = new or old, _parse_time(transition.time)
+        if isinstance(row, HealthCheck):
+            old_status = old.status if isinstance(old, HealthCheck) else ""
+            rows.checks.append(_describe_check(row, action, transition.index, changed_at, old_status))
+        elif row is not None and old != new:
+            # A comparison with the state recognizes a registration by the index in its row.
+            index = transition.index if new is None else new.modify_index
+            rows.catalog.append(_describe_registration(transition.node, row, action, index, changed_at))
+        yield
+    return rows
+
+
+def _describe_state(
+    nodes: dict[str, Node], services: dict[tuple[str, str], NodeService], checks: list[HealthCheck]
+) -> Steps[r.CatalogRows]:
+    rows = r.CatalogRows()
+    for node in nodes.values():
+        rows.catalog.append(_describe_registration(node.node, node, r.FOUND, node.modify_index))
+        yield
+    for (node_key, _), service in services.items():
+        rows.catalog.append(_describe_registration(nodes[node_key].node, service, r.FOUND, service.modify_index))
+        yield
+    for check in checks:
+        rows.checks.append(_describe_check(check, r.FOUND, check.modify_index))
+        yield
+    return rows
+
+
+def _describe_check(check: HealthCheck, action: str, index: int, changed_at: int = 0, old_status: str = "") -> r.CheckRow:
+    is_maintenance = check.check_id == NODE_MAINTENANCE or check.check_id.startswith(SERVICE_MAINTENANCE_PREFIX)
+    status, output = ("", "") if action == r.DELETED else (check.status, check.notes if is_maintenance else check.output)
+    return r.CheckRow(
+        time=changed_at,
+        state_index=index,
+        action=action,
+        node=check.node,
+        service=check.service_name,
+        service_id=check.service_id,
+        check_id=check.check_id,
+        old_status=old_status,
+        status=status,
+        output=output[:MAX_OUTPUT_CHARACTERS],
+    )
+
+
+def _describe_registration(node: str, row: Node | NodeService, action: str, index: int, changed_at: int = 0) -> r.CatalogRow:
+    kind, service, service_id = ("service", row.service, row.id) if isinstance(row, NodeService) else ("node", "", "")
+    return r.CatalogRow(
+        time=changed_at, state_index=index, action=action, kind=kind, node=node, service=service, service_id=service_id
+    )
+
+
+def _describe_key(entry: DirEntry, action: str, changed_at: int = 0) -> r.KeyRow:
+    return r.KeyRow(
+        time=changed_at,
+        state_index=entry.modify_index,
+        action=action,
+        key=entry.key,
+        value=entry.value or None,
+        flags=entry.flags,
+    )
+
+
+@lru_cache(maxsize=1)
+def _parse_time(text: str) -> int:
+    return int(datetime.fromisoformat(text).timestamp()) * r.SECOND if text else 0

@@ -1,0 +1,163 @@
+"""Rows of the history, and the RPC methods by which a recorder gets them from a server. Consul has none of them.
+
+Times are Unix times in microseconds. A server sends only the second of a change, or 0 if it does not know it.
+"""
+
+from enum import StrEnum
+from typing import Final
+
+import msgspec
+
+from discovery.model.identifiers import fold
+from discovery.model.methods import Method
+from discovery.model.naming import always, new_list
+from discovery.model.requests import QueryMeta, QueryOptions
+
+SECOND: Final = 1_000_000
+
+CHECKS: Final = "checks"
+CATALOG: Final = "catalog"
+KV: Final = "kv"
+TABLES: Final = (CHECKS, CATALOG, KV)
+
+FOUND: Final = "found"
+"""Action of a row with the state that an item had when the recording began, or after a gap. It changed at an earlier time."""
+CREATED: Final = "created"
+MODIFIED: Final = "modified"
+DELETED: Final = "deleted"
+
+
+class Reason(StrEnum):
+    """Cause of a gap. `docs/history.md` explains each."""
+
+    AGENT_DOWN = "agent_down"
+    NO_SERVERS = "no_servers"
+    SNAPSHOT = "snapshot"
+    TOO_MANY_CHANGES = "too_many_changes"
+    DISK_FULL = "disk_full"
+    FILE_ERROR = "file_error"
+    PERMISSION_DENIED = "permission_denied"
+    PREFIXES_CHANGED = "kv_prefixes_changed"
+    SIZE_LIMIT = "size_limit"
+
+
+class Gap(msgspec.Struct, frozen=True, kw_only=True):
+    """Time in which rows of `tables` may be missing."""
+
+    start_time: int
+    end_time: int
+    reason: Reason
+    tables: tuple[str, ...]
+
+
+class _Row(msgspec.Struct, frozen=True, kw_only=True, gc=False):
+    time: int = 0
+    state_index: int
+    action: str
+
+
+class CheckRow(_Row, frozen=True, kw_only=True, gc=False):
+    """Transition of a check. `old_status` is empty if the check is new, and `status` if it was deleted."""
+
+    node: str
+    service: str
+    service_id: str
+    check_id: str
+    old_status: str = ""
+    status: str = ""
+    output: str = ""
+
+    @property
+    def item(self) -> str:
+        return _join_names(self.node, self.check_id)
+
+
+class CatalogRow(_Row, frozen=True, kw_only=True, gc=False):
+    """Change of a registration. `kind` is `node` or `service`."""
+
+    kind: str
+    node: str
+    service: str = ""
+    service_id: str = ""
+
+    @property
+    def item(self) -> str:
+        return _join_names(self.node, self.service_id)
+
+
+class KeyRow(_Row, frozen=True, kw_only=True, gc=False):
+    """Value of a key. It is None if it is empty, or if the key was deleted."""
+
+    key: str
+    value: bytes | None = None
+    flags: int = 0
+
+    @property
+    def item(self) -> str:
+        return self.key
+
+
+Row = CheckRow | CatalogRow | KeyRow
+
+
+def _join_names(node: str, name: str) -> str:
+    """Return a text that identifies a part of a node. Names may contain any separator, so it begins with a length."""
+    node = fold(node)
+    return f"{len(node)}:{node}:{fold(name)}"
+
+
+class CatalogRows(msgspec.Struct, frozen=True):
+    checks: list[CheckRow] = always(new_list)
+    catalog: list[CatalogRow] = always(new_list)
+
+
+class CatalogChangesRequest(QueryOptions, frozen=True, kw_only=True):
+    """Query that waits up to `max_query_time` for transitions after `min_query_index`, which may be 0."""
+
+    wants_state: bool = False
+
+
+class ChangesReply(QueryMeta, frozen=True, kw_only=True):
+    """Base of replies with changes up to `index`. `loss` is the `Reason` if the server no longer has them, and sends none."""
+
+    loss: str = ""
+
+
+class CatalogChanges(ChangesReply, frozen=True, kw_only=True):
+    """Transitions in order. `state` has all items at `index`: after a loss, or with the last changes if the request wants it."""
+
+    changes: CatalogRows = always(CatalogRows)
+    state: CatalogRows | None = None
+
+
+class KeyChangesRequest(QueryOptions, frozen=True, kw_only=True):
+    """Query that waits up to `max_query_time` for changes after `min_query_index` below `prefixes`."""
+
+    prefixes: list[str] = always(new_list)
+
+
+class KeyChanges(ChangesReply, frozen=True, kw_only=True):
+    """Present values of the changed keys. `has_skipped`: whether one of them had another value in between."""
+
+    rows: list[KeyRow] = always(new_list)
+    has_skipped: bool = False
+    has_more: bool = False
+
+
+class KeyValuesRequest(QueryOptions, frozen=True, kw_only=True):
+    """Query for the keys below `prefix`, from the key `start` on."""
+
+    prefix: str = ""
+    start: str = ""
+
+
+class KeyValues(QueryMeta, frozen=True, kw_only=True):
+    """Page of keys in order. `next_key` is the start of the next page, or empty after the last."""
+
+    rows: list[KeyRow] = always(new_list)
+    next_key: str = ""
+
+
+HISTORY_CATALOG_CHANGES: Final = Method("History.CatalogChanges", CatalogChangesRequest, CatalogChanges)
+HISTORY_KEY_CHANGES: Final = Method("History.KeyChanges", KeyChangesRequest, KeyChanges)
+HISTORY_KEY_VALUES: Final = Method("History.KeyValues", KeyValuesRequest, KeyValues)

@@ -1,0 +1,107 @@
+"""Tables of the history's SQLite file.
+
+Each row of `checks`, `catalog` and `kv` is the state of an item from `time` until `ended`, the time of the item's next row.
+So the rows with `ended >= A AND time <= B` describe a period, including the state at its start. Rows are removed in the order of
+`ended`. Columns whose names end in `_key` are folded. Times are Unix times in microseconds.
+"""
+
+import sqlite3
+from collections.abc import Iterator, Sequence
+from typing import Any, Final
+
+import msgspec
+
+from discovery.model.identifiers import fold
+
+from .records import CATALOG, CHECKS, DELETED, KV, CatalogRow, CheckRow, KeyRow, Row
+
+FORMAT_VERSION: Final = 1
+FOREVER: Final = 2**62
+"""Value of `ended` in the row with the present state of an item."""
+
+_ROW_TYPES: Final[dict[str, type[Row]]] = {CHECKS: CheckRow, CATALOG: CatalogRow, KV: KeyRow}
+_ROW_OVERHEAD_BYTES: Final = 200
+_NAMES: Final = """node TEXT, service TEXT, service_id TEXT,
+    item TEXT, node_key TEXT, service_key TEXT, service_id_key TEXT"""
+_COLUMNS: Final = {
+    CHECKS: f"{_NAMES}, check_id TEXT, old_status TEXT, status TEXT, output TEXT",
+    CATALOG: f"{_NAMES}, kind TEXT",
+    # Flags have 64 bits without a sign, which no number of SQLite holds.
+    KV: "key TEXT, flags TEXT, value BLOB",
+}
+_NAME_INDEXES: Final = ("node_key", "service_key", "service_id_key", "service_key, ended", "node_key, ended")
+"""SQLite adds `id` to each index."""
+_INDEXES: Final = {CHECKS: _NAME_INDEXES, CATALOG: _NAME_INDEXES, KV: ("key",)}
+
+_OTHER_TABLES: Final = """
+CREATE TABLE meta (name TEXT PRIMARY KEY, value);
+CREATE TABLE totals (name TEXT PRIMARY KEY, rows INTEGER, bytes INTEGER, complete_since INTEGER, last_removed_id INTEGER);
+CREATE TABLE gaps (id INTEGER PRIMARY KEY AUTOINCREMENT, start_time INTEGER, end_time INTEGER, reason TEXT, tables TEXT);
+CREATE INDEX gaps_end ON gaps (end_time);
+"""
+_TABLE: Final = """
+CREATE TABLE {name} (
+    id INTEGER PRIMARY KEY AUTOINCREMENT, time INTEGER, ended INTEGER, bytes INTEGER, state_index INTEGER, action TEXT, {columns}
+);
+INSERT INTO totals VALUES ('{name}', 0, 0, 0, 0);
+CREATE UNIQUE INDEX {name}_present ON {name} ({item}) WHERE ended = {forever};
+CREATE TRIGGER {name}_insert BEFORE INSERT ON {name} BEGIN
+    UPDATE {name} SET ended = NEW.time WHERE {item} = NEW.{item} AND ended = {forever};
+    UPDATE totals SET rows = rows + 1, bytes = bytes + NEW.bytes WHERE name = '{name}';
+END;
+CREATE TRIGGER {name}_delete AFTER DELETE ON {name} BEGIN
+    UPDATE totals SET rows = rows - 1, bytes = bytes - OLD.bytes, last_removed_id = max(last_removed_id, OLD.id),
+        complete_since = max(complete_since, iif(OLD.ended = {forever}, OLD.time, OLD.ended)) WHERE name = '{name}';
+END;
+"""
+
+
+def build_script() -> str:
+    """Return the statements that create all tables in one transaction."""
+    parts = [_OTHER_TABLES]
+    for name, columns in _COLUMNS.items():
+        parts.append(_TABLE.format(name=name, columns=columns, item=_get_item_column(name), forever=FOREVER))
+        indexes = ("time", "ended", *_INDEXES[name])
+        parts += [f"CREATE INDEX {name}_{number} ON {name} ({index});" for number, index in enumerate(indexes)]
+    identity = "INSERT INTO meta VALUES ('id', lower(hex(randomblob(16))));"
+    return f"BEGIN; {''.join(parts)} {identity} PRAGMA user_version = {FORMAT_VERSION}; COMMIT;"
+
+
+def _get_item_column(table: str) -> str:
+    return "key" if table == KV else "item"
+
+
+def estimate_bytes(row: Row) -> int:
+    """Return the approximate space that a row needs. Names are repeated in columns and indexes."""
+    if isinstance(row, KeyRow):
+        return _ROW_OVERHEAD_BYTES + 3 * len(row.key.encode()) + len(row.value or b"")
+    names = len(f"{row.item}{row.service}{row.service_id}".encode())
+    return _ROW_OVERHEAD_BYTES + 4 * names + (len(row.output.encode()) if isinstance(row, CheckRow) else 0)
+
+
+def insert(connection: sqlite3.Connection, table: str, rows: Sequence[Row]) -> None:
+    """Add up to 1,000 rows. It uses one statement, because after each the thread has to wait for Python's global lock."""
+    records = [_to_columns(row) for row in rows]
+    values = ",".join([f"({','.join('?' * len(records[0]))})"] * len(records))
+    parameters = [value for record in records for value in record.values()]
+    connection.execute(f"INSERT INTO {table} ({','.join(records[0])}) VALUES {values}", parameters)
+
+
+def _to_columns(row: Row) -> dict[str, object]:
+    columns = msgspec.structs.asdict(row)
+    columns.update(ended=row.time if row.action == DELETED else FOREVER, bytes=estimate_bytes(row))
+    if isinstance(row, KeyRow):
+        columns.update(flags=str(row.flags))
+    else:
+        columns.update(item=row.item, node_key=fold(row.node), service_key=fold(row.service), service_id_key=fold(row.service_id))
+    return columns
+
+
+def select_present(connection: sqlite3.Connection, table: str, condition: str = "1", *parameters: object) -> Iterator[Any]:
+    """Yield the rows with the present state of the items that exist, as far as they meet an SQL condition."""
+    kind = _ROW_TYPES[table]
+    names = kind.__struct_fields__
+    statement = f"SELECT {','.join(names)} FROM {table} INDEXED BY {table}_present WHERE ended = {FOREVER} AND {condition}"
+    for values in connection.execute(statement, parameters):
+        columns = dict(zip(names, values, strict=True))
+        yield kind(**columns | {"flags": int(columns["flags"])}) if table == KV else kind(**columns)

@@ -1,0 +1,21 @@
+"""Checks of the block `history`."""
+
+from typing import Final
+
+from discovery.config.error_collector import ErrorCollector
+from discovery.config.options import Options
+
+_MIN_BYTES: Final = 16 << 20
+
+
+def validate(options: Options, errors: ErrorCollector) -> None:
+    history = options.history
+    if 0 < history.retention < 1:
+        errors.add('history.retention cannot be less than 1s. To turn the history off, use "0s"', "history.retention")
+    if history.max_rows < 1:
+        errors.add(f"history.max_rows cannot be {history.max_rows}. Must be greater than zero", "history.max_rows")
+    if history.max_bytes < _MIN_BYTES:
+        errors.add(f"history.max_bytes cannot be {history.max_bytes}. Must be at least {_MIN_BYTES}", "history.max_bytes")
+    for prefix in history.kv_prefixes:
+        if prefix.startswith("/"):
+            errors.add(f'history.kv_prefixes has "{prefix}", but keys do not begin with "/". Remove it', "history.kv_prefixes")
