@@ -279,6 +279,7 @@ class Session:
             self._commit()
         else:
             self._rollback()
+        self.on_close_portals()
         if command.is_chained:
             self._assign(modes, is_local=True)
             self.status = IN_TRANSACTION

@@ -11,7 +11,7 @@ import pytest
 from discovery.features.sql.errors import SqlError
 from discovery.features.sql.process.connection import MAX_UNREAD_BYTES, MAX_WAITING_NOTIFICATIONS, serve_session
 from discovery.features.sql.protocol import messages
-from discovery.features.sql.protocol.backend import OUTPUT_BYTES, Backend
+from discovery.features.sql.protocol.backend import MAX_COLUMNS, OUTPUT_BYTES, Backend
 from discovery.features.sql.protocol.portals import MAX_NAMES
 
 from .fuzz import fuzz
@@ -58,13 +58,17 @@ def test_function_call_is_refused_and_copy_data_ignored() -> None:
     assert send(start()[0], encode(b"d", b"x"), encode(b"c"), encode(b"F", bytes(10))) == ["ERROR 0A000", "ZI"]
 
 
+def test_statement_with_too_many_columns_is_refused() -> None:
+    assert send(start()[0], parse("echo", types=[0] * (MAX_COLUMNS + 1)), SYNC) == ["ERROR 54000", "ZI"]
+
+
 def test_single_statement_is_its_own_transaction_even_if_sync_arrives_later() -> None:
     backend, session = start()
     send(backend, run("echo"), SYNC)
-    assert session.calls == ["echo", "end_implicit"]
+    assert session.calls == ["echo", "end_implicit", "end_implicit"]
     session.calls.clear()
     send(backend, run("echo"), run("echo"), SYNC)
-    assert session.calls == ["begin_implicit", "echo", "echo", "end_implicit"]
+    assert session.calls == ["begin_implicit", "echo", "echo", "end_implicit", "end_implicit"]
 
 
 @pytest.mark.parametrize("data", [*(run("echo") + end + run("begin") + SYNC for end in (b"", FLUSH, SYNC)), query("echo; begin")])

@@ -14,6 +14,9 @@ from .values.registry import decode_parameter, find_declared_type
 
 OUTPUT_BYTES: Final = 64 << 10
 """Output after which `Backend.respond` pauses."""
+MAX_COLUMNS: Final = 1664
+MAX_PARAMETERS: Final = 65535
+"""PostgreSQL's limits. Messages count both in 16 bits."""
 
 _QUERY: Final = b"Q"
 _EXECUTE: Final = b"E"
@@ -175,25 +178,34 @@ class Backend:
         for number, text in enumerate(texts, 1):
             if number > 1:
                 yield _PAUSE
-            if len(texts) > 1:
-                self._session.begin_implicit()
-            prepared = self._session.prepare(text, ())
+            prepared = self._prepare(text, ())
             if prepared.parameter_types:
                 raise SqlError(State.UNDEFINED_PARAMETER, "there is no parameter $1")
             portal = Portal(prepared, (), [False] * len(prepared.columns or ()))
-            result = self._run(portal)
-            if number == len(texts):
-                # A client must not see the success of the last statement if the commit fails.
-                self._session.end_implicit()
+            result = self._run(portal, is_last=number == len(texts))
             yield from map(messages.encode_warning, result.warnings)
             if prepared.columns is not None:
                 yield portal.describe()
             yield from portal.send_rows(result, 0)
 
-    def _run(self, portal: Portal) -> Result:
+    def _prepare(self, text: str, parameter_types: Sequence[SqlType | None]) -> Prepared:
+        prepared = self._session.prepare(text, parameter_types)
+        if len(prepared.columns or ()) > MAX_COLUMNS or len(prepared.parameter_types) > MAX_PARAMETERS:
+            message = f"a statement can have at most {MAX_COLUMNS} columns and {MAX_PARAMETERS} parameters"
+            raise SqlError(State.PROGRAM_LIMIT_EXCEEDED, message)
+        return prepared
+
+    def _run(self, portal: Portal, *, is_last: bool) -> Result:
+        """Execute a statement. `is_last` means that it ends its `Query`, or that `Sync` follows it.
+
+        A statement that is alone is its own transaction, which the session can repeat after a conflict. The last of several
+        reports a failed commit as its own error: psycopg cannot continue after an error that belongs to no statement.
+        """
+        if not is_last:
+            self._session.begin_implicit()
         result = self._session.execute(portal.prepared, portal.parameters)
-        if result.tag in ("COMMIT", "ROLLBACK") and self._session.status == "I":
-            self._portals.clear()
+        if is_last:
+            self._session.end_implicit()
         return result
 
     def _deallocate(self, name: str | None) -> None:
@@ -212,7 +224,7 @@ class Backend:
         if len(texts) > 1:
             raise SqlError(State.SYNTAX_ERROR, "cannot insert multiple commands into a prepared statement")
         declared = [find_declared_type(number) for number in message.type_numbers]
-        prepared = self._session.prepare(texts[0], declared)
+        prepared = self._prepare(texts[0], declared)
         numbers = [
             number if declared_type else inferred or SqlType.TEXT
             for number, declared_type, inferred in zip_longest(message.type_numbers, declared, prepared.parameter_types)
@@ -252,10 +264,7 @@ class Backend:
         if (result := portal.result) is None:
             if name:
                 self._portals.require_memory()
-            # A statement that is alone before `Sync` is its own transaction, which the session can repeat after a conflict.
-            if not self._input.startswith(_SYNC):
-                self._session.begin_implicit()
-            result = self._run(portal)
+            result = self._run(portal, is_last=self._input.startswith(_SYNC))
             if 0 < max_rows <= len(result.rows):
                 self._portals.grow(name, measure_rows(result.rows))
             yield from map(messages.encode_warning, result.warnings)
