@@ -53,7 +53,6 @@ class Session:
         """Called from any thread after a notification has been added."""
         self.on_deallocate: Callable[[str | None], None] = lambda _: None
         """Removes a prepared statement of the protocol, or all for None."""
-        self.on_close_portals: Callable[[], None] = lambda: None
         self._instances = instances
         self._client = client
         self._settings = Settings(timeout_seconds)
@@ -81,7 +80,7 @@ class Session:
     def prepare(self, text: str, parameter_types: Sequence[SqlType | None] = ()) -> Prepared:
         """Check one statement. None stands for a type that is to be inferred."""
         with self._run_statement():
-            statements = split_statements(text) or [""]
+            statements = (split_statements(text) or [""]) if ";" in text else [text]
             if len(statements) > 1:
                 raise SqlError(State.SYNTAX_ERROR, "cannot insert multiple commands into a prepared statement")
             command = commands.parse_command(statements[0])
@@ -211,8 +210,9 @@ class Session:
             case commands.Begin():
                 if self.status == IN_TRANSACTION:
                     self._warnings.append("there is already a transaction in progress")
-                self._assign(command.modes, is_local=True)
+                # If a mode is refused, the transaction fails, so that a script does not continue with separate commits.
                 self.status = IN_TRANSACTION
+                self._assign(command.modes, is_local=True)
                 return Result(command.tag)
             case commands.End():
                 return Result(self._end(command))
@@ -239,7 +239,6 @@ class Session:
                 self.on_deallocate(name)
                 return Result("DEALLOCATE ALL" if name is None else "DEALLOCATE")
             case commands.CloseAll():
-                self.on_close_portals()
                 return Result("CLOSE CURSOR ALL")
             case commands.Discard(subject):
                 if subject == "ALL":
@@ -257,7 +256,6 @@ class Session:
     def _discard_all(self) -> None:
         if self.status != IDLE:
             raise SqlError(State.ACTIVE_SQL_TRANSACTION, "DISCARD ALL cannot run inside a transaction block")
-        self.on_close_portals()
         self.on_deallocate(None)
         self._settings.reset_all()
         self._channels.unlisten(None)

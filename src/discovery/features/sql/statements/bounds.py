@@ -22,7 +22,7 @@ class Bounds(NamedTuple):
         return Bounds(self.keys | other.keys, self.prefixes | other.prefixes)
 
     def includes(self, key: str) -> bool:
-        return key in self.keys or any(key.startswith(prefix) for prefix in self.prefixes)
+        return key in self.keys or key.startswith(tuple(self.prefixes))
 
 
 ALL_KEYS: Final = Bounds(prefixes=frozenset({""}))

@@ -1,7 +1,6 @@
 """Requests to the KV store, and their errors as SQLSTATEs."""
 
 import base64
-import itertools
 import json
 from collections.abc import Iterator, Mapping, Sequence
 from http import HTTPStatus
@@ -9,11 +8,10 @@ from typing import Any, Final, NamedTuple
 
 from discovery.cli.bulk_keys import decode_pairs, decode_value, key_path, read_pairs
 from discovery.cli.client import Client, RequestError, StatusError
+from discovery.model.errors import is_client_status
 
 from ..errors import SqlError, State
 
-_KEYS_PER_READ: Final = 32
-"""With values of 512 KiB, a response then has 16 MiB of them."""
 _MAX_PREFIX_LENGTH: Final = 512
 """A prefix is a part of the URL, whose length is limited."""
 _NOT_APPLIED: Final = ("No cluster leader", "No known Consul servers", "No path to datacenter")
@@ -61,12 +59,10 @@ def read_prefix(client: Client, prefix: str) -> Iterator[Entry]:
         raise _translate(error) from None
 
 
-def read_keys(client: Client, keys: Sequence[str]) -> Iterator[Entry]:
-    """Yield the entries of those keys that exist and are readable. Raises `SqlError`."""
-    remaining = filter(None, keys)
+def read_keys(client: Client, keys: Sequence[str]) -> list[Entry]:
+    """Return the entries of those keys that exist and are readable. Raises `SqlError`."""
     try:
-        while batch := list(itertools.islice(remaining, _KEYS_PER_READ)):
-            yield from (_decode(pair) for pair in _read_batch(client, batch) if pair["ModifyIndex"])
+        return [_decode(pair) for pair in _read_batch(client, [key for key in keys if key]) if pair["ModifyIndex"]]
     except RequestError as error:
         raise _translate(error) from None
 
@@ -118,7 +114,7 @@ def _is_refused(error: RequestError) -> bool:
     """Return whether a failed write has certainly not been applied."""
     if not isinstance(error, StatusError):
         return False
-    return error.status < HTTPStatus.INTERNAL_SERVER_ERROR or any(text in error.text for text in _NOT_APPLIED)
+    return is_client_status(error.status) or any(text in error.text for text in _NOT_APPLIED)
 
 
 def _translate_refusal(errors: Sequence[Mapping[str, Any]], operations: Sequence[Mapping[str, Any]]) -> SqlError:

@@ -1,6 +1,6 @@
 """Keys as one transaction sees them: what it has read, with its own writes on top."""
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
 from discovery.cli.client import Client
@@ -12,6 +12,8 @@ from .keys import SPLIT_HINT, Entry, read_keys, read_prefix, write_changes
 MAX_BYTES: Final = 64 * 1024 * 1024
 MAX_CHANGES: Final = 128
 """Operations in one request to `/v1/txn`."""
+_KEYS_PER_READ: Final = 32
+"""With values of 512 KiB, a response then has 16 MiB of them."""
 _ENTRY_BYTES: Final = 256
 """Memory of an entry apart from its key and data, so that the limit also holds for many small keys."""
 
@@ -31,11 +33,14 @@ class Transaction:
     def read(self, bounds: Bounds) -> list[Entry]:
         """Return the entries within the bounds, ordered by key. Raises `SqlError`."""
         for prefix in sorted(bounds.prefixes):
-            if not any(prefix.startswith(known) for known in self._known.prefixes):
+            self._check_interruption()
+            if not prefix.startswith(tuple(self._known.prefixes)):
                 self._add(read_prefix(self._client, prefix), Bounds(prefixes=frozenset({prefix})))
-        if missing := sorted(key for key in bounds.keys if not self._known.includes(key)):
-            self._add(read_keys(self._client, missing), Bounds(keys=frozenset(missing)))
-        keys = filter(bounds.includes, self._stored.keys() | self._changes.keys()) if bounds.prefixes else bounds.keys
+        missing = sorted(self._select(bounds.keys, lambda key: not self._known.includes(key)))
+        self._count(map(Entry, missing))
+        if missing:
+            self._add(self._read_keys(missing), Bounds(keys=frozenset(missing)))
+        keys = self._select(self._stored.keys() | self._changes.keys(), bounds.includes) if bounds.prefixes else bounds.keys
         return [entry for key in sorted(keys) if (entry := self.get(key)) is not None]
 
     def get(self, key: str) -> Entry | None:
@@ -49,13 +54,9 @@ class Transaction:
 
     def write(self, changes: Mapping[str, Entry | None]) -> None:
         """Change keys that have been read. None deletes a key. Raises `SqlError` above a limit."""
-        for key, entry in changes.items():
-            if entry is not None:
-                self._count(entry)
-            self._changes[key] = entry and self.preview(entry)
-        if len(self._changes) + sum(new is None and name in self._stored for name, new in self._changes.items()) > MAX_CHANGES:
-            message = f"a transaction can change at most {MAX_CHANGES} keys, and a deleted key counts twice"
-            raise SqlError(State.PROGRAM_LIMIT_EXCEEDED, message, SPLIT_HINT)
+        self._count(filter(None, changes.values()))
+        self._changes |= {key: entry and self.preview(entry) for key, entry in changes.items()}
+        check_change_count(len(self._changes) + sum(new is None and key in self._stored for key, new in self._changes.items()))
 
     def save(self) -> Callable[[], None]:
         """Return a function that undoes the later writes."""
@@ -71,22 +72,40 @@ class Transaction:
         if self._changes:
             write_changes(self._client, self._changes, self._stored)
 
+    def _select(self, keys: Iterable[str], is_wanted: Callable[[str], bool]) -> Iterator[str]:
+        for key in keys:
+            self._check_interruption()
+            if is_wanted(key):
+                yield key
+
+    def _read_keys(self, keys: Sequence[str]) -> Iterator[Entry]:
+        for start in range(0, len(keys), _KEYS_PER_READ):
+            self._check_interruption()
+            yield from read_keys(self._client, keys[start : start + _KEYS_PER_READ])
+
     def _add(self, entries: Iterable[Entry], bounds: Bounds) -> None:
         for entry in entries:
             self._check_interruption()
             if not self._known.includes(entry.key):
-                self._count(entry)
+                self._count([entry])
                 self._stored[entry.key] = entry
         self._known = self._known.join(bounds)
 
-    def _count(self, entry: Entry) -> None:
-        self._bytes += measure(entry)
+    def _count(self, entries: Iterable[Entry]) -> None:
+        self._bytes += sum(map(measure, entries))
         if self._bytes > MAX_BYTES:
             raise SqlError(
                 State.PROGRAM_LIMIT_EXCEEDED,
                 f"the transaction needs more than {MAX_BYTES >> 20} MiB of keys",
                 "Add a condition such as key LIKE 'config/%', key = … or key IN (…) to each use of kv.",
             )
+
+
+def check_change_count(count: int) -> None:
+    """Raise `SqlError` if a transaction cannot have so many changes."""
+    if count > MAX_CHANGES:
+        message = f"a transaction can change at most {MAX_CHANGES} keys, and a deleted key counts twice"
+        raise SqlError(State.PROGRAM_LIMIT_EXCEEDED, message, SPLIT_HINT)
 
 
 def measure(entry: Entry) -> int:

@@ -6,7 +6,7 @@ that a statement matches is checked at the commit, even if its value stays the s
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
-from typing import ClassVar, TypeAlias
+from typing import ClassVar, Final, TypeAlias
 
 from sqlglot import exp
 
@@ -19,10 +19,12 @@ from ..types import Column, SqlType
 from .assignments import assign, check_names, check_types, coerce, is_untyped
 from .bounds import Bounds
 from .executor import EXCLUDED_ROWS, KV_COLUMNS, TARGET_ROWS, Arguments, Executor
-from .keys import Entry
-from .transaction import Transaction
+from .keys import SPLIT_HINT, Entry
+from .transaction import Transaction, check_change_count
 
 Changes: TypeAlias = Mapping[str, Entry]
+_MAX_PROPOSED_ROWS: Final = 10_000
+"""Rows of an `INSERT`, including those that `ON CONFLICT` skips."""
 
 
 class Write(ABC):
@@ -120,6 +122,7 @@ class Write(ABC):
     ) -> list[Row]:
         """Replace keys by entries, and return the rows of `RETURNING`. Its subqueries see `kv` as it was before."""
         transaction = arguments.transaction
+        check_change_count(len(entries))
         keys = [entry.key for entry in entries]
         taken = {entry.key for entry in transaction.read(Bounds(keys=frozenset(keys)))}.difference(removed)
         for key in keys:
@@ -183,7 +186,10 @@ class Insert(Write):
         return self._build_assignments(conflict, [target], conflict.args.get("where"))
 
     def execute(self, arguments: Arguments) -> Result:
-        entries = [assign(None, self._names, row) for row in self._executor.run(self._source, arguments)]
+        rows = self._executor.run(self._source, arguments)
+        if len(rows) > _MAX_PROPOSED_ROWS:
+            raise SqlError(State.PROGRAM_LIMIT_EXCEEDED, f"an INSERT can have at most {_MAX_PROPOSED_ROWS} rows", SPLIT_HINT)
+        entries = [assign(None, self._names, row) for row in rows]
         updates: Changes = {}
         if self._conflict is not None:
             existing = arguments.transaction.read(Bounds(keys=frozenset(entry.key for entry in entries)))
@@ -288,4 +294,6 @@ def _name_source(source: exp.Expr, names: Sequence[str]) -> exp.Expr:
 
 def _assign_rows(rows: Sequence[Row], names: Sequence[str], transaction: Transaction) -> Changes:
     """Return the new entries by their old keys. Of several joined rows for a key, one counts, as in PostgreSQL."""
-    return {str(key): assign(transaction.get(str(key)), names, values) for key, *values in rows}
+    by_key = {str(row[0]): row for row in rows}
+    check_change_count(len(by_key))
+    return {key: assign(transaction.get(key), names, row[1:]) for key, row in by_key.items()}
