@@ -95,6 +95,13 @@ def test_feed_without_an_index_returns_the_current_index(harness: StoreHarness) 
     assert (found.changes, found.index, found.complete) == ([], 2, True)
 
 
+def test_feed_advances_past_changes_that_do_not_match(harness: StoreHarness) -> None:
+    harness.set("k")
+    harness.set("l")
+    found = harness.store.changes(r.ChangesRequest(min_query_index=1, kinds=["node"]))
+    assert (found.index, found.value.changes, found.value.index) == (1, [], 2)
+
+
 def test_feed_reports_missing_changes(harness: StoreHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(change_feed, "CAPACITY", 4)
     store = StateStore(SCHEMA)

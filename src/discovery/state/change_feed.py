@@ -7,9 +7,9 @@ The latest transitions of the catalog are stored separately with their content, 
 """
 
 from bisect import bisect_right
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import islice, takewhile
+from itertools import islice, product, takewhile
 from typing import Any, Final
 
 import msgspec
@@ -173,6 +173,27 @@ class ChangeFeed:
                 last_changes[record.item] = record
         return _first_batch([*reversed(last_changes.values())]), self.is_complete_after(index)
 
+    def list_former_names(self, index: int, changes: Sequence[Change]) -> list[Change]:
+        """Return a deletion for each other name of node and service that an object of `changes` has had after `index`."""
+        changes = [change for change in changes if change.kind != KEY]
+        nodes: defaultdict[str, set[str]] = defaultdict(set)
+        services: defaultdict[ItemKey, set[str]] = defaultdict(set)
+        for record in _take_after(index, reversed(self._records)) if changes else ():
+            if record.former_node:
+                nodes[record.item[1]].add(record.former_node)
+            elif record.services:
+                services[record.item].update(record.services)
+        deletions = []
+        for change in changes:
+            node_key = fold(change.node_name)
+            service_names = services.get((change.kind, node_key, fold(change.id)), ("",))
+            names = set(product((change.node_name, *nodes.get(node_key, ())), service_names))
+            deletions += [
+                Change(index=change.index, kind=change.kind, node_name=node, id=change.id, service_name=service, deleted=True)
+                for node, service in sorted(names - {(change.node_name, get_service_name(change))})
+            ]
+        return deletions
+
     def is_complete_after(self, index: int) -> bool:
         return index >= self._complete_after
 
@@ -256,6 +277,13 @@ def watched_topics(request: ChangesRequest) -> tuple[Topic, ...]:
     """Return the topics to watch for further changes that may match `request`."""
     topics = {KEY: (PREFIX, request.key_prefix), NODE: NODES, SERVICE: SERVICES, CHECK: CHECKS}
     return tuple(topics[kind] for kind in request.kinds or KINDS if kind in topics)
+
+
+def get_service_name(change: Change) -> str:
+    """Return the service that a changed instance or check belongs to, or an empty text."""
+    if change.service is not None:
+        return change.service.service
+    return change.service_name if change.check is None else change.check.service_name
 
 
 def to_change(record: ChangeRecord, kv: KVStore, catalog: Catalog) -> Change:

@@ -318,7 +318,9 @@ class StateStore:
             return QueryResult(min_index + 1, ChangeBatch([], self.index, complete=False), _NO_TOPICS)
         last_index = found[-1].index if found else min_index or self.index
         changes = [to_change(record, self.kv, self.catalog) for record in found]
-        return QueryResult(last_index, ChangeBatch(changes, last_index, complete=complete), watched_topics(request))
+        # Without this advance, enough changes that do not match would end in a reset.
+        batch = ChangeBatch(changes, last_index if found else self.index, complete=complete)
+        return QueryResult(last_index, batch, watched_topics(request))
 
     def read_last_change(self, *, with_keys: bool) -> QueryResult[None]:
         """Return the index of the last restore or change of the catalog, optionally also of the keys."""

@@ -209,6 +209,21 @@ async def test_changes_are_filtered_one_by_one(client: Client) -> None:
     assert found == [("key", "b", False), ("node", "", False), ("service", "w", True)]
 
 
+async def test_changes_report_objects_that_a_token_no_longer_sees(client: Client) -> None:
+    await client.register("N1", "renamed", "web")
+    await client.register("N2", "removed", "web")
+    index = client.server.server.store.index
+    await client.register("N1", "renamed", "db")
+    await client.register("N1", "renamed", "secret")
+    await client.register("N1", "hidden", "secret")
+    await client.call(methods.CATALOG_DEREGISTER, r.DeregisterRequest(node="N2"))
+    await client.tokens.grant("t", "service:read:web", "node:read:N1", "node:read:N2")
+    reply = await client.call(methods.INTERNAL_CHANGES, r.ChangesRequest(min_query_index=index), "t")
+    found = [(change.node_name, change.id, change.service_name, change.deleted) for change in reply.changes]
+    assert found == [("N1", "renamed", "web", True), ("N2", "removed", "web", True), ("N2", "", "", True)]
+    assert reply.former is None
+
+
 # --- Prepared queries -------------------------------------------------------------------------------------------------
 
 

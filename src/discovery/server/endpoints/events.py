@@ -9,6 +9,7 @@ from discovery.acl.permissions import EVENT, KEY, KEYRING, NODE, SERVICE
 from discovery.model import methods
 from discovery.model import requests as r
 from discovery.model.errors import DiscoveryError, InvalidRequest, RequestFailed
+from discovery.model.identifiers import fold
 from discovery.model.requests import (
     ChangesReply,
     ChangesRequest,
@@ -20,9 +21,11 @@ from discovery.model.requests import (
 )
 from discovery.model.service_rules import format_errors
 from discovery.server.access import keys
-from discovery.server.access.call import READ, WRITE, Call, Rule, keep, requires, when_selecting
+from discovery.server.access.call import READ, WRITE, Call, Rule, requires, select, when_selecting
 from discovery.server.context import ServerContext
 from discovery.server.options import Gossip
+from discovery.state.change_feed import get_service_name
+from discovery.tasks import in_batches
 
 _KEYRING_OPERATIONS: Final = ("list", "install", "use", "remove")
 
@@ -44,7 +47,7 @@ def install(server: ServerContext, gossip: Gossip) -> None:
         methods.INTERNAL_CHANGES,
         partial(_get_changes, server),
         rule=Rule(
-            filter=keep("changes", _sees_change, KEY, NODE, SERVICE),
+            filter=_filter_changes,
             may_hide=when_selecting(lambda request: True, KEY, NODE, SERVICE),
         ),
         allow_stale=True,
@@ -87,18 +90,35 @@ def _check_keyring(call: Call) -> None:
 async def _get_changes(server: ServerContext, request: ChangesRequest) -> ChangesReply:
     result = (await server.blocking_queries.run_request(request, lambda: server.store.changes(request))).value
     index = result.index or 1
-    return server.build_reply(ChangesReply, request, index, changes=result.changes, complete=result.complete)
+    former = server.store.feed.list_former_names(request.min_query_index, result.changes) if server.identities.enabled else None
+    return server.build_reply(
+        ChangesReply, request, index, changes=result.changes, complete=result.complete, former=former or None
+    )
+
+
+async def _filter_changes(call: Call, reply: ChangesReply) -> ChangesReply:
+    """Remove hidden changes. An object that the token could see under an earlier name counts as deleted."""
+    former, reply = reply.former, msgspec.structs.replace(reply, former=None)
+    if call.sees_all((KEY, NODE, SERVICE)):
+        return reply
+    deletions = {_identify(change): change for change in await select(call, former or (), _sees_change)}
+    visible = []
+    async for batch in in_batches(reply.changes):
+        for change in batch:
+            if shown := change if _sees_change(call, change) else deletions.get(_identify(change)):
+                visible.append(shown)
+    return reply if visible == reply.changes else call.mark_filtered(reply, changes=visible)
+
+
+def _identify(change: r.Change) -> tuple[str, str, str]:
+    return change.kind, fold(change.node_name), change.id
 
 
 def _sees_change(call: Call, change: r.Change) -> bool:
     """Return whether the token may see an event of the event stream. Events of deleted objects have only names."""
     if change.kind == "key":
         return keys.sees_key(call, change.key)
-    service = change.service_name
-    if change.service is not None:
-        service = change.service.service
-    elif change.check is not None:
-        service = change.check.service_name
+    service = get_service_name(change)
     return call.allows(NODE, READ, change.node_name) and (
         change.kind == "node" or (change.kind == "check" and not service) or call.allows(SERVICE, READ, service)
     )
