@@ -83,10 +83,10 @@ def _json(field: str, empty: object) -> _Field:
 
 
 def _decode_text(record: Record) -> str | None:
-    """Return the value of a key, or None if it has none or if it is not a valid text. No text of PostgreSQL contains NUL."""
-    if record["Value"] is None:
+    """Return the value of a key, or None if it was deleted or is not a valid text. No text of PostgreSQL contains NUL."""
+    if record["Action"] == "deleted":
         return None
-    value = base64.b64decode(record["Value"])
+    value = base64.b64decode(record["Value"] or "")
     try:
         return None if b"\0" in value else value.decode()
     except UnicodeDecodeError:
@@ -119,11 +119,6 @@ _KV: Final = Table(list_columns(
 ))
 # fmt: on
 
-HISTORY_PATHS: Final = {
-    "check_history": "/v1/history/checks",
-    "catalog_history": "/v1/history/catalog",
-    "kv_history": "/v1/history/kv",
-}
 STATUS_TABLE: Final = "sql_status"
 
 TABLES: Final[Mapping[str, Table]] = {
@@ -186,6 +181,7 @@ TABLES: Final[Mapping[str, Table]] = {
         old_status=_text_or_null("OldStatus"),
         status=_text_or_null("Status"),
         output=_text("Output"),
+        action=_text("Action"),
     ),
     "catalog_history": _define(
         None,

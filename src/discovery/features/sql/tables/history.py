@@ -2,18 +2,38 @@
 
 import threading
 import time
-from typing import Final
+from typing import Final, NamedTuple
 
 from discovery.cli.client import Client, RequestError, StatusError
 
 from ..engine import Connection
-from .definitions import HISTORY_PATHS, TABLES, Record
+from .definitions import TABLES, Record
 from .reading import decode
 
 _PAGE_ROWS: Final = 10_000
 _MIN_REMOVED_ROWS: Final = 50_000
 """Number of deleted rows from which the table is rewritten. In memory, DuckDB does not free them by itself."""
 _OUTAGES: Final = (429, 500, 503)
+
+
+class _Source(NamedTuple):
+    path: str
+    item: str
+    """Expressions that identify the check, node, instance or key of a row."""
+
+
+HISTORY_TABLES: Final = {
+    "check_history": _Source("/v1/history/checks", "lower(node), lower(check_id)"),
+    "catalog_history": _Source("/v1/history/catalog", "lower(node), lower(service_id)"),
+    "kv_history": _Source("/v1/history/kv", "key"),
+}
+
+# Like the history itself, the table retains the row with the state that an item had at the start.
+_DELETE_EXPIRED: Final = """
+    DELETE FROM {name} WHERE time <= $1::TIMESTAMPTZ AND rowid IN (
+        SELECT rowid FROM {name} WHERE time <= $1::TIMESTAMPTZ
+        QUALIFY action = 'deleted' OR time < max(time) OVER (PARTITION BY {item})
+    )"""
 
 
 class HistoryCopy:
@@ -23,6 +43,7 @@ class HistoryCopy:
         self._connection = connection
         self._name = name
         self._table = TABLES[name]
+        self._source = HISTORY_TABLES[name]
         self._lock = threading.Lock()
         self._cursor = ""
         self._removed_rows = 0
@@ -66,7 +87,7 @@ class HistoryCopy:
         with connection.transaction():
             while page["More"]:
                 cursor = page["Cursor"]
-                page = decode(client.get(HISTORY_PATHS[self._name], {"after": cursor or True, "limit": _PAGE_ROWS}).body, dict)
+                page = decode(client.get(self._source.path, {"after": cursor or True, "limit": _PAGE_ROWS}).body, dict)
                 if page["Reset"] or not cursor:
                     connection.create_table(self._name, self._table.columns)
                 connection.load(self._name, self._table.to_rows(page["Rows"]))
@@ -76,7 +97,7 @@ class HistoryCopy:
         self._read_time = time.monotonic()
 
     def _remove_before(self, start: str) -> None:
-        deleted = self._connection.execute(f"DELETE FROM {self._name} WHERE time < ?::TIMESTAMPTZ", [start])
+        deleted = self._connection.execute(_DELETE_EXPIRED.format(name=self._name, item=self._source.item), [start])
         self._removed_rows += deleted[0][0]
         if self._removed_rows > _MIN_REMOVED_ROWS:
             self._connection.execute(f"CREATE OR REPLACE TABLE {self._name} AS SELECT * FROM {self._name}")

@@ -12,8 +12,8 @@ from ..engine import Connection, Database
 from ..errors import SqlError, State
 from ..results import Row
 from .catalog_copy import CatalogCopy
-from .definitions import CATALOG_TABLES, HISTORY_PATHS, STATUS_TABLE, TABLES
-from .history import HistoryCopy
+from .definitions import CATALOG_TABLES, STATUS_TABLE, TABLES
+from .history import HISTORY_TABLES, HistoryCopy
 from .listeners import CATALOG_KINDS, KEY_KINDS, Listeners, parse_channel
 from .reading import request_errors
 from .stream import Batch, ChangeStream
@@ -37,14 +37,14 @@ class Instance:
         # The agent may be configured to serve stale reads, which can be older than the start of the stream.
         reader = client._replace(scope={**client.scope, "consistent": True}) if follows else client
         self._catalog = CatalogCopy(self.database.connect(), reader)
-        self._histories = {name: HistoryCopy(self.database.connect(), name) for name in HISTORY_PATHS}
+        self._histories = {name: HistoryCopy(self.database.connect(), name) for name in HISTORY_TABLES}
         self._listeners = Listeners()
         self._streams: dict[tuple[str, ...], ChangeStream] = {}
         self._stream_locks = {kinds: threading.Lock() for kinds in (CATALOG_KINDS, KEY_KINDS)}
         self._use_lock = threading.Lock()
         self._is_closed = False
         connection = self.database.connect()
-        for name in TABLES.keys() - CATALOG_TABLES.keys() - HISTORY_PATHS.keys():
+        for name in TABLES.keys() - CATALOG_TABLES.keys() - HISTORY_TABLES.keys():
             connection.create_table(name, TABLES[name].columns)
         connection.close()
 
