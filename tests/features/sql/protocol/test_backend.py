@@ -113,6 +113,13 @@ def test_notifications_wait_for_the_end_of_the_transaction() -> None:
     assert send(backend, SYNC) == ["A\0\0\0\0channel\0a", "ZI"]
 
 
+def test_flush_after_sync_does_not_delay_notifications() -> None:
+    backend, session = start()
+    send(backend, SYNC, FLUSH)
+    session.notify("a")
+    assert summarize(backend.take_notifications()) == ["A\0\0\0\0channel\0a"]
+
+
 @asynccontextmanager
 async def connect(session: ModelSession, first: bytes) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.Task[None]]]:
     """Serve the session on a socket, send `first`, and read up to the second `ReadyForQuery`."""

@@ -24,6 +24,8 @@ _SYNC: Final = b"S"
 _FLUSH: Final = b"H"
 _FUNCTION_CALL: Final = b"F"
 _ENDS_WITH_READY: Final = (_QUERY, _SYNC, _FUNCTION_CALL)
+_WITHOUT_EFFECT: Final = (_FLUSH, b"d", b"c", b"f")
+"""A client may send `CopyData`, `CopyDone` and `CopyFail` before it sees that `COPY` was refused."""
 _PAUSE: Final = b""
 """Item among the responses that makes `Backend.respond` return."""
 
@@ -138,7 +140,9 @@ class Backend:
                 yield from self._handle(kind, body)
 
     def _handle(self, kind: bytes, body: bytes) -> Iterator[bytes]:
-        self._is_ready = self._is_discarding = False
+        self._is_discarding = False
+        # psycopg sends `Flush` after the last `Sync` of a pipeline, and then waits for notifications.
+        self._is_ready &= kind in _WITHOUT_EFFECT
         try:
             yield from _HANDLERS[kind](self, body)
         except SqlError as error:
@@ -301,8 +305,6 @@ _HANDLERS: Final[Mapping[bytes, Callable[[Backend, bytes], Iterable[bytes]]]] = 
     _EXECUTE: Backend._execute,
     b"C": Backend._close,
     _SYNC: Backend._sync,
-    _FLUSH: Backend._ignore,
     _FUNCTION_CALL: Backend._call_function,
-    # CopyData, CopyDone and CopyFail. A client may send them before it sees that COPY was refused.
-    **dict.fromkeys((b"d", b"c", b"f"), Backend._ignore),
+    **dict.fromkeys(_WITHOUT_EFFECT, Backend._ignore),
 }
