@@ -1,0 +1,26 @@
+"""The part of PostgreSQL's system catalog that psql, Grafana and drivers read. `tests/features/sql/recorded` has their queries."""
+
+from collections.abc import Mapping
+
+from sqlglot import exp
+
+from ..engine import Connection, Statement
+from .functions import FUNCTIONS
+from .relations import RELATIONS, create_settings
+from .rewriting import rewrite
+
+__all__ = ["install", "rewrite"]
+
+
+def install(connection: Connection, statement: Statement, settings: Mapping[str, str]) -> None:
+    """Give a connection the system tables and functions that a statement names. Raise `SqlError`."""
+    called = {call.name.lower() for call in statement.tree.find_all(exp.Anonymous)}
+    for signature, template in FUNCTIONS.items():
+        if signature.partition("(")[0] in called:
+            connection.create_function(signature, template)
+    relations = {name: RELATIONS[name] for name in statement.tables if name in RELATIONS}
+    if "current_setting" in called or "pg_settings" in statement.tables:
+        relations["pg_settings"] = create_settings(settings)
+    for name, relation in relations.items():
+        connection.create_table(name, relation.columns, temporary=True)
+        connection.load(name, relation.rows)

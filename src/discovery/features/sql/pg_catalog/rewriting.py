@@ -1,0 +1,108 @@
+"""Replacement of constructs that tools use on system tables, and that the engine does not have."""
+
+from typing import Final
+
+from sqlglot import exp
+
+from ..engine.parsing import find_cte, get_table_name
+from ..errors import SqlError, State
+from .relations import EMPTY_TABLES
+
+_AGGREGATES: Final = ("count", "min", "max", "sum", "avg", "every", "bool_and", "bool_or")
+_GRAFANA_CALLS: Final = {"generate_series", "array_lower", "array_upper", "string_to_array", "current_setting"}
+
+
+def rewrite(tree: exp.Expr) -> exp.Expr:
+    """Change the tree of a statement in place, and return it. Raise `SqlError`."""
+    for select in list(tree.find_all(exp.Select)):
+        if _is_search_path(select):
+            _replace_clauses(select, exp.select(exp.Literal.string("public")))
+        elif _has_no_rows(select):
+            _remove_sources(select)
+    for cast in list(tree.find_all(exp.Cast)):
+        if (type_name := _get_type_name(cast)) in ("regclass", "regtype", "regproc"):
+            _replace_reference(cast, type_name)
+    return tree
+
+
+def _is_search_path(select: exp.Select) -> bool:
+    """Return whether this is Grafana's subquery for the schemas of the search path, which uses an array as a table."""
+    return (
+        isinstance(select.find_ancestor(exp.In, exp.Select), exp.In)
+        and not select.args.get("where")
+        and {call.name.lower() for call in select.find_all(exp.Anonymous)} == _GRAFANA_CALLS
+        and {text.name for text in select.find_all(exp.Literal) if text.is_string} == {'"$user"', "search_path", ","}
+    )
+
+
+def _has_no_rows(select: exp.Select) -> bool:
+    """Return whether a query reads an empty system table in such a way that it cannot return a row."""
+    joins = select.args.get("joins") or ()
+    if not (source := select.args.get("from_")) or select.is_star or any(join.side in ("RIGHT", "FULL") for join in joins):
+        return False
+    if not any(_is_empty(each.this) for each in (source, *joins) if not each.args.get("side")):
+        return False
+    if group := select.args.get("group"):
+        return bool(group.expressions) and not group.find(exp.Tuple, exp.Rollup, exp.Cube, exp.GroupingSets)
+    # An aggregate of no rows is one row.
+    calls = [call.name.lower() for call in select.find_all(exp.Anonymous) if call.parent_select is select]
+    return not select.args.get("having") and not any(name in _AGGREGATES or name.endswith("_agg") for name in calls)
+
+
+def _is_empty(source: exp.Expr) -> bool:
+    if isinstance(source, exp.Subquery):
+        return isinstance(source.this, exp.Select) and _has_no_rows(source.this)
+    return isinstance(source, exp.Table) and get_table_name(source) in EMPTY_TABLES and find_cte(source) is None
+
+
+def _remove_sources(select: exp.Select) -> None:
+    """Keep only the names of the columns, and the parameters, for which the client still sends values."""
+    columns = [exp.alias_(_create_null(each), _name_column(each), quoted=True) for each in select.expressions]
+    parameters = [each.parent if isinstance(each.parent, exp.Cast) else each for each in select.find_all(exp.Parameter)]
+    uses = [exp.Is(this=exp.Cast(this=each.copy(), to=exp.DataType.build("text")), expression=exp.null()) for each in parameters]
+    _replace_clauses(select, exp.select(*columns).where(exp.and_(exp.false(), *uses)))
+
+
+def _create_null(column: exp.Expr) -> exp.Expr:
+    """Return NULL, as a number for the columns on which tools join, which have names such as `oid` and `inhrelid`."""
+    value = column.unalias()
+    is_number = isinstance(value, exp.Column) and value.name.endswith(("oid", "relid"))
+    return exp.Cast(this=exp.null(), to=exp.DataType.build("int")) if is_number else exp.null()
+
+
+def _name_column(column: exp.Expr) -> str:
+    while isinstance(column, exp.Cast):
+        column = column.this
+    return column.alias_or_name if isinstance(column, exp.Alias | exp.Column | exp.Anonymous) else "?column?"
+
+
+def _replace_clauses(select: exp.Select, new: exp.Select) -> None:
+    # An entry of WITH that is removed would no longer hide the table of its name, but nothing names it any more.
+    for clause in {*select.args, *new.args}:
+        select.set(clause, new.args.get(clause))
+
+
+def _get_type_name(cast: exp.Cast) -> str:
+    kind = cast.to.args.get("kind")
+    if isinstance(kind, exp.Expr):
+        return kind.name.lower()
+    return cast.to.name.lower() if isinstance(cast.to, exp.ObjectIdentifier) else cast.to.sql().lower()
+
+
+def _replace_reference(cast: exp.Cast, type_name: str) -> None:
+    """Replace a cast to a type such as `regclass`, whose values are numbers that PostgreSQL reads and shows as names."""
+    value, parent = cast.this, cast.parent
+    if type_name == "regproc":
+        if not value.is_string:
+            raise SqlError(State.FEATURE_NOT_SUPPORTED, "only a constant can be cast to regproc")
+        cast.replace(exp.Literal.string(value.name.removeprefix("pg_catalog.")))
+        return
+    is_name = value.is_string or isinstance(value, exp.Parameter)
+    number = exp.Anonymous(this=f"{type_name}in", expressions=[value]) if is_name else value
+    name = exp.Anonymous(this=f"{type_name}out", expressions=[number.copy()])
+    if isinstance(parent, exp.EQ | exp.NEQ | exp.In) or (isinstance(parent, exp.Cast) and _get_type_name(parent) == "oid"):
+        cast.replace(number)
+    elif isinstance(parent, exp.Select):
+        cast.replace(exp.alias_(name, type_name if is_name else _name_column(cast), quoted=True))
+    else:
+        cast.replace(name)
