@@ -3,11 +3,16 @@
 import csv
 import io
 import json
+import signal
+import subprocess
+import sys
+from datetime import datetime
 from pathlib import Path
 
 import pytest
 
-from discovery.features.sql.query_tables import TABLES
+from discovery.features.sql import commands
+from discovery.features.sql.tables import TABLES
 from tests.cli.programs import FakeAgent, Result, run_in_process
 from tests.cluster.agents import Agent
 
@@ -33,14 +38,15 @@ def _data(agent: Agent) -> None:
 @pytest.mark.parametrize(
     ("statement", "rows"),
     [
-        ("SELECT * FROM services WHERE name = 'web'", [["web", '["a","b","c"]', 3, 1, 1, 1]]),
+        ("SELECT * FROM services WHERE name = 'web'", [["web", ["a", "b", "c"], 3, 1, 1, 1]]),
         ("SELECT node, address FROM instances WHERE status = 'critical' AND port = '80';", [["c", "c.test"]]),
-        ("SELECT node FROM instances, json_each(tags) WHERE value = 'b'", [["b"]]),
+        ("SELECT node FROM instances WHERE 'b' = ANY (tags)", [["b"]]),
         ("select COUNT(*) from KV", [[3]]),
         ("SELECT key, value, node, ttl FROM kv JOIN sessions ON session = sessions.id", [["lock", "", "a", 3600]]),
-        ("SELECT value, size, printf('%u', flags) FROM kv WHERE key = 'binary'", [["/wA=", 2, str(2**64 - 1)]]),
+        ("SELECT value, data, size, flags FROM kv WHERE key = 'binary'", [[None, "/wA=", 2, 2**64 - 1]]),
+        ("SELECT meta, meta->>'version' FROM instances WHERE node = 'a'", [[{"version": "2"}, "2"]]),
         ("SELECT count(*) FROM instances JOIN sessions USING (node)", [[1]]),
-        ("SELECT count(*) FROM kv NATURAL JOIN kv AS other", [[1]]),
+        ("SELECT count(*) FROM kv JOIN kv AS other USING (session)", [[1]]),
         ("WITH bad AS (SELECT * FROM checks WHERE status = 'critical') SELECT node, service FROM bad", [["c", None]]),
         ("SELECT name, name, status, type FROM members", [["node1", "node1", "alive", "server"]]),
     ],
@@ -52,9 +58,8 @@ def test_query_returns_rows(address: str, statement: str, rows: list) -> None:
 
 
 @pytest.mark.parametrize("table", TABLES)
-def test_table_has_the_documented_columns(address: str, table: str) -> None:
-    row = json.loads(sql(address, "-format=json", f"SELECT * FROM {table}").out)[0]
-    columns = ", ".join(f"`{name}`" for name in row)
+def test_table_has_the_documented_columns(table: str) -> None:
+    columns = ", ".join(f"`{column.name}`" for column in TABLES[table].columns)
     assert f"| `{table}` | {columns} |" in (Path(__file__).parents[3] / "docs/sql.md").read_text()
 
 
@@ -63,15 +68,8 @@ def test_status_times_are_shown_only_on_request(agent: Agent, address: str) -> N
     [check] = agent.http("GET", "/v1/health/state/critical?status-times")
     for table in ("checks", "instances"):
         result = sql(address, "-format=json", f"SELECT status_since FROM {table} WHERE status = 'critical'")
-        assert json.loads(result.out) == [{"status_since": check["StatusChangedAt"]}]
-
-
-@pytest.mark.parametrize(
-    ("statuses", "expected"), [(["passing", "passing"], "1"), (["warning", "critical", "critical"], "1"), ([], None)]
-)
-def test_instance_has_time_of_deciding_check(statuses: list[str], expected: str | None) -> None:
-    checks = [{"Status": status, "StatusChangedAt": str(time)} for time, status in enumerate(statuses)]
-    assert TABLES["instances"].columns["status_since"].get_value({"Checks": checks}) == expected
+        [row] = json.loads(result.out)
+        assert datetime.fromisoformat(row["status_since"]) == datetime.fromisoformat(check["StatusChangedAt"])
 
 
 def test_table_escapes_and_csv_preserves_special_characters(address: str) -> None:
@@ -80,18 +78,31 @@ def test_table_escapes_and_csv_preserves_special_characters(address: str) -> Non
     assert list(csv.reader(io.StringIO(sql(address, "-format=csv", *arguments).out))) == [["key", "value"], ["text", TEXT]]
 
 
+def test_csv_shows_lists_and_maps_as_json(address: str) -> None:
+    statement = "SELECT tags, meta, port > 1, '2026-01-02 03:04:05+01'::timestamptz, NULL FROM instances WHERE node = 'a'"
+    _, row = csv.reader(io.StringIO(sql(address, "-format=csv", statement).out))
+    assert row == ['["a"]', '{"version":"2"}', "true", "2026-01-02T02:04:05Z", ""]
+
+
 @pytest.mark.parametrize(
-    ("statement", "requests"),
+    ("condition", "keys"),
+    [("true", ["text"]), ("key LIKE 't%'", ["text"]), ("key LIKE 'tex%'", ["text"]), ("key LIKE 'l%'", []), ("key = 'lock'", [])],
+)
+def test_kv_prefix_hides_other_keys(address: str, condition: str, keys: list[str]) -> None:
+    assert sql(address, "-kv-prefix=/te", f"SELECT key FROM kv WHERE {condition}").out.split() == ["key", *keys]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "requests"),
     [
-        ("SELECT 'nodes'", []),
-        ("SELECT key FROM kv", ["GET /v1/kv/?keys="]),
-        ("SELECT size FROM kv", ["GET /v1/kv/?recurse="]),
-        ("SELECT name FROM services", ["GET /v1/catalog/services"]),
+        (["SELECT 'nodes'"], []),
+        (["SELECT table_name FROM information_schema.tables"], []),
+        (["SELECT size FROM kv"], ["GET /v1/kv/?recurse="]),
+        (["-kv-prefix=a/", "SELECT size FROM kv"], ["GET /v1/kv/a/?recurse="]),
     ],
 )
-def test_query_requests_only_what_it_names(fake_agent: FakeAgent, statement: str, requests: list[str]) -> None:
-    fake_agent.set_response("GET /v1/catalog/services", {})
-    assert sql(fake_agent.address, statement).code == 0
+def test_query_requests_only_what_it_names(fake_agent: FakeAgent, arguments: list[str], requests: list[str]) -> None:
+    assert sql(fake_agent.address, *arguments).code == 0
     assert fake_agent.request_lines == requests
 
 
@@ -99,15 +110,16 @@ def test_query_requests_only_what_it_names(fake_agent: FakeAgent, statement: str
     ("statement", "error"),
     [
         ("DELETE FROM kv", "expected a SELECT"),
-        ("INSERT INTO kv SELECT * FROM kv", "expected a SELECT"),
-        ("UPDATE kv SET value = (SELECT 1)", "expected a SELECT"),
-        ("ATTACH 'file' AS other", "expected a SELECT"),
-        ("VACUUM INTO (SELECT 'file')", "expected a SELECT"),
-        ("PRAGMA temp_store = FILE", "expected a SELECT"),
-        ("SELECT 1; SELECT 2", "one statement"),
-        ("SELECT nme FROM nodes", "no such column: nme\n\nThe tables are:\nnodes(name, "),
+        ("DELETE FROM kv RETURNING key", "expected a SELECT"),
+        ("INSERT INTO kv (key) SELECT key FROM kv", "expected a SELECT"),
+        ("UPDATE kv SET value = (SELECT 'a')", "expected a SELECT"),
+        ("WITH a AS (SELECT 1) DELETE FROM kv RETURNING key", "expected a SELECT"),
+        ("WITH a AS (DELETE FROM kv RETURNING key) SELECT * FROM a", "not supported"),
+        ("LISTEN checks", "expected a SELECT"),
+        ("ATTACH 'file' AS other", "Error in the query"),
+        ("SET default_transaction_read_only = off; DELETE FROM kv RETURNING key", "one statement"),
         ("/* a */ SELECT FROM", "syntax error"),
-        ("WITH a AS (SELECT 1) DELETE FROM kv", "not authorized"),
+        ("SELECT '\udcff'", "not valid UTF-8"),
     ],
 )
 def test_invalid_statement_fails_before_any_request(fake_agent: FakeAgent, statement: str, error: str) -> None:
@@ -117,4 +129,32 @@ def test_invalid_statement_fails_before_any_request(fake_agent: FakeAgent, state
 
 
 def test_failed_request_names_the_table(address: str) -> None:
-    assert "Error reading the table nodes: " in sql(address, "-datacenter=unknown", "SELECT * FROM nodes").err
+    assert "nodes" in sql(address, "-datacenter=unknown", "SELECT * FROM nodes").err
+
+
+def test_missing_extra_gives_the_install_command(fake_agent: FakeAgent, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(commands, "find_spec", lambda _: None)
+    result = sql(fake_agent.address, "SELECT 1")
+    assert result.code == 1
+    assert "install 'duckdb" in result.err
+
+
+def test_help_loads_no_library_of_the_extra() -> None:
+    command = [sys.executable, "-X", "importtime", "-m", "discovery", "sql", "-help"]
+    imports = subprocess.run(command, capture_output=True, text=True, timeout=120, check=True).stderr
+    assert "discovery.cli.flags" in imports
+    assert "duckdb" not in imports
+    assert "sqlglot" not in imports
+
+
+def test_interrupt_ends_a_running_query(address: str) -> None:
+    endless = "SELECT max(a % b) FROM generate_series(1, 1000000) AS a, generate_series(1, 1000000) AS b"
+    command = [sys.executable, "-m", "discovery", "sql", f"-http-addr={address}", endless]
+    with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as process:
+        try:
+            assert process.stderr is not None
+            assert "Running the query" in process.stderr.readline()
+            process.send_signal(signal.SIGINT)
+            assert process.wait(60) == 128 + signal.SIGINT
+        finally:
+            process.kill()

@@ -9,5 +9,5 @@ FEATURE: Final = Feature(
     is_enabled=lambda options: options.ports.sql > 0,
     extra="sql",
     validated_keys=("ports.sql", "sql."),
-    cli={"sql": "Queries the catalog, keys, sessions and members with SQL"},
+    cli={"sql": "Queries the catalog, keys, sessions, members and history with SQL"},
 )

@@ -12,7 +12,8 @@ from typing import Final, NamedTuple
 
 from discovery.cli.client import Client
 
-from .engine import Statement, parse
+from . import pg_catalog
+from .engine import Statement, parse_tree
 from .engine.parsing import limit_depth
 from .errors import SqlError, State
 from .results import Prepared, Result
@@ -44,8 +45,11 @@ class _Savepoint(NamedTuple):
 class Session:
     """One thread at a time may call the methods, except `interrupt`. They block, and raise `SqlError`."""
 
-    def __init__(self, instances: Instances, client: Client, timeout_seconds: float = 0) -> None:
-        """Start idle. `timeout_seconds` is the highest `statement_timeout`, which the caller enforces; 0 is no limit."""
+    def __init__(self, instances: Instances, client: Client, timeout_seconds: float = 0, *, kv_prefix: str = "") -> None:
+        """Start idle. `timeout_seconds` is the highest `statement_timeout`, which the caller enforces; 0 is no limit.
+
+        Queries see only the keys with `kv_prefix`.
+        """
         self.status = IDLE
         self.notifications: deque[tuple[str, str]] = deque()
         """Channels and payloads that wait for the client. The caller removes them, and limits their number."""
@@ -55,6 +59,7 @@ class Session:
         """Removes a prepared statement of the protocol, or all for None."""
         self._instances = instances
         self._client = client
+        self._kv_prefix = kv_prefix
         self._settings = Settings(timeout_seconds)
         self._channels = Channels(self._notify)
         self._executor: Executor | None = None
@@ -87,7 +92,9 @@ class Session:
             self._require_usable(command)
             if command is not None:
                 return Prepared(command, [each or SqlType.TEXT for each in parameter_types], _describe_command(command))
-            statement = parse(statements[0])
+            if pg_catalog.is_type_lookup(statements[0]):
+                return pg_catalog.TYPE_LOOKUP
+            statement = Statement(pg_catalog.rewrite(parse_tree(statements[0])))
             if (kind := WRITES.get(type(statement.tree))) is not None:
                 write = kind(statement.tree, self._connect(), parameter_types)
                 return Prepared(write, write.parameter_types, write.columns)
@@ -163,7 +170,7 @@ class Session:
             with contextlib.ExitStack() as on_error:
                 instance = self._instances.open(self._client)
                 on_error.callback(self._instances.release, instance)
-                self._executor = Executor(instance, self._client, self._interruption.check, self._warnings)
+                self._executor = Executor(instance, self._client, self._interruption.check, self._warnings, self._settings, self._kv_prefix)
                 on_error.pop_all()
         return self._executor
 
@@ -194,6 +201,9 @@ class Session:
 
     def _execute_once(self, prepared: Prepared, parameters: Sequence[object]) -> Result:
         statement = prepared.statement
+        if statement is pg_catalog.TYPE_LOOKUP.statement:
+            types = pg_catalog.look_up_types(parameters[0])
+            return Result(f"SELECT {len(types)}", types)
         if not isinstance(statement, Statement | Write):
             return self._execute_command(statement)
         self._has_queried = True

@@ -19,6 +19,7 @@ class SqlType(IntEnum):
     INT4_ARRAY = 1007  # list[int | None]
     TEXT_ARRAY = 1009  # list[str | None]
     INT8_ARRAY = 1016  # list[int | None]
+    OID_ARRAY = 1028  # list[int | None]; only for asyncpg's lookup of types, which the engine never sees
     DATE = 1082  # date
     TIMESTAMP = 1114  # datetime without a zone
     TIMESTAMPTZ = 1184  # datetime in UTC

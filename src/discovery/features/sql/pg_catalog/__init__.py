@@ -1,6 +1,6 @@
 """The part of PostgreSQL's system catalog that psql, Grafana and drivers read. `tests/features/sql/recorded` has their queries."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Iterable
 
 from sqlglot import exp
 
@@ -8,11 +8,12 @@ from ..engine import Connection, Statement
 from .functions import FUNCTIONS
 from .relations import RELATIONS, create_settings
 from .rewriting import rewrite
+from .type_lookup import TYPE_LOOKUP, is_type_lookup, look_up_types
 
-__all__ = ["install", "rewrite"]
+__all__ = ["TYPE_LOOKUP", "install", "is_type_lookup", "look_up_types", "rewrite"]
 
 
-def install(connection: Connection, statement: Statement, settings: Mapping[str, str]) -> None:
+def install(connection: Connection, statement: Statement, list_settings: Callable[[], Iterable[tuple[str, str]]]) -> None:
     """Give a connection the system tables and functions that a statement names. Raise `SqlError`."""
     called = {call.name.lower() for call in statement.tree.find_all(exp.Anonymous)}
     for signature, template in FUNCTIONS.items():
@@ -20,7 +21,7 @@ def install(connection: Connection, statement: Statement, settings: Mapping[str,
             connection.create_function(signature, template)
     relations = {name: RELATIONS[name] for name in statement.tables if name in RELATIONS}
     if "current_setting" in called or "pg_settings" in statement.tables:
-        relations["pg_settings"] = create_settings(settings)
+        relations["pg_settings"] = create_settings(list_settings())
     for name, relation in relations.items():
         connection.create_table(name, relation.columns, temporary=True)
         connection.load(name, relation.rows)

@@ -28,9 +28,9 @@ def _create(records: Iterable[Mapping[str, object]], **null_columns: SqlType) ->
     return Relation(columns, [[record.get(column.name) for column in columns] for record in records])
 
 
-def create_settings(settings: Mapping[str, str]) -> Relation:
+def create_settings(settings: Iterable[tuple[str, str]]) -> Relation:
     """Return `pg_settings`."""
-    return _create({"name": name, "setting": value} for name, value in settings.items())
+    return _create({"name": name, "setting": value} for name, value in settings)
 
 
 def _describe_class(name: str) -> dict[str, object]:

@@ -7,12 +7,14 @@ from typing import Final, NamedTuple
 
 from discovery.cli.client import Client
 
+from .. import pg_catalog
 from ..engine import Statement
 from ..results import Row
 from ..tables import TABLES, Instance
 from ..types import Column, SqlType
 from .bounds import find_bounds
 from .keys import Entry
+from .settings import Settings
 from .transaction import Transaction, measure
 
 KV_COLUMNS: Final = TABLES["kv"].columns
@@ -35,10 +37,12 @@ class Arguments(NamedTuple):
 class Executor:
     """Connection to the engine instance of a token. Its methods raise `SqlError`."""
 
-    def __init__(self, instance: Instance, client: Client, check_interruption: Callable[[], None], warnings: list[str]) -> None:
+    def __init__(self, instance: Instance, client: Client, check_interruption: Callable[[], None], warnings: list[str], settings: Settings, kv_prefix: str) -> None:
         """Connect. Queries append their warnings to `warnings`."""
         self.instance = instance
         self._warnings = warnings
+        self._settings = settings
+        self._kv_prefix = kv_prefix
         self._client = client
         self._check_interruption = check_interruption
         self._connection = instance.database.connect()
@@ -47,15 +51,17 @@ class Executor:
 
     def describe(self, query: Statement, types: Sequence[SqlType | None]) -> tuple[list[SqlType], list[Column]]:
         """Return the types of the parameters, and the columns."""
+        pg_catalog.install(self._connection, query, self._settings.list_all)
         inferred, columns = self._connection.describe(query, types)
         return list(inferred), list(columns or ())
 
     def run(self, query: Statement, arguments: Arguments, rows: Mapping[str, Sequence[Entry]] | None = None) -> list[Row]:
         """Bring the tables of a query up to date, and return its result. `rows` has the content of temporary tables."""
         self._warnings += self.instance.refresh(query.tables, self._connection, self._client, self._check_interruption)
+        pg_catalog.install(self._connection, query, self._settings.list_all)
         contents = dict(rows or {})
         if "kv" in query.tables:
-            contents["kv"] = arguments.transaction.read(find_bounds(query.tree, arguments.values))
+            contents["kv"] = arguments.transaction.read(find_bounds(query.tree, arguments.values).restrict(self._kv_prefix))
         with contextlib.ExitStack() as cleanup:
             for name, entries in contents.items():
                 # An interruption can have stopped the previous cleanup.

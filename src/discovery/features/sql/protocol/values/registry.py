@@ -31,6 +31,7 @@ _CODECS: Final[Mapping[SqlType, Codec]] = {
     SqlType.INTERVAL: intervals.INTERVAL,
     SqlType.INT4_ARRAY: create_array(numbers.INT4, SqlType.INT4),
     SqlType.INT8_ARRAY: create_array(numbers.INT8, SqlType.INT8),
+    SqlType.OID_ARRAY: create_array(numbers.OID, 26),
     SqlType.TEXT_ARRAY: create_array(strings.TEXT, SqlType.TEXT),
 }
 _PARAMETER_TYPES: Final[Mapping[int, tuple[SqlType, Codec]]] = {
