@@ -73,6 +73,7 @@ nav:
           - ui.md
           - etcd.md
           - sql.md
+          - sql-queries.md
   - Operations:
       - Set up:
           - running-a-cluster.md

@@ -27,7 +27,7 @@ CONTINUATIONS = {
 needs_namespaces = pytest.mark.skipif(not can_create_namespaces(), reason="this user cannot create namespaces")
 
 _SHELL_BLOCK = re.compile(r"^ *```sh\n(.*?)^ *```$", re.MULTILINE | re.DOTALL)
-_OUTSIDE_PROGRAMS = re.compile(r"(?<![\w./=-])(certutil|consul|curl|dig|envoy|etcdutl|jq|prometheus|promtool) ")
+_OUTSIDE_PROGRAMS = re.compile(r"(?<![\w./=-])(certutil|consul|curl|dig|envoy|etcdutl|jq|prometheus|promtool|psql) ")
 _PROLOGUE = "set -euo pipefail; PS4='+ ${SECONDS}s: '; exec {BASH_XTRACEFD}>&2; set -x\n"
 # When the first process of a PID namespace ends, the kernel ends all others, so no agent outlives its page.
 _UNSHARE = ["unshare", "--pid", "--fork", "--kill-child", "--mount-proc"]

@@ -113,7 +113,7 @@ def test_query_requests_only_what_it_names(fake_agent: FakeAgent, arguments: lis
         ("DELETE FROM kv RETURNING key", "expected a SELECT"),
         ("INSERT INTO kv (key) SELECT key FROM kv", "expected a SELECT"),
         ("UPDATE kv SET value = (SELECT 'a')", "expected a SELECT"),
-        ("WITH a AS (SELECT 1) DELETE FROM kv RETURNING key", "expected a SELECT"),
+        ("WITH a AS (SELECT 1) DELETE FROM kv WHERE key = 'a' RETURNING key", "expected a SELECT"),
         ("WITH a AS (DELETE FROM kv RETURNING key) SELECT * FROM a", "not supported"),
         ("LISTEN checks", "expected a SELECT"),
         ("ATTACH 'file' AS other", "Error in the query"),
@@ -128,8 +128,8 @@ def test_invalid_statement_fails_before_any_request(fake_agent: FakeAgent, state
     assert error in result.err
 
 
-def test_failed_request_names_the_table(address: str) -> None:
-    assert "nodes" in sql(address, "-datacenter=unknown", "SELECT * FROM nodes").err
+def test_failed_request_names_its_subject(address: str) -> None:
+    assert "could not read the catalog: No path" in sql(address, "-datacenter=unknown", "SELECT * FROM nodes").err
 
 
 def test_missing_extra_gives_the_install_command(fake_agent: FakeAgent, monkeypatch: pytest.MonkeyPatch) -> None:

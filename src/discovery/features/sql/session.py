@@ -170,7 +170,9 @@ class Session:
             with contextlib.ExitStack() as on_error:
                 instance = self._instances.open(self._client)
                 on_error.callback(self._instances.release, instance)
-                self._executor = Executor(instance, self._client, self._interruption.check, self._warnings, self._settings, self._kv_prefix)
+                self._executor = Executor(
+                    instance, self._client, self._interruption.check, self._warnings, self._settings, self._kv_prefix
+                )
                 on_error.pop_all()
         return self._executor
 

@@ -37,7 +37,15 @@ class Arguments(NamedTuple):
 class Executor:
     """Connection to the engine instance of a token. Its methods raise `SqlError`."""
 
-    def __init__(self, instance: Instance, client: Client, check_interruption: Callable[[], None], warnings: list[str], settings: Settings, kv_prefix: str) -> None:
+    def __init__(
+        self,
+        instance: Instance,
+        client: Client,
+        check_interruption: Callable[[], None],
+        warnings: list[str],
+        settings: Settings,
+        kv_prefix: str,
+    ) -> None:
         """Connect. Queries append their warnings to `warnings`."""
         self.instance = instance
         self._warnings = warnings
