@@ -1,4 +1,4 @@
-"""`discovery sql`: queries on a copy of the cluster's data, which is read over HTTP into an in-memory SQLite."""
+"""SQL on the cluster's data and its history: a port with PostgreSQL's protocol, and the command `discovery sql`."""
 
 from typing import Final
 

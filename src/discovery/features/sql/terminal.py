@@ -6,6 +6,7 @@ import csv
 import json
 import math
 import os
+import signal
 import sys
 from collections.abc import Sequence
 from datetime import datetime
@@ -16,7 +17,7 @@ from discovery.cli.client import Client, create_client
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments
 from discovery.cli.output import escape_unprintable, format_table, is_json, print_json
-from discovery.cli.subprocesses import raise_on_interrupt
+from discovery.cli.subprocesses import call_on_interrupt
 from discovery.cli.terminal import Progress
 
 from .errors import SqlError, State
@@ -33,15 +34,11 @@ _ONLY_SELECT: Final = "Error in the query: expected a SELECT statement. This com
 def print_query(args: Arguments, statement: str) -> None:
     """Print the result of a query. Raises `CommandError`; for an invalid statement, before any request."""
     try:
-        with raise_on_interrupt(), Progress("Running the query"):
+        # DuckDB would turn KeyboardInterrupt into a different error. The command changes nothing, so it can end at once.
+        with call_on_interrupt(lambda: os._exit(128 + signal.SIGINT)), Progress("Running the query"):
             columns, result = _run(create_client(args), statement, args.text("kv-prefix").removeprefix("/"))
     except SqlError as error:
         raise CommandError(_format_error(error)) from None
-    except RuntimeError as error:
-        # DuckDB wraps the exception of a signal handler.
-        if isinstance(error.__cause__, KeyboardInterrupt):
-            raise error.__cause__ from None
-        raise
     for warning in result.warnings:
         print(escape_unprintable(f"Warning: {warning}"), file=sys.stderr)
     names = [column.name for column in columns]

@@ -1,4 +1,4 @@
-"""The part of PostgreSQL's system catalog that psql, Grafana and drivers read. `tests/features/sql/recorded` has their queries."""
+"""The part of PostgreSQL's system catalog that psql, Grafana and drivers read."""
 
 from collections.abc import Callable, Iterable
 

@@ -77,7 +77,8 @@ FUNCTIONS: Final[Mapping[str, str]] = {
     + f"{_fail(State.FEATURE_NOT_SUPPORTED, 'set_config is not supported; use SET for')} END",
     # asyncpg's pool calls this for each connection that it takes back.
     "pg_advisory_unlock_all() text": "''",
-    "quote_ident(text) text": f"CASE WHEN regexp_full_match({{0}}, '[a-z_][a-z0-9_]*') AND NOT list_contains({_KEYWORDS.split()}, {{0}})"
+    "quote_ident(text) text": "CASE WHEN regexp_full_match({0}, '[a-z_][a-z0-9_]*')"
+    f" AND NOT list_contains({_KEYWORDS.split()}, {{0}})"
     """ THEN {0} ELSE '"' || replace({0}, '"', '""') || '"' END""",
     "parse_ident(text) text[]": rf"CASE WHEN regexp_full_match({{0}}, '({_NAME})(\.({_NAME}))*')"
     f""" THEN [CASE WHEN part[1] = '"' THEN replace(part[2:-2], '""', '"') ELSE lower(part) END"""
@@ -85,7 +86,8 @@ FUNCTIONS: Final[Mapping[str, str]] = {
     f" ELSE {_fail(State.INVALID_PARAMETER_VALUE, 'string is not a valid identifier')} END",
     "pg_size_pretty(int8) text": _format_size(),
     "pg_size_pretty(numeric) text": _format_size(),
-    "format_type(int8,int8) text": f"CASE WHEN {{1}} >= 0 THEN {_fail(State.FEATURE_NOT_SUPPORTED, 'modifiers are not supported for type')}"
+    "format_type(int8,int8) text": "CASE WHEN {1} >= 0"
+    f" THEN {_fail(State.FEATURE_NOT_SUPPORTED, 'modifiers are not supported for type')}"
     f" WHEN {{0}} IS NOT NULL THEN {_look_up('{0}', _TYPE_NAMES, repr('???'))} END",
     "to_regtype(text) int4": _find_type("NULL"),
     "to_regclass(text) int4": _find_table("NULL"),
