@@ -100,6 +100,7 @@ FUNCTIONS: Final[Mapping[str, str]] = {
     "pg_table_is_visible(int8) bool": f"CASE WHEN list_contains({list(_ALL_TABLE_OIDS.values())}, {{0}}) THEN true END",
     "pg_type_is_visible(int8) bool": f"CASE WHEN list_contains({list(TYPES)}, {{0}}) THEN true END",
     "has_database_privilege(text,text) bool": f"{{0}} = '{DATABASE}' AND upper({{1}}) = 'CONNECT'",
+    "pg_has_role(text,text) bool": f"{{0}} = '{OWNER}'",
     # There are no defaults, constraints, comments or files.
     "pg_get_expr(text,int8) text": _NO_TEXT,
     "pg_get_expr(text,int8,bool) text": _NO_TEXT,
