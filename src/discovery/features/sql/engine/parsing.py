@@ -4,12 +4,14 @@ import logging
 import string
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Final
 
 from sqlglot import exp
 from sqlglot.dialects.postgres import Postgres
 from sqlglot.errors import ParseError, SqlglotError
 from sqlglot.parsers.postgres import PostgresParser
+from sqlglot.tokens import TokenType
 
 from ..errors import SqlError, State
 
@@ -19,6 +21,7 @@ logging.getLogger("sqlglot").disabled = True
 _LOWER_CASE: Final = str.maketrans(string.ascii_uppercase, string.ascii_lowercase)
 _SPECIAL_SYNTAX: Final = ("CAST", "EXTRACT", "POSITION", "SUBSTRING", "TRIM")
 _WRITES: Final = (exp.Insert, exp.Update, exp.Delete)
+_TOO_DEEP: Final = partial(SqlError, State.STATEMENT_TOO_COMPLEX, "the statement is nested too deeply")
 _SEARCH_PATH: Final = ("", "public", "pg_catalog")
 
 
@@ -26,6 +29,8 @@ class _Parser(PostgresParser):
     """Parser that leaves calls as `Anonymous`. sqlglot would merge functions of many dialects, and lose their names."""
 
     FUNCTIONS = {}  # noqa: RUF012 - overrides sqlglot's table
+    # In `f(meta -> 'a')`, sqlglot would see a lambda of other dialects. `=>` names an argument.
+    LAMBDAS = {TokenType.FARROW: PostgresParser.LAMBDAS[TokenType.FARROW]}  # noqa: RUF012 - the same
     FUNCTION_PARSERS = {name: PostgresParser.FUNCTION_PARSERS[name] for name in _SPECIAL_SYNTAX}  # noqa: RUF012 - the same
 
 
@@ -62,6 +67,8 @@ def parse_tree(text: str) -> exp.Expr:
         with limit_depth():
             trees = [tree for tree in _Parser(dialect=dialect).parse(dialect.tokenize(text), text) if tree is not None]
     except ParseError as error:
+        if isinstance(error.__context__, RecursionError):
+            raise _TOO_DEEP() from None
         near = error.errors[0].get("highlight") if error.errors else None
         raise SqlError(State.SYNTAX_ERROR, f'syntax error at or near "{near}"' if near else "syntax error") from None
     except (SqlglotError, ValueError, LookupError, AttributeError, TypeError):
@@ -84,7 +91,7 @@ def limit_depth() -> Iterator[None]:
     try:
         yield
     except RecursionError:
-        raise SqlError(State.STATEMENT_TOO_COMPLEX, "the statement is nested too deeply") from None
+        raise _TOO_DEEP() from None
 
 
 def get_table_name(table: exp.Table) -> str:

@@ -1,0 +1,146 @@
+"""Operators and functions of `json` and `jsonb`. Both are stored as text. Source: PostgreSQL 15, section 9.16."""
+
+import json
+from collections.abc import Sequence
+from dataclasses import replace
+
+from ..errors import SqlError, State
+from .casts import cast, format_output, resolve_unknown
+from .values import JSONS, NUMBERS, Value, get_constant, make_value, quote, refuse
+
+
+def get_part(document: Value, key: Value) -> Value:
+    """Return `document -> key`."""
+    source, parent = document.part_of or (document.sql, document.sql)
+    if key.type != "text":
+        part = f"json_extract({parent}, '$[' || CASE WHEN {key.sql} < 0 THEN '#' ELSE '' END || {key.sql} || ']')"
+    elif key.is_constant and not str(key.constant).isdigit():
+        part = f"json_extract({parent}, _pointer({key.sql}))"
+    else:
+        part = f"CASE WHEN json_type({parent}) = 'OBJECT' THEN json_extract({parent}, _pointer({key.sql})) END"
+    return _make_part(source, part, document.type, key.sql if key.type == "text" else "NULL")
+
+
+def get_path(document: Value, *keys: Value) -> Value:
+    """Return `document #> keys`. `keys` is one array, or one text for each step."""
+    source, parent = document.part_of or (document.sql, document.sql)
+    if keys[0].type == "text[]" and keys[0].items is None:
+        get_constant(keys[0], "a path")
+        return make_value("NULL", document.type)
+    steps = keys[0].items if keys[0].items is not None else keys
+    if not all(step.is_constant and not str(step.constant).startswith("-") for step in steps):
+        raise refuse("a path that is not constant, or has a negative index,")
+    pointer = " || ".join(f"_pointer({step.sql})" for step in steps) or "'$'"
+    return _make_part(source, f"json_extract({parent}, {pointer})", document.type)
+
+
+def _make_part(source: str, part: str, type_name: str, key: str = "NULL") -> Value:
+    sql = f"list_transform([CAST({part} AS VARCHAR)], lambda part: _find_source({source}, {key}, part))[1]"
+    if "SELECT" in source + key:
+        # DuckDB allows no subquery in a lambda.
+        sql = f"_find_source({source}, {key}, CAST({part} AS VARCHAR))"
+    return replace(make_value(sql, type_name), part_of=(source, part))
+
+
+def as_text(part: Value) -> Value:
+    """Return a part as `->>` does: a string without its quotes, and NULL for null."""
+    inner = "_format_jsonb(found)" if part.type == "jsonb" else "found"
+    return make_value(f"list_transform([{part.sql}], lambda found: _unquote({inner}))[1]", "text")
+
+
+def list_keys(document: Value) -> Value:
+    function = "_jsonb_keys" if document.type == "jsonb" else "json_keys"
+    return make_value(f"{function}(_require_kind({document.sql}, 'OBJECT'))", "text[]")
+
+
+def list_values(document: Value, *, is_text: bool) -> Value:
+    """Return the values of an object, in the order of `list_keys`."""
+    part = get_part(document, Value("name", "text"))
+    return _transform(list_keys(document).sql, "name", as_text(part) if is_text else part)
+
+
+def list_elements(document: Value, *, is_text: bool) -> Value:
+    part = _make_part(document.sql, "element", document.type)
+    elements = f"json_extract(_require_kind({document.sql}, 'ARRAY'), '$[*]')"
+    return _transform(elements, "element", as_text(part) if is_text else part)
+
+
+def _transform(items: str, variable: str, result: Value) -> Value:
+    return make_value(f"list_transform({items}, lambda {variable}: {result.sql})", result.type + "[]")
+
+
+def contains(document: Value, wanted: Value) -> Value:
+    """Return `document @> wanted`. DuckDB's `json_contains` would also find it in nested objects."""
+    text = get_constant(wanted, "a contained document")
+    if text is None:
+        return make_value("NULL", "bool")
+    tree = json.loads(text)
+    condition = _contains(document.sql, tree, 0)
+    if not isinstance(tree, dict | list):
+        condition += f" OR {_contains(document.sql, [tree], 0)}"
+    return Value(f"(CASE WHEN {document.sql} IS NOT NULL THEN coalesce({condition}, false) END)", "bool")
+
+
+def _contains(sql: str, wanted: object, depth: int) -> str:
+    if isinstance(wanted, dict):
+        kind = "object"
+        parts = [_contains(f"json_extract({sql}, _pointer({quote(key)}))", each, depth) for key, each in wanted.items()]
+    elif isinstance(wanted, list):
+        kind = "array"
+        tests = (_contains(f"e{depth}", each, depth + 1) for each in wanted)
+        parts = [f"len(list_filter(json_extract({sql}, '$[*]'), lambda e{depth}: {test})) > 0" for test in tests]
+    elif isinstance(wanted, str):
+        kind, parts = "string", [f"json_extract_string({sql}, '$') = {quote(wanted)}"]
+    elif wanted is None or isinstance(wanted, bool):
+        return f"(CAST(json_extract({sql}, '$') AS VARCHAR) = '{json.dumps(wanted)}')"
+    else:
+        kind, parts = "number", [f"TRY_CAST(json_extract_string({sql}, '$') AS DECIMAL(38,15)) = {quote(str(wanted))}"]
+    return "(" + " AND ".join([f"_json_kind({sql}) = '{kind}'", *parts]) + ")"
+
+
+def encode(value: Value) -> Value:
+    """Return `to_json(value)`."""
+    value = resolve_unknown(value)
+    if value.type == "record" and value.items:
+        fields = (
+            f"{quote(json.dumps(name, ensure_ascii=False) + ':')} || {encode_or_null(item)}"
+            for name, item in zip(value.names, value.items, strict=True)
+        )
+        sql = "'{' || " + " || ',' || ".join(fields) + " || '}'"
+        if value.sql:
+            sql = f"CASE WHEN {value.sql} THEN {sql} END"
+    elif value.type.endswith("[]"):
+        item = encode_or_null(Value("item", value.type[:-2], value.scale, value.digits))
+        sql = f"'[' || _join(list_transform({value.sql}, lambda item: {item}), ',') || ']'"
+    elif value.type in (*JSONS, *NUMBERS, "bool"):
+        sql = cast(value, "text").sql
+    elif value.type.startswith("timestamp"):
+        zone = ":00" if value.type == "timestamptz" else ""
+        sql = f"""'"' || replace({cast(value, "text").sql}, ' ', 'T') || '{zone}"'"""
+    else:
+        sql = f"to_json({cast(value, 'text').sql})"
+    return make_value(sql, "json")
+
+
+def encode_or_null(value: Value) -> str:
+    return f"coalesce({encode(value).sql}, 'null')"
+
+
+def encode_pair(key: Value, value: Value) -> str:
+    name = f"coalesce({format_output(key)}, _fail('22023 the key of an object must not be null'))"
+    return f"CAST(to_json({name}) AS VARCHAR) || ' : ' || {encode_or_null(value)}"
+
+
+def build_object(*arguments: Value) -> Value:
+    if len(arguments) % 2:
+        raise SqlError(State.INVALID_PARAMETER_VALUE, "argument list must have even number of elements")
+    return _enclose("{", [encode_pair(*arguments[index : index + 2]) for index in range(0, len(arguments), 2)], "}")
+
+
+def build_array(*arguments: Value) -> Value:
+    return _enclose("[", [encode_or_null(argument) for argument in arguments], "]")
+
+
+def _enclose(start: str, parts: Sequence[str], end: str) -> Value:
+    inner = " || ', ' || ".join(parts) or "''"
+    return make_value(f"'{start}' || {inner} || '{end}'", "json")

@@ -1,0 +1,124 @@
+"""DuckDB macros that the templates use. Statements cannot call them.
+
+A macro repeats the expression of an argument at each use. `list_transform([x], lambda v: …)[1]` computes it once.
+"""
+
+import re
+from string import ascii_lowercase, ascii_uppercase
+from typing import Final
+
+from ..errors import SqlError, State
+from .failures import RAISED
+from .values import FREE_SCALE
+
+_DEFINITIONS: Final = {
+    "_fail(message)": f"error('{RAISED}' || message)",
+    "_require(x, pattern, message)": "CASE WHEN NOT regexp_full_match(x, pattern) THEN _fail(message) ELSE x END",
+    # Text. The collation is C, in which only ASCII letters have a case.
+    "_lower(x)": f"CASE WHEN strlen(x) = length(x) THEN lower(x) ELSE translate(x, '{ascii_uppercase}', '{ascii_lowercase}') END",
+    "_upper(x)": f"CASE WHEN strlen(x) = length(x) THEN upper(x) ELSE translate(x, '{ascii_lowercase}', '{ascii_uppercase}') END",
+    "_initcap(x)": """list_aggregate(list_append(list_transform(regexp_extract_all(x, '[A-Za-z0-9]+|[^A-Za-z0-9]+'),
+        lambda word: _upper(word[1]) || _lower(word[2:])), left(x, 0)), 'string_agg', '')""",
+    "_substring(x, start, count)": """CASE WHEN count < 0 THEN _fail('22011 negative substring length not allowed')
+        WHEN start + count IS NOT NULL THEN substring(x, greatest(start, 1), greatest(count + least(start - 1, 0), 0)) END""",
+    "_split(x, separator)": """CASE WHEN x = '' THEN [] WHEN separator IS NULL THEN string_split(x, '')
+        WHEN separator = '' AND x IS NOT NULL THEN [x] ELSE string_split(x, separator) END""",
+    "_split_part(x, separator, n)": """CASE WHEN n = 0 THEN _fail('22023 field position must not be zero')
+        WHEN x IS NOT NULL AND separator IS NOT NULL AND n IS NOT NULL THEN coalesce(_split(x, separator)[n], '') END""",
+    "_join(items, separator)": """CASE WHEN items IS NOT NULL AND separator IS NOT NULL THEN
+        coalesce(list_reduce(list_resize(list_filter(items, lambda e: e IS NOT NULL), greatest(list_count(items), 1)),
+        lambda a, b: a || separator || b), '') END""",
+    "_decode(x)": "coalesce(try(decode(x)), CASE WHEN x IS NOT NULL THEN _fail('22021 invalid byte sequence for UTF8') END)",
+    # Arrays
+    "_item(items, n)": "items[CASE WHEN n > 0 THEN n END]",
+    "_slice(items, low, high)": "CASE WHEN low + high IS NOT NULL THEN items[greatest(low, 1):greatest(high, 0)] END",
+    "_is_in(x, items)": """CASE WHEN list_contains(items, x) THEN true
+        WHEN len(items) = 0 OR (x IS NOT NULL AND list_count(items) = len(items)) THEN false END""",
+    "_contains(a, b)": "CASE WHEN a IS NOT NULL THEN list_has_all(a, b) AND list_count(b) = len(b) END",
+    "_format_array(items)": r"""'{' || _join(list_transform(items, lambda item: CASE WHEN item IS NULL THEN 'NULL'
+        WHEN regexp_matches(item, '(?i)^$|^null$|[{},"\\\s\v]') THEN '"' || regexp_replace(item, '["\\]', '\\\0', 'g') || '"'
+        ELSE item END), ',') || '}'""",
+    # Numbers
+    "_step(x, zero)": "CASE WHEN x = zero THEN _fail('22023 step size cannot equal zero') ELSE x END",
+    "_divisor(x)": "CASE WHEN x = 0 THEN _fail('22012 division by zero') ELSE x END",
+    "_finite(x)": "CASE WHEN isinf(x) THEN _fail('22003 value out of range: overflow') ELSE x END",
+    "_format_float(x)": r"""CASE WHEN abs(x) >= 1e15 AND abs(x) < 1e16 OR NOT isfinite(x)
+        THEN _fail('0A000 text from this float is not supported') ELSE regexp_replace(CAST(x AS VARCHAR), '\.0$', '') END""",
+    "_trim_zeros(x)": r"regexp_replace(CAST(x AS VARCHAR), '\.0*$|(\.\d*[1-9])0*$', '\1')",
+    "_power_of_ten(n)": "CAST('1' || repeat('0', n) AS HUGEINT)",
+    # `weight` and `first` are the position and the value of the first digit in base 10,000.
+    "_weigh(n, scale, exponent)": """{'n': n, 'scale': scale, 'weight': CASE WHEN n = 0 THEN 0 ELSE exponent >> 2 END,
+        'first': CAST(left(abs(n) || '000', (exponent & 3) + 1) AS INTEGER)}""",
+    "_split_number(x)": """list_transform([{'n': CAST(replace(x, '.', '') AS HUGEINT), 'scale': length(split_part(x, '.', 2))}],
+        lambda v: _weigh(v.n, v.scale, length(CAST(abs(v.n) AS VARCHAR)) - v.scale - 1))[1]""",
+    # A quotient has at least 16 significant digits, and at least the scale of each operand.
+    "_choose_scale(a, b)": f"""least({FREE_SCALE},
+        greatest(16 - 4 * (a.weight - b.weight - CAST(a.first <= b.first AS INTEGER)), a.scale, b.scale))""",
+    "_divide_at(a, b, scale)": f"""CAST(sign(a.n) * sign(b.n) * _power_of_ten({FREE_SCALE} - scale)
+        * ((2 * abs(a.n) * _power_of_ten(scale - a.scale + b.scale) + abs(b.n)) // (2 * abs(b.n))) AS DECIMAL(38,0))
+        * CAST('1e-{FREE_SCALE}' AS DECIMAL(38,{FREE_SCALE}))""",
+    "_divide(a, b)": """list_transform([{'a': _split_number(a), 'b': _split_number(b)}],
+        lambda v: _divide_at(v.a, v.b, _choose_scale(v.a, v.b)))[1]""",
+    # Times
+    "_read_time(x)": r"CAST(CAST(regexp_replace(x, '^(.{16})( ?[-+ZU]|$)', '\1:00\2') AS TIMESTAMPTZ) AS TIMESTAMP)",
+    "_read_local_time(x)": r"CAST(regexp_extract(x, '^.{10}(.[0-9:.]+)?') AS TIMESTAMP)",
+    "_interval(months, days, us)": """to_months(CAST(months AS INTEGER)) + to_days(CAST(days AS INTEGER))
+        + to_microseconds(CAST(us AS BIGINT))""",
+    "_months(x)": "year(x) * 12 + month(x)",
+    "_microseconds(x)": "hour(x) * 3600000000 + minute(x) * 60000000 + microsecond(x)",
+    "_interval_us(x)": "year(x) * 31557600000000 + (month(x) * 30 + day(x)) * 86400000000 + _microseconds(x)",
+    "_spread(months, days, us)": """CASE WHEN months <> trunc(months) THEN _fail('0A000 a fraction of a month is not supported')
+        ELSE _interval(months, trunc(days), us + round((days - trunc(days)) * 86400e6)) END""",
+    "_multiply_interval(x, n)": "_spread(_months(x) * n, day(x) * n, _microseconds(x) * n)",
+    "_divide_interval(x, n)": "_spread(_months(x) / n, day(x) / n, _microseconds(x) / n)",
+    "_format_interval(x)": r"""regexp_replace(regexp_replace(replace(CAST(x AS VARCHAR), 'month', 'mon'),
+        '-1 (year|mon|day)\b', '-1 \1s', 'g'), '(-\d+ \w+ )(\d)', '\1+\2', 'g')""",
+    "_bin(stride, x, origin)": """CASE WHEN _months(stride) <> 0 OR _interval_us(stride) <= 0
+        THEN _fail('0A000 the stride must be positive and have no months') ELSE make_timestamp(epoch_us(x)
+        - ((epoch_us(x) - epoch_us(origin)) % _interval_us(stride) + _interval_us(stride)) % _interval_us(stride)) END""",
+    # JSON. DuckDB also accepts a comma before a closing bracket, NaN and Infinity.
+    "_require_json(x)": r"""CASE WHEN NOT json_valid(x) OR regexp_matches(regexp_replace(x, '"([^"\\]|\\.)*"', '0', 'g'),
+        '(?i),\s*[]}]|nan|inf') THEN _fail('22P02 invalid input syntax for type json') ELSE x END""",
+    "_is_container(x)": "ltrim(x, E' \\t\\r\\n')[1] IN ('{', '[')",
+    "_format_jsonb(x)": """CASE WHEN _is_container(x)
+        THEN _fail('0A000 text from an object or array of the type jsonb is not supported: use json') ELSE trim(x) END""",
+    "_pointer(key)": "'/' || replace(replace(key, '~', '~0'), '/', '~1')",
+    "_require_kind(x, kind)": """CASE WHEN json_type(x) <> kind
+        THEN _fail('22023 expected a JSON ' || lower(kind)) ELSE x END""",
+    # DuckDB writes a part of a document anew. This finds its original white space and the last zeros of its numbers.
+    "_loosen(part)": r"""part.regexp_replace('[][{}\\.+*?()|^$]', '\\\0', 'g').regexp_replace('\\[[{]|[,:]', '\\s*\0\\s*', 'g')
+        .regexp_replace('\\[]}]', '\\s*\0', 'g').regexp_replace('\\\.\d+', '\00*', 'g')""",
+    "_find_source(document, key, part)": r"""CASE WHEN NOT regexp_matches(part, '^[[{]|^-?\d+\.') THEN part
+        ELSE coalesce(nullif(regexp_extract(document, coalesce(regexp_escape(to_json(key)) || '\s*:', '(?:^|[:,[])')
+        || '\s*(' || _loosen(part) || ')(?:\D|$)', 1), ''), part) END""",
+    "_unquote(x)": """CASE WHEN x[1] = '"' THEN json_extract_string(x, '$') ELSE nullif(x, 'null') END""",
+    "_json_kind(x)": """CASE WHEN json_type(x) IN ('BIGINT', 'UBIGINT', 'DOUBLE') THEN 'number'
+        ELSE replace(lower(json_type(x)), 'varchar', 'string') END""",
+    "_json_keys(x)": """CASE json_type(x) WHEN 'OBJECT' THEN json_keys(x)
+        WHEN 'ARRAY' THEN list_transform(list_filter(json_extract(x, '$[*]'), lambda e: json_type(e) = 'VARCHAR'), lambda e: e ->> '$')
+        WHEN 'VARCHAR' THEN [x ->> '$'] ELSE CASE WHEN x IS NOT NULL THEN [] END END""",
+    "_jsonb_keys(x)": """list_transform(list_sort(list_transform(list_distinct(json_keys(x)),
+        lambda k: {'size': strlen(k), 'key': k})), lambda k: k.key)""",
+}
+
+MACROS: Final = ";".join(f"CREATE MACRO {head} AS {body}" for head, body in _DEFINITIONS.items())
+
+_MAX_EXPANDED_CALLS: Final = 300_000
+_REPETITIONS: Final = {
+    name: max(len(re.findall(rf"\b{parameter}\b", body)) for parameter in parameters)
+    for head, body in _DEFINITIONS.items()
+    for name, *parameters in [re.findall(r"\w+", head)]
+}
+
+
+def limit_expansion(sql: str) -> None:
+    """Raise `SqlError` if nested macros would make a statement huge. DuckDB cannot be interrupted while it expands them."""
+    copies, total = [1], 0
+    for match in re.finditer(r"""'[^']*'|"[^"]*"|(\w*+)\(|\)|\w+""", sql):
+        if match[0] == ")":
+            copies.pop()
+        elif match[1] is not None:
+            total += copies[-1]
+            copies.append(copies[-1] * _REPETITIONS.get(match[1], 1))
+        if total > _MAX_EXPANDED_CALLS:
+            raise SqlError(State.STATEMENT_TOO_COMPLEX, "the statement is too complex")
