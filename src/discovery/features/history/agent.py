@@ -1,17 +1,14 @@
 """Start of the recorder."""
 
-import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from functools import partial
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import TypeVar
 
 from msgspec.structs import replace
 
 from discovery.daemon.features import AgentContext
 from discovery.model.requests import QueryOptions
-from discovery.server.context import ServerContext
 
 from . import records as r
 from .recording.recorder import Recorder
@@ -20,8 +17,6 @@ from .store import FILE_NAME, HistoryStore
 
 RequestT = TypeVar("RequestT", bound=QueryOptions)
 
-_POLL_SECONDS: Final = 0.1
-
 
 @asynccontextmanager
 async def run(agent: AgentContext) -> AsyncIterator[None]:
@@ -29,19 +24,11 @@ async def run(agent: AgentContext) -> AsyncIterator[None]:
     store = HistoryStore(None if options.dev_mode else Path(options.data_dir, FILE_NAME))
     server = agent.server
     source = _Servers(agent) if server is None else ChangeSource(server)
-    agent.start_task(Recorder(store, source, partial(_catch_up, server), options.history, agent.metrics).run)
+    agent.start_task(Recorder(store, source, options.history, agent.metrics).run)
     try:
         yield
     finally:
         await store.close()
-
-
-async def _catch_up(server: ServerContext | None, index: int) -> None:
-    """Wait until a restarted server has applied its log. If its index is then still lower, its state was replaced."""
-    while True:
-        if server is None or server.store.index >= index or await server.dispatcher.confirm_consistency():
-            return
-        await asyncio.sleep(_POLL_SECONDS)
 
 
 class _Servers:
@@ -49,6 +36,9 @@ class _Servers:
 
     def __init__(self, agent: AgentContext) -> None:
         self._agent = agent
+
+    async def is_current(self) -> bool:
+        return True
 
     async def read_catalog(self, request: r.CatalogChangesRequest) -> r.CatalogChanges:
         return await self._agent.delegate.call(r.HISTORY_CATALOG_CHANGES, self._add_token(request))

@@ -110,6 +110,9 @@ class CatalogRows(msgspec.Struct, frozen=True):
     checks: list[CheckRow] = always(new_list)
     catalog: list[CatalogRow] = always(new_list)
 
+    def __len__(self) -> int:
+        return len(self.checks) + len(self.catalog)
+
 
 class CatalogChangesRequest(QueryOptions, frozen=True, kw_only=True):
     """Query that waits up to `max_query_time` for transitions after `min_query_index`, which may be 0."""
@@ -121,6 +124,7 @@ class ChangesReply(QueryMeta, frozen=True, kw_only=True):
     """Base of replies with changes up to `index`. `loss` is the `Reason` if the server no longer has them, and sends none."""
 
     loss: str = ""
+    has_more: bool = False
 
 
 class CatalogChanges(ChangesReply, frozen=True, kw_only=True):
@@ -141,7 +145,6 @@ class KeyChanges(ChangesReply, frozen=True, kw_only=True):
 
     rows: list[KeyRow] = always(new_list)
     has_skipped: bool = False
-    has_more: bool = False
 
 
 class KeyValuesRequest(QueryOptions, frozen=True, kw_only=True):

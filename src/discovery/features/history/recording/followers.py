@@ -2,7 +2,7 @@
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from typing import Final, Protocol
 
@@ -11,11 +11,13 @@ from discovery.features.history import records as r
 
 from .writer import CATALOG_TABLES, KEY_TABLES, Position, Progress, Writer
 
-_WAIT_SECONDS: Final = 30.0
-"""Longest time between two stored positions, which is how much too early a gap may begin."""
+_WAIT_SECONDS: Final = 10.0
+"""Time between two stored positions while nothing changes. A gap may begin up to three times as much too early."""
+_POLL_SECONDS: Final = 0.1
 _PAUSE_SECONDS: Final = 0.05
 """Time in which transitions are collected for one transaction."""
 _NO_WAIT: Final = 1
+_ROW_BYTES: Final = 1024
 
 Submit = Callable[[Callable[[], None], int], Awaitable[None]]
 """Function that accepts a job for the writer's thread, and the approximate number of bytes that it holds."""
@@ -23,6 +25,9 @@ Submit = Callable[[Callable[[], None], int], Awaitable[None]]
 
 class Source(Protocol):
     """The own store of a server, or the servers of a client agent."""
+
+    async def is_current(self) -> bool:
+        """Return whether later replies include all writes that ended before this call."""
 
     async def read_catalog(self, request: r.CatalogChangesRequest) -> r.CatalogChanges: ...
     async def read_keys(self, request: r.KeyChangesRequest) -> r.KeyChanges: ...
@@ -45,6 +50,22 @@ class Followers:
         prefixes = set(options.kv_prefixes)
         self._prefixes = sorted(each for each in prefixes if not each.startswith(tuple(prefixes - {each})))
         self._wait_ns = int(min(_WAIT_SECONDS, options.retention) * 1e9)
+        self._current_at = read_clock()
+        """Time at which the source last had all writes. A server may lag, and then skip to a snapshot."""
+
+    async def wait_until_current(self) -> None:
+        """Wait until a restarted server has caught up. If its index is then below the recorded one, its state was replaced."""
+        while True:
+            started = read_clock()
+            if await self._source.is_current():
+                self._current_at = started
+                return
+            await asyncio.sleep(_POLL_SECONDS)
+
+    async def confirm_periodically(self) -> None:
+        while True:
+            await asyncio.sleep(self._wait_ns / 1e9)
+            await self.wait_until_current()
 
     async def check_keys(self) -> None:
         """Fail early if the keys cannot be read, because reading the catalog costs the servers much more."""
@@ -60,14 +81,16 @@ class Followers:
                 max_query_time=_NO_WAIT if is_resuming else self._wait_ns,
                 wants_state=is_resuming,
             )
+            current_at = self._current_at
             reply = await self._source.read_catalog(request)
-            changes: list[r.Row] = [*reply.changes.checks, *reply.changes.catalog]
             reason = self._interruption if is_resuming and reply.loss else reply.loss
-            progress = _measure_progress(position, reply.index, changes, reason, CATALOG_TABLES)
-            rows = len(changes) + (len(reply.state.checks) + len(reply.state.catalog) if reply.state else 0)
-            await self._submit(partial(self._writer.add_catalog, reply, progress, position), rows * 1024)
+            progress = _measure_progress(position, reply, current_at, reason, CATALOG_TABLES)
+            rows = len(reply.changes) + len(reply.state or ())
+            # Changes of outputs and of keys move only the index, and need not be written each time.
+            if rows or reply.state is not None or position is None or progress.position.time > position.time:
+                await self._submit(partial(self._writer.add_catalog, reply, progress, position), rows * _ROW_BYTES)
             position, is_resuming = progress.position, is_resuming and reply.state is None
-            await asyncio.sleep(_PAUSE_SECONDS)
+            await asyncio.sleep(0 if reply.has_more else _PAUSE_SECONDS)
 
     async def follow_keys(self, position: Position | None) -> None:
         """Record the keys after `position`. It makes no pauses, because the servers have only the last value of each."""
@@ -78,9 +101,10 @@ class Followers:
                 max_query_time=_NO_WAIT if is_resuming else self._wait_ns,
                 prefixes=self._prefixes,
             )
+            current_at = self._current_at
             reply = await self._source.read_keys(request)
             reason = self._interruption if is_resuming and (reply.loss or reply.has_skipped) else reply.loss
-            progress = _measure_progress(position, reply.index, reply.rows, reason, KEY_TABLES)
+            progress = _measure_progress(position, reply, current_at, reason, KEY_TABLES)
             await self._submit(partial(self._writer.add_keys, reply.rows, progress), _count_bytes(reply.rows))
             position = progress.position
             if reply.loss or (is_resuming and not reply.has_more):
@@ -98,13 +122,15 @@ class Followers:
                 request = r.KeyValuesRequest(prefix=prefix, start=page.next_key)
 
 
-def _measure_progress(old: Position | None, index: int, rows: Sequence[r.Row], reason: str, tables: tuple[str, ...]) -> Progress:
-    """Return the progress by a reply. `reason` is that of a gap since `old`, or empty."""
+def _measure_progress(
+    old: Position | None, reply: r.ChangesReply, current_at: int, reason: str, tables: tuple[str, ...]
+) -> Progress:
+    """Return the progress by a reply whose source had all writes at `current_at`. `reason` is that of a gap, or empty."""
     now = read_clock()
-    # After a page with rows, older changes than `now` may follow.
-    time = max(old.time if old else 0, *(row.time for row in rows)) if rows else now
     gap = r.Gap(start_time=min(old.time, now), end_time=now, reason=r.Reason(reason), tables=tables) if old and reason else None
-    return Progress(Position(index, min(time, now) or now), now, gap)
+    # The times of changes are rounded down to seconds.
+    complete_until = old.time if old and reply.has_more else current_at - r.SECOND
+    return Progress(Position(reply.index, complete_until), now, gap)
 
 
 def _count_bytes(rows: Iterable[r.KeyRow]) -> int:

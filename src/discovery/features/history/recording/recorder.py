@@ -4,7 +4,7 @@ import asyncio
 import errno
 import logging
 import sqlite3
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from datetime import UTC, datetime
 from functools import partial
 from typing import Final
@@ -36,14 +36,11 @@ _ADVICE: Final = {
 
 
 class Recorder:
-    """Recorder of one agent. `catch_up` waits until `source` has reached a state index, or it is certain that it will not."""
+    """Recorder of one agent."""
 
-    def __init__(
-        self, store: HistoryStore, source: Source, catch_up: Callable[[int], Awaitable[None]], options: History, metrics: Metrics
-    ) -> None:
+    def __init__(self, store: HistoryStore, source: Source, options: History, metrics: Metrics) -> None:
         self._store = store
         self._source = source
-        self._catch_up = catch_up
         self._options = options
         self._metrics = metrics
         self._interruption = Reason.AGENT_DOWN
@@ -68,12 +65,14 @@ class Recorder:
         self._jobs, self._waiting_bytes = asyncio.Queue(), 0
         writer, catalog, keys = await self._store.run(self._open)
         self._report_gaps(writer)
-        await self._catch_up(max(position.index if position else 0 for position in (catalog, keys)))
         followers = Followers(self._source, writer, self._submit, self._options, self._interruption)
+        if catalog is not None:
+            await followers.wait_until_current()
         await followers.check_keys()
         async with asyncio.TaskGroup() as group:
             group.create_task(followers.follow_catalog(catalog))
             group.create_task(followers.follow_keys(keys))
+            group.create_task(followers.confirm_periodically())
             group.create_task(self._write(writer))
 
     def _open(self, connection: sqlite3.Connection) -> tuple[Writer, Position | None, Position | None]:

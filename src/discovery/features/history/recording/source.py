@@ -63,10 +63,13 @@ class ChangeSource:
         self._store = server.store
         self._long_reads = LongReadLimit()
 
+    async def is_current(self) -> bool:
+        return await self._server.dispatcher.confirm_consistency()
+
     async def read_catalog(self, request: r.CatalogChangesRequest) -> r.CatalogChanges:
         store, feed, after = self._store, self._store.feed, request.min_query_index
         await self._server.replica.finish_entry()
-        if store.read_last_change(with_keys=False).index <= after <= store.index:
+        if after == store.index or store.read_last_change(with_keys=False).index <= after < store.index:
             await self._wait(_CATALOG_TOPICS, self._limit_wait(request.max_query_time))
         if loss := self._find_loss(after, is_complete=feed.has_transitions_after(after)):
             async with self._long_reads.acquire():
@@ -75,8 +78,10 @@ class ChangeSource:
         waiting = feed.list_transitions_after(after)
         last_index = waiting[_PAGE_ROWS].index if len(waiting) > _PAGE_ROWS else store.index
         page = list(takewhile(lambda transition: transition.index <= last_index, waiting))
-        state = await self._read_state() if request.wants_state and last_index == store.index else None
-        return r.CatalogChanges(index=last_index, changes=await run_in_steps(_describe_transitions(page)), state=state)
+        has_more = last_index < store.index
+        state = await self._read_state() if request.wants_state and not has_more else None
+        changes = await run_in_steps(_describe_transitions(page))
+        return r.CatalogChanges(index=last_index, has_more=has_more, changes=changes, state=state)
 
     async def _read_state(self) -> r.CatalogRows:
         """Return all items as they are at the call. Rows never change, so copies of the tables suffice."""

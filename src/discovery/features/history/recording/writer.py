@@ -119,10 +119,9 @@ class Writer:
         """Add those rows that differ from the present ones. A lock changes no value, and a list may have had it already."""
         present: dict[str, r.KeyRow] = {}
         for chunk in _divide(rows):
-            condition = f"key IN ({','.join('?' * len(chunk))})"
-            present |= {
-                row.key: row for row in tables.select_present(self._connection, r.KV, condition, *(k.item for k in chunk))
-            }
+            keys = [row.item for row in chunk]
+            known = tables.select_present(self._connection, r.KV, f"key IN ({','.join('?' * len(keys))})", *keys)
+            present |= {row.key: row for row in known}
         with self._transaction():
             self._add_rows(r.KV, [row for row in rows if _summarize(row) != _summarize(present.get(row.key))], progress.now)
             self._advance(KEY_TABLES, progress)

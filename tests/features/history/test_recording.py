@@ -1,0 +1,186 @@
+"""Recording by real agents. The tests read their files, which also works while an agent is stopped."""
+
+import json
+import sqlite3
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from discovery.features.history.tables import FOREVER
+from tests.cluster.agents import Agent, Cluster, run_agent, running, until
+
+HISTORY = '-hcl=history { retention = "30d" kv_prefixes = ["config/", "config/inner/"] }'
+SERVER = ("-server", "-bootstrap", "-hcl=performance { raft_multiplier = 1 }", "-hcl=telemetry { disable_hostname = true }")
+ACL = '-hcl=acl { enabled = true default_policy = "deny" tokens { master = "root" } }'
+
+
+def select(agent: Agent, text: str) -> list[Any]:
+    with closing(sqlite3.connect(f"file:{agent.data_dir}/history.db?mode=ro", uri=True, timeout=60)) as connection:
+        return connection.execute(f"SELECT {text}").fetchall()
+
+
+def wait_for(agent: Agent, text: str, expected: list[Any]) -> None:
+    def has_rows() -> bool:
+        try:
+            return select(agent, text) == expected
+        except sqlite3.OperationalError:  # The agent has not created the tables yet.
+            return False
+
+    until(has_rows, f"{agent.name} to have {expected} for {text}")
+
+
+def put(agent: Agent, path: str, body: object = None) -> Any:
+    """Send a request with the management token."""
+    return agent.http("PUT", f"/v1/{path}{'&' if '?' in path else '?'}token=root", body)
+
+
+def register(agent: Agent, node: str, status: str, output: str = "", count: int = 1) -> None:
+    checks = [{"CheckID": f"c{number}", "Status": status, "Output": output, "ServiceID": "web"} for number in range(count)]
+    put(agent, "catalog/register", {"Node": node, "Address": "10.0.0.1", "Service": {"Service": "web"}, "Checks": checks})
+
+
+def is_stopped(agent: Agent) -> bool:
+    gauges = agent.http("GET", "/v1/agent/metrics?token=root")["Gauges"]
+    (value,) = (gauge["Value"] for gauge in gauges if gauge["Name"].endswith("history.stopped"))
+    return bool(value)
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
+    """Server that denies everything by default, and has no token for its history."""
+    with run_agent(tmp_path_factory.mktemp("history"), "server", *SERVER, HISTORY, ACL) as agent:
+        until(lambda: put(agent, "kv/config/first", b"1"), "the management token")
+        wait_for(agent, "key FROM kv", [("config/first",)])
+        yield agent
+
+
+def test_life_of_a_check_and_its_service_is_recorded(server: Agent) -> None:
+    for status, output in [("passing", "ok"), ("passing", "still ok"), ("critical", "down\0" + "x" * 5000)]:
+        register(server, "Life", status, output)
+    put(server, "catalog/deregister", {"Node": "life"})
+    rows = [("created", "", "passing", "ok"), ("modified", "passing", "critical", "down\0" + "x" * 4091)]
+    wait_for(
+        server, "action, old_status, status, output FROM checks WHERE node = 'Life'", [*rows, ("deleted", "critical", "", "")]
+    )
+    assert select(server, "kind, action FROM catalog WHERE node = 'Life'") == [
+        ("node", "created"),
+        ("service", "created"),
+        ("service", "deleted"),
+        ("node", "deleted"),
+    ]
+    assert {path.stat().st_mode & 0o777 for path in server.data_dir.glob("history.db*")} == {0o600}
+
+
+def test_values_and_deleted_trees_of_the_chosen_keys_are_recorded(server: Agent) -> None:
+    query, rows = "action, value, flags FROM kv WHERE key = 'config/inner/a' ORDER BY time", []
+    put(server, "kv/other", b"secret")
+    for action, value, flags in [("created", bytes(range(256)), 2**64 - 1), ("modified", None, 0)]:
+        put(server, f"kv/config/inner/a?flags={flags}", value)
+        rows.append((action, value, str(flags)))
+        wait_for(server, query, rows)
+    server.http("DELETE", "/v1/kv/config/inner?recurse&token=root")
+    wait_for(server, query, [*rows, ("deleted", None, "0")])
+    assert select(server, "* FROM kv WHERE key = 'other'") == []
+
+
+def test_command_with_more_transitions_than_the_feed_gives_a_gap_and_all_states(server: Agent) -> None:
+    checks = [{"CheckID": f"c{number}", "Status": "warning"} for number in range(100)]
+    put(
+        server,
+        "catalog/register/bulk",
+        [{"Node": f"bulk{number}", "Address": "10.0.0.1", "Checks": checks} for number in range(83)],
+    )
+    wait_for(server, "count(*) FROM checks WHERE node LIKE 'bulk%'", [(8300,)])
+    assert select(server, "tables FROM gaps WHERE reason = 'too_many_changes'") == [("checks catalog",)]
+
+
+def test_client_stops_until_its_token_reads_everything(server: Agent, tmp_path: Path) -> None:
+    rules = 'node_prefix "" { policy = "read" } service_prefix "" { policy = "read" } key_prefix "config/" { policy = "read" }'
+    policy = put(server, "acl/policy", {"Name": "history", "Rules": rules + ' service "web" { policy = "deny" }'})
+    token = put(server, "acl/token", {"Policies": [{"Name": "history"}]})["SecretID"]
+    flags = (HISTORY, ACL, f'-hcl=acl {{ tokens {{ history = "{token}" }} }}', f"-retry-join={server.address}")
+    register(server, "before", "passing")
+    with run_agent(tmp_path, "client", *flags) as client:
+        until(lambda: "acl.tokens.history must read" in client.log(), "the refusal")
+        assert is_stopped(client)
+        assert select(client, "* FROM checks") == []
+        put(server, f"acl/policy/{policy['ID']}", {"Name": "history", "Rules": rules})
+        wait_for(client, "status FROM checks WHERE node = 'before'", [("passing",)])
+        wait_for(client, "value FROM kv WHERE key = 'config/first'", [(b"1",)])
+        register(server, "before", "critical")
+        wait_for(client, "status FROM checks WHERE node = 'before' ORDER BY id", [("passing",), ("critical",)])
+        assert not is_stopped(client)
+
+
+def test_restore_gives_a_gap_and_the_restored_state(tmp_path: Path) -> None:
+    with run_agent(tmp_path, "server", *SERVER, HISTORY) as agent:
+        register(agent, "db", "passing")
+        agent.put("config/a", b"saved")
+        wait_for(agent, "value FROM kv", [(b"saved",)])
+        snapshot = agent.http("GET", "/v1/snapshot")
+        register(agent, "db", "critical")
+        agent.put("config/a", b"later")
+        wait_for(agent, "status FROM checks WHERE node = 'db'", [("passing",), ("critical",)])
+        wait_for(agent, "count(*) FROM kv", [(2,)])
+        agent.http("PUT", "/v1/snapshot", snapshot)
+        present = f"ended = {FOREVER} AND action = 'found'"
+        wait_for(agent, f"old_status, status FROM checks WHERE node = 'db' AND {present}", [("critical", "passing")])
+        wait_for(agent, f"value FROM kv WHERE {present}", [(b"saved",)])
+        assert set(select(agent, "reason, tables FROM gaps")) == {("snapshot", "checks catalog"), ("snapshot", "kv")}
+
+
+@pytest.mark.parametrize("problem", ["not a database", "format 2"])
+def test_unusable_file_stops_only_the_history(tmp_path: Path, problem: str) -> None:
+    file = tmp_path / "server" / "history.db"
+    file.parent.mkdir()
+    with closing(sqlite3.connect(file)) as connection:
+        connection.execute("PRAGMA user_version = 2")
+    if problem == "not a database":
+        file.write_bytes(b"damaged" * 1000)
+    content = file.read_bytes()
+    with run_agent(tmp_path, "server", *SERVER, HISTORY) as agent:
+        until(lambda: problem in agent.log(), "the error")
+        assert agent.put("config/a", b"1")
+        assert is_stopped(agent)
+        assert file.read_bytes() == content
+        file.unlink()
+        wait_for(agent, "value FROM kv", [(b"1",)])
+        assert agent.log().count("history has stopped") == 1
+
+
+def test_development_mode_leaves_no_file(tmp_path: Path) -> None:
+    with run_agent(tmp_path, "dev", "-dev") as agent:
+        until(lambda: "history.size_bytes" in json.dumps(agent.http("GET", "/v1/agent/metrics")["Gauges"]), "the first rows")
+        assert not list(tmp_path.rglob("history.db*"))
+
+
+def test_each_of_10000_transitions_is_recorded_once_or_in_a_gap(tmp_path: Path) -> None:
+    """The leader is killed and restarted, and so is a client. All agents record."""
+    with running(Cluster(tmp_path, 3, clients=1, flags=[HISTORY, "-log-level=info"])) as cluster:
+        leader, client, target = cluster.leader(), cluster.clients[0], cluster.followers()[0]
+        for agent in cluster.agents:
+            wait_for(agent, "count(*) > 0 FROM checks", [(1,)])
+        events = {30: leader.kill, 45: client.kill, 60: leader.start, 75: client.start}
+        for step in range(100):
+            events.get(step, lambda: None)()
+
+            def write(step: int = step) -> bool:
+                register(target, "db", "critical" if step % 2 else "passing", str(step), count=100)
+                return True
+
+            until(write, "a leader")
+        for agent in cluster.agents:
+            wait_for(agent, f"count(*) FROM checks WHERE output = '99' AND ended = {FOREVER}", [(100,)])
+        times = dict(select(target, "output, min(time) FROM checks WHERE node = 'db' GROUP BY output"))
+        assert len(times) == 100
+        for agent in cluster.agents:
+            counts = Counter(select(agent, "output, check_id FROM checks WHERE node = 'db'"))
+            gaps = select(agent, "start_time, end_time FROM gaps WHERE tables LIKE 'checks%'")
+            assert set(counts.values()) == {1}
+            missing = {step for step in times for number in range(100) if (step, f"c{number}") not in counts}
+            assert all(any(start <= times[step] <= end for start, end in gaps) for step in missing), agent.name
+            print(f"{agent.name}: {len(counts)} transitions, {len(gaps)} gaps")

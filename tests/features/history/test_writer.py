@@ -1,0 +1,165 @@
+"""The history's file: comparisons with a state, limits, and a lack of space."""
+
+import errno
+import os
+import sqlite3
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from discovery.config.options import History
+from discovery.features.history import records as r
+from discovery.features.history.recording.limits import check_free_space
+from discovery.features.history.recording.writer import CATALOG_TABLES, Position, Progress, Writer
+from discovery.features.history.store import HistoryStore
+from discovery.features.history.tables import FOREVER
+
+NOW = 1_800_000_000 * r.SECOND
+DAY = 86_400 * r.SECOND
+MIB = 1 << 20
+
+
+class File:
+    """History file whose clock the test sets."""
+
+    def __init__(self, path: Path, connection: sqlite3.Connection) -> None:
+        self.path = path
+        self.connection = connection
+        self.now = NOW
+        self.start()
+
+    def start(self, **options: Any) -> None:
+        self.writer = Writer(self.connection, History(retention=30 * 86_400, **options))
+        self.writer.start(self.now)
+
+    def advance(self) -> Progress:
+        self.now += r.SECOND
+        return Progress(Position(self.now // r.SECOND, self.now), self.now)
+
+    def add_checks(self, *rows: r.CheckRow, state: list[r.CheckRow] | None = None) -> None:
+        reply = r.CatalogChanges(changes=r.CatalogRows(list(rows)), state=None if state is None else r.CatalogRows(state))
+        self.writer.add_catalog(reply, self.advance(), self.writer.read_position(CATALOG_TABLES))
+
+    def put(self, key: str, value: bytes, flags: int = 0) -> None:
+        self.writer.add_keys([r.KeyRow(state_index=1, action=r.MODIFIED, key=key, value=value, flags=flags)], self.advance())
+
+    def select(self, text: str) -> list[Any]:
+        return self.connection.execute(f"SELECT {text}").fetchall()
+
+
+@pytest.fixture
+async def file(tmp_path: Path) -> AsyncIterator[File]:
+    store = HistoryStore(tmp_path / "history.db")
+    yield File(tmp_path / "history.db", await store.run(lambda connection: connection))
+    await store.close()
+
+
+def check(name: str, status: str = "passing", action: str = r.MODIFIED, output: str = "") -> r.CheckRow:
+    return r.CheckRow(
+        state_index=1, action=action, node="N", service="Web", service_id="w", check_id=name, status=status, output=output
+    )
+
+
+def test_state_that_differs_at_a_recorded_index_gives_a_gap_and_the_differences(file: File) -> None:
+    file.add_checks(check("same"), check("changed"), check("gone"))
+    state = [check("same", action=r.FOUND), check("CHANGED", "critical", r.FOUND), check("new", action=r.FOUND)]
+    for _ in range(2):
+        file.add_checks(state=state)
+    assert file.select("check_id, action, old_status, status FROM checks WHERE id > 3") == [
+        ("gone", "deleted", "passing", ""),
+        ("CHANGED", "found", "passing", "critical"),
+        ("new", "found", "", "passing"),
+    ]
+    assert file.select("reason, start_time, end_time FROM gaps") == [("snapshot", NOW + r.SECOND, NOW + 2 * r.SECOND)]
+
+
+def test_pages_of_keys_are_compared_only_within_their_range(file: File) -> None:
+    for key in ("a/1", "a/3", "a/\U0010ffff", "b"):
+        file.put(key, b"old")
+    found = r.KeyRow(state_index=9, action=r.FOUND, key="a/2", value=b"x")
+    file.writer.compare_keys(r.KeyValuesRequest(prefix="a/"), r.KeyValues(rows=[found], next_key="a/3"), file.now)
+    assert file.select("key, action FROM kv WHERE id > 4") == [("a/1", "deleted"), ("a/2", "found")]
+    file.writer.compare_keys(r.KeyValuesRequest(prefix="a/", start="a/3"), r.KeyValues(), file.now)
+    assert file.select(f"key FROM kv WHERE ended = {FOREVER} ORDER BY key") == [("a/2",), ("b",)]
+
+
+def test_state_remains_for_the_retention_after_it_has_ended(file: File) -> None:
+    file.add_checks(check("steady"))
+    file.put("key", b"expired")
+    file.put("key", b"previous")
+    file.now += 100 * DAY
+    file.put("key", b"present")
+    file.writer.expire(file.now + 29 * DAY)
+    assert file.select("value FROM kv") == [(b"previous",), (b"present",)]
+    file.writer.expire(file.now + 31 * DAY)
+    assert file.select("value FROM kv") == [(b"present",)]
+    assert file.select("check_id FROM checks") == [("steady",)]
+    assert file.select("* FROM gaps") == []
+
+
+def test_rows_beyond_the_limit_are_replaced_by_one_gap(file: File) -> None:
+    file.start(max_rows=100)
+    file.add_checks(check("steady"))
+    for number in range(30):
+        file.add_checks(*(check("flapping", output=f"{number}.{part}") for part in range(10)))
+    assert file.select("count(*) FROM checks") == file.select("sum(rows) FROM totals") == [(100,)]
+    assert file.select("check_id FROM checks ORDER BY id LIMIT 1") == [("steady",)]
+    ((oldest,),) = file.select("min(time) FROM checks WHERE check_id = 'flapping'")
+    assert file.select("reason, tables, start_time, end_time FROM gaps") == [("size_limit", "checks", NOW + r.SECOND, oldest)]
+
+
+def test_large_values_stay_within_the_size_and_displace_no_checks(file: File) -> None:
+    file.start(max_bytes=16 * MIB)
+    file.add_checks(*(check(str(number), output="é" * 4096) for number in range(500)))
+    for number in range(80):
+        file.put("key", bytes([number]) * (MIB // 2))
+        assert file.path.stat().st_size <= 16 * MIB
+    assert file.path.with_name("history.db-wal").stat().st_size <= 8 * MIB
+    assert file.select("count(*) FROM checks") == [(500,)]
+    assert file.select("count(*) > 10, max(id) FROM kv") == [(1, 80)]
+    assert file.select("reason, tables FROM gaps") == [("size_limit", "kv")]
+
+
+def test_file_shrinks_to_a_lower_limit(file: File) -> None:
+    for number in range(50):
+        file.put(str(number), bytes(MIB // 2))
+    file.start(max_bytes=16 * MIB)
+    assert 8 * MIB < file.path.stat().st_size <= 16 * MIB
+
+
+def test_failed_write_leaves_neither_rows_nor_position(file: File) -> None:
+    file.add_checks(check("first"))
+    position = file.writer.read_position(CATALOG_TABLES)
+    file.connection.execute("PRAGMA max_page_count = 600")
+    with pytest.raises(sqlite3.OperationalError, match="full"):
+        file.add_checks(*(check(str(number), output="x" * 4096) for number in range(1000)))
+    assert file.select("count(*) FROM checks") == [(1,)]
+    assert file.writer.read_position(CATALOG_TABLES) == position
+
+
+def test_values_of_a_removed_prefix_expire(file: File) -> None:
+    file.start(kv_prefixes=("a/", "b/"))
+    file.put("a/1", b"1")
+    file.put("b/1", b"1")
+    file.start(kv_prefixes=("b/",))
+    assert file.select("DISTINCT reason, tables FROM gaps") == [("kv_prefixes_changed", "kv")]
+    file.writer.expire(file.now + 31 * DAY)
+    assert file.select("key FROM kv") == [("b/1",)]
+
+
+def test_timeline_of_a_service_uses_an_index(file: File) -> None:
+    query = "EXPLAIN QUERY PLAN SELECT * FROM checks WHERE service_key = 'web' AND ended >= 1 AND time <= 2"
+    assert "(service_key=? AND ended>?)" in file.connection.execute(query).fetchone()[3]
+
+
+@pytest.mark.parametrize(("free_mib", "is_enough"), [(255, False), (256, True)])
+def test_history_stops_long_before_raft(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, free_mib: int, is_enough: bool) -> None:
+    monkeypatch.setattr(os, "statvfs", lambda _: os.statvfs_result((MIB, MIB, 100_000, free_mib, free_mib, 0, 0, 0, 0, 0)))
+    if is_enough:
+        check_free_space(tmp_path)
+    else:
+        with pytest.raises(OSError, match="expected at least") as raised:
+            check_free_space(tmp_path)
+        assert raised.value.errno == errno.ENOSPC
