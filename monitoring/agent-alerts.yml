@@ -151,6 +151,14 @@ groups:
     annotations:
       summary: The agent uses more than 80% of its file descriptors
       description: Raise the limit for open files, or find the client that leaves connections open.
+  - alert: DiscoveryHistoryStopped
+    expr: '{__name__=~"consul_(.+_)?history_stopped"} > 0'
+    for: 5m
+    labels:
+      severity: warning
+    annotations:
+      summary: The agent cannot record its history
+      description: Read the log of the agent. Check the free disk space, the file and the token.
   - alert: DiscoveryBackupFailing
     expr: '{__name__=~"consul_(.+_)?backup_consecutive_failures"} > 0'
     for: 5m

@@ -341,6 +341,19 @@ tests:
     exp_samples:
     - labels: '{alertname="DiscoveryDescriptorsLow",instance="bad"}'
       value: 1
+- name: DiscoveryHistoryStopped
+  interval: 1m
+  input_series:
+  - series: consul_history_stopped{job="discovery",instance="bad"}
+    values: 1+0x30
+  - series: consul_history_stopped{job="discovery",instance="good"}
+    values: 0+0x30
+  promql_expr_test:
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+    eval_time: 20m
+    exp_samples:
+    - labels: '{alertname="DiscoveryHistoryStopped",instance="bad"}'
+      value: 1
 - name: DiscoveryBackupFailing
   interval: 1m
   input_series:

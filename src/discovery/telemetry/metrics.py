@@ -297,6 +297,7 @@ class Metrics:
         self.sql_request = self._sample("sql.request", "Time to process the statements that a client sent together")
         self.sql_restarts = self._counter("sql.restarts", "Unexpected ends of the SQL process")
         self.history_stopped = self._gauge("history.stopped", "1 while the history cannot record")
+        self.history_stopped.set(0)
         self.history_size_bytes = self._gauge("history.size_bytes", "Size of the history")
         self.history_gaps = self._counter("history.gaps", "Gaps in the history, apart from those by its limits")
         self.task_failures = self._counter("runtime.task_failures", "Unexpected exceptions in tasks, threads and callbacks")

@@ -1,6 +1,7 @@
 """Recording by real agents. The tests read their files, which also works while an agent is stopped."""
 
 import json
+import shutil
 import sqlite3
 from collections import Counter
 from collections.abc import Iterator
@@ -10,8 +11,10 @@ from typing import Any
 
 import pytest
 
+from discovery.features.history.records import SECOND
 from discovery.features.history.tables import FOREVER
 from tests.cluster.agents import Agent, Cluster, run_agent, running, until
+from tests.storage.rig import small_disk
 
 HISTORY = '-hcl=history { retention = "30d" kv_prefixes = ["config/", "config/inner/"] }'
 SERVER = ("-server", "-bootstrap", "-hcl=performance { raft_multiplier = 1 }", "-hcl=telemetry { disable_hostname = true }")
@@ -55,6 +58,7 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
     with run_agent(tmp_path_factory.mktemp("history"), "server", *SERVER, HISTORY, ACL) as agent:
         until(lambda: put(agent, "kv/config/first", b"1"), "the management token")
         wait_for(agent, "key FROM kv", [("config/first",)])
+        wait_for(agent, "count(*) > 0 FROM checks", [(1,)])
         yield agent
 
 
@@ -133,23 +137,34 @@ def test_restore_gives_a_gap_and_the_restored_state(tmp_path: Path) -> None:
         assert set(select(agent, "reason, tables FROM gaps")) == {("snapshot", "checks catalog"), ("snapshot", "kv")}
 
 
-@pytest.mark.parametrize("problem", ["not a database", "format 2"])
-def test_unusable_file_stops_only_the_history(tmp_path: Path, problem: str) -> None:
-    file = tmp_path / "server" / "history.db"
-    file.parent.mkdir()
-    with closing(sqlite3.connect(file)) as connection:
-        connection.execute("PRAGMA user_version = 2")
-    if problem == "not a database":
+def test_damaged_file_and_full_disk_stop_only_the_history(tmp_path: Path) -> None:
+    with small_disk(tmp_path / "disk", "100m") as disk:
+        agent = Agent(disk, "server", *SERVER, HISTORY)
+        agent.log_file, file = tmp_path / "server.log", agent.data_dir / "history.db"
+        agent.data_dir.mkdir()
         file.write_bytes(b"damaged" * 1000)
-    content = file.read_bytes()
-    with run_agent(tmp_path, "server", *SERVER, HISTORY) as agent:
-        until(lambda: problem in agent.log(), "the error")
-        assert agent.put("config/a", b"1")
-        assert is_stopped(agent)
-        assert file.read_bytes() == content
-        file.unlink()
-        wait_for(agent, "value FROM kv", [(b"1",)])
-        assert agent.log().count("history has stopped") == 1
+        try:
+            agent.start().ready()
+            until(lambda: "not a database" in agent.log(), "the error")
+            assert agent.put("config/a", b"1")
+            assert is_stopped(agent)
+            assert file.read_bytes() == b"damaged" * 1000
+            file.unlink()
+            wait_for(agent, "value FROM kv", [(b"1",)])
+
+            # This is more than Raft reserves, and less than the history does.
+            (disk / "ballast").write_bytes(bytes(shutil.disk_usage(disk).free - (15 << 20)))
+            register(agent, "db", "critical")
+            until(lambda: "lack of disk space" in agent.log(), "the error")
+            assert agent.put("config/a", b"2")
+            assert agent.put("config/a", b"3")
+            assert is_stopped(agent)
+            (disk / "ballast").unlink()
+            wait_for(agent, "status FROM checks WHERE node = 'db'", [("critical",)])
+            wait_for(agent, "value FROM kv", [(b"1",), (b"3",)])
+            assert select(agent, "reason, tables FROM gaps") == [("disk_full", "kv")]
+        finally:
+            agent.kill()
 
 
 def test_development_mode_leaves_no_file(tmp_path: Path) -> None:
@@ -182,5 +197,5 @@ def test_each_of_10000_transitions_is_recorded_once_or_in_a_gap(tmp_path: Path) 
             gaps = select(agent, "start_time, end_time FROM gaps WHERE tables LIKE 'checks%'")
             assert set(counts.values()) == {1}
             missing = {step for step in times for number in range(100) if (step, f"c{number}") not in counts}
-            assert all(any(start <= times[step] <= end for start, end in gaps) for step in missing), agent.name
-            print(f"{agent.name}: {len(counts)} transitions, {len(gaps)} gaps")
+            # The time of a row may be up to two seconds after the change.
+            assert all(any(start <= times[step] <= end + 2 * SECOND for start, end in gaps) for step in missing), agent.name

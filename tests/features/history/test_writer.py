@@ -13,7 +13,7 @@ from discovery.config.options import History
 from discovery.features.history import records as r
 from discovery.features.history.recording.limits import check_free_space
 from discovery.features.history.recording.writer import CATALOG_TABLES, Position, Progress, Writer
-from discovery.features.history.store import HistoryStore
+from discovery.features.history.store import HistoryStore, HistoryUnavailable
 from discovery.features.history.tables import FOREVER
 
 NOW = 1_800_000_000 * r.SECOND
@@ -163,3 +163,9 @@ def test_history_stops_long_before_raft(tmp_path: Path, monkeypatch: pytest.Monk
         with pytest.raises(OSError, match="expected at least") as raised:
             check_free_space(tmp_path)
         assert raised.value.errno == errno.ENOSPC
+
+
+async def test_file_of_a_newer_release_is_refused(file: File) -> None:
+    file.connection.execute("PRAGMA user_version = 2")
+    with pytest.raises(HistoryUnavailable, match="the file has format 2, expected 1"):
+        await HistoryStore(file.path).read(lambda _: None)

@@ -49,7 +49,6 @@ class Recorder:
         self._expired_at = 0
         self._jobs: asyncio.Queue[Callable[[], None]] = asyncio.Queue()
         self._waiting_bytes = 0
-        metrics.history_stopped.set(0)
 
     async def run(self) -> None:
         """Record until cancelled."""
