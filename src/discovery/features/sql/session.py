@@ -57,6 +57,7 @@ class Session:
         """Called from any thread after a notification has been added."""
         self.on_deallocate: Callable[[str | None], None] = lambda _: None
         """Removes a prepared statement of the protocol, or all for None."""
+        self.on_close_portals: Callable[[], None] = lambda: None
         self._instances = instances
         self._client = client
         self._kv_prefix = kv_prefix
@@ -251,6 +252,7 @@ class Session:
                 self.on_deallocate(name)
                 return Result("DEALLOCATE ALL" if name is None else "DEALLOCATE")
             case commands.CloseAll():
+                self.on_close_portals()
                 return Result("CLOSE CURSOR ALL")
             case commands.Discard(subject):
                 if subject == "ALL":
@@ -268,6 +270,7 @@ class Session:
     def _discard_all(self) -> None:
         if self.status != IDLE:
             raise SqlError(State.ACTIVE_SQL_TRANSACTION, "DISCARD ALL cannot run inside a transaction block")
+        self.on_close_portals()
         self.on_deallocate(None)
         self._settings.reset_all()
         self._channels.unlisten(None)
