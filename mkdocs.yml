@@ -61,6 +61,7 @@ nav:
           - external-services.md
           - panic-threshold.md
           - watches.md
+          - history.md
       - Python:
           - python-client.md
           - python-tests.md

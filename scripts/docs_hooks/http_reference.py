@@ -26,7 +26,7 @@ _TOPICS = {
     "catalog": ("Catalog and health", ("catalog", "health", "coordinate")),
     "kv": ("Keys, sessions and transactions", ("kv", "session", "txn")),
     "query": ("Prepared queries", ("query",)),
-    "events": ("Events", ("event", "events")),
+    "events": ("Events and history", ("event", "events", "history")),
     "acl": ("Access control", ("acl",)),
     "mesh": ("Mesh and configuration entries", ("connect", "config", "discovery-chain")),
     "operator": ("Cluster operation", ("operator", "status", "snapshot", "pprof", "openapi.json")),

@@ -77,13 +77,15 @@ def test_group_without_command_prints_usage_and_exits_with_1(arguments: tuple[st
     assert result.err.removeprefix('Unknown command "bogus".\n\n').startswith(
         "Usage: discovery kv <subcommand> [options] [args]\n"
     )
-    assert result.err.rstrip().splitlines()[-6:] == [
+    assert result.err.rstrip().splitlines()[-8:] == [
         "Subcommands:",
-        "    delete    Deletes a key, or all keys with a prefix",
-        "    export    Exports the keys with a prefix as JSON",
-        "    get       Shows the value of a key, or all keys with a prefix",
-        "    import    Imports the output of kv export",
-        "    put       Sets the value of a key",
+        "    delete      Deletes a key, or all keys with a prefix",
+        "    export      Exports the keys with a prefix as JSON",
+        "    get         Shows the value of a key, or all keys with a prefix",
+        "    history     Shows the earlier values of a key",
+        "    import      Imports the output of kv export",
+        "    put         Sets the value of a key",
+        "    rollback    Restores an earlier value of a key",
     ]
 
 

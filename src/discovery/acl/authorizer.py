@@ -221,9 +221,14 @@ class Authorizer:
         """Return whether the rules grant `access` to every name, so that a list needs no filter."""
         return min(self._resources[resource].all_levels()) >= access
 
-    def allows_any(self, access: Access) -> bool:
-        """Return whether the rules grant `access` to anything."""
-        return any(max(self._resources[resource].all_levels()) >= access for resource in RESOURCES)
+    def allows_any(self, access: Access, resources: Iterable[str] = RESOURCES) -> bool:
+        """Return whether the rules grant `access` to anything of `resources`."""
+        return any(max(self._resources[resource].all_levels()) >= access for resource in resources)
+
+    def allows_part_of_tree(self, access: Access, prefix: str) -> bool:
+        """Return whether the rules may grant `access` to some key below `prefix`. Every pattern counts as a match."""
+        keys = self._resources[KEY]
+        return max(keys.find_match(prefix), *keys.below(prefix), *(level for _, level in keys.patterns), Access.DENY) >= access
 
     def allows_tree(self, access: Access, prefix: str) -> bool:
         """Return whether the rules grant `access` to every possible key below `prefix`, whether or not it exists."""

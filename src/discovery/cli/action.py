@@ -137,7 +137,7 @@ class Group(NamedTuple):
                     continue
                 if name in commands:
                     raise ValueError(f"the command {words!r} of the feature {feature.name} is declared twice")
-                module = name.replace("-", "_")
+                module = (words if name in feature.cli else name).replace("-", "_").replace(" ", "_")
                 commands[name] = LazyCommand(f"{module}:{module.upper()}", synopsis, f"{feature.package}.commands")
         # Completion scripts list the commands in this order.
         return self._replace(commands=dict(sorted(commands.items()))) if commands != self.commands else self

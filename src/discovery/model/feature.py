@@ -91,7 +91,8 @@ class Feature(NamedTuple):
     cli: Mapping[str, str] = {}
     """Synopsis of each command of the program, by its words. `acl auth-method` adds `auth-method` to the group `acl`.
 
-    That command is `AUTH_METHOD` in `commands.py`, or in `commands/auth_method.py`.
+    That command is `AUTH_METHOD` in `commands.py`, or in `commands/auth_method.py`. If the feature also has a command with
+    only the last word, all words form the name: `kv history` is `KV_HISTORY`.
     """
 
     requires: tuple[str, ...] = ()

@@ -39,7 +39,7 @@ def test_every_described_parameter_is_used() -> None:
         for parameter in DOCUMENT["paths"][path][method]["parameters"]
         if parameter["in"] == "query"
     }
-    assert used == set(PARAMETERS)
+    assert used == {parameter.get("name", name) for name, parameter in PARAMETERS.items()}
 
 
 def test_schemathesis_accepts_document() -> None:

@@ -5,14 +5,20 @@ from typing import Final
 from discovery.model.capabilities import Capability
 from discovery.model.feature import Feature
 
-from . import records
+from . import records, schema
 
-_METHODS: Final = (records.HISTORY_CATALOG_CHANGES, records.HISTORY_KEY_CHANGES, records.HISTORY_KEY_VALUES)
+_METHODS: Final = (records.HISTORY_CATALOG_CHANGES, records.HISTORY_KEY_CHANGES, records.HISTORY_KEY_VALUES, schema.HISTORY_READ)
 
 FEATURE: Final = Feature(
     package=__name__,
     is_enabled=lambda options: options.history.retention > 0,
     validated_keys=("history.",),
+    paths=("/v1/history/",),
+    cli={
+        "history": "Shows earlier changes of services, nodes and checks",
+        "kv history": "Shows the earlier values of a key",
+        "kv rollback": "Restores an earlier value of a key",
+    },
     methods=_METHODS,
     capabilities=(Capability("history", methods=_METHODS, disposable=True),),
 )

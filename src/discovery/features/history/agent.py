@@ -11,6 +11,8 @@ from discovery.daemon.features import AgentContext
 from discovery.model.requests import QueryOptions
 
 from . import records as r
+from .http import OwnHistory
+from .reading.reader import HistoryReader
 from .recording.recorder import Recorder
 from .recording.source import ChangeSource
 from .store import FILE_NAME, HistoryStore
@@ -25,10 +27,18 @@ async def run(agent: AgentContext) -> AsyncIterator[None]:
     server = agent.server
     source = _Servers(agent) if server is None else ChangeSource(server)
     agent.start_task(Recorder(store, source, options.history, agent.metrics).run)
+    await _offer(agent, HistoryReader(store, options))
     try:
         yield
     finally:
         await store.close()
+
+
+async def _offer(agent: AgentContext, reader: HistoryReader) -> None:
+    """Let the HTTP API of this agent read the history, and on a server also other agents."""
+    agent.http.api.share(OwnHistory).reader = reader
+    if agent.server is not None:
+        (await agent.server.load_feature("history")).reader = reader
 
 
 class _Servers:

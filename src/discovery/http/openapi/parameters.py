@@ -8,6 +8,7 @@ _INTEGER: Final = {"type": "integer"}
 _BOOLEAN: Final = {"type": "boolean"}
 _FLAG: Final = {"anyOf": [_BOOLEAN, {"const": ""}]}
 _DURATION: Final = {"type": "string", "examples": ["10s", "1m30s", "300ms"]}
+_TIME: Final = {"type": "string", "examples": ["2030-01-31T08:00:00Z", "90m", "7d"]}
 _TEXT_LIST: Final = {"type": "array", "items": _TEXT}
 
 
@@ -23,6 +24,8 @@ PARAMETERS: Final[dict[str, dict[str, Any]]] = {
     "accessor": _parameter(_TEXT, "Accessor ID of a token."),
     "acquire": _parameter(_TEXT, "Session that acquires the lock on the key."),
     "address": _parameter(_TEXT, "IP address and port of the server."),
+    "after": _parameter(_TEXT, "Cursor after which rows are returned, oldest first. Empty: from the beginning."),
+    "agent": _parameter(_TEXT, "Name of the node whose history is read."),
     "authmethod": _parameter(_TEXT, "Name of an auth method."),
     "by": _parameter({"type": "string", "enum": ["source", "destination"]}, "Whether `name` is the source or the destination."),
     "cached": _flag("Accept a reply from the agent's cache."),
@@ -30,6 +33,7 @@ PARAMETERS: Final[dict[str, dict[str, Any]]] = {
     "compile-dc": _parameter(_TEXT, "Datacenter from which the discovery chain is evaluated."),
     "connect": _flag("Return only instances that support the service mesh."),
     "consistent": _flag("Let the leader confirm its leadership before it replies."),
+    "cursor": _parameter(_TEXT, "Cursor of the previous page."),
     "dc": _parameter(_TEXT, "Datacenter to query. Default: the datacenter of the agent."),
     "debug": _parameter(_INTEGER, "Format of the profile: 0 for pprof, 1 for text."),
     "destination": _parameter(_TEXT, "Destination service, or `*`."),
@@ -43,6 +47,7 @@ PARAMETERS: Final[dict[str, dict[str, Any]]] = {
     "hash": _parameter(_TEXT, "Hash of the service definition that the client knows. The request waits until it changes."),
     "id": _parameter(_TEXT, "ID of the server."),
     "index": _parameter(_UINT64, "Index that the client knows. The request waits for a higher one."),
+    "key": _parameter(_TEXT, "Name of a key."),
     "keys": _flag("Return only the names of the keys below this one."),
     "kind": _parameter(_TEXT_LIST, "Kinds of changes to return: key, node, service, check."),
     "leader": _flag("Let the leader reply. This is the default, unless `discovery_max_stale` is configured."),
@@ -56,6 +61,7 @@ PARAMETERS: Final[dict[str, dict[str, Any]]] = {
     "name": _parameter(_TEXT, "Name of the service or event."),
     "near": _parameter(_TEXT, "Node by whose network distance the results are sorted. `_agent` is the node of the agent."),
     "node": _parameter(_TEXT, "Name of a node."),
+    "node-checks": _flag("Add the checks of the nodes on which the service runs."),
     "node-meta": _parameter(_TEXT_LIST, "Metadata that the node must have, as `key:value`."),
     "note": _parameter(_TEXT, "Output of the check."),
     "passing": _flag("Return only instances whose checks are all passing."),
@@ -78,13 +84,17 @@ PARAMETERS: Final[dict[str, dict[str, Any]]] = {
     "role": _parameter(_TEXT, "ID of a role."),
     "separator": _parameter(_TEXT, "Text at which the names end: what follows its first occurrence is cut off."),
     "service": _parameter(_TEXT, "Name of a service."),
+    "service-id": _parameter(_TEXT, "ID of an instance of a service."),
     "servicename": _parameter(_TEXT, "Name of a service identity."),
     "since": _parameter(_UINT64, "Index of an earlier response. Only what has changed since then is returned."),
+    "since-time": {"name": "since", **_parameter(_TIME, "Start of the period: a time, or an age.")},
     "source": _parameter(_TEXT, "Source service, or `*`."),
     "stale": _flag("Let any server reply from its own data."),
     "status-times": _flag("Add the time at which each check got its status."),
     "tag": _parameter(_TEXT_LIST, "Tag that the instance must have. Case does not matter."),
     "token": _parameter(_TEXT, "ACL token. The header `X-Consul-Token` is safer."),
+    "until": _parameter(_TIME, "End of the period: a time, or an age."),
     "wait": _parameter(_DURATION, "Maximum time to wait for a change. Default: 5m, maximum: 10m."),
     "wan": _flag("Use the WAN pool."),
+    "with-start": _flag("Add the rows with the state at the start of the period."),
 }

@@ -1,0 +1,1 @@
+"""`history`, `kv history` and `kv rollback`."""

@@ -1,0 +1,81 @@
+"""`history`: recorded changes, newest first."""
+
+from typing import Final
+
+from discovery.cli.action import Action, Group
+from discovery.cli.client import Params
+from discovery.cli.errors import CommandError
+from discovery.cli.flags import Arguments, Flag
+from discovery.cli.values import require_arguments
+
+from .reader import LIST_FLAGS, Reader, Row
+from .timeline import count_needed_rows, merge, print_timeline, shorten, with_type
+
+_MISSING_NAME: Final = "Error! Missing NAME argument"
+
+
+def _show_service(args: Arguments) -> None:
+    filters = {"service": _parse_name(args), "service-id": args.text("id"), "node": args.text("node")}
+    # An instance also fails with its node, so the checks of the node belong to its history.
+    _show_changes(args, filters, {"node-checks": True})
+
+
+def _show_node(args: Arguments) -> None:
+    _show_changes(args, {"node": _parse_name(args)}, {})
+
+
+def _parse_name(args: Arguments) -> str:
+    require_arguments(1, args.positional, _MISSING_NAME)
+    if not args.positional[0]:
+        raise CommandError(_MISSING_NAME)
+    return args.positional[0]
+
+
+def _show_changes(args: Arguments, filters: Params, check_filters: Params) -> None:
+    reader, count = Reader(args), count_needed_rows(args)
+    tables = [
+        with_type("check", reader.read("checks", {**filters, **check_filters}, count)),
+        with_type("catalog", reader.read("catalog", filters, count)),
+    ]
+    if not filters:
+        tables.append(with_type("key", reader.read("kv", {"keys": True}, count)))
+    print_timeline(args, reader, merge(*tables), ("Node", "Instance", "Object", "Change", "Output"), _format_change)
+
+
+def _format_change(row: Row) -> tuple[str, ...]:
+    if row["Type"] == "key":
+        return "-", "-", f"key {row['Key']}", row["Action"], ""
+    place = row["Node"], row["ServiceID"] or "-"
+    if row["Type"] == "catalog":
+        return *place, f"{row['Kind']} {row['ServiceName'] or row['Node']}", row["Action"], ""
+    is_transition = row["OldStatus"] and row["Status"]
+    change = f"{row['OldStatus']} -> {row['Status']}" if is_transition else f"{row['Action']} {row['Status']}"
+    return *place, f"check {row['CheckID']}", change, shorten(row["Output"].strip())
+
+
+HISTORY: Final = Group(
+    "history",
+    "Shows earlier changes of services, nodes and checks",
+    {
+        "all": Action(
+            "history all [options]",
+            "Shows the changes of all services, nodes, checks and recorded keys",
+            lambda args: _show_changes(args, {}, {}),
+            LIST_FLAGS,
+        ),
+        "node": Action(
+            "history node [options] NAME", "Shows the changes of a node, its services and its checks", _show_node, LIST_FLAGS
+        ),
+        "service": Action(
+            "history service [options] NAME",
+            "Shows the changes of a service, its checks and the checks of its nodes",
+            _show_service,
+            (
+                *LIST_FLAGS,
+                Flag("id", help="ID of the only instance to show.", refuses_empty=True),
+                Flag("node", help="Node of the only instances to show.", refuses_empty=True),
+            ),
+        ),
+    },
+    examples=("history service web", "history node -since=12h db1", "history all -since=10m"),
+)

@@ -1,0 +1,36 @@
+"""`kv history`: recorded values of a key, newest first."""
+
+from itertools import chain, islice
+from typing import Final
+
+from discovery.cli.action import Action
+from discovery.cli.errors import CommandError
+from discovery.cli.flags import Arguments
+
+from .reader import LIST_FLAGS, Reader, Row
+from .timeline import count_needed_rows, note, print_timeline, shorten, with_type
+from .versions import Content, describe_unrecorded, parse_key
+
+
+def _show_key(args: Arguments) -> None:
+    key, reader = parse_key(args), Reader(args)
+    versions = with_type("key", reader.read("kv", {"key": key}, count_needed_rows(args)))
+    newest = list(islice(versions, 1))
+    if not reader.is_key_recorded:
+        if not newest:
+            raise CommandError(describe_unrecorded(reader))
+        note(describe_unrecorded(reader))
+    print_timeline(args, reader, chain(newest, versions), ("Index", "Action", "Flags", "Value"), _format_version)
+
+
+def _format_version(row: Row) -> tuple[str, ...]:
+    return str(row["Index"]), row["Action"], str(row["Flags"]), shorten(Content.of(row).to_text())
+
+
+KV_HISTORY: Final = Action(
+    "kv history [options] KEY",
+    "Shows the earlier values of a key",
+    _show_key,
+    LIST_FLAGS,
+    "Long values are shortened. With -format=json they are complete, in base64.",
+)

@@ -1,0 +1,69 @@
+"""Requests to `/v1/history/`, and the flags that the commands share."""
+
+from collections.abc import Iterator
+from operator import itemgetter
+from typing import Any, Final, TypeAlias
+
+from discovery.cli.client import Client, Params, RequestError, StatusError, create_client
+from discovery.cli.endpoint import SERVER_FLAGS
+from discovery.cli.errors import CommandError
+from discovery.cli.flags import Arguments, Flag, FlagType
+from discovery.cli.output import FORMAT, escape_unprintable
+
+Row: TypeAlias = dict[str, Any]
+"""Row of a response. Times have a fixed width, so they can be compared as text."""
+
+_PAGE_ROWS: Final = 1000
+_TIME_HELP: Final = "a time such as 2030-01-31T08:00:00Z, or an age such as 90m or 7d."
+
+SOURCE_FLAGS: Final = (
+    *SERVER_FLAGS,
+    FORMAT,
+    Flag("agent", help="Server whose history is read. Default: this agent, or any server that has one.", metavar="node"),
+)
+LIST_FLAGS: Final = (
+    *SOURCE_FLAGS,
+    Flag("since", help=f"Start of the period: {_TIME_HELP}", metavar="time", refuses_empty=True),
+    Flag("until", help=f"End of the period: {_TIME_HELP}", metavar="time", refuses_empty=True),
+    Flag("limit", FlagType.UINT, "Maximum number of changes. 0: no limit.", default=100),
+)
+
+
+class Reader:
+    """Reads all tables from the history of one agent: the one that responds first."""
+
+    def __init__(self, args: Arguments) -> None:
+        self.client: Client = create_client(args)
+        self.agent = args.text("agent")
+        self.start = ""
+        """Time at which the history begins. Known after the first response."""
+        self.is_key_recorded = True
+        """Whether the key of the last request is under `kv_prefixes`."""
+        self._tables: set[str] = set()
+        self._period = {name: args.text(name) for name in ("since", "until") if name in args.values}
+
+    def read(self, table: str, filters: Params, page_rows: int = _PAGE_ROWS) -> Iterator[Row]:
+        """Yield the rows in the period, newest first. Raises `CommandError`."""
+        self._tables.add(table)
+        page: Row = {"More": True, "Cursor": ""}
+        params = {**self._period, **filters, "limit": min(page_rows, _PAGE_ROWS)}
+        while page["More"]:
+            page = self._request(table, {**params, "agent": self.agent, "cursor": page["Cursor"]})
+            self.agent, self.start = page["Node"], max(self.start, page["Start"])
+            self.is_key_recorded = page.get("Recorded", self.is_key_recorded)
+            yield from page["Rows"]
+
+    def list_gaps(self, period: Params) -> list[Row]:
+        """Return the gaps in the tables that were read, the one that ended last first. Raises `CommandError`."""
+        gaps = (gap for gap in self.read("gaps", period) if not self._tables.isdisjoint(gap["Tables"]))
+        return sorted(gaps, key=itemgetter("EndTime"), reverse=True)
+
+    def _request(self, table: str, params: Params) -> Row:
+        try:
+            page: Row = self.client.get(f"/v1/history/{table}", params).json()
+        except RequestError as error:
+            reason = error.text if isinstance(error, StatusError) and error.status in (400, 501) else str(error)
+            if isinstance(error, StatusError) and error.status == 404:
+                reason = "the agent runs Consul or a release without a history. Upgrade it, or use another agent."
+            raise CommandError(f"Error reading the history: {escape_unprintable(reason)}") from None
+        return page

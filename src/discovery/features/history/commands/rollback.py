@@ -1,0 +1,172 @@
+"""`kv rollback`: restores an earlier version of a key, unless the key changes meanwhile."""
+
+import sys
+import time
+from collections.abc import Iterator
+from datetime import datetime, timedelta
+from itertools import chain
+from typing import Final, NamedTuple
+
+from discovery.cli.action import Action
+from discovery.cli.bulk_keys import decode_pairs, key_path
+from discovery.cli.client import Client, error_context
+from discovery.cli.errors import CommandError
+from discovery.cli.flags import Arguments, Flag, FlagType
+from discovery.cli.output import escape_unprintable, is_json, print_result
+
+from .reader import SOURCE_FLAGS, Reader, Row
+from .timeline import describe_gap, format_time, note
+from .versions import Content, describe_unrecorded, format_difference, parse_key
+
+_CATCH_UP_SECONDS: Final = 3.0
+"""Time to wait for the history to record the present value."""
+_POLL_SECONDS: Final = 0.1
+_PAGE_ROWS: Final = 20
+_REREAD_TIME: Final = timedelta(minutes=1)
+"""Time after a gap within which the recorder has read all keys again. So an earlier gap hides no version."""
+
+
+class Target(NamedTuple):
+    """Version to restore. `index` is 0 for the time before the key was created.
+
+    `doubts` are the reasons why it may not be the version directly before the present one.
+    """
+
+    content: Content
+    index: int
+    name: str
+    doubts: tuple[str, ...] = ()
+
+
+def _roll_back(args: Arguments) -> None:
+    key, reader = parse_key(args), Reader(args)
+    if is_json(args) and not (args.flag("yes") or args.flag("dry-run")):
+        raise CommandError("Error! -format=json allows no confirmation, so -yes or -dry-run is required")
+    if "index" in args.explicit:
+        entry, target = _read_entry(reader.client, key), _find_version(reader, key, args.number("index"))
+    else:
+        entry, target = _find_previous(reader, key)
+    present = Content.of(entry)
+    present_name = f"present: index {entry['ModifyIndex']}" if entry else "present: the key does not exist"
+    difference = format_difference(present, target.content, present_name, target.name)
+    result = {"Key": key, "Index": target.index, "Exists": target.content.value is not None, "Difference": difference}
+    if present == target.content:
+        print_result(args, "The key equals this version already. Nothing was changed.", {**result, "Changed": False})
+        return
+    if not is_json(args):
+        print(*difference, sep="\n", flush=True)
+    for doubt in target.doubts:
+        note(f"Warning: {doubt}.")
+    if args.flag("dry-run"):
+        print_result(args, "", {**result, "Changed": False})
+        return
+    _confirm(args, entry, target)
+    _write(reader.client, key, entry["ModifyIndex"] if entry else 0, target.content)
+    outcome = "Deleted key" if target.content.value is None else f"Restored the version of index {target.index}"
+    print_result(args, f"Success! {outcome}: {escape_unprintable(key)}", {**result, "Changed": True})
+
+
+# --- Choice of the version ------------------------------------------------------------------------------------------
+
+
+def _read_entry(client: Client, key: str) -> Row | None:
+    with error_context("Error reading the key"):
+        return next(iter(decode_pairs(client.get(key_path(key), accept=(200, 404)))), None)
+
+
+def _to_target(row: Row) -> Target:
+    deleted = ", the key does not exist" if row["Action"] == "deleted" else ""
+    return Target(Content.of(row), row["Index"], f"restored: index {row['Index']} of {format_time(row['Time'])}{deleted}")
+
+
+def _find_version(reader: Reader, key: str, index: int) -> Target:
+    for row in reader.read("kv", {"key": key}):
+        if row["Index"] == index:
+            return _to_target(row)
+    advice = 'List the versions with "kv history".' if reader.is_key_recorded else describe_unrecorded(reader)
+    raise CommandError(f"Error! The history has no version of this key with index {index}. {advice}")
+
+
+def _find_previous(reader: Reader, key: str) -> tuple[Row | None, Target]:
+    """Return the present entry, and the newest version that differs from it. Raises `CommandError` if there is none."""
+    deadline = time.monotonic() + _CATCH_UP_SECONDS
+    while True:
+        entry, versions = _read_entry(reader.client, key), reader.read("kv", {"key": key}, _PAGE_ROWS)
+        newest = next(versions, None)
+        if not reader.is_key_recorded:
+            raise CommandError(f"Error! {describe_unrecorded(reader)}")
+        is_current = _is_recorded(entry, newest)
+        if is_current or time.monotonic() >= deadline:
+            break
+        time.sleep(_POLL_SECONDS)
+    found = _select_previous(Content.of(entry), chain([newest] if newest else [], versions))
+    if found is None:
+        raise CommandError(f"Error! The history has no earlier version of this key. It begins at {format_time(reader.start)}.")
+    target, period = found
+    doubts = [] if is_current else ["the history has not recorded the present value, so it may lack others too"]
+    if period:
+        doubts += [f"the history has a {describe_gap(gap)}" for gap in reader.list_gaps(period)]
+    return entry, target._replace(doubts=tuple(doubts))
+
+
+def _is_recorded(entry: Row | None, newest: Row | None) -> bool:
+    """Return whether the newest version in the history is the present entry."""
+    if Content.of(entry) != Content.of(newest):
+        return False
+    # A lock raises the index without a new version.
+    return entry is None or newest is None or newest["Index"] >= entry["ModifyIndex"] or entry["LockIndex"] > 0
+
+
+def _select_previous(present: Content, versions: Iterator[Row]) -> tuple[Target, dict[str, str]] | None:
+    """Return the newest version that differs from `present`, and the period in which a gap could hide a newer one."""
+    period: dict[str, str] = {}
+    for row in versions:
+        if Content.of(row) != present:
+            return _to_target(row), period and {**period, "since": max(period["since"], row["Time"])}
+        if row["Action"] == "created":
+            return Target(Content(), 0, f"restored: before {format_time(row['Time'])}, the key does not exist"), {}
+        earliest = datetime.fromisoformat(row["Time"]) - _REREAD_TIME
+        period = {"since": earliest.strftime("%Y-%m-%dT%H:%M:%S.%fZ"), "until": row["Time"]}
+    return None
+
+
+# --- Confirmation and write -----------------------------------------------------------------------------------------
+
+
+def _confirm(args: Arguments, entry: Row | None, target: Target) -> None:
+    """Raise `CommandError` unless the change may be written."""
+    if entry and entry.get("Session") and not args.flag("force"):
+        raise CommandError(f"Error! Session {entry['Session']} has locked this key. Release the lock, or set -force.")
+    if not args.flag("yes"):
+        effect = "delete the key" if target.content.value is None else "restore this version"
+        print(f'Type "yes" to {effect}: ', end="", flush=True)
+        if sys.stdin.readline().strip() != "yes":
+            raise CommandError("Nothing was changed")
+    elif target.doubts:
+        choice = f"Choose it with -index={target.index}, or omit -yes" if target.index else "Omit -yes"
+        raise CommandError(f"Error! This may not be the previous version. {choice} and confirm it. Nothing was changed.")
+
+
+def _write(client: Client, key: str, modify_index: int, content: Content) -> None:
+    with error_context("Error! Failed writing data"):
+        if content.value is None:
+            response = client.delete(key_path(key), params={"cas": modify_index})
+        else:
+            response = client.put(key_path(key), content.value, {"cas": modify_index, "flags": content.flags})
+        if not response.json():
+            raise CommandError("Error! Another client has changed the key meanwhile. Nothing was changed. Run the command again.")
+
+
+ROLLBACK: Final = Action(
+    "kv rollback [options] KEY",
+    "Restores an earlier value of a key",
+    _roll_back,
+    (
+        *SOURCE_FLAGS,
+        Flag("index", FlagType.UINT, 'Index of the version, from "kv history". Default: the version before the present one.'),
+        Flag("dry-run", FlagType.BOOL, "Whether to show the difference without changing anything."),
+        Flag("force", FlagType.BOOL, "Whether to change a key that a session has locked."),
+        Flag("yes", FlagType.BOOL, "Whether to skip the confirmation."),
+    ),
+    "Shows the difference and asks for confirmation. The key is written only if it has not changed since it was shown.",
+)

@@ -1,0 +1,75 @@
+"""List of changes from several tables, with the gaps among them."""
+
+import heapq
+import sys
+from collections.abc import Callable, Iterable, Iterator
+from itertools import islice
+from operator import itemgetter
+from typing import Final
+
+from discovery.cli.flags import Arguments
+from discovery.cli.output import escape_unprintable, format_table, is_json, print_json
+
+from .reader import Reader, Row
+
+_MAX_DETAIL_CHARACTERS: Final = 100
+
+
+def with_type(name: str, rows: Iterable[Row]) -> Iterator[Row]:
+    """Yield `rows` with the field `Type`, by which programs tell the tables apart."""
+    return ({"Type": name, **row} for row in rows)
+
+
+def merge(*tables: Iterable[Row]) -> Iterator[Row]:
+    """Combine rows that are sorted newest first."""
+    return heapq.merge(*tables, key=itemgetter("Time"), reverse=True)
+
+
+def count_needed_rows(args: Arguments) -> int:
+    """Return how many rows to read: one more than `-limit`, which shows whether the list is complete."""
+    return min(args.number("limit") + 1, sys.maxsize) if args.number("limit") else sys.maxsize
+
+
+def print_timeline(
+    args: Arguments, reader: Reader, changes: Iterable[Row], header: tuple[str, ...], to_cells: Callable[[Row], tuple[str, ...]]
+) -> None:
+    """Print the newest `changes` and the gaps in their period. `header` and `to_cells` give the columns after the time."""
+    rows = list(islice(changes, count_needed_rows(args)))
+    oldest = rows.pop()["Time"] if len(rows) == count_needed_rows(args) else ""
+    gaps = [{"Type": "gap", "Time": gap["EndTime"], **gap} for gap in reader.list_gaps({"since": oldest} if oldest else {})]
+    rows = list(merge(rows, gaps))
+    if is_json(args):
+        print_json({"Node": reader.agent, "Start": reader.start, "More": bool(oldest), "Rows": rows})
+        return
+    if rows:
+        _print_table(rows, header, to_cells)
+    if oldest:
+        note("There are older changes. To see them, raise -limit or set -until.")
+    elif len(rows) == len(gaps):
+        note(f"No changes found that this token may read. The history of {reader.agent} begins at {format_time(reader.start)}.")
+
+
+def _print_table(rows: list[Row], header: tuple[str, ...], to_cells: Callable[[Row], tuple[str, ...]]) -> None:
+    changes = [(format_time(row["Time"]), *map(escape_unprintable, to_cells(row))) for row in rows if row["Type"] != "gap"]
+    lines = iter(format_table([("Time", *header), *changes]).split("\n"))
+    print(next(lines))
+    for row in rows:
+        print(f"{format_time(row['Time'])}  -- {describe_gap(row)}" if row["Type"] == "gap" else next(lines).rstrip())
+
+
+def describe_gap(gap: Row) -> str:
+    return f"gap: changes since {format_time(gap['StartTime'])} may be missing ({escape_unprintable(gap['Reason'])})"
+
+
+def format_time(text: str) -> str:
+    """Return a time of the API without the fraction of its second."""
+    return f"{text.partition('.')[0]}Z"
+
+
+def shorten(text: str) -> str:
+    return text if len(text) <= _MAX_DETAIL_CHARACTERS else f"{text[:_MAX_DETAIL_CHARACTERS]}..."
+
+
+def note(text: str) -> None:
+    """Print a line that is no part of the result."""
+    print(escape_unprintable(text), file=sys.stderr)

@@ -1,0 +1,196 @@
+"""`/v1/history/`: recorded changes, from the history of this agent or of a server."""
+
+import re
+import time
+from contextlib import suppress
+from typing import Final, Generic, TypeVar
+
+import msgspec
+
+from discovery.http.endpoints.access import server_decides
+from discovery.http.openapi.operation import COMMON, documented
+from discovery.http.request.context import ApiServices, RequestContext
+from discovery.http.request.query_string import parse_uint
+from discovery.http.response.reply import Reply
+from discovery.http.routes import CATALOG_READS, Route, without_namespaces
+from discovery.model.capabilities import is_unavailable
+from discovery.model.duration import Duration
+from discovery.model.errors import DiscoveryError, InvalidRequest
+from discovery.model.go_text import go_quote
+from discovery.model.identifiers import fold
+from discovery.model.records import Record
+from discovery.model.timestamp import Timestamp
+
+from . import schema
+from .reading.reader import HistoryReader
+from .records import CATALOG, CHECKS, KV
+from .schema import HistoryReply, HistoryRequest
+
+RowsT = TypeVar("RowsT")
+
+_DEFAULT_LIMIT: Final = 100
+_NOT_IMPLEMENTED: Final = 501
+_PAGING: Final = (*COMMON, "since-time", "until", "limit", "cursor", "after", "agent")
+_FILTERS: Final = {
+    CHECKS: ("service", "service-id", "node", "node-checks", "with-start"),
+    CATALOG: ("service", "service-id", "node", "with-start"),
+    KV: ("key", "prefix", "keys", "with-start"),
+    schema.GAPS: (),
+}
+_ALL_FILTERS: Final = frozenset(name for names in _FILTERS.values() for name in names)
+
+
+class HistoryPage(Record, Generic[RowsT], frozen=True):
+    """Rows from the history of the agent `node`, which begins at `start`.
+
+    `more`: the next page may have rows, also if this one has none. `reset`: the rows of earlier pages must be dropped.
+    `recorded`: whether the values of the requested key are recorded.
+    """
+
+    rows: RowsT
+    cursor: str
+    more: bool
+    reset: bool
+    node: str
+    start: str
+    recorded: bool | None = None
+
+
+class OwnHistory:
+    """State that the agent shares with the handlers (`ApiServices.share`). `reader` is None without a history."""
+
+    def __init__(self, _api: ApiServices) -> None:
+        self.reader: HistoryReader | None = None
+
+    def close(self) -> None:
+        self.reader = None
+
+
+@documented(
+    "Lists earlier transitions of checks.",
+    params=(*_PAGING, *_FILTERS[CHECKS]),
+    reply=HistoryPage[list[schema.CheckTransition]],
+)
+async def list_checks(context: RequestContext) -> Reply:
+    return await _list_rows(context, CHECKS)
+
+
+@documented(
+    "Lists earlier changes of nodes and services.",
+    params=(*_PAGING, *_FILTERS[CATALOG]),
+    reply=HistoryPage[list[schema.CatalogChange]],
+)
+async def list_catalog(context: RequestContext) -> Reply:
+    return await _list_rows(context, CATALOG)
+
+
+@documented("Lists earlier values of keys.", params=(*_PAGING, *_FILTERS[KV]), reply=HistoryPage[list[schema.KeyVersion]])
+async def list_keys(context: RequestContext) -> Reply:
+    return await _list_rows(context, KV)
+
+
+@documented("Lists the periods in which the history is incomplete.", params=_PAGING, reply=HistoryPage[list[schema.HistoryGap]])
+async def list_gaps(context: RequestContext) -> Reply:
+    return await _list_rows(context, schema.GAPS)
+
+
+async def _list_rows(context: RequestContext, table: str) -> Reply:
+    request = _parse_request(context, table)
+    agent, reader = context.api.agent, context.api.share(OwnHistory).reader
+    if reader and request.datacenter == agent.datacenter and fold(request.preferred_agent) in ("", fold(agent.node_name)):
+        reply = await reader.read(request, await context.identify())
+    else:
+        reply = await _read_from_servers(context, request)
+    page = HistoryPage(msgspec.Raw(reply.rows), reply.cursor, reply.more, reply.reset, reply.node, reply.start, reply.recorded)
+    return context.json_reply(page)
+
+
+async def _read_from_servers(context: RequestContext, request: HistoryRequest) -> HistoryReply:
+    try:
+        reply = await context.call(schema.HISTORY_READ, request)
+    except DiscoveryError as error:
+        if error.status == InvalidRequest.status or not is_unavailable(error):
+            raise
+        raise DiscoveryError(
+            "Some servers run Consul or an older release. Upgrade them, or send the request to an agent that records a history.",
+            status=_NOT_IMPLEMENTED,
+        ) from None
+    if reply.node:
+        return reply
+    if reply.unreachable:
+        names = ", ".join(reply.unreachable)
+        raise DiscoveryError(f"No history is available now. These servers may have one, but do not respond: {names}", status=503)
+    if request.required_agent:
+        raise InvalidRequest(f"Invalid agent or cursor: {go_quote(request.required_agent)} is not a server with a history")
+    raise DiscoveryError(
+        f"No server of datacenter {go_quote(request.datacenter)} records a history. "
+        'Add history { retention = "30d" } to the configuration of one or two servers, and restart them.',
+        status=_NOT_IMPLEMENTED,
+    )
+
+
+# --- Parameters -----------------------------------------------------------------------------------------------------
+
+
+def _parse_request(context: RequestContext, table: str) -> HistoryRequest:
+    params = context.params
+    # A filter that is ignored would return rows that the client takes for selected ones.
+    if unknown := sorted(params.keys() & (_ALL_FILTERS | {"filter", "index"}) - set(_FILTERS[table])):
+        raise InvalidRequest(f"Invalid parameter {unknown[0]}: /v1/history/{table} does not support it")
+    for first, second in (("after", "cursor"), ("key", "prefix")):
+        if first in params and second in params:
+            raise InvalidRequest(f"Invalid parameters: {first} and {second} exclude each other")
+    if "node-checks" in params and not params.get("service"):
+        raise InvalidRequest("Invalid parameter node-checks: it needs the parameter service")
+    since, until = _parse_time(context, "since"), _parse_time(context, "until")
+    if since is not None and until is not None and since > until:
+        raise InvalidRequest("Invalid period: since is later than until")
+    return HistoryRequest(
+        table=table,
+        service=params.get("service"),
+        service_id=params.get("service-id"),
+        node=params.get("node"),
+        with_node_checks="node-checks" in params,
+        key=params.get("key"),
+        prefix=params.get("prefix"),
+        omits_values="keys" in params,
+        since=since,
+        until=until,
+        with_start="with-start" in params,
+        limit=_parse_limit(params.get("limit")),
+        is_ascending="after" in params,
+        cursor=params.get("after") or params.get("cursor"),
+        agent=params.get("agent"),
+        **context.request_fields(),
+    )
+
+
+def _parse_limit(text: str) -> int:
+    with suppress(InvalidRequest):
+        if 0 < (limit := parse_uint(text) if text else _DEFAULT_LIMIT) <= schema.MAX_ROWS:
+            return limit
+    raise InvalidRequest(f"Invalid limit: {go_quote(text)} is not a number from 1 to {schema.MAX_ROWS}")
+
+
+def _parse_time(context: RequestContext, name: str) -> int | None:
+    """Return a time or an age as microseconds since 1970, or None if the parameter is missing."""
+    if not (text := context.params.get(name)):
+        return None
+    with suppress(ValueError, OverflowError):
+        if ":" in text:
+            # An unescaped plus sign of the time zone arrives as a space.
+            return Timestamp.parse(re.sub(r" (?=\d\d:\d\d$)", "+", text)) // 1000
+        if (age := Duration.parse(text, with_days=True)) >= 0:
+            return (time.time_ns() - age) // 1000
+    raise InvalidRequest(
+        f"Invalid {name}: {go_quote(text)} is neither a time such as 2030-01-31T08:00:00Z nor an age such as 90m or 7d"
+    )
+
+
+ROUTES: Final = without_namespaces(
+    Route("/v1/history/checks", {"GET": list_checks}, server_decides, originals=CATALOG_READS),
+    Route("/v1/history/catalog", {"GET": list_catalog}, server_decides, originals=CATALOG_READS),
+    Route("/v1/history/kv", {"GET": list_keys}, server_decides, originals=("/v1/kv/",)),
+    # Gaps show only when the agent had no contact to the servers. They must stay open if only some of the others are blocked.
+    Route("/v1/history/gaps", {"GET": list_gaps}, server_decides, originals=("/v1/status/leader",)),
+)

@@ -1,0 +1,1 @@
+"""Pages of the history, as far as a token may read them."""

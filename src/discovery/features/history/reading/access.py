@@ -1,0 +1,59 @@
+"""Rows that a token may read. The rules are those of health queries and of the KV store."""
+
+from discovery.acl.identity import Identity
+from discovery.acl.permissions import KEY, NODE, SERVICE, Access
+from discovery.features.history.records import CATALOG, CHECKS, KV
+from discovery.features.history.schema import GAPS, HistoryRequest
+from discovery.model.identifiers import fold
+
+
+class Visibility:
+    """Decisions for one request. The constructor raises `PermissionDenied` if the request names a forbidden key or prefix.
+
+    `kv_prefixes` are those of the recorder.
+    """
+
+    def __init__(self, identity: Identity, request: HistoryRequest, kv_prefixes: tuple[str, ...], *, needs_list: bool) -> None:
+        self._authorizer = identity.authorizer
+        self._request = request
+        self._kv_prefixes = kv_prefixes
+        self._key_access = Access.READ
+        if request.key:
+            identity.require(KEY, Access.READ, request.key)
+        elif needs_list and request.prefix:
+            identity.require(KEY, Access.LIST, request.prefix)
+        elif needs_list and request.table == KV and not self._authorizer.allows(KEY, Access.LIST, ""):
+            # The token may not list all keys, so it gets those that it could list one by one.
+            self._key_access = Access.LIST
+
+    def sees_selection(self) -> bool:
+        """Return whether the token may read the node and the service that the request names.
+
+        Otherwise the rows must not even be counted, because the number of pages would confirm a guess.
+        """
+        names = ((NODE, self._request.node), (SERVICE, self._request.service))
+        return all(self._may_read(resource, name) or self._may_read(resource, fold(name)) for resource, name in names if name)
+
+    def sees_service(self, name: str) -> bool:
+        return self._may_read(SERVICE, name)
+
+    def sees_row(self, names: list[str]) -> bool:
+        """Return whether a row is visible. `names` are the columns of `selection.Table.names`."""
+        if self._request.table == KV:
+            return self._authorizer.allows(KEY, self._key_access, names[0])
+        if self._request.table == GAPS:
+            return any(map(self._sees_part_of, names[0].split()))
+        node, service, service_id = names
+        return self._may_read(NODE, node) and (not service_id or self._may_read(SERVICE, service))
+
+    def _sees_part_of(self, table: str) -> bool:
+        """Return whether the table can have rows for this token. Only then a gap in it concerns the token."""
+        authorizer = self._authorizer
+        if authorizer.actual is not authorizer:
+            return True
+        if table in (CHECKS, CATALOG):
+            return authorizer.allows_any(Access.READ, (NODE,))
+        return any(authorizer.allows_part_of_tree(Access.READ, prefix) for prefix in self._kv_prefixes)
+
+    def _may_read(self, resource: str, name: str) -> bool:
+        return self._authorizer.allows(resource, Access.READ, name)

@@ -1,0 +1,71 @@
+"""`History.Read`: any server executes it, with its own history or that of another server. It needs no leader."""
+
+import asyncio
+from typing import Final
+
+from msgspec.structs import replace
+
+from discovery.features.history.schema import HISTORY_READ, HistoryReply, HistoryRequest
+from discovery.model.errors import DiscoveryError, get_client_status
+from discovery.model.identifiers import fold
+from discovery.model.server_members import ALIVE, FAILED, ServerMember, find_servers
+from discovery.server.access.call import SELF_CHECKED
+from discovery.server.context import ServerContext
+
+from .reader import HistoryReader
+
+_ATTEMPT_SECONDS: Final = 10.0
+"""Time for the reply of another server, which may be suspended."""
+
+
+class HistoryEndpoint:
+    """Handler of one server. The agent sets `reader` while it has a history."""
+
+    def __init__(self, server: ServerContext) -> None:
+        self._server = server
+        self.reader: HistoryReader | None = None
+
+    async def read(self, request: HistoryRequest) -> HistoryReply:
+        """Return a page of the first history that is found. Raises `DiscoveryError` for an invalid token or request."""
+        identity = await self._server.identities.resolve(request.token)
+        own_name = self._server.agent_options.node_name
+        others = {} if request.forwarded else self._find_others()
+        unreachable = []
+        for name in _order([own_name, *sorted(others)], request):
+            if name == own_name:
+                reply = await self.reader.read(request, identity) if self.reader else HistoryReply()
+            else:
+                reply = await self._forward(others[name], request)
+            if reply.node:
+                return reply
+            unreachable += reply.unreachable or []
+        return HistoryReply(unreachable=unreachable)
+
+    def _find_others(self) -> dict[str, ServerMember]:
+        options = self._server.options
+        servers = find_servers(self._server.members(), options.datacenter)
+        return {each.name: each for each in servers if each.status in (ALIVE, FAILED) and each.id != options.node_id}
+
+    async def _forward(self, other: ServerMember, request: HistoryRequest) -> HistoryReply:
+        try:
+            if other.status == ALIVE:
+                async with asyncio.timeout(_ATTEMPT_SECONDS):
+                    return await self._server.leader_link.call(other.rpc_address, HISTORY_READ, replace(request, forwarded=True))
+        except (DiscoveryError, TimeoutError) as error:
+            if get_client_status(error):
+                raise
+        return HistoryReply(unreachable=[other.name])
+
+
+def _order(names: list[str], request: HistoryRequest) -> list[str]:
+    """Return the servers that may reply, beginning with the one that the client has read so far."""
+    if request.required_agent:
+        return [name for name in names if fold(name) == fold(request.required_agent)]
+    return sorted(names, key=lambda name: name != request.preferred_agent)
+
+
+def install(server: ServerContext) -> HistoryEndpoint:
+    endpoint = HistoryEndpoint(server)
+    # Rows are filtered while they are read, so that the limit and the cursor count only visible ones.
+    server.add_endpoint(HISTORY_READ, endpoint.read, rule=SELF_CHECKED, any_server=True)
+    return endpoint

@@ -1,0 +1,107 @@
+"""Pages of this agent's history, limited in rows, bytes and time."""
+
+import asyncio
+import sqlite3
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import Final, NamedTuple, TypeVar
+
+from msgspec.structs import replace
+
+from discovery.acl.identity import Identity
+from discovery.config.options import Options
+from discovery.features.history.records import TABLES
+from discovery.features.history.schema import GAPS, MAX_ROWS, HistoryReply, HistoryRequest
+from discovery.features.history.store import HistoryStore
+from discovery.model.errors import InvalidRequest
+from discovery.tasks import in_batches
+
+from .access import Visibility
+from .cursors import Cursors
+from .selection import Selection
+
+T = TypeVar("T")
+
+MAX_PAGE_BYTES: Final = 2 << 20
+"""Size of the stored rows at which a page ends."""
+MAX_PAGE_SECONDS: Final = 1.0
+"""Time after which the search for visible rows ends. The next page continues it."""
+
+
+class _Found(NamedTuple):
+    """Ids of the rows of a page, and the ids that later pages have to examine."""
+
+    ids: list[int]
+    remaining: range
+
+
+class HistoryReader:
+    """Reads `store` for clients. `options` are those with which the agent has started."""
+
+    def __init__(self, store: HistoryStore, options: Options) -> None:
+        self._store = store
+        self._node = options.node_name
+        self._kv_prefixes = options.history.kv_prefixes
+        self._needs_list = options.acl.enable_key_list_policy
+        self._lock = asyncio.Lock()
+
+    async def read(self, request: HistoryRequest, identity: Identity) -> HistoryReply:
+        """Return the rows that `identity` may read. Raises `InvalidRequest`, `PermissionDenied` and `HistoryUnavailable`."""
+        if request.table not in (*TABLES, GAPS) or not 0 < request.limit <= MAX_ROWS:
+            raise InvalidRequest(f"Invalid request: expected a table of the history, and a limit from 1 to {MAX_ROWS}")
+        visibility = Visibility(identity, request, self._kv_prefixes, needs_list=self._needs_list)
+        if request.with_node_checks and not visibility.sees_service(request.service):
+            request = replace(request, with_node_checks=False)
+        selection = Selection(request, self._store.open_gap)
+        ids, start = await self._run(lambda connection: (selection.find_ids(connection), selection.find_start(connection)))
+        cursors = Cursors(self._store.id, request.table, self._node)
+        position = cursors.decode(request.cursor)
+        is_foreign = bool(request.cursor) and position is None
+        if is_foreign and not request.is_ascending:
+            raise InvalidRequest("Invalid cursor: it is not from this endpoint and this history. Start again without it.")
+        ids = _list_after(ids, position, is_ascending=request.is_ascending)
+        found = await self._search(selection, visibility, ids, request.limit) if visibility.sees_selection() else None
+        page, remaining = found or _Found([], ids[:0])
+        if ids:
+            position = remaining[0] - ids.step if remaining else ids[-1]
+        return HistoryReply(
+            node=self._node,
+            rows=await self._run(partial(selection.encode, ids=page)),
+            cursor=cursors.encode(position or 0),
+            more=bool(remaining),
+            reset=is_foreign,
+            start=start,
+            recorded=request.key.startswith(self._kv_prefixes) if request.key else None,
+        )
+
+    async def _search(self, selection: Selection, visibility: Visibility, ids: range, limit: int) -> _Found:
+        """Find the first visible rows. Continue up to the next one after them, so that hidden rows cause no further page."""
+        deadline = time.monotonic() + MAX_PAGE_SECONDS
+        page: list[int] = []
+        size = 0
+        while ids:
+            rows, remaining = await self._run(partial(selection.scan, ids=ids))
+            # Authorizers belong to the event loop: in report mode they record their decisions.
+            visible = [row[:2] async for batch in in_batches(rows) for row in batch if visibility.sees_row(row[2:])]
+            for row_id, row_bytes in visible:
+                if len(page) == limit or size >= MAX_PAGE_BYTES:
+                    return _Found(page, ids[ids.index(row_id) :])
+                page.append(row_id)
+                size += row_bytes
+            ids = remaining
+            if time.monotonic() >= deadline:
+                break
+        return _Found(page, ids)
+
+    async def _run(self, function: Callable[[sqlite3.Connection], T]) -> T:
+        # The store has one connection. Readers that waited for it in threads would take all threads of the agent.
+        async with self._lock:
+            return await self._store.read(function)
+
+
+def _list_after(ids: range, position: int | None, *, is_ascending: bool) -> range:
+    """Return those of `ids` that follow `position`, in the order of the pages."""
+    if is_ascending:
+        return range(max(ids.start, (position or 0) + 1), ids.stop)
+    return range(ids.start, ids.stop if position is None else min(ids.stop, position))[::-1]

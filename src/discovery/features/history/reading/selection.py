@@ -1,0 +1,162 @@
+"""SQL for one request. Its methods run in the thread of the store.
+
+Each statement returns its rows as one JSON text, because the thread has to wait for Python's global lock after every row.
+"""
+
+import sqlite3
+import time
+from collections.abc import Callable
+from datetime import UTC, datetime, timedelta
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from discovery.features.history import schema
+from discovery.features.history.records import CATALOG, CHECKS, KV, TABLES, Gap
+from discovery.features.history.schema import GAPS, HistoryRequest
+from discovery.features.history.tables import FOREVER
+from discovery.model.identifiers import fold
+
+_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+_STEP_ROWS: Final = 2000
+_STEP_IDS: Final = 100_000
+"""Rows that one step returns, and that it examines. The recorder waits meanwhile."""
+_STORED_AND_OPEN_GAPS: Final = """(
+    SELECT id, 200 AS bytes, start_time, end_time, reason, tables FROM gaps UNION ALL
+    SELECT (SELECT coalesce(max(id), 0) + 1 FROM gaps), 200, :gap_start, :gap_end, :gap_reason, :gap_tables WHERE :gap_end
+)"""
+
+
+def format_time(microseconds: int) -> str:
+    """Return RFC 3339 text of a fixed width, so that clients can compare times as text."""
+    return (_EPOCH + timedelta(microseconds=microseconds)).isoformat(timespec="microseconds").replace("+00:00", "Z")
+
+
+def _build_key_row(time: int, index: int, action: str, key: str, flags: str, hex_value: str) -> schema.KeyVersion:
+    return schema.KeyVersion(format_time(time), index, action, key, int(flags), bytes.fromhex(hex_value) or None)
+
+
+def _build_gap(start: int, end: int, reason: str, tables: str) -> schema.HistoryGap:
+    return schema.HistoryGap(format_time(start), format_time(end), reason, tables.split())
+
+
+class Table(NamedTuple):
+    """`names` are the columns that decide whether a row is visible. `build` converts `columns` to a row of the API."""
+
+    source: str
+    names: str
+    columns: str
+    build: Callable[..., object]
+
+
+_CATALOG_NAMES: Final = "node, service, service_id"
+_TABLES: Final = {
+    CHECKS: Table(
+        CHECKS,
+        _CATALOG_NAMES,
+        f"time, state_index, action, {_CATALOG_NAMES}, check_id, old_status, status, output",
+        lambda time, *others: schema.CheckTransition(format_time(time), *others),
+    ),
+    CATALOG: Table(
+        CATALOG,
+        _CATALOG_NAMES,
+        f"time, state_index, action, kind, {_CATALOG_NAMES}",
+        lambda time, *others: schema.CatalogChange(format_time(time), *others),
+    ),
+    KV: Table(KV, "key", "time, state_index, action, key, flags, iif(:omits_values, '', hex(value))", _build_key_row),
+    GAPS: Table(_STORED_AND_OPEN_GAPS, "tables", "start_time, end_time, reason, tables", _build_gap),
+}
+
+
+class Selection:
+    """Rows that match a request, whether or not they are visible. Its table must exist."""
+
+    def __init__(self, request: HistoryRequest, open_gap: Gap | None) -> None:
+        self._request = request
+        self._table = _TABLES[request.table]
+        self._condition = " AND ".join(_build_conditions(request))
+        self._parameters: dict[str, object] = {
+            "since": -FOREVER if request.since is None else request.since,
+            "until": FOREVER if request.until is None else request.until,
+            "node": fold(request.node),
+            "service": fold(request.service),
+            "spelled_service": request.service,
+            "service_id": fold(request.service_id),
+            "key": request.key,
+            "prefix": request.prefix.encode(),
+            "omits_values": request.omits_values,
+            "gap_start": open_gap and open_gap.start_time,
+            "gap_end": open_gap and max(open_gap.end_time, time.time_ns() // 1000),
+            "gap_reason": open_gap and str(open_gap.reason),
+            "gap_tables": open_gap and " ".join(open_gap.tables),
+        }
+
+    def find_ids(self, connection: sqlite3.Connection) -> range:
+        """Return the ids among which the matching rows are."""
+        table, source = self._request.table, self._table.source
+        first, last = f"SELECT min(id) FROM {source}", f"SELECT max(id) FROM {source}"
+        # Times grow with the ids.
+        if table != GAPS:
+            last = f"SELECT id FROM {table} WHERE time <= :until ORDER BY time DESC LIMIT 1"
+            if not self._request.with_start:
+                first = f"SELECT id FROM {table} WHERE time >= :since ORDER BY time LIMIT 1"
+        low, high = connection.execute(f"SELECT ({first}), ({last})", self._parameters).fetchone()
+        return range(0) if low is None or high is None else range(low, high + 1)
+
+    def find_start(self, connection: sqlite3.Connection) -> str:
+        """Return the time from which no row has been removed, or at which the recording began."""
+        times = " UNION ALL ".join(f"SELECT min(time) AS time FROM {table}" for table in TABLES)
+        removed = "SELECT complete_since FROM totals WHERE name = ?"
+        began, complete = connection.execute(f"SELECT min(time), ({removed}) FROM ({times})", (self._request.table,)).fetchone()
+        return format_time(max(began or time.time_ns() // 1000, complete or 0))
+
+    def scan(self, connection: sqlite3.Connection, ids: range) -> tuple[list[list[Any]], range]:
+        """Return id, size and names of the first matching rows among `ids`, in their order, and the ids that remain.
+
+        `ids` must not be empty, and may run backwards.
+        """
+        source, order = self._table.source, "ASC" if ids.step > 0 else "DESC"
+        within = f"FROM {source} WHERE id BETWEEN min(:first, :last) AND max(:first, :last)"
+        # Old rows remain while they are the present state, so most ids between them are unused.
+        bounds = {**self._parameters, "first": ids[0], "last": ids[-1]}
+        existing = connection.execute(f"SELECT id {within} ORDER BY id {order} LIMIT 1", bounds).fetchone()
+        if existing is None:
+            return [], ids[:0]
+        ids = ids[ids.index(existing[0]) :]
+        bounds.update(first=ids[0], last=ids[:_STEP_IDS][-1])
+        columns = f"id, bytes, {self._table.names}"
+        matching = f"SELECT {columns} {within} AND {self._condition} ORDER BY id {order} LIMIT {_STEP_ROWS}"
+        rows = self._query(connection, f"SELECT json_group_array(json_array({columns})) FROM ({matching})", bounds)
+        return rows, ids[ids.index(rows[-1][0]) + 1 :] if len(rows) == _STEP_ROWS else ids[_STEP_IDS:]
+
+    def encode(self, connection: sqlite3.Connection, ids: list[int]) -> bytes:
+        """Return the rows with these ids as JSON."""
+        table = self._table
+        statement = (
+            f"SELECT json_group_array(json_array(id, {table.columns})) FROM {table.source} "
+            "WHERE id IN (SELECT value FROM json_each(:ids))"
+        )
+        rows = self._query(connection, statement, {**self._parameters, "ids": str(ids)})
+        return msgspec.json.encode([table.build(*row[1:]) for row in rows])
+
+    def _query(self, connection: sqlite3.Connection, statement: str, parameters: dict[str, object]) -> list[list[Any]]:
+        (text,) = connection.execute(statement, parameters).fetchone()
+        return sorted(msgspec.json.decode(text), reverse=not self._request.is_ascending)
+
+
+def _build_conditions(request: HistoryRequest) -> list[str]:
+    if request.table == GAPS:
+        return ["end_time >= :since", "start_time <= :until"]
+    # The plus sign keeps SQLite from using an index whose order is not that of the ids.
+    conditions = ["+ended >= :since" if request.with_start else "1"]
+    if request.table == KV:
+        by_key = {"key = :key": request.key, "substr(CAST(key AS BLOB), 1, length(:prefix)) = :prefix": request.prefix}
+        return conditions + [condition for condition, value in by_key.items() if value]
+    by_name = {"node_key = :node": request.node, "service_key = :service": request.service}
+    by_name["service_id_key = :service_id"] = request.service_id
+    names = " AND ".join(condition for condition, value in by_name.items() if value) or "1"
+    if request.with_node_checks and request.table == CHECKS:
+        # The permission was checked for this spelling of the service only.
+        instances = f"{names} AND service = :spelled_service AND ended >= :since AND time <= :until"
+        names = f"({names} OR service_id_key = '' AND node_key IN (SELECT node_key FROM catalog WHERE {instances}))"
+    return [*conditions, names]
