@@ -4,11 +4,11 @@ from typing import Final
 
 from sqlglot import exp
 
+from ..engine.aggregates import AGGREGATES, ORDERED_AGGREGATES
 from ..engine.parsing import find_cte, get_table_name
 from ..errors import SqlError, State
 from .relations import EMPTY_TABLES
 
-_AGGREGATES: Final = ("count", "min", "max", "sum", "avg", "every", "bool_and", "bool_or")
 _GRAFANA_CALLS: Final = {"generate_series", "array_lower", "array_upper", "string_to_array", "current_setting"}
 
 
@@ -19,9 +19,13 @@ def rewrite(tree: exp.Expr) -> exp.Expr:
             _replace_clauses(select, exp.select(exp.Literal.string("public")))
         elif _has_no_rows(select):
             _remove_sources(select)
-    for cast in list(tree.find_all(exp.Cast)):
-        if (type_name := _get_type_name(cast)) in ("regclass", "regtype", "regproc"):
-            _replace_reference(cast, type_name)
+    # Inner nodes come first, because a replacement copies its argument.
+    for node in reversed(list(tree.find_all(exp.Cast, exp.Anonymous))):
+        if isinstance(node, exp.Cast):
+            if (type_name := _get_type_name(node)) in ("regclass", "regtype", "regproc"):
+                _convert_cast(node, type_name)
+        elif (name := node.name.lower()) in ("to_regclass", "to_regtype"):
+            _replace_reference(node.parent if isinstance(node.parent, exp.Dot) else node, node.copy(), name[3:], name)
     return tree
 
 
@@ -46,7 +50,7 @@ def _has_no_rows(select: exp.Select) -> bool:
         return bool(group.expressions) and not group.find(exp.Tuple, exp.Rollup, exp.Cube, exp.GroupingSets)
     # An aggregate of no rows is one row.
     calls = [call.name.lower() for call in select.find_all(exp.Anonymous) if call.parent_select is select]
-    return not select.args.get("having") and not any(name in _AGGREGATES or name.endswith("_agg") for name in calls)
+    return not select.args.get("having") and not any(name in AGGREGATES or name in ORDERED_AGGREGATES for name in calls)
 
 
 def _is_empty(source: exp.Expr) -> bool:
@@ -77,7 +81,6 @@ def _name_column(column: exp.Expr) -> str:
 
 
 def _replace_clauses(select: exp.Select, new: exp.Select) -> None:
-    # An entry of WITH that is removed would no longer hide the table of its name, but nothing names it any more.
     for clause in {*select.args, *new.args}:
         select.set(clause, new.args.get(clause))
 
@@ -89,20 +92,29 @@ def _get_type_name(cast: exp.Cast) -> str:
     return cast.to.name.lower() if isinstance(cast.to, exp.ObjectIdentifier) else cast.to.sql().lower()
 
 
-def _replace_reference(cast: exp.Cast, type_name: str) -> None:
-    """Replace a cast to a type such as `regclass`, whose values are numbers that PostgreSQL reads and shows as names."""
-    value, parent = cast.this, cast.parent
+def _convert_cast(cast: exp.Cast, type_name: str) -> None:
+    value = cast.this
     if type_name == "regproc":
         if not value.is_string:
             raise SqlError(State.FEATURE_NOT_SUPPORTED, "only a constant can be cast to regproc")
         cast.replace(exp.Literal.string(value.name.removeprefix("pg_catalog.")))
-        return
-    is_name = value.is_string or isinstance(value, exp.Parameter)
-    number = exp.Anonymous(this=f"{type_name}in", expressions=[value]) if is_name else value
-    name = exp.Anonymous(this=f"{type_name}out", expressions=[number.copy()])
-    if isinstance(parent, exp.EQ | exp.NEQ | exp.In) or (isinstance(parent, exp.Cast) and _get_type_name(parent) == "oid"):
-        cast.replace(number)
-    elif isinstance(parent, exp.Select):
-        cast.replace(exp.alias_(name, type_name if is_name else _name_column(cast), quoted=True))
+    elif value.is_string or isinstance(value, exp.Parameter):
+        _replace_reference(cast, exp.Anonymous(this=f"{type_name}in", expressions=[value]), type_name, type_name)
     else:
-        cast.replace(name)
+        _replace_reference(cast, value, type_name, _name_column(cast))
+
+
+def _replace_reference(node: exp.Expr, number: exp.Expr, type_name: str, column_name: str) -> None:
+    """Replace a value of the type `regclass` or `regtype`, which PostgreSQL compares as a number, and shows as a name."""
+    parent = node.parent
+    name = exp.Anonymous(this=f"{type_name}out", expressions=[number.copy()])
+    if isinstance(parent, exp.Select):
+        node.replace(exp.alias_(name, column_name, quoted=True))
+    elif isinstance(parent, exp.Cast) and _get_type_name(parent) != "text":
+        node.replace(number)
+    elif isinstance(parent, exp.Cast | exp.Alias):
+        node.replace(name)
+    elif isinstance(parent, exp.Predicate):
+        node.replace(number)
+    else:
+        raise SqlError(State.FEATURE_NOT_SUPPORTED, f"{type_name} is not supported here", "Cast it to text or to oid.")

@@ -1,0 +1,183 @@
+"""The queries of `docs/sql-queries.md` and of the Grafana dashboard, on the data of an outage.
+
+The key `config/web` changes 120 minutes before the test. Two minutes later, `web` fails on `app1`, and recovers after three
+more. It fails again for ten minutes, one hour before the test. The node `db1` has been down for 30 minutes.
+"""
+
+import json
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+import pytest
+import yaml
+
+from discovery.features.sql import pg_catalog
+from discovery.features.sql.engine import Connection, Database, Statement, parse_tree
+from discovery.features.sql.tables import TABLES
+from discovery.features.sql.types import Interval
+
+ROOT = Path(__file__).parents[3]
+PAGE = dict(re.findall(r"^## (.*?)\n.*?```sql\n(.*?)```", (ROOT / "docs/sql-queries.md").read_text(), re.MULTILINE | re.DOTALL))
+DASHBOARD = json.loads((ROOT / "monitoring/history-dashboard.json").read_text())
+PANELS = {panel["title"]: panel["targets"][0]["rawSql"] for panel in DASHBOARD["panels"]}
+[SERVICE_VARIABLE] = [variable for variable in DASHBOARD["templating"]["list"] if variable["name"] == "service"]
+NOW = datetime.now(UTC).replace(minute=0, second=0, microsecond=0)
+STEP_SECONDS = 1800
+
+
+def ago(minutes: int) -> datetime:
+    return NOW - timedelta(minutes=minutes)
+
+
+def lasting(minutes: int) -> Interval:
+    return Interval(0, 0, minutes * 60_000_000)
+
+
+CHECK_CHANGES = [
+    (ago(20_000), "app2", "web", "web", "http", "passing", "critical"),
+    (ago(19_000), "app2", "web", "web", "http", "critical", "passing"),
+    (ago(170), "app2", "api", "api", "tcp", None, "passing"),
+    (ago(118), "app1", "web", "web", "http", "passing", "critical"),
+    (ago(115), "app1", "web", "web", "http", "critical", "passing"),
+    (ago(65), "app1", "web", "web", "http", "passing", "critical"),
+    (ago(55), "app1", "web", "web", "http", "critical", "passing"),
+    (ago(30), "db1", None, None, "serfHealth", "passing", "critical"),
+]
+DATA: Mapping[str, tuple[str, Sequence[Sequence[object]]]] = {
+    "nodes": ("name meta", [("app1", '{"zone": "a"}'), ("app2", '{"zone": "b"}'), ("db1", '{"zone": "a"}')]),
+    "services": ("name", [("web",), ("api",), ("db",)]),
+    "instances": (
+        "service id node status tags meta",
+        [
+            ("web", "web", "app1", "passing", ["production"], '{"version": "2"}'),
+            ("web", "web", "app2", "passing", ["production"], '{"version": "1"}'),
+            ("web", "web-b", "app2", "warning", ["production"], '{"version": "2"}'),
+            ("web", "web-c", "app2", "passing", ["canary"], '{"version": "3"}'),
+            ("api", "api", "app2", "passing", [], "{}"),
+            ("db", "db", "db1", "critical", [], "{}"),
+        ],
+    ),
+    "checks": (
+        "node service service_id name status status_since output",
+        [("app1", "web", "web", "HTTP", "passing", ago(55), "200"), ("db1", None, None, "Serf", "critical", ago(30), "failed")],
+    ),
+    "kv": (
+        "key size session",
+        [("config/web", 30_000, None), ("config/db", 720, None), ("service/web/leader", 4, "s1"), ("service/db/leader", 0, None)],
+    ),
+    "sessions": ("id node name", [("s1", "app1", "web leader"), ("s2", "app2", "idle")]),
+    "check_history": (
+        "index time node service service_id check_id old_status status",
+        [(index, *change) for index, change in enumerate(CHECK_CHANGES)],
+    ),
+    "catalog_history": ("time kind action node service service_id", [(ago(70), "service", "modified", "app1", "web", "web")]),
+    "kv_history": (
+        "index time key action value",
+        [
+            (1, ago(500), "config/web", "created", "workers=4"),
+            (2, ago(120), "config/web", "modified", "workers=40"),
+            (3, ago(66), "config/db", "modified", "pool=1"),
+        ],
+    ),
+    "history_gaps": ("start_time end_time reason", [(ago(900), ago(890), "old"), (ago(190), ago(175), "restart")]),
+}
+
+PAGE_RESULTS = {
+    "What failed most often in the last twelve hours?": [("app1", "web", "http", 2), ("db1", None, "serfHealth", 1)],
+    "What changed just before the last failure of a service?": [
+        (lasting(5), "app1/web", "modified"),
+        (lasting(1), "config/db", "modified"),
+        (lasting(0), "app1/http", "critical"),
+    ],
+    "What was this setting before?": [(ago(120), "modified", "workers=4", "workers=40"), (ago(500), "created", None, "workers=4")],
+    "How long did failures last?": [("web", 2, lasting(10))],
+    "What is critical now, since when, and why?": [("db", "db1", "Serf", ago(30), "failed")],
+    "Which services have all their passing instances in one zone?": [("api", "b", 1)],
+    "Which services fail if this node stops?": [("api",)],
+    "How far has a deployment come?": [("1", 1, 1), ("2", 2, 1)],
+    "Which nodes hold locks?": [("service/web/leader", "app1", "web leader")],
+    "What takes the most space in the key-value store?": [("config", 2, "30 kB"), ("service", 2, "4 bytes")],
+}
+
+
+@pytest.fixture(scope="module")
+def connection() -> Iterator[Connection]:
+    database = Database(256 * 1024 * 1024)
+    connection = database.connect()
+    for name, (names, rows) in DATA.items():
+        columns = TABLES[name].columns
+        records = [dict(zip(names.split(), row, strict=True)) for row in rows]
+        connection.create_table(name, columns)
+        connection.load(name, [[record.get(column.name) for column in columns] for record in records])
+    yield connection
+    database.close()
+
+
+def run(connection: Connection, text: str) -> list[tuple]:
+    statement = Statement(pg_catalog.rewrite(parse_tree(text)))
+    pg_catalog.install(connection, statement, list)
+    return [tuple(row) for row in connection.run(statement)]
+
+
+def run_panel(connection: Connection, title: str, services: str = SERVICE_VARIABLE["allValue"]) -> list[tuple]:
+    """Run a panel for the last three hours. Source of the expansions: Grafana's documentation of the data source."""
+    start, end = (f"'{time:%Y-%m-%dT%H:%M:%S}Z'" for time in (ago(180), NOW))
+    text = PANELS[title]
+    for macro, expansion in {
+        "${service:sqlstring}": services,
+        "$__timeFilter(time)": f"time BETWEEN {start} AND {end}",
+        "$__timeFrom()": start,
+        "$__timeTo()": end,
+        "$__timeGroupAlias(time, $__interval, 0)": f'floor(extract(epoch from time)/{STEP_SECONDS})*{STEP_SECONDS} AS "time"',
+        "$__interval_ms": str(STEP_SECONDS * 1000),
+    }.items():
+        text = text.replace(macro, expansion)
+    return run(connection, text)
+
+
+@pytest.mark.parametrize("question", PAGE)
+def test_query_of_the_page_answers_its_question(connection: Connection, question: str) -> None:
+    assert run(connection, PAGE[question]) == PAGE_RESULTS[question]
+
+
+def test_every_query_and_panel_is_tested() -> None:
+    assert PAGE.keys() == PAGE_RESULTS.keys()
+    assert len(PANELS) == 5
+
+
+@pytest.mark.parametrize(
+    ("services", "counts"), [("'*'", [0, 0, 1, 1, 1, 1]), ("'web'", [0, 0, 1, 1, 1, 0]), ("'api','db'", [0, 0, 0, 0, 0, 1])]
+)
+def test_panel_counts_critical_instances_in_each_step(connection: Connection, services: str, counts: list[int]) -> None:
+    assert run_panel(connection, "Critical instances", services) == [(ago(180 - 30 * i), n) for i, n in enumerate(counts)]
+
+
+def test_panel_counts_changes_in_each_step(connection: Connection) -> None:
+    counts = {120: 2, 90: 1, 60: 1, 30: 1}
+    assert run_panel(connection, "Changes of checks") == [(ago(start).timestamp(), count) for start, count in counts.items()]
+
+
+def test_panel_lists_checks_that_change_often(connection: Connection) -> None:
+    assert run_panel(connection, "Checks that change often") == [("app1", "web", "http", 4, ago(55))]
+    assert run_panel(connection, "Checks that change often", "'api'") == []
+
+
+def test_panel_lists_gaps_that_reach_into_the_period(connection: Connection) -> None:
+    assert run_panel(connection, "Gaps in the history") == [(ago(190), ago(175), "restart")]
+
+
+def test_panel_lists_recent_changes(connection: Connection) -> None:
+    subjects = [row[4] for row in run_panel(connection, "Recent changes")]
+    assert subjects == ["serfHealth", "http", "http", "config/db", "web", "http", "http", "config/web", "tcp"]
+    assert run_panel(connection, "Recent changes", "'api'") == [(ago(170), "check", "app2", "api", "tcp", "new to passing", None)]
+
+
+def test_variable_lists_services(connection: Connection) -> None:
+    assert run(connection, SERVICE_VARIABLE["query"]) == [("api",), ("db",), ("web",)]
+
+
+def test_data_source_has_the_type_of_the_panels() -> None:
+    [source] = yaml.safe_load((ROOT / "monitoring/sql-datasource.yml").read_text())["datasources"]
+    assert {panel["datasource"]["type"] for panel in DASHBOARD["panels"]} == {source["type"]}

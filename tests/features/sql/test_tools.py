@@ -1,0 +1,162 @@
+"""What psql, Grafana and drivers ask about tables and types, beside a real PostgreSQL with the same tables."""
+
+import asyncio
+import re
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import asyncpg
+import psycopg
+import pytest
+import sqlalchemy
+from psycopg.conninfo import make_conninfo
+from psycopg.types import TypeInfo
+
+from discovery.features.sql.tables import TABLES
+from tests.transport.peers import find
+
+from .agents import SQL_PORT, SqlAgent
+
+RECORDED = {
+    f"{path.stem}: {name}": statement
+    for path in sorted(Path(__file__).with_name("recorded").glob("*.sql"))
+    for name, statement in re.findall(r"^-- (.*?)\n(.*?);\n", path.read_text(), re.MULTILINE | re.DOTALL)
+}
+OWN_RESULTS = {
+    "grafana: schemas": [("public",)],
+    "jdbc: getCatalogs": [("discovery",)],
+    r"psql-18: \l": [("discovery", "discovery", "UTF8", "libc", "C", "C", None, None, None)],
+    r"psql-18: \l+": [("discovery", "discovery", "UTF8", "libc", "C", "C", None, None, None, None, "pg_default", None)],
+    r"psql-18: \dn+": [("public", "discovery", None, None)],
+    r"psql-18: \du": [("discovery", False, True, False, False, True, -1, None, False, False)],
+    r"psql-18: \dx": [],
+}
+"""Results for the objects in which a PostgreSQL server differs: its other databases, roles and extensions."""
+
+
+@pytest.fixture(scope="module")
+def reference(postgres: str) -> Iterator[str]:
+    """Connection string of a PostgreSQL database with the same owner and the same tables, which are empty."""
+    with psycopg.connect(postgres, autocommit=True) as server:
+        server.execute("CREATE ROLE discovery LOGIN")
+        server.execute("CREATE DATABASE discovery OWNER discovery")
+        conninfo = make_conninfo(postgres, user="discovery", dbname="discovery")
+        with psycopg.connect(conninfo) as connection:
+            connection.execute("ALTER SCHEMA public OWNER TO discovery")
+            for name, table in TABLES.items():
+                columns = ", ".join(f'"{each.name}" {each.type.name.replace("_ARRAY", "[]")}' for each in table.columns)
+                connection.execute(f"CREATE TABLE {name} ({columns})".encode())
+        yield conninfo
+        server.execute("DROP DATABASE discovery WITH (FORCE)")
+        server.execute("DROP ROLE discovery")
+
+
+def query(conninfo: str, statement: str) -> tuple[list[str], list[tuple]]:
+    with psycopg.connect(conninfo) as connection:
+        cursor = connection.execute(statement.encode())
+        return [column.name for column in cursor.description or ()], cursor.fetchall()
+
+
+def run_psql(conninfo: str, *commands: str) -> str:
+    program = find("psql") or pytest.skip("psql is neither in PATH nor in the folder that PEERS names")
+    arguments = [program, "-XA", conninfo, *(f"--command={command}" for command in commands)]
+    result = subprocess.run(arguments, capture_output=True, text=True, timeout=120, check=False)
+    assert (result.returncode, result.stderr) == (0, "")
+    return result.stdout
+
+
+@pytest.mark.parametrize("name", RECORDED)
+def test_recorded_query_has_the_result_of_postgresql(sql_agent: SqlAgent, reference: str, name: str) -> None:
+    names, rows = query(sql_agent.conninfo(), RECORDED[name])
+    expected_names, expected_rows = query(reference, RECORDED[name])
+    assert names == expected_names
+    # The macros read the agent's checks, which other tests change. `test_examples.py` checks their results.
+    if "$__" not in name:
+        assert rows == OWN_RESULTS.get(name, expected_rows)
+
+
+@pytest.mark.parametrize("command", [r"\dt", r"\d", r"\d kv", r"\d public.inst*", r"\dt *history*", r"\d+ members", r"\dn", r"\df"])
+def test_psql_shows_the_same_as_for_postgresql(sql_agent: SqlAgent, reference: str, command: str) -> None:
+    assert run_psql(sql_agent.conninfo(), command) == run_psql(reference, command)
+
+
+def test_psql_lists_databases_and_roles_over_tls(secure_agent: SqlAgent) -> None:
+    output = run_psql(secure_agent.conninfo(), r"\l", r"\l+", r"\d+", r"\dn+", r"\du", r"\dx", r"\conninfo")
+    assert "discovery|discovery|UTF8|" in output
+    assert "public|kv|table|discovery|permanent|heap||" in output
+    assert "TLSv1.3" in output
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "SELECT table_name, table_type FROM information_schema.tables WHERE table_schema = 'public' ORDER BY 1",
+        "SELECT column_name, data_type, udt_name FROM information_schema.columns WHERE table_name = 'instances' ORDER BY ordinal_position",
+        "SELECT attname, atttypid::regtype FROM pg_attribute WHERE attrelid = 'kv'::regclass AND attnum > 0 ORDER BY attnum",
+        "SELECT 'public.kv'::regclass, 'int'::regtype, 'text[]'::regtype::oid, to_regclass('missing') IS NULL AS missing",
+        "SELECT to_regclass('kv'), to_regtype('int8')",
+        "SELECT current_user, current_schema(), current_database(), current_setting('DateStyle'), current_setting('x', true)",
+        """SELECT quote_ident(x) FROM unnest(ARRAY['a', 'A', 'a"b', 'time', 'user', '1', '', NULL]) AS x""",
+        """SELECT parse_ident('Public."A.""b"')""",
+        "SELECT pg_size_pretty(x::bigint) FROM unnest(ARRAY[0, 10239, 10240, -20000, 10485247, 10485248, 2000000000]) AS x",
+        # None of these may be taken for a query without rows.
+        "SELECT count(*) FROM pg_index WHERE indrelid = 1",
+        "SELECT stddev(indrelid) FROM pg_index WHERE indrelid = 1",
+        "SELECT nspname FROM pg_namespace LEFT JOIN pg_index ON false WHERE nspname = 'public'",
+        "SELECT nspname FROM pg_index RIGHT JOIN pg_namespace ON false WHERE nspname = 'public'",
+        "WITH pg_policy AS (SELECT 1 AS n) SELECT n FROM pg_policy",
+        "SELECT 'pg_catalog.pg_policy::regclass' AS pg_policy",
+    ],
+)
+def test_query_on_the_catalog_equals_postgresql(sql_agent: SqlAgent, reference: str, statement: str) -> None:
+    assert query(sql_agent.conninfo(), statement) == query(reference, statement)
+
+
+@pytest.mark.parametrize(
+    ("statement", "state"),
+    [
+        ("SELECT 'missing'::regclass", "42P01"),
+        ("SELECT current_setting('missing')", "42704"),
+        ("SELECT set_config('search_path', 'other', false)", "0A000"),
+        ("SELECT * FROM pg_stat_activity", "42P01"),
+    ],
+)
+def test_unknown_system_object_gives_an_error(sql_agent: SqlAgent, statement: str, state: str) -> None:
+    with pytest.raises(psycopg.Error) as raised:
+        sql_agent.query(statement)
+    assert raised.value.sqlstate == state
+
+
+def test_prepared_statement_sees_the_current_setting(sql_agent: SqlAgent) -> None:
+    with sql_agent.connect() as connection:
+        for name in ("first", "{0}'"):
+            connection.execute(f'SET application_name = "{name}"'.encode())
+            assert connection.execute("SELECT current_setting('application_name')", prepare=True).fetchone() == (name,)
+
+
+def test_psycopg_looks_up_types(sql_agent: SqlAgent) -> None:
+    with sql_agent.connect() as connection:
+        found = TypeInfo.fetch(connection, "bigint")
+        assert found is not None
+        assert (found.name, found.oid, found.array_oid, found.regtype) == ("int8", 20, 1016, "bigint")
+        assert TypeInfo.fetch(connection, "hstore") is None
+
+
+def test_asyncpg_looks_up_arrays_and_resets_its_pool(sql_agent: SqlAgent) -> None:
+    async def fetch() -> tuple:
+        async with asyncpg.create_pool(f"postgresql://test@{sql_agent.address}:{SQL_PORT}/discovery", min_size=1) as pool:
+            return tuple(await pool.fetchrow("SELECT $1::int[], ARRAY[2::bigint]", [1, None]))
+
+    assert asyncio.run(fetch()) == ([1, None], [2])
+
+
+def test_sqlalchemy_reflects_and_queries_a_table(sql_agent: SqlAgent) -> None:
+    assert sql_agent.put("tools/sqlalchemy", b"found")
+    engine = sqlalchemy.create_engine(f"postgresql+psycopg://test@{sql_agent.address}:{SQL_PORT}/discovery")
+    with engine.connect() as connection:
+        assert sorted(sqlalchemy.inspect(connection).get_table_names()) == sorted(TABLES)
+        kv = sqlalchemy.Table("kv", sqlalchemy.MetaData(), autoload_with=connection)
+        assert [column.name for column in kv.columns] == [column.name for column in TABLES["kv"].columns]
+        assert connection.scalar(sqlalchemy.select(kv.c.value).where(kv.c.key == "tools/sqlalchemy")) == "found"
+    engine.dispose()
