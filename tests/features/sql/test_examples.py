@@ -91,7 +91,10 @@ PAGE_RESULTS = {
         (lasting(1), "config/db", "modified"),
         (lasting(0), "app1/http", "critical"),
     ],
-    "What was this setting before?": [(ago(120), "modified", "workers=4", "workers=40"), (ago(500), "created", None, "workers=4")],
+    "What was this setting before?": [
+        (ago(120), "modified", "workers=4", "workers=40"),
+        (ago(500), "created", None, "workers=4"),
+    ],
     "How long did failures last?": [("web", 2, lasting(10))],
     "What is critical now, since when, and why?": [("db", "db1", "Serf", ago(30), "failed")],
     "Which services have all their passing instances in one zone?": [("api", "b", 1)],

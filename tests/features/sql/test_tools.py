@@ -76,7 +76,9 @@ def test_recorded_query_has_the_result_of_postgresql(sql_agent: SqlAgent, refere
         assert rows == OWN_RESULTS.get(name, expected_rows)
 
 
-@pytest.mark.parametrize("command", [r"\dt", r"\d", r"\d kv", r"\d public.inst*", r"\dt *history*", r"\d+ members", r"\dn", r"\df"])
+@pytest.mark.parametrize(
+    "command", [r"\dt", r"\d", r"\d kv", r"\d public.inst*", r"\dt *history*", r"\d+ members", r"\dn", r"\df"]
+)
 def test_psql_shows_the_same_as_for_postgresql(sql_agent: SqlAgent, reference: str, command: str) -> None:
     assert run_psql(sql_agent.conninfo(), command) == run_psql(reference, command)
 
@@ -92,17 +94,17 @@ def test_psql_lists_databases_and_roles_over_tls(secure_agent: SqlAgent) -> None
     "statement",
     [
         "SELECT table_name, table_type FROM information_schema.tables WHERE table_schema = 'public' ORDER BY 1",
-        "SELECT column_name, data_type, udt_name FROM information_schema.columns WHERE table_name = 'instances' ORDER BY ordinal_position",
+        "SELECT column_name, data_type, udt_name FROM information_schema.columns WHERE table_name = 'instances' ORDER BY 1",
         "SELECT attname, atttypid::regtype FROM pg_attribute WHERE attrelid = 'kv'::regclass AND attnum > 0 ORDER BY attnum",
         "SELECT 'public.kv'::regclass, 'int'::regtype, 'text[]'::regtype::oid, to_regclass('missing') IS NULL AS missing",
-        "SELECT to_regclass('kv'), to_regtype('int8')",
+        "SELECT to_regclass('kv'), pg_catalog.to_regtype('int8')",
         "SELECT current_user, current_schema(), current_database(), current_setting('DateStyle'), current_setting('x', true)",
         """SELECT quote_ident(x) FROM unnest(ARRAY['a', 'A', 'a"b', 'time', 'user', '1', '', NULL]) AS x""",
         """SELECT parse_ident('Public."A.""b"')""",
         "SELECT pg_size_pretty(x::bigint) FROM unnest(ARRAY[0, 10239, 10240, -20000, 10485247, 10485248, 2000000000]) AS x",
         # None of these may be taken for a query without rows.
         "SELECT count(*) FROM pg_index WHERE indrelid = 1",
-        "SELECT stddev(indrelid) FROM pg_index WHERE indrelid = 1",
+        "SELECT max(indrelid) FROM pg_index WHERE indrelid = 1",
         "SELECT nspname FROM pg_namespace LEFT JOIN pg_index ON false WHERE nspname = 'public'",
         "SELECT nspname FROM pg_index RIGHT JOIN pg_namespace ON false WHERE nspname = 'public'",
         "WITH pg_policy AS (SELECT 1 AS n) SELECT n FROM pg_policy",

@@ -1,6 +1,7 @@
 """The part of PostgreSQL's system catalog that psql, Grafana and drivers read."""
 
 from collections.abc import Callable, Iterable
+from typing import Final
 
 from sqlglot import exp
 
@@ -12,10 +13,12 @@ from .type_lookup import TYPE_LOOKUP, is_type_lookup, look_up_types
 
 __all__ = ["TYPE_LOOKUP", "install", "is_type_lookup", "look_up_types", "rewrite"]
 
+_CALLED_BY_KEYWORDS: Final = frozenset({"current_database", "current_schema", "current_user"})
+
 
 def install(connection: Connection, statement: Statement, list_settings: Callable[[], Iterable[tuple[str, str]]]) -> None:
     """Give a connection the system tables and functions that a statement names. Raise `SqlError`."""
-    called = {call.name.lower() for call in statement.tree.find_all(exp.Anonymous)}
+    called = _CALLED_BY_KEYWORDS | {call.name.lower() for call in statement.tree.find_all(exp.Anonymous)}
     for signature, template in FUNCTIONS.items():
         if signature.partition("(")[0] in called:
             connection.create_function(signature, template)

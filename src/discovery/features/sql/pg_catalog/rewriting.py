@@ -25,7 +25,7 @@ def rewrite(tree: exp.Expr) -> exp.Expr:
             if (type_name := _get_type_name(node)) in ("regclass", "regtype", "regproc"):
                 _convert_cast(node, type_name)
         elif (name := node.name.lower()) in ("to_regclass", "to_regtype"):
-            _replace_reference(node.parent if isinstance(node.parent, exp.Dot) else node, node.copy(), name[3:], name)
+            _replace_reference(node.parent if isinstance(node.parent, exp.Dot) else node, node.copy(), name.removeprefix("to_"))
     return tree
 
 
@@ -75,9 +75,12 @@ def _create_null(column: exp.Expr) -> exp.Expr:
 
 
 def _name_column(column: exp.Expr) -> str:
-    while isinstance(column, exp.Cast):
-        column = column.this
-    return column.alias_or_name if isinstance(column, exp.Alias | exp.Column | exp.Anonymous) else "?column?"
+    value = column
+    while isinstance(value, exp.Cast):
+        value = value.this
+    if isinstance(value, exp.Alias | exp.Column | exp.Anonymous | exp.Dot):
+        return value.alias_or_name
+    return _get_type_name(column) if isinstance(column, exp.Cast) else "?column?"
 
 
 def _replace_clauses(select: exp.Select, new: exp.Select) -> None:
@@ -99,22 +102,24 @@ def _convert_cast(cast: exp.Cast, type_name: str) -> None:
             raise SqlError(State.FEATURE_NOT_SUPPORTED, "only a constant can be cast to regproc")
         cast.replace(exp.Literal.string(value.name.removeprefix("pg_catalog.")))
     elif value.is_string or isinstance(value, exp.Parameter):
-        _replace_reference(cast, exp.Anonymous(this=f"{type_name}in", expressions=[value]), type_name, type_name)
+        _replace_reference(cast, exp.Anonymous(this=f"{type_name}in", expressions=[value.copy()]), type_name)
     else:
-        _replace_reference(cast, value, type_name, _name_column(cast))
+        _replace_reference(cast, value.copy(), type_name)
 
 
-def _replace_reference(node: exp.Expr, number: exp.Expr, type_name: str, column_name: str) -> None:
+def _replace_reference(node: exp.Expr, number: exp.Expr, type_name: str) -> None:
     """Replace a value of the type `regclass` or `regtype`, which PostgreSQL compares as a number, and shows as a name."""
+    output = node
+    while isinstance(output.parent, exp.Cast):
+        output = output.parent
+    if isinstance(output.parent, exp.Select):
+        alias = exp.Alias(alias=exp.to_identifier(_name_column(output), quoted=True))
+        output.replace(alias)
+        alias.set("this", output)
     parent = node.parent
-    name = exp.Anonymous(this=f"{type_name}out", expressions=[number.copy()])
-    if isinstance(parent, exp.Select):
-        node.replace(exp.alias_(name, column_name, quoted=True))
-    elif isinstance(parent, exp.Cast) and _get_type_name(parent) != "text":
-        node.replace(number)
-    elif isinstance(parent, exp.Cast | exp.Alias):
-        node.replace(name)
-    elif isinstance(parent, exp.Predicate):
+    if isinstance(parent, exp.Alias) or (isinstance(parent, exp.Cast) and _get_type_name(parent) == "text"):
+        node.replace(exp.Anonymous(this=f"{type_name}out", expressions=[number]))
+    elif isinstance(parent, exp.Cast | exp.Predicate):
         node.replace(number)
     else:
         raise SqlError(State.FEATURE_NOT_SUPPORTED, f"{type_name} is not supported here", "Cast it to text or to oid.")

@@ -72,6 +72,7 @@ _SETTINGS: Final = {
         ),
         _Setting("client_min_messages", "notice", _convert_level),
         _fix("DateStyle", "ISO, MDY", r"iso(\s*,\s*(mdy|us))?|mdy|us", is_reported=True),
+        _Setting("default_table_access_method", "heap"),
         _Setting("default_transaction_deferrable", "off", _convert_boolean),
         _Setting("default_transaction_isolation", "read committed", _convert_isolation, _ISOLATION_HINT),
         _Setting("default_transaction_read_only", "off", _convert_boolean, is_reported=True),
