@@ -37,7 +37,7 @@ OWN_RESULTS = {
 
 @pytest.fixture(scope="module")
 def reference(postgres: str) -> Iterator[str]:
-    """Connection string of a PostgreSQL database with the same owner and the same tables, which are empty."""
+    """Create a PostgreSQL database with the same owner and the same tables, and return its connection string."""
     with psycopg.connect(postgres, autocommit=True) as server:
         server.execute("CREATE ROLE discovery LOGIN")
         server.execute("CREATE DATABASE discovery OWNER discovery")
