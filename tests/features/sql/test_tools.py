@@ -2,6 +2,7 @@
 
 import asyncio
 import re
+import signal
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -14,6 +15,7 @@ from psycopg.conninfo import make_conninfo
 from psycopg.types import TypeInfo
 
 from discovery.features.sql.tables import TABLES
+from tests.cluster.agents import until
 from tests.transport.peers import find
 
 from .agents import SQL_PORT, SqlAgent
@@ -58,10 +60,13 @@ def query(conninfo: str, statement: str) -> tuple[list[str], list[tuple]]:
         return [column.name for column in cursor.description or ()], cursor.fetchall()
 
 
-def run_psql(conninfo: str, *commands: str) -> str:
+def build_psql_command(conninfo: str, *commands: str) -> list[str]:
     program = find("psql") or pytest.skip("psql is neither in PATH nor in the folder that PEERS names")
-    arguments = [program, "-XA", conninfo, *(f"--command={command}" for command in commands)]
-    result = subprocess.run(arguments, capture_output=True, text=True, timeout=120, check=False)
+    return [str(program), "-XA", conninfo, *(f"--command={command}" for command in commands)]
+
+
+def run_psql(conninfo: str, *commands: str) -> str:
+    result = subprocess.run(build_psql_command(conninfo, *commands), capture_output=True, text=True, timeout=120, check=False)
     assert (result.returncode, result.stderr) == (0, "")
     return result.stdout
 
@@ -88,6 +93,25 @@ def test_psql_lists_databases_and_roles_over_tls(secure_agent: SqlAgent) -> None
     assert "discovery|discovery|UTF8|" in output
     assert "public|kv|table|discovery|permanent|heap||" in output
     assert "TLSv1.3" in output
+
+
+def test_interrupt_of_psql_cancels_its_statement(secure_agent: SqlAgent) -> None:
+    endless = "SELECT max(a % b) FROM generate_series(1, 1000000) AS a, generate_series(1, 1000000) AS b"
+    command = build_psql_command(secure_agent.conninfo(), r"\warn connected", endless)
+    with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as psql:
+
+        def interrupt() -> bool:
+            # A signal has no effect until the statement runs.
+            psql.send_signal(signal.SIGINT)
+            return psql.poll() is not None
+
+        try:
+            assert psql.stderr is not None
+            assert psql.stderr.readline() == "connected\n"
+            until(interrupt, "the end of psql")
+            assert "canceling statement due to user request" in psql.stderr.read()
+        finally:
+            psql.kill()
 
 
 @pytest.mark.parametrize(
