@@ -43,13 +43,14 @@ def print_query(args: Arguments, statement: str) -> None:
         print(escape_unprintable(f"Warning: {warning}"), file=sys.stderr)
     names = [column.name for column in columns]
     rows = [[_convert(value, column.type) for value, column in zip(row, columns, strict=True)] for row in result.rows]
+    lines: list[Sequence[object]] = [names, *rows]
     if is_json(args):
         keys = _make_unique(names)
         print_json([dict(zip(keys, row, strict=True)) for row in rows])
     elif args.text("format") == "csv":
-        csv.writer(sys.stdout, lineterminator="\n").writerows(map(_format_cell, row) for row in [names, *rows])
+        csv.writer(sys.stdout, lineterminator="\n").writerows(map(_format_cell, row) for row in lines)
     else:
-        print(format_table([escape_unprintable(_format_cell(value)) for value in row] for row in [names, *rows]))
+        print(format_table([escape_unprintable(_format_cell(value)) for value in row] for row in lines))
 
 
 def _run(client: Client, statement: str, kv_prefix: str) -> tuple[Sequence[Column], Result]:
