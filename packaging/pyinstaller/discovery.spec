@@ -41,11 +41,15 @@ gc.disable()
 
 # Of the extra `mesh`, the folder gets only the imported messages. Protobuf loads its implementation by name.
 modules = ["bcrypt", "google._upb._message", *collect_submodules("google.protobuf.internal")]
+# sqlglot loads its dialects by name, and DuckDB's C extension imports modules of its package and of Python.
+modules += collect_submodules("sqlglot") + collect_submodules("duckdb", lambda name: "experimental" not in name)
+modules += ["datetime", "decimal", "inspect", "uuid", "zoneinfo"]
 # The metadata contains the licenses of the libraries.
 data_files = copy_metadata("discovery-agent", recursive=True)
 for name in ("bcrypt", "botocore", "jmespath", "kubernetes-asyncio", "protobuf", "python-dateutil", "six", "urllib3", "xds-protos"):
     data_files += copy_metadata(name)
-data_files += copy_metadata("hvac", recursive=True)
+for name in ("duckdb", "hvac", "sqlglot"):
+    data_files += copy_metadata(name, recursive=True)
 data_files += [(str(file), "python-license") for file in Path(sysconfig.get_path("stdlib")).glob("LICENSE.txt")]
 for file in list_files():
     if module := getmodulename(file.name):
