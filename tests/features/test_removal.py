@@ -67,6 +67,7 @@ def load_without(name: str, text: str) -> LoadedConfig:
         ("external_checks", "enable_external_checks = true"),
         ("mesh", "connect { enabled = true }"),
         ("history", 'history { retention = "24h" }'),
+        ("sql", "ports { sql = 8432 }"),
         ("ui", "ui = true"),
         ("ui", "ui_config { enabled = true }"),
         ("watches", 'watches { type = "nodes" args = ["true"] }'),

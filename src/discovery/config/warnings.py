@@ -40,6 +40,7 @@ def find_warnings(options: Options, settings: Settings) -> Iterator[str]:
         yield "auto_encrypt.allow_tls has no effect without cert_file and key_file: clients cannot get a certificate. Set both."
     yield from _check_backup(options, settings)
     yield from _check_history(options, settings)
+    yield from _check_sql(options, settings)
     if any(key.startswith("etcd.") for key in settings):
         yield from find_etcd_warnings(options, settings)
     yield from _check_client_interfaces(options)
@@ -75,6 +76,17 @@ def _check_history(options: Options, settings: Settings) -> Iterator[str]:
         yield 'history has no effect without history.retention. Set it to turn the history on, for example to "30d".'
     if options.acl.tokens.history and options.server:
         yield "acl.tokens.history has no effect on a server, which records its own data. Only client agents need it."
+
+
+def _check_sql(options: Options, settings: Settings) -> Iterator[str]:
+    if options.ports.sql <= 0:
+        if "ports.sql" not in settings and any(key.startswith(("sql.", "tls.sql.", "addresses.sql")) for key in settings):
+            yield "the settings of the SQL port have no effect without ports.sql. Set it, for example to 8432."
+    elif not (options.has_open_http() or options.acl.is_denying_by_default() or options.tls.sql.verify_incoming):
+        yield (
+            "unlike the HTTP API, the SQL port lets every client read the catalog and change keys. "
+            "Set tls.sql.verify_incoming, or use ACLs that deny by default."
+        )
 
 
 def _check_node_name(name: str) -> Iterator[str]:

@@ -1,6 +1,7 @@
 """Agent processes with a SQL port."""
 
 import contextlib
+import re
 import uuid
 from collections.abc import Iterator
 from pathlib import Path
@@ -22,8 +23,11 @@ ACLS = f'-hcl=acl {{ enabled = true default_policy = "deny" tokens {{ initial_ma
 class SqlAgent(Agent):
     """Agent with a SQL port. Its HTTP requests use `token`, unless their path has one."""
 
-    def __init__(self, folder: Path, name: str, *flags: str, token: str = "", authority: Authority | None = None) -> None:
-        super().__init__(folder, name, f"-sql-port={SQL_PORT}", *flags)
+    def __init__(
+        self, folder: Path, name: str, *flags: str, token: str = "", authority: Authority | None = None, port: int = SQL_PORT
+    ) -> None:
+        super().__init__(folder, name, f"-sql-port={port}", *flags)
+        self.port = port
         self.token = token
         self.authority = authority
         """Issuer of the port's certificate, which has the name `CERTIFICATE_NAME`. None: the port has no TLS."""
@@ -42,7 +46,7 @@ class SqlAgent(Agent):
 
     def conninfo(self, token: str | None = None, **overrides: str) -> str:
         """Return the connection string for libpq and psql. The default token is that of the HTTP requests."""
-        values = {"host": CERTIFICATE_NAME, "hostaddr": self.address, "port": str(SQL_PORT), "dbname": "discovery"}
+        values = {"host": CERTIFICATE_NAME, "hostaddr": self.address, "port": str(self.port), "dbname": "discovery"}
         values |= {"user": "test", "password": self.token if token is None else token, "gssencmode": "disable"}
         if self.authority is not None:
             values |= {"sslmode": "verify-full", "sslrootcert": str(self.authority.file)}
@@ -50,6 +54,10 @@ class SqlAgent(Agent):
 
     def connect(self, token: str | None = None, *, autocommit: bool = True, **overrides: str) -> psycopg.Connection[TupleRow]:
         return psycopg.connect(self.conninfo(token, **overrides), autocommit=autocommit)
+
+    def list_sql_processes(self) -> list[int]:
+        """Return the ids of all SQL processes that the agent has started, oldest first."""
+        return [int(number) for number in re.findall(r"child process started: process=sql pid=(\d+)", self.log())]
 
     def query(self, statement: str, token: str | None = None) -> list[TupleRow]:
         """Return the rows of one statement, over a new connection."""

@@ -8,7 +8,7 @@ import socket
 import sys
 import time
 from asyncio.subprocess import DEVNULL, PIPE, Process
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import closing, suppress
 from typing import Final
 
@@ -34,16 +34,24 @@ _VARIABLES: Final = ("PATH", "HOME", "TMPDIR", "TZ", "LANG", "LC_", "LD_", "DYLD
 class Supervisor:
     """Supervisor of one child process, which runs `module`. That calls `child.run_child`, and inherits `sockets`.
 
-    `serve` is called for each start. It sends the settings, and handles messages until the channel closes.
+    `serve` is called for each start. It sends the settings, and handles messages until the channel closes. `variables` are
+    added to the environment, and must not be secret.
     """
 
     def __init__(
-        self, name: str, module: str, sockets: Sequence[socket.socket], serve: Callable[[Channel], Awaitable[None]]
+        self,
+        name: str,
+        module: str,
+        sockets: Sequence[socket.socket],
+        serve: Callable[[Channel], Awaitable[None]],
+        variables: Mapping[str, str] | None = None,
     ) -> None:
         self._name = name
         self._module = module
         self._sockets = sockets
         self._serve = serve
+        self._environment = {name: value for name, value in os.environ.items() if name.startswith(_VARIABLES)}
+        self._environment.update(variables or {})
 
     async def run(self, restarts: Counter) -> None:
         """Keep the process running. When this is cancelled, end the process and wait for that."""
@@ -86,7 +94,7 @@ class Supervisor:
             stdout=DEVNULL,
             stderr=PIPE,
             pass_fds=descriptors,
-            env={name: value for name, value in os.environ.items() if name.startswith(_VARIABLES)},
+            env=self._environment,
             # Ctrl-C in a terminal must reach only the agent, which then ends its children.
             start_new_session=True,
         )

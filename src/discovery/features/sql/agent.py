@@ -27,6 +27,8 @@ _log = logging.getLogger(__name__)
 
 _BACKLOG: Final = 1024
 _SLOW_SECONDS: Final = 5.0
+_VARIABLES: Final = {"DUCKDB_JE_MALLOC_CONF": "retain:false,background_thread:true"}
+"""Makes DuckDB's allocator return freed memory within seconds. What it keeps would count toward the limit of the process."""
 
 # The start and `validate` import this module to learn whether the extra is installed.
 for _library in ("duckdb", "sqlglot"):
@@ -41,7 +43,7 @@ async def run(agent: AgentContext) -> AsyncIterator[None]:
     with ExitStack() as sockets:
         listeners = [sockets.enter_context(_listen(host, options.ports.sql)) for host in expand_wildcard(options.addresses.sql)]
         receiver, sender = map(sockets.enter_context, private_http.create_pair())
-        supervisor = Supervisor("sql", f"{__package__}.process", [sender, *listeners], _ProcessLink(agent).serve)
+        supervisor = Supervisor("sql", f"{__package__}.process", [sender, *listeners], _ProcessLink(agent).serve, _VARIABLES)
         agent.start_task(partial(private_http.accept_connections, receiver, agent.http.serve_connection))
         agent.start_task(partial(supervisor.run, agent.metrics.sql_restarts))
         yield

@@ -1,6 +1,6 @@
 """Checks of the configuration of the SQL port."""
 
-import ipaddress
+from ipaddress import ip_address
 from typing import Final
 
 from discovery.config.error_collector import ErrorCollector
@@ -19,13 +19,9 @@ def validate(options: Options, errors: ErrorCollector) -> None:
     remedy = "set tls.sql.cert_file and tls.sql.key_file"
     if options.tls.sql.verify_incoming:
         errors.add(f"the SQL port cannot verify clients without a certificate: {remedy}", "tls.sql.verify_incoming", "ports.sql")
-    elif exposed := [host for host in options.addresses.sql if options.acl.enabled and not is_loopback(host)]:
+    elif exposed := [host for host in options.addresses.sql if options.acl.enabled and not ip_address(host).is_loopback]:
         text = f"the SQL port on {exposed[0]} needs TLS, because its passwords are ACL tokens: {remedy}"
         errors.add(f'{text}, or addresses.sql = "127.0.0.1"', "addresses.sql", "ports.sql")
-
-
-def is_loopback(host: str) -> bool:
-    return ipaddress.ip_address(host).is_loopback
 
 
 def _validate_memory(text: str, errors: ErrorCollector) -> None:

@@ -40,6 +40,8 @@ _CONFIGURATION: Final[dict[str, Any]] = {
     "allow_community_extensions": False,
     "temp_directory": "",
     "threads": 1,
+    # By default, each instance starts four threads for each processor, whose stacks count toward the limit on memory.
+    "async_threads": 0,
 }
 _FROM_JSON: Final = {
     SqlType.BYTEA: "unhex({})",

@@ -10,6 +10,7 @@ import ssl
 from collections.abc import Sequence
 from contextlib import ExitStack
 from functools import partial
+from ipaddress import ip_address
 from typing import Final, NamedTuple
 
 from discovery.cli.client import Client
@@ -29,7 +30,6 @@ from ..errors import SqlError, State
 from ..protocol.messages import AUTHENTICATION_OK, BackendKey, CancelRequest, Startup
 from ..session import Session
 from ..tables import Instances
-from ..validation import is_loopback
 from .connection import serve_session
 from .handshake import ClientSocket
 from .memory import MemoryLimit
@@ -44,6 +44,7 @@ MAX_LOGINS: Final = 256
 """Connections that have not logged in yet. One address may have half of them."""
 _PAUSE_AFTER_ERROR_SECONDS: Final = 0.1
 _CLEANUP_SECONDS: Final = 1.0
+_MAX_EXHAUSTED_ROUNDS: Final = 10
 
 
 async def serve(channel: Channel, sockets: Sequence[socket.socket]) -> None:
@@ -55,7 +56,7 @@ async def serve(channel: Channel, sockets: Sequence[socket.socket]) -> None:
     server.start(sockets[1:])
     async for message in incoming:
         server.handle(message)
-    server.stop()
+    await server.stop()
 
 
 class _Login(NamedTuple):
@@ -82,6 +83,7 @@ class Server:
     def __init__(self, channel: Channel, settings: Settings, http: socket.socket) -> None:
         self._channel = channel
         self._http = http
+        self._settings = settings
         self._tls: ssl.SSLContext | None = None
         self._configure(settings)
         self._memory = MemoryLimit(settings.max_memory_bytes)
@@ -100,9 +102,10 @@ class Server:
             self._tasks.spawn(keep_running(self._accept, listener))
         self._tasks.spawn(keep_running(self._clean_up))
 
-    def stop(self) -> None:
+    async def stop(self) -> None:
         for connection in self._connections.values():
             connection.end(SqlError(State.ADMIN_SHUTDOWN, "terminating connection, because the agent stops"))
+        await self._tasks.cancel_all()
 
     def handle(self, message: ToProcess) -> None:
         match message:
@@ -117,6 +120,9 @@ class Server:
                 asyncio.get_running_loop().call_soon(self._revoke, message)
 
     def _configure(self, settings: Settings) -> None:
+        if settings.tls.options != self._settings.tls.options:
+            # The previous context may verify less, so it must not remain after an error.
+            self._tls = None
         self._settings = settings
         try:
             self._tls = settings.tls.create_context()
@@ -132,14 +138,16 @@ class Server:
         self._instances.remove(message.token)
 
     async def _clean_up(self) -> None:
+        exhausted_rounds = 0
         while True:
             await asyncio.sleep(_CLEANUP_SECONDS)
             self._tokens.drop_unused()
             for connection in self._connections.values():
                 if connection.socket.has_left:
                     connection.worker.interrupt()
-            # Allocators keep the addresses of freed memory, which still count. Only a new process gets them back.
-            if not self._threads.running and self._memory.is_exhausted():
+            # Without free memory, the process could not even serve the clients whose departure would free some.
+            exhausted_rounds = exhausted_rounds + 1 if not self._threads.running and self._memory.is_exhausted() else 0
+            if exhausted_rounds >= _MAX_EXHAUSTED_ROUNDS:
                 _log.error("no memory is left, ending the SQL process; raise sql.max_memory if this repeats")
                 end_process()
 
@@ -147,7 +155,7 @@ class Server:
 
     async def _accept(self, listener: socket.socket) -> None:
         loop = asyncio.get_running_loop()
-        is_exposed = not is_loopback(listener.getsockname()[0])
+        is_exposed = not ip_address(listener.getsockname()[0]).is_loopback
         while True:
             try:
                 accepted, (host, *_) = await loop.sock_accept(listener)

@@ -1,0 +1,190 @@
+"""The limits and protections of the SQL port, on an agent whose configuration the tests reload."""
+
+import json
+import re
+import struct
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+import psutil
+import psycopg
+import pytest
+
+from discovery.features.sql.process.server import MAX_LOGINS
+from tests.cluster.agents import until
+from tests.ports import free_port
+from tests.transport.certificates import Authority
+
+from .agents import ACLS, CERTIFICATE_NAME, MANAGEMENT_TOKEN, SqlAgent, run_sql_agent
+from .raw_client import STARTUP, RawClient, encode, find_state
+
+MAX_MEMORY_MIB = 320
+ENDLESS = "SELECT count(*) FROM generate_series(1, 2000000000) a(i), generate_series(1, 100000) b(j) WHERE i + 0.5 = j * 2"
+ROWS = "FROM generate_series(1, 2000000000) t(n)"
+DOUBLING = "WITH RECURSIVE t(s) AS (SELECT repeat('x', 1000) UNION ALL SELECT s || s FROM t) SELECT max(s) FROM t"
+TOO_LARGE = (
+    "SELECT repeat('x', 900000000)",
+    "SELECT length(lpad('x', 900000000, 'yz'))",
+    "SELECT length(replace(repeat('x', 30000), 'x', repeat('y', 30000)))",
+    f"SELECT string_agg(repeat('x', 10000), '') {ROWS}",
+    f"SELECT array_agg(repeat('x', 10000) || n) {ROWS}",
+    f"SELECT repeat('x', 10000) || n {ROWS} ORDER BY 1",
+    f"SELECT repeat('x', 10000) || n {ROWS}",
+    DOUBLING,
+)
+TOO_SLOW = (
+    ENDLESS,
+    "WITH RECURSIVE t(n) AS (SELECT 1 UNION ALL SELECT n FROM t) SELECT count(*) FROM t",
+    f"SELECT max(md5(n::text)) {ROWS}",
+)
+
+
+@pytest.fixture(scope="module")
+def limited(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SqlAgent]:
+    folder = tmp_path_factory.mktemp("limited")
+    authority = Authority(folder)
+    certificate, key = authority.issue("limited", CERTIFICATE_NAME)
+    settings = f"""-hcl=
+        addresses {{ sql = "0.0.0.0" }}
+        tls {{ sql {{ ca_file = "{authority.file}" cert_file = "{certificate}" key_file = "{key}" }} }}
+        sql {{ max_memory = "{MAX_MEMORY_MIB}MiB" }}
+        http_config {{ allow_write_http_from = ["127.0.0.1/32"] block_endpoints = ["/v1/session"] }}
+        audit {{ enabled = true sink "file" {{ type = "file" format = "json" path = "{folder}/audit.json" }} }}
+    """
+    (folder / "reloaded.hcl").touch()
+    flags = ("-dev", ACLS, settings, f"-config-file={folder}/reloaded.hcl")
+    with run_sql_agent(
+        SqlAgent(folder, "limited", *flags, token=MANAGEMENT_TOKEN, authority=authority, port=free_port())
+    ) as agent:
+        yield agent
+
+
+@contextmanager
+def configured(agent: SqlAgent, text: str) -> Iterator[None]:
+    """Add settings for a while. Limits apply to the next login, whose result reaches the process after them."""
+
+    def reload(content: str) -> None:
+        agent.log_file.with_name("reloaded.hcl").write_text(content)
+        agent.http("PUT", "/v1/agent/reload", timeout=120)
+
+    reload(text)
+    try:
+        yield
+    finally:
+        reload("")
+        until(lambda: can_connect(agent), "the previous settings")
+
+
+def can_connect(agent: SqlAgent, **overrides: str) -> bool:
+    try:
+        agent.connect(None, autocommit=True, **overrides).close()
+    except psycopg.OperationalError:
+        return False
+    return True
+
+
+def test_exposed_port_asks_for_no_password_without_tls(limited: SqlAgent) -> None:
+    with RawClient(limited) as client:
+        messages = client.exchange(STARTUP)
+    assert (list(messages), find_state(messages)) == ([b"E"], "28000")
+
+
+def test_http_protections_see_the_address_of_the_client(limited: SqlAgent) -> None:
+    insert = encode(b"Q", "INSERT INTO kv (key, value) VALUES ('from', 'here')")
+    with RawClient(limited, source="127.9.8.7") as client:
+        client.log_in(limited.token)
+        assert b"Access is restricted" in client.exchange(insert)[b"E"]
+        assert b"Endpoint is blocked" in client.exchange(encode(b"Q", "SELECT * FROM sessions"))[b"E"]
+    with RawClient(limited) as client:
+        client.log_in(limited.token)
+        assert client.exchange(insert)[b"C"] == b"INSERT 0 1\0"
+
+    def list_writers() -> set[str]:
+        lines = [line for file in limited.log_file.parent.glob("audit*") for line in file.read_text().splitlines()]
+        return {json.loads(line)["payload"]["request"]["remote_addr"] for line in lines if "/v1/txn" in line}
+
+    until(lambda: list_writers() == {"127.0.0.1", "127.9.8.7"}, "both clients in the audit log")
+
+
+def test_reload_can_require_client_certificates(limited: SqlAgent) -> None:
+    assert limited.authority is not None
+    certificate, key = limited.authority.issue("client")
+    Path(key).chmod(0o600)
+    with configured(limited, "tls { sql { verify_incoming = true } }"):
+        until(lambda: not can_connect(limited), "the refusal")
+        assert can_connect(limited, sslcert=certificate, sslkey=key)
+
+
+def test_renewed_certificate_is_used_without_a_reload(limited: SqlAgent) -> None:
+    assert limited.authority is not None
+    with limited.connect() as connection:
+        limited.authority.issue("limited", CERTIFICATE_NAME, "renewed.example")
+        until(lambda: can_connect(limited, host="renewed.example"), "the new certificate")
+        assert connection.execute("SELECT 1").fetchall() == [(1,)]
+
+
+def test_connections_above_the_limit_are_refused(limited: SqlAgent) -> None:
+    with limited.connect(), configured(limited, "sql { max_connections = 1 }"), RawClient(limited) as client:
+        assert find_state(client.log_in(limited.token)) == "53300"
+
+
+def test_unfinished_logins_of_one_address_do_not_keep_others_out(limited: SqlAgent) -> None:
+    assert can_connect(limited)
+    with ExitStack() as clients:
+        *_, last = [clients.enter_context(RawClient(limited, source="127.9.8.6")) for _ in range(MAX_LOGINS // 2 + 1)]
+        assert last.exchange(b"") == {}
+        assert can_connect(limited)
+    until(lambda: "too many unfinished logins" in limited.log(), "the warning")
+
+
+def test_slow_statement_blocks_no_other_and_needs_its_key_to_be_cancelled(limited: SqlAgent) -> None:
+    def cancel(key: bytes) -> bool:
+        """Send a cancel request, and return whether the statement has ended."""
+        with RawClient(limited) as other:
+            assert other.exchange(struct.pack("!ii", 16, 80877102) + key) == {}
+        return slow.done()
+
+    with configured(limited, 'sql { statement_timeout = "10m" }'), RawClient(limited) as client, ThreadPoolExecutor() as threads:
+        key = client.log_in(limited.token)[b"K"]
+        slow = threads.submit(client.exchange, encode(b"Q", ENDLESS))
+        for _ in range(3):
+            cancel(key[:-1] + bytes([key[-1] ^ 1]))
+            assert limited.query("SELECT 1") == [(1,)]
+        assert not slow.done()
+        until(lambda: cancel(key), "the cancellation")
+        assert b"user request" in slow.result()[b"E"]
+
+
+def test_hostile_statements_harm_neither_the_agent_nor_later_clients(limited: SqlAgent) -> None:
+    def attack(statement: str) -> str | None:
+        """Return the SQLSTATE, or None if the process has ended."""
+        until(lambda: can_connect(limited), "the process", 120)
+        with ThreadPoolExecutor() as threads:
+            running = threads.submit(limited.query, statement)
+            assert limited.http("PUT", "/v1/kv/alive", b"1", timeout=120) is True
+            error = running.exception()
+        assert isinstance(error, psycopg.Error), statement
+        return error.sqlstate
+
+    for statement in TOO_LARGE:
+        # On a very busy machine, the timeout may come first.
+        assert attack(statement) in ("53200", "54000", "57014", None), statement
+    until(lambda: can_connect(limited), "the process", 120)
+    status = Path(f"/proc/{limited.list_sql_processes()[-1]}/status").read_text()
+    # The code of the libraries is in memory too.
+    assert int(re.findall(r"VmHWM:\s*(\d+)", status)[0]) >> 10 < MAX_MEMORY_MIB + 200
+    with configured(limited, 'sql { statement_timeout = "200ms" }'):
+        assert [attack(statement) for statement in TOO_SLOW] == ["57014"] * len(TOO_SLOW)
+    assert limited.query("SELECT value FROM kv WHERE key = 'alive'") == [("1",)]
+
+
+def test_engine_of_a_token_starts_no_threads(limited: SqlAgent) -> None:
+    """Their stacks would count toward the limit on memory."""
+    limited.query("SELECT 1")
+    child = psutil.Process(limited.list_sql_processes()[-1])
+    before = child.num_threads()
+    limited.query("SELECT 1", limited.create_token("")["SecretID"])
+    # The pool for statements may have grown.
+    assert child.num_threads() <= before + 3
