@@ -57,6 +57,7 @@ def test_client_agent_gets_a_certificate_that_services_cannot_replace(agents: tu
         context.load_cert_chain(pem)
         until(lambda: is_refusal_logged(server, context), "the reason in the log")
         assert not re.search("PRIVATE KEY", server.log() + client.log())
+        assert "internal error" not in server.log()
     finally:
         client.kill()
         server.kill()

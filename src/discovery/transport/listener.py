@@ -339,12 +339,16 @@ async def _attach(create: CreateConnection, sock: socket.socket, context: ssl.SS
 
     An interrupted transport of uvloop never reports the loss of the connection, whose timers and buffers would remain.
     """
-    attaching = start_task(asyncio.get_running_loop().connect_accepted_socket(create, sock, ssl=context), expected=(OSError,))
+    # With TLS, uvloop returns its own protocol instead of this one.
+    connection = create()
+    loop = asyncio.get_running_loop()
+    attaching = start_task(loop.connect_accepted_socket(lambda: connection, sock, ssl=context), expected=(OSError,))
     try:
-        return (await asyncio.shield(attaching))[1]
+        await asyncio.shield(attaching)
     except asyncio.CancelledError:
         attaching.add_done_callback(_abort)
         raise
+    return connection
 
 
 def _abort(attaching: "asyncio.Future[tuple[asyncio.Transport, Connection]]") -> None:
