@@ -51,7 +51,8 @@ CREATE TRIGGER {name}_insert BEFORE INSERT ON {name} BEGIN
 END;
 CREATE TRIGGER {name}_delete AFTER DELETE ON {name} BEGIN
     UPDATE totals SET rows = rows - 1, bytes = bytes - OLD.bytes, last_removed_id = max(last_removed_id, OLD.id),
-        complete_since = max(complete_since, iif(OLD.ended = {forever}, OLD.time, OLD.ended)) WHERE name = '{name}';
+        complete_since = max(complete_since, CASE OLD.ended WHEN {forever} THEN OLD.time ELSE OLD.ended END)
+        WHERE name = '{name}';
 END;
 """
 
@@ -80,11 +81,15 @@ def estimate_bytes(row: Row) -> int:
 
 
 def insert(connection: sqlite3.Connection, table: str, rows: Sequence[Row]) -> None:
-    """Add up to 1,000 rows. It uses one statement, because after each the thread has to wait for Python's global lock."""
+    """Add rows with few statements, because after each the thread has to wait for Python's global lock."""
     records = [_to_columns(row) for row in rows]
-    values = ",".join([f"({','.join('?' * len(records[0]))})"] * len(records))
-    parameters = [value for record in records for value in record.values()]
-    connection.execute(f"INSERT INTO {table} ({','.join(records[0])}) VALUES {values}", parameters)
+    names = list(records[0])
+    count = connection.getlimit(sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER) // len(names)
+    for start in range(0, len(records), count):
+        part = records[start : start + count]
+        values = ",".join([f"({','.join('?' * len(names))})"] * len(part))
+        parameters = [value for record in part for value in record.values()]
+        connection.execute(f"INSERT INTO {table} ({','.join(names)}) VALUES {values}", parameters)
 
 
 def _to_columns(row: Row) -> dict[str, object]:

@@ -130,7 +130,7 @@ class Recorder:
     def _report_failure(self, error: BaseException) -> None:
         reason, previous = _find_reason(error), self._store.open_gap
         if previous is None or previous.reason != reason:
-            level = logging.INFO if reason == Reason.NO_SERVERS else logging.ERROR
+            level = logging.WARNING if reason == Reason.NO_SERVERS else logging.ERROR
             _log.log(level, _ADVICE[reason], extra=fields(file=self._store.path, error=error))
         # An agent that has just started seldom knows a server, and that is not why it has missed changes.
         if reason != Reason.NO_SERVERS or (not self._failures and self._expired_at):
