@@ -5,7 +5,6 @@ from typing import Final
 from discovery.model.feature import Feature, SnapshotFormat
 
 from . import schema
-from .files.layout import MAGIC, PAGE_HEADER
 
 FEATURE: Final = Feature(
     package=__name__,
@@ -18,6 +17,8 @@ FEATURE: Final = Feature(
     methods=(schema.ETCD_WRITE, schema.ETCD_LEASES, schema.ETCD_MEMBER, schema.ETCD_GOSSIP_KEY),
     without_journal=(schema.Etcd,),
     sections={25: ("etcd", bytes), 26: ("etcd_versions", bytes)},
-    snapshot_format=SnapshotFormat("etcd", f"{__name__}.files.conversion", MAGIC.to_bytes(4, "little"), PAGE_HEADER.size),
+    snapshot_format=SnapshotFormat(
+        "etcd", f"{__name__}.files.conversion", schema.MAGIC.to_bytes(4, "little"), schema.PAGE_HEADER.size
+    ),
     capabilities=(schema.ETCD, schema.GOSSIP_KEYS),
 )

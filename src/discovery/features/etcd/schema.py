@@ -1,5 +1,6 @@
 """The log command of etcd's API, and the RPC methods with which followers forward its calls."""
 
+import struct
 from typing import Final, Literal
 
 import msgspec
@@ -11,6 +12,10 @@ from discovery.model.records import Record
 from discovery.model.requests import (
     Request,
 )
+
+MAGIC: Final = 0xED0CDAED
+"""Number after the first page header, by which every agent recognizes a database file of etcd."""
+PAGE_HEADER: Final = struct.Struct("<QHHI")
 
 
 class EtcdWriteRequest(Request, frozen=True, kw_only=True):

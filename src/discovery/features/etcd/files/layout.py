@@ -3,13 +3,15 @@
 import struct
 from typing import Final
 
-MAGIC: Final = 0xED0CDAED
+from discovery.features.etcd import schema
+
+MAGIC: Final = schema.MAGIC
 FORMAT_VERSION: Final = 2
 BRANCH_PAGE, LEAF_PAGE, META_PAGE, FREELIST_PAGE = 0x01, 0x02, 0x04, 0x10
 META_PAGES: Final = 2
 """Number of meta pages at the start of a file. Transactions overwrite them in turn."""
 
-PAGE_HEADER: Final = struct.Struct("<QHHI")
+PAGE_HEADER: Final = schema.PAGE_HEADER
 """Page id, type, number of elements, number of overflow pages."""
 LEAF_ELEMENT: Final = struct.Struct("<IIII")
 """Whether the value is a bucket, distance from the element to its key, size of the key, size of the value."""
