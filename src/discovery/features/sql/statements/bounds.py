@@ -1,4 +1,4 @@
-"""Keys that a query can need from `kv`, derived from its conditions.
+"""Keys and columns that a query can need from `kv`, derived from its conditions.
 
 A bound that is too narrow would lose rows without an error, so only the forms that are listed here give one. A bound that is too
 wide only costs time: the engine still applies every condition.
@@ -40,6 +40,23 @@ def find_bounds(tree: exp.Expr, parameters: Sequence[object]) -> Bounds:
         if get_table_name(table) == "kv" and find_cte(table) is None:
             bounds = bounds.join(_bound_table(table, parameters))
     return bounds
+
+
+def find_unused_columns(tree: exp.Expr) -> set[str]:
+    """Return those of the two large columns that a query certainly does not read. Loading them is most of its cost."""
+    names = {column.name for column in tree.find_all(exp.Column)}
+    for table in tree.find_all(exp.Table, exp.Subquery):
+        # These read whole rows, or columns under other names.
+        if table.alias_or_name in names or table.alias_column_names:
+            return set()
+    has_star = any(not _is_count(star.parent) for star in tree.find_all(exp.Star))
+    if has_star or any(join.method for join in tree.find_all(exp.Join)):
+        return set()
+    return {"value", "data"}.difference(identifier.name for identifier in tree.find_all(exp.Identifier))
+
+
+def _is_count(node: exp.Expr | None) -> bool:
+    return isinstance(node, exp.Anonymous) and node.name.lower() == "count"
 
 
 def _bound_table(table: exp.Table, parameters: Sequence[object]) -> Bounds:

@@ -2,7 +2,6 @@
 
 import contextlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from operator import attrgetter
 from typing import Final, NamedTuple
 
 from discovery.cli.client import Client
@@ -12,7 +11,7 @@ from ..engine import Statement
 from ..results import Row
 from ..tables import TABLES, Instance
 from ..types import Column, SqlType
-from .bounds import find_bounds
+from .bounds import find_bounds, find_unused_columns
 from .keys import Entry
 from .settings import Settings
 from .transaction import Transaction, measure
@@ -23,7 +22,6 @@ EXCLUDED_ROWS: Final = "kv (excluded rows)"
 """Temporary tables like `kv`, for the clauses of a write that see only some rows."""
 _BYTES_PER_LOAD: Final = 4 * 1024 * 1024
 """Loading makes several copies of its rows."""
-_to_row: Final = attrgetter(*(column.name for column in KV_COLUMNS))
 
 
 class Arguments(NamedTuple):
@@ -70,12 +68,13 @@ class Executor:
         contents = dict(rows or {})
         if "kv" in query.tables:
             contents["kv"] = arguments.transaction.read(find_bounds(query.tree, arguments.values).restrict(self._kv_prefix))
+        unused = find_unused_columns(query.tree) if contents else set()
         with contextlib.ExitStack() as cleanup:
             for name, entries in contents.items():
                 # An interruption can have stopped the previous cleanup.
                 self._clear(name)
                 cleanup.callback(self._clear, name)
-                for batch in _split(entries):
+                for batch in _split(entries, unused):
                     self._check_interruption()
                     self._connection.load(name, batch)
             self._check_interruption()
@@ -91,11 +90,11 @@ class Executor:
         self._connection.create_table(name, KV_COLUMNS, temporary=True)
 
 
-def _split(entries: Sequence[Entry]) -> Iterator[list[Row]]:
+def _split(entries: Sequence[Entry], unused: set[str]) -> Iterator[list[Row]]:
     batch: list[Row] = []
     batch_bytes = 0
     for entry in entries:
-        batch.append(_to_row(entry))
+        batch.append([None if column.name in unused else getattr(entry, column.name) for column in KV_COLUMNS])
         batch_bytes += measure(entry)
         if batch_bytes >= _BYTES_PER_LOAD:
             yield batch
