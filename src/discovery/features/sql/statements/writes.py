@@ -11,6 +11,8 @@ from typing import ClassVar, Final, TypeAlias
 from sqlglot import exp
 
 from ..engine import Statement
+from ..engine.functions import SET_FUNCTIONS
+from ..engine.names import get_function_name
 from ..engine.parsing import get_table_name, get_target
 from ..errors import SqlError, State
 from ..results import Result, Row
@@ -41,8 +43,6 @@ class Write(ABC):
                 raise SqlError(State.UNDEFINED_TABLE, f'relation "{name}" does not exist')
             raise SqlError(State.FEATURE_NOT_SUPPORTED, f'table "{name}" is read-only', "Only the table kv can be written.")
         _require_only(target, "this", "db", "catalog", "alias", "only")
-        if any(window.find_ancestor(exp.Select) is None for window in tree.find_all(exp.Window)):
-            raise SqlError(State.WINDOWING_ERROR, f"window functions are not allowed in {self.verb}")
         self._tree = tree
         self._alias = target.alias_or_name
         self._executor = executor
@@ -51,6 +51,7 @@ class Write(ABC):
         if returning := tree.args.get("returning"):
             _require_only(returning, "expressions")
             self._returned = returning.expressions
+            _require_single_values(self._returned)
         self.columns: list[Column] | None = None
         """Columns of `RETURNING`."""
         self._prepare()
@@ -106,6 +107,7 @@ class Write(ABC):
         names = [name for name, _ in pairs]
         check_names(names, State.SYNTAX_ERROR)
         values = [coerce(name, value.copy()) for name, value in pairs]
+        _require_single_values(values)
         query, columns = self._build_query([self._build_key(), *values], sources, where)
         check_types(names, columns[1:])
         return names, query
@@ -171,14 +173,16 @@ class Insert(Write):
         check_types(self._names, columns)
 
     def _prepare_conflict(self, conflict: exp.OnConflict) -> tuple[list[str], Statement] | None:
-        _require_only(conflict, "action", "conflict_keys", "expressions", "where")
+        _require_only(conflict, "action", "conflict_keys", "constraint", "expressions", "where")
+        if (constraint := conflict.text("constraint")) not in ("", "kv_pkey"):
+            raise SqlError(State.UNDEFINED_OBJECT, f'constraint "{constraint}" for table "kv" does not exist')
         keys = [key.this if isinstance(key, exp.Ordered) else key for key in conflict.args.get("conflict_keys") or ()]
         if any(not isinstance(key, exp.Column | exp.Identifier) or key.name != "key" for key in keys):
             message = "there is no unique or exclusion constraint matching the ON CONFLICT specification"
             raise SqlError(State.INVALID_COLUMN_REFERENCE, message, "Use ON CONFLICT (key).")
         if conflict.text("action").upper() == "DO NOTHING":
             return None
-        if not keys:
+        if not keys and not constraint:
             raise SqlError(State.SYNTAX_ERROR, "ON CONFLICT DO UPDATE requires inference specification", "Use ON CONFLICT (key).")
         target = self._build_target(TARGET_ROWS)
         excluded = exp.table_(EXCLUDED_ROWS, alias="excluded", quoted=True)
@@ -248,6 +252,16 @@ def _require_only(node: exp.Expr, *clauses: str) -> None:
     for name, value in node.args.items():
         if value and name not in clauses:
             raise SqlError(State.FEATURE_NOT_SUPPORTED, f"{name.strip('_').upper()} is not supported in a write")
+
+
+def _require_single_values(outputs: Sequence[exp.Expr]) -> None:
+    """Refuse what a query may select, but `SET` and `RETURNING` may not contain."""
+    for output in outputs:
+        for node in output.walk(prune=lambda node: isinstance(node, exp.Select)):
+            if isinstance(node, exp.Window):
+                raise SqlError(State.WINDOWING_ERROR, "window functions are not allowed in SET or RETURNING")
+            if get_function_name(node) in SET_FUNCTIONS:
+                raise SqlError(State.FEATURE_NOT_SUPPORTED, "set-returning functions are not allowed in SET or RETURNING")
 
 
 def _detach_joins(source: exp.Expr) -> list[exp.Join]:
