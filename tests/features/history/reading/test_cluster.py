@@ -1,0 +1,65 @@
+"""Agents without a history get it from a server."""
+
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from tests.cluster.agents import Agent, Cluster, run_agent, running, until
+
+ROOT: Final = "5a1d2f6e-7b3c-4d58-9e21-0c4b8f7a6d13"
+ACL: Final = f'-hcl=acl {{ enabled = true default_policy = "deny" tokens {{ initial_management = "{ROOT}" }} }}'
+HISTORY: Final = '-hcl=history { retention = "1d" }'
+SINGLE: Final = ("-server", "-bootstrap", "-hcl=performance { raft_multiplier = 1 }")
+
+
+def list_nodes(agent: Agent, token: str) -> set[str]:
+    return {row["Node"] for row in agent.http("GET", f"/v1/history/catalog?token={token}")["Rows"]}
+
+
+def wait_for_nodes(agent: Agent, token: str, expected: set[str]) -> None:
+    until(lambda: list_nodes(agent, token) == expected, f"{agent.name} to show {expected}")
+
+
+def test_history_follows_permissions_and_needs_no_leader(tmp_path: Path) -> None:
+    cluster = Cluster(tmp_path, 3, clients=1, flags=[ACL, "-hcl=autopilot { cleanup_dead_servers = false }"])
+    plain, first, second = cluster.servers
+    (client,) = cluster.clients
+    first.flags += (HISTORY,)
+    second.flags += (HISTORY,)
+    with running(cluster):
+        policy = {"Name": "p", "Rules": 'node "s1" { policy = "read" }'}
+        policy_id = until(lambda: plain.http("PUT", f"/v1/acl/policy?token={ROOT}", policy), "the first token")["ID"]
+        token = plain.http("PUT", f"/v1/acl/token?token={ROOT}", {"Policies": [{"ID": policy_id}]})["SecretID"]
+        for agent in cluster.agents:
+            wait_for_nodes(agent, ROOT, {"s1", "s2", "s3", "c1"})
+            wait_for_nodes(agent, token, {"s1"})
+            assert agent.status_of("GET", "/v1/history/gaps?token=unknown")[0] == 403
+        plain.http("PUT", f"/v1/acl/policy/{policy_id}?token={ROOT}", {**policy, "Rules": 'node "c1" { policy = "read" }'})
+        wait_for_nodes(client, token, {"c1"})
+
+        path = f"/v1/history/catalog?token={ROOT}&limit=1"
+        cursor = until(lambda: client.http("GET", f"{path}&agent=s3"), "a connection to s3")["Cursor"]
+        for agent in cluster.agents:
+            assert until(partial(agent.http, "GET", f"{path}&cursor={cursor}"), "a page")["Node"] == "s3"
+
+        second.kill()
+        assert plain.status_of("GET", f"{path}&cursor={cursor}")[0] == 503
+        page = until(lambda: plain.http("GET", f"{path}&after={cursor}"), "another history")
+        assert (page["Node"], page["Reset"]) == ("s2", True)
+
+        plain.kill()
+        until(lambda: not first.leader(), "the loss of the leader")
+        assert "s1" in until(lambda: list_nodes(client, ROOT), "the history without a leader")
+
+
+def test_missing_history_is_explained_and_other_datacenter_responds(tmp_path: Path) -> None:
+    with (
+        run_agent(tmp_path, "far", *SINGLE, "-datacenter=dc2", HISTORY) as far,
+        run_agent(tmp_path, "near", *SINGLE, f"-retry-join-wan={far.address}") as near,
+    ):
+        assert until(lambda: near.http("GET", "/v1/history/checks?dc=dc2"), "the other datacenter")["Node"] == "far"
+        until(lambda: far.http("GET", "/v1/catalog/nodes?dc=dc1"), "the first datacenter")
+        for agent in (near, far):
+            status, _, body = agent.status_of("GET", "/v1/history/checks?dc=dc1")
+            assert status == 501
+            assert b'Add history { retention = "30d" }' in body

@@ -1,0 +1,166 @@
+"""Parameters of the endpoints, and the commands, with one agent."""
+
+import base64
+import io
+import json
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, Final
+
+import pytest
+
+from discovery.cli.client import Params
+from discovery.features.history.commands import rollback
+from discovery.features.history.commands.reader import Reader, Row
+from tests.cli.programs import Result, run_in_process
+from tests.cluster.agents import HTTP_PORT, Agent, run_agent, until
+
+HOSTILE: Final = "a\x1b[2J\nb"
+
+
+@pytest.fixture(scope="module")
+def agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
+    folder: Path = tmp_path_factory.mktemp("history")
+    with run_agent(folder, "n1", "-dev", '-hcl=history { kv_prefixes = ["config/"] }') as started:
+        write(started, "config/ready", b"1")
+        yield started
+
+
+def run(agent: Agent, *arguments: str) -> Result:
+    return run_in_process(*arguments, address=f"{agent.address}:{HTTP_PORT}", variables={})
+
+
+def write(agent: Agent, key: str, value: bytes | None, query: str = "") -> int:
+    """Write or delete a key, wait until the history has the change, and return its index."""
+
+    def list_versions() -> list[Row]:
+        return list(agent.http("GET", f"/v1/history/kv?key={key}")["Rows"])
+
+    count = len(list_versions())
+    agent.http("DELETE" if value is None else "PUT", f"/v1/kv/{key}{query}", value)
+    return int(until(lambda: list_versions()[: -count or None], "the new version")[0]["Index"])
+
+
+@pytest.mark.parametrize(
+    "query",
+    [
+        *(f"checks?limit={text}" for text in ("0", "10001", "x")),
+        *(f"checks?since={text}" for text in ("yesterday", "-1h", "2030-01-31T08:00:00", "9" * 30 + "d")),
+        *("checks?since=1h&until=2h", "checks?key=a", "checks?filter=a", "checks?node-checks", "kv?service=web"),
+        *("kv?key=a&prefix=b", "gaps?after=&cursor=a", "catalog?cursor=a", "catalog?agent=unknown"),
+    ],
+)
+def test_invalid_parameter_gets_status_400(agent: Agent, query: str) -> None:
+    status, _, body = agent.status_of("GET", f"/v1/history/{query}")
+    assert (status, body[:7]) == (400, b"Invalid")
+
+
+@pytest.mark.parametrize("query", ["since=0001-01-01T00:00:01Z", "since=2000-01-01T00:00:00+02:00", "until=9999-01-01T00:00:00Z"])
+def test_times_may_be_distant_or_have_a_zone(agent: Agent, query: str) -> None:
+    assert agent.http("GET", f"/v1/history/kv?key=config/ready&{query}")["Rows"]
+
+
+def test_history_shows_escaped_changes_and_gaps(agent: Agent, monkeypatch: pytest.MonkeyPatch) -> None:
+    for status in ("passing", "critical"):
+        checks = [{"CheckID": "c", "Name": "c", "ServiceID": "w", "Status": status, "Output": HOSTILE}]
+        registration = {"Node": "ext", "Address": "10.0.0.1", "Service": {"ID": "w", "Service": "web"}, "Checks": checks}
+        agent.http("PUT", "/v1/catalog/register", registration)
+    until(lambda: len(agent.http("GET", "/v1/history/checks?service=web")["Rows"]) == 2, "both transitions")
+    document = json.loads(run(agent, "history", "node", "-format=json", "-limit=3", "ext").out)
+    row = next(row for row in document["Rows"] if row["Type"] == "check")
+    assert (document["More"], len(document["Rows"]), row["Output"]) == (True, 3, HOSTILE)
+    assert "config/ready" in run(agent, "history", "all", "-limit=0").out
+    assert "No changes found" in run(agent, "history", "service", "-since=1d", "unknown").err
+
+    gap = {"StartTime": row["Time"], "EndTime": row["Time"], "Reason": "agent_down"}
+    monkeypatch.setattr(Reader, "list_gaps", lambda *_: [gap])
+    lines = run(agent, "history", "service", "web").out.splitlines()
+    transition, gap_line, creation = (line for line in lines[1:] if "service web" not in line)
+    assert transition.split()[1:] == ["ext", "w", "check", "c", "passing", "->", "critical", r"a\x1b[2J\nb"]
+    assert "-- gap: changes since" in gap_line
+    assert "created passing" in creation
+    assert len(lines) == 5
+
+
+@pytest.mark.parametrize("command", ["history", "rollback"])
+def test_key_outside_the_prefixes_is_explained(agent: Agent, command: str) -> None:
+    result = run(agent, "kv", command, "other")
+    assert result.code == 1
+    assert "not under history.kv_prefixes of n1" in result.err
+
+
+def test_rollback_restores_binary_value_and_flags(agent: Agent) -> None:
+    write(agent, "config/binary", b"\xff\0", f"?flags={2**64 - 1}")
+    write(agent, "config/binary", HOSTILE.encode())
+    assert "2 bytes of binary data" in run(agent, "kv", "history", "config/binary").out
+    result = run(agent, "kv", "rollback", "-yes", "config/binary")
+    assert "-a\\x1b[2J\n-b\n+(2 bytes" in result.out
+    (entry,) = agent.http("GET", "/v1/kv/config/binary")
+    assert (base64.b64decode(entry["Value"]), entry["Flags"]) == (b"\xff\0", 2**64 - 1)
+
+
+def test_rollback_undoes_deletion_and_creation(agent: Agent) -> None:
+    write(agent, "config/deleted", b"")
+    write(agent, "config/deleted", None)
+    write(agent, "config/created", b"1")
+    for key, value in (("config/deleted", b""), ("config/created", None)):
+        assert json.loads(run(agent, "kv", "rollback", "-yes", "-format=json", key).out)["Changed"]
+        assert agent.get(key) == value
+
+
+def test_rollback_restores_the_chosen_version(agent: Agent) -> None:
+    first, *_ = (write(agent, "config/chosen", value) for value in (b"1", b"2", b"3"))
+    assert run(agent, "kv", "rollback", "-dry-run", "config/chosen").out.endswith("-3\n+2\n")
+    assert "no version of this key with index 0" in run(agent, "kv", "rollback", "-yes", "-index=0", "config/chosen").err
+    assert agent.get("config/chosen") == b"3"
+    assert run(agent, "kv", "rollback", "-yes", f"-index={first}", "config/chosen").code == 0
+    assert agent.get("config/chosen") == b"1"
+
+
+@pytest.mark.parametrize("values", [(b"1", b"2"), (b"1", None), (b"1",)], ids=["modified", "deleted", "created"])
+def test_rollback_keeps_a_change_during_the_review(
+    agent: Agent, monkeypatch: pytest.MonkeyPatch, values: tuple[bytes | None, ...], request: pytest.FixtureRequest
+) -> None:
+    key = f"config/review-{request.node.callspec.id}"
+
+    class SlowOperator(io.StringIO):
+        def readline(self, *_: Any) -> Any:
+            agent.put(key, b"other")
+            return "yes\n"
+
+    for value in values:
+        write(agent, key, value)
+    monkeypatch.setattr("sys.stdin", io.StringIO("no\n"))
+    assert run(agent, "kv", "rollback", key).err == "Nothing was changed\n"
+    monkeypatch.setattr("sys.stdin", SlowOperator())
+    assert "changed the key meanwhile" in run(agent, "kv", "rollback", key).err
+    assert agent.get(key) == b"other"
+
+
+def test_rollback_of_a_locked_key_needs_force(agent: Agent) -> None:
+    until(lambda: agent.http("GET", "/v1/health/node/n1"), "the registration of the node")
+    session = agent.http("PUT", "/v1/session/create")["ID"]
+    write(agent, "config/locked", b"1")
+    write(agent, "config/locked", b"2", f"?acquire={session}")
+    assert "has locked this key" in run(agent, "kv", "rollback", "-yes", "config/locked").err
+    assert run(agent, "kv", "rollback", "-yes", "-force", "config/locked").code == 0
+    assert (agent.get("config/locked"), agent.http("GET", "/v1/kv/config/locked")[0]["Session"]) == (b"1", session)
+
+
+@pytest.mark.parametrize("fault", ["lag", "gap"])
+def test_incomplete_history_needs_an_explicit_version(agent: Agent, monkeypatch: pytest.MonkeyPatch, fault: str) -> None:
+    key, read = f"config/{fault}", Reader.read
+    first, _, last = (write(agent, key, value) for value in (b"1", b"2", b"3"))
+
+    def read_incomplete(self: Reader, table: str, filters: Params, *options: int) -> Iterator[Row]:
+        if table == "gaps" and fault == "gap":
+            return iter([{"StartTime": filters["since"], "EndTime": filters["until"], "Reason": "snapshot", "Tables": ["kv"]}])
+        known = (first, last) if fault == "gap" else (first,)
+        return (row for row in read(self, table, filters, *options) if row["Index"] in known)
+
+    monkeypatch.setattr(Reader, "read", read_incomplete)
+    monkeypatch.setattr(rollback, "_CATCH_UP_SECONDS", 0)
+    result = run(agent, "kv", "rollback", "-yes", key)
+    assert result.code == 1
+    assert f"-index={first}," in result.err
+    assert agent.get(key) == b"3"

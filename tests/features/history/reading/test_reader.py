@@ -1,0 +1,184 @@
+"""Pages of a history in memory: filters, limits, cursors and permissions."""
+
+import base64
+import sqlite3
+from typing import Any, Final
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from discovery.acl.authorizer_cache import AuthorizerCache
+from discovery.acl.identity import EVERYONE, Identity, PermissionDenied
+from discovery.config.options import Acl, History, Options
+from discovery.features.history import tables
+from discovery.features.history.reading import reader, selection
+from discovery.features.history.records import CATALOG, CHECKS, KV, CatalogRow, CheckRow, Gap, KeyRow, Reason, Row
+from discovery.features.history.schema import GAPS, HistoryReply, HistoryRequest
+from discovery.features.history.store import HistoryStore
+from discovery.model.errors import InvalidRequest
+
+ALL_NODES: Final = 'node_prefix "" { policy = "read" }'
+WEB: Final = 'service "web" { policy = "read" }'
+
+
+def identify(*rules: str) -> Identity:
+    return Identity(AuthorizerCache(allow_by_default=False).get(rules), "accessor")
+
+
+def check(index: int, node: str = "n1", service: str = "web", output: str = "") -> CheckRow:
+    """Return a transition whose time equals its index."""
+    instance = service and f"{service}-1"
+    return CheckRow(
+        time=index, state_index=index, action="modified", node=node, service=service, service_id=instance,
+        check_id=f"check-{service}", status="passing", output=output,
+    )  # fmt: skip
+
+
+def version(index: int, key: str, value: bytes | None = b"v", flags: int = 0) -> KeyRow:
+    return KeyRow(time=index, state_index=index, action="modified", key=key, value=value, flags=flags)
+
+
+class Rig:
+    def __init__(self, *, needs_list: bool = False) -> None:
+        self.store = HistoryStore(None)
+        options = Options(node_name="s.1", history=History(kv_prefixes=("config/",)), acl=Acl(enable_key_list_policy=needs_list))
+        self.reader = reader.HistoryReader(self.store, options)
+
+    async def add(self, table: str, *rows: Row) -> None:
+        await self.store.run(lambda connection: tables.insert(connection, table, rows))
+
+    async def execute(self, statement: str) -> None:
+        def execute(connection: sqlite3.Connection) -> None:
+            connection.execute(statement)
+
+        await self.store.run(execute)
+
+    async def read(self, table: str, identity: Identity = EVERYONE, **fields: Any) -> HistoryReply:
+        return await self.reader.read(HistoryRequest(table=table, **fields), identity)
+
+    async def list_pages(self, table: str, identity: Identity = EVERYONE, field: str = "Index", **fields: Any) -> list[list[Any]]:
+        """Return one field of the rows of each page."""
+        pages, reply = [], HistoryReply(more=True, cursor=fields.pop("cursor", ""))
+        while reply.more:
+            reply = await self.read(table, identity, cursor=reply.cursor, **fields)
+            pages.append([row[field] for row in msgspec.json.decode(reply.rows)])
+        return pages
+
+
+@pytest.fixture
+def rig(monkeypatch: pytest.MonkeyPatch) -> Rig:
+    """Return a history whose searches take several steps, and never run out of time."""
+    monkeypatch.setattr(selection, "_STEP_ROWS", 2)
+    monkeypatch.setattr(selection, "_STEP_IDS", 5)
+    monkeypatch.setattr(reader, "MAX_PAGE_SECONDS", 3600)
+    return Rig()
+
+
+async def test_pages_have_each_row_once_in_both_orders(rig: Rig) -> None:
+    await rig.add(CHECKS, *(check(index, service="db" if index % 3 else "web") for index in range(1, 40)))
+    await rig.execute("DELETE FROM checks WHERE id BETWEEN 7 AND 29")
+    assert await rig.list_pages(CHECKS, service="WEB", limit=4) == [[39, 36, 33, 30], [6, 3]]
+    assert await rig.list_pages(CHECKS, service="web", limit=3, is_ascending=True) == [[3, 6, 30], [33, 36, 39]]
+
+
+async def test_last_cursor_returns_the_rows_added_since(rig: Rig) -> None:
+    cursor = (await rig.read(CHECKS, is_ascending=True)).cursor
+    for added in ([1, 2], [], [3]):
+        for index in added:
+            await rig.add(CHECKS, check(index))
+        assert await rig.list_pages(CHECKS, is_ascending=True, cursor=cursor) == [added]
+        cursor = (await rig.read(CHECKS, is_ascending=True, cursor=cursor)).cursor
+    assert HistoryRequest(cursor=cursor).required_agent == "s.1"
+
+
+async def test_foreign_cursor_resets_or_is_refused(rig: Rig) -> None:
+    await rig.add(CHECKS, check(1))
+    for cursor in ((await Rig().read(CHECKS)).cursor, (await rig.read(KV)).cursor, "é", "."):
+        reply = await rig.read(CHECKS, is_ascending=True, cursor=cursor)
+        assert reply.reset
+        assert len(msgspec.json.decode(reply.rows)) == 1
+        with pytest.raises(InvalidRequest, match="Invalid cursor"):
+            await rig.read(CHECKS, cursor=cursor)
+
+
+async def test_period_can_include_the_state_at_its_start(rig: Rig) -> None:
+    await rig.add(CHECKS, check(1, "n2"), check(10), check(20), check(30), check(40))
+    assert await rig.list_pages(CHECKS, since=25, until=30) == [[30]]
+    assert await rig.list_pages(CHECKS, since=25, until=30, with_start=True) == [[30, 20, 1]]
+    assert await rig.list_pages(CHECKS, since=41) == [[]]
+
+
+async def test_checks_need_the_node_and_the_service(rig: Rig) -> None:
+    await rig.add(CHECKS, check(1), check(2, "n2"), check(3, service="db"), check(4, service=""), check(5, "n2", ""))
+    assert await rig.list_pages(CHECKS, identify('node "n1" { policy = "read" }', WEB)) == [[4, 1]]
+    assert await rig.list_pages(CHECKS, identify(WEB)) == [[]]
+
+
+async def test_node_checks_do_not_reveal_where_a_service_runs(rig: Rig) -> None:
+    instance = CatalogRow(time=1, state_index=1, action="created", kind="service", node="n1", service="web", service_id="web-1")
+    await rig.add(CATALOG, instance, replace(instance, time=2, node="n2", service="Web"))
+    await rig.add(CHECKS, check(3), check(4, service=""), check(5, "n2", ""), check(6, service="db"))
+    selected: dict[str, Any] = {"service": "web", "with_node_checks": True}
+    assert await rig.list_pages(CHECKS, identify(ALL_NODES, WEB), **selected) == [[4, 3]]
+    assert await rig.list_pages(CHECKS, identify(ALL_NODES), **selected) == [[]]
+
+
+async def test_hidden_rows_cause_no_further_page(rig: Rig) -> None:
+    await rig.add(CHECKS, *(check(index, service="web" if index in (20, 21) else "db") for index in range(1, 40)))
+    assert await rig.list_pages(CHECKS, identify(ALL_NODES, WEB), limit=2) == [[21, 20]]
+
+
+async def test_search_continues_on_the_next_page_after_its_time(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(reader, "MAX_PAGE_SECONDS", 0)
+    await rig.add(CHECKS, check(1), *(check(index, service="db") for index in range(2, 6)))
+    assert await rig.list_pages(CHECKS, identify(ALL_NODES, WEB)) == [[], [], [1]]
+    assert await rig.list_pages(CHECKS, identify(ALL_NODES, WEB), service="db") == [[]]
+
+
+async def test_page_ends_at_its_size(rig: Rig) -> None:
+    await rig.add(KV, *(version(index, "config/a", bytes(reader.MAX_PAGE_BYTES // 2)) for index in (1, 2, 3)))
+    assert await rig.list_pages(KV) == [[3, 2], [1]]
+
+
+async def test_values_and_names_are_returned_exactly(rig: Rig) -> None:
+    key, value = 'config/%_"\\\0\x1bé', bytes(range(256))
+    await rig.add(KV, version(1, key, value, 2**64 - 1), version(2, "config/%_x"), version(3, "CONFIG/%_"))
+    reply = await rig.read(KV, key=key)
+    assert reply.recorded
+    assert msgspec.json.decode(reply.rows) == [
+        {
+            "Time": "1970-01-01T00:00:00.000001Z", "Index": 1, "Action": "modified", "Key": key, "Flags": 2**64 - 1,
+            "Value": base64.b64encode(value).decode(),
+        }
+    ]  # fmt: skip
+    assert await rig.list_pages(KV, prefix="config/%_") == [[2, 1]]
+    assert await rig.list_pages(KV, field="Value", prefix=key, omits_values=True) == [[None]]
+    assert (await rig.read(KV, key="other")).recorded is False
+
+
+async def test_keys_follow_the_list_policy() -> None:
+    rig = Rig(needs_list=True)
+    await rig.add(KV, version(1, "config/listed/a"), version(2, "config/read/a"), version(3, "config/hidden"))
+    identity = identify('key_prefix "config/listed/" { policy = "list" } key_prefix "config/read/" { policy = "read" }')
+    assert await rig.list_pages(KV, identity) == await rig.list_pages(KV, identity, prefix="config/listed/") == [[1]]
+    assert await rig.list_pages(KV, identity, key="config/read/a") == [[2]]
+    for fields in ({"prefix": "config/read/"}, {"key": "config/hidden"}, {"key": "config/missing"}):
+        with pytest.raises(PermissionDenied):
+            await rig.read(KV, identity, **fields)
+
+
+@pytest.mark.parametrize(
+    ("rule", "expected"),
+    [
+        (ALL_NODES, ["disk_full", "agent_down"]),
+        ('key "config/a" { policy = "read" }', ["disk_full", "too_many_changes"]),
+        ('key_prefix "other/" { policy = "read" }', []),
+    ],
+)
+async def test_gaps_are_shown_to_readers_of_their_tables(rig: Rig, rule: str, expected: list[str]) -> None:
+    await rig.execute("INSERT INTO gaps VALUES (1, 1, 2, 'agent_down', 'checks catalog'), (2, 3, 4, 'too_many_changes', 'kv')")
+    rig.store.open_gap = Gap(start_time=5, end_time=6, reason=Reason.DISK_FULL, tables=(CHECKS, CATALOG, KV))
+    assert await rig.list_pages(GAPS, identify(rule), "Reason") == [expected]
+    assert await rig.list_pages(GAPS, field="Reason", since=2, until=2) == [["agent_down"]]
+    assert await rig.list_pages(GAPS, field="Reason", since=7) == [["disk_full"]]
