@@ -27,13 +27,13 @@ _REREAD_TIME: Final = timedelta(minutes=1)
 
 
 class Target(NamedTuple):
-    """Version to restore. `index` is 0 for the time before the key was created.
+    """Version to restore. `state_index` is 0 for the time before the key was created.
 
     `doubts` are the reasons why it may not be the version directly before the present one.
     """
 
     content: Content
-    index: int
+    state_index: int
     name: str
     doubts: tuple[str, ...] = ()
 
@@ -49,7 +49,7 @@ def _roll_back(args: Arguments) -> None:
     present = Content.of(entry)
     present_name = f"present: index {entry['ModifyIndex']}" if entry else "present: the key does not exist"
     difference = format_difference(present, target.content, present_name, target.name)
-    result = {"Key": key, "Index": target.index, "Exists": target.content.value is not None, "Difference": difference}
+    result = {"Key": key, "Index": target.state_index, "Exists": target.content.value is not None, "Difference": difference}
     if present == target.content:
         print_result(args, "The key equals this version already. Nothing was changed.", {**result, "Changed": False})
         return
@@ -62,7 +62,7 @@ def _roll_back(args: Arguments) -> None:
         return
     _confirm(args, entry, target)
     _write(reader.client, key, entry["ModifyIndex"] if entry else 0, target.content)
-    outcome = "Deleted key" if target.content.value is None else f"Restored the version of index {target.index}"
+    outcome = "Deleted key" if target.content.value is None else f"Restored the version of index {target.state_index}"
     print_result(args, f"Success! {outcome}: {escape_unprintable(key)}", {**result, "Changed": True})
 
 
@@ -143,7 +143,7 @@ def _confirm(args: Arguments, entry: Row | None, target: Target) -> None:
         if sys.stdin.readline().strip() != "yes":
             raise CommandError("Nothing was changed")
     elif target.doubts:
-        choice = f"Choose it with -index={target.index}, or omit -yes" if target.index else "Omit -yes"
+        choice = f"Choose it with -index={target.state_index}, or omit -yes" if target.state_index else "Omit -yes"
         raise CommandError(f"Error! This may not be the previous version. {choice} and confirm it. Nothing was changed.")
 
 
