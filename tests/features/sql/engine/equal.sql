@@ -56,6 +56,18 @@ SELECT percentile_cont(0.95) WITHIN GROUP (ORDER BY port), percentile_disc(0.5) 
 SELECT node, sum(d), avg(d), max(d), extract(epoch FROM sum(d)) FROM (SELECT node, lead(time) OVER (PARTITION BY node ORDER BY time) - time AS d FROM check_history) t GROUP BY 1
 SELECT floor(extract(epoch FROM time) / 300) * 300 AS "time", count(*) FROM check_history WHERE time BETWEEN '2024-02-28T00:00:00Z' AND '2024-03-02T10:00:00.5Z' GROUP BY 1 ORDER BY 1
 SELECT g, count(h.index) FROM generate_series('2024-02-27'::timestamptz, '2024-03-03', '1 day') g LEFT JOIN check_history h ON date_trunc('day', h.time) = g GROUP BY g ORDER BY g
+SELECT * FROM (SELECT id FROM instances ORDER BY port DESC) t -- sorted
+SELECT service, array_agg(id), json_agg(t) FROM (SELECT id, service FROM instances ORDER BY port DESC) t GROUP BY 1
+SELECT service, array_to_string(array_agg(DISTINCT node), ', '), 'node-1' = ANY (array_agg(node)), (array_agg(id ORDER BY port DESC))[1] FROM instances GROUP BY 1
+SELECT (SELECT count(*) FROM instances) / (SELECT count(*) FROM nodes)::numeric, (SELECT value FROM kv WHERE key = 'config/web')::json->'db'->>'host'
+SELECT key FROM kv WHERE key LIKE 'config/w%' AND (value::jsonb->>'pool')::int > 5 OR value ~ '^\d+$' AND value::int > 5
+SELECT service, grouping(service), grouping(status, service), count(*) FROM instances GROUP BY CUBE (service, status)
+SELECT node, mode() WITHIN GROUP (ORDER BY service), mode() WITHIN GROUP (ORDER BY port DESC), mode() WITHIN GROUP (ORDER BY tags[1]) FROM instances GROUP BY 1
+SELECT service, stddev(port), variance(port), stddev_pop(modify_index), var_pop(port * 0.5), round(stddev_samp(port), 2), stddev(1) FROM instances GROUP BY ROLLUP (service, id)
+SELECT id, (service, port) > ('db', 8010), (tags[1], port) <= ('v1', 8021) FROM instances
+SELECT name, meta::jsonb->'zone' = '"a"', meta::jsonb <> '{}', '{"rack": "7", "zone": "a"}' = meta::jsonb, '[1, 2]'::jsonb = '[2, 1]', '[1]'::jsonb = '[1.0]', '5'::jsonb->>0 FROM nodes
+SELECT name, regexp_matches(address, '(\d+)\.(0)?', 'g'), (regexp_matches(name, '\d'))[1] FROM nodes
+SELECT to_char(d, 'DD "days" HH24:MI:SS'), justify_hours(d * 30), justify_interval(d * -30), date_trunc('day', time, 'Europe/Berlin'), date_part('min', time), +index, to_hex(index) FROM (SELECT *, time - '2024-02-27' AS d FROM check_history) t
 
 -- Errors
 SELECT id, count(*) FROM instances
@@ -138,7 +150,7 @@ SELECT id, t FROM instances LEFT JOIN unnest(tags) AS t ON true
 SELECT id FROM instances WHERE EXISTS (SELECT 1 FROM unnest(tags) t WHERE t LIKE 'v%')
 SELECT * FROM generate_series(5, 1, -2), generate_series(1, 2) WITH ORDINALITY AS b, unnest(ARRAY['a']) WITH ORDINALITY
 SELECT id, n, generate_subscripts(tags, 1) FROM instances, generate_series(1, port - 8080) AS s(n)
-regexp_split_to_table('a, b', ',\s*'), string_to_table('a/b/c', '/')
+regexp_split_to_array('a', NULL), regexp_split_to_table('a, b', ',\s*'), string_to_table('a/b/c', '/')
 
 -- JSON
 meta, meta->'zone', meta->>'zone', meta->>'a/b', meta->>0, meta->>name, meta::jsonb, meta::text, meta::jsonb ? 'rack', meta::jsonb ?| ARRAY['rack', 'weight'], meta::jsonb ?& '{zone,rack}', meta::jsonb @> '{"zone": "a"}', meta::jsonb @> '{}' FROM nodes

@@ -111,5 +111,5 @@ def _show(value: object) -> object:
     if isinstance(value, Decimal):
         # The number of zeros at the end of a quotient can differ.
         text = f"{value:f}"
-        return text.rstrip("0") if len(text.partition(".")[2]) >= 8 else text
+        return text.rstrip("0").removesuffix(".") if len(text.partition(".")[2]) >= 8 else text
     return f"{value:.14g}" if isinstance(value, float) else value

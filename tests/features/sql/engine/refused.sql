@@ -8,7 +8,8 @@ name ~ address FROM nodes
 'a' SIMILAR TO 'a'
 'a'::char(3)
 'a' COLLATE "en_US"
-stddev(port) FROM instances
+'é' ~* 'É'
+interval '1.5' hour
 avg(port)::text FROM instances
 sqrt(2.0)
 ARRAY[[1, 2], [3, 4]]

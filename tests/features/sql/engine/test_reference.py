@@ -40,7 +40,7 @@ def test_each_function_is_compared() -> None:
         "SELECT id FROM instances WHERE port > $1 AND $2 < modify_index AND id LIKE $3 LIMIT $4 OFFSET $5",
         "SELECT id FROM instances WHERE port = ANY ($1) AND $2 = ANY (tags) AND tags @> $3 AND node IN ($4, $5) AND $6",
         "SELECT meta->>$1, coalesce(port, $2), left(id, $3), tags[$4], port BETWEEN $5 AND $6 FROM instances",
-        "SELECT date_trunc($1, time), time > $2, time + $3, output ~ $4, round(avg(index), $5) FROM check_history GROUP BY time, output",
+        "SELECT date_trunc($1, time), time > $2, time + $3, output ~ $4, round(index, $5) FROM check_history",
         "SELECT count(*) FROM kv WHERE flags = $1 AND data = $2 AND ($3::text IS NULL OR key = $3) HAVING count(*) > $4",
         "SELECT * FROM generate_series(1, $1) UNION SELECT $2",
     ],

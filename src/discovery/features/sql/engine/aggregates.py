@@ -12,6 +12,9 @@ from .overloads import index_overloads
 from .values import INTEGERS, JSONS, Value, get_constant, make_value, refuse, require_order
 
 
+_SPREADS: Final = ("stddev", "stddev_samp", "stddev_pop", "variance", "var_samp", "var_pop")
+
+
 def _call(function: str, argument: str = "{0}") -> str:
     return f"{function}({{distinct}}{argument}{{order}}){{over}}"
 
@@ -39,6 +42,24 @@ def _average(value: Value, **clauses: str) -> Value:
         return make_value(f"_divide_interval({_sum_intervals(value, **clauses).sql}, {count.sql})", "interval")
     total = make_value(_call("sum").format(value.sql, **clauses), "numeric", value.scale, value.digits)
     return numbers.divide(total, cast(count, "numeric"))
+
+
+def _measure_spread(name: str, value: Value, **clauses: str) -> Value:
+    """Return a variance or a standard deviation, computed from exact sums as PostgreSQL does."""
+    if clauses["distinct"]:
+        raise refuse(f"DISTINCT in {name}")
+    value = cast(value, "numeric")
+    count, total, squares = (
+        make_value(_call(function).format(each.sql, **clauses), "numeric", scale)
+        for function, each, scale in (
+            ("count", value, 0),
+            ("sum", value, value.scale),
+            ("sum", numbers.multiply(value, value), 2 * value.scale),
+        )
+    )
+    dividend = numbers.add("-", numbers.multiply(count, squares), numbers.multiply(total, total))
+    divisor = make_value(f"nullif({count.sql} * ({count.sql} - {0 if name.endswith('_pop') else 1}), 0)", "numeric")
+    return numbers.divide(dividend, divisor, "_root_of_quotient" if name.startswith("stddev") else "_divide")
 
 
 def _join_texts(value: Value, separator: Value, **clauses: str) -> Value:
@@ -73,11 +94,8 @@ AGGREGATES: Final = index_overloads(
         **{f"avg({each}) numeric": _average for each in (*INTEGERS, "numeric")},
         "avg(float8) float8": _call("avg"),
         "avg(interval) interval": _average,
-        **{
-            f"{name}(float8) float8": _call(name)
-            for name in ("stddev", "stddev_samp", "stddev_pop", "variance", "var_samp", "var_pop")
-        },
-        **{f"stddev|stddev_samp|stddev_pop|variance|var_samp|var_pop({each}) numeric": None for each in (*INTEGERS, "numeric")},
+        **{f"{name}(float8) float8": _call(name) for name in _SPREADS},
+        **{f"{name}({each}) numeric": partial(_measure_spread, name) for name in _SPREADS for each in (*INTEGERS, "numeric")},
         "bool_and|every(bool) bool": _call("bool_and"),
         "bool_or(bool) bool": _call("bool_or"),
         "string_agg(text,text) text": _join_texts,
@@ -90,6 +108,7 @@ AGGREGATES: Final = index_overloads(
 ORDERED_AGGREGATES: Final = index_overloads(
     {
         "percentile_cont(float8,float8) float8": "percentile_cont({0}) WITHIN GROUP (ORDER BY {1}{order}){over}",
+        "mode(T) T": "list_mode(list({0} ORDER BY {0}{order}){over})",
         "percentile_disc(float8,T) T": "percentile_disc({0}) WITHIN GROUP (ORDER BY {1}{order}){over}",
     }
 )

@@ -17,7 +17,7 @@ from ..types import Interval
 from .values import INTEGERS, MAX_DIGITS, UNKNOWN, Value, make_value, quote, refuse
 
 INTEGER: Final = r"\s*[-+]?[0-9]+\s*"
-NUMBER: Final = r"\s*[-+]?([0-9]+\.?[0-9]*|\.[0-9]+)([eE][-+]?[0-9]{1,3})?\s*"
+NUMBER: Final = r"\s*[-+]?([0-9]+(\.[0-9]*)?|\.[0-9]+)([eE][-+]?[0-9]{1,3})?\s*"
 TRUE: Final = ("t", "tr", "tru", "true", "y", "ye", "yes", "on", "1")
 FALSE: Final = ("f", "fa", "fal", "fals", "false", "n", "no", "of", "off", "0")
 TIME: Final = r"\d{4}-\d\d-\d\d([T ]\d\d:\d\d(:\d\d(\.\d+)?)?( ?(Z|UTC|[-+]\d\d(:?\d\d)?))?)?"
@@ -39,7 +39,7 @@ _UNITS: Final = {
     for name in names.split()
 }
 _INTERVAL_PART: Final = re.compile(r"\s*(?:([-+]?)(\d+):([0-5]\d)(?::([0-5]\d(?:\.\d+)?))?|([-+]?\d+(?:\.\d+)?)\s*([a-z]+|$))")
-_ARRAY_ITEM: Final = re.compile(r'\s*(?:"((?:[^"\\]|\\.)*+)"|([^"\\{},]++))\s*(?:,(?!$)|$)', re.DOTALL)
+_ARRAY_ITEM: Final = re.compile(r'\s*+(?:"((?:[^"\\]|\\.)*+)"|([^"\\{},]++))\s*(?:,(?!$)|$)', re.DOTALL)
 _RELATIVE_DAYS: Final = {"yesterday": -1, "today": 0, "tomorrow": 1}
 
 

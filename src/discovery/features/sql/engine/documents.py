@@ -14,6 +14,9 @@ def get_part(document: Value, key: Value) -> Value:
     source, parent = document.part_of or (document.sql, document.sql)
     if key.type != "text":
         part = f"json_extract({parent}, '$[' || CASE WHEN {key.sql} < 0 THEN '#' ELSE '' END || {key.sql} || ']')"
+        if document.type == "jsonb":
+            # A scalar of this type counts as an array with one element.
+            part = f"CASE WHEN {key.sql} IN (0, -1) AND NOT _is_container(CAST({parent} AS VARCHAR)) THEN json({parent}) ELSE {part} END"
     elif key.is_constant and not str(key.constant).isdigit():
         part = f"json_extract({parent}, _pointer({key.sql}))"
     else:
@@ -79,6 +82,27 @@ def contains(document: Value, wanted: Value) -> Value:
     if not isinstance(tree, dict | list):
         condition += f" OR {_contains(document.sql, [tree], 0)}"
     return Value(f"(CASE WHEN {document.sql} IS NOT NULL THEN coalesce({condition}, false) END)", "bool")
+
+
+def equals(document: Value, other: Value) -> Value:
+    if document.is_constant:
+        document, other = other, document
+    text = get_constant(other, "a comparison with a document")
+    if text is None:
+        return make_value("NULL", "bool")
+    condition = _equals(document.sql, json.loads(text))
+    return Value(f"(CASE WHEN {document.sql} IS NOT NULL THEN coalesce({condition}, false) END)", "bool")
+
+
+def _equals(sql: str, wanted: object) -> str:
+    if isinstance(wanted, dict):
+        size, steps = f"json_type({sql}) = 'OBJECT' AND len(_jsonb_keys({sql}))", list(wanted.items())
+    elif isinstance(wanted, list):
+        size, steps = f"json_type({sql}) = 'ARRAY' AND json_array_length({sql})", list(enumerate(wanted))
+    else:
+        return _contains(sql, wanted, 0)
+    parts = (_equals(f"json_extract({sql}, _pointer({quote(str(step))}))", each) for step, each in steps)
+    return "(" + " AND ".join([f"{size} = {len(steps)}", *parts]) + ")"
 
 
 def _contains(sql: str, wanted: object, depth: int) -> str:

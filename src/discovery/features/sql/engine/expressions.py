@@ -129,7 +129,9 @@ def _literal(node: exp.Expr, _scope: Scope) -> Value:
 def _interval(node: exp.Expr, _scope: Scope) -> Value:
     if not isinstance(node.this, exp.Literal) or not isinstance(node.args.get("unit"), exp.Var | None):
         raise refuse("this form of INTERVAL", "Use interval '5 minutes' or $1::interval.")
-    return read_constant(f"{node.name} {node.text('unit')}", "interval")
+    if node.args.get("unit") and "." in node.name and not node.args.get("fraction_in_string"):
+        raise refuse("a fraction with a unit after the quotes")
+    return read_constant(f"{node.name} {node.text('unit')}".strip(), "interval")
 
 
 def _array(node: exp.Expr, scope: Scope) -> Value:
@@ -168,10 +170,14 @@ def _collate(node: exp.Expr, scope: Scope) -> Value:
 def _apply_operator(name: str, left: Value, right: Value, *escape: Value) -> Value:
     if left.type != "record" or right.type != "record":
         return call(FUNCTIONS, name, [left, right, *escape])
-    if name not in ("=", "<>") or len(left.names) != len(right.names):
+    if name not in COMPARISONS or len(left.names) != len(right.names):
         raise refuse("this comparison of rows")
-    pairs = zip(left.items or (), right.items or (), strict=True)
-    return _negate(_combine("AND", [_apply_operator("=", *pair) for pair in pairs]), name == "<>")
+    pairs = list(zip(left.items or (), right.items or (), strict=True))
+    if name in ("=", "<>"):
+        return _negate(_combine("AND", [_apply_operator("=", *pair) for pair in pairs]), name == "<>")
+    # The first pair that is not equal decides.
+    cases = (f"WHEN {_apply_operator('=', *pair).sql} IS NOT TRUE THEN {_apply_operator(name, *pair).sql}" for pair in pairs)
+    return Value(f"(CASE {' '.join(cases)} ELSE {name.endswith('=')} END)", "bool")
 
 
 def _operator(node: exp.Expr, scope: Scope, *escape: Value) -> Value:
@@ -391,6 +397,7 @@ _RULES: Final[dict[type[exp.Expr], tuple[Callable[[exp.Expr, Scope], Value], str
     exp.Null: (lambda *_: NULL, ""),
     exp.Parameter: (lambda node, scope: scope.context.get_parameter(node.name), "this"),
     exp.Paren: (lambda node, scope: translate(node.this, scope), "this"),
+    exp.Pos: (_call_with("+", "this"), "this"),
     exp.StrPosition: (_call_with("strpos", "this", "substr"), "this substr"),
     exp.Subquery: (_subquery, "this"),
     exp.Substring: (_substring, "this start length"),

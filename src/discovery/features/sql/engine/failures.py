@@ -14,7 +14,9 @@ _RANGE: Final = (State.NUMERIC_VALUE_OUT_OF_RANGE, "value out of range")
 _BY_TEXT: Final = {
     "division by zero": (State.DIVISION_BY_ZERO, "division by zero"),
     "more than one row returned": (State.CARDINALITY_VIOLATION, "more than one row returned by a subquery used as an expression"),
-    "not null constraint": (State.NOT_NULL_VIOLATION, "null value violates not-null constraint"),
+    "end with escape character": (State.INVALID_PARAMETER_VALUE, "LIKE pattern must not end with escape character"),
+    "cannot be negative": (State.INVALID_PARAMETER_VALUE, "LIMIT and OFFSET must not be negative"),
+    "unknown timezone": (State.INVALID_PARAMETER_VALUE, "time zone not recognized"),
     "group by clause": (State.GROUPING_ERROR, "a column must appear in the GROUP BY clause or be used in an aggregate function"),
     "cannot contain aggregates": (State.GROUPING_ERROR, "aggregate functions are not allowed in this clause"),
     "calls cannot be nested": (State.GROUPING_ERROR, "aggregate and window function calls cannot be nested"),
@@ -28,16 +30,16 @@ _BY_CLASS: Final = {
     duckdb.InterruptException: (State.QUERY_CANCELED, "canceling statement due to user request"),
     duckdb.OutOfMemoryException: _MEMORY,
     MemoryError: _MEMORY,
-    duckdb.ConstraintException: (State.UNIQUE_VIOLATION, "duplicate key value violates unique constraint"),
     duckdb.OutOfRangeException: _RANGE,
     duckdb.ConversionException: (
         State.INVALID_TEXT_REPRESENTATION,
         "invalid input syntax: a value cannot be converted to its type",
     ),
     duckdb.InvalidInputException: (State.INVALID_PARAMETER_VALUE, "invalid argument of a function or an operator"),
-    duckdb.BinderException: (State.FEATURE_NOT_SUPPORTED, "this combination of clauses and expressions is not supported"),
-    duckdb.ParserException: (State.FEATURE_NOT_SUPPORTED, "this combination of clauses and expressions is not supported"),
-    duckdb.NotImplementedException: (State.FEATURE_NOT_SUPPORTED, "this combination of clauses and expressions is not supported"),
+    **dict.fromkeys(
+        (duckdb.BinderException, duckdb.ParserException, duckdb.CatalogException, duckdb.NotImplementedException),
+        (State.FEATURE_NOT_SUPPORTED, "this combination of clauses and expressions is not supported"),
+    ),
 }
 
 

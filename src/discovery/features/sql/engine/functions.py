@@ -75,7 +75,6 @@ def _choose_by_name(result: str, templates: dict[str, str], value: Value, name: 
 
 
 _OPERATORS: Final[dict[str, Template]] = {
-    **{f"{operator}(T,T) bool": partial(_compare, operator) for operator in COMPARISONS},
     **{f"{operator}({each},{each}) {each}": f"{{0}} {operator} {{1}}" for each in INTEGERS for operator in "+-*%&|"},
     **{f"/({each},{each}) {each}": "{0} // {1}" for each in INTEGERS},
     **{f"{operator}(numeric,numeric) numeric": partial(numbers.add, operator) for operator in "+-%"},
@@ -88,6 +87,7 @@ _OPERATORS: Final[dict[str, Template]] = {
     },
     **{f"/({each},{each}) {each}": "_finite({0} / _divisor({1}))" for each in ("float4", "float8")},
     **{f"-({each}) {each}": "- {0}" for each in (*INTEGERS, "numeric", "float4", "float8", "interval")},
+    **{f"+({each}) {each}": "{0}" for each in (*INTEGERS, "numeric", "float8")},
     "^(float8,float8) float8": "_finite(pow({0}, {1}))",
     "^(numeric,numeric) numeric": None,
     **{
@@ -122,8 +122,11 @@ _OPERATORS: Final[dict[str, Template]] = {
     "@>(T[],T[]) bool": "_contains({0}, {1})",
     "<@(T[],T[]) bool": "_contains({1}, {0})",
     "&&(T[],T[]) bool": "list_has_any({0}, {1})",
+    "=(jsonb,jsonb) bool": documents.equals,
+    "<>(jsonb,jsonb) bool": lambda *both: make_value(f"NOT {documents.equals(*both).sql}", "bool"),
     "@>(jsonb,jsonb) bool": documents.contains,
     "<@(jsonb,jsonb) bool": lambda wanted, document: documents.contains(document, wanted),
+    **{f"{operator}(T,T) bool": partial(_compare, operator) for operator in COMPARISONS},
     "?(jsonb,text) bool": "list_contains(_json_keys({0}), {1})",
     "?|(jsonb,text[]) bool": "list_has_any(_json_keys({0}), {1})",
     "?&(jsonb,text[]) bool": "list_has_all(_json_keys({0}), {1})",
@@ -140,6 +143,7 @@ _OPERATORS: Final[dict[str, Template]] = {
 _CONDITIONS: Final[dict[str, Template]] = {
     **{f"{name}(T,...) T": partial(_select, name) for name in ("coalesce", "greatest", "least")},
     "nullif(T,T) T": _null_if,
+    "grouping(any,any,...) int4": lambda *keys: make_value(f"grouping({', '.join(key.sql for key in keys)})", "int4"),
 }
 
 _TEXTS: Final[dict[str, Template]] = {
@@ -168,6 +172,7 @@ _TEXTS: Final[dict[str, Template]] = {
     "concat(any,any,...) text": partial(_concatenate, make_text("")),
     "concat_ws(text,any,any,...) text": _concatenate,
     "format(text,any,...) text": _format,
+    "to_hex(int8) text": "CASE WHEN {0} < 0 THEN _fail('0A000 a negative number is not supported') ELSE lower(hex({0})) END",
     "ascii(text) int4": "ascii({0})",
     "chr(int4) text": "CASE WHEN {0} = 0 THEN _fail('54000 null character not permitted') ELSE chr({0}) END",
     "md5(text) text": "md5({0})",
@@ -228,6 +233,10 @@ _TIMES: Final[dict[str, Template]] = {
     "timezone(text,timestamptz) timestamp": times.change_zone,
     "timezone(text,timestamp) timestamptz": times.change_zone,
     "age(timestamptz) interval": "age(CAST(current_date AS TIMESTAMP), {0})",
+    "date_trunc(text,timestamptz,text) timestamptz": times.truncate_in_zone,
+    "to_char(interval,text) text": times.format_interval,
+    "justify_hours(interval) interval": "_justify_hours(_months({0}), day({0}) * 86400000000 + _microseconds({0}))",
+    "justify_interval(interval) interval": "_justify((_months({0}) * 30 + day({0})) * 86400000000 + _microseconds({0}))",
     "date(timestamptz) date": "{0}",
     "to_timestamp(float8) timestamptz": "make_timestamp(CAST({0} * 1e6 AS BIGINT))",
     "make_date(int4,int4,int4) date": "make_date({0}, {1}, {2})",
@@ -279,6 +288,8 @@ SET_FUNCTIONS: Final = index_overloads(
             for each in ("timestamptz", "timestamp")
         },
         "generate_subscripts(T[],int4) int4[]": "CASE WHEN {1} = 1 THEN generate_series(1, len({0})) END",
+        "regexp_matches(text,text) text[][]": patterns.list_matches,
+        "regexp_matches(text,text,text) text[][]": patterns.list_matches,
         "regexp_split_to_table(text,text) text[]": patterns.split,
         "string_to_table(text,text) text[]": "_split({0}, {1})",
         **{f"{each}_object_keys({each}) text[]": documents.list_keys for each in JSONS},

@@ -11,6 +11,9 @@ from ..errors import SqlError, State
 from .failures import RAISED
 from .values import FREE_SCALE
 
+_ROUNDINGS: Final = [
+    f"WHEN {scale} THEN CAST(round(x, {scale}) AS DECIMAL(38,{FREE_SCALE}))" for scale in range(0, FREE_SCALE, 4)
+]
 _DEFINITIONS: Final = {
     "_fail(message)": f"error('{RAISED}' || message)",
     "_require(x, pattern, message)": "CASE WHEN NOT regexp_full_match(x, pattern) THEN _fail(message) ELSE x END",
@@ -41,7 +44,7 @@ _DEFINITIONS: Final = {
     # Numbers
     "_step(x, zero)": "CASE WHEN x = zero THEN _fail('22023 step size cannot equal zero') ELSE x END",
     "_divisor(x)": "CASE WHEN x = 0 THEN _fail('22012 division by zero') ELSE x END",
-    "_finite(x)": "CASE WHEN isinf(x) THEN _fail('22003 value out of range: overflow') ELSE x END",
+    "_finite(x)": "CASE WHEN NOT isfinite(x) THEN _fail('22003 value out of range: overflow') ELSE x END",
     "_format_float(x)": r"""CASE WHEN abs(x) >= 1e15 AND abs(x) < 1e16 OR NOT isfinite(x)
         THEN _fail('0A000 text from this float is not supported') ELSE regexp_replace(CAST(x AS VARCHAR), '\.0$', '') END""",
     "_trim_zeros(x)": r"regexp_replace(CAST(x AS VARCHAR), '\.0*$|(\.\d*[1-9])0*$', '\1')",
@@ -59,6 +62,12 @@ _DEFINITIONS: Final = {
         * CAST('1e-{FREE_SCALE}' AS DECIMAL(38,{FREE_SCALE}))""",
     "_divide(a, b)": """list_transform([{'a': _split_number(a), 'b': _split_number(b)}],
         lambda v: _divide_at(v.a, v.b, _choose_scale(v.a, v.b)))[1]""",
+    # One step of Newton's method doubles the digits of the float.
+    "_root(x)": f"""list_transform([CAST(sqrt(CAST(x AS DOUBLE)) AS DECIMAL(38,{FREE_SCALE // 2}))], lambda r:
+        CAST(r AS DECIMAL(38,{FREE_SCALE})) + CAST(CAST(x - r * r AS DOUBLE) / greatest(2 * CAST(r AS DOUBLE), 1e-12) AS DECIMAL(38,{FREE_SCALE})))[1]""",
+    "_round_to(x, scale)": f"CASE scale {' '.join(_ROUNDINGS)} ELSE x END",
+    "_root_of_quotient(a, b)": """list_transform([{'a': _split_number(a), 'b': _split_number(b)}],
+        lambda v: _round_to(_root(_divide_at(v.a, v.b, _choose_scale(v.a, v.b))), _choose_scale(v.a, v.b)))[1]""",
     # Times
     "_read_time(x)": r"CAST(CAST(regexp_replace(x, '^(.{16})( ?[-+ZU]|$)', '\1:00\2') AS TIMESTAMPTZ) AS TIMESTAMP)",
     "_read_local_time(x)": r"CAST(regexp_extract(x, '^.{10}(.[0-9:.]+)?') AS TIMESTAMP)",
@@ -67,6 +76,9 @@ _DEFINITIONS: Final = {
     "_months(x)": "year(x) * 12 + month(x)",
     "_microseconds(x)": "hour(x) * 3600000000 + minute(x) * 60000000 + microsecond(x)",
     "_interval_us(x)": "year(x) * 31557600000000 + (month(x) * 30 + day(x)) * 86400000000 + _microseconds(x)",
+    "_justify_hours(months, us)": """CASE WHEN sign(months) * sign(us) < 0 THEN _fail('0A000 mixed signs are not supported')
+        ELSE _interval(months, us // 86400000000, us % 86400000000) END""",
+    "_justify(us)": "_justify_hours(us // 2592000000000, us % 2592000000000)",
     "_spread(months, days, us)": """CASE WHEN months <> trunc(months) THEN _fail('0A000 a fraction of a month is not supported')
         ELSE _interval(months, trunc(days), us + round((days - trunc(days)) * 86400e6)) END""",
     "_multiply_interval(x, n)": "_spread(_months(x) * n, day(x) * n, _microseconds(x) * n)",
@@ -95,7 +107,8 @@ _DEFINITIONS: Final = {
     "_json_kind(x)": """CASE WHEN json_type(x) IN ('BIGINT', 'UBIGINT', 'DOUBLE') THEN 'number'
         ELSE replace(lower(json_type(x)), 'varchar', 'string') END""",
     "_json_keys(x)": """CASE json_type(x) WHEN 'OBJECT' THEN json_keys(x)
-        WHEN 'ARRAY' THEN list_transform(list_filter(json_extract(x, '$[*]'), lambda e: json_type(e) = 'VARCHAR'), lambda e: e ->> '$')
+        WHEN 'ARRAY' THEN json_extract(x, '$[*]').list_filter(lambda e: json_type(e) = 'VARCHAR')
+            .list_transform(lambda e: e ->> '$')
         WHEN 'VARCHAR' THEN [x ->> '$'] ELSE CASE WHEN x IS NOT NULL THEN [] END END""",
     "_jsonb_keys(x)": """list_transform(list_sort(list_transform(list_distinct(json_keys(x)),
         lambda k: {'size': strlen(k), 'key': k})), lambda k: k.key)""",

@@ -20,11 +20,11 @@ def _combine_digits(left: Value, right: Value) -> Digits:
     return Digits.FIXED if left.digits is right.digits is Digits.FIXED else Digits.QUOTIENT
 
 
-def divide(left: Value, right: Value) -> Value:
+def divide(left: Value, right: Value, macro: str = "_divide") -> Value:
     texts = (
         f"CAST({each.sql} AS VARCHAR)" if each.digits is Digits.FIXED else f"_trim_zeros({each.sql})" for each in (left, right)
     )
-    quotient = make_value(f"_divide({', '.join(texts)})", "numeric", FREE_SCALE, Digits.QUOTIENT)
+    quotient = make_value(f"{macro}({', '.join(texts)})", "numeric", FREE_SCALE, Digits.QUOTIENT)
     # Grafana groups by `floor(extract(epoch from time) / 300)`, and the exact division is slow.
     if left.estimate and left.digits is Digits.FIXED and isinstance(right.constant, int):
         return replace(quotient, estimate=f"({left.estimate} / {right.constant})")

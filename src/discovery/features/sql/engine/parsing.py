@@ -67,7 +67,7 @@ def parse_tree(text: str) -> exp.Expr:
         with limit_depth():
             trees = [tree for tree in _Parser(dialect=dialect).parse(dialect.tokenize(text), text) if tree is not None]
     except ParseError as error:
-        if isinstance(error.__context__, RecursionError):
+        if isinstance(error.__cause__, RecursionError):
             raise _TOO_DEEP() from None
         near = error.errors[0].get("highlight") if error.errors else None
         raise SqlError(State.SYNTAX_ERROR, f'syntax error at or near "{near}"' if near else "syntax error") from None

@@ -16,6 +16,7 @@ _TOKEN: Final = re.compile(
     | \(\?: | \((?!\?) | (?:[*+?] | \{\d+(?:,\d*)?\})\?? | [^\\[({]""",
     re.VERBOSE | re.DOTALL,
 )
+_NO_PATTERN: Final = "CAST(NULL AS VARCHAR)"
 _SAME_MEANING: Final = {r"\y": r"\b", r"\Y": r"\B", r"\A": r"\A", r"\Z": r"\z"}
 
 
@@ -33,10 +34,12 @@ def _translate(pattern: Value, flags: Value | None = None, *, extracts: bool = T
     text = get_constant(pattern, "a regular expression")
     options = get_constant(flags, "a list of flags") if flags else ""
     if text is None or options is None:
-        return "CAST(NULL AS VARCHAR)", 0
+        return _NO_PATTERN, 0
     if set(options) - {"i", "g"}:
         raise refuse("a flag other than i and g")
     prefix = "(?si)" if "i" in options or text.startswith("(?i)") else "(?s)"
+    if "i" in prefix and not text.isascii():
+        raise refuse("ignoring the case of a pattern that is not ASCII")
     text, tokens, position = text.removeprefix("(?i)"), [], 0
     while position < len(text):
         if same := _SAME_MEANING.get(text[position : position + 2]):
@@ -83,6 +86,18 @@ def extract_groups(text: Value, pattern: Value, flags: Value | None = None) -> V
     return make_value(f"CASE WHEN regexp_matches({text.sql}, {sql}) THEN [{parts}] END", "text[]")
 
 
+def list_matches(text: Value, pattern: Value, flags: Value | None = None) -> Value:
+    """Return the groups of the first match, or with the flag `g` of each."""
+    sql, groups = _translate(pattern, flags)
+    is_global = flags is not None and "g" in str(flags.constant)
+    if is_global:
+        _refuse_empty_match(sql)
+    numbers = range(min(groups, 1), groups + 1)
+    columns = ", ".join(f"regexp_extract_all({text.sql}, {sql}, {group})" for group in numbers)
+    row = ", ".join(f"found[{index + 1}]" for index in range(len(numbers)))
+    return make_value(f"list_transform(list_zip({columns}), lambda found: [{row}]){'' if is_global else '[:1]'}", "text[][]")
+
+
 def substitute(text: Value, pattern: Value, replacement: Value, flags: Value | None = None) -> Value:
     sql, groups = _translate(pattern, flags)
     new = get_constant(replacement, "a replacement")
@@ -100,12 +115,14 @@ def substitute(text: Value, pattern: Value, replacement: Value, flags: Value | N
 def split(text: Value, pattern: Value) -> Value:
     sql = _translate(pattern)[0]
     _refuse_empty_match(sql)
-    return make_value(f"regexp_split_to_array({text.sql}, {sql})", "text[]")
+    return make_value("NULL" if pattern.constant is None else f"regexp_split_to_array({text.sql}, {sql})", "text[]")
 
 
 def _refuse_empty_match(sql: str) -> None:
     """Refuse a pattern without a required character: the two programs continue differently after an empty match."""
     tokens = [match[0] for match in _TOKEN.finditer(re.sub(r"^'\(\?si?\)|'$", "", sql))]
+    if sql == _NO_PATTERN:
+        return
     pairs = zip(tokens, [*tokens[1:], ""], strict=False)
     if not any(token[0] not in "()|^$*+?{" and not after.startswith(("*", "?", "{0")) for token, after in pairs):
         raise refuse("repeated matching of a pattern that can match an empty text")

@@ -185,9 +185,9 @@ def _translate_order(node: exp.Expr, fields: Sequence[Field], scope: Scope) -> s
         return ""
     require_only(order, "expressions")
     keys = [_translate_key(key.this, fields, scope) for key in order.expressions]
-    if (distinct := node.args.get("distinct")) and isinstance(distinct, exp.Distinct) and not distinct.args.get("on"):
-        if not all(key.isdecimal() for key in keys):
-            raise SqlError(State.INVALID_COLUMN_REFERENCE, "for SELECT DISTINCT, ORDER BY expressions must appear in select list")
+    distinct = node.args.get("distinct")
+    if isinstance(distinct, exp.Distinct) and not distinct.args.get("on") and not all(key.isdecimal() for key in keys):
+        raise SqlError(State.INVALID_COLUMN_REFERENCE, "for SELECT DISTINCT, ORDER BY expressions must appear in select list")
     return " ORDER BY " + ", ".join(key + get_direction(each) for key, each in zip(keys, order.expressions, strict=True))
 
 

@@ -8,6 +8,7 @@ from .casts import cast
 from .values import Value, get_constant, make_value, quote, refuse
 
 _TRUNCATED: Final = ("microsecond", "millisecond", "second", "minute", "hour", "day", "week", "month", "quarter", "year")
+_SHORT_UNITS: Final = {"sec": "second", "min": "minute", "hr": "hour", "mon": "month"}
 _OF_INTERVALS: Final = ("minute", "hour", "day", "month", "year")
 _OF_TIMES: Final = (*_OF_INTERVALS, "week", "quarter", "dow", "isodow", "doy", "isoyear")
 _SECOND_SCALES: Final = {"second": 6, "millisecond": 3, "microsecond": 0}
@@ -39,6 +40,12 @@ _FORMATS: Final = {
     "PM": "strftime({0}, '%p')",
 }
 _FORMATS_IN_LOWER_CASE: Final = {name.lower(): _FORMATS[name] for name in ("YYYY", "HH24", "MM", "DD", "MI", "SS")}
+_INTERVAL_FORMATS: Final = {
+    "DD": "printf('%02d', day({0}))",
+    "HH24": "printf('%02d', hour({0}))",
+    "MI": "printf('%02d', minute({0}))",
+    "SS": "printf('%02d', second({0}))",
+}
 _FORMAT_PART: Final = re.compile(
     rf'(?!SSSS|ssss|YYY[^Y]|YYY$|MONTH)({"|".join(_FORMATS | _FORMATS_IN_LOWER_CASE)})|"([^"\\]*)"|([-+ :/,.0-9()_]|T(?=HH))'
 )
@@ -46,7 +53,7 @@ _FORMAT_PART: Final = re.compile(
 
 def _get_unit(unit: Value) -> str | None:
     text = get_constant(unit, "a unit")
-    return None if text is None else text.lower().removesuffix("s")
+    return None if text is None else _SHORT_UNITS.get(name := text.lower().removesuffix("s"), name)
 
 
 def truncate(unit: Value, time: Value) -> Value:
@@ -59,6 +66,13 @@ def truncate(unit: Value, time: Value) -> Value:
     if name not in _TRUNCATED or time.type == "interval":
         raise refuse(f'the unit "{name}" for the type {time.type}')
     return make_value(f"date_trunc('{name}', {time.sql})", time.type)
+
+
+def truncate_in_zone(unit: Value, time: Value, zone: Value) -> Value:
+    if _get_unit(unit) in _TRUNCATED[: _TRUNCATED.index("day")]:
+        # When the clocks go back, the truncated local time would be ambiguous.
+        raise refuse("a time zone with a unit below a day")
+    return change_zone(zone, truncate(unit, change_zone(zone, time)))
 
 
 def extract(unit: Value, time: Value) -> Value:
@@ -98,14 +112,24 @@ def change_zone(zone: Value, time: Value) -> Value:
     return make_value(f"timezone({quote(name)}, CAST({time.sql} AS {time.type}))", result)
 
 
+def format_interval(interval: Value, pattern: Value) -> Value:
+    is_negative = f"least(day({interval.sql}), _microseconds({interval.sql})) < 0"
+    checked = (
+        f"CASE WHEN {is_negative} THEN _fail('0A000 to_char of a negative interval is not supported') ELSE {interval.sql} END"
+    )
+    return format_time(make_value(checked, "interval"), pattern)
+
+
 def format_time(time: Value, pattern: Value) -> Value:
     """Return the result of `to_char`."""
     text = get_constant(pattern, "a format")
+    formats = _INTERVAL_FORMATS if time.type == "interval" else _FORMATS | _FORMATS_IN_LOWER_CASE
     parts, position = [], 0
     while text and position < len(text):
-        if not (match := _FORMAT_PART.match(text, position)):
+        match = _FORMAT_PART.match(text, position)
+        if not match or (match[1] and match[1] not in formats):
             raise refuse(f'"{text[position:]}" in the format of to_char')
-        known = (_FORMATS | _FORMATS_IN_LOWER_CASE).get(match[1])
+        known = formats.get(match[1])
         parts.append(known.format(time.sql) if known else quote(match[2] or match[3] or ""))
         position = match.end()
     return make_value(f"CASE WHEN {time.sql} IS NOT NULL THEN {' || '.join(parts) or 'NULL'} END", "text")
