@@ -19,7 +19,7 @@ START = datetime(2024, 2, 27, 22, 15, 7, 250000, UTC)
 STATUSES = ("passing", "passing", "critical", "warning", "passing")
 SERVICES = ("web", "db", "Cache_1", "api-v2")
 METAS = ('{"zone":"a","rack":"7"}', '{"zone":"b","a/b":"x"}', "{}", '{"zone":"a","weight":"1.5"}')
-TAGS = (["v1", "primary"], [], ["v2"], ["v1", "a b", ""], None)
+TAGS: tuple[list[str] | None, ...] = (["v1", "primary"], [], ["v2"], ["v1", "a b", ""], None)
 DOCUMENT = '{"pool": 8, "rate": 1.50, "db": {"host": "db1", "ports": [1, 2]}, "on": true, "none": null, "list": ["a", "b"]}'
 TABLES: dict[str, tuple[str, list[tuple[object, ...]]]] = {
     "nodes": ("name text, address text, meta json", [(f"node-{n}", f"10.0.{n % 2}.{n * 3}", METAS[n % 4]) for n in range(6)]),

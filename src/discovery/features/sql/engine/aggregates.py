@@ -11,7 +11,6 @@ from .casts import cast
 from .overloads import index_overloads
 from .values import INTEGERS, JSONS, Value, get_constant, make_value, refuse, require_order
 
-
 _SPREADS: Final = ("stddev", "stddev_samp", "stddev_pop", "variance", "var_samp", "var_pop")
 
 

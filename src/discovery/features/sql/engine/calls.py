@@ -22,7 +22,8 @@ _FRAME_LIMITS: Final = ("UNBOUNDED", "CURRENT ROW")
 
 
 def call(overloads: Overloads, name: str, arguments: Sequence[Value], **clauses: str) -> Value:
-    return apply(*choose(overloads, name, arguments), **clauses)
+    overload, converted = choose(overloads, name, arguments)
+    return apply(overload, converted, **clauses)
 
 
 def remove_schema(node: exp.Expr) -> exp.Expr:

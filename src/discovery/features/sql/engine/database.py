@@ -77,6 +77,7 @@ class Connection:
         self._temporary_tables: _Tables = {}
         self._tables = ChainMap(self._temporary_tables, shared_tables)
         self._functions: dict[str, Sequence[Overload]] = dict(FUNCTIONS)
+        self._is_interrupted = False
 
     def create_table(self, name: str, columns: Sequence[Column], *, temporary: bool = False) -> None:
         """Create or replace a table. Statements can read only these tables, and none whose name starts with `_`."""
@@ -141,10 +142,14 @@ class Connection:
 
     def run(self, statement: Statement, parameters: Sequence[object] = (), types: Sequence[SqlType] = ()) -> list[Row]:
         """Return the rows of a query. `types` are the types of the parameters, as `describe` returned them."""
+        self._is_interrupted = False
         query = self._translate(statement, {number: TYPE_NAMES[each] for number, each in enumerate(types, 1)}, parameters)
         limit_expansion(query.sql)
         outputs = ", ".join(select_output(each.value, f"c{index}") for index, each in enumerate(query.fields))
         with self.transaction("READ ONLY"), _convert_errors():
+            # DuckDB forgets an interruption that came during the translation.
+            if self._is_interrupted:
+                raise duckdb.InterruptException
             self._connection.execute(f"SELECT {outputs or 'NULL'} FROM ({query.sql})")
             rows = self._fetch_rows()
         converters = [find_converter(each.value) for each in query.fields]
@@ -176,6 +181,7 @@ class Connection:
 
     def interrupt(self) -> None:
         """Make the running statement fail with `57014`. Any thread may call this."""
+        self._is_interrupted = True
         self._connection.interrupt()
 
     def close(self) -> None:

@@ -16,7 +16,8 @@ def get_part(document: Value, key: Value) -> Value:
         part = f"json_extract({parent}, '$[' || CASE WHEN {key.sql} < 0 THEN '#' ELSE '' END || {key.sql} || ']')"
         if document.type == "jsonb":
             # A scalar of this type counts as an array with one element.
-            part = f"CASE WHEN {key.sql} IN (0, -1) AND NOT _is_container(CAST({parent} AS VARCHAR)) THEN json({parent}) ELSE {part} END"
+            is_itself = f"{key.sql} IN (0, -1) AND NOT _is_container(CAST({parent} AS VARCHAR))"
+            part = f"CASE WHEN {is_itself} THEN json({parent}) ELSE {part} END"
     elif key.is_constant and not str(key.constant).isdigit():
         part = f"json_extract({parent}, _pointer({key.sql}))"
     else:

@@ -26,7 +26,7 @@ _BY_TEXT: Final = {
     "failed to allocate": _MEMORY,
     "bad_alloc": _MEMORY,
 }
-_BY_CLASS: Final = {
+_BY_CLASS: Final[dict[type[Exception], tuple[State, str]]] = {
     duckdb.InterruptException: (State.QUERY_CANCELED, "canceling statement due to user request"),
     duckdb.OutOfMemoryException: _MEMORY,
     MemoryError: _MEMORY,

@@ -64,7 +64,8 @@ _DEFINITIONS: Final = {
         lambda v: _divide_at(v.a, v.b, _choose_scale(v.a, v.b)))[1]""",
     # One step of Newton's method doubles the digits of the float.
     "_root(x)": f"""list_transform([CAST(sqrt(CAST(x AS DOUBLE)) AS DECIMAL(38,{FREE_SCALE // 2}))], lambda r:
-        CAST(r AS DECIMAL(38,{FREE_SCALE})) + CAST(CAST(x - r * r AS DOUBLE) / greatest(2 * CAST(r AS DOUBLE), 1e-12) AS DECIMAL(38,{FREE_SCALE})))[1]""",
+        CAST(r AS DECIMAL(38,{FREE_SCALE}))
+        + CAST(CAST(x - r * r AS DOUBLE) / greatest(2 * CAST(r AS DOUBLE), 1e-12) AS DECIMAL(38,{FREE_SCALE})))[1]""",
     "_round_to(x, scale)": f"CASE scale {' '.join(_ROUNDINGS)} ELSE x END",
     "_root_of_quotient(a, b)": """list_transform([{'a': _split_number(a), 'b': _split_number(b)}],
         lambda v: _round_to(_root(_divide_at(v.a, v.b, _choose_scale(v.a, v.b))), _choose_scale(v.a, v.b)))[1]""",

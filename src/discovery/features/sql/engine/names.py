@@ -22,7 +22,7 @@ _TYPES: Final = {
     }.items()
     for name in names.split()
 }
-_FIXED_NAMES: Final = {
+_FIXED_NAMES: Final[dict[type[exp.Expr], str]] = {
     exp.Array: "array",
     exp.AtTimeZone: "timezone",
     exp.CurrentCatalog: "current_catalog",

@@ -7,11 +7,10 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Final
 
-from sqlglot import exp
+from sqlglot import TokenType, exp
 from sqlglot.dialects.postgres import Postgres
 from sqlglot.errors import ParseError, SqlglotError
 from sqlglot.parsers.postgres import PostgresParser
-from sqlglot.tokens import TokenType
 
 from ..errors import SqlError, State
 

@@ -18,7 +18,12 @@ from .values import UNKNOWN, Value, refuse, require_order
 
 _COMMON_PARTS: Final = ("with_", "order", "limit", "offset")
 _SELECT_PARTS: Final = ("expressions", "distinct", "from_", "joins", "where", "group", "having", "windows")
-_GROUPINGS: Final = {exp.Rollup: "ROLLUP", exp.Cube: "CUBE", exp.GroupingSets: "GROUPING SETS", exp.Tuple: ""}
+_GROUPINGS: Final[dict[type[exp.Expr], str]] = {
+    exp.Rollup: "ROLLUP",
+    exp.Cube: "CUBE",
+    exp.GroupingSets: "GROUPING SETS",
+    exp.Tuple: "",
+}
 
 
 def translate_query(node: exp.Expr, outer: Scope) -> Query:
