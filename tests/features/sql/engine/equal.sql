@@ -94,6 +94,7 @@ SELECT rowid FROM nodes
 9223372036854775807 * 2
 3000000000::int
 1e308::float8 * 10
+SELECT (SELECT '1e400')::float8 AS f, 1
 id::int FROM instances
 (meta->>'weight')::int FROM nodes
 value::json FROM kv
@@ -177,6 +178,7 @@ interval '1 day 2 hours', interval '5m', interval '5 ms', interval '1.5 days', i
 interval '1 day' / 7, interval '1 day' * 1.5, - interval '1 hour', interval '1 day' = interval '24 hours', interval '1 mon' > '29 days', extract(epoch FROM interval '1 year 1 mon 1 day 1.5 s'), extract(hour FROM interval '50 hours'), extract(day FROM interval '50 hours'), date_trunc('minute', interval '1 day 90.5 s'), make_interval(hours => 2, secs => 1.5), make_interval(0, 1)
 interval '1 year 2 months 1 day'::text, interval '-1 day 1 hour'::text, interval '0'::text, interval '-1 month -100 hours'::text, interval '1.25 s'::text
 timestamp '2024-01-01 10:00+05', timestamptz '2024-01-01T10:00:00.1234567Z', '2024-01-01 23:30:00 UTC'::date, make_date(2024, 2, 29), to_timestamp(1700000000), current_date = now()::date, current_timestamp = now(), localtimestamp < 'tomorrow', age(now()) < '1 day', pg_catalog.length('a')
+SELECT t::timestamptz, t::timestamp, t::date FROM unnest(ARRAY['2024-02-29T23:11:12.1234567-03', '2024-02-29 10:11Z', '2024-02-29']) t
 
 -- Other names of the same functions
 pow(2, 2), ceiling(1.5), log10(100), char_length('é'), character_length('é'), array_to_json(ARRAY[1, NULL]), jsonb_build_array(1, 'a'), statement_timestamp() > '2024-01-01', transaction_timestamp() = now(), clock_timestamp() > '2024-01-01'

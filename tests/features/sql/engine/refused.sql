@@ -34,6 +34,8 @@ SELECT name FROM nodes GROUP BY ALL
 SELECT * FROM nodes SEMI JOIN instances ON true
 SELECT * FROM nodes ASOF JOIN instances ON name > node
 SELECT * INTO other FROM nodes
+string_agg(ORDER BY name) FROM nodes
+1::ARRAY
 if(true, 1, 2)
 try_cast('a' AS int)
 list_transform([1], x -> x)

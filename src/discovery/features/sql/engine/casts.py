@@ -64,6 +64,8 @@ def cast(value: Value, target: str) -> Value:
     if target == "numeric" and source not in INTEGERS:
         return make_value(sql, target, FREE_SCALE, Digits.TRIMMED)
     result = make_value(sql, target)
+    if source in ("text", "jsonb") and target.startswith("float"):
+        return make_value(f"_finite({result.sql})", target)
     is_same_number = source in INTEGERS and target in NUMBERS
     return replace(result, is_constant=value.is_constant, constant=value.constant) if is_same_number else result
 

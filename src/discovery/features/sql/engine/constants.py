@@ -20,7 +20,7 @@ INTEGER: Final = r"\s*[-+]?[0-9]+\s*"
 NUMBER: Final = r"\s*[-+]?([0-9]+(\.[0-9]*)?|\.[0-9]+)([eE][-+]?[0-9]{1,3})?\s*"
 TRUE: Final = ("t", "tr", "tru", "true", "y", "ye", "yes", "on", "1")
 FALSE: Final = ("f", "fa", "fal", "fals", "false", "n", "no", "of", "off", "0")
-TIME: Final = r"\d{4}-\d\d-\d\d([T ]\d\d:\d\d(:\d\d(\.\d+)?)?( ?(Z|UTC|[-+]\d\d(:?\d\d)?))?)?"
+TIME: Final = r"\d{4}-\d\d-\d\d([T ]([01]\d|2[0-3]):\d\d(:\d\d(\.\d+)?)?( ?(Z|UTC|[-+]\d\d(:?\d\d)?))?)?"
 
 _DAY_MICROSECONDS: Final = 86_400_000_000
 _UNITS: Final = {

@@ -62,8 +62,11 @@ _KEYWORD_FUNCTIONS: Final[dict[type[exp.Expr], tuple[str, str]]] = {
 }
 
 
-def translate(node: exp.Expr, scope: Scope) -> Value:
+def translate(node: exp.Expr | None, scope: Scope) -> Value:
     """Return an expression in DuckDB's SQL, with its type. Raise `SqlError`."""
+    if node is None:
+        # sqlglot accepts some clauses without their expression.
+        raise SqlError(State.SYNTAX_ERROR, "syntax error: an expression is missing")
     if type(node) not in _RULES:
         raise refuse(f"{node.key.upper()} in this place")
     rule, parts = _RULES[type(node)]

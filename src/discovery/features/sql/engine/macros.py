@@ -70,8 +70,10 @@ _DEFINITIONS: Final = {
     "_root_of_quotient(a, b)": """list_transform([{'a': _split_number(a), 'b': _split_number(b)}],
         lambda v: _round_to(_root(_divide_at(v.a, v.b, _choose_scale(v.a, v.b))), _choose_scale(v.a, v.b)))[1]""",
     # Times
-    "_read_time(x)": r"CAST(CAST(regexp_replace(x, '^(.{16})( ?[-+ZU]|$)', '\1:00\2') AS TIMESTAMPTZ) AS TIMESTAMP)",
-    "_read_local_time(x)": r"CAST(regexp_extract(x, '^.{10}(.[0-9:.]+)?') AS TIMESTAMP)",
+    "_rounding(x)": r"to_microseconds(CAST(regexp_matches(x, '\.\d{6}[5-9]') AS INTEGER))",
+    "_read_time(x)": r"""CAST(CAST(regexp_replace(x, '^(.{16})( ?[-+ZU]|$)', '\1:00\2') AS TIMESTAMPTZ) AS TIMESTAMP)
+        + _rounding(x)""",
+    "_read_local_time(x)": r"CAST(regexp_extract(x, '^.{10}(.[0-9:.]+)?') AS TIMESTAMP) + _rounding(x)",
     "_interval(months, days, us)": """to_months(CAST(months AS INTEGER)) + to_days(CAST(days AS INTEGER))
         + to_microseconds(CAST(us AS BIGINT))""",
     "_months(x)": "year(x) * 12 + month(x)",

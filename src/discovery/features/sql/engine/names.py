@@ -53,8 +53,8 @@ def _get_written_type(node: exp.Expr) -> str:
 def get_type(node: exp.Expr) -> str:
     """Return the type of a cast, without its precision. Raise `SqlError`."""
     written = _get_written_type(node)
-    if written == "array" and not (item := get_type(node.expressions[0])).endswith("[]") and not node.expressions[0].expressions:
-        return item + "[]"
+    if written == "array" and len(node.expressions) == 1 and not node.expressions[0].expressions:
+        return get_type(node.expressions[0]) + "[]"
     if written == "char" and node.args.get("kind"):
         return "text"
     if written not in _TYPES:
