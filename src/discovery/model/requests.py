@@ -241,8 +241,8 @@ class Change(Record, frozen=True, kw_only=True):
 class ChangesReply(QueryMeta, frozen=True, kw_only=True):
     """Changes in the order of their indexes. `index` is the start of the next query.
 
-    `complete` is false if the server no longer has all changes after the requested index. `former` has a deletion for each other
-    name that a changed object had since then. It is for the filter: a token that saw the object must learn that it is gone.
+    `complete` is false if the server no longer has all changes after the requested index. `former` has a deletion for each
+    name of an object that had several since then. It is for the filter: a token that saw the object must learn that it is gone.
     """
 
     changes: list[Change] = always(new_list)

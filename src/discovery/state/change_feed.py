@@ -174,7 +174,7 @@ class ChangeFeed:
         return _first_batch([*reversed(last_changes.values())]), self.is_complete_after(index)
 
     def list_former_names(self, index: int, changes: Sequence[Change]) -> list[Change]:
-        """Return a deletion for each other name of node and service that an object of `changes` has had after `index`."""
+        """Return a deletion under each of its names for each object of `changes` that has had several after `index`."""
         changes = [change for change in changes if change.kind != KEY]
         nodes: defaultdict[str, set[str]] = defaultdict(set)
         services: defaultdict[ItemKey, set[str]] = defaultdict(set)
@@ -190,7 +190,7 @@ class ChangeFeed:
             names = set(product((change.node_name, *nodes.get(node_key, ())), service_names))
             deletions += [
                 Change(index=change.index, kind=change.kind, node_name=node, id=change.id, service_name=service, deleted=True)
-                for node, service in sorted(names - {(change.node_name, get_service_name(change))})
+                for node, service in (sorted(names) if len(names) > 1 else ())
             ]
         return deletions
 
@@ -277,13 +277,6 @@ def watched_topics(request: ChangesRequest) -> tuple[Topic, ...]:
     """Return the topics to watch for further changes that may match `request`."""
     topics = {KEY: (PREFIX, request.key_prefix), NODE: NODES, SERVICE: SERVICES, CHECK: CHECKS}
     return tuple(topics[kind] for kind in request.kinds or KINDS if kind in topics)
-
-
-def get_service_name(change: Change) -> str:
-    """Return the service that a changed instance or check belongs to, or an empty text."""
-    if change.service is not None:
-        return change.service.service
-    return change.service_name if change.check is None else change.check.service_name
 
 
 def to_change(record: ChangeRecord, kv: KVStore, catalog: Catalog) -> Change:

@@ -24,7 +24,6 @@ from discovery.server.access import keys
 from discovery.server.access.call import READ, WRITE, Call, Rule, requires, select, when_selecting
 from discovery.server.context import ServerContext
 from discovery.server.options import Gossip
-from discovery.state.change_feed import get_service_name
 from discovery.tasks import in_batches
 
 _KEYRING_OPERATIONS: Final = ("list", "install", "use", "remove")
@@ -118,7 +117,14 @@ def _sees_change(call: Call, change: r.Change) -> bool:
     """Return whether the token may see an event of the event stream. Events of deleted objects have only names."""
     if change.kind == "key":
         return keys.sees_key(call, change.key)
-    service = get_service_name(change)
+    service = change.service_name
+    if change.service is not None:
+        service = change.service.service
+    elif change.check is not None:
+        # A check retains the spelling that its node had when it was written.
+        if not call.allows(NODE, READ, change.check.node):
+            return False
+        service = change.check.service_name
     return call.allows(NODE, READ, change.node_name) and (
         change.kind == "node" or (change.kind == "check" and not service) or call.allows(SERVICE, READ, service)
     )

@@ -39,6 +39,9 @@ _VIEWS: Final = {
         FROM _instances GROUP BY service""",
 }
 
+_TABLES_BY_KIND: Final = {"node": "_nodes", "service": "_services", "check": "_checks"}
+_IS_CHANGED: Final = "(node_key, item_key) IN (SELECT node_key, item_key FROM _changed WHERE kind = '{kind}')"
+_ON_REMOVED_NODE: Final = "node_key IN (SELECT node_key FROM _changed WHERE kind = 'removal')"
 _ON_CHANGED_NODE: Final = "node_key IN (SELECT node_key FROM _changed)"
 # A passing instance has the time of its last passing check. Any other has that of the first check with its status.
 _DERIVE_INSTANCES: Final = """
@@ -88,26 +91,27 @@ class CatalogTables:
             connection.load("_checks", (_to_check_row(check) for content in contents for check in content.checks or ()))
             connection.execute(_DERIVE_INSTANCES.format(condition="true"))
 
-    def apply(self, changes: Iterable[Change]) -> None:
+    def apply(self, changes: Sequence[Change]) -> None:
         """Apply changes, which are in the order of their indexes."""
-        latest = {(change.kind, fold(change.node_name), fold(change.id)): change for change in changes}
-        kinds = {kind for kind, _, _ in latest}
+        # A node that the token no longer sees is reported as deleted, without events for its services and checks.
+        removals = {fold(change.node_name): change.index for change in changes if change.deleted and change.kind == "node"}
+        latest = {
+            (change.kind, fold(change.node_name), fold(change.id)): change
+            for change in changes
+            if change.index >= removals.get(fold(change.node_name), 0)
+        }
         connection = self._connection
         with connection.transaction():
             connection.create_table("_changed", _PRIVATE_TABLES["_changed"])
-            connection.load("_changed", latest)
-            for kind in kinds & {"node", "service", "check"}:
-                self._remove(
-                    f"_{kind}s", f"(node_key, item_key) IN (SELECT node_key, item_key FROM _changed WHERE kind = '{kind}')"
-                )
+            connection.load("_changed", [*latest, *(("removal", node_key, "") for node_key in removals)])
+            for kind in {kind for kind, _, _ in latest}:
+                self._remove(_TABLES_BY_KIND[kind], _IS_CHANGED.format(kind=kind))
+            for table in ("_services", "_checks") if removals else ():
+                self._remove(table, _ON_REMOVED_NODE)
             current = latest.values()
             connection.load("_nodes", (_to_node_row(each.node) for each in current if each.node))
             connection.load("_services", (_to_service_row(each.node_name, each.service) for each in current if each.service))
             connection.load("_checks", (_to_check_row(each.check) for each in current if each.check))
-            if any(each.deleted and each.kind == "node" for each in current):
-                # The token may have lost sight of a node whose services and checks remain.
-                for table in ("_services", "_checks"):
-                    self._remove(table, f"{_ON_CHANGED_NODE} AND node_key NOT IN (SELECT node_key FROM _nodes)")
             self._remove("_instances", _ON_CHANGED_NODE)
             connection.execute(_DERIVE_INSTANCES.format(condition=_ON_CHANGED_NODE))
             if self._removed_rows > _MIN_REMOVED_ROWS:
