@@ -39,13 +39,17 @@ class CatalogCopy:
     def refresh(self) -> None:
         """Bring the tables up to date with all events that have arrived."""
         with self._table_lock:
+            self._apply_waiting()
             while not self._is_valid:
+                # From here on, events are collected, and `invalidate` causes another read.
+                with self._state_lock:
+                    self._is_valid = True
                 try:
                     self._read()
                 except BaseException:
                     self.invalidate()
                     raise
-            self._apply_waiting()
+                self._apply_waiting()
 
     def receive(self, batch: Batch) -> None:
         """Accept events. After a reset, read the catalog at once, because the servers may be gone when a statement needs it."""
@@ -72,9 +76,6 @@ class CatalogCopy:
             self._tables.clear()
 
     def _read(self) -> None:
-        # From here on, events are collected, and `invalidate` causes another read.
-        with self._state_lock:
-            self._is_valid = True
         contents, contents_index = self._get("/v1/internal/ui/nodes", list[NodeContent])
         nodes, nodes_index = self._get("/v1/catalog/nodes", list[Node])
         self._add_status_times(contents)

@@ -3,6 +3,7 @@
 import threading
 import time
 from collections import Counter
+from contextlib import suppress
 from typing import Final
 
 from discovery.cli.client import Client
@@ -85,4 +86,6 @@ class Instances:
 
     def _sweep(self) -> None:
         while not self._closed.wait(_SWEEP_INTERVAL_SECONDS):
-            self.drop_unused_since(time.monotonic() - IDLE_SECONDS)
+            # A statement may have taken all memory. The next pass tries again.
+            with suppress(SqlError, MemoryError):
+                self.drop_unused_since(time.monotonic() - IDLE_SECONDS)

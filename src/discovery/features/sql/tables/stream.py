@@ -63,18 +63,15 @@ class ChangeStream:
         while self._deliver is not None:
             try:
                 with closing(batches):
-                    self._follow(batches)
-            except (RequestError, SqlError) as error:
+                    for batch in batches:
+                        if not self._pass_on(batch):
+                            return
+            except (RequestError, SqlError, MemoryError) as error:
                 _log.debug("event stream failed, will retry", extra=fields(error=error, retry_seconds=_RETRY_PAUSE_SECONDS))
             finally:
                 self.is_connected = False
             time.sleep(_RETRY_PAUSE_SECONDS)
             batches = self._read()
-
-    def _follow(self, batches: Iterable[Batch | None]) -> None:
-        for batch in batches:
-            if not self._pass_on(batch):
-                return
 
     def _pass_on(self, batch: Batch | None) -> bool:
         """Deliver a batch, and return whether to continue."""
