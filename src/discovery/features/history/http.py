@@ -44,7 +44,7 @@ class HistoryPage(Record, Generic[RowsT], frozen=True):
     """Rows from the history of the agent `node`, which begins at `start`.
 
     `more`: the next page may have rows, also if this one has none. `reset`: the rows of earlier pages must be dropped.
-    `recorded`: whether the values of the requested key are recorded.
+    `recorded`: whether the values of the requested key are recorded. `stopped_seconds`: the duration of a gap that has not ended.
     """
 
     rows: RowsT
@@ -54,6 +54,7 @@ class HistoryPage(Record, Generic[RowsT], frozen=True):
     node: str
     start: str
     recorded: bool | None = None
+    stopped_seconds: int | None = None
 
 
 class OwnHistory:
@@ -101,7 +102,10 @@ async def _list_rows(context: RequestContext, table: str) -> Reply:
         reply = await reader.read(request, await context.identify())
     else:
         reply = await _read_from_servers(context, request)
-    page = HistoryPage(msgspec.Raw(reply.rows), reply.cursor, reply.more, reply.reset, reply.node, reply.start, reply.recorded)
+    rows = msgspec.Raw(reply.rows)
+    page = HistoryPage(
+        rows, reply.cursor, reply.more, reply.reset, reply.node, reply.start, reply.recorded, reply.stopped_seconds
+    )
     return context.json_reply(page)
 
 

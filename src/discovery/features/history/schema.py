@@ -62,6 +62,7 @@ class HistoryReply(Record, frozen=True, kw_only=True):
     start: str = ""
     recorded: bool | None = None
     unreachable: list[str] | None = None
+    stopped_seconds: int | None = None
 
 
 class CheckTransition(Record, frozen=True):

@@ -16,6 +16,7 @@ from discovery.features.sql.tables.catalog_copy import CatalogCopy
 from discovery.features.sql.tables.history import HistoryCopy
 from discovery.features.sql.tables.records import Change, Node, Service
 from discovery.features.sql.tables.stream import Batch, parse_batches
+from tests.cli.programs import FakeAgent
 from tests.cluster.agents import HTTP_PORT, Agent
 
 MEMORY_BYTES = 2**28
@@ -139,6 +140,17 @@ def test_history_survives_an_outage_but_not_a_refusal(database: Database) -> Non
     copy.invalidate()
     with pytest.raises(StatusError, match="500"):
         copy.refresh(client)
+
+
+@pytest.mark.parametrize(("status", "reason"), [(404, "does not have this feature"), (501, "set history.retention")])
+def test_table_of_a_missing_feature_gives_an_error(fake_agent: FakeAgent, status: int, reason: str) -> None:
+    fake_agent.set_response("GET /v1/history/kv", "set history.retention", status=status)
+    host, port = fake_agent.address.split(":")
+    client = Client(Endpoint(host, int(port)))
+    instance = Instances(MEMORY_BYTES, follows=False).open(client)
+    with pytest.raises(SqlError, match=f"the table kv_history: .*{reason}") as failure:
+        instance.refresh({"kv_history"}, instance.database.connect(), client)
+    assert failure.value.state is State.OBJECT_NOT_IN_PREREQUISITE_STATE
 
 
 def test_further_token_replaces_only_an_instance_without_sessions(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -145,9 +145,10 @@ def test_concurrent_statements_see_whole_transactions(own_agent: SqlAgent) -> No
 
 def test_copy_answers_with_a_warning_while_the_servers_are_down(tmp_path: Path) -> None:
     fast = '-hcl=performance { raft_multiplier = 1 rpc_hold_timeout = "100ms" }'
+    client_flags = ("-retry-interval=1s", comparison.HISTORY, fast)
     with (
         run_agent(tmp_path, "server", "-server", "-bootstrap", fast) as server,
-        run_sql_agent(SqlAgent(tmp_path, "client", f"-retry-join={server.address}", "-retry-interval=1s", fast)) as client,
+        run_sql_agent(SqlAgent(tmp_path, "client", f"-retry-join={server.address}", *client_flags)) as client,
         client.connect() as connection,
     ):
         warnings: list[str | None] = []
@@ -158,11 +159,13 @@ def test_copy_answers_with_a_warning_while_the_servers_are_down(tmp_path: Path) 
             return connection.execute("SELECT connected, age_seconds > 0 FROM sql_status, nodes WHERE name = 'client'").fetchall()
 
         until(lambda: read_status() == [(True, False)], "the copy")
-        with pytest.raises(psycopg.errors.ObjectNotInPrerequisiteState, match="retention"):
-            connection.execute("SELECT * FROM check_history")
+        until(lambda: client.query("SELECT 1 FROM catalog_history"), "the first rows of the history")
         server.kill()
         until(lambda: read_status() == [(False, True)], "the loss of contact")
         assert str(warnings[0]).startswith("no contact to the servers: the catalog is up to ")
+        warnings.clear()
+        until(lambda: connection.execute("SELECT 1 FROM catalog_history").fetchall() and warnings, "a warning of the history")
+        assert str(warnings[0]).startswith("the history is stopped or unreachable: catalog_history is ")
         server.start().ready()
         register(server, "later")
         until(lambda: client.query("SELECT 1 FROM nodes WHERE name = 'later'"), "the new node")

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from discovery.acl.identity import Identity
 from discovery.config.options import Options
-from discovery.features.history.records import TABLES
+from discovery.features.history.records import SECOND, TABLES
 from discovery.features.history.schema import GAPS, MAX_ROWS, HistoryReply, HistoryRequest
 from discovery.features.history.store import HistoryStore
 from discovery.model.errors import InvalidRequest
@@ -53,7 +53,8 @@ class HistoryReader:
         visibility = Visibility(identity, request, self._kv_prefixes, needs_list=self._needs_list)
         if request.with_node_checks and not visibility.sees_service(request.service):
             request = replace(request, with_node_checks=False)
-        selection = Selection(request, self._store.open_gap)
+        gap = self._store.open_gap
+        selection = Selection(request, gap)
         ids, start = await self._run(lambda connection: (selection.find_ids(connection), selection.find_start(connection)))
         cursors = Cursors(self._store.id, request.table, self._node)
         position = cursors.decode(request.cursor)
@@ -73,6 +74,7 @@ class HistoryReader:
             reset=is_foreign,
             start=start,
             recorded=request.key.startswith(self._kv_prefixes) if request.key else None,
+            stopped_seconds=None if gap is None else int(time.time() - gap.start_time / SECOND),
         )
 
     async def _search(self, selection: Selection, visibility: Visibility, ids: range, limit: int) -> _Found:

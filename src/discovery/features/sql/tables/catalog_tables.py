@@ -32,7 +32,7 @@ _VIEWS: Final = {
     "checks": "SELECT * EXCLUDE (node_key, item_key, service_key) FROM _checks",
     "instances": "SELECT * EXCLUDE (node_key, item_key) FROM _instances",
     "services": """
-        SELECT service AS name, list_sort(list_distinct(flatten(list(DISTINCT tags)))) AS tags, count(*) AS instances,
+        SELECT service AS name, list_sort(list_distinct(flatten(list(tags)))) AS tags, count(*) AS instances,
             count(*) FILTER (status = 'passing') AS passing,
             count(*) FILTER (status = 'warning') AS warning,
             count(*) FILTER (status = 'critical') AS critical

@@ -30,8 +30,8 @@ HISTORY_TABLES: Final = {
 
 # Like the history itself, the table retains the row with the state that an item had at the start.
 _DELETE_EXPIRED: Final = """
-    DELETE FROM {name} WHERE time <= $1::TIMESTAMPTZ AND rowid IN (
-        SELECT rowid FROM {name} WHERE time <= $1::TIMESTAMPTZ
+    DELETE FROM {name} WHERE time <= $1::TIMESTAMPTZ::TIMESTAMP AND rowid IN (
+        SELECT rowid FROM {name} WHERE time <= $1::TIMESTAMPTZ::TIMESTAMP
         QUALIFY action = 'deleted' OR time < max(time) OVER (PARTITION BY {item})
     )"""
 
@@ -47,12 +47,12 @@ class HistoryCopy:
         self._lock = threading.Lock()
         self._cursor = ""
         self._removed_rows = 0
-        self._read_time = 0.0
+        self._complete_time = 0.0
         self._invalid = threading.Event()
         self.clear()
 
     def refresh(self, client: Client) -> float | None:
-        """Add new rows and delete expired ones. Return the age of the table in seconds if the history is unreachable.
+        """Add new rows and delete expired ones. Return the age of the table in seconds if the history is stopped or unreachable.
 
         Raises `RequestError` if there are no earlier rows to show, and `SqlError`.
         """
@@ -62,14 +62,14 @@ class HistoryCopy:
                     self._invalid.clear()
                     self._cursor = ""
                 try:
-                    self._read(client)
+                    stopped_seconds = self._read(client)
                 except RequestError as error:
                     is_outage = not isinstance(error, StatusError) or error.status in _OUTAGES
                     if not is_outage or not self._cursor or self._invalid.is_set():
                         raise
-                    return time.monotonic() - self._read_time
+                    return time.monotonic() - self._complete_time
                 if not self._invalid.is_set():
-                    return None
+                    return stopped_seconds
 
     def invalidate(self) -> None:
         """Make the next statement read all rows again, and fail if it cannot."""
@@ -80,7 +80,7 @@ class HistoryCopy:
             self._cursor = ""
             self._connection.create_table(self._name, self._table.columns)
 
-    def _read(self, client: Client) -> None:
+    def _read(self, client: Client) -> int | None:
         connection = self._connection
         page: Record = {"Cursor": self._cursor, "More": True}
         # One transaction, so that no concurrent statement sees a table that is half loaded.
@@ -94,7 +94,9 @@ class HistoryCopy:
             if page["Start"]:
                 self._remove_before(page["Start"])
         self._cursor = page["Cursor"]
-        self._read_time = time.monotonic()
+        stopped_seconds: int | None = page.get("StoppedSeconds")
+        self._complete_time = time.monotonic() - (stopped_seconds or 0)
+        return stopped_seconds
 
     def _remove_before(self, start: str) -> None:
         deleted = self._connection.execute(_DELETE_EXPIRED.format(name=self._name, item=self._source.item), [start])

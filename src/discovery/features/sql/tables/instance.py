@@ -126,7 +126,7 @@ class Instance:
                 if table.read is not None:
                     private_rows[name] = list(table.to_rows(table.read(client)))
                 elif name in self._histories and (age := self._histories[name].refresh(client)) is not None:
-                    warnings.append(f"the history cannot be read at present: {name} is {age:.0f} s old")
+                    warnings.append(f"the history is stopped or unreachable: {name} is {age:.0f} s old")
         if any(name in CATALOG_TABLES or name == STATUS_TABLE for name in names):
             with request_errors("read the catalog"):
                 stream = self._follow(CATALOG_KINDS) if self._follows else None
