@@ -144,7 +144,7 @@ def test_history_survives_an_outage_but_not_a_refusal(database: Database) -> Non
 
 @pytest.mark.parametrize(("status", "reason"), [(404, "does not have this feature"), (501, "set history.retention")])
 def test_table_of_a_missing_feature_gives_an_error(fake_agent: FakeAgent, status: int, reason: str) -> None:
-    fake_agent.set_response("GET /v1/history/kv", "set history.retention", status=status)
+    fake_agent.set_response("GET /v1/history/kv?after=&limit=10000", b"set history.retention", status=status)
     host, port = fake_agent.address.split(":")
     client = Client(Endpoint(host, int(port)))
     instance = Instances(MEMORY_BYTES, follows=False).open(client)

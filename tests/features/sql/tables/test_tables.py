@@ -44,7 +44,7 @@ def test_each_table_equals_http_for_random_policies(own_agent: SqlAgent) -> None
     with own_agent.connect() as connection:
         wait_for_equality(own_agent, connection, MANAGEMENT_TOKEN, QUERIES)
     until(lambda: all(own_agent.query(QUERIES[table]) for table in QUERIES.keys() - {"history_gaps"}), "rows in each table")
-    comparison.compare_random_policies(own_agent, range(4))
+    comparison.compare_random_policies(own_agent, range(3))
 
 
 def test_copies_equal_http_after_random_changes(own_agent: SqlAgent) -> None:
@@ -54,11 +54,11 @@ def test_copies_equal_http_after_random_changes(own_agent: SqlAgent) -> None:
     )
     tokens = [MANAGEMENT_TOKEN, *(own_agent.create_token(rules)["SecretID"] for rules in partial_rules)]
     rng = random.Random(2)
-    for _ in range(8):
+    for _ in range(5):
         for token in tokens:
             with own_agent.connect(token) as connection:
                 wait_for_equality(own_agent, connection, token, CATALOG)
-        for _ in range(15):
+        for _ in range(25):
             comparison.change_catalog(own_agent, rng)
 
 

@@ -9,8 +9,8 @@ from .definitions import encode_json
 from .records import Change
 from .stream import Batch
 
-CATALOG_KINDS: Final = ("node", "service", "check")
-KEY_KINDS: Final = ("key",)
+CATALOG_KINDS: Final[tuple[str, ...]] = ("node", "service", "check")
+KEY_KINDS: Final[tuple[str, ...]] = ("key",)
 
 _KEY_CHANNEL: Final = "kv:"
 _RESET: Final = '{"Reset":true}'

@@ -24,7 +24,7 @@ _RETRY_PAUSE_SECONDS: Final = 1.0
 class Batch(NamedTuple):
     """Events of one response of the servers. `is_reset`: earlier changes were missed."""
 
-    index: int
+    last_index: int
     changes: list[Change]
     is_reset: bool
 
@@ -45,7 +45,7 @@ class ChangeStream:
         ready = next(batches)
         if ready is None:
             raise RequestError("the event stream did not start")
-        self._index = ready.index
+        self._index = ready.last_index
         self._contact_time = time.monotonic()
         self.is_connected = True
         threading.Thread(target=self._run, args=(batches,), name="sql-stream", daemon=True).start()
@@ -79,7 +79,7 @@ class ChangeStream:
             return False
         if batch is not None:
             deliver(batch)
-            self._index = batch.index or self._index
+            self._index = batch.last_index or self._index
             self._contact_time = time.monotonic()
         self.is_connected = batch is not None
         return True
