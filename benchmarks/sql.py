@@ -29,6 +29,7 @@ from .measuring import read_cpu_seconds, read_proc_figure
 
 SERVER = ("-server", "-bootstrap", "-hcl=performance { raft_multiplier = 1 }")
 METRICS = '-hcl=telemetry { prometheus_retention_time = "1h" }'
+LONG_TIMEOUT = '-hcl=sql { statement_timeout = "10m" }'
 INSTANCES_PER_NODE = 20
 SERVICES = 1_000
 BATCH = 1_000
@@ -120,11 +121,18 @@ def measure_catalog(folder: Path, args: argparse.Namespace) -> None:
         for start in range(0, args.instances, BATCH):
             batch = list(map(build_registration, range(start, min(start + BATCH, args.instances))))
             server.http("PUT", "/v1/catalog/register/bulk", batch, timeout=120)
-        with run_sql_agent(SqlAgent(folder, "client", f"-retry-join={server.address}")) as agent, agent.connect() as connection:
+        agent = SqlAgent(folder, "client", f"-retry-join={server.address}", LONG_TIMEOUT)
+        with run_sql_agent(agent), agent.connect() as connection:
             until(lambda: agent.http("GET", "/v1/health/node/client"), "the check of the client agent")
+            assert server.process is not None
+            assert agent.process is not None
+            pids = {"server": server.process.pid, "client agent": agent.process.pid, "SQL process": find_sql_process(agent)}
+            started = {name: read_cpu_seconds(pid) for name, pid in pids.items()}
             with timed(f"first statement on {args.instances} instances", 10):
                 rows = connection.execute("SELECT count(*) FROM instances WHERE service <> 'consul'").fetchall()
             assert rows == [(args.instances,)]
+            for name, pid in pids.items():
+                report(f"  {name}", read_cpu_seconds(pid) - started[name], "s of processor time")
             measure_query("filter by service", agent, connection, FILTER, 20)
             measure_query("grouping", agent, connection, GROUPING, 50)
             measure_query("table services", agent, connection, "SELECT * FROM services", None)
@@ -157,7 +165,7 @@ def write_history(path: Path, count: int) -> None:
 
 def measure_history(folder: Path, args: argparse.Namespace) -> None:
     limits = f'-hcl=history {{ retention = "30d" max_rows = {args.rows + 10_000} max_bytes = {args.rows * 1000 + 10**8} }}'
-    agent = SqlAgent(folder, "recorder", *SERVER, limits, '-hcl=sql { statement_timeout = "10m" }')
+    agent = SqlAgent(folder, "recorder", *SERVER, limits, LONG_TIMEOUT)
     agent.data_dir.mkdir()
     write_history(agent.data_dir / FILE_NAME, args.rows)
     with run_sql_agent(agent), agent.connect() as connection:
