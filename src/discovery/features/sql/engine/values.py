@@ -18,7 +18,9 @@ MAX_DIGITS: Final = 38
 FREE_SCALE: Final = 24
 """Digits after the point of a `numeric` whose scale depends on its value."""
 
-TYPE_NAMES: Final = {each: each.name.lower().replace("_array", "[]") for each in SqlType if each is not SqlType.OID_ARRAY}
+TYPE_NAMES: Final[dict[SqlType, str]] = {
+    each: each.name.lower().replace("_array", "[]") for each in SqlType if each is not SqlType.OID_ARRAY
+}
 SQL_TYPES: Final = {name: each for each, name in TYPE_NAMES.items()}
 _STORAGE: Final = {
     "bool": "BOOLEAN",
