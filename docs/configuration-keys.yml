@@ -163,8 +163,8 @@ etcd's API:
   etcd.verify_peer_address: Whether connections to servers require a certificate with their IP address, unless `verify_server_hostname` is set.
 
 SQL:
-  sql.statement_timeout: Time after which a statement is cancelled.
-  sql.max_memory: Memory that the SQL process may use, such as `512MiB` or `2GiB`.
+  sql.statement_timeout: Time after which a statement is cancelled. A reload applies it to new connections.
+  sql.max_memory: Memory that the SQL process may use, such as `2GiB`, and at least `256MiB`.
   sql.max_connections: Largest number of clients that are logged in to the SQL port.
 
 Services and checks:

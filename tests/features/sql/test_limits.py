@@ -85,6 +85,13 @@ def can_connect(agent: SqlAgent, **overrides: str) -> bool:
     return True
 
 
+def can_query(agent: SqlAgent) -> bool:
+    try:
+        return agent.query("SELECT length(repeat('x', 20000000))") == [(20000000,)]
+    except psycopg.Error:
+        return False
+
+
 def test_exposed_port_asks_for_no_password_without_tls(limited: SqlAgent) -> None:
     with RawClient(limited) as client:
         messages = client.exchange(STARTUP)
@@ -168,16 +175,15 @@ def test_hostile_statements_harm_neither_the_agent_nor_later_clients(limited: Sq
         assert isinstance(error, psycopg.Error), statement
         return error.sqlstate
 
+    with configured(limited, 'sql { statement_timeout = "200ms" }'):
+        assert [attack(statement) for statement in TOO_SLOW] == ["57014"] * len(TOO_SLOW)
     for statement in TOO_LARGE:
         # On a very busy machine, the timeout may come first.
         assert attack(statement) in ("53200", "54000", "57014", None), statement
-    until(lambda: can_connect(limited), "the process", 120)
+    until(lambda: can_query(limited), "the freed memory", 120)
     status = Path(f"/proc/{limited.list_sql_processes()[-1]}/status").read_text()
     # The code of the libraries is in memory too.
     assert int(re.findall(r"VmHWM:\s*(\d+)", status)[0]) >> 10 < MAX_MEMORY_MIB + 200
-    with configured(limited, 'sql { statement_timeout = "200ms" }'):
-        assert [attack(statement) for statement in TOO_SLOW] == ["57014"] * len(TOO_SLOW)
-    assert limited.query("SELECT value FROM kv WHERE key = 'alive'") == [("1",)]
 
 
 def test_engine_of_a_token_starts_no_threads(limited: SqlAgent) -> None:

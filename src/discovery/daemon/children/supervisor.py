@@ -25,7 +25,7 @@ _FIRST_PAUSE_SECONDS: Final = 0.1
 _MAX_PAUSE_SECONDS: Final = 10.0
 _STABLE_SECONDS: Final = 10.0
 """Lifetime after which the pause before a restart is the shortest one again."""
-_EXIT_SECONDS: Final = 2.0
+_EXIT_SECONDS: Final = 10.0
 """Time that a child has to end after its channel has closed."""
 _VARIABLES: Final = ("PATH", "HOME", "TMPDIR", "TZ", "LANG", "LC_", "LD_", "DYLD_", "PYTHON", "OPENSSL_")
 """Prefixes of the variables that a child inherits. Others may contain tokens or the credentials of a cloud."""
