@@ -109,6 +109,14 @@ async def test_period_can_include_the_state_at_its_start(rig: Rig) -> None:
     assert await rig.list_pages(CHECKS, since=41) == [[]]
 
 
+async def test_start_is_the_end_of_the_last_removed_row(rig: Rig) -> None:
+    await rig.add(CHECKS, check(10), check(20))
+    assert (await rig.read(CHECKS)).start == "1970-01-01T00:00:00.000010Z"
+    await rig.add(CHECKS, check(30, "n2"), check(40))
+    await rig.execute("DELETE FROM checks WHERE ended <= 40")
+    assert (await rig.read(CHECKS)).start == "1970-01-01T00:00:00.000040Z"
+
+
 async def test_checks_need_the_node_and_the_service(rig: Rig) -> None:
     await rig.add(CHECKS, check(1), check(2, "n2"), check(3, service="db"), check(4, service=""), check(5, "n2", ""))
     assert await rig.list_pages(CHECKS, identify('node "n1" { policy = "read" }', WEB)) == [[4, 1]]

@@ -37,7 +37,7 @@ class Visibility:
     def sees_service(self, name: str) -> bool:
         return self._may_read(SERVICE, name)
 
-    def sees_row(self, names: list[str]) -> bool:
+    def sees_row(self, names: tuple[str, ...]) -> bool:
         """Return whether a row is visible. `names` are the columns of `selection.Table.names`."""
         if self._request.table == KV:
             return self._authorizer.allows(KEY, self._key_access, names[0])

@@ -6,8 +6,7 @@ Each statement returns its rows as one JSON text, because the thread has to wait
 import sqlite3
 import time
 from collections.abc import Callable
-from datetime import UTC, datetime, timedelta
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeAlias
 
 import msgspec
 
@@ -17,7 +16,8 @@ from discovery.features.history.schema import GAPS, HistoryRequest
 from discovery.features.history.tables import FOREVER
 from discovery.model.identifiers import fold
 
-_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+_Columns: TypeAlias = tuple[Any, ...]
+
 _STEP_ROWS: Final = 2000
 _STEP_IDS: Final = 100_000
 """Rows that one step returns, and that it examines. The recorder waits meanwhile."""
@@ -27,17 +27,17 @@ _STORED_AND_OPEN_GAPS: Final = """(
 )"""
 
 
-def format_time(microseconds: int) -> str:
-    """Return RFC 3339 text of a fixed width, so that clients can compare times as text."""
-    return (_EPOCH + timedelta(microseconds=microseconds)).isoformat(timespec="microseconds").replace("+00:00", "Z")
+def _format_time(column: str) -> str:
+    """Return SQL for RFC 3339 text of a fixed width, so that clients can compare times as text."""
+    return f"strftime('%Y-%m-%dT%H:%M:%S', {column} / 1000000, 'unixepoch') || printf('.%06dZ', {column} % 1000000)"
 
 
-def _build_key_row(time: int, index: int, action: str, key: str, flags: str, hex_value: str) -> schema.KeyVersion:
-    return schema.KeyVersion(format_time(time), index, action, key, int(flags), bytes.fromhex(hex_value) or None)
+def _build_key_row(time: str, index: int, action: str, key: str, flags: str, hex_value: str) -> schema.KeyVersion:
+    return schema.KeyVersion(time, index, action, key, int(flags), bytes.fromhex(hex_value) or None)
 
 
-def _build_gap(start: int, end: int, reason: str, tables: str) -> schema.HistoryGap:
-    return schema.HistoryGap(format_time(start), format_time(end), reason, tables.split())
+def _build_gap(start: str, end: str, reason: str, tables: str) -> schema.HistoryGap:
+    return schema.HistoryGap(start, end, reason, tables.split())
 
 
 class Table(NamedTuple):
@@ -50,21 +50,15 @@ class Table(NamedTuple):
 
 
 _CATALOG_NAMES: Final = "node, service, service_id"
+_CHANGE: Final = f"{_format_time('time')}, state_index, action"
+_PERIOD: Final = f"{_format_time('start_time')}, {_format_time('end_time')}"
 _TABLES: Final = {
     CHECKS: Table(
-        CHECKS,
-        _CATALOG_NAMES,
-        f"time, state_index, action, {_CATALOG_NAMES}, check_id, old_status, status, output",
-        lambda time, *others: schema.CheckTransition(format_time(time), *others),
+        CHECKS, _CATALOG_NAMES, f"{_CHANGE}, {_CATALOG_NAMES}, check_id, old_status, status, output", schema.CheckTransition
     ),
-    CATALOG: Table(
-        CATALOG,
-        _CATALOG_NAMES,
-        f"time, state_index, action, kind, {_CATALOG_NAMES}",
-        lambda time, *others: schema.CatalogChange(format_time(time), *others),
-    ),
-    KV: Table(KV, "key", "time, state_index, action, key, flags, iif(:omits_values, '', hex(value))", _build_key_row),
-    GAPS: Table(_STORED_AND_OPEN_GAPS, "tables", "start_time, end_time, reason, tables", _build_gap),
+    CATALOG: Table(CATALOG, _CATALOG_NAMES, f"{_CHANGE}, kind, {_CATALOG_NAMES}", schema.CatalogChange),
+    KV: Table(KV, "key", f"{_CHANGE}, key, flags, iif(:omits_values, '', hex(value))", _build_key_row),
+    GAPS: Table(_STORED_AND_OPEN_GAPS, "tables", f"{_PERIOD}, reason, tables", _build_gap),
 }
 
 
@@ -106,11 +100,12 @@ class Selection:
     def find_start(self, connection: sqlite3.Connection) -> str:
         """Return the time from which no row has been removed, or at which the recording began."""
         times = " UNION ALL ".join(f"SELECT min(time) AS time FROM {table}" for table in TABLES)
-        removed = "SELECT complete_since FROM totals WHERE name = ?"
-        began, complete = connection.execute(f"SELECT min(time), ({removed}) FROM ({times})", (self._request.table,)).fetchone()
-        return format_time(max(began or time.time_ns() // 1000, complete or 0))
+        removed = "SELECT complete_since FROM totals WHERE name = :table"
+        start = f"SELECT max(coalesce(min(time), :now), coalesce(({removed}), 0)) AS start FROM ({times})"
+        parameters = {"table": self._request.table, "now": time.time_ns() // 1000}
+        return str(connection.execute(f"SELECT {_format_time('start')} FROM ({start})", parameters).fetchone()[0])
 
-    def scan(self, connection: sqlite3.Connection, ids: range) -> tuple[list[list[Any]], range]:
+    def scan(self, connection: sqlite3.Connection, ids: range) -> tuple[list[_Columns], range]:
         """Return id, size and names of the first matching rows among `ids`, in their order, and the ids that remain.
 
         `ids` must not be empty, and may run backwards.
@@ -139,9 +134,9 @@ class Selection:
         rows = self._query(connection, statement, {**self._parameters, "ids": str(ids)})
         return msgspec.json.encode([table.build(*row[1:]) for row in rows])
 
-    def _query(self, connection: sqlite3.Connection, statement: str, parameters: dict[str, object]) -> list[list[Any]]:
+    def _query(self, connection: sqlite3.Connection, statement: str, parameters: dict[str, object]) -> list[_Columns]:
         (text,) = connection.execute(statement, parameters).fetchone()
-        return sorted(msgspec.json.decode(text), reverse=not self._request.is_ascending)
+        return sorted(msgspec.json.decode(text, type=list[_Columns]), reverse=not self._request.is_ascending)
 
 
 def _build_conditions(request: HistoryRequest) -> list[str]:
