@@ -2,8 +2,8 @@
 
 import pytest
 
-from discovery.config.error_collector import ConfigError
 from discovery.config.load import Sources, load
+from discovery.config.tree import ConfigError
 from discovery.features import FEATURES
 
 BASE = 'data_dir = "/data" bind_addr = "127.0.0.1" '
