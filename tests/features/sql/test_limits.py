@@ -26,8 +26,7 @@ ROWS = "FROM generate_series(1, 2000000000) t(n)"
 DOUBLING = "WITH RECURSIVE t(s) AS (SELECT repeat('x', 1000) UNION ALL SELECT s || s FROM t) SELECT max(s) FROM t"
 TOO_LARGE = (
     "SELECT repeat('x', 900000000)",
-    "SELECT length(lpad('x', 900000000, 'yz'))",
-    "SELECT length(replace(repeat('x', 30000), 'x', repeat('y', 30000)))",
+    "SELECT length(repeat(repeat('x', 30000), 30000) || 'y')",
     f"SELECT string_agg(repeat('x', 10000), '') {ROWS}",
     f"SELECT array_agg(repeat('x', 10000) || n) {ROWS}",
     f"SELECT repeat('x', 10000) || n {ROWS} ORDER BY 1",
