@@ -75,8 +75,8 @@ def test_pipeline_continues_after_an_error_and_sync(connection: Connection) -> N
     with connection.pipeline() as pipeline:
         cursors = [connection.execute("SELECT %s + 1", [number]) for number in range(3)]
         assert [cursor.fetchone() for cursor in cursors] == [(1,), (2,), (3,)]
-        with pytest.raises(errors.InsufficientPrivilege):  # noqa: PT012 - the error arrives during either call
-            connection.execute("INSERT INTO kv (key, value) VALUES ('forbidden', '')")
+        connection.execute("INSERT INTO kv (key, value) VALUES ('forbidden', '')")
+        with pytest.raises(errors.InsufficientPrivilege):
             pipeline.sync()
         assert connection.execute("SELECT 4").fetchone() == (4,)
 
