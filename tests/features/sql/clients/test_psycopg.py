@@ -98,6 +98,11 @@ def test_warnings_and_changed_settings_reach_the_client(connection: Connection) 
     assert (severities, connection.info.parameter_status("application_name")) == (["WARNING"], "report")
 
 
+def test_client_of_protocol_3_2_continues_with_3_0(account: Account) -> None:
+    with account.agent.connect(account.token, max_protocol_version="3.2") as connection:
+        assert (connection.info.full_protocol_version, connection.execute("SELECT 1").fetchone()) == (30000, (1,))
+
+
 def test_copy_is_refused_and_the_connection_remains_usable(connection: Connection) -> None:
     with pytest.raises(errors.FeatureNotSupported), connection.cursor().copy("COPY kv FROM STDIN"):
         pass
