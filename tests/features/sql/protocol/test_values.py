@@ -73,6 +73,15 @@ def test_values_that_postgresql_refuses_are_refused(reference: PGconn, number: i
         assert caught.value.state.startswith("22")
 
 
+@pytest.mark.parametrize("sql_type", [SqlType.DATE, SqlType.TIMESTAMP, SqlType.TIMESTAMPTZ])
+@pytest.mark.parametrize("text", [b"infinity", b"-infinity", b"0001-01-01 BC"])
+def test_times_that_python_lacks_are_refused_and_not_replaced(reference: PGconn, sql_type: SqlType, text: bytes) -> None:
+    for data, is_binary in ((text, False), (echo(reference, sql_type, text, False, True), True)):
+        with pytest.raises(SqlError) as caught:
+            decode_parameter(sql_type, data, is_binary)
+        assert caught.value.state == "22008"
+
+
 @pytest.mark.parametrize("is_binary", [False, True])
 def test_results_contain_neither_nul_nor_invalid_utf8(is_binary: bool) -> None:
     assert create_encoder(SqlType.TEXT, is_binary)("a\0b\udc80").decode() == "a\ufffdb?"

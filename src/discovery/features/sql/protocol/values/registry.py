@@ -13,6 +13,7 @@ from .codec import Codec
 
 _UNDECLARED: Final = (0, 705)
 """No type, and `unknown`."""
+_TIME_TYPES: Final = (SqlType.DATE, SqlType.TIMESTAMP, SqlType.TIMESTAMPTZ, SqlType.INTERVAL)
 _CODECS: Final[Mapping[SqlType, Codec]] = {
     SqlType.BOOL: strings.BOOL,
     SqlType.BYTEA: strings.BYTEA,
@@ -67,16 +68,18 @@ def decode_parameter(number: int, data: bytes | None, is_binary: bool) -> object
     """Return the value of a parameter, as `SqlType` describes it. Raise `SqlError` if it is invalid."""
     if data is None:
         return None
-    _, codec = _PARAMETER_TYPES[number]
+    sql_type, codec = _PARAMETER_TYPES[number]
     try:
         return codec.unpack(data) if is_binary else codec.parse(strings.unpack_text(data))
     except ArithmeticError:
-        raise SqlError(State.NUMERIC_VALUE_OUT_OF_RANGE, f"a parameter is out of range for type {codec.name}") from None
+        state = State.DATETIME_FIELD_OVERFLOW if sql_type in _TIME_TYPES else State.NUMERIC_VALUE_OUT_OF_RANGE
+        raise SqlError(state, f"a parameter is out of range for type {codec.name}") from None
     except (ValueError, struct.error, RecursionError):
         if is_binary:
             raise SqlError(State.INVALID_BINARY_REPRESENTATION, f"incorrect binary data format for type {codec.name}") from None
         shown = data[:200].decode(errors="ignore")
-        raise SqlError(State.INVALID_TEXT_REPRESENTATION, f'invalid input syntax for type {codec.name}: "{shown}"') from None
+        state = State.INVALID_DATETIME_FORMAT if sql_type in _TIME_TYPES else State.INVALID_TEXT_REPRESENTATION
+        raise SqlError(state, f'invalid input syntax for type {codec.name}: "{shown}"') from None
 
 
 def get_formatter(sql_type: SqlType) -> Callable[[Any], str]:

@@ -1,4 +1,4 @@
-"""Dates and timestamps. Python has only the years 1 to 9999, so an infinite parameter becomes the first or last of them."""
+"""Dates and timestamps. Those outside the years 1 to 9999, including infinite ones, are out of range."""
 
 import re
 import struct
@@ -9,9 +9,6 @@ from .codec import Codec
 
 _EPOCH: Final = datetime(2000, 1, 1)
 _MICROSECOND: Final = timedelta(microseconds=1)
-_WORDS: Final = {"infinity": datetime.max, "-infinity": datetime.min, "epoch": datetime(1970, 1, 1)}
-_INFINITE_DAYS: Final = {2**31 - 1: date.max, -(2**31): date.min}
-_INFINITE_MICROSECONDS: Final = {2**63 - 1: datetime.max, -(2**63): datetime.min}
 _TIME: Final = re.compile(
     r"""(?P<year>\d{4})-(?P<month>\d\d?)-(?P<day>\d\d?)
     (?:[ t](?P<hour>\d\d?):(?P<minute>\d\d)(?::(?P<second>\d\d)(?P<fraction>\.\d+)?)?)?
@@ -23,8 +20,10 @@ _TIME: Final = re.compile(
 def _parse(text: str) -> tuple[datetime, timedelta]:
     """Return the local time and the offset of its zone. JDBC sends a zone even with a date, because it declares no type."""
     text = text.strip().lower()
-    if text in _WORDS:
-        return _WORDS[text], timedelta()
+    if text == "epoch":
+        return datetime(1970, 1, 1), timedelta()
+    if text.endswith(("infinity", " bc")):
+        raise OverflowError
     if not (match := _TIME.fullmatch(text)):
         raise ValueError
     year, month, day, hour, minute, second = (
@@ -54,7 +53,7 @@ def _pack_timestamp(value: datetime) -> bytes:
 
 def _unpack_timestamp(data: bytes) -> datetime:
     microseconds: int = struct.unpack("!q", data)[0]
-    return _INFINITE_MICROSECONDS.get(microseconds) or _EPOCH + microseconds * _MICROSECOND
+    return _EPOCH + microseconds * _MICROSECOND
 
 
 def _pack_date(value: date) -> bytes:
@@ -63,7 +62,7 @@ def _pack_date(value: date) -> bytes:
 
 def _unpack_date(data: bytes) -> date:
     days: int = struct.unpack("!i", data)[0]
-    return _INFINITE_DAYS.get(days) or _EPOCH.date() + timedelta(days)
+    return _EPOCH.date() + timedelta(days)
 
 
 DATE: Final = Codec("date", date.isoformat, lambda text: _parse(text)[0].date(), _pack_date, _unpack_date)
