@@ -33,7 +33,7 @@ IDLE: Final = "I"
 IN_TRANSACTION: Final = "T"
 FAILED: Final = "E"
 MAX_REPEATS: Final = 5
-_FIRST_PAUSE_SECONDS: Final = 0.02
+_MAX_PAUSE_SECONDS: Final = 1.0
 _MAX_SAVEPOINTS: Final = 1000
 
 
@@ -188,6 +188,7 @@ class Session:
     def _execute_alone(self, prepared: Prepared, parameters: Sequence[object]) -> Result:
         repeats = 0
         while True:
+            started = time.monotonic()
             result = self._execute_once(prepared, parameters)
             try:
                 if self.status == IDLE:
@@ -198,9 +199,9 @@ class Session:
                     raise
             else:
                 return result
-            # Without a random pause, the same clients would conflict again.
-            time.sleep(random.uniform(0, _FIRST_PAUSE_SECONDS * 2**repeats))
             repeats += 1
+            # Clients conflict again unless their attempts are further apart than one of them takes.
+            time.sleep(random.uniform(0, min((time.monotonic() - started) * 3**repeats, _MAX_PAUSE_SECONDS)))
 
     def _execute_once(self, prepared: Prepared, parameters: Sequence[object]) -> Result:
         statement = prepared.statement
