@@ -109,6 +109,13 @@ async def test_period_can_include_the_state_at_its_start(rig: Rig) -> None:
     assert await rig.list_pages(CHECKS, since=41) == [[]]
 
 
+async def test_rows_remain_readable_after_the_clock_was_set_back(rig: Rig) -> None:
+    await rig.add(CHECKS, *map(check, (10, 900, 910, 20, 30)))
+    assert await rig.list_pages(CHECKS) == [[30, 20, 910, 900, 10]]
+    assert await rig.list_pages(CHECKS, since=15) == [[30, 20, 910, 900]]
+    assert await rig.list_pages(CHECKS, until=25) == await rig.list_pages(CHECKS, since=5, until=25) == [[20, 10]]
+
+
 async def test_start_is_the_end_of_the_last_removed_row(rig: Rig) -> None:
     await rig.add(CHECKS, check(10), check(20))
     assert (await rig.read(CHECKS)).start == "1970-01-01T00:00:00.000010Z"

@@ -122,7 +122,9 @@ def _select_previous(present: Content, versions: Iterator[Row]) -> tuple[Target,
     period: dict[str, str] = {}
     for row in versions:
         if Content.of(row) != present:
-            return _to_target(row), period and {**period, "since": max(period["since"], row["Time"])}
+            # The earlier version has the later time if the clock was set back.
+            is_within = period and period["since"] < row["Time"] <= period["until"]
+            return _to_target(row), {**period, "since": row["Time"]} if is_within else period
         if row["Action"] == "created":
             return Target(Content(), 0, f"restored: before {format_time(row['Time'])}, the key does not exist"), {}
         earliest = datetime.fromisoformat(row["Time"]) - _REREAD_TIME
@@ -140,7 +142,9 @@ def _confirm(args: Arguments, entry: Row | None, target: Target) -> None:
     if not args.flag("yes"):
         effect = "delete the key" if target.content.value is None else "restore this version"
         print(f'Type "yes" to {effect}: ', end="", flush=True)
-        if sys.stdin.readline().strip() != "yes":
+        if not (answer := sys.stdin.readline()):
+            raise CommandError("\nError! The input has ended without an answer. In a script, set -yes. Nothing was changed.")
+        if answer.strip() != "yes":
             raise CommandError("Nothing was changed")
     elif target.doubts:
         choice = f"Choose it with -index={target.state_index}, or omit -yes" if target.state_index else "Omit -yes"

@@ -87,14 +87,14 @@ class Selection:
 
     def find_ids(self, connection: sqlite3.Connection) -> range:
         """Return the ids among which the matching rows are."""
-        table, source = self._request.table, self._table.source
-        first, last = f"SELECT min(id) FROM {source}", f"SELECT max(id) FROM {source}"
-        # Times grow with the ids.
-        if table != GAPS:
-            last = f"SELECT id FROM {table} WHERE time <= :until ORDER BY time DESC LIMIT 1"
-            if not self._request.with_start:
-                first = f"SELECT id FROM {table} WHERE time >= :since ORDER BY time LIMIT 1"
-        low, high = connection.execute(f"SELECT ({first}), ({last})", self._parameters).fetchone()
+        request, source = self._request, self._table.source
+        statement = f"SELECT (SELECT min(id) FROM {source}), (SELECT max(id) FROM {source})"
+        since = None if request.with_start else request.since
+        if request.table != GAPS and (since, request.until) != (None, None):
+            # All ids of the period are examined, because times do not grow with the ids if the clock was set back.
+            statement = f"SELECT min(id), max(id) FROM {source} WHERE time <= :until"
+            statement += "" if since is None else " AND time >= :since"
+        low, high = connection.execute(statement, self._parameters).fetchone()
         return range(0) if low is None or high is None else range(low, high + 1)
 
     def find_start(self, connection: sqlite3.Connection) -> str:
@@ -143,7 +143,7 @@ def _build_conditions(request: HistoryRequest) -> list[str]:
     if request.table == GAPS:
         return ["end_time >= :since", "start_time <= :until"]
     # The plus sign keeps SQLite from using an index whose order is not that of the ids.
-    conditions = ["+ended >= :since" if request.with_start else "1"]
+    conditions = ["+ended >= :since" if request.with_start else "+time >= :since", "+time <= :until"]
     if request.table == KV:
         by_key = {"key = :key": request.key, "substr(CAST(key AS BLOB), 1, length(:prefix)) = :prefix": request.prefix}
         return conditions + [condition for condition, value in by_key.items() if value]
