@@ -1,16 +1,19 @@
 """The history's file: comparisons with a state, limits, and a lack of space."""
 
+import asyncio
 import errno
 import os
 import sqlite3
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from discovery.config.options import History
 from discovery.features.history import records as r
+from discovery.features.history.recording import recorder
 from discovery.features.history.recording.limits import check_free_space
 from discovery.features.history.recording.writer import CATALOG_TABLES, Position, Progress, Writer
 from discovery.features.history.store import HistoryStore, HistoryUnavailable
@@ -169,3 +172,16 @@ async def test_file_of_a_newer_release_is_refused(file: File) -> None:
     file.connection.execute("PRAGMA user_version = 2")
     with pytest.raises(HistoryUnavailable, match="the file has format 2, expected 1"):
         await HistoryStore(file.path).read(lambda _: None)
+
+
+async def test_damage_that_sqlite_does_not_notice_stops_the_history(file: File, monkeypatch: pytest.MonkeyPatch) -> None:
+    file.connection.execute("DELETE FROM meta")
+    store, metrics, has_stopped = HistoryStore(file.path), Mock(), asyncio.Event()
+    metrics.history_stopped.set = lambda _: has_stopped.set()
+    monkeypatch.setattr(recorder, "report_failure", Mock())
+    async with asyncio.TaskGroup() as group:
+        task = group.create_task(recorder.Recorder(store, Mock(), History(retention=1), metrics).run())
+        await has_stopped.wait()
+        task.cancel()
+    assert store.open_gap is not None
+    assert store.open_gap.reason == r.Reason.FILE_ERROR

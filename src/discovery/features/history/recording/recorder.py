@@ -14,6 +14,7 @@ from discovery.config.options import History
 from discovery.features.history.records import SECOND, TABLES, Gap, Reason
 from discovery.features.history.store import HistoryStore
 from discovery.model.errors import DiscoveryError, NewerFormat
+from discovery.tasks import report_failure
 from discovery.telemetry import Metrics, fields
 
 from .followers import Followers, Source, read_clock
@@ -56,6 +57,10 @@ class Recorder:
             try:
                 await self._record()
             except* (DiscoveryError, sqlite3.Error, OSError) as errors:
+                self._report_failure(errors.exceptions[0])
+            except* Exception as errors:
+                # SQLite returns damaged values unchecked, so a damaged file can cause any exception.
+                report_failure("history cannot be recorded", errors.exceptions[0])
                 self._report_failure(errors.exceptions[0])
             await self._store.close()
             await asyncio.sleep(_RETRY_SECONDS[min(self._failures, len(_RETRY_SECONDS)) - 1])
