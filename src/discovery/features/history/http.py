@@ -141,6 +141,8 @@ def _parse_request(context: RequestContext, table: str) -> HistoryRequest:
     # A filter that is ignored would return rows that the client takes for selected ones.
     if unknown := sorted(params.keys() & (_ALL_FILTERS | {"filter", "index"}) - set(_FILTERS[table])):
         raise InvalidRequest(f"Invalid parameter {unknown[0]}: /v1/history/{table} does not support it")
+    if empty := [name for name in ("service", "service-id", "node", "key") if name in params and not params.get(name)]:
+        raise InvalidRequest(f"Invalid parameter {empty[0]}: it is empty. Omit it to get all rows.")
     for first, second in (("after", "cursor"), ("key", "prefix")):
         if first in params and second in params:
             raise InvalidRequest(f"Invalid parameters: {first} and {second} exclude each other")

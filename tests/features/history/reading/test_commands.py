@@ -48,6 +48,7 @@ def write(agent: Agent, key: str, value: bytes | None, query: str = "") -> int:
         *(f"checks?since={text}" for text in ("yesterday", "-1h", "2030-01-31T08:00:00", "9" * 30 + "d")),
         *("checks?since=1h&until=2h", "checks?key=a", "checks?filter=a", "checks?node-checks", "kv?service=web"),
         *("kv?key=a&prefix=b", "gaps?after=&cursor=a", "catalog?cursor=a", "catalog?agent=unknown"),
+        *("kv?key=", "checks?service=", "checks?service-id=", "catalog?node="),
     ],
 )
 def test_invalid_parameter_gets_status_400(agent: Agent, query: str) -> None:
@@ -132,9 +133,22 @@ def test_rollback_keeps_a_change_during_the_review(
         write(agent, key, value)
     monkeypatch.setattr("sys.stdin", io.StringIO("no\n"))
     assert run(agent, "kv", "rollback", key).err == "Nothing was changed\n"
+    assert "In a script, set -yes" in run(agent, "kv", "rollback", key).err
     monkeypatch.setattr("sys.stdin", SlowOperator())
     assert "changed the key meanwhile" in run(agent, "kv", "rollback", key).err
     assert agent.get(key) == b"other"
+
+
+def test_rollback_works_after_the_clock_was_set_back(agent: Agent, monkeypatch: pytest.MonkeyPatch) -> None:
+    read, (first, _) = Reader.read, (write(agent, "config/clock", value) for value in (b"1", b"2"))
+
+    def read_with_wrong_time(self: Reader, table: str, filters: Params, *options: int) -> Iterator[Row]:
+        wrong = {"Time": "2999-01-01T00:00:00.000000Z"}
+        return (row | wrong if row.get("Index") == first else row for row in read(self, table, filters, *options))
+
+    monkeypatch.setattr(Reader, "read", read_with_wrong_time)
+    assert run(agent, "kv", "rollback", "-yes", "config/clock").code == 0
+    assert agent.get("config/clock") == b"1"
 
 
 def test_rollback_of_a_locked_key_needs_force(agent: Agent) -> None:
