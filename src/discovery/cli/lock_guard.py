@@ -19,6 +19,8 @@ from multiprocessing.connection import Connection, Pipe
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from discovery.daemon.process_control import adopt_orphans, end_with_parent
+
 from . import subprocesses
 from .errors import CommandError
 
@@ -30,8 +32,6 @@ GRACE_PERIOD_SECONDS: Final = 5.0
 """Longest time from SIGTERM to SIGKILL."""
 
 _POLL_SECONDS: Final = 0.05
-_PR_SET_PDEATHSIG: Final = 1
-_PR_SET_CHILD_SUBREAPER: Final = 36
 
 
 class Program(NamedTuple):
@@ -63,7 +63,7 @@ class Guard:
 
     def __init__(self, program: Program, stdin: int | None) -> None:
         """Start the guard, which starts the program. Raise `OSError`."""
-        _control_process(_PR_SET_CHILD_SUBREAPER, 1)
+        adopt_orphans()
         self._connection, other_end = Pipe()
         self._program_id = 0
         with other_end:
@@ -99,7 +99,7 @@ class Guard:
 def _run(descriptor: int) -> None:
     """Run the guard process, with the connection to `lock`."""
     connection = Connection(descriptor)
-    _control_process(_PR_SET_CHILD_SUBREAPER, 1)
+    adopt_orphans()
     # A service manager signals all processes of a service. `lock` gets the signal too, and decides.
     with subprocesses.call_on_interrupt(lambda: None):
         program: Program = connection.recv()
@@ -113,7 +113,7 @@ def _run(descriptor: int) -> None:
                 stdin=None,
                 variables={"CONSUL_LOCK_HELD": "true"},
                 group=program.group,
-                prepare=lambda: _control_process(_PR_SET_PDEATHSIG, signal.SIGKILL),
+                prepare=end_with_parent,
             )
         except CommandError as error:
             _report(connection, Report.NOT_STARTED, str(error))
@@ -159,14 +159,6 @@ def _send(connection: Connection, message: object) -> None:
     # If the other process has ended, the next read shows it.
     with contextlib.suppress(OSError):
         connection.send(message)
-
-
-def _control_process(option: int, value: int) -> None:
-    """Call prctl(2), which only Linux has. A subreaper becomes the parent of its orphaned descendants."""
-    if sys.platform == "linux":
-        import ctypes
-
-        ctypes.CDLL(None).prctl(option, ctypes.c_ulong(value), 0, 0, 0)
 
 
 def _reap_children() -> dict[int, int]:

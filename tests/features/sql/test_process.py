@@ -63,6 +63,7 @@ def test_child_is_restarted_and_ends_with_the_agent(tmp_path: Path, monkeypatch:
             assert "CONSUL_HTTP_TOKEN" not in psutil.Process(second).environ()
             until(lambda: b"sql_connections 1" in agent.http("GET", "/v1/agent/metrics?format=prometheus"), "the metric")
             assert b"sql_restarts 1" in agent.http("GET", "/v1/agent/metrics?format=prometheus")
+            os.kill(second, signal.SIGSTOP)
             agent.kill()
             until(lambda: has_ended(second), "the end of the child")
             with pytest.raises(psycopg.OperationalError):

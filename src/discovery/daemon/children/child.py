@@ -17,13 +17,14 @@ import uvloop
 
 from discovery.tasks import report_failure, supervise
 
+from ..process_control import end_with_parent
 from .channel import Channel, LogLine
 
 NICENESS: Final = 3
 """Halves the share of a busy processor. With more, a child would hardly run on a machine whose services use all processors."""
 OOM_SCORE_ADJUSTMENT: Final = 800
 _BLOCKED_SECONDS: Final = 60
-"""Time after which the kernel ends a child whose event loop does not run. It would not even notice the end of the agent."""
+"""Time after which the kernel ends a child whose event loop does not run."""
 
 
 def run_child(serve: Callable[[Channel, Sequence[socket.socket]], Awaitable[None]]) -> NoReturn:
@@ -31,6 +32,8 @@ def run_child(serve: Callable[[Channel, Sequence[socket.socket]], Awaitable[None
     # A signal to all processes of the program is meant for the agent, which ends its children itself.
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1):
         signal.signal(number, signal.SIG_IGN)
+    # A child that does not run cannot notice that its channel has closed, and would keep the ports from the next agent.
+    end_with_parent()
     os.nice(NICENESS)
     # Only Linux has this file. If memory runs out, the kernel then ends this process and not the agent.
     with suppress(OSError):

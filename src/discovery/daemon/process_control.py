@@ -1,0 +1,25 @@
+"""Settings that tie a process to its relatives. Only Linux has them; elsewhere the functions do nothing. Source: prctl(2)."""
+
+import signal
+import sys
+from typing import Final
+
+_PR_SET_PDEATHSIG: Final = 1
+_PR_SET_CHILD_SUBREAPER: Final = 36
+
+
+def end_with_parent() -> None:
+    """Make the kernel kill this process when the thread that started it ends, even if this one is suspended or busy."""
+    _control_process(_PR_SET_PDEATHSIG, signal.SIGKILL)
+
+
+def adopt_orphans() -> None:
+    """Make this process the parent of its orphaned descendants."""
+    _control_process(_PR_SET_CHILD_SUBREAPER, 1)
+
+
+def _control_process(option: int, value: int) -> None:
+    if sys.platform == "linux":
+        import ctypes
+
+        ctypes.CDLL(None).prctl(option, ctypes.c_ulong(value), 0, 0, 0)
