@@ -15,7 +15,7 @@ def test_port_without_acls_asks_for_no_password(sql_agent: SqlAgent) -> None:
     assert sql_agent.query("SELECT name FROM nodes WHERE name = 'plain'") == [("plain",)]
 
 
-@pytest.mark.parametrize("password", ["", " ", "wrong", "a\r\nX-Consul-Token: b", "é"])
+@pytest.mark.parametrize("password", ["", " ", "wrong", "anonymous", "a\r\nX-Consul-Token: b", "é"])
 def test_password_that_is_not_a_token_is_refused(secure_agent: SqlAgent, password: str) -> None:
     with RawClient(secure_agent) as client:
         assert find_state(client.log_in(password)) == "28P01"

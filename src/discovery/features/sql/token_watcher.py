@@ -4,7 +4,7 @@ import asyncio
 from contextlib import suppress
 from typing import Final
 
-from discovery.acl.identity import Identity, TokenUnknown
+from discovery.acl.identity import ANONYMOUS_ACCESSOR, Identity, TokenUnknown
 from discovery.acl.resolver import Identities
 from discovery.daemon.children.channel import Channel
 from discovery.model.errors import DiscoveryError
@@ -37,6 +37,9 @@ class TokenWatcher:
     async def _check(self, login: Login) -> None:
         try:
             identity = await self._identities.resolve(login.token)
+            # Everybody knows its secret, and a client that has logged in can disturb the others.
+            if identity.accessor_id == ANONYMOUS_ACCESSOR:
+                raise TokenUnknown
         except DiscoveryError as error:
             self._channel.send(LoginResult(login.number, error=error.text, is_unknown=isinstance(error, TokenUnknown)))
             return
