@@ -37,6 +37,9 @@ TOO_SLOW = (
     ENDLESS,
     "WITH RECURSIVE t(n) AS (SELECT 1 UNION ALL SELECT n FROM t) SELECT count(*) FROM t",
     f"SELECT max(md5(n::text)) {ROWS}",
+    # The parser needs exponential time for these.
+    "SELECT " + "ARRAY[" * 25 + "1" + "]" * 25,
+    "SELECT 1 FROM a" + " JOIN a" * 40,
 )
 
 

@@ -14,6 +14,7 @@ from discovery.cli.client import Client
 
 from . import pg_catalog
 from .engine import Statement, parse_tree
+from .engine.checkpoints import call_at_checkpoints
 from .engine.parsing import limit_depth
 from .errors import SqlError, State
 from .results import Prepared, Result
@@ -152,7 +153,11 @@ class Session:
     @contextlib.contextmanager
     def _run_statement(self) -> Iterator[None]:
         try:
-            with self._interruption.allow(self._settings.lowered_timeout_seconds), limit_depth():
+            with (
+                self._interruption.allow(self._settings.lowered_timeout_seconds),
+                call_at_checkpoints(self._interruption.check),
+                limit_depth(),
+            ):
                 yield
         except BaseException:
             self.fail()

@@ -9,6 +9,7 @@ from sqlglot import exp
 from ..errors import SqlError, State
 from .calls import call, remove_schema, translate_call
 from .casts import cast, coerce, make_text, resolve_unknown, unify
+from .checkpoints import checkpoint
 from .constants import make_constant, make_number, read_constant
 from .functions import COMPARISONS, FUNCTIONS
 from .names import get_function_name, get_type
@@ -64,6 +65,7 @@ _KEYWORD_FUNCTIONS: Final[dict[type[exp.Expr], tuple[str, str]]] = {
 
 def translate(node: exp.Expr | None, scope: Scope) -> Value:
     """Return an expression in DuckDB's SQL, with its type. Raise `SqlError`."""
+    checkpoint()
     if node is None:
         # sqlglot accepts some clauses without their expression.
         raise SqlError(State.SYNTAX_ERROR, "syntax error: an expression is missing")

@@ -13,6 +13,7 @@ from sqlglot.errors import ParseError, SqlglotError
 from sqlglot.parsers.postgres import PostgresParser
 
 from ..errors import SqlError, State
+from .checkpoints import checkpoint
 
 # sqlglot logs the text of statements that it does not know, and a statement can contain secrets.
 logging.getLogger("sqlglot").disabled = True
@@ -31,6 +32,10 @@ class _Parser(PostgresParser):
     # In `f(meta -> 'a')`, sqlglot would see a lambda of other dialects. `=>` names an argument.
     LAMBDAS = {TokenType.FARROW: PostgresParser.LAMBDAS[TokenType.FARROW]}  # noqa: RUF012 - the same
     FUNCTION_PARSERS = {name: PostgresParser.FUNCTION_PARSERS[name] for name in _SPECIAL_SYNTAX}  # noqa: RUF012 - the same
+
+    def _advance(self, times: int = 1) -> None:
+        checkpoint()
+        super()._advance(times)
 
 
 class Statement:
@@ -112,6 +117,7 @@ def find_cte(table: exp.Table) -> exp.CTE | None:
     """Return the entry of a `WITH` clause that a name refers to. Without `RECURSIVE`, an entry sees only earlier ones."""
     if table.db or (isinstance(table.root(), _WRITES) and table is get_target(table.root())):
         return None
+    checkpoint()
     child: exp.Expr = table
     while parent := child.parent:
         visible = []

@@ -1,6 +1,7 @@
 """Translation of `SELECT`, `VALUES`, `WITH` and set operations. Source: PostgreSQL 15, "SELECT"."""
 
 from collections.abc import Sequence
+from itertools import islice
 from typing import Final
 
 from sqlglot import exp
@@ -8,6 +9,7 @@ from sqlglot import exp
 from ..errors import SqlError, State
 from .calls import get_direction
 from .casts import coerce, resolve_unknown, unify
+from .checkpoints import checkpoint
 from .expressions import translate, translate_condition
 from .functions import SET_FUNCTIONS
 from .names import get_column_name, get_function_name
@@ -16,6 +18,8 @@ from .scope import Field, Query, Scope, find_field, require_only
 from .sources import make_query, rename, translate_from
 from .values import UNKNOWN, Value, refuse, require_order
 
+_MAX_COLUMNS: Final = 1664
+"""PostgreSQL's limit, also for subqueries. Each level of `SELECT *, *` doubles their number."""
 _COMMON_PARTS: Final = ("with_", "order", "limit", "offset")
 _SELECT_PARTS: Final = ("expressions", "distinct", "from_", "joins", "where", "group", "having", "windows")
 _GROUPINGS: Final[dict[type[exp.Expr], str]] = {
@@ -28,6 +32,7 @@ _GROUPINGS: Final[dict[type[exp.Expr], str]] = {
 
 def translate_query(node: exp.Expr, outer: Scope) -> Query:
     """Return a query in DuckDB's SQL. Raise `SqlError`."""
+    checkpoint()
     prefix = _translate_with(node.args["with_"], outer) if node.args.get("with_") else ""
     scope = Scope(outer.context, outer)
     if isinstance(node, exp.Select):
@@ -115,7 +120,9 @@ def _translate_select(node: exp.Select, scope: Scope) -> Query:
     scope.windows = {window.name: window for window in node.args.get("windows") or ()}
     sources = [translate_from(node.args["from_"].this, node.args.get("joins") or (), scope)] if node.args.get("from_") else []
     sources += _expand_grouped_sets(node, scope)
-    fields = [field for each in node.expressions for field in _translate_output(each, scope)]
+    fields = list(islice((field for each in node.expressions for field in _translate_output(each, scope)), _MAX_COLUMNS + 1))
+    if len(fields) > _MAX_COLUMNS:
+        raise SqlError(State.PROGRAM_LIMIT_EXCEEDED, f"a query can have at most {_MAX_COLUMNS} columns")
     rest = f"FROM {', '.join(sources)}" if sources else ""
     if where := node.args.get("where"):
         rest += f" WHERE {translate_condition(where.this, scope, 'WHERE')}"

@@ -9,6 +9,7 @@ from sqlglot import exp
 
 from ..errors import SqlError, State
 from ..types import Column
+from .checkpoints import checkpoint
 from .constants import make_constant
 from .overloads import Overloads
 from .values import NULL, Value, refuse
@@ -95,6 +96,7 @@ class Scope:
 
 def find_field(fields: Sequence[Field], name: str) -> Value | None:
     """Return the only field with this name. Raise `SqlError` if there are several."""
+    checkpoint()
     found = {each.value.sql: each.value for each in fields if each.name == name}
     if len(found) > 1:
         raise SqlError(State.AMBIGUOUS_COLUMN, f'column reference "{name}" is ambiguous')

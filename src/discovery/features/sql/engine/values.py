@@ -7,6 +7,7 @@ from typing import Final
 
 from ..errors import SqlError, State
 from ..types import SqlType
+from .checkpoints import checkpoint
 
 UNKNOWN: Final = "unknown"
 """Type of a quoted literal, of NULL and of a parameter, until its use decides."""
@@ -95,6 +96,7 @@ def get_storage(type_name: str, scale: int = 0) -> str:
 
 def make_value(sql: str, type_name: str, scale: int = 0, digits: Digits = Digits.FIXED) -> Value:
     """Return an expression that has this type, whichever type DuckDB would choose."""
+    checkpoint()
     return Value(f"CAST({sql} AS {get_storage(type_name, scale)})", type_name, scale, digits)
 
 

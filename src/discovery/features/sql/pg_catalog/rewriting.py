@@ -5,6 +5,7 @@ from typing import Final
 from sqlglot import exp
 
 from ..engine.aggregates import AGGREGATES, ORDERED_AGGREGATES
+from ..engine.checkpoints import checkpoint
 from ..engine.parsing import find_cte, get_table_name
 from ..errors import SqlError, State
 from .relations import EMPTY_TABLES
@@ -15,12 +16,14 @@ _GRAFANA_CALLS: Final = {"generate_series", "array_lower", "array_upper", "strin
 def rewrite(tree: exp.Expr) -> exp.Expr:
     """Change the tree of a statement in place, and return it. Raise `SqlError`."""
     for select in list(tree.find_all(exp.Select)):
+        checkpoint()
         if _is_search_path(select):
             _replace_clauses(select, exp.select(exp.Literal.string("public")))
         elif _has_no_rows(select):
             _remove_sources(select)
     # Inner nodes come first, because a replacement copies its argument.
     for node in reversed(list(tree.find_all(exp.Cast, exp.Anonymous))):
+        checkpoint()
         if isinstance(node, exp.Cast):
             if (type_name := _get_type_name(node)) in ("regclass", "regtype", "regproc"):
                 _convert_cast(node, type_name)

@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 
 from sqlglot import exp
 
+from ..engine.checkpoints import checkpoint
 from ..engine.parsing import find_cte, get_table_name
 
 
@@ -90,6 +91,7 @@ class _Analysis(NamedTuple):
 
     def bound(self, condition: exp.Expr) -> Bounds:
         """Return bounds outside which the condition is never true."""
+        checkpoint()
         match condition:
             case exp.Paren():
                 return self.bound(condition.this)

@@ -10,8 +10,9 @@ from typing import Final, NamedTuple
 from ..errors import SqlError, State
 
 _UNIT_MS: Final = {"d": 86_400_000, "h": 3_600_000, "min": 60_000, "s": 1000, "ms": 1}
-_DURATION: Final = re.compile(r"\s*(\d{1,12}(?:\.\d*)?)\s*(d|h|min|s|ms)?\s*")
-_OPTION: Final = re.compile(r"\s*(?:-c\s*|--)([^\s=]+)=((?:\\.|[^\s\\])*)\s*")
+# A regular expression cannot be interrupted and stops all threads, so these must take linear time for any text.
+_DURATION: Final = re.compile(r"\s*(\d{1,12}(?:\.\d*)?)\s*+(d|h|min|s|ms)?\s*")
+_OPTION: Final = re.compile(r"(?<!\S)(?:-c\s*+|--)([^\s=]++)=((?:\\.|[^\s\\])*)\s*")
 _ON: Final = "on|true|yes|1"
 _OFF: Final = "off|false|no|0"
 _UTC: Final = r"(etc/)?(utc|uct|gmt|zulu|universal|z)([+-]?0+(:00)?)?|[+-]?0+(:00)?"

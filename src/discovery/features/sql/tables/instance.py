@@ -21,6 +21,8 @@ from .stream import Batch, ChangeStream
 T = TypeVar("T")
 
 _INTERRUPTION_POLL_SECONDS: Final = 0.1
+MAX_READS: Final = 16
+"""Reads of one token at a time. Those of cancelled statements go on, so the limit on connections does not bound them."""
 
 
 class Instance:
@@ -42,6 +44,7 @@ class Instance:
         self._streams: dict[tuple[str, ...], ChangeStream] = {}
         self._stream_locks = {kinds: threading.Lock() for kinds in (CATALOG_KINDS, KEY_KINDS)}
         self._use_lock = threading.Lock()
+        self._reads = threading.Semaphore(MAX_READS)
         self._is_closed = False
         connection = self.database.connect()
         for name in TABLES.keys() - CATALOG_TABLES.keys() - HISTORY_TABLES.keys():
@@ -168,8 +171,16 @@ class Instance:
                 future.set_result(function())
             except Exception as error:
                 future.set_exception(error)
+            finally:
+                self._reads.release()
 
-        threading.Thread(target=call, name="sql-read", daemon=True).start()
+        while not self._reads.acquire(timeout=_INTERRUPTION_POLL_SECONDS):
+            check_interruption()
+        try:
+            threading.Thread(target=call, name="sql-read", daemon=True).start()
+        except (RuntimeError, MemoryError):
+            self._reads.release()
+            raise SqlError(State.OUT_OF_MEMORY, "out of memory: no thread can be started", "Try again later.") from None
         while not wait([future], _INTERRUPTION_POLL_SECONDS).done:
             check_interruption()
         return future.result()
