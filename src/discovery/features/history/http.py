@@ -123,7 +123,9 @@ async def _read_from_servers(context: RequestContext, request: HistoryRequest) -
         return reply
     if reply.unreachable:
         names = ", ".join(reply.unreachable)
-        raise DiscoveryError(f"No history is available now. These servers may have one, but do not respond: {names}", status=503)
+        raise DiscoveryError(
+            f"No history is available now. These servers do not respond, or cannot read theirs: {names}", status=503
+        )
     if request.required_agent:
         raise InvalidRequest(f"Invalid agent or cursor: {go_quote(request.required_agent)} is not a server with a history")
     raise DiscoveryError(

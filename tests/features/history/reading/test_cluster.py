@@ -3,7 +3,17 @@
 from functools import partial
 from pathlib import Path
 from typing import Final
+from unittest.mock import AsyncMock, Mock
 
+import pytest
+
+from discovery.acl.identity import EVERYONE
+from discovery.config.options import Options
+from discovery.features.history.reading import endpoint
+from discovery.features.history.reading.reader import HistoryReader
+from discovery.features.history.schema import HistoryReply, HistoryRequest
+from discovery.features.history.store import HistoryStore
+from discovery.model.server_members import ALIVE
 from tests.cluster.agents import Agent, Cluster, run_agent, running, until
 
 ROOT: Final = "5a1d2f6e-7b3c-4d58-9e21-0c4b8f7a6d13"
@@ -63,3 +73,17 @@ def test_missing_history_is_explained_and_other_datacenter_responds(tmp_path: Pa
             status, _, body = agent.status_of("GET", "/v1/history/checks?dc=dc1")
             assert status == 501
             assert b'Add history { retention = "30d" }' in body
+
+
+async def test_server_with_a_damaged_file_asks_another(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    file, other = tmp_path / "history.db", Mock(status=ALIVE)
+    file.write_bytes(b"damaged" * 1000)
+    other.name = "s2"
+    monkeypatch.setattr(endpoint, "find_servers", lambda *_: [other])
+    server = Mock(agent_options=Options(node_name="s1"))
+    server.identities.resolve = AsyncMock(return_value=EVERYONE)
+    server.leader_link.call = AsyncMock(return_value=HistoryReply(node="s2"))
+    handler = endpoint.HistoryEndpoint(server)
+    handler.reader = HistoryReader(HistoryStore(file), server.agent_options)
+    assert (await handler.read(HistoryRequest(table="checks", limit=1))).node == "s2"
+    assert (await handler.read(HistoryRequest(table="checks", limit=1, agent="s1"))).unreachable == ["s1"]

@@ -5,7 +5,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from discovery.acl.identity import Identity
 from discovery.features.history.schema import HISTORY_READ, HistoryReply, HistoryRequest
+from discovery.features.history.store import HistoryUnavailable
 from discovery.model.errors import DiscoveryError, get_client_status
 from discovery.model.identifiers import fold
 from discovery.model.server_members import ALIVE, FAILED, ServerMember, find_servers
@@ -33,13 +35,20 @@ class HistoryEndpoint:
         unreachable = []
         for name in _order([own_name, *sorted(others)], request):
             if name == own_name:
-                reply = await self.reader.read(request, identity) if self.reader else HistoryReply()
+                reply = await self._read_own(request, identity, own_name)
             else:
                 reply = await self._forward(others[name], request)
             if reply.node:
                 return reply
             unreachable += reply.unreachable or []
         return HistoryReply(unreachable=unreachable)
+
+    async def _read_own(self, request: HistoryRequest, identity: Identity, name: str) -> HistoryReply:
+        try:
+            return await self.reader.read(request, identity) if self.reader else HistoryReply()
+        except HistoryUnavailable:
+            # Another server may have a file that works.
+            return HistoryReply(unreachable=[name])
 
     def _find_others(self) -> dict[str, ServerMember]:
         options = self._server.options
