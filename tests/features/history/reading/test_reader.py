@@ -71,6 +71,7 @@ def rig(monkeypatch: pytest.MonkeyPatch) -> Rig:
     """Return a history whose searches take several steps, and never run out of time."""
     monkeypatch.setattr(selection, "_STEP_ROWS", 2)
     monkeypatch.setattr(selection, "_STEP_IDS", 5)
+    monkeypatch.setattr(selection, "_MAX_PERIOD_IDS", 3)
     monkeypatch.setattr(reader, "MAX_PAGE_SECONDS", 3600)
     return Rig()
 
@@ -114,6 +115,12 @@ async def test_rows_remain_readable_after_the_clock_was_set_back(rig: Rig) -> No
     assert await rig.list_pages(CHECKS) == [[30, 20, 910, 900, 10]]
     assert await rig.list_pages(CHECKS, since=15) == [[30, 20, 910, 900]]
     assert await rig.list_pages(CHECKS, until=25) == await rig.list_pages(CHECKS, since=5, until=25) == [[20, 10]]
+
+
+async def test_cursor_does_not_pass_the_end_of_the_period(rig: Rig) -> None:
+    await rig.add(CHECKS, *map(check, range(1, 7)))
+    cursor = (await rig.read(CHECKS, is_ascending=True, until=4)).cursor
+    assert await rig.list_pages(CHECKS, is_ascending=True, cursor=cursor) == [[5, 6]]
 
 
 async def test_start_is_the_end_of_the_last_removed_row(rig: Rig) -> None:

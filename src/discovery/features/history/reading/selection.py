@@ -21,6 +21,8 @@ _Columns: TypeAlias = tuple[Any, ...]
 _STEP_ROWS: Final = 2000
 _STEP_IDS: Final = 100_000
 """Rows that one step returns, and that it examines. The recorder waits meanwhile."""
+_MAX_PERIOD_IDS: Final = 20_000
+"""Rows of a period from which the whole table is searched once, instead of finding the period's bounds for each page."""
 _STORED_AND_OPEN_GAPS: Final = """(
     SELECT id, 200 AS bytes, start_time, end_time, reason, tables FROM gaps UNION ALL
     SELECT (SELECT coalesce(max(id), 0) + 1 FROM gaps), 200, :gap_start, :gap_end, :gap_reason, :gap_tables WHERE :gap_end
@@ -88,12 +90,17 @@ class Selection:
     def find_ids(self, connection: sqlite3.Connection) -> range:
         """Return the ids among which the matching rows are."""
         request, source = self._request, self._table.source
-        statement = f"SELECT (SELECT min(id) FROM {source}), (SELECT max(id) FROM {source})"
         since = None if request.with_start else request.since
         if request.table != GAPS and (since, request.until) != (None, None):
             # All ids of the period are examined, because times do not grow with the ids if the clock was set back.
-            statement = f"SELECT min(id), max(id) FROM {source} WHERE time <= :until"
-            statement += "" if since is None else " AND time >= :since"
+            period = f"SELECT id FROM {source} WHERE time <= :until {'' if since is None else 'AND time >= :since'} LIMIT :count"
+            # A cursor that is used again later must not pass the rows after `until`. Other bounds only save work.
+            limit = -1 if request.is_ascending and request.until is not None else _MAX_PERIOD_IDS
+            statement = f"SELECT min(id), max(id), count(*) FROM ({period})"
+            low, high, count = connection.execute(statement, {**self._parameters, "count": limit}).fetchone()
+            if count != limit:
+                return range(low, high + 1) if count else range(0)
+        statement = f"SELECT (SELECT min(id) FROM {source}), (SELECT max(id) FROM {source})"
         low, high = connection.execute(statement, self._parameters).fetchone()
         return range(0) if low is None or high is None else range(low, high + 1)
 
