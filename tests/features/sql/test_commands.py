@@ -98,6 +98,7 @@ def test_kv_prefix_hides_other_keys(address: str, condition: str, keys: list[str
         (["SELECT 'nodes'"], []),
         (["SELECT table_name FROM information_schema.tables"], []),
         (["SELECT size FROM kv"], ["GET /v1/kv/?recurse="]),
+        (["SELECT key FROM kv"], ["GET /v1/kv/?keys="]),
         (["-kv-prefix=a/", "SELECT size FROM kv"], ["GET /v1/kv/a/?recurse="]),
     ],
 )

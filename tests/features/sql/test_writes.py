@@ -278,7 +278,8 @@ def test_read_above_the_limit_advises_a_bound(
     monkeypatch.setattr(transaction, "MAX_BYTES", 25_000)
     for number in range(3):
         sql_agent.put(f"{key}/{number}", b"x" * 10_000)
-    assert find_state(session, "SELECT count(*) FROM kv") == "54000"
+    assert find_state(session, "SELECT sum(size) FROM kv") == "54000"
+    assert find_state(session, f"SELECT key FROM kv WHERE key ~ '^{key}/'") == "SELECT 3", "names need no values"
     assert find_state(session, f"SELECT 1 FROM kv WHERE key IN ('{key}/0', '{key}/1')") == "SELECT 2"
 
 

@@ -218,7 +218,7 @@ class Session:
         self._has_queried = True
         arguments = Arguments(self._transaction, parameters, prepared.parameter_types)
         if isinstance(statement, Statement):
-            rows = self._connect().run(statement, arguments)
+            rows = self._connect().run(statement, arguments._replace(is_only_query=not self._is_in_block()))
             return Result(f"SELECT {len(rows)}", rows)
         if self._settings.get("transaction_read_only") == "on":
             raise SqlError(State.READ_ONLY_SQL_TRANSACTION, f"cannot execute {statement.verb} in a read-only transaction")

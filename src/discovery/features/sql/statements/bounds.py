@@ -43,8 +43,8 @@ def find_bounds(tree: exp.Expr, parameters: Sequence[object]) -> Bounds:
     return bounds
 
 
-def find_unused_columns(tree: exp.Expr) -> set[str]:
-    """Return those of the two large columns that a query certainly does not read. Loading them is most of its cost."""
+def find_unused_columns(tree: exp.Expr, columns: set[str]) -> set[str]:
+    """Return those of the columns that a query certainly does not read."""
     names = {column.name for column in tree.find_all(exp.Column)}
     for table in tree.find_all(exp.Table, exp.Subquery):
         # These read whole rows, or columns under other names.
@@ -53,7 +53,7 @@ def find_unused_columns(tree: exp.Expr) -> set[str]:
     has_star = any(not _is_count(star.parent) for star in tree.find_all(exp.Star))
     if has_star or any(join.method for join in tree.find_all(exp.Join)):
         return set()
-    return {"value", "data"}.difference(identifier.name for identifier in tree.find_all(exp.Identifier))
+    return columns.difference(identifier.name for identifier in tree.find_all(exp.Identifier))
 
 
 def _is_count(node: exp.Expr | None) -> bool:

@@ -11,12 +11,13 @@ from ..engine import Statement
 from ..results import Row
 from ..tables import TABLES, Instance
 from ..types import Column, SqlType
-from .bounds import find_bounds, find_unused_columns
-from .keys import Entry
+from .bounds import Bounds, find_bounds, find_unused_columns
+from .keys import Entry, read_names
 from .settings import Settings
 from .transaction import Transaction, measure
 
 KV_COLUMNS: Final = TABLES["kv"].columns
+_CONTENT_COLUMNS: Final = {column.name for column in KV_COLUMNS} - {"key"}
 TARGET_ROWS: Final = "kv (target rows)"
 EXCLUDED_ROWS: Final = "kv (excluded rows)"
 """Temporary tables like `kv`, for the clauses of a write that see only some rows."""
@@ -30,6 +31,8 @@ class Arguments(NamedTuple):
     transaction: Transaction
     values: Sequence[object]
     types: Sequence[SqlType]
+    is_only_query: bool = False
+    """Whether the transaction consists of this query, so that nothing else depends on what it reads."""
 
 
 class Executor:
@@ -66,9 +69,11 @@ class Executor:
         self._warnings += self.instance.refresh(query.tables, self._connection, self._client, self._check_interruption)
         pg_catalog.install(self._connection, query, self._settings.list_all)
         contents = dict(rows or {})
+        unused = find_unused_columns(query.tree, _CONTENT_COLUMNS) if contents or "kv" in query.tables else set()
         if "kv" in query.tables:
-            contents["kv"] = arguments.transaction.read(find_bounds(query.tree, arguments.values).restrict(self._kv_prefix))
-        unused = find_unused_columns(query.tree) if contents else set()
+            bounds = find_bounds(query.tree, arguments.values).restrict(self._kv_prefix)
+            needs_only_names = arguments.is_only_query and unused == _CONTENT_COLUMNS and not bounds.keys
+            contents["kv"] = self._read_names(bounds) if needs_only_names else arguments.transaction.read(bounds)
         with contextlib.ExitStack() as cleanup:
             for name, entries in contents.items():
                 # An interruption can have stopped the previous cleanup.
@@ -85,6 +90,13 @@ class Executor:
 
     def close(self) -> None:
         self._connection.close()
+
+    def _read_names(self, bounds: Bounds) -> list[Entry]:
+        names: set[str] = set()
+        for prefix in bounds.prefixes:
+            self._check_interruption()
+            names.update(read_names(self._client, prefix))
+        return [Entry(name) for name in sorted(names)]
 
     def _clear(self, name: str) -> None:
         self._connection.create_table(name, KV_COLUMNS, temporary=True)

@@ -59,6 +59,15 @@ def read_prefix(client: Client, prefix: str) -> Iterator[Entry]:
         raise _translate(error) from None
 
 
+def read_names(client: Client, prefix: str) -> list[str]:
+    """Return the readable keys with a prefix, without downloading their values. Raises `SqlError`."""
+    try:
+        response = client.get(key_path(prefix[:_MAX_PREFIX_LENGTH]), {"keys": True}, accept=(200, 404))
+        return [key for key in response.json() if key.startswith(prefix)] if response.status == HTTPStatus.OK else []
+    except RequestError as error:
+        raise _translate(error) from None
+
+
 def read_keys(client: Client, keys: Sequence[str]) -> list[Entry]:
     """Return the entries of those keys that exist and are readable. Raises `SqlError`."""
     try:
