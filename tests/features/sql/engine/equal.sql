@@ -185,3 +185,17 @@ pow(2, 2), ceiling(1.5), log10(100), char_length('é'), character_length('é'), 
 stddev_pop(port::float), stddev_samp(port::float), variance(port::float), var_samp(port::float), avg(port::float), sum(port::float) FROM instances
 jsonb_array_length('[1]'), json_extract_path('{"a": [1]}', 'a', '0'), jsonb_extract_path('{"a": {"b":1}}', 'a'), jsonb_extract_path_text('{"a": 1}', 'a'), json_array_elements_text('[1, "a"]'), jsonb_array_elements('[[1,2]]')
 SELECT * FROM jsonb_each('{"bb": [1,2], "c": null}') WITH ORDINALITY
+-- Changes and text of jsonb, several arrays in unnest, and patterns from constants
+SELECT value::jsonb::text, value::jsonb->>'db', value::jsonb::json FROM kv WHERE key = 'config/web'
+SELECT x::jsonb::text FROM unnest(ARRAY['{}', ' [ ] ', ' 1.50', '"[\u00e9\/"', NULL, '[[],{},[[null]],"]",{"bb":1,"é":2,"c":{"x":1,"x":[2]},"":"a, \"b\": \\"}]', '[0.1234567890123456789]']) x
+SELECT jsonb_agg(jsonb_build_object('tags', tags, 'id', id) ORDER BY id) FROM instances
+SELECT a::jsonb || b::jsonb FROM unnest(ARRAY['{"a":1,"b":{"c":1}}', '{}', '[1]', '"x"', NULL]) a, unnest(ARRAY['{"b":{"d":null}}', '[]', '[[2]]', 'null', NULL]) b
+SELECT a::jsonb - b FROM unnest(ARRAY['{"a":"b","b":{"a":1}}', '{}', '["a",1,"a","["]', NULL]) a, unnest(ARRAY['a', 'b', '1', '[', NULL]) b
+SELECT '1'::jsonb - 'a'
+SELECT meta::jsonb || '{"zone":"c"}', (meta::jsonb - 'zone')->>'rack' FROM nodes
+SELECT jsonb_set(value::jsonb, '{db,host}', '"db2"')::text, jsonb_set(value::jsonb, '{new}', (SELECT to_jsonb(1))) FROM kv WHERE key = 'config/web'
+SELECT jsonb_set(a::jsonb, '{a,b,c}', b::jsonb) FROM unnest(ARRAY['{"a":{"b":{"c":1,"d":2}}}', '{"a":{"b":{}}}', '{"a":{}}', '{"a":1}', '{"b":"a","c":{}}', NULL]) a, unnest(ARRAY['[1]', NULL]) b
+SELECT jsonb_set('1', '{a}', '1')
+SELECT * FROM unnest(ARRAY['a','b'], ARRAY[1], NULL::text[]) t
+SELECT * FROM unnest(ARRAY[1], ARRAY['a','b']) WITH ORDINALITY t(a, b, n)
+SELECT id ~ ('^' || 'i1'), id ~ ('^' || NULL), array_replace(tags, 'v1', NULL) FROM instances

@@ -15,8 +15,7 @@ sqrt(2.0)
 ARRAY[[1, 2], [3, 4]]
 array_agg(tags) FROM instances
 array_agg(time) FROM check_history
-meta::jsonb::text FROM nodes
-meta::jsonb || '{}' FROM nodes
+jsonb_set('[1]', '{0}', '2')
 to_char(now(), 'J')
 to_char(1.5, '9.99')
 now() AT TIME ZONE '+02'

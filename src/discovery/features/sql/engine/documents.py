@@ -3,10 +3,14 @@
 import json
 from collections.abc import Sequence
 from dataclasses import replace
+from typing import Final
 
 from ..errors import SqlError, State
 from .casts import cast, format_output, resolve_unknown
 from .values import JSONS, NUMBERS, Value, get_constant, make_value, quote, refuse
+
+_MAX_CHANGED_DEPTH: Final = 5
+"""The time that DuckDB needs to plan a query grows quickly with the length of the path."""
 
 
 def get_part(document: Value, key: Value) -> Value:
@@ -48,8 +52,10 @@ def _make_part(source: str, part: str, type_name: str, key: str = "NULL") -> Val
 
 def as_text(part: Value) -> Value:
     """Return a part as `->>` does: a string without its quotes, and NULL for null."""
-    inner = "_format_jsonb(found)" if part.type == "jsonb" else "found"
-    return make_value(f"list_transform([{part.sql}], lambda found: _unquote({inner}))[1]", "text")
+    text = "_unquote(found)"
+    if part.type == "jsonb":
+        text = "CASE WHEN _is_container(found) THEN _format_jsonb(found) ELSE _unquote(trim(found)) END"
+    return make_value(f"list_transform([{part.sql}], lambda found: {text})[1]", "text")
 
 
 def list_keys(document: Value) -> Value:
@@ -71,6 +77,51 @@ def list_elements(document: Value, *, is_text: bool) -> Value:
 
 def _transform(items: str, variable: str, result: Value) -> Value:
     return make_value(f"list_transform({items}, lambda {variable}: {result.sql})", result.type + "[]")
+
+
+def _rewrite(document: Value, other: str, members: str) -> Value:
+    """Return the document with `members`, an expression of `given.members` and `given.other`. It is NULL if either is."""
+    given = f"{{'members': _split_jsonb({document.sql}), 'other': {other}}}"
+    result = f"CASE WHEN given.members IS NOT NULL AND given.other IS NOT NULL THEN _join_jsonb({members}) END"
+    return make_value(f"list_transform([{given}], lambda given: {result})[1]", "jsonb")
+
+
+def concatenate(document: Value, other: Value) -> Value:
+    """Return `document || other`: the keys of two objects, or else an array."""
+    members = """CASE WHEN given.members[1] = '{' AND given.other[1] = '{' THEN given.members || given.other[2:]
+        ELSE ['['] || flatten(list_transform([given.members, given.other], lambda side: _as_elements(side))) END"""
+    return _rewrite(document, f"_split_jsonb({other.sql})", members)
+
+
+def remove_key(document: Value, key: Value) -> Value:
+    """Return `document - key`."""
+    members = """CASE given.members[1] WHEN '{' THEN given.members || [given.other, NULL]
+        WHEN '[' THEN list_filter(given.members, lambda member: member <> given.other)
+        ELSE _fail('22023 cannot delete from scalar') END"""
+    return _rewrite(document, encode(key).sql, members)
+
+
+def set_path(document: Value, path: Value, new: Value) -> Value:
+    """Return `jsonb_set(document, path, new)`, for a path through objects."""
+    if path.items is None:
+        get_constant(path, "a path")
+        return make_value("NULL", "jsonb")
+    if not 1 <= len(path.items) <= _MAX_CHANGED_DEPTH:
+        raise refuse(f"a path that is empty or has more than {_MAX_CHANGED_DEPTH} keys")
+    keys = [f"coalesce({encode(key).sql}, _fail('22004 a path element is null'))" for key in path.items]
+    scalar = "_fail('22023 cannot set path in scalar')"
+    return _rewrite(document, f"_format_jsonb({new.sql})", _set_member("given.members", keys, scalar))
+
+
+def _set_member(members: str, keys: Sequence[str], for_scalar: str) -> str:
+    """Return `members` with `given.other` at the end of a path. As in PostgreSQL, only the last key is created."""
+    value = "given.other"
+    if len(keys) > 1:
+        child = f"level{len(keys)}"
+        changed = f"lambda {child}: _join_jsonb({_set_member(child, keys[1:], child)})"
+        value = f"list_transform([_split_jsonb(_find_member({members}, {keys[0]}))], {changed})[1]"
+    return f"""CASE {members}[1] WHEN '{{' THEN {members} || [{keys[0]}, {value}]
+        WHEN '[' THEN _fail('0A000 jsonb_set in an array is not supported') ELSE {for_scalar} END"""
 
 
 def contains(document: Value, wanted: Value) -> Value:

@@ -11,6 +11,7 @@ from typing import Final
 from ..errors import SqlError, State
 from . import documents, numbers, patterns, times
 from .casts import align, cast, format_output, make_text
+from .constants import make_constant
 from .overloads import Template, index_overloads
 from .values import INTEGERS, JSONS, Value, get_constant, make_value, quote, refuse, require_order
 
@@ -41,6 +42,9 @@ def _concatenate(separator: Value, *arguments: Value) -> Value:
 def _append_text(left: Value, right: Value) -> Value:
     if any(each.type.endswith("[]") or each.type == "jsonb" for each in (left, right)):
         raise refuse(f"operator {left.type} || {right.type}")
+    if all(each.type == "text" and each.is_constant for each in (left, right)):
+        # Patterns must be constants, and are often built as in `'^' || $1`.
+        return make_constant(None if None in (left.constant, right.constant) else f"{left.constant}{right.constant}", "text")
     return make_value(f"{cast(left, 'text').sql} || {cast(right, 'text').sql}", "text")
 
 
@@ -105,7 +109,9 @@ _OPERATORS: Final[dict[str, Template]] = {
     "*(interval,float8) interval": "_multiply_interval({0}, {1})",
     "*(float8,interval) interval": "_multiply_interval({1}, {0})",
     "/(interval,float8) interval": "_divide_interval({0}, _divisor({1}))",
-    "||(text,text) text": "{0} || {1}",
+    "||(text,text) text": _append_text,
+    "||(jsonb,jsonb) jsonb": documents.concatenate,
+    "-(jsonb,text) jsonb": documents.remove_key,
     "||(bytea,bytea) bytea": "{0} || {1}",
     "||(T[],T[]) T[]": "CASE WHEN coalesce({0}, {1}) IS NOT NULL THEN list_concat({0}, {1}) END",
     "||(T[],T) T[]": "list_append({0}, {1})",
@@ -254,6 +260,7 @@ _ARRAYS: Final[dict[str, Template]] = {
     "array_prepend(T,T[]) T[]": _OPERATORS["||(T,T[]) T[]"],
     "array_cat(T[],T[]) T[]": _OPERATORS["||(T[],T[]) T[]"],
     "array_remove(T[],T) T[]": "list_filter({0}, lambda item: item IS DISTINCT FROM {1})",
+    "array_replace(T[],T,T) T[]": "list_transform({0}, lambda item: CASE WHEN item IS DISTINCT FROM {1} THEN item ELSE {2} END)",
     "array_to_string(T[],text) text": _join,
     "array_to_string(T[],text,text) text": _join,
     "string_to_array(text,text) text[]": "_split({0}, {1})",
@@ -264,6 +271,7 @@ _DOCUMENTS: Final[dict[str, Template]] = {
     **{f"{each}_array_length({each}) int4": "json_array_length(_require_kind({0}, 'ARRAY'))" for each in JSONS},
     **{f"{each}_extract_path({each},text,text,...) {each}": documents.get_path for each in JSONS},
     **{f"{each}_extract_path_text({each},text,text,...) text": _OPERATORS["#>>(json,text[]) text"] for each in JSONS},
+    "jsonb_set(jsonb,text[],jsonb) jsonb": documents.set_path,
     "jsonb_exists(jsonb,text) bool": _OPERATORS["?(jsonb,text) bool"],
     "to_json|row_to_json|array_to_json(any) json": documents.encode,
     "to_jsonb(any) jsonb": lambda value: replace(documents.encode(value), type="jsonb"),

@@ -14,6 +14,8 @@ from .values import FREE_SCALE
 _ROUNDINGS: Final = [
     f"WHEN {scale} THEN CAST(round(x, {scale}) AS DECIMAL(38,{FREE_SCALE}))" for scale in range(0, FREE_SCALE, 4)
 ]
+_MAX_JSONB_TOKENS: Final = 5000
+"""The time to split a document grows with the square of this number, and DuckDB cannot be interrupted meanwhile."""
 _DEFINITIONS: Final = {
     "_fail(message)": f"error('{RAISED}' || message)",
     "_require(x, pattern, message)": "CASE WHEN NOT regexp_full_match(x, pattern) THEN _fail(message) ELSE x END",
@@ -95,8 +97,29 @@ _DEFINITIONS: Final = {
     "_require_json(x)": r"""CASE WHEN NOT json_valid(x) OR regexp_matches(regexp_replace(x, '"([^"\\]|\\.)*"', '0', 'g'),
         '(?i),\s*[]}]|nan|inf') THEN _fail('22P02 invalid input syntax for type json') ELSE x END""",
     "_is_container(x)": "ltrim(x, E' \\t\\r\\n')[1] IN ('{', '[')",
-    "_format_jsonb(x)": """CASE WHEN _is_container(x)
-        THEN _fail('0A000 text from an object or array of the type jsonb is not supported: use json') ELSE trim(x) END""",
+    "_format_token(x)": """CASE WHEN x[1] = '"' THEN CAST(to_json(x ->> '$') AS VARCHAR) ELSE x END""",
+    "_keep_first(x)": """list_transform([x], lambda pairs: list_transform(pairs,
+        lambda pair, number: CASE WHEN number = 1 OR pairs[number - 1].key <> pair.key THEN pair.text END))[1]""",
+    "_join_members(x)": "coalesce(list_aggregate(x, 'string_agg', ', '), '')",
+    # The members of a jsonb are its opening bracket and the texts of its elements, or of its keys and values in turn. A scalar
+    # is its only member. Of equal keys, the last one counts. With the value NULL, it removes the key.
+    "_join_jsonb(x)": """list_transform([x], lambda members: CASE members[1]
+        WHEN '[' THEN '[' || _join_members(members[2:]) || ']'
+        WHEN '{' THEN '{' || _join_members(_keep_first(list_sort(list_transform(range(2, len(members), 2), lambda place:
+            {'size': strlen(members[place] ->> '$'), 'key': members[place] ->> '$', 'age': -place,
+            'text': members[place] || ': ' || members[place + 1]})))) || '}'
+        ELSE members[1] END)[1]""",
+    # Macros cannot call themselves, so a stack holds the members of the containers that are not closed yet.
+    "_split_jsonb(x)": rf"""list_transform([regexp_extract_all(x, '"(?:[^"\\]|\\.)*"|[][{{}}]|[^][{{}}",:\s]+')], lambda tokens:
+        list_reduce(list_transform(tokens[:CASE WHEN len(tokens) > {_MAX_JSONB_TOKENS}
+                THEN _fail('54000 a jsonb with more than {_MAX_JSONB_TOKENS} keys, values and brackets cannot be rewritten')
+                ELSE greatest(len(tokens) - 1, 1) END], lambda token: [[_format_token(token)]]),
+            lambda stack, next: CASE WHEN next[1][1] IN ('{{', '[') THEN stack || next
+                WHEN next[1][1] IN ('}}', ']') THEN stack[:-3] || [stack[-2] || [_join_jsonb(stack[-1])]]
+                ELSE stack[:-2] || [stack[-1] || next[1]] END)[1])[1]""",
+    "_find_member(members, key)": "members[list_filter(range(2, len(members), 2), lambda slot: members[slot] = key)[-1] + 1]",
+    "_as_elements(members)": "CASE WHEN members[1] = '[' THEN members[2:] ELSE [_join_jsonb(members)] END",
+    "_format_jsonb(x)": "_join_jsonb(_split_jsonb(x))",
     "_pointer(key)": "'/' || replace(replace(key, '~', '~0'), '/', '~1')",
     "_require_kind(x, kind)": """CASE WHEN json_type(x) <> kind
         THEN _fail('22023 expected a JSON ' || lower(kind)) ELSE x END""",

@@ -140,11 +140,15 @@ def _translate_function(function: exp.Expr, entry: exp.Expr, scope: Scope) -> tu
     if name not in SET_FUNCTIONS:
         raise refuse(f"the function {name} in FROM", "Use unnest, generate_series or json_each.")
     values = [translate(each, scope) for each in function.expressions]
-    overload, arguments = choose(SET_FUNCTIONS, name, values)
+    # `unnest(a, b)` has one column for each array. Like PostgreSQL, DuckDB fills the shorter ones with NULL.
+    others = [call(SET_FUNCTIONS, name, [each]) for each in values[1:]] if name == "unnest" else []
+    overload, arguments = choose(SET_FUNCTIONS, name, values[:1] if others else values)
     items = apply(overload, arguments)
     has_ordinal = bool(entry.args.get("ordinality") or function.args.get("offset"))
     label = entry.alias or function.alias or name
     fields = [Field("value" if "_each" in name or "_elements" in name else label, unnest(items))]
+    if others:
+        fields = [Field(name, unnest(each)) for each in (items, *others)]
     if name == "generate_series" and not has_ordinal and all(each.is_constant for each in arguments):
         # As an array, a long series would not fit into memory.
         rows = str(overload.template).format(*(each.sql for each in arguments))
@@ -152,5 +156,6 @@ def _translate_function(function: exp.Expr, entry: exp.Expr, scope: Scope) -> tu
     if "_each" in name:
         fields.insert(0, Field("key", unnest(documents.list_keys(arguments[0]))))
     if has_ordinal:
-        fields.append(Field("ordinality", Value(f"unnest(generate_series(1, len({items.sql})))", "int8")))
+        lengths = ", ".join(f"len({each.sql})" for each in (items, *others))
+        fields.append(Field("ordinality", Value(f"unnest(generate_series(1, greatest({lengths})))", "int8")))
     return label, make_query(fields if function is entry else rename(fields, function))
