@@ -14,6 +14,7 @@ from discovery.features.sql.engine import Database, parse
 from discovery.features.sql.engine.checkpoints import call_at_checkpoints
 from discovery.features.sql.errors import SqlError, State
 from discovery.features.sql.session import Session
+from discovery.features.sql.statements.lexer import MAX_TOKENS
 from discovery.features.sql.tables.instance import MAX_READS, Instance
 
 from .sessions import find_state, open_session, run
@@ -39,6 +40,11 @@ def test_no_text_leaves_its_quotes(session: Session) -> None:
 
 def test_columns_of_subqueries_are_limited(session: Session) -> None:
     assert find_state(session, "SELECT 1 FROM " + "(SELECT *, * FROM " * 12 + "(SELECT 1) t" + ") t" * 12) == "54000"
+
+
+def test_tokens_of_a_message_are_limited(session: Session) -> None:
+    with pytest.raises(SqlError, match="more than 100000 words"):
+        session.split("SELECT " + "1," * (MAX_TOKENS // 2) + "1")
 
 
 def test_translation_can_be_interrupted() -> None:

@@ -9,6 +9,8 @@ from typing import Final, NamedTuple
 
 from ..errors import SqlError, State
 
+MAX_TOKENS: Final = 100_000
+"""For one text, including comments. sqlglot cannot be interrupted while it finds them, and needs hundreds of bytes for each."""
 _TOKEN: Final = re.compile(
     r"""
       (?P<space>\s+|--[^\n\r]*)
@@ -37,10 +39,14 @@ class Token(NamedTuple):
 
 
 def tokenize(text: str) -> Iterator[Token]:
-    """Yield the tokens without spaces and comments. Raises `SqlError` if a quote or a comment is not closed."""
-    end = 0
+    """Yield the tokens without spaces and comments. Raises `SqlError` for an open quote or comment, or too many tokens."""
+    end = count = 0
     while match := _TOKEN.match(text, end):
         kind, content, (start, end) = match.lastgroup or "", match[0], match.span()
+        count += not content.isspace()
+        if count > MAX_TOKENS:
+            message = f"the statement has more than {MAX_TOKENS} words, values and symbols"
+            raise SqlError(State.STATEMENT_TOO_COMPLEX, message, "Pass a long list as one array, as in key = ANY($1).")
         if kind == "comment":
             end = _find_comment_end(text, start)
         elif kind == "dollar" and (closing := text.find(content, end)) >= 0:
