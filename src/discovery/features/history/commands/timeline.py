@@ -58,7 +58,8 @@ def _print_table(rows: list[Row], header: tuple[str, ...], to_cells: Callable[[R
 
 
 def describe_gap(gap: Row) -> str:
-    return f"gap: changes since {format_time(gap['StartTime'])} may be missing ({escape_unprintable(gap['Reason'])})"
+    details = escape_unprintable(f"in {', '.join(gap['Tables'])} ({gap['Reason']})")
+    return f"gap: changes since {format_time(gap['StartTime'])} may be missing {details}"
 
 
 def format_time(text: str) -> str:
