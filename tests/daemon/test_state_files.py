@@ -82,7 +82,8 @@ def test_no_file_is_written_in_place() -> None:
         for node in ast.walk(ast.parse(text))
         if isinstance(node, ast.Attribute) and node.attr in ("write_text", "write_bytes")
     }
-    assert writers <= {"daemon/run.py", "testing/launch.py"}, "use atomic_write"
+    # A child process writes only to /proc, where files cannot be replaced.
+    assert writers <= {"daemon/run.py", "daemon/children/child.py", "testing/launch.py"}, "use atomic_write"
 
 
 def test_client_replaces_its_node_id(directory: DataDirectory, damage: Damage, caplog: pytest.LogCaptureFixture) -> None:
