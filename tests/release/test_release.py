@@ -139,8 +139,12 @@ def test_archive_runs_without_python(dist: Path, root: DebianRoot, tmp_path: Pat
     assert root.run("/opt/discovery/etcd --version").startswith("etcd Version: 3.")
     assert "-data-dir" in root.run("/opt/discovery/discovery -P -m discovery migrate run-server -help")
     flags = ("-dev", "-grpc-port=8502", "-enable-script-checks", '-hcl=telemetry { prometheus_retention_time = "1m" }')
-    with started(Agent(tmp_path, "archive", *flags), *root.prefix(), "/opt/discovery/discovery") as agent:
+    agent = SqlAgent(tmp_path, "archive", *flags)
+    with started(agent, *root.prefix(), "/opt/discovery/discovery"):
         use_lazily_loaded_features(agent)
+        statement = "SELECT check_id FROM check_history WHERE check_id = 'grpc' AND status = 'passing' AND time <= now()"
+        until(lambda: agent.query(statement), "the check in the history")
+        assert "archive" in root.run(f"consul sql -http-addr={agent.address}:8500 'SELECT name, now() FROM nodes'")
         agent.http("PUT", "/v1/agent/service/register", {"Name": "web", "Port": 80, "Connect": {"SidecarService": {}}})
         assert "DELTA_GRPC" in root.run(f"consul connect envoy -http-addr={agent.address}:8500 -sidecar-for=web -bootstrap")
         with subscribe(agent, "web-sidecar-proxy", LISTENERS) as (_, responses):
