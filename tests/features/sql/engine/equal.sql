@@ -199,3 +199,14 @@ SELECT jsonb_set('1', '{a}', '1')
 SELECT * FROM unnest(ARRAY['a','b'], ARRAY[1], NULL::text[]) t
 SELECT * FROM unnest(ARRAY[1], ARRAY['a','b']) WITH ORDINALITY t(a, b, n)
 SELECT id ~ ('^' || 'i1'), id ~ ('^' || NULL), array_replace(tags, 'v1', NULL) FROM instances
+SELECT width_bucket(port, 8010, 8080, 5), width_bucket(port, 8000, 8084, 12), width_bucket(NULL::int, 0, 1, 2) FROM instances
+SELECT doc['db']['host'], doc['list']['1'], doc['none'], doc['x'] FROM (SELECT value::jsonb AS doc FROM kv WHERE key = 'config/web') t
+SELECT jsonb_set(jsonb_set(jsonb_set(value::jsonb, '{a}', '1'), '{db,b}', '2'), '{c}', '3') - 'on' - 'list' || '{"z":1}' FROM kv WHERE key = 'config/web'
+SELECT jsonb_each_text.* FROM kv, jsonb_each_text(value::jsonb) WHERE key = 'config/web'
+SELECT e FROM kv, jsonb_each_text(value::jsonb) t(k, e) WHERE kv.key = 'config/web'
+SELECT meta || 'x', meta || '{}' FROM nodes
+SELECT 'x' || meta, name || meta, meta || name FROM nodes
+SELECT ARRAY[meta::jsonb]::text, concat(meta::jsonb) FROM nodes
+SELECT json_build_object('a', meta::jsonb) FROM nodes
+SELECT 'a' || 'b', count(*) FROM nodes GROUP BY 'a' || 'b' ORDER BY 'a' || 'b'
+SELECT '[1e-20]'::jsonb = '[0]', '[1.0]'::jsonb = '[1]', '[0.1]'::jsonb @> '0.10'

@@ -170,7 +170,9 @@ def _contains(sql: str, wanted: object, depth: int) -> str:
     elif wanted is None or isinstance(wanted, bool):
         return f"(CAST(json_extract({sql}, '$') AS VARCHAR) = '{json.dumps(wanted)}')"
     else:
-        kind, parts = "number", [f"TRY_CAST(json_extract_string({sql}, '$') AS DECIMAL(38,15)) = {quote(str(wanted))}"]
+        # The decimal tells long integers apart, and the float small fractions.
+        kind, number = "number", f"json_extract_string({sql}, '$')"
+        parts = [f"TRY_CAST({number} AS {each}) = {quote(str(wanted))}" for each in ("DECIMAL(38,15)", "DOUBLE")]
     return "(" + " AND ".join([f"_json_kind({sql}) = '{kind}'", *parts]) + ")"
 
 

@@ -318,6 +318,8 @@ def _default_to_int4(value: Value) -> Value:
 
 def _subscript(node: exp.Expr, scope: Scope) -> Value:
     items, index = translate(node.this, scope), node.expressions[0] if len(node.expressions) == 1 else None
+    if items.type == "jsonb" and isinstance(index, exp.Literal) and index.is_string:
+        return call(FUNCTIONS, "#>", [items, make_constant([index.name], "text[]")])
     if index is None or not items.type.endswith("[]") or isinstance(node.this, exp.Bracket):
         raise refuse(f"this subscript of the type {items.type}")
 

@@ -225,6 +225,9 @@ _NUMBERS: Final[dict[str, Template]] = {
     "log|log10(float8) float8": "CASE WHEN {0} <= 0 THEN _fail('22023 logarithm of zero or less') ELSE log10({0}) END",
     "sqrt|exp|ln|log|log10(numeric) numeric": None,
     "power|pow(numeric,numeric) numeric": None,
+    "width_bucket(float8,float8,float8,int4) int4": """CASE WHEN {3} <= 0 OR {1} >= {2}
+        THEN _fail('22023 the count must be positive, and the lower bound below the upper one')
+        WHEN {0} + {1} + {2} + {3} IS NOT NULL THEN least(greatest(floor({3} * ({0} - {1}) / ({2} - {1})), -1), {3}) + 1 END""",
     "pi() float8": "pi()",
     "random() float8": "random()",
 }

@@ -116,6 +116,8 @@ def _name_columns(query: Query, cte: exp.Expr) -> list[Field]:
 
 
 def _translate_select(node: exp.Select, scope: Scope) -> Query:
+    if node.args.get("locks"):
+        raise refuse("FOR UPDATE or FOR SHARE", "Omit it: the commit fails if another client has changed a written key.")
     require_only(node, *_SELECT_PARTS, *_COMMON_PARTS)
     scope.windows = {window.name: window for window in node.args.get("windows") or ()}
     sources = [translate_from(node.args["from_"].this, node.args.get("joins") or (), scope)] if node.args.get("from_") else []
