@@ -25,6 +25,7 @@ from tests.cluster.agents import Agent, until
 from tests.features.cloud_join.fake_aws import REGION, SECRET, FakeAws, Instance
 from tests.features.cloud_join.test_kubernetes import write_kubeconfig
 from tests.features.mesh.xds.proxies import subscribe
+from tests.features.sql.agents import SqlAgent
 from tests.namespaces import package_registries
 
 from .containers import Container, Image, build_image
