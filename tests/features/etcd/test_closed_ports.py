@@ -16,7 +16,7 @@ from discovery.__main__ import load_schema
 from discovery.features.etcd.schema import ETCD_GOSSIP_KEY, ETCD_WRITE, EtcdWriteRequest, GossipKey
 from discovery.features.etcd.state import operations as o
 from discovery.model import methods
-from discovery.model.requests import Empty
+from discovery.model.requests import Empty, QueryOptions
 from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.client import NoReply, RpcError, RpcPool
 from discovery.transport.rpc.snapshots import save_snapshot
@@ -87,11 +87,17 @@ async def attack_server_port(member: Agent, tls: Tls | None) -> None:
         with pytest.raises(RpcError, match="Permission denied"):
             await save_snapshot(dialer, address, AsyncMock(), datacenter="dc1", token="", stale=True)
         reads = [method for method in load_schema().methods.values() if not method.write and _has_defaults(method.request_type)]
-        replies = await asyncio.gather(*(pool.call(address, read, read.request_type()) for read in reads), return_exceptions=True)
+        calls = [pool.call(address, read, _create_request(read.request_type)) for read in reads]
+        replies = await asyncio.gather(*calls, return_exceptions=True)
         assert sum(isinstance(reply, msgspec.Struct) for reply in replies) > 20
         assert SECRET not in repr(replies)
     finally:
         await pool.close()
+
+
+def _create_request(request_type: type) -> object:
+    # Some methods wait for a change even without an index.
+    return request_type(max_query_time=1) if issubclass(request_type, QueryOptions) else request_type()
 
 
 def _has_defaults(request_type: type) -> bool:
