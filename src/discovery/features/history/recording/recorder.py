@@ -76,8 +76,8 @@ class Recorder:
         async with asyncio.TaskGroup() as group:
             group.create_task(followers.follow_catalog(catalog))
             group.create_task(followers.follow_keys(keys))
-            group.create_task(followers.confirm_periodically())
             group.create_task(self._write(writer))
+            await followers.confirm_periodically()
 
     def _open(self, connection: sqlite3.Connection) -> tuple[Writer, Position | None, Position | None]:
         writer = Writer(connection, self._options)
