@@ -107,7 +107,7 @@ def _has_defaults(request_type: type) -> bool:
 async def ask_for_gossip_key(member: Agent, tls: Tls | None) -> None:
     pool = RpcPool(Dialer(tls))
     try:
-        await pool.call(f"{member.address}:2380", ETCD_GOSSIP_KEY, GossipKey(node_id="stranger", key=bytes(32)))
+        await pool.call(f"{member.address}:2380", ETCD_GOSSIP_KEY, GossipKey(node_id="attacker", key=bytes(32)))
     finally:
         await pool.close()
 
@@ -115,7 +115,7 @@ async def ask_for_gossip_key(member: Agent, tls: Tls | None) -> None:
 def test_without_peer_tls_no_port_avoids_the_authentication(tmp_path: Path) -> None:
     cluster = {"a": fresh_address()}
     member = create_member(tmp_path, "a", cluster, None)
-    stranger = create_member(tmp_path, "x", cluster | {"x": fresh_address()}, None, "--initial-cluster-state=existing")
+    attacker = create_member(tmp_path, "x", cluster | {"x": fresh_address()}, None, "--initial-cluster-state=existing")
     with run_members([member]):
         wait_for_log(member, "cluster id created")
         wait_until_ready(member)
@@ -125,11 +125,11 @@ def test_without_peer_tls_no_port_avoids_the_authentication(tmp_path: Path) -> N
         asyncio.run(attack_server_port(member, None))
         with pytest.raises(RpcError, match="does not exchange"):
             asyncio.run(ask_for_gossip_key(member, None))
-        with run_members([stranger]):
+        with run_members([attacker]):
             wait_for_log(member, "server not added")
             assert etcdctl(member.address, "--user=root:password", "get", "key") == f"key\n{SECRET}\n"
         assert has_secret(member)
-        assert not has_secret(stranger)
+        assert not has_secret(attacker)
 
 
 class Impostor(Agent):
@@ -141,7 +141,7 @@ class Impostor(Agent):
         super().__init__(folder, name, "-server", f"-node-id={node_id}", f"-retry-join={join.address}", ports)
 
 
-def test_without_peer_tls_a_server_can_move_but_its_id_gives_a_stranger_nothing(tmp_path: Path) -> None:
+def test_without_peer_tls_a_server_can_move_but_its_id_gives_another_host_nothing(tmp_path: Path) -> None:
     cluster = {name: fresh_address() for name in "abc"}
     first, second, third = (create_member(tmp_path, name, cluster, None) for name in cluster)
 
@@ -155,11 +155,11 @@ def test_without_peer_tls_a_server_can_move_but_its_id_gives_a_stranger_nothing(
                 wait_until_ready(member)
             for words in (("put", "key", SECRET), ("user", "add", "root:password"), ("auth", "enable")):
                 etcdctl(third.address, *words)
-        stranger = Impostor(tmp_path, "x", third, first)
-        with run_members([stranger]):
+        attacker = Impostor(tmp_path, "x", third, first)
+        with run_members([attacker]):
             until(lambda: re.search("ignoring new address|server address changed", read_logs()), "the leader's decision", 120)
             assert "server address changed" not in read_logs()
-        assert not has_secret(stranger)
+        assert not has_secret(attacker)
         moved = create_member(tmp_path, "c", cluster | {"c": fresh_address()}, None)
         with run_members([moved]):
             until(lambda: re.search(rf"server address changed.*{moved.address}:2380", read_logs()), "the new address", 120)
@@ -169,17 +169,17 @@ def test_with_peer_tls_gossip_needs_a_certificate_and_data_needs_member_add(tmp_
     authority, cluster = Authority(tmp_path), {"a": fresh_address(), "b": fresh_address()}
     first, second = (create_member(tmp_path, name, cluster, authority) for name in cluster)
     existing = "--initial-cluster-state=existing"
-    stranger = create_member(tmp_path, "x", cluster | {"x": fresh_address()}, None, existing)
+    attacker = create_member(tmp_path, "x", cluster | {"x": fresh_address()}, None, existing)
     certified = create_member(tmp_path, "y", cluster | {"y": fresh_address()}, authority, existing)
     certificate, key = authority.issue("client")
     client = (f"https://{first.address}:2379", f"--cacert={authority.file}", f"--cert={certificate}", f"--key={key}")
     anonymous = TlsOptions(ca_file=authority.file, verify_outgoing=True)
-    with run_members([first, second, stranger]):
+    with run_members([first, second, attacker]):
         until(lambda: "cluster id created" in first.log() + second.log(), "the cluster id", 120)
         wait_until_ready(first)
         etcdctl(*client, "put", "key", SECRET)
         assert list_ports(first) == {"tcp 2379", "tcp 2380", "tcp 2381", "tcp 8301", "udp 8301"}
-        until(lambda: re.search(rf"Failed to join {first.address}: (?!dial)", stranger.log()), "the refusal of the stranger", 120)
+        until(lambda: re.search(rf"Failed to join {first.address}: (?!dial)", attacker.log()), "the refusal of the attacker", 120)
         assert "member=x" not in first.log() + second.log()
         for tls in (None, Tls(anonymous)):
             with pytest.raises((NoReply, RpcError)):
@@ -195,7 +195,7 @@ def test_with_peer_tls_gossip_needs_a_certificate_and_data_needs_member_add(tmp_
             until(lambda: "server not added" in first.log() + second.log(), "the leader to refuse the server", 120)
             wait_until_ready(first)
             assert etcdctl(*client, "member", "list").count("started") == 2
-    assert [has_secret(each) for each in (first, stranger, certified)] == [True, False, False]
+    assert [has_secret(each) for each in (first, attacker, certified)] == [True, False, False]
 
 
 def test_waiting_server_gets_the_new_gossip_key_of_a_cluster_that_does_not_know_it(tmp_path: Path) -> None:

@@ -37,7 +37,7 @@ class ClusterService:
         addresses = await resolve(request.peerURLs)
         await self._catch_up(call)
         if request.isLearner and options.has_acls:
-            # Nobody could promote it.
+            # No caller could promote it.
             raise EtcdError(errors.SERVERS_NEED_TOKEN)
         if options.strict_reconfig_check:
             await self._require_all_voters(adds_voter=not request.isLearner)
