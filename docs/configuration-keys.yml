@@ -167,6 +167,12 @@ SQL:
   sql.max_memory: Memory that the SQL process may use, such as `2GiB`, and at least `256MiB`.
   sql.max_connections: Largest number of clients that are logged in to the SQL port.
 
+Ranges:
+  ranges.processes: Largest number of processes in which a server holds ranges. Defaults to its cores minus one, from 1 to 8.
+  ranges.zone_tag: Key in `node_meta` that names the zone of a server. The replicas of a range are placed in different zones.
+  ranges.repair_after: Time after which the replicas of a failed server are replaced on other servers.
+  ranges.data_dir: Directory for the logs and snapshots of ranges, such as one on a second disk. Defaults to `ranges` in `data_dir`.
+
 Services and checks:
   services: Services of this node, with the fields of [a registration](http/agent.md#put-v1agentserviceregister).
   checks: Checks of this node, with the fields of [a registration](http/agent.md#put-v1agentcheckregister).

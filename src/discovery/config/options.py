@@ -300,6 +300,18 @@ class Sql(Section, frozen=True, kw_only=True):
     max_connections: int = 100
 
 
+class Ranges(Section, frozen=True, kw_only=True):
+    """How a server holds replicas of ranges. It has no effect until an operator creates a ranged prefix."""
+
+    processes: int = 0
+    """Largest number of range processes. 0: the number of cores minus one, from 1 to 8."""
+    zone_tag: str = "zone"
+    """Key in `node_meta` whose value is the zone of a server."""
+    repair_after: Seconds = 300.0
+    data_dir: str = ""
+    """Empty: `ranges` in the agent's `data_dir`."""
+
+
 class ConfigEntries(Section, frozen=True, kw_only=True):
     bootstrap: Annotated[tuple[dict[str, object], ...], ValueType.OBJECTS] = ()
     """Configuration entries that the leader creates if they do not exist."""
@@ -464,6 +476,7 @@ class Options(Section, frozen=True, kw_only=True):
     connect: Connect = Connect()
     etcd: Etcd = Etcd()
     sql: Sql = Sql()
+    ranges: Ranges = Ranges()
 
     services: Annotated[Definitions, ValueType.SERVICES] = ()
     checks: Annotated[Definitions, ValueType.CHECKS] = ()

@@ -56,6 +56,8 @@ _NOT_NEGATIVE: Final = (
 _POSITIVE: Final = (
     "backup.timeout",
     "dns_config.recursor_timeout",
+    "ranges.processes",
+    "ranges.repair_after",
     "retry_interval",
     "retry_interval_wan",
     "sql.max_connections",

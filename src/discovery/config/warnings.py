@@ -38,6 +38,8 @@ def find_warnings(options: Options, settings: Settings) -> Iterator[str]:
         yield "connect.ca_provider and connect.ca_config have no effect on a client agent. Only servers use them."
     if options.auto_encrypt.allow_tls and not options.tls.internal_rpc.cert_file:
         yield "auto_encrypt.allow_tls has no effect without cert_file and key_file: clients cannot get a certificate. Set both."
+    if not options.server and any(key.startswith("ranges.") for key in settings):
+        yield "ranges has no effect on a client agent. Move it to the configuration of the servers."
     yield from _check_backup(options, settings)
     yield from _check_history(options, settings)
     yield from _check_sql(options, settings)
