@@ -12,6 +12,8 @@ from discovery.features.agent_commands import schema as agent_commands
 from discovery.features.etcd.schema import Etcd
 from discovery.features.etcd.state import operations as o
 from discovery.features.mesh import schema as mesh
+from discovery.features.ranges import schema as ranges
+from discovery.features.ranges.spans import Ownership, span_of
 from discovery.model import acl as a
 from discovery.model import commands as c
 from discovery.model import records as m
@@ -25,6 +27,8 @@ from .store_helpers import check, config_entry, coordinates, intention, kv_op, q
 BLOCKS = "087d6bda383b70e39d687ecd427e1a83799c0e63b901eb513b37163dc4531ffb"
 SNAPSHOT = "d2ff039dab189ee2c739cdf0466c5ee685b046a5f7c17bef66162ea2a74e53ec"
 SNAPSHOT_AFTER_RESTORE = "b1ba3eaa4e652936e7428192e74eea99f11103ab728ee550ae327e12a6a6d767"
+RANGE_BLOCKS = "f6ff22b75b4a10909ff5e5f0f0d9d4336bd70f9211a28671bab9d497a59b0676"
+RANGE_SNAPSHOTS = "a3c807fa1c788fe05309c9fea58d7e5250dfe84ee7ec64a3c2533f82065b98ed"
 
 TIME = "2026-01-02T03:04:05Z"
 POLICY = a.AclPolicy(id=uuid(31), name="policy", rules='operator = "read"')
@@ -54,6 +58,28 @@ LOG: list[list[c.Command]] = [
     [mesh.VaultCaChange(replace(AUTHORITY, provider="vault"), [mesh.CaRoot(id="root", active=True)], 10031)],
 ]
 
+RANGE_SECTIONS = {name for name, _ in ranges.SECTIONS.values()}
+OUT = ranges.Move(id=2, source=0, target=1, prefix="v/", span=span_of("v/"))
+BACK = replace(OUT, id=4, source=1, target=0)
+RANGE = ranges.Range(id=1, prefix="v/", replicas=(ranges.RangeReplica(id=3, server=uuid(71)),))
+CHUNK = ranges.Chunk(
+    start=ranges.Cursor(),
+    end=ranges.Cursor(None, 1),
+    rows=[m.DirEntry(1, "v/a", 7, b"1", uuid(1), 3, 4)],
+    is_last=True,
+    sessions=[m.Session(id=uuid(1))],
+    delays=[ranges.LockDelay("v/b", 5)],
+)
+RANGE_LOG: list[list[c.Command]] = [
+    [ranges.SetTable(ranges.RangeTable(prefixes=(ranges.RangedPrefix(prefix="v/"),), ranges=(RANGE,), moves=(OUT,)))],
+    [ranges.Begin(OUT, 1), ranges.Abort(2, 1), ranges.Begin(OUT, 2), ranges.WithSessions([], c.KV("set", "v/a", b"1"))],
+    [ranges.Freeze(2, 2), ranges.Release(2, 2), ranges.Publish(2), ranges.RaiseIndex(100), ranges.SetMaxSize(1000)],
+    [ranges.DeletePart("", Ownership(True, (OUT.span,))), ranges.EndSession(uuid(1)), ranges.Drop(3)],
+    [ranges.Load(BACK, 1, CHUNK)],
+    [ranges.Own(4, 1, 200)],
+]
+"""Commands of ranges. They have a log of their own, so that the digests above show that a state without ranges is unchanged."""
+
 
 def digest(parts: Iterable[bytes]) -> str:
     return sha256(b"".join(sha256(part).digest() for part in parts)).hexdigest()
@@ -70,6 +96,18 @@ def test_fixed_log_gives_the_recorded_blocks_and_snapshots() -> None:
 
     found = digest(map(c.encode_block, [*LOG, restore])), digest(snapshot), digest(store.capture().chunks())
     assert found == (BLOCKS, SNAPSHOT, SNAPSHOT_AFTER_RESTORE)
-    assert {type(command) for block in [*LOG, restore] for command in block} == set(SCHEMA.commands.values())
+    used = {type(command) for block in [*LOG, restore, *RANGE_LOG] for command in block}
+    assert used == set(SCHEMA.commands.values())
     written = {name for name, _ in read_rows(SCHEMA, snapshot)}
-    assert {name for name, _ in SCHEMA.sections.values()} - written == {"restore", "scope"}
+    assert {name for name, _ in SCHEMA.sections.values()} - written == {"restore", "scope", *RANGE_SECTIONS}
+
+
+def test_fixed_log_of_ranges_gives_the_recorded_blocks_and_snapshots() -> None:
+    store, snapshots = StateStore(SCHEMA), []
+    for block in RANGE_LOG:
+        results = store.apply(SCHEMA.decode_block(c.encode_block(block)))
+        assert not [result for result in results if isinstance(result, Exception)]
+        snapshots.append(b"".join(store.capture().chunks()))
+
+    assert (digest(map(c.encode_block, RANGE_LOG)), digest(snapshots)) == (RANGE_BLOCKS, RANGE_SNAPSHOTS)
+    assert {name for snapshot in snapshots for name, _ in read_rows(SCHEMA, [snapshot])} >= RANGE_SECTIONS

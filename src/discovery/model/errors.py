@@ -55,6 +55,15 @@ class RemoteError(RequestFailed):
         super().__init__(f"rpc error making call: {text}", status=status)
 
 
+class Moved(RequestFailed):
+    """Request that was not executed, because its Raft group does not serve one of its keys at present. It may be repeated.
+
+    After RPC, only the status identifies it (`is_moved`): the texts of other errors contain keys, which clients choose.
+    """
+
+    status = 421
+
+
 class NoLeader(DiscoveryError):
     """Absence of a leader for longer than the RPC hold timeout. `reason` explains it to the operator, if the cause is known."""
 
@@ -131,6 +140,11 @@ def is_client_status(status: int) -> bool:
 def get_client_status(error: object) -> int:
     """Return the status of an error if `is_client_status`, else 0. RPC replies carry it beside the text."""
     return error.status if isinstance(error, DiscoveryError) and is_client_status(error.status) else 0
+
+
+def is_moved(error: object) -> bool:
+    """Return whether an outcome is the error `Moved`, also if another agent has returned it."""
+    return isinstance(error, DiscoveryError) and error.status == Moved.status
 
 
 def is_unknown_method(error: DiscoveryError) -> bool:

@@ -1,7 +1,7 @@
 """Identifiers: types for those that are easy to confuse, and the comparison of names."""
 
 from collections.abc import ItemsView, Iterable, Iterator, MutableMapping, Sequence, ValuesView
-from typing import NewType, TypeVar
+from typing import Final, NewType, TypeVar
 
 from .errors import DiscoveryError
 
@@ -102,3 +102,12 @@ def compute_event_index(event_id: str) -> int:
         return (int(digits[:16], 16) ^ int(digits[16:32], 16)) or 1
     except ValueError:
         raise DiscoveryError(f"event ID {event_id} is not a UUID") from None
+
+
+_LAST_CODE_POINT: Final = chr(0x10FFFF)
+
+
+def prefix_end(prefix: str) -> str | None:
+    """Return the smallest text that is greater than all texts with this prefix. None: there is no such text."""
+    stem = prefix.rstrip(_LAST_CODE_POINT)
+    return stem[:-1] + chr(ord(stem[-1]) + 1) if stem else None

@@ -94,7 +94,9 @@ class Database:
         self.acl = AccessControl(changes, self.topics)
         self.reads = CatalogReads(self.catalog, self.topics, self.config_entries)
         self.features: dict[type[FeatureState], FeatureState] = {}
-        self._core = CoreTables(changes, self.topics, self.config_entries, self.used_capabilities)
+        self._core = CoreTables(
+            changes, self.topics, self.config_entries, self.used_capabilities, self.kv, self.sessions, self.catalog
+        )
 
     def feature(self, kind: type[S]) -> S:
         """Return the state of a feature. The first call creates it."""

@@ -6,7 +6,10 @@ from typing import Any, NamedTuple, Self
 
 from discovery.model.feature import Feature
 
+from .catalog import Catalog
 from .config_entries import ConfigEntries
+from .kv import KVStore
+from .session import Sessions
 from .snapshot import Releasable, Rows, iterate_sorted
 from .tables import Changes, Table, Topics
 
@@ -38,6 +41,9 @@ class CoreTables(NamedTuple):
     topics: Topics
     config_entries: ConfigEntries
     used_capabilities: set[str]
+    kv: KVStore
+    sessions: Sessions
+    catalog: Catalog
 
 
 class FeatureState:

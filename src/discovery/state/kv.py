@@ -8,26 +8,45 @@ observed on Consul 1.8.7. One difference: a missing key has the index of its del
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import islice
 from operator import attrgetter
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 from msgspec.structs import replace
 
 from discovery.model.commands import KV
 from discovery.model.errors import InvalidRequest, RequestFailed
-from discovery.model.identifiers import fold
+from discovery.model.identifiers import fold, prefix_end
 from discovery.model.query import QueryResult
 from discovery.model.records import DirEntry, Session
 
 from .chunks import Chunks
 from .graveyard import LARGE_TREE, Graveyard
 from .lookup import PrefixLengths, error_context
-from .ordered_map import OrderedMap, View, prefix_end
+from .ordered_map import OrderedMap, View
 from .tables import MIN_INDEX, Changes, Steps, with_shared_index
 from .watches import KEY, PREFIX
 
 _modify_index: Final = attrgetter("modify_index")
 _UNKNOWN_INDEX: Final = 0
 _KEYS_PER_CHUNK: Final = 256
+
+
+class KeyOwner(Protocol):
+    """Rules of a store that serves only a part of all keys. Such a store has no entries of other keys.
+
+    The checks raise `Moved` or another `RequestFailed`. Those of writes must depend only on the replicated state.
+    """
+
+    def check_read(self, key: str, *, is_tree: bool) -> None:
+        """Refuse a read of a key, or of all keys with this prefix."""
+
+    def check_write(self, verb: str, key: str, value: bytes | None) -> None:
+        """Refuse an operation of a write. `verb` is that of a KV command or of a transaction."""
+
+    def defers_release(self, key: str, session: Session) -> bool:
+        """Return whether the lock of an ended session must remain for now. The owner then has to release it later."""
+
+    def on_change(self, key: str, old: DirEntry | None, new: DirEntry | None) -> None:
+        """Handle a change of an entry, also one that undoes another."""
 
 
 class PrefixIndexes:
@@ -75,6 +94,8 @@ class KVStore:
         self.latest_index = MIN_INDEX
         """State index of the last change to any key."""
         self.graveyard = Graveyard(changes)
+        self.owner: KeyOwner | None = None
+        """None: the store serves all keys."""
         self._locks: dict[str, dict[str, None]] = {}
         """Locked keys by session id."""
         self._prefixes = PrefixIndexes()
@@ -93,6 +114,8 @@ class KVStore:
 
     def apply(self, command: KV) -> bool | Steps[bool]:
         """Execute an operation. Return False if its condition (index or lock) does not hold. Raises `RequestFailed`."""
+        if self.owner is not None:
+            self.owner.check_write(command.op, command.key, command.value)
         operation = self._operations.get(command.op)
         if operation is not None:
             return bool(operation(command))
@@ -171,6 +194,8 @@ class KVStore:
             self._prefixes.clear()
             for old in deleted:
                 self._record_change(old.key, old)
+                if self.owner is not None:
+                    self.owner.on_change(old.key, old, None)
                 if old.session:
                     self._move_lock(old.key, old.session, "")
                 if len(keys) <= LARGE_TREE:
@@ -188,6 +213,8 @@ class KVStore:
     def release_locks(self, session: Session) -> Steps[None]:
         """Release or delete the keys that a destroyed session had locked, as its behavior says, and start their lock-delay."""
         for key in sorted(self._locks.get(session.id, ())):
+            if self.owner is not None and self.owner.defers_release(key, session):
+                continue
             if session.behavior == "delete":
                 self.delete(key)
             else:
@@ -200,6 +227,31 @@ class KVStore:
     def reap(self, index: int) -> Steps[None]:
         yield from self.graveyard.reap(index)
         self._prefixes.clear()
+
+    def remove_between(self, first: str, stop: str) -> Iterator[list[DirEntry]]:
+        """Remove the entries from `first` up to, but without, `stop`, because another store serves them now. Yield them.
+
+        This is not a deletion: it leaves no tombstones, and cannot be undone. Call `record_transfer` afterwards.
+        """
+        while removed := self.ordered.remove_some_between(first, stop):
+            for old in removed:
+                if old.session:
+                    self._move_lock(old.key, old.session, "")
+            yield removed
+
+    def take_entries(self, entries: OrderedMap[DirEntry], locked_keys: Iterable[str]) -> Steps[None]:
+        """Take over the entries of another store as they are. This is the opposite of `remove_between`."""
+        yield from self.ordered.take_all(entries)
+        for key in locked_keys:
+            self._move_lock(key, "", self.rows[key].session)
+            yield
+
+    def record_transfer(self, prefix: str) -> None:
+        """Raise the index of the lists and missing keys under `prefix` to that of the current command, and wake their readers."""
+        self.graveyard.trees.put(prefix)
+        self.latest_index = self._changes.index
+        self._prefixes.clear()
+        self._changes.transferred_trees.append(prefix)
 
     def _write_if_changed(self, old: DirEntry, new: DirEntry) -> DirEntry:
         """Write `new` unless it has the same content as `old`."""
@@ -236,6 +288,8 @@ class KVStore:
             self._set_row(key, self.rows.get(key), row)
 
     def _set_row(self, key: str, old: DirEntry | None, new: DirEntry | None) -> None:
+        if self.owner is not None:
+            self.owner.on_change(key, old, new)
         if new is None:
             self.ordered.remove(key)
         else:
@@ -266,6 +320,8 @@ class KVStore:
         entry = self.rows.get(key)
         if entry is not None:
             return QueryResult(entry.modify_index, entry, ((KEY, key),))
+        if self.owner is not None:
+            self.owner.check_read(key, is_tree=False)
         return QueryResult(self.graveyard.latest_deletion(key) or MIN_INDEX, None, ((KEY, key),))
 
     def entries(self, prefix: str) -> list[DirEntry]:
@@ -287,20 +343,33 @@ class KVStore:
             if prefixes.get(prefix) == _UNKNOWN_INDEX:
                 prefixes.store(prefix, max(latest, self.graveyard.latest_tree_deletion(prefix)))
 
-    def list_in_chunks(self, prefix: str) -> QueryResult[Chunks[DirEntry]]:
+    def read_index(self, prefix: str) -> QueryResult[None]:
+        """Return the index of the last change under `prefix`, even if the store serves only a part of these keys."""
+        return QueryResult(self._index_under(prefix, None), None, ((PREFIX, prefix),))
+
+    def _check_tree(self, prefix: str, is_part: bool) -> None:
+        """Raise `Moved` unless the store serves all keys under `prefix`, or the caller wants only the part that it serves."""
+        if self.owner is not None and not is_part:
+            self.owner.check_read(prefix, is_tree=True)
+
+    def list_in_chunks(self, prefix: str, *, is_part: bool = False) -> QueryResult[Chunks[DirEntry]]:
+        self._check_tree(prefix, is_part)
         return QueryResult(self._index_under(prefix, None), self.ordered.view(prefix).chunks(), ((PREFIX, prefix),))
 
-    def keys_in_chunks(self, prefix: str, separator: str) -> QueryResult[Chunks[str]]:
+    def keys_in_chunks(self, prefix: str, separator: str, *, is_part: bool = False) -> QueryResult[Chunks[str]]:
+        self._check_tree(prefix, is_part)
         view = self.ordered.view(prefix)
         chunks = _divide(_cut_keys(view, prefix, separator)) if separator else view.key_chunks()
         return QueryResult(self._index_under(prefix, None), chunks, ((PREFIX, prefix),))
 
-    def list_under(self, prefix: str) -> QueryResult[list[DirEntry]]:
+    def list_under(self, prefix: str, *, is_part: bool = False) -> QueryResult[list[DirEntry]]:
+        self._check_tree(prefix, is_part)
         entries = self.entries(prefix)
         return QueryResult(self._index_under(prefix, entries), entries, ((PREFIX, prefix),))
 
-    def keys(self, prefix: str, separator: str) -> QueryResult[list[str]]:
+    def keys(self, prefix: str, separator: str, *, is_part: bool = False) -> QueryResult[list[str]]:
         """Return the keys under `prefix`, each cut after the first `separator` that follows the prefix."""
+        self._check_tree(prefix, is_part)
         keys = list(_cut_keys(self.ordered, prefix, separator) if separator else self.ordered.keys_under(prefix))
         return QueryResult(self._index_under(prefix, None), keys, ((PREFIX, prefix),))
 

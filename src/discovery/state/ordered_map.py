@@ -12,6 +12,8 @@ from collections.abc import Iterable, Iterator
 from itertools import chain
 from typing import Final, Generic, TypeVar, cast
 
+from discovery.model.identifiers import prefix_end
+
 from .large_dict import HASH_SHIFT, LargeDict
 from .tables import release_dict
 
@@ -116,11 +118,15 @@ class OrderedMap(Generic[R]):
 
     def remove_some_under(self, prefix: str) -> list[R]:
         """Remove the first rows whose key starts with `prefix`, and return them. An empty list: there are none left."""
-        position, stop = bisect_left(self._last_keys, prefix), prefix_end(prefix)
+        return self.remove_some_between(prefix, prefix_end(prefix))
+
+    def remove_some_between(self, first: str, stop: str | None) -> list[R]:
+        """Remove the first rows from the key `first` up to, but without, `stop`, like `remove_some_under`. None: no end."""
+        position = bisect_left(self._last_keys, first)
         if position == len(self._runs):
             return []
         run = self._runs[position]
-        start, end = bisect_left(run, prefix), len(run) if stop is None or run[-1] < stop else bisect_left(run, stop)
+        start, end = bisect_left(run, first), len(run) if stop is None or run[-1] < stop else bisect_left(run, stop)
         if start == end:
             return []
         keys = run[start:end]
@@ -128,7 +134,26 @@ class OrderedMap(Generic[R]):
             for key in keys:
                 self._save_for_views(key)
         self._set_run(position, run[:start] + run[end:])
-        return [self.rows.pop(key) for key in keys]
+        parts = self.rows.parts
+        return [parts[hash(key) >> HASH_SHIFT].pop(key) for key in keys]
+
+    def take_all(self, other: "OrderedMap[R]") -> Iterator[None]:
+        """Move all rows of `other` into this map, in steps. This map must have no key between the first and the last of them."""
+        if not other:
+            return
+        first = other._runs[0][0]
+        position = bisect_left(self._last_keys, first)
+        following = self._runs[position] if position < len(self._runs) else ()
+        place = bisect_left(following, first)
+        # Existing views do not contain the new keys, so nothing needs to be saved for them.
+        for part, added in zip(self.rows.parts, other.rows.parts, strict=True):
+            part.update(added)
+            yield
+        runs = [run for run in (following[:place], *other._runs, following[place:]) if run]
+        self._runs[position : position + 1] = runs
+        self._last_keys[position : position + 1] = [run[-1] for run in runs]
+        # The views of `other` keep its former dict, which no longer changes.
+        other.rows, other._runs, other._last_keys, other._views = LargeDict(), [], [], []
 
     def load(self, rows: Iterable[tuple[str, R]]) -> None:
         """Append rows. Raises `ValueError` if a key is not greater than all keys before it."""
@@ -189,15 +214,21 @@ class OrderedMap(Generic[R]):
         """Iterate over the keys that start with `prefix`, in order."""
         return chain.from_iterable(self._runs_under(prefix)) if prefix else iter(self)
 
+    def keys_between(self, first: str, stop: str) -> Iterator[str]:
+        """Iterate over the keys from `first` up to, but without, `stop`, in order."""
+        return chain.from_iterable(self._runs_between(first, stop))
+
     def _runs_under(self, prefix: str) -> Iterator[Run]:
-        stop = prefix_end(prefix)
-        for position in range(bisect_left(self._last_keys, prefix), len(self._runs)):
+        return self._runs_between(prefix, prefix_end(prefix))
+
+    def _runs_between(self, first: str, stop: str | None) -> Iterator[Run]:
+        for position in range(bisect_left(self._last_keys, first), len(self._runs)):
             run = self._runs[position]
-            begins_within, ends_within = run[0] >= prefix, stop is None or run[-1] < stop
+            begins_within, ends_within = run[0] >= first, stop is None or run[-1] < stop
             if begins_within and ends_within:
                 yield run
             else:
-                yield run[bisect_left(run, prefix) : len(run) if stop is None else bisect_left(run, stop)]
+                yield run[bisect_left(run, first) : len(run) if stop is None else bisect_left(run, stop)]
             if not ends_within:
                 return
 
@@ -221,12 +252,3 @@ def _first_key_from(runs: list[Run], last_keys: list[str], start: str) -> str | 
         return None
     run = runs[position]
     return run[bisect_left(run, start)]
-
-
-_LAST_CODE_POINT: Final = chr(0x10FFFF)
-
-
-def prefix_end(prefix: str) -> str | None:
-    """Return the smallest text that is greater than all texts with this prefix. None: there is no such text."""
-    stem = prefix.rstrip(_LAST_CODE_POINT)
-    return stem[:-1] + chr(ord(stem[-1]) + 1) if stem else None

@@ -97,7 +97,7 @@ class Sessions:
             return session_id
         if request.op == "destroy":
             require_uuid(request.session.id, "session")
-            yield from self._destroy(fold(request.session.id))
+            yield from self.destroy(fold(request.session.id))
             yield from self.destroy_ended()
             return request.session.id
         raise InvalidRequest(f"Invalid session operation '{request.op}'")
@@ -124,7 +124,7 @@ class Sessions:
         self._topics.touch(SESSIONS, session_topic(session.id), node_sessions_topic(session.node))
         return session.id
 
-    def _destroy(self, session_id: str) -> Steps[None]:
+    def destroy(self, session_id: str) -> Steps[None]:
         """Destroy a session. Do nothing if it does not exist."""
         session = self.table.rows.get(session_id)
         if session is None:
@@ -139,7 +139,7 @@ class Sessions:
     def destroy_on_node(self, node: str) -> Steps[None]:
         """Destroy all sessions of a removed node. `node` is folded."""
         for session_id in sorted(self.table.by_node[node]):
-            yield from self._destroy(session_id)
+            yield from self.destroy(session_id)
         self._topics.allow_reaping(node_sessions_topic(node))
 
     def end_with_check(self, key: CheckKey) -> None:
@@ -152,7 +152,7 @@ class Sessions:
         while ended:
             session_id = next(iter(ended))
             del ended[session_id]
-            yield from self._destroy(session_id)
+            yield from self.destroy(session_id)
 
     # --- Reads --------------------------------------------------------------------------------------------------------
 

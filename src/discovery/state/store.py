@@ -39,7 +39,7 @@ from .database import ALL_KEYS, Database, SnapshotLoader, SnapshotVerifier
 from .features import FeatureState, Handler, import_state
 from .snapshot import InvalidSnapshot, Snapshot
 from .tables import START, Changes, Steps, Table
-from .txn import Txn, TxnOutcome
+from .txn import Txn, TxnOutcome, apply_txn
 from .watches import Watches
 
 S = TypeVar("S", bound=FeatureState)
@@ -130,8 +130,10 @@ class StateStore:
     table or one of its methods: a restore replaces it.
     """
 
-    def __init__(self, schema: Schema) -> None:
+    def __init__(self, schema: Schema, prepare: Callable[[Database], object] | None = None) -> None:
+        """Create an empty store. `prepare` is called with its tables, and again whenever a snapshot replaces them."""
         self.schema = schema
+        self._prepare = prepare
         self.index = 0
         """State index: the number of commands applied so far, or higher after a restore."""
         self.drops = 0
@@ -149,6 +151,8 @@ class StateStore:
         self._set_database(Database(schema, self._changes))
 
     def _set_database(self, database: Database) -> None:
+        if self._prepare is not None:
+            self._prepare(database)
         self._database = database
         self.kv, self.sessions, self.acl = database.kv, database.sessions, database.acl
         self.catalog, self.catalog_reads, self.coordinates = database.catalog, database.reads, database.coordinates
@@ -228,6 +232,8 @@ class StateStore:
                     if changes.ended_sessions:
                         yield from self.catalog.destroy_ended_sessions()
                     results.append(result)
+                    # A command may raise its own index.
+                    self.index = max(self.index, changes.index)
                     self.catalog.finish_command()
                     yield from self.feed.add_rows(self.index, changes.time, changes.journal, self.catalog)
                     if len(changes.journal) > LONG_LIST:
@@ -265,6 +271,9 @@ class StateStore:
         topics, changes.topics = changes.topics, []
         keys, changes.keys, changes.key_indexes = changes.keys, [], []
         yield from self.watches.fire(topics, keys)
+        while changes.transferred_trees:
+            prefix = changes.transferred_trees.pop()
+            yield from self.watches.fire_tree(prefix)
         while len(keys) > LONG_LIST:
             # To free a million texts at once takes long.
             del keys[-LONG_LIST:]
@@ -278,11 +287,7 @@ class StateStore:
         return len(keys)
 
     def _apply_txn(self, command: c.Txn) -> Steps[TxnOutcome]:
-        request = command.request
-        outcome = yield from Txn(self.kv, self.catalog, request.datacenter).write(request.ops)
-        if outcome.errors:
-            yield from self._changes.undo_in_steps()
-        return outcome
+        return apply_txn(self.kv, self.catalog, self._changes, command.request)
 
     def _apply_register(self, request: RegisterRequest) -> Steps[None] | None:
         if len(request.checks or ()) > _MAX_CHECKS:

@@ -37,7 +37,7 @@ class Changes:
 
     __slots__ = (
         "_savepoint", "ended_sessions", "index", "journal", "key_indexes", "keys", "recording", "released_locks", "time",
-        "topics",
+        "topics", "transferred_trees",
     )  # fmt: skip
 
     def __init__(self) -> None:
@@ -55,6 +55,8 @@ class Changes:
         """KV keys that the current block changed."""
         self.key_indexes: list[int] = []
         """State index of each change in `keys`."""
+        self.transferred_trees: list[str] = []
+        """Prefixes under which the current block has taken keys from another store, or given keys to one."""
         self.ended_sessions: dict[str, None] = {}
         """Sessions that the current command has ended, but not destroyed yet."""
         self.released_locks: list[tuple[str, int]] = []

@@ -19,6 +19,7 @@ from discovery.model.requests import (
     TxnKVOp,
     TxnNodeOp,
     TxnOp,
+    TxnRequest,
     TxnResponse,
     TxnResult,
     TxnServiceOp,
@@ -29,13 +30,13 @@ from .chunks import Chunks, join_chunks
 from .kv import KVStore
 from .lookup import validate_node_id
 from .services import require_address, require_name
-from .tables import Steps
+from .tables import Changes, Steps
 
 R = TypeVar("R", Node, NodeService, HealthCheck)
 T = TypeVar("T")
 
 _KV_READS: Final = frozenset({"get", "get-or-empty", "get-tree", "check-index", "check-session", "check-not-exists"})
-_TREE_VERBS: Final = frozenset({"get-tree", "delete-tree"})
+TREE_VERBS: Final = frozenset({"get-tree", "delete-tree"})
 _MAX_KEYS_AT_ONCE: Final = 128
 """Number of operations on single keys that need no pause between them."""
 
@@ -58,9 +59,12 @@ class Txn(msgspec.Struct, frozen=True):
     datacenter: str = ""
 
     def write(self, ops: Sequence[TxnOp]) -> Steps[TxnOutcome]:
-        """Execute all operations. If there are errors, the caller must undo the changes."""
+        """Execute all operations. If there are errors, the caller must undo the changes. Raises `Moved`."""
+        if (owner := self.kv.owner) is not None:
+            for key_op in (op.kv for op in ops if op.kv is not None):
+                owner.check_write(key_op.verb, key_op.dir_ent.key, key_op.dir_ent.value)
         errors = _validate_all(ops)
-        key_ops = [op.kv for op in ops if op.kv is not None and op.kv.verb not in _TREE_VERBS]
+        key_ops = [op.kv for op in ops if op.kv is not None and op.kv.verb not in TREE_VERBS]
         if not errors and len(key_ops) == len(ops) <= _MAX_KEYS_AT_ONCE:
             return self._write_keys(key_ops)
         parts: list[Chunks[TxnResult]] = []
@@ -74,7 +78,10 @@ class Txn(msgspec.Struct, frozen=True):
         return TxnOutcome(errors, iter(()) if errors else chain.from_iterable(parts))
 
     def read(self, ops: Sequence[TxnOp]) -> TxnOutcome:
-        """Execute all operations, and refuse those that write."""
+        """Execute all operations, and refuse those that write. Raises `Moved`."""
+        if (owner := self.kv.owner) is not None:
+            for key_op in (op.kv for op in ops if op.kv is not None):
+                owner.check_read(key_op.dir_ent.key, is_tree=key_op.verb in TREE_VERBS)
         errors = _validate_all(ops)
         parts: list[Chunks[TxnResult]] = []
         for number, op in enumerate(ops if not errors else ()):
@@ -223,6 +230,14 @@ class Txn(msgspec.Struct, frozen=True):
             lambda check: self.catalog.put_check(check, check.node),
             lambda: self.catalog.remove_check(given.node, given.check_id),
         )
+
+
+def apply_txn(kv: KVStore, catalog: Catalog, changes: Changes, request: TxnRequest) -> Steps[TxnOutcome]:
+    """Execute a transaction, and undo the current command if an operation fails. Raises `Moved`."""
+    outcome = yield from Txn(kv, catalog, request.datacenter).write(request.ops)
+    if outcome.errors:
+        yield from changes.undo_in_steps()
+    return outcome
 
 
 def _execute_catalog_verb(

@@ -244,6 +244,14 @@ class Watches:
         self._fire(topics, (), fired)
         yield from _notify(fired)
 
+    def fire_tree(self, prefix: str) -> Iterator[None]:
+        """Fire the watches on all keys under `prefix`, and on all prefixes that have keys in common with it."""
+        fired: list[_Signal] = []
+        self._keys.fire([key for key in self._keys.names() if str(key).startswith(prefix)], fired)
+        watched = map(str, self._prefixes.names())
+        self._prefixes.fire([each for each in watched if each.startswith(prefix) or prefix.startswith(each)], fired)
+        return _notify(fired)
+
     def fire_all(self) -> Iterator[None]:
         """Fire all watches, because the whole state was replaced."""
         self.restores += 1

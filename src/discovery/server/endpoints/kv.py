@@ -58,6 +58,12 @@ class LockDelays:
         if len(self._until) > _MAX_EXPIRED:
             self._until = {key: until for key, until in self._until.items() if until > now}
 
+    def list_remaining(self) -> dict[str, int]:
+        """Return the remaining delay of each key in nanoseconds."""
+        self.update()
+        now = time.monotonic()
+        return {key: int((until - now) * 1e9) for key, until in self._until.items() if until > now}
+
     def is_delayed(self, key: str) -> bool:
         self.update()
         until = self._until.get(key)

@@ -20,6 +20,7 @@ from discovery.model.errors import (
     CertificateRateExceeded,
     DiscoveryError,
     InvalidRequest,
+    Moved,
     NoLeader,
     NoServers,
     NotFound,
@@ -404,7 +405,7 @@ def parse_error(text: str, status: int = 0) -> DiscoveryError:
 
     `status` is that of `RpcError`.
     """
-    if status == InvalidRequest.status:
+    if status in (InvalidRequest.status, Moved.status):
         # The text may quote the request, so its words must not decide.
         return RemoteError(text, status=status)
     for not_found_text in _NOT_FOUND_TEXTS:

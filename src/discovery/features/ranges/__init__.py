@@ -1,0 +1,24 @@
+"""Ranges: Raft groups of their own for parts of the KV store."""
+
+from typing import Any, Final
+
+from discovery.model.capabilities import Capability
+from discovery.model.feature import Feature
+from discovery.model.methods import Method
+
+from . import schema
+
+_METHODS: Final[tuple[Method[Any, Any], ...]] = ()
+
+RANGES: Final = Capability(
+    "ranges", commands=schema.COMMANDS, methods=_METHODS, sections=tuple(name for name, _ in schema.SECTIONS.values())
+)
+
+FEATURE: Final = Feature(
+    package=__name__,
+    commands=schema.COMMANDS,
+    needs_space=lambda command: isinstance(command, schema.Load | schema.WithSessions),
+    sections=schema.SECTIONS,
+    methods=_METHODS,
+    capabilities=(RANGES,),
+)

@@ -1,0 +1,224 @@
+"""Replicated state of ranges. `schema.py` describes the commands.
+
+The main group and the ranges have the same `State`. `owner.py` decides which keys a group serves, `source.py` and `target.py`
+have the two sides of a move, and `table.py` has the range table.
+"""
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from discovery.features.ranges import schema as s
+from discovery.features.ranges.spans import Ownership
+from discovery.model import commands as c
+from discovery.model.errors import Moved, RequestFailed
+from discovery.model.feature import Schema
+from discovery.model.query import QueryResult
+from discovery.state.database import Database
+from discovery.state.features import CoreTables, FeatureState, Handler, Section, table_section
+from discovery.state.snapshot import Releasable, Rows
+from discovery.state.store import StateStore
+from discovery.state.tables import Steps
+from discovery.state.txn import TxnOutcome, apply_txn
+
+from .owner import GROUP, Owner
+from .source import CHUNK_KEYS, Source
+from .table import TABLE, StoredTable
+from .target import Target, store_copy
+
+__all__ = ["GROUP", "TABLE", "State", "create_range_store"]
+
+
+class State(FeatureState):
+    """What one Raft group stores about ranges."""
+
+    def __init__(self, core: CoreTables) -> None:
+        super().__init__(core)
+        self.stored_table = StoredTable(core)
+        self._core = core
+        self._owner = Owner(core)
+        self._source, self._target = Source(core, self._owner), Target(core, self._owner)
+
+    def become_range(self) -> None:
+        """Make this the state of a range, which owns nothing at first. The state from a range's snapshot stays as it is."""
+        if self._owner.ownership.is_main:
+            self._owner.ownership = Ownership()
+            self._owner.install()
+
+    # --- Reads --------------------------------------------------------------------------------------------------------
+
+    @property
+    def table(self) -> s.RangeTable:
+        return self.stored_table.get()
+
+    def read_table(self) -> QueryResult[s.RangeTable]:
+        return self.stored_table.read()
+
+    @property
+    def ownership(self) -> Ownership:
+        return self._owner.ownership
+
+    @property
+    def status(self) -> s.MoveStatus:
+        return self._owner.status
+
+    @property
+    def move(self) -> s.Move | None:
+        """The move of `status`. None: there has been none, or it was dropped."""
+        return self._owner.move
+
+    @property
+    def size(self) -> int:
+        """Bytes of the keys and values of a range, with the loaded ones. The main group counts only the loaded ones."""
+        return self._owner.size + self._target.size
+
+    @property
+    def max_size(self) -> int:
+        return self._owner.max_size
+
+    def read_chunk(self, move_id: int, attempt: int, start: s.Cursor, max_keys: int = CHUNK_KEYS) -> s.Chunk | None:
+        """Return the source's chunk at a cursor, without `delays`. None: the attempt cannot go on, so begin a new one."""
+        return self._source.read_chunk(move_id, attempt, start, max_keys)
+
+    def require_ownership(self, prefix: str, expected: Ownership) -> None:
+        """Raise `Moved` unless the group owns exactly the same keys under `prefix` as `expected`."""
+        if self.ownership.under(prefix) != expected.under(prefix):
+            raise Moved(f'keys under "{prefix}" have moved between Raft groups, try again')
+
+    # --- Commands -----------------------------------------------------------------------------------------------------
+
+    def handlers(self) -> Mapping[type, Handler]:
+        return {
+            s.SetTable: self.stored_table.set,
+            s.Publish: self.stored_table.publish,
+            s.Begin: self._begin,
+            s.Load: self._load,
+            s.Freeze: self._source.freeze,
+            s.Abort: self._source.abort,
+            s.Release: self._source.release,
+            s.Own: self._target.own,
+            s.Drop: self._drop,
+            s.RaiseIndex: self._raise_index,
+            s.DeletePart: self._delete_part,
+            s.WithSessions: self._write_with_sessions,
+            s.EndSession: self._end_session,
+            s.SetMaxSize: self._set_max_size,
+        }
+
+    def _can_start(self, move_id: int, attempt: int) -> bool:
+        """Return whether an attempt is later than all known ones, and its move has not ended here."""
+        status = self.status
+        if move_id != status.move_id:
+            return move_id > status.move_id
+        return attempt > status.attempt and status.phase not in (s.RELEASED, s.OWNED, s.DROPPED)
+
+    def _end_attempt(self) -> Steps[None]:
+        """Give up the present attempt, if there is one, as its source or its target."""
+        yield from self._source.abort(s.Abort(self.status.move_id, self.status.attempt))
+        yield from self._target.discard()
+        self._owner.take_sessions()
+
+    def _begin(self, command: s.Begin) -> Steps[s.MoveStatus]:
+        move = command.move
+        if self._can_start(move.id, command.attempt):
+            if not self.ownership.owns_span(move.span):
+                raise RequestFailed(f"move {move.id} cannot begin: its source does not own the keys {move.span}")
+            yield from self._end_attempt()
+            self._source.begin(move, command.attempt)
+        return self.status
+
+    def _load(self, command: s.Load) -> Steps[s.MoveStatus]:
+        move, chunk = command.move, command.chunk
+        if chunk.start == s.Cursor() and self._can_start(move.id, command.attempt):
+            if not self.ownership.lacks_span(move.span):
+                raise RequestFailed(f"move {move.id} cannot be loaded: its target already owns keys {move.span}")
+            yield from self._end_attempt()
+            self._target.begin(move, command.attempt)
+        if self._owner.is_in(move.id, command.attempt, s.LOADING) and chunk.start == self.status.cursor:
+            yield from self._target.load(chunk)
+        return self.status
+
+    def _drop(self, command: s.Drop) -> Steps[s.MoveStatus]:
+        if self._can_start(command.move_id, self.status.attempt + 1):
+            yield from self._end_attempt()
+            self._owner.move = None
+            self._owner.set_phase(command.move_id, 0, s.DROPPED)
+        return self.status
+
+    def _raise_index(self, command: s.RaiseIndex) -> int:
+        self.changes.index = max(self.changes.index, command.index)
+        return self.changes.index
+
+    def _delete_part(self, command: s.DeletePart) -> Steps[bool]:
+        self.require_ownership(command.prefix, command.expected)
+        self._owner.check_not_frozen(command.prefix, is_tree=True)
+        # Nothing can fail from here on, and a journal of a million keys is expensive.
+        self.changes.recording = False
+        return self._core.kv.delete_tree(command.prefix)
+
+    def _write_with_sessions(self, command: s.WithSessions) -> Steps[bool | TxnOutcome]:
+        core, write = self._core, command.command
+        for session in () if self.ownership.is_main else command.sessions:
+            store_copy(core, session)
+        if isinstance(write, c.Txn):
+            return (yield from apply_txn(core.kv, core.catalog, core.changes, write.request))
+        result = core.kv.apply(write)
+        return result if isinstance(result, bool) else (yield from result)
+
+    def _end_session(self, command: s.EndSession) -> Steps[None]:
+        if not self.ownership.is_main:
+            yield from self._core.sessions.destroy(command.session_id)
+
+    def _set_max_size(self, command: s.SetMaxSize) -> None:
+        self._owner.max_size = command.max_size
+
+    # --- Snapshots ----------------------------------------------------------------------------------------------------
+
+    def sections(self) -> Mapping[str, Section]:
+        return {
+            "range_table": self.stored_table.section,
+            "range_move_sessions": table_section(self._owner.sessions, lambda row: row.id),
+        }
+
+    def capture(self) -> tuple[Mapping[str, Rows], list[Releasable]]:
+        owner, loaded, changed = self._owner, self._target.rows.view(), self._owner.changed_keys.copy()
+        row = s.GroupRow(
+            ownership=owner.ownership,
+            size=owner.size,
+            max_size=owner.max_size,
+            status=owner.status,
+            move=owner.move,
+            delays=owner.delays,
+        )
+        rows = [row] if owner.status.move_id or owner.max_size else []
+        sections = {"range_group": lambda: rows, "range_changed_keys": lambda: changed, "range_loaded_rows": loaded.rows}
+        return {**super().capture()[0], **sections}, [loaded]
+
+    def load(self, section: str, rows: list[Any]) -> None:
+        owner = self._owner
+        if section == "range_group":
+            (row,) = rows
+            owner.ownership, owner.size, owner.max_size = row.ownership, row.size, row.max_size
+            owner.status, owner.move, owner.delays = row.status, row.move, row.delays
+            owner.install()
+        elif section == "range_changed_keys":
+            owner.changed_keys += rows
+        elif section == "range_loaded_rows":
+            self._target.load_snapshot_rows(rows)
+        else:
+            super().load(section, rows)
+
+    def verify(self, section: str, rows: list[Any]) -> None:
+        if section not in ("range_changed_keys", "range_loaded_rows"):
+            self.load(section, rows)
+
+    def release(self) -> Iterator[None]:
+        return self._target.discard()
+
+
+def create_range_store(schema: Schema) -> StateStore:
+    """Return the store for a replica of a range. It serves no key until a move gives it a span."""
+    return StateStore(schema, _prepare_range)
+
+
+def _prepare_range(database: Database) -> None:
+    database.feature(State).become_range()

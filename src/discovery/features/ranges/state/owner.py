@@ -1,0 +1,105 @@
+"""The keys that a group serves: the checks that its KV store makes for each read and write."""
+
+import weakref
+from typing import Final
+
+from discovery.features.ranges.schema import COPYING, FROZEN, LockDelay, Move, MoveStatus
+from discovery.features.ranges.spans import Ownership, Span
+from discovery.model.errors import Moved, RequestFailed
+from discovery.model.records import DirEntry, Session
+from discovery.state.features import CoreTables
+from discovery.state.tables import Table
+from discovery.state.txn import TREE_VERBS
+
+GROUP: Final = ("range-group",)
+"""Topic that changes with the phase of a move, and so with the ownership."""
+MAX_CHANGED_KEYS: Final = 5_000_000
+"""Number of changes at which an attempt fails. It limits the memory of a source whose target does not load them."""
+_GROWING_VERBS: Final = frozenset({"set", "cas", "lock"})
+
+
+def entry_size(entry: DirEntry | None) -> int:
+    """Return what an entry counts towards the size of a range: the lengths of its key and its value."""
+    return 0 if entry is None else len(entry.key) + len(entry.value or b"")
+
+
+class Owner:
+    """Implementation of `KeyOwner`, with the state that both sides of a move share. Changes of its attributes have no undo."""
+
+    def __init__(self, core: CoreTables) -> None:
+        self.ownership = Ownership(is_main=True)
+        self.size = 0
+        """Sum of `entry_size` in a range. The main group does not count."""
+        self.max_size = 0
+        self.status = MoveStatus()
+        self.move: Move | None = None
+        self.changed_keys: list[str] = []
+        """At a source: the key of each change in the span since `Begin`."""
+        self.delays: list[LockDelay] = []
+        """At a target: the lock-delays that start with `Own`."""
+        self.sessions: Table[str, Session] = Table(core.changes)
+        """At a source: the ended sessions that still hold frozen locks. At a target: the sessions of the loaded locks."""
+        self._outgoing: Span | None = None
+        self._changes, self._topics = core.changes, core.topics
+        # The KV store refers to this object, and a cycle would keep a replaced state in memory.
+        self._kv = weakref.proxy(core.kv)
+
+    def install(self) -> None:
+        """Make the KV store call the checks. A main group that has all keys and no move needs none."""
+        self._outgoing = self.move.span if self.move and self.status.phase in (COPYING, FROZEN) else None
+        self._kv.owner = self if self._outgoing or self.ownership != Ownership(is_main=True) else None
+
+    def set_phase(self, move_id: int, attempt: int, phase: str) -> MoveStatus:
+        """Enter a phase at the index of the current command."""
+        self.status = MoveStatus(move_id=move_id, attempt=attempt, phase=phase, index=self._changes.index)
+        self._topics.touch(GROUP)
+        self.install()
+        return self.status
+
+    def is_in(self, move_id: int, attempt: int, *phases: str) -> bool:
+        """Return whether an attempt is the present one, and in one of `phases`."""
+        return (self.status.move_id, self.status.attempt) == (move_id, attempt) and self.status.phase in phases
+
+    def take_sessions(self) -> list[Session]:
+        """Remove all of `sessions`, and return them by id."""
+        taken = [self.sessions.rows[session_id] for session_id in sorted(self.sessions.rows)]
+        for session in taken:
+            self.sessions.remove(session.id)
+        return taken
+
+    def check_not_frozen(self, key: str, *, is_tree: bool) -> None:
+        """Raise `Moved` if a key, or any key with this prefix, is frozen."""
+        span = self._outgoing
+        if span is not None and self.status.phase == FROZEN and (span.under(key) if is_tree else key in span):
+            raise Moved(f"the keys {span} are moving to another Raft group, try again")
+
+    # --- KeyOwner -----------------------------------------------------------------------------------------------------
+
+    def check_read(self, key: str, *, is_tree: bool) -> None:
+        """Raise `Moved` unless the group owns a key, or all keys with this prefix."""
+        if not (self.ownership.owns_tree(key) if is_tree else self.ownership.owns(key)):
+            raise Moved(f'another Raft group serves {"keys under" if is_tree else "the key"} "{key}", try again')
+
+    def check_write(self, verb: str, key: str, value: bytes | None) -> None:
+        """Raise `Moved` for keys that are not owned or are frozen, and `RequestFailed` for new data in a full range."""
+        is_tree = verb in TREE_VERBS
+        self.check_read(key, is_tree=is_tree)
+        self.check_not_frozen(key, is_tree=is_tree)
+        is_full = 0 < self.max_size <= self.size
+        if is_full and verb in _GROWING_VERBS and len(key) + len(value or b"") > entry_size(self._kv.rows.get(key)):
+            raise RequestFailed(
+                f'no space for new data: the range of "{key}" has {self.size} bytes, the limit is {self.max_size}; '
+                'delete keys, or raise the limit with "range update -max-size"'
+            )
+
+    def defers_release(self, key: str, session: Session) -> bool:
+        if self._outgoing is None or self.status.phase != FROZEN or key not in self._outgoing:
+            return False
+        self.sessions.put(session.id, session)
+        return True
+
+    def on_change(self, key: str, old: DirEntry | None, new: DirEntry | None) -> None:
+        if not self.ownership.is_main:
+            self.size += entry_size(new) - entry_size(old)
+        if self._outgoing is not None and key in self._outgoing and len(self.changed_keys) < MAX_CHANGED_KEYS:
+            self.changed_keys.append(key)
