@@ -1,13 +1,17 @@
 """Results of queries on the state store."""
 
 import random
-from typing import Final, Generic, TypeVar
+from typing import Any, Final, Generic, TypeVar
 
 import msgspec
+from msgspec.structs import replace
 
 T = TypeVar("T")
 
 _JITTER_FRACTION: Final = 16
+_DEFAULT_WAIT_SECONDS: Final = 300.0
+_MAX_WAIT_SECONDS: Final = 600.0
+_MIN_WAIT_SECONDS: Final = 0.001
 
 Topic = tuple[str, ...]
 """Part of the state that a watch can observe: a table, or an object in it, such as `("kv", key)`, `("kv-prefix", prefix)` or
@@ -30,3 +34,20 @@ def draw_wait(requested: float, rng: random.Random, *, default: float, limit: fl
     """Return the seconds for which a blocking query waits, with Consul's random addition. A request for 0 gets `default`."""
     wait = min(requested, limit) if requested > 0 else default
     return wait + rng.uniform(0, wait / _JITTER_FRACTION)
+
+
+def is_blocking(request: object) -> bool:
+    return getattr(request, "min_query_index", 0) > 0
+
+
+def get_wait_seconds(request: Any) -> float:
+    """Return the time for which a server may delay the reply to a blocking query."""
+    return float(min(request.max_query_time / 1e9 or _DEFAULT_WAIT_SECONDS, _MAX_WAIT_SECONDS))
+
+
+def reduce_wait(request: Any, elapsed_seconds: float) -> Any:
+    """Return the request with which a blocking query continues after `elapsed_seconds`. Other requests stay as they are."""
+    if not is_blocking(request):
+        return request
+    remaining_seconds = max(get_wait_seconds(request) - elapsed_seconds, _MIN_WAIT_SECONDS)
+    return replace(request, max_query_time=int(remaining_seconds * 1e9))

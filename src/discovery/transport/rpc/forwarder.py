@@ -31,6 +31,7 @@ from discovery.model.errors import (
     ViewInvalid,
 )
 from discovery.model.methods import STATUS_LEADER, Method, Reply, Request
+from discovery.model.query import get_wait_seconds, is_blocking, reduce_wait
 from discovery.model.records import Record
 from discovery.model.requests import DCSpecificRequest, ServiceSpecificRequest, ServiceUpdate, SubscribeRequest
 from discovery.tasks import LARGE_GROUP, BackgroundTasks, cancel_task, replace_outcomes, start_task
@@ -46,9 +47,6 @@ _CALL_TIMEOUT_SECONDS: Final = 60.0
 """Time limit for a call that is not a blocking query."""
 _BLOCKING_QUERY_MARGIN_SECONDS: Final = 10.0
 """Time that a blocking query may take in addition to its wait time."""
-_DEFAULT_WAIT_SECONDS: Final = 300.0
-_MAX_WAIT_SECONDS: Final = 600.0
-_MIN_WAIT_SECONDS: Final = 0.001
 LOOKUP_ATTEMPT_SECONDS: Final = 0.4
 """Time after which a lookup is also sent to the next server."""
 MOVE_SECONDS = 300.0
@@ -159,7 +157,7 @@ class _Sender:
 
     def _send(self, address: str, method: Method[Any, Reply], request: Any) -> Awaitable[Reply]:
         # A blocking query or a request to a different datacenter would delay the replies to all others in its batch.
-        if method.batched and request.datacenter == self._datacenter and not _is_blocking(request):
+        if method.batched and request.datacenter == self._datacenter and not is_blocking(request):
             return self._batches.call(address, method, request)
         return self._pool.call(address, method, request, timeout=compute_timeout(request))
 
@@ -243,9 +241,9 @@ class Forwarder(_Sender):
             except _Retry as retry:
                 self._servers.demote(address)
                 tried.add(address)
-                if _is_blocking(request) and not retry.pause:
+                if is_blocking(request) and not retry.pause:
                     deadline += loop.time() - started
-                    request = _reduce_wait(request, loop.time() - started)
+                    request = reduce_wait(request, loop.time() - started)
                 if retry.pause or self._servers.first() in tried:
                     if loop.time() >= deadline:
                         raise retry.error from None
@@ -381,23 +379,9 @@ def _set_datacenter(request: Request, datacenter: str) -> Request:
 
 def compute_timeout(request: Any) -> float:
     """Return the time limit of a call in seconds. For a blocking query, it includes the wait time and its jitter."""
-    if _is_blocking(request):
-        return _get_wait_seconds(request) * 17 / 16 + _BLOCKING_QUERY_MARGIN_SECONDS
+    if is_blocking(request):
+        return get_wait_seconds(request) * 17 / 16 + _BLOCKING_QUERY_MARGIN_SECONDS
     return _CALL_TIMEOUT_SECONDS
-
-
-def _is_blocking(request: Any) -> bool:
-    return getattr(request, "min_query_index", 0) > 0
-
-
-def _get_wait_seconds(request: Any) -> float:
-    """Return the time for which a server may delay the reply to a blocking query."""
-    return float(min(request.max_query_time / 1e9 or _DEFAULT_WAIT_SECONDS, _MAX_WAIT_SECONDS))
-
-
-def _reduce_wait(request: Request, elapsed_seconds: float) -> Request:
-    remaining_seconds = max(_get_wait_seconds(request) - elapsed_seconds, _MIN_WAIT_SECONDS)
-    return msgspec.structs.replace(request, max_query_time=int(remaining_seconds * 1e9))
 
 
 def parse_error(text: str, status: int = 0) -> DiscoveryError:

@@ -1,0 +1,27 @@
+"""A group's part of a list over several groups. Each function raises `Moved` unless the group owns what the router expects."""
+
+from discovery.features.ranges.routing_schema import PartRequest
+from discovery.features.ranges.state import State
+from discovery.model.query import QueryResult
+from discovery.model.records import DirEntry
+from discovery.state.chunks import Chunks
+from discovery.state.store import StateStore
+
+
+def read_index(store: StateStore, request: PartRequest) -> QueryResult[int]:
+    """Return the group's counter, with the index of the last change under the prefix."""
+    store.feature(State).require_ownership(request.prefix, request.expected)
+    latest = store.kv.read_index(request.prefix)
+    return QueryResult(latest.index, store.index, latest.topics)
+
+
+def list_entries(store: StateStore, request: PartRequest) -> QueryResult[Chunks[DirEntry]]:
+    """Return the entries, with the group's counter as the index."""
+    store.feature(State).require_ownership(request.prefix, request.expected)
+    return QueryResult(store.index, store.kv.list_in_chunks(request.prefix, is_part=True).value, ())
+
+
+def list_keys(store: StateStore, request: PartRequest) -> QueryResult[Chunks[str]]:
+    """Return the keys, each cut after the separator, with the group's counter as the index."""
+    store.feature(State).require_ownership(request.prefix, request.expected)
+    return QueryResult(store.index, store.kv.keys_in_chunks(request.prefix, request.separator, is_part=True).value, ())

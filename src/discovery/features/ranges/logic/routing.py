@@ -1,0 +1,257 @@
+"""Execution of requests for keys in the groups that own them.
+
+The table is only a hint. A group that does not serve a key replies `Moved`, and the router tries again. It repeats a request
+only after `Moved` and `NoLeader`, which both mean that nothing was executed.
+
+Each group counts its own indexes, so a list over several groups takes two rounds:
+
+1. Ask each group for the index of its last change under the prefix. The highest is the index of the result.
+2. Raise the counter of each group to that index, and only then read there.
+
+Every change that the result lacks thus has a higher index than the result. A stale read may fail to raise a counter, or read at a
+replica that is behind. Its index is then the lowest counter at which it has read.
+"""
+
+from bisect import bisect_left
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from operator import attrgetter
+from typing import Any, Final, Protocol
+
+from msgspec.structs import replace
+
+from discovery.features.ranges import routing_schema as s
+from discovery.features.ranges.schema import RangeTable
+from discovery.features.ranges.spans import MAIN, Ownership, Span, join_spans
+from discovery.model import methods
+from discovery.model.errors import DiscoveryError, NoLeader, RequestFailed, is_moved
+from discovery.model.go_text import go_quote
+from discovery.model.methods import Method
+from discovery.model.query import reduce_wait
+from discovery.model.requests import QueryOptions
+
+from .routes import Routes, get_key
+
+_FIRST_PAUSE_SECONDS: Final = 0.01
+_MAX_PAUSE_SECONDS: Final = 0.2
+_LONG_ATTEMPT_SECONDS: Final = 1.0
+"""Time after which a blocking query counts as having waited for a change, and not for a leader."""
+_STALE_WAIT_NS: Final = 10**9
+
+Call = tuple[int, Method[Any, Any], Any]
+"""Id of a group, method and request."""
+Execute = Callable[[Method[Any, Any], Any], Awaitable[Any]]
+Divide = Callable[[Execute, Method[Any, Any], Any], Awaitable[Any]]
+
+
+class Groups(Protocol):
+    """The router's access to all groups, and to the time in seconds."""
+
+    @property
+    def table(self) -> RangeTable:
+        """Latest table that this agent knows. It is the same object until it changes."""
+
+    def now(self) -> float: ...
+    async def pause(self, seconds: float) -> None: ...
+    async def call(self, group: int, method: Method[Any, Any], request: Any) -> Any:
+        """Execute a request in one group. Raises `DiscoveryError`. Only the main group waits for a leader by itself."""
+
+    async def call_all(self, calls: Sequence[Call]) -> list[Any]:
+        """Execute calls concurrently. Return the reply or the `DiscoveryError` of each."""
+
+    async def call_first(self, calls: Sequence[Call]) -> None:
+        """Execute calls concurrently until one of them ends, also with an error."""
+
+
+class _NotExecuted(NoLeader):
+    """Failure after which the router tries again."""
+
+
+class Router:
+    """Executes the methods in `ROUTED_METHODS`, and waits up to `hold_seconds` for groups that do not serve a key.
+
+    A request for a single group is checked there. One for several groups passes through `divide`, which must check its token.
+    """
+
+    def __init__(
+        self, groups: Groups, hold_seconds: float, divide: Divide = lambda execute, method, request: execute(method, request)
+    ) -> None:
+        self._groups = groups
+        self._hold_seconds = hold_seconds
+        self._divide = divide
+        self._routes = Routes(groups.table)
+
+    @property
+    def routes(self) -> Routes:
+        """Routes according to the latest table."""
+        if self._routes.table is not self._groups.table:
+            self._routes = Routes(self._groups.table)
+        return self._routes
+
+    async def execute(self, method: Method[Any, Any], request: Any) -> Any:
+        """Return the reply to a request. Raises `NoLeader` after the hold time, and any `DiscoveryError` of the method."""
+
+        async def attempt(routes: Routes, request: Any) -> Any:
+            group = routes.find_group(method, request)
+            if group is None:
+                return await self._divide(self._execute_divided, method, request)
+            try:
+                return await self._groups.call(group, method, request)
+            except DiscoveryError as error:
+                raise _classify(routes, group, error) from None
+
+        return await self._repeat(attempt, request)
+
+    async def _execute_divided(self, method: Method[Any, Any], request: Any) -> Any:
+        if method == methods.KVS_APPLY:
+            return await self._delete_tree(request.dir_ent.key)
+        return await self._repeat(lambda routes, request: self._list(routes, method, request), request)
+
+    async def _repeat(self, attempt: Callable[[Routes, Any], Awaitable[Any]], request: Any) -> Any:
+        """Call `attempt` until it is executed. A blocking query keeps the end of its wait."""
+        clock, pause, after_moves = self._groups.now, _FIRST_PAUSE_SECONDS, False
+        deadline = clock() + self._hold_seconds
+        while True:
+            started = clock()
+            try:
+                return await attempt(Routes(self._groups.table, after_moves=True) if after_moves else self.routes, request)
+            except _NotExecuted as failure:
+                if _has_time_to_wait(request) and clock() - started > _LONG_ATTEMPT_SECONDS:
+                    deadline = clock() + self._hold_seconds
+                if clock() >= deadline:
+                    raise NoLeader(failure.reason) from None
+                # The target serves a span before the table says so, which needs a leader of the main group.
+                after_moves = not after_moves and bool(self._groups.table.moves)
+            await self._groups.pause(pause)
+            pause = min(2 * pause, _MAX_PAUSE_SECONDS)
+            request = reduce_wait(request, clock() - started)
+
+    async def _call_all(self, routes: Routes, method: Method[Any, Any], requests: Mapping[int, Any]) -> dict[int, Any]:
+        """Return the reply of each group to its request. Raises the first error."""
+        outcomes = await self._groups.call_all([(group, method, request) for group, request in requests.items()])
+        for group, outcome in zip(requests, outcomes, strict=True):
+            if isinstance(outcome, DiscoveryError):
+                raise _classify(routes, group, outcome)
+        return dict(zip(requests, outcomes, strict=True))
+
+    # --- Lists ---
+
+    async def _list(self, routes: Routes, method: Method[Any, Any], request: Any) -> Any:
+        prefix = get_key(method, request)
+        common = s.PartRequest(
+            prefix=prefix,
+            separator=request.seperator if method == methods.KVS_LIST_KEYS else "",
+            allow_stale=request.allow_stale,
+            require_consistent=request.require_consistent,
+        )
+        parts = {group: replace(common, expected=owned) for group, owned in routes.find_owners(prefix).items()}
+        indexes, wait_ns = await self._call_all(routes, s.PART_INDEX, parts), request.max_query_time
+        if max(each.index for each in indexes.values()) > request.min_query_index:
+            reply = await self._read(routes, method, parts, indexes)
+            if reply.index > request.min_query_index:
+                return reply
+            # A stale read has not raised a counter. Without a wait, its client would repeat it at once, again and again.
+            wait_ns = min(wait_ns or _STALE_WAIT_NS, _STALE_WAIT_NS)
+        # Each group waits for its own next change, because the index of the client may be above its counter.
+        await self._groups.call_first(
+            [
+                (group, s.PART_INDEX, replace(part, min_query_index=indexes[group].index, max_query_time=wait_ns))
+                for group, part in parts.items()
+            ]
+        )
+        return await self._read(routes, method, parts, await self._call_all(routes, s.PART_INDEX, parts))
+
+    async def _read(
+        self, routes: Routes, method: Method[Any, Any], parts: Mapping[int, s.PartRequest], indexes: Mapping[int, s.PartIndex]
+    ) -> Any:
+        """Execute the second round, and return the reply."""
+        index = max(each.index for each in indexes.values())
+        await self._raise_counters(routes, indexes, index, is_optional=any(part.allow_stale for part in parts.values()))
+        is_keys = method == methods.KVS_LIST_KEYS
+        replies = await self._call_all(routes, s.PART_KEYS if is_keys else s.PART_ENTRIES, parts)
+        field = "keys" if is_keys else "entries"
+        lists = {group: getattr(reply, field) or [] for group, reply in replies.items()}
+        return replace(
+            next(iter(replies.values())),
+            index=min(index, *(each.index for each in replies.values())),
+            last_contact=max(each.last_contact for each in replies.values()),
+            known_leader=all(each.known_leader for each in replies.values()),
+            **{field: _merge(parts, lists, str if is_keys else attrgetter("key")) or None},
+        )
+
+    async def _raise_counters(self, routes: Routes, indexes: Mapping[int, s.PartIndex], index: int, *, is_optional: bool) -> None:
+        request = s.RaiseRequest(index=index, is_optional=is_optional)
+        behind = [group for group, each in indexes.items() if each.counter < index]
+        if is_optional:
+            await self._groups.call_all([(group, s.RAISE_INDEX, request) for group in behind if indexes[group].known_leader])
+            return
+        outcomes = await self._groups.call_all([(group, s.RAISE_INDEX, request) for group in behind])
+        for group, outcome in zip(behind, outcomes, strict=True):
+            if isinstance(outcome, DiscoveryError):
+                # To repeat this write does no harm, so a read need not fail because its outcome is unknown.
+                raise _NotExecuted(f"{routes.describe(group)} did not raise its index: {outcome}")
+
+    # --- Deletion of a tree ---
+
+    async def _delete_tree(self, prefix: str) -> bool:
+        """Delete the keys under a prefix, each of them once. Raises `DiscoveryError`, which names the parts that may remain."""
+        done: list[Span] = []
+
+        async def attempt(routes: Routes, _request: None) -> bool:
+            # The main group comes last: a span that returns to it meanwhile is then deleted together with its other keys.
+            for group, owned in _list_remaining(routes, prefix, done).items():
+                if any(owned.owns(span.start) or (group != MAIN and owned.spans[0].intersect(span)) for span in done):
+                    raise RequestFailed(f"keys that were already deleted have moved to {routes.describe(group)}")
+                await self._call_all(routes, s.DELETE_PART, {group: s.DeletePartRequest(prefix=prefix, expected=owned)})
+                done.extend(() if group == MAIN else owned.spans)
+            return True
+
+        try:
+            return bool(await self._repeat(attempt, None))
+        except DiscoveryError as error:
+            if not done:
+                raise
+            remaining = ", ".join(map(self.routes.describe, _list_remaining(self.routes, prefix, done)))
+            # Agents repeat a request whose error has the text of `NoLeader`.
+            cause = error.reason if isinstance(error, NoLeader) else error.text
+            raise RequestFailed(
+                f"The tree {go_quote(prefix)} was deleted only in part: {cause or 'the main group has no leader'}."
+                f" Its keys may remain in {remaining}. Repeat the request."
+            ) from None
+
+
+def _classify(routes: Routes, group: int, error: DiscoveryError) -> DiscoveryError:
+    """Return `_NotExecuted` if the router has to try again after an error of a group, else the error."""
+    if is_moved(error):
+        return _NotExecuted(f"a move of keys from or to {routes.describe(group)} has not ended; try again")
+    if isinstance(error, NoLeader) and group != MAIN:
+        return _NotExecuted(f"{routes.describe(group)} has no leader; see `discovery range list`")
+    return error
+
+
+def _has_time_to_wait(request: object) -> bool:
+    """Return whether a request is a blocking query whose wait is not over. `reduce_wait` leaves a millisecond at least."""
+    return isinstance(request, QueryOptions) and request.min_query_index > 0 and not 0 < request.max_query_time <= 10**6
+
+
+def _list_remaining(routes: Routes, prefix: str, done: Sequence[Span]) -> dict[int, Ownership]:
+    deleted = Ownership(False, join_spans(done))
+    owners = routes.find_owners(prefix).items()
+    return {group: owned for group, owned in owners if group == MAIN or not all(map(deleted.owns_span, owned.spans))}
+
+
+def _merge(parts: Mapping[int, s.PartRequest], lists: Mapping[int, list[Any]], key_of: Callable[[Any], str]) -> list[Any]:
+    """Return the entries or keys of all groups in order. A key that is cut at a separator may come from several groups."""
+
+    def list_pieces() -> Iterator[list[Any]]:
+        others, position = lists.get(MAIN, []), 0
+        for group, part in parts.items():
+            if group != MAIN:
+                start, position = position, bisect_left(others, part.expected.spans[0].start, key=key_of)
+                yield others[start:position]
+                yield lists[group]
+        yield others[position:]
+
+    merged: list[Any] = []
+    for piece in list_pieces():
+        merged += piece[1:] if merged and piece and merged[-1] == piece[0] else piece
+    return merged

@@ -1,0 +1,56 @@
+"""RPC methods by which a server executes a request that concerns several groups, and by which client agents get the table."""
+
+from typing import Final
+
+from discovery.model.methods import Method
+from discovery.model.requests import Empty, IndexedDirEntries, IndexedKeyList, QueryMeta, QueryOptions, Request
+
+from .schema import RangeTable
+from .spans import Ownership
+
+
+class PartRequest(QueryOptions, frozen=True, kw_only=True):
+    """Query for a group's keys under `prefix`. It fails with `Moved` unless the group owns exactly `expected` there."""
+
+    prefix: str = ""
+    separator: str = ""
+    expected: Ownership = Ownership()
+
+
+class PartIndex(QueryMeta, frozen=True, kw_only=True):
+    """`index` is that of the last change under the prefix. `counter` is the group's state index, or an earlier one."""
+
+    counter: int = 0
+
+
+class RaiseRequest(Request, frozen=True, kw_only=True):
+    """Rise of a group's state index. `is_optional`: the caller can go on without it, and must not be kept waiting for long."""
+
+    index: int = 0
+    is_optional: bool = False
+
+
+class DeletePartRequest(Request, frozen=True, kw_only=True):
+    prefix: str = ""
+    expected: Ownership = Ownership()
+
+
+class RoutesRequest(QueryOptions, frozen=True, kw_only=True):
+    """Query of the client agent `node` for the range table."""
+
+    node: str = ""
+
+
+class RoutesReply(QueryMeta, frozen=True, kw_only=True):
+    table: RangeTable = RangeTable()
+
+
+PART_INDEX: Final = Method("Range.PartIndex", PartRequest, PartIndex, servers_only=True)
+PART_ENTRIES: Final = Method("Range.PartEntries", PartRequest, IndexedDirEntries, servers_only=True)
+PART_KEYS: Final = Method("Range.PartKeys", PartRequest, IndexedKeyList, servers_only=True)
+"""The `index` in the replies of these two is the state index at which the group has read."""
+RAISE_INDEX: Final = Method("Range.RaiseIndex", RaiseRequest, Empty, write=True, servers_only=True)
+DELETE_PART: Final = Method("Range.DeletePart", DeletePartRequest, bool, write=True, servers_only=True)
+ROUTES: Final = Method("Range.Routes", RoutesRequest, RoutesReply)
+
+METHODS: Final = (PART_INDEX, PART_ENTRIES, PART_KEYS, RAISE_INDEX, DELETE_PART, ROUTES)
