@@ -17,7 +17,7 @@ from discovery.features.etcd.state.errors import EtcdError
 from discovery.model import commands as c
 from discovery.model import records as m
 from discovery.model.duration import Duration
-from discovery.state.snapshot import FORMAT, InvalidSnapshot
+from discovery.state.snapshot import FORMAT, InvalidSnapshot, read_rows, split_snapshots
 from discovery.state.store import StateStore, verify_snapshot
 from tests.schema import SCHEMA
 
@@ -241,6 +241,18 @@ KEY = {"Key": "k", "Value": None, "Flags": 0, "LockIndex": 0, "CreateIndex": 1, 
 NODE = {"Node": "n", "Address": "", "ID": "", "Datacenter": "", "CreateIndex": 1, "ModifyIndex": 1}
 TOMBSTONE = {"name": "k", "index": 1}
 SERVICE = {"node": "n", "service": {"ID": "s", "Service": "s", "CreateIndex": 1, "ModifyIndex": 1}}
+
+
+@pytest.mark.parametrize("chunk_size", [1, 4, 7, 1000])
+def test_snapshots_of_backup_are_split_after_each_footer(chunk_size: int) -> None:
+    snapshots = [HEADER + frame(2, [KEY]) + ONE_ROW, HEADER + NO_ROWS, HEADER + frame(2, [KEY | {"Key": "a"}]) + ONE_ROW]
+    data = b"".join(snapshots)
+    chunks = [data[start : start + chunk_size] for start in range(0, len(data), chunk_size)]
+    assert [b"".join(each) for each in split_snapshots(chunks)] == snapshots
+    assert len(list(split_snapshots(chunks))) == len(snapshots)
+    assert [row.key for _, rows in read_rows(SCHEMA, chunks) for row in rows] == ["k", "a"]
+    with pytest.raises(InvalidSnapshot, match="the footer is missing"):
+        list(read_rows(SCHEMA, [*chunks, HEADER]))
 
 
 @pytest.mark.parametrize(

@@ -85,6 +85,8 @@ class Feature(NamedTuple):
     adjusting_key: str = ""
     """Configuration key with which its `settings.py` is asked for settings that replace the configured ones."""
 
+    has_external_data: bool = False
+    """Whether other processes hold a part of its replicated data, which backups must include (`server/external_data.py`)."""
     snapshot_format: SnapshotFormat | None = None
     """Snapshots of another program that it converts."""
 

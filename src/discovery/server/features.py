@@ -5,13 +5,15 @@ so, and otherwise with the first call of one of its methods, or when the state f
 """
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextvars import Context
 from types import ModuleType
 from typing import Any
 
 from discovery.state.store import StateStore
 from discovery.tasks import load_module
+
+from .external_data import ExternalData
 
 
 class ServerFeatures:
@@ -52,6 +54,14 @@ class ServerFeatures:
         """Return when all features that the state uses are installed."""
         while used := self._waiting.keys() & self._store.used_capabilities:
             await self.load(self._waiting[min(used)])
+
+    async def find_external_data(self, capabilities: Collection[str]) -> ExternalData | None:
+        """Return the external data of a state that uses `capabilities`. At most one feature has such data."""
+        for name, feature in self._features.items():
+            if feature.has_external_data and any(each.name in capabilities for each in feature.capabilities):
+                found: ExternalData = (await self.load(name)).external_data
+                return found
+        return None
 
     def notice_changes(self) -> None:
         """Let `run` install the features that the state has begun to use. Call it after each pass of apply."""

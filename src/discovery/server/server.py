@@ -164,7 +164,8 @@ class Server:
         )
         self.autopilot = self._create_autopilot()
         self.duties = self._create_leader_duties()
-        self._restores = Restores(self.replica, self.store, self.duties)
+        self._features = ServerFeatures(self.store, lambda module: module.install(self.context))
+        self._restores = Restores(self.replica, self.store, self.duties, self._features.find_external_data)
         self._guard = self._create_guard() if self.identities.enabled else None
         self._archive = self._create_archive()
         self.blocking_queries = BlockingQueries(
@@ -175,7 +176,6 @@ class Server:
             finish_entry=self.replica.finish_entry,
         )
         self._lock_delays = kv.LockDelays(self.replica, self.store)
-        self._features = ServerFeatures(self.store, lambda module: module.install(self.context))
         self.dispatcher = dispatcher = self._create_dispatcher()
         self.call, self.call_watched, self.read_now = dispatcher.call, dispatcher.call_watched, dispatcher.read_now
         self.leader_contact, self.confirm_consistency = dispatcher.leader_contact, dispatcher.confirm_consistency
@@ -404,6 +404,7 @@ class Server:
             forwarder=self._forwarder,
             no_leader_reason=self._no_leader_reason,
             restores=self._restores,
+            find_external_data=self._features.find_external_data,
             guard=self._guard,
         )
 

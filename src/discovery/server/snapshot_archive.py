@@ -18,10 +18,9 @@ from discovery.raft.messages import SnapshotMeta
 from discovery.server.leader.restores import Restores
 from discovery.server.replication.replica import Replica
 from discovery.server.replication.snapshots import Snapshots
-from discovery.state.snapshot import Snapshot
 from discovery.state.store import StateStore
 from discovery.storage.archive_file import ArchiveFile, require_space
-from discovery.tasks import MinimumRate, Pauses, run_in_steps
+from discovery.tasks import MinimumRate, run_in_steps
 from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.datacenters import DatacenterForwarder
 from discovery.transport.rpc.forwarder import as_discovery_errors
@@ -29,6 +28,7 @@ from discovery.transport.rpc.snapshots import restore_snapshot, save_snapshot
 from discovery.wire import archive
 
 from .access.guard import Guard
+from .external_data import FindExternalData
 
 _MAX_DOWNLOADS: Final = 4
 """Archives that clients receive at once. Each keeps the rows in memory that are changed or deleted meanwhile."""
@@ -128,6 +128,7 @@ class SnapshotArchive:
         forwarder: DatacenterForwarder,
         no_leader_reason: Callable[[], str],
         restores: Restores,
+        find_external_data: FindExternalData,
         guard: Guard | None = None,
     ) -> None:
         self._datacenter = datacenter
@@ -138,6 +139,7 @@ class SnapshotArchive:
         self._forwarder = forwarder
         self._no_leader_reason = no_leader_reason
         self._restores = restores
+        self._find_external_data = find_external_data
         self._guard = guard
         self._archives = ArchiveReceiver(store.schema, directory)
         self._downloads = asyncio.Semaphore(_MAX_DOWNLOADS)
@@ -174,21 +176,32 @@ class SnapshotArchive:
 
         Raises `RequestFailed`.
         """
+        if external := await self._find_external_data(self._store.used_capabilities):
+            await external.wait_until_stable()
         position, view = await self._snapshots.capture()
-        drops = self._store.drops
-        try:
-            meta = _describe(position, view.index, await _measure(view))
-            last_contact = int(self._replica.last_contact() * 1e9)
-            await sink.start(QueryMeta(index=view.index, known_leader=self._replica.known_leader, last_contact=last_contact))
-            pieces, rate = archive.pack(meta, view.chunks()), MinimumRate()
-            while piece := await asyncio.to_thread(next, pieces, b""):
+        drops, rate = self._store.drops, MinimumRate()
+
+        async def send(pieces: Iterator[bytes]) -> None:
+            async for piece in _iterate_in_thread(pieces):
                 if self._store.drops != drops:
                     # The view would keep the whole old state in memory.
                     raise RequestFailed("the state was replaced while the snapshot was saved, try again")
                 if not await rate.wait(sink.write(piece), len(piece)):
                     raise RequestFailed(f"the snapshot is read too slowly, expected {rate.BYTES_PER_SECOND} bytes per second")
-        finally:
-            await run_in_steps(view.release())
+
+        async with AsyncExitStack() as views:
+            views.push_async_callback(run_in_steps, view.release())
+            external = await self._find_external_data(view.capabilities)
+            attachment = await views.enter_async_context(external.attach(view)) if external else None
+            size = await run_in_steps(view.measure()) + (attachment.size if attachment else 0)
+            last_contact = int(self._replica.last_contact() * 1e9)
+            await sink.start(QueryMeta(index=view.index, known_leader=self._replica.known_leader, last_contact=last_contact))
+            packer = archive.Packer(_describe(position, view.index, size))
+            await send(packer.add(view.chunks()))
+            if attachment:
+                async for chunk in attachment.chunks:
+                    await send(packer.add([chunk]))
+            await send(packer.finish())
 
     async def restore(self, chunks: AsyncIterable[bytes], *, datacenter: str, token: str) -> None:
         """Replace the whole state by that of an archive. Refuse a damaged archive before anything changes."""
@@ -226,15 +239,6 @@ class RemoteSnapshots:
     async def restore_snapshot(self, archive: AsyncIterable[bytes], *, datacenter: str, token: str) -> None:
         await self._check(token)
         await self._archive.restore(archive, datacenter=datacenter, token=token)
-
-
-async def _measure(view: Snapshot) -> int:
-    """Return the size of the encoded state in bytes."""
-    size, pauses = 0, Pauses()
-    for chunk in view.chunks():
-        size += len(chunk)
-        await pauses.pause_if_due()
-    return size
 
 
 def _describe(position: SnapshotMeta, index: int, size: int) -> archive.ArchiveMeta:

@@ -8,6 +8,8 @@ A snapshot consists of frames. Each frame has a length (4 bytes, big-endian), a 
 - The last frame is the footer with the number of rows. It detects truncated snapshots.
 
 Sections and rows have a fixed order, so servers with the same log write identical bytes.
+
+In a backup, further snapshots may follow the footer. They have data that is stored elsewhere (`server/external_data.py`).
 """
 
 import struct
@@ -95,21 +97,32 @@ class Snapshot:
     ) -> None:
         self.index = index
         self._schema = schema
-        self._capabilities = sorted(capabilities)
+        self.capabilities = sorted(capabilities)
         self._sections = sections
         self._views = views
+
+    def rows(self, section: str) -> Iterable[Any]:
+        return self._sections.get(section, tuple)()
 
     def release(self) -> Steps[None]:
         """Free the rows in steps that the store has dropped meanwhile. The snapshot cannot be encoded afterwards."""
         for view in self._views:
             yield from view.release()
 
+    def measure(self) -> Steps[int]:
+        """Return the number of bytes that `chunks` yields."""
+        size = 0
+        for chunk in self.chunks():
+            size += len(chunk)
+            yield
+        return size
+
     def chunks(self) -> Iterator[bytes]:
         """Yield the encoded snapshot. May run in another thread while the store changes."""
-        yield _encode_frame(_HEADER, Header(FORMAT, self.index, self._capabilities))
+        yield _encode_frame(_HEADER, Header(FORMAT, self.index, self.capabilities))
         count = 0
         for number, (name, _) in self._schema.sections.items():
-            for rows in _batches(self._sections.get(name, tuple)()):
+            for rows in _batches(self.rows(name)):
                 count += len(rows)
                 yield _encode_frame(number, list(map(to_stored_check, rows)) if name == "checks" else rows)
         yield _encode_frame(_FOOTER, Footer(count))
@@ -150,14 +163,52 @@ def iterate_sorted(keys: Iterable[Any]) -> Iterator[Any]:
 
 
 def read_rows(schema: Schema, chunks: Iterable[bytes]) -> Iterator[tuple[str, list[Any]]]:
-    """Yield batches of rows with the name of their section, without building a store. Raises `InvalidSnapshot`."""
+    """Yield batches of rows of all snapshots of a backup, with the name of their section. Raises `InvalidSnapshot`."""
     batches: list[tuple[str, list[Any]]] = []
-    reader = SnapshotReader(schema, lambda section, rows: batches.append((section, rows)))
-    for chunk in chunks:
-        for _ in reader.feed(chunk):
-            yield from batches
-            batches.clear()
-    reader.finish()
+    for snapshot in split_snapshots(chunks):
+        reader = SnapshotReader(schema, lambda section, rows: batches.append((section, rows)))
+        for chunk in snapshot:
+            for _ in reader.feed(chunk):
+                yield from batches
+                batches.clear()
+        reader.finish()
+
+
+def split_snapshots(chunks: Iterable[bytes]) -> Iterator[Iterator[bytes]]:
+    """Yield the chunks of each snapshot of a backup, without checking them. To advance skips the rest of the previous one."""
+    stream = _ChunkStream(chunks)
+    while True:
+        yield (snapshot := _read_to_footer(stream))
+        for _ in snapshot:
+            pass
+        if not stream.has_more():
+            return
+
+
+class _ChunkStream:
+    def __init__(self, chunks: Iterable[bytes]) -> None:
+        self._chunks = filter(None, chunks)
+        self._pending = memoryview(b"")
+
+    def has_more(self) -> bool:
+        self._pending = self._pending or memoryview(next(self._chunks, b""))
+        return bool(self._pending)
+
+    def take(self, size: int) -> Iterator[bytes]:
+        """Yield the next `size` bytes in pieces, or fewer at the end."""
+        while size and self.has_more():
+            piece, self._pending = bytes(self._pending[:size]), self._pending[size:]
+            size -= len(piece)
+            yield piece
+
+
+def _read_to_footer(stream: _ChunkStream) -> Iterator[bytes]:
+    section = _HEADER
+    while section != _FOOTER and (start := b"".join(stream.take(_FRAME.size))):
+        yield start
+        if len(start) == _FRAME.size:
+            size, section = _FRAME.unpack(start)
+            yield from stream.take(size)
 
 
 class SnapshotReader:

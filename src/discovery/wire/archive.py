@@ -11,7 +11,7 @@ import re
 import struct
 import tarfile
 import zlib
-from collections.abc import Generator, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from typing import BinaryIO, Final, NoReturn
 
 import msgspec
@@ -55,57 +55,65 @@ class ArchiveMeta(msgspec.Struct, frozen=True, rename="pascal"):
 
 
 def pack(meta: ArchiveMeta, state: Iterable[bytes]) -> Iterator[bytes]:
-    """Yield an archive in pieces. Raises `RequestFailed` if `state` does not have `meta.size` bytes.
+    """Yield an archive in pieces. Raises `RequestFailed` if `state` does not have `meta.size` bytes."""
+    packer = Packer(meta)
+    yield from packer.add(state)
+    yield from packer.finish()
+
+
+class Packer:
+    """Encoder of an archive whose state arrives in several parts.
 
     Each piece is compressed by itself, so that it can have its own level. Together they are one gzip stream (RFC 1952).
     """
-    header, checksum, size = _GZIP_HEADER, 0, 0
-    for piece in _join_small(_encode_tar(meta, state)):
-        level = 6 if meta.size <= _SMALL_STATE_BYTES else 1 if _is_compressible(piece) else 0
+
+    def __init__(self, meta: ArchiveMeta) -> None:
+        self._state_size = meta.size
+        self._document = msgspec.json.encode(meta)
+        self._pending = bytearray(_encode_member(_META, self._document) + _encode_member_header(_STATE, meta.size))
+        self._digest, self._written = hashlib.sha256(), 0
+        self._gzip_header, self._gzip_checksum, self._gzip_size = _GZIP_HEADER, 0, 0
+
+    def add(self, state: Iterable[bytes]) -> Iterator[bytes]:
+        """Yield the pieces that the next chunks of the state complete."""
+        for chunk in state:
+            self._digest.update(chunk)
+            self._written += len(chunk)
+            self._pending += chunk
+            if len(self._pending) >= _PIECE_BYTES:
+                yield self._compress_pending()
+
+    def finish(self) -> Iterator[bytes]:
+        """Yield the last pieces. Raises `RequestFailed` if the state does not have the size that the metadata states."""
+        if self._written != self._state_size:
+            raise RequestFailed(f"failed to write snapshot file: {_STATE} has {self._written} bytes, expected {self._state_size}")
+        checksums = f"{hashlib.sha256(self._document).hexdigest()}  {_META}\n{self._digest.hexdigest()}  {_STATE}\n"
+        self._pending += bytes(-self._written % tarfile.BLOCKSIZE) + _encode_member(_CHECKSUMS, checksums.encode())
+        # Consul refuses archives with padding after the two empty blocks at the end.
+        self._pending += bytes(2 * tarfile.BLOCKSIZE)
+        yield self._compress_pending()
+        yield _LAST_DEFLATE_BLOCK + struct.pack("<II", self._gzip_checksum, self._gzip_size % 2**32)
+
+    def _compress_pending(self) -> bytes:
+        piece, self._pending = self._pending, bytearray()
+        header, self._gzip_header = self._gzip_header, b""
+        self._gzip_checksum, self._gzip_size = zlib.crc32(piece, self._gzip_checksum), self._gzip_size + len(piece)
+        level = 6 if self._state_size <= _SMALL_STATE_BYTES else 1 if _is_compressible(piece) else 0
         compressor = zlib.compressobj(level, wbits=-zlib.MAX_WBITS)
-        yield b"".join((header, compressor.compress(piece), compressor.flush(zlib.Z_SYNC_FLUSH)))
-        header, checksum, size = b"", zlib.crc32(piece, checksum), size + len(piece)
-    yield _LAST_DEFLATE_BLOCK + struct.pack("<II", checksum, size % 2**32)
+        return b"".join((header, compressor.compress(piece), compressor.flush(zlib.Z_SYNC_FLUSH)))
 
 
-def _encode_tar(meta: ArchiveMeta, state: Iterable[bytes]) -> Iterator[bytes]:
-    document = msgspec.json.encode(meta)
-    checksums = yield from _encode_member(_META, len(document), [document])
-    checksums += yield from _encode_member(_STATE, meta.size, state)
-    yield from _encode_member(_CHECKSUMS, len(checksums), [checksums])
-    # Consul refuses archives with padding after the two empty blocks at the end.
-    yield bytes(2 * tarfile.BLOCKSIZE)
+def _encode_member(name: str, content: bytes) -> bytes:
+    return _encode_member_header(name, len(content)) + content + bytes(-len(content) % tarfile.BLOCKSIZE)
 
 
-def _encode_member(name: str, size: int, chunks: Iterable[bytes]) -> Generator[bytes, None, bytes]:
-    """Yield a member, and return its line for the list of checksums."""
+def _encode_member_header(name: str, size: int) -> bytes:
     member = tarfile.TarInfo(name)
     member.size, member.mode = size, 0o600
-    yield member.tobuf(tarfile.USTAR_FORMAT if size < _USTAR_LIMIT_BYTES else tarfile.GNU_FORMAT)
-    digest, written = hashlib.sha256(), 0
-    for chunk in chunks:
-        digest.update(chunk)
-        written += len(chunk)
-        yield chunk
-    if written != size:
-        raise RequestFailed(f"failed to write snapshot file: {name} has {written} bytes, expected {size}")
-    yield bytes(-size % tarfile.BLOCKSIZE)
-    return f"{digest.hexdigest()}  {name}\n".encode()
+    return member.tobuf(tarfile.USTAR_FORMAT if size < _USTAR_LIMIT_BYTES else tarfile.GNU_FORMAT)
 
 
-def _join_small(chunks: Iterable[bytes]) -> Iterator[bytes]:
-    pending: list[bytes] = []
-    size = 0
-    for chunk in chunks:
-        pending.append(chunk)
-        size += len(chunk)
-        if size >= _PIECE_BYTES:
-            yield b"".join(pending)
-            pending, size = [], 0
-    yield b"".join(pending)
-
-
-def _is_compressible(data: bytes) -> bool:
+def _is_compressible(data: bytearray) -> bool:
     starts = range(0, len(data), max(_SAMPLE_BYTES, len(data) // _SAMPLES))
     samples = [data[start : start + _SAMPLE_BYTES] for start in starts]
     # Together, the samples would show repetitions that are too far apart for zlib to use.

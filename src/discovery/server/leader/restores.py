@@ -8,12 +8,17 @@ import logging
 import time
 import uuid
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import nullcontext
+from functools import partial
 from typing import BinaryIO, Final
 
 from discovery.model import commands as c
 from discovery.model.errors import DiscoveryError, NoLeader, OutcomeUnknown, RequestFailed
+from discovery.model.feature import Schema
+from discovery.server.external_data import FindExternalData
 from discovery.server.replication.replica import Replica
+from discovery.state.snapshot import InvalidSnapshot, split_snapshots
 from discovery.state.store import Result, StateStore, verify_snapshot
 from discovery.tasks import load_module
 from discovery.telemetry import fields
@@ -31,10 +36,11 @@ _CHUNKS_IN_FLIGHT: Final = 8
 class Restores:
     """Executes restores on the leader, one at a time."""
 
-    def __init__(self, replica: Replica, store: StateStore, duties: LeaderDuties) -> None:
+    def __init__(self, replica: Replica, store: StateStore, duties: LeaderDuties, find_external_data: FindExternalData) -> None:
         self._replica = replica
         self._store = store
         self._duties = duties
+        self._find_external_data = find_external_data
         self._lock = asyncio.Lock()
         duties.add(self._discard_unfinished)
 
@@ -46,14 +52,20 @@ class Restores:
         schema = self._store.schema
         if foreign := schema.find_format(await asyncio.to_thread(read_start, archive)):
             conversion = await asyncio.to_thread((await load_module(foreign.module)).Conversion, archive)
-            used_capabilities = await asyncio.to_thread(verify_snapshot, schema, conversion.encode())
             for loss in conversion.describe_losses():
                 _log.warning(f"part of {foreign.program}'s snapshot is not restored", extra=fields(part=loss))
-            await self.replace_state(conversion.encode(), used_capabilities)
+            await self._restore_snapshots(lambda: split_snapshots(conversion.encode()))
         else:
-            used_capabilities = await asyncio.to_thread(verify_snapshot, schema, read_state(archive))
-            archive.seek(0)
-            await self.replace_state(read_state(archive), used_capabilities)
+            await self._restore_snapshots(partial(_read_snapshots, archive))
+
+    async def _restore_snapshots(self, read: Callable[[], Iterator[Iterator[bytes]]]) -> None:
+        """Restore the state and its external data. Each call of `read` yields their snapshots from the start."""
+        used_capabilities, has_more = await asyncio.to_thread(_verify_all, self._store.schema, read())
+        if has_more and not await self._find_external_data(used_capabilities):
+            raise InvalidSnapshot("there is data after the footer")
+        external = await self._find_external_data(used_capabilities | self._store.used_capabilities)
+        async with external.restore(read()) if external else nullcontext():
+            await self.replace_state(next(read()), used_capabilities)
 
     async def replace_state(self, chunks: Iterator[bytes], used_capabilities: Iterable[str]) -> None:
         """Replace the state by a verified snapshot, whose chunks are read in a thread. Raises what `restore` raises."""
@@ -89,6 +101,20 @@ class Restores:
             # An empty snapshot is invalid, so all servers refuse it and forget the chunks before it.
             await self._replica.propose(c.RestoreChunk(str(uuid.uuid4()), b"", last=True))
             _log.warning("unfinished restore discarded, the state is unchanged; repeat the restore if it is still needed")
+
+
+def _read_snapshots(archive: BinaryIO) -> Iterator[Iterator[bytes]]:
+    archive.seek(0)
+    return split_snapshots(read_state(archive))
+
+
+def _verify_all(schema: Schema, snapshots: Iterator[Iterator[bytes]]) -> tuple[set[str], bool]:
+    """Return the capabilities of the first snapshot, and whether others follow. Raises `InvalidSnapshot`."""
+    used_capabilities, has_more = verify_snapshot(schema, next(snapshots)), False
+    for snapshot in snapshots:
+        verify_snapshot(schema, snapshot)
+        has_more = True
+    return used_capabilities, has_more
 
 
 async def _wait_for_results(proposed: deque[asyncio.Future[Result]], *, remaining: int) -> None:
