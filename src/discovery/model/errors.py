@@ -132,6 +132,10 @@ class ViewInvalid(DiscoveryError):
     status = 409
 
 
+ACROSS_KEY_GROUPS = "a transaction cannot span key groups"
+"""Part of the text with which a transaction is refused if different Raft groups may store its keys."""
+
+
 def is_client_status(status: int) -> bool:
     """Return whether a status tells the client what to do: correct the request, or try again later."""
     return 400 <= status < 500 or status == 503
