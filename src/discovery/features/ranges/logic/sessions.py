@@ -1,0 +1,80 @@
+"""Locks in a range, whose sessions are in the main group.
+
+A range commits a copy of the session with each lock, and ends the copy when the main group no longer has the session. Only a
+consistent read that starts after the range has learned the id proves that: any other read may precede the session's creation.
+"""
+
+from collections.abc import Collection
+from typing import Final
+
+from discovery.features.ranges.schema import EndSession, WithSessions
+from discovery.model import commands as c
+from discovery.model.identifiers import fold
+from discovery.model.requests import IndexedSessions
+from discovery.state.session import SESSIONS
+from discovery.state.store import StateStore
+
+from .group_leader import GroupLeader
+
+COMPARISON_SECONDS: Final = 0.25
+"""Pause between two comparisons with the main group. A lock is released within two of them after the end of its session."""
+
+
+async def prepare_locks(leader: GroupLeader, command: c.KV | c.Txn) -> c.KV | c.Txn | WithSessions:
+    """Return the command that a range must propose for a write. Check the lock-delays afterwards, and then propose at once.
+
+    First releases the wanted locks if their sessions have ended. Raises `Moved`, or the `DiscoveryError` of a call. In both cases
+    the write has not been executed.
+    """
+    locks = _list_locks(command)
+    if not locks:
+        return command
+    _require_writable(leader.store, locks)
+    rows = (leader.store.kv.rows.get(lock.key) for lock in locks)
+    ids = {fold(lock.session) for lock in locks} | {row.session for row in rows if row is not None}
+    living = await _end_missing(leader, ids - {""})
+    # A frozen lock is released later, and the caller would miss the lock-delay that starts then.
+    _require_writable(leader.store, locks)
+    return WithSessions(living.sessions, command)
+
+
+async def follow_sessions(leader: GroupLeader) -> None:
+    """End each copy of a session soon after the main group has ended the session. Runs until it raises `DiscoveryError`.
+
+    A change in the main group is not the only cause: a lock or a move may bring the copy of a session that has already ended.
+    """
+    index = 0
+    confirmed: set[str] = set()
+    while True:
+        copies = leader.store.sessions.table.rows
+        if not copies:
+            await leader.wait([SESSIONS], None)
+            continue
+        living = await _end_missing(leader, copies.keys() - confirmed)
+        if living.index != index:
+            index, confirmed = living.index, set()
+        confirmed.update(session.id for session in living.sessions)
+        await leader.wait([], COMPARISON_SECONDS)
+
+
+async def _end_missing(leader: GroupLeader, ids: Collection[str]) -> IndexedSessions:
+    """End the copies of those sessions that the main group does not have, and return the others."""
+    living = await leader.find_sessions(sorted(ids))
+    missing = set(ids) - {session.id for session in living.sessions}
+    for session_id in sorted(missing):
+        if session_id in leader.store.sessions.table.rows:
+            await leader.propose(leader.group, EndSession(session_id))
+    return living
+
+
+def _list_locks(command: c.KV | c.Txn) -> list[c.KV]:
+    if isinstance(command, c.KV):
+        return [command] if command.op == "lock" else []
+    entries = (op.kv.dir_ent for op in command.request.ops if op.kv is not None and op.kv.verb == "lock")
+    return [c.KV("lock", entry.key, entry.value, session=entry.session) for entry in entries]
+
+
+def _require_writable(store: StateStore, locks: list[c.KV]) -> None:
+    if (owner := store.kv.owner) is not None:
+        for lock in locks:
+            owner.check_write(lock.op, lock.key, lock.value)
