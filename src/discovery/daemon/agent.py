@@ -366,6 +366,7 @@ class Agent:
             metrics=metrics,
             rng=rng,
             on_new_server=lambda: self.syncer.request_full_sync(),
+            features=self._schema.features,
         )
 
     def _create_syncer(self) -> Syncer:

@@ -13,8 +13,9 @@ from discovery.acl.settings import AccessOptions
 from discovery.config.options import Options
 from discovery.model import methods
 from discovery.model.acl import Permissions, PermissionsRequest
-from discovery.model.delegate import ArchiveSink, Delegate, KeyOutcome, WatchedReply
+from discovery.model.delegate import ArchiveSink, Delegate, KeyOutcome, KeyRouter, WatchedReply
 from discovery.model.errors import DiscoveryError, NoServers, RateExceeded, is_unknown_method
+from discovery.model.feature import Feature
 from discovery.model.methods import Method, Reply, Request
 from discovery.model.rate_limit import TokenBucket
 from discovery.model.requests import KeyRequest, KVSRequest, QueryOptions
@@ -28,6 +29,7 @@ from discovery.transport.rpc.snapshots import restore_snapshot, save_snapshot
 from discovery.transport.tls import Tls
 
 from . import consul_permissions
+from .client_features import ClientFeatures
 from .client_identities import ClientIdentityResolver
 from .lookups import as_timely_reply, limit_silence
 from .shared_queries import SharedQueries
@@ -56,26 +58,31 @@ class ClientMode:
         metrics: Metrics,
         rng: random.Random,
         on_new_server: Callable[[], object],
+        features: Iterable[Feature] = (),
     ) -> None:
         self.delegate: Delegate = self
         self.client_delegate = self.direct_keys = self
         self.request_limit = None
         self._datacenter = options.datacenter
         self._acl = "enabled" if options.acl.enabled else "disabled"
-        self._members = members
+        self.options = options
+        self.access = access
+        self.members = members
+        self.key_router: KeyRouter | None = None
+        self._features = ClientFeatures(features, self)
         self._metrics = metrics
         self._rng = rng
         self._on_new_server = on_new_server
         limits = options.limits
         self._rate_limit = TokenBucket(limits.rpc_rate, limits.rpc_max_burst, time.monotonic())
-        self._dialer = Dialer(tls)
-        self._pool = RpcPool(self._dialer)
+        self.dialer = Dialer(tls)
+        self._pool = RpcPool(self.dialer)
         self._servers = ServerList(rng)
         self._forwarder = Forwarder(
             self._pool, self._servers, rng, datacenter=options.datacenter, hold_time=options.performance.rpc_hold_timeout
         )
         self._shared_queries = SharedQueries(
-            partial(self._execute, self._forwarder.call),
+            partial(self._execute, self._send),
             default_query_time=options.default_query_time,
             max_query_time=options.max_query_time,
         )
@@ -91,10 +98,10 @@ class ClientMode:
 
     @property
     def connect_seconds(self) -> float:
-        return self._dialer.connect_seconds
+        return self.dialer.connect_seconds
 
     def stats(self) -> Mapping[str, Mapping[str, str]]:
-        servers = find_servers(self._members(), self._datacenter)
+        servers = find_servers(self.members(), self._datacenter)
         return {"consul": {"acl": self._acl, "known_servers": str(len(servers)), "server": "false"}}
 
     def reconfigure(self, options: Options) -> None:
@@ -115,6 +122,7 @@ class ClientMode:
             self._rebalancing.cancel()
         for timer in self._unconfirmed.values():
             timer.cancel()
+        await self._features.close()
         await self._views.close()
         await self.identities.close()
         await self._pool.close()
@@ -138,6 +146,7 @@ class ClientMode:
         server = parse_server(member)
         if server is None or server.datacenter != self._datacenter:
             return
+        self._features.on_server_changed(member)
         timer = self._unconfirmed.pop(server.name, None)
         if timer is not None:
             timer.cancel()
@@ -191,10 +200,18 @@ class ClientMode:
             reply: Reply = await self._shared_queries.call(method, request)
             return reply
         try:
-            return await self._execute(self._forwarder.call, method, request)
+            return await self._execute(self._send, method, request)
         finally:
             if method.write:
                 self._shared_queries.on_write()
+
+    def _send(self, method: Method[Request, Reply], request: Request) -> Awaitable[Reply]:
+        """Send a request to a server, or straight to the Raft group of its keys."""
+        router = self.key_router
+        is_local = getattr(request, "datacenter", "") in ("", self._datacenter)
+        if router is not None and is_local and method in router.methods and router.takes(method, request):
+            return router.call(method, request)
+        return self._forwarder.call(method, request)
 
     async def call_unmetered(self, method: Method[Request, Reply], request: Request) -> Reply:
         try:
@@ -249,6 +266,9 @@ class ClientMode:
             self._metrics.client_rpc_exceeded.inc()
         return is_allowed
 
+    def find_group(self, key: str) -> int:
+        return 0 if self.key_router is None else self.key_router.find_group(key)
+
     def read_keys(self, keys: Sequence[str], token: str, *, needs_lease: bool) -> tuple[()]:
         """Return nothing: a client has no data."""
         return ()
@@ -263,6 +283,8 @@ class ClientMode:
 
     async def forward_reads(self, requests: Sequence[KeyRequest]) -> Sequence[KeyOutcome | Awaitable[KeyOutcome]]:
         admitted, refusals = self._admit(requests)
+        if admitted and self.key_router is not None and self.find_group(admitted[0].key):
+            return self._count_failures(await self.key_router.call_many(methods.KVS_GET, admitted)) + refusals
         outcomes, unfinished = await self._forwarder.try_many(methods.KVS_GET, admitted) if admitted else ([], {})
         for position, rest in unfinished.items():
             outcomes[position] = self._finish_read(rest)
@@ -279,10 +301,14 @@ class ClientMode:
 
     async def write_keys(self, requests: Sequence[KVSRequest]) -> list[bool | Exception]:
         admitted, refusals = self._admit(requests)
-        outcomes = await self._forwarder.call_many(methods.KVS_APPLY, admitted) if admitted else []
+        router = self.key_router if admitted and self.find_group(admitted[0].dir_ent.key) else None
+        outcomes = await (router or self._forwarder).call_many(methods.KVS_APPLY, admitted) if admitted else []
         self._shared_queries.on_write()
+        return self._count_failures(outcomes) + refusals
+
+    def _count_failures(self, outcomes: list[Any]) -> list[Any]:
         self._metrics.client_rpc_failed.inc_many(1.0, sum(isinstance(outcome, Exception) for outcome in outcomes))
-        return outcomes + refusals
+        return outcomes
 
     def read_now(self, method: Method[Request, Reply], request: Request, *, watched: bool) -> None:
         """Return None: a client has no data."""
@@ -301,7 +327,7 @@ class ClientMode:
     ) -> None:
         datacenter = datacenter or self._datacenter
         await as_discovery_errors(
-            save_snapshot(self._dialer, self._preferred_server(), sink, datacenter=datacenter, token=token, stale=stale)
+            save_snapshot(self.dialer, self._preferred_server(), sink, datacenter=datacenter, token=token, stale=stale)
         )
 
     async def restore_snapshot(
@@ -313,7 +339,7 @@ class ClientMode:
             (await self.identities.resolve(token)).require(ACL, Access.WRITE)
         is_consul = await as_discovery_errors(self._pool.is_consul(server))
         await as_discovery_errors(
-            restore_snapshot(self._dialer, server, archive, datacenter=datacenter, token=token, is_consul=is_consul)
+            restore_snapshot(self.dialer, server, archive, datacenter=datacenter, token=token, is_consul=is_consul)
         )
 
     def _preferred_server(self) -> str:

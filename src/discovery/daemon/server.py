@@ -64,6 +64,7 @@ class ServerMode:
                 rejected_peers=gossip.rejected_peers,
                 wan=WanPool(members=gossip.wan_members, coordinate_of=gossip.wan_coordinate_of),
                 force_leave=gossip.force_leave,
+                set_tag=lambda name, value: gossip.lan.set_tag(name, value),
                 set_cluster_id=gossip.set_cluster_id,
             ),
             metrics=metrics,

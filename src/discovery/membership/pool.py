@@ -466,6 +466,15 @@ class GossipPool:
         elif (local := self.local_member()).status is MemberStatus.ALIVE and local.tags.get(CLUSTER_TAG) != cluster:
             self.update_tags(local.tags | tags)
 
+    def set_tag(self, name: str, value: str) -> None:
+        """Set one tag of this member, or remove it if `value` is empty. Also before `start`. Raises `TagsTooLarge`."""
+        old = self._options.tags if self._core is None else self.local_member().tags
+        tags = {**old, name: value} if value else {other: text for other, text in old.items() if other != name}
+        if self._core is None:
+            self._options = msgspec.structs.replace(self._options, tags=tags)
+        elif tags != old and self.local_member().status is MemberStatus.ALIVE:
+            self.update_tags(tags)
+
     def send_user_event(self, name: str, payload: bytes, coalesce: bool) -> None:
         """Send a user event to all members, including this one. Raises `UserEventTooLarge`."""
         self._require_core().send_user_event(name, payload, coalesce, time.monotonic())

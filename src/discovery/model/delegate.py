@@ -3,8 +3,8 @@
 A server implements it on its own store, a client agent by forwarding to a server. Callers do not know which one they use.
 """
 
-from collections.abc import AsyncIterable, Awaitable, Callable, Hashable, Sequence
-from typing import Final, Generic, Protocol, TypeVar, runtime_checkable
+from collections.abc import AsyncIterable, Awaitable, Callable, Container, Hashable, Sequence
+from typing import Any, Final, Generic, Protocol, TypeVar, runtime_checkable
 
 import msgspec
 
@@ -90,8 +90,31 @@ class RequestLimit(Protocol):
         """Count a request of a client, and return True. Or count nothing, and return False: the delegate has to decide."""
 
 
+class KeyRouter(Protocol):
+    """Executor of requests to the local datacenter for keys that other Raft groups store. A feature provides it."""
+
+    @property
+    def methods(self) -> Container[str]:
+        """Methods that it can execute."""
+
+    def find_group(self, key: str) -> int:
+        """Return the number of the Raft group that probably stores a key. That of the cluster itself is 0."""
+
+    def takes(self, method: Method[Any, Any], request: Any) -> bool:
+        """Return whether a request for one of `methods` concerns another group than 0."""
+
+    async def call(self, method: Method[Request, Reply], request: Request) -> Reply:
+        """Execute a request in the groups that store its keys. Raises `DiscoveryError`."""
+
+    async def call_many(self, method: Method[Any, Any], requests: Sequence[Any]) -> list[Any]:
+        """Execute `KVS.Apply`, or `KVS.Get` with one consistency and no wait. Return the reply or the exception of each."""
+
+
 class DirectKeys(Protocol):
     """Access to the keys of several requests at once, which costs much less than a call of `Delegate` for each."""
+
+    def find_group(self, key: str) -> int:
+        """Return `KeyRouter.find_group`, or 0. Requests that are passed together wait for each other, so pass one group."""
 
     def read_keys(self, keys: Sequence[str], token: str, *, needs_lease: bool) -> Sequence[DirEntry | None]:
         """Return the entry of each key, or None if there is none that the token may read. An empty result: use `Delegate`.

@@ -10,6 +10,7 @@ A feature is a folder in `features/`. Its modules have the same names in every f
 | `rpc.py`      | `install(server)`: endpoints with rules, leader tasks     | by servers, if enabled, or with the first request |
 | `http.py`     | `ROUTES`, each with its access rule                       | with the first request below one of `paths`       |
 | `agent.py`    | `run(agent)`, an asynchronous context manager             | if enabled                                        |
+| `client.py`   | `run(client)`, a task that may set a `KeyRouter`          | by client agents, while a server has `client_tag` |
 | `validation.py` | `validate(options, errors)`: checks of its configuration | if one of `validated_keys` is set                |
 | `settings.py` | `adjust(settings)`: settings from its own files           | if `adjusting_key` is set                         |
 | `commands.py` | commands of the program                                   | when called                                       |
@@ -78,6 +79,8 @@ class Feature(NamedTuple):
 
     is_enabled: Callable[[Any], bool] | None = None
     """Tells from the agent's `Options` whether to run `agent.py`. It never affects the replicated state."""
+    client_tag: str = ""
+    """Gossip tag by which servers make client agents run its `client.py` (`ServerContext.set_gossip_tag`)."""
     starts_on_reload: bool = False
     """Whether a reload can enable it. Its keys must be reloadable then."""
     validated_keys: tuple[str, ...] = ()

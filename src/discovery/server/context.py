@@ -73,6 +73,8 @@ class ServerContext:
     """Tasks that end when the server stops."""
     members: Callable[[], Iterable[Member]]
     """Returns the members of the LAN pool."""
+    set_gossip_tag: Callable[[str, str], None]
+    """Sets a tag of this server in the LAN pool. An empty value removes it."""
     name_of: Callable[[ServerId], str]
     """Returns the name of a server, or its address if gossip does not know it."""
     is_called_by_server: Callable[[], bool]

@@ -79,5 +79,7 @@ class Gossip(msgspec.Struct, frozen=True):
     """Forces a failed member into the left state, by name."""
     rejected_peers: Callable[[], Mapping[str, str]] = dict
     """Returns the IP addresses whose messages gossip rejected recently, and the reasons."""
+    set_tag: Callable[[str, str], None] = lambda name, value: None
+    """Sets a tag of this server in the LAN pool. An empty value removes it."""
     set_cluster_id: Callable[[str, Mapping[str, str]], None] = lambda cluster_id, tags: None
     """Tells the LAN pool the id of the cluster, and further tags that follow from it."""

@@ -356,6 +356,7 @@ class Server:
             log=self._log,
             tasks=self._tasks,
             members=members,
+            set_gossip_tag=self._gossip.set_tag,
             name_of=self._find_name,
             is_called_by_server=self._is_called_by_server,
             save_backup=self._archive.save_own_state,

@@ -38,6 +38,9 @@ class _Cluster(KeyDelegate):
     async def confirm_consistency(self) -> bool:
         return True
 
+    def find_group(self, key: str) -> int:
+        return len(key) % 2
+
     def read_keys(self, keys: Sequence[str], token: str, *, needs_lease: bool) -> list[DirEntry | None]:
         value = ascii((token, needs_lease)).encode()
         return [None if key.endswith("0") else DirEntry(key=key, value=value, modify_index=META["index"]) for key in keys]

@@ -101,7 +101,8 @@ class _Template(msgspec.Struct):
     waiting: list[_Read] = []
 
 
-_Write = tuple[KeyClient, _Template, KVSRequest]
+_Write = tuple[KeyClient, _Template, KVSRequest, int]
+"""Client, template, request and Raft group."""
 
 
 class KeyRequests:
@@ -131,7 +132,8 @@ class KeyRequests:
         """Templates by what follows the path. None: such requests take the normal path."""
         self._writes: dict[bytes, _Template | None] = {}
         """The same by the head without its path."""
-        self._write_groups: GroupCommit[_Write] = GroupCommit(tasks, self._execute_writes)
+        self._write_groups: dict[int, GroupCommit[_Write]] = {}
+        """Writes by their Raft group, so that a group without a leader delays no other."""
 
     # --- Reads -------------------------------------------------------------------------------------------------------
 
@@ -160,7 +162,11 @@ class KeyRequests:
         if template.waiting:
             self._loop.call_soon(self._answer_reads, template)
         if self._forwarded is not None:
-            self._tasks.spawn(self._forward_reads(self._forwarded, template, reads, started))
+            groups: dict[int, list[_Read]] = {}
+            for read in reads:
+                groups.setdefault(self._keys.find_group(read[1]), []).append(read)
+            for group in groups.values():
+                self._tasks.spawn(self._forward_reads(self._forwarded, template, group, started))
         elif template.consistent:
             self._tasks.spawn(self._confirm_and_send(template, reads, started))
         else:
@@ -276,13 +282,16 @@ class KeyRequests:
             op="set" if method == b"PUT" else "delete",
             dir_ent=DirEntry(0, key.decode(), 0, value or None, "", 0, 0),
         )
-        self._write_groups.add((client, template, request))
+        group = self._keys.find_group(request.dir_ent.key)
+        if group not in self._write_groups:
+            self._write_groups[group] = GroupCommit(self._tasks, self._execute_writes)
+        self._write_groups[group].add((client, template, request, group))
         return template.request
 
     async def _execute_writes(self, writes: list[_Write]) -> None:
         started = perf_counter()
-        await self._write_groups.close(writes)
-        clients, templates, requests = zip(*writes, strict=True)
+        await self._write_groups[writes[0][3]].close(writes)
+        clients, templates, requests, _ = zip(*writes, strict=True)
         try:
             outcomes = await self._keys.write_keys(requests)
         except Exception as error:

@@ -6,7 +6,7 @@ from typing import Any, Final
 
 from discovery.model import methods
 from discovery.model.commands import KV
-from discovery.model.errors import DiscoveryError, NoLeader
+from discovery.model.errors import DiscoveryError, Moved, NoLeader
 from discovery.model.records import DirEntry
 from discovery.model.requests import KeyRequest, KVSRequest
 from discovery.server.access.guard import Guard
@@ -18,7 +18,7 @@ from discovery.transport.rpc.forwarder import LeaderForwarder
 
 from .kv import validate_kv
 
-_NOT_EXECUTED: Final = (NoLeader, type(None))
+_NOT_EXECUTED: Final = (NoLeader, Moved, type(None))
 _NOT_READ: Final = (*_NOT_EXECUTED, SendAlone)
 _MAX_VALUE_BYTES: Final = 4096
 """Limit for the values that are proposed together, so that the largest group of requests fits into a block."""
@@ -36,6 +36,10 @@ class ServerKeys:
         self._leader_link = leader_link
         self._write_rule = server.dispatcher.endpoints[methods.KVS_APPLY].rule
 
+    def find_group(self, key: str) -> int:
+        router = self._dispatcher.key_router
+        return 0 if router is None else router.find_group(key)
+
     def read_keys(self, keys: Sequence[str], token: str, *, needs_lease: bool) -> Sequence[DirEntry | None]:
         # The lease is checked after the requests have arrived, and the store cannot change before it is read.
         if self._replica.is_applying or not self._dispatcher.may_read("leader" if needs_lease else "consistent"):
@@ -51,7 +55,9 @@ class ServerKeys:
 
         Reads that would delay the others, such as those with a token that another datacenter has to resolve, get `SendAlone`.
         """
-        replica, first = self._replica, requests[0]
+        replica, first, router = self._replica, requests[0], self._dispatcher.key_router
+        if router is not None and all(router.takes(methods.KVS_GET, each) for each in requests):
+            return await router.call_many(methods.KVS_GET, requests)
         consistency: Consistency = "stale" if first.allow_stale else "consistent" if first.require_consistent else "leader"
         if consistency == "leader" and replica.leader_address and not (replica.is_leader or replica.stopped):
             outcomes = await self._leader_link.call_many(replica.leader_address, methods.KVS_GET, requests)
@@ -67,7 +73,9 @@ class ServerKeys:
         return outcomes
 
     async def write_keys(self, requests: Sequence[KVSRequest]) -> list[bool | Exception]:
-        replica = self._replica
+        replica, router = self._replica, self._dispatcher.key_router
+        if router is not None and any(router.takes(methods.KVS_APPLY, each) for each in requests):
+            return await router.call_many(methods.KVS_APPLY, requests)
         outcomes: list[Any] = [None] * len(requests)
         if replica.leader_ready:
             outcomes = await self._apply(requests)

@@ -3,9 +3,10 @@
 Path of a request:
 
 1. A request for a different datacenter is forwarded there.
-2. A follower forwards the request to the leader, unless any server may execute it.
-3. With access control lists, `access.guard` checks the token on the server that executes the request.
-4. A read queries the state store. All other methods have a handler. `server.context.ServerContext` adds both kinds.
+2. A request for keys that another Raft group stores goes to `Dispatcher.key_router`.
+3. A follower forwards the request to the leader, unless any server may execute it.
+4. With access control lists, `access.guard` checks the token on the server that executes the request.
+5. A read queries the state store. All other methods have a handler. `server.context.ServerContext` adds both kinds.
 
 Consistency modes of reads (`Dispatcher.may_read`):
 
@@ -29,11 +30,11 @@ import msgspec
 from msgspec.structs import replace
 
 from discovery.model import methods
-from discovery.model.delegate import LeaderContact, WatchedReply
-from discovery.model.errors import DiscoveryError, NoLeader, RequestFailed
+from discovery.model.delegate import KeyRouter, LeaderContact, WatchedReply
+from discovery.model.errors import DiscoveryError, Moved, NoLeader, RequestFailed
 from discovery.model.identifiers import Address
 from discovery.model.methods import Method, Reply, Request
-from discovery.model.query import QueryResult
+from discovery.model.query import QueryResult, reduce_wait
 from discovery.server.access.call import Rule
 from discovery.server.access.guard import Guard
 from discovery.server.replication.replica import Replica
@@ -121,6 +122,7 @@ class Dispatcher:
         self._long_reads = LongReadLimit()
         self._shared = SharedResults()
         self.endpoints: dict[str, Endpoint] = {}
+        self.key_router: KeyRouter | None = None
 
     def add(self, method: Method[Any, Any], endpoint: Endpoint) -> None:
         """Add a method. Raises `ValueError` if it has an endpoint already, whose rule would be replaced."""
@@ -157,6 +159,32 @@ class Dispatcher:
                 # The receiver would check the address of this server instead of that of the caller.
                 raise RequestFailed(f"{method} is not forwarded to datacenter {datacenter!r}, expected {self._datacenter!r}")
             return WatchedReply(await self._forward_to_datacenter(datacenter, method, request))
+        router, started = self.key_router, time.monotonic()
+        if router is None or method not in router.methods or not router.takes(method, request):
+            try:
+                return await self.execute_in_group(method, request)
+            except Moved:
+                # A blocking query may be older than the router.
+                router = self.key_router
+                if router is None or method not in router.methods:
+                    raise
+        return WatchedReply(await router.call(method, reduce_wait(request, time.monotonic() - started)))
+
+    async def check_access(
+        self, run: Callable[[Method[Any, Reply], Any], Awaitable[Reply]], method: Method[Any, Reply], request: Any
+    ) -> Reply:
+        """Execute a request by `run` instead of its endpoint, but with the endpoint's access rule. Raises `DiscoveryError`."""
+
+        async def run_unwatched(method: Method[Any, Reply], request: Any) -> WatchedReply[Reply]:
+            return WatchedReply(await run(method, request))
+
+        if self._guard is not None and self._replica.known_leader and not getattr(request, "allow_stale", False):
+            # The leader may know of a token that was just created or revoked.
+            await self.confirm_consistency()
+        return (await self._execute(run_unwatched, method, request)).reply
+
+    async def execute_in_group(self, method: Method[Request, Reply], request: Request) -> WatchedReply[Reply]:
+        """Execute a request in the Raft group of this dispatcher. Raises what `call_watched` does, and `Moved`."""
         if capability := self._store.schema.capability_of.get(method):
             self._replica.hooks.require_capability(capability)
         if method not in self.endpoints:
@@ -194,6 +222,8 @@ class Dispatcher:
             return None
         consistency: Consistency = "stale" if request.allow_stale else "leader"
         if not self.may_read(consistency):
+            return None
+        if self.key_router is not None and method in self.key_router.methods:
             return None
         reply = self._read_store(read, method, request, consistency, watched=watched)
         if not (request.allow_stale or self.may_read(consistency)):
