@@ -86,7 +86,7 @@ class Certificates:
 
     def trust(self, authorities: str) -> None:
         """Accept clients of these authorities too. Those of earlier calls remain trusted until the next reload."""
-        self._trusted = authorities
+        self._trusted = self.rpc.trusted = authorities
         self._complete(self._contexts)
 
     def _complete(self, contexts: Contexts) -> None:

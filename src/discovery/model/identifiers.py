@@ -73,6 +73,18 @@ def join_host_port(host: str, port: int) -> Address:
     return Address(f"[{host}]:{port}" if ":" in host else f"{host}:{port}")
 
 
+def join_child_address(server: Address, process: int, receiver: str = "") -> Address:
+    """Return the address of a child process of a server, or that of the Raft node `receiver` in it: `host:port/2/receiver`."""
+    return Address(f"{server}/{process}/{receiver}" if receiver else f"{server}/{process}")
+
+
+def split_child_address(address: str) -> tuple[str, int | None, str]:
+    """Return the arguments of `join_child_address`. For the address of a server, the process is None."""
+    server, _, rest = address.partition("/")
+    process, _, receiver = rest.partition("/")
+    return server, int(process) if process.isdecimal() else None, receiver
+
+
 def is_ipv6_wildcard(host: str) -> bool:
     """Return whether `host` is `::` in any spelling. It stands for all addresses of IPv6 and IPv4."""
     return ":" in host and not host.strip(":0")

@@ -20,6 +20,8 @@ from discovery.state.store import StateStore
 from discovery.tasks import BackgroundTasks
 from discovery.telemetry import Metrics
 from discovery.telemetry.instruments import Sample
+from discovery.transport.dialer import Dialer
+from discovery.transport.listener import ChildProcesses
 from discovery.transport.tls import Tls
 
 from .access.call import Rule
@@ -50,50 +52,21 @@ class Protection(Protocol):
 
 
 @dataclass(kw_only=True)
-class ServerContext:
-    """Parts of one server, and the functions that add RPC methods and tasks to it."""
+class GroupContext:
+    """Parts of one replica of a Raft group, and the functions that add RPC methods and tasks to it."""
 
-    options: ServerOptions
-    agent_options: Options
-    """The agent's configuration at its start, from which features read their own options."""
     replica: Replica
     store: StateStore
     blocking_queries: BlockingQueries
-    identities: ServerIdentityResolver
-    access_duty: AccessDuty
-    autopilot: Autopilot
     dispatcher: Dispatcher
-    leader_link: LeaderLink
-    datacenters: Datacenters
-    tls: Tls | None
     metrics: Metrics
-    rng: random.Random
     log: logging.Logger
     tasks: BackgroundTasks
-    """Tasks that end when the server stops."""
-    members: Callable[[], Iterable[Member]]
-    """Returns the members of the LAN pool."""
-    set_gossip_tag: Callable[[str, str], None]
-    """Sets a tag of this server in the LAN pool. An empty value removes it."""
-    name_of: Callable[[ServerId], str]
-    """Returns the name of a server, or its address if gossip does not know it."""
-    is_called_by_server: Callable[[], bool]
-    """Returns whether the present request comes from a server of this datacenter."""
-    save_backup: Callable[[ArchiveSink], Awaitable[None]]
-    """Writes an archive of the state of this server without requiring a token. Never call it for a client."""
-    replace_state: Callable[[Iterator[bytes], Iterable[str]], Awaitable[None]]
-    """Restores a verified snapshot with these capabilities on the leader, without requiring a token."""
+    """Tasks that end when the replica stops."""
     add_leader_task: Callable[[Callable[[], Awaitable[None]]], None]
-    """Adds a task that runs while this server leads. It starts again when it ends."""
-    load_feature: Callable[[str], Awaitable[Any]]
-    """Installs the `rpc.py` of the feature with this name if necessary, and returns what its `install` returned."""
+    """Adds a task that runs while this replica leads. It starts again when it ends."""
     on_applied: list[Callable[[], None]] = field(default_factory=list)
     """Functions to call after each pass that applies log entries."""
-    on_reload: list[Callable[[Options], None]] = field(default_factory=list)
-    """Functions to call with the agent's new configuration."""
-    protections: list[Protection] = field(default_factory=list)
-    uncertified_endpoints: dict[Method[Any, Any], Callable[[Any], Awaitable[Any]]] = field(default_factory=dict)
-    """Handlers for agents that have no certificate yet, which check the token themselves. They need `starts_on_server`."""
 
     def add_read(
         self,
@@ -154,11 +127,6 @@ class ServerContext:
             raise result
         return result
 
-    def find_other_servers(self) -> list[ServerMember]:
-        """Return the other live servers of the datacenter."""
-        servers = find_servers(self.members(), self.options.datacenter)
-        return [server for server in servers if server.status == ALIVE and server.id != self.options.node_id]
-
     def build_reply(self, reply_type: Callable[..., T], request: QueryOptions, index: int, **fields: Any) -> T:
         """Return `reply_type(**fields)` with the fields of `QueryMeta`. `index` is the state index of the data, or 0."""
         return reply_type(
@@ -168,6 +136,49 @@ class ServerContext:
             consistency_level="stale" if request.allow_stale else "consistent" if request.require_consistent else "leader",
             **fields,
         )
+
+
+@dataclass(kw_only=True)
+class ServerContext(GroupContext):
+    """Parts of one server. Its group is the Raft group of the cluster."""
+
+    options: ServerOptions
+    agent_options: Options
+    """The agent's configuration at its start, from which features read their own options."""
+    identities: ServerIdentityResolver
+    access_duty: AccessDuty
+    autopilot: Autopilot
+    leader_link: LeaderLink
+    datacenters: Datacenters
+    tls: Tls | None
+    dialer: Dialer
+    rng: random.Random
+    members: Callable[[], Iterable[Member]]
+    """Returns the members of the LAN pool."""
+    set_gossip_tag: Callable[[str, str], None]
+    """Sets a tag of this server in the LAN pool. An empty value removes it."""
+    name_of: Callable[[ServerId], str]
+    """Returns the name of a server, or its address if gossip does not know it."""
+    is_called_by_server: Callable[[], bool]
+    """Returns whether the present request comes from a server of this datacenter."""
+    save_backup: Callable[[ArchiveSink], Awaitable[None]]
+    """Writes an archive of the state of this server without requiring a token. Never call it for a client."""
+    replace_state: Callable[[Iterator[bytes], Iterable[str]], Awaitable[None]]
+    """Restores a verified snapshot with these capabilities on the leader, without requiring a token."""
+    load_feature: Callable[[str], Awaitable[Any]]
+    """Installs the `rpc.py` of the feature with this name if necessary, and returns what its `install` returned."""
+    child_processes: ChildProcesses
+    """Add a process here to give it connections of the server port."""
+    on_reload: list[Callable[[Options], None]] = field(default_factory=list)
+    """Functions to call with the agent's new configuration."""
+    protections: list[Protection] = field(default_factory=list)
+    uncertified_endpoints: dict[Method[Any, Any], Callable[[Any], Awaitable[Any]]] = field(default_factory=dict)
+    """Handlers for agents that have no certificate yet, which check the token themselves. They need `starts_on_server`."""
+
+    def find_other_servers(self) -> list[ServerMember]:
+        """Return the other live servers of the datacenter."""
+        servers = find_servers(self.members(), self.options.datacenter)
+        return [server for server in servers if server.status == ALIVE and server.id != self.options.node_id]
 
 
 def answer(get: Callable[[], T]) -> Callable[[Any], Awaitable[T]]:

@@ -31,7 +31,7 @@ from discovery.transport.rpc.batches import BATCH, BatchServer, SendAlone
 from discovery.transport.rpc.client import RpcPool
 from discovery.transport.rpc.datacenters import DatacenterForwarder
 from discovery.transport.rpc.forwarder import LeaderForwarder, as_discovery_errors
-from discovery.transport.rpc.server import RpcServer, caller
+from discovery.transport.rpc.server import RpcServer, is_called_by_server
 from discovery.transport.rpc.snapshots import SnapshotServer
 from discovery.transport.rpc.subscriptions import HEARTBEAT, SUBSCRIBE
 from discovery.transport.tls import Tls
@@ -287,13 +287,7 @@ class Server:
         )
 
     def _is_called_by_server(self) -> bool:
-        connection, tls = caller.get(), self._tls
-        if connection is None:
-            return True
-        tls_session = connection.transport.get_extra_info("ssl_object")
-        if tls is not None and tls_session is not None and tls.server_name_setting:
-            return tls.is_authorized_server(tls_session)
-        return self.raft_node.addresses.is_known_host(connection.peer_host)
+        return is_called_by_server(self._tls, self.raft_node.addresses.is_known_host)
 
     def _create_guard(self) -> Guard:
         return Guard(
@@ -351,6 +345,8 @@ class Server:
             leader_link=self._leader_link,
             datacenters=self._datacenters,
             tls=self._tls,
+            dialer=self._dialer,
+            child_processes={},
             metrics=self._metrics,
             rng=self._rng,
             log=self._log,
@@ -439,6 +435,7 @@ class Server:
             handshake_timeout=self._options.limits.rpc_handshake_timeout,
             max_per_client=self._options.limits.rpc_max_conns_per_client,
             is_server=self.raft_node.addresses.is_known_host,
+            child_processes=self.context.child_processes,
         )
 
     @cached_property

@@ -26,6 +26,12 @@ GRPC: Final = 0x08
 RAFT: Final = 0xD1
 """Raft between our servers."""
 
+CHILD_PROCESS: Final = 0xD2
+"""Connection to a child process of our server, whose number is the next byte.
+
+The process replies with this byte. Then the connection starts again with a type byte, as at the server port.
+"""
+
 UNSUPPORTED: Final = {
     CONSUL_RAFT: "Raft of a Consul server",
     0x02: "RPC with the old multiplexing",

@@ -5,10 +5,13 @@ import math
 import socket
 import ssl
 import time
+from contextlib import suppress
 from typing import Final, TypeVar
 
+from discovery.model.identifiers import split_child_address
+
 from .connection import WRITE_TIMEOUT_SECONDS, Connection, log_tls_failure
-from .connection_types import TLS, TLS_INSECURE
+from .connection_types import CHILD_PROCESS, TLS, TLS_INSECURE
 from .tls import Tls
 from .tls_handshake import connect_tls, describe_tls_error
 
@@ -25,7 +28,7 @@ class Dialer:
     """Opens connections to the servers of one datacenter. `datacenter` is None for the local one.
 
     `bind_address` is the source address. If it is empty, the system chooses one. `timeout` is in seconds and includes the TLS
-    handshake.
+    handshake. An address may name a child process of a server (`join_child_address`).
     """
 
     def __init__(
@@ -98,7 +101,8 @@ class Dialer:
 
     async def _connect(self, address: str) -> socket.socket:
         loop = asyncio.get_running_loop()
-        host, _, port = address.rpartition(":")
+        server, process, _ = split_child_address(address)
+        host, _, port = server.rpartition(":")
         family, kind, protocol, _, target = (await loop.getaddrinfo(host.strip("[]"), port, type=socket.SOCK_STREAM))[0]
         sock = socket.socket(family, kind, protocol)
         try:
@@ -106,10 +110,22 @@ class Dialer:
             if self._bind_address:
                 sock.bind((self._bind_address, 0))
             await loop.sock_connect(sock, target)
+            if process is not None:
+                await _select_process(sock, process)
         except BaseException:
             sock.close()
             raise
         return sock
+
+
+async def _select_process(sock: socket.socket, process: int) -> None:
+    """Wait until a child process of the server has the connection. Raises `ConnectionRefusedError` if it does not run."""
+    loop, reply = asyncio.get_running_loop(), b""
+    with suppress(ConnectionResetError, BrokenPipeError):
+        await loop.sock_sendall(sock, bytes([CHILD_PROCESS, process]))
+        reply = await loop.sock_recv(sock, 1)
+    if reply != bytes([CHILD_PROCESS]):
+        raise ConnectionRefusedError(f"child process {process} of the server does not accept connections")
 
 
 def configure_socket(sock: socket.socket) -> None:

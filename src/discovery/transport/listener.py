@@ -24,7 +24,7 @@ from discovery.telemetry import fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
 from .connection import Connection
-from .connection_types import RAFT, TLS, TLS_INSECURE, UNSUPPORTED
+from .connection_types import CHILD_PROCESS, RAFT, TLS, TLS_INSECURE, UNSUPPORTED
 from .dialer import configure_socket
 from .tls import Tls
 from .tls_handshake import HandshakeRefused, TlsFailure, accept_tls
@@ -47,6 +47,8 @@ _MIN_SILENCE_SECONDS: Final = 1.0
 CreateConnection = Callable[[], Connection]
 Protocols = Mapping[int, CreateConnection]
 """Functions that create the protocol of a new connection, by type byte."""
+ChildProcesses = dict[int, Callable[[socket.socket, str], None]]
+"""Functions that send a connection and its client's IP address to a child process, by its number. They raise `OSError`."""
 
 
 class _Slot:
@@ -78,6 +80,7 @@ class Listener:
     the first message after it. `max_per_client` limits the number of connections from one IP address. A client at its limit can
     still connect if one of its connections is silent, which is closed then. `accept_uncertified` creates the protocol for clients
     without a certificate. None: there are no certificates for them. `is_server` selects the hosts that never wait for others.
+    Such a host may have `extra_per_server` more connections. Those that go to one of `child_processes` count only there.
     """
 
     def __init__(
@@ -90,6 +93,8 @@ class Listener:
         max_per_client: int = 100,
         accept_uncertified: CreateConnection | None = None,
         is_server: Callable[[str], bool] = lambda _host: False,
+        extra_per_server: int = 0,
+        child_processes: ChildProcesses | None = None,
     ) -> None:
         self._protocols = protocols
         self._tls = tls
@@ -98,6 +103,8 @@ class Listener:
         self.max_per_client = max_per_client
         self._accept_uncertified = accept_uncertified
         self._is_server = is_server
+        self._extra_per_server = extra_per_server
+        self._child_processes = {} if child_processes is None else child_processes
         self._starting = asyncio.Semaphore(HANDSHAKES_AT_ONCE)
         self._limited_log = RateLimitedLog(log, burst=_LOGGED_AT_ONCE)
         self._slots: dict[str, dict[_Slot, None]] = {}
@@ -130,7 +137,6 @@ class Listener:
         await asyncio.gather(*(connection.closed.wait() for connection in connections))
 
     async def _accept_connections(self, listening: socket.socket) -> None:
-        loop = asyncio.get_running_loop()
         for count in itertools.count(1):
             if count % _ACCEPTED_AT_ONCE == 0:
                 await asyncio.sleep(0)
@@ -143,19 +149,33 @@ class Listener:
                 )
                 await asyncio.sleep(_RETRY_SECONDS)
                 continue
-            client = remove_mapped_prefix(address[0])
-            peer = join_host_port(client, address[1])
-            slots = self._slots.setdefault(client, {})
-            if len(slots) >= self.max_per_client and not self._close_silent_connection(client, slots):
-                reason = f"the client has {self.max_per_client} connections, which is the limit"
-                self._limited_log.warning(
-                    "refusing connection", peer=peer, reason=reason, setting="limits.rpc_max_conns_per_client"
-                )
-                sock.close()
-                continue
-            slot = _Slot(loop.time())
-            slots[slot] = None
-            slot.handshake = self._tasks.spawn(self._start_connection(sock, client, peer, slot))
+            self._admit(sock, address)
+
+    def take_over(self, sock: socket.socket) -> None:
+        """Accept, in a child process, a connection that its server has passed on."""
+        try:
+            address = sock.getpeername()
+            sock.send(bytes([CHILD_PROCESS]))
+        except OSError:
+            # The client has closed the connection meanwhile.
+            sock.close()
+        else:
+            self._admit(sock, address)
+
+    def _admit(self, sock: socket.socket, address: tuple[str, int]) -> None:
+        """Start the handshake of a new connection, unless its client has too many."""
+        client = remove_mapped_prefix(address[0])
+        peer = join_host_port(client, address[1])
+        slots = self._slots.setdefault(client, {})
+        limit = self.max_per_client + (self._extra_per_server if self._extra_per_server and self._is_server(client) else 0)
+        if len(slots) >= limit and not self._close_silent_connection(client, slots):
+            reason = f"the client has {limit} connections, which is the limit"
+            self._limited_log.warning("refusing connection", peer=peer, reason=reason, setting="limits.rpc_max_conns_per_client")
+            sock.close()
+            return
+        slot = _Slot(asyncio.get_running_loop().time())
+        slots[slot] = None
+        slot.handshake = self._tasks.spawn(self._start_connection(sock, client, peer, slot))
 
     def _close_silent_connection(self, client: str, slots: dict[_Slot, None]) -> bool:
         """Close the oldest connection of a client that has not sent a message. Return False if there is none."""
@@ -209,14 +229,17 @@ class Listener:
             await asyncio.sleep(0)
         timeout.reschedule(asyncio.get_running_loop().time() + self._handshake_timeout)
 
-    async def _complete_handshake(self, sock: socket.socket, client: str, timeout: asyncio.Timeout) -> Connection:
-        """Read the type byte and create the connection. Raises `HandshakeRefused` and `OSError`."""
+    async def _complete_handshake(self, sock: socket.socket, client: str, timeout: asyncio.Timeout) -> Connection | None:
+        """Read the type byte, and return the connection unless it is passed on. Raises `HandshakeRefused` and `OSError`."""
         loop = asyncio.get_running_loop()
         try:
             configure_socket(sock)
             received = await loop.sock_recv(sock, 1)
             if not received:
                 raise ConnectionResetError("closed before the type byte")
+            if received[0] == CHILD_PROCESS:
+                self._pass_to_child(sock, client, await loop.sock_recv(sock, 1))
+                return None
             if not self._is_server(client):
                 if received[0] in (TLS, TLS_INSECURE) and self._tls and self._tls.incoming:
                     # The work starts with the client's first TLS message. Those of many waiting clients may arrive together.
@@ -234,6 +257,12 @@ class Listener:
             return await self._complete_tls_handshake(sock, client, context)
         assert create is not None
         return await _attach(create, sock)
+
+    def _pass_to_child(self, sock: socket.socket, client: str, number: bytes) -> None:
+        """Pass a connection on. If the process does not run, close it at once: peers then know that a leader has failed."""
+        with sock:
+            if number and number[0] in self._child_processes:
+                self._child_processes[number[0]](sock, client)
 
     async def _complete_tls_handshake(self, sock: socket.socket, client: str, context: ssl.SSLContext) -> Connection:
         assert self._tls is not None

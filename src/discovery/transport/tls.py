@@ -136,6 +136,10 @@ class Tls:
 
     def __init__(self, source: TlsOptions | TlsContexts) -> None:
         """Raise `InvalidTls` if the options contradict each other or a file cannot be used."""
+        self.version = 0
+        """Number that rises with each `replace`, so that child processes can read the files again."""
+        self.trusted = ""
+        """Authorities in PEM that incoming connections may have besides those in the files."""
         self.replace(source if isinstance(source, TlsContexts) else read_contexts(source))
         self._failures: dict[str, tuple[float, TlsFailure]] = {}
 
@@ -159,9 +163,14 @@ class Tls:
     def replace(self, contexts: TlsContexts) -> None:
         """Use `contexts` for all later connections."""
         self._options = contexts.options
+        self.version += 1
         self.incoming: ssl.SSLContext | None = contexts.incoming
         self.outgoing: ssl.SSLContext | None = contexts.outgoing
         self.incoming_uncertified: ssl.SSLContext | None = contexts.incoming_uncertified
+
+    @property
+    def options(self) -> TlsOptions:
+        return self._options
 
     @property
     def requires_tls(self) -> bool:

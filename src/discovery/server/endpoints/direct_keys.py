@@ -2,19 +2,20 @@
 
 import time
 from collections.abc import Sequence
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 from discovery.model import methods
 from discovery.model.commands import KV
 from discovery.model.errors import DiscoveryError, Moved, NoLeader
+from discovery.model.identifiers import Address
+from discovery.model.methods import Method
 from discovery.model.records import DirEntry
 from discovery.model.requests import KeyRequest, KVSRequest
 from discovery.server.access.guard import Guard
-from discovery.server.context import ServerContext
+from discovery.server.context import GroupContext
 from discovery.server.execution.dispatch import Consistency
 from discovery.tasks import replace_outcomes
 from discovery.transport.rpc.batches import SendAlone
-from discovery.transport.rpc.forwarder import LeaderForwarder
 
 from .kv import validate_kv
 
@@ -24,10 +25,17 @@ _MAX_VALUE_BYTES: Final = 4096
 """Limit for the values that are proposed together, so that the largest group of requests fits into a block."""
 
 
+class BatchLink(Protocol):
+    """Connection of a follower to its leader, for several requests at once."""
+
+    async def call_many(self, address: Address, method: Method[Any, Any], requests: Sequence[Any]) -> list[Any]:
+        """Return the reply or the exception of each request. `NoLeader`: it was certainly not executed."""
+
+
 class ServerKeys:
     """Implementation of `model.delegate.DirectKeys` on a server."""
 
-    def __init__(self, server: ServerContext, guard: Guard | None, leader_link: LeaderForwarder) -> None:
+    def __init__(self, server: GroupContext, guard: Guard | None, leader_link: BatchLink) -> None:
         self._replica = server.replica
         self._store = server.store
         self._dispatcher = server.dispatcher

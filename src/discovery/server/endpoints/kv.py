@@ -20,7 +20,7 @@ from discovery.model.errors import InvalidRequest
 from discovery.model.query import QueryResult
 from discovery.server.access import keys, transactions
 from discovery.server.access.call import Rule
-from discovery.server.context import ServerContext
+from discovery.server.context import GroupContext
 from discovery.server.execution.store_reads import LongRead
 from discovery.server.replication.replica import Replica
 from discovery.server.timestamps import current_time
@@ -75,7 +75,7 @@ class LockDelays:
         return False
 
 
-def install(server: ServerContext, delays: LockDelays) -> None:
+def install(server: GroupContext, delays: LockDelays) -> None:
     server.add_endpoint(
         methods.KVS_APPLY,
         partial(_apply, server, delays),
@@ -131,7 +131,7 @@ def install(server: ServerContext, delays: LockDelays) -> None:
     )
 
 
-async def _apply(server: ServerContext, delays: LockDelays, request: r.KVSRequest) -> bool:
+async def _apply(server: GroupContext, delays: LockDelays, request: r.KVSRequest) -> bool:
     command = validate_kv(request)
     if request.op == "lock" and delays.is_delayed(request.dir_ent.key):
         return False
@@ -149,7 +149,7 @@ def validate_kv(request: r.KVSRequest) -> c.KV:
     return c.KV(request.op, entry.key, entry.value, entry.flags, entry.modify_index, entry.session)
 
 
-async def _apply_transaction(server: ServerContext, delays: LockDelays, request: r.TxnRequest) -> r.TxnResponse:
+async def _apply_transaction(server: GroupContext, delays: LockDelays, request: r.TxnRequest) -> r.TxnResponse:
     errors = []
     for number, op in enumerate(request.ops):
         if op.check is not None and op.check.verb in ("set", "cas"):
@@ -162,7 +162,7 @@ async def _apply_transaction(server: ServerContext, delays: LockDelays, request:
     return r.TxnResponse(errors=outcome.errors or None, results=None if outcome.errors else await join_in_steps(outcome.results))
 
 
-async def _read_transaction(server: ServerContext, request: r.TxnReadRequest) -> r.TxnReadResponse:
+async def _read_transaction(server: GroupContext, request: r.TxnReadRequest) -> r.TxnReadResponse:
     outcome = server.store.txn_read_in_chunks(request.ops)
     return r.TxnReadResponse(
         results=None if outcome.errors else await join_in_steps(outcome.results),

@@ -31,31 +31,18 @@ SESSION_PAUSE: Final = 0.2
 RETRY_PAUSE: Final = 1.0
 
 
-class LeaderDuties:
-    """Runs the tasks of the leader: reconciliation of members, autopilot, expiry of sessions, deletion of tombstones, and others.
+class LeaderTasks:
+    """Runs the tasks of the leader of any Raft group, and deletes its tombstones.
 
-    Call `start` when this server becomes the leader, and `stop` when it loses leadership.
+    Call `start` when this replica becomes the leader, and `stop` when it loses leadership.
     """
 
-    def __init__(
-        self,
-        *,
-        replica: Replica,
-        store: StateStore,
-        reconciler: Reconciler,
-        autopilot: Autopilot,
-        cluster_id: ClusterIdCreator,
-        metrics: Metrics,
-        log: logging.Logger,
-    ) -> None:
+    def __init__(self, *, replica: Replica, store: StateStore, metrics: Metrics, log: logging.Logger) -> None:
         self._replica = replica
         self._store = store
-        self._reconciler = reconciler
         self._metrics = metrics
         self._log = log
-        self.sessions = SessionTimers(store, self._destroy_session, log)
-        metrics.session_ttl_active.read = lambda: float(self.sessions.active)
-        self._duties: list[Callable[[], Awaitable[None]]] = [cluster_id.run, self._reconcile, autopilot.run, self._watch_sessions]
+        self._duties: list[Callable[[], Awaitable[None]]] = []
         self._tasks = BackgroundTasks()
         self._running: list[asyncio.Task[None]] = []
         self._index_history: deque[tuple[float, int]] = deque()
@@ -70,15 +57,12 @@ class LeaderDuties:
     def start(self) -> None:
         """Start all tasks. If they are running already, restart them."""
         self.stop()
-        self.sessions.start()
         self._running = [self._tasks.spawn(keep_running(self._repeat, duty)) for duty in self._duties]
 
     def stop(self) -> None:
         for task in self._running:
             task.cancel()
         self._running = []
-        self._reconciler.queue.clear()
-        self.sessions.stop()
 
     async def close(self) -> None:
         """Stop, and wait until all tasks have ended."""
@@ -93,46 +77,6 @@ class LeaderDuties:
             except (NoLeader, OutcomeUnknown):
                 self._log.debug("leader task ended, leadership lost")
             await asyncio.sleep(RETRY_PAUSE)
-
-    # --- Members ---
-
-    def member_changed(self, member: Member) -> None:
-        """Reconcile a member that joined, failed, left or changed its tags."""
-        self._reconciler.queue.add(member)
-
-    def member_reaped(self, member: Member) -> None:
-        """Deregister a member that was deleted from the gossip pool."""
-        self._reconciler.queue.add_reaped(member)
-
-    async def _reconcile(self) -> None:
-        """Reconcile all members periodically, and changed members soon."""
-        clock = asyncio.get_running_loop().time
-        while True:
-            await self._reconciler.reconcile_all()
-            next_full = clock() + RECONCILE_INTERVAL
-            while clock() < next_full:
-                await self._reconciler.queue.wait(next_full)
-                await self._reconciler.reconcile_due()
-
-    # --- Sessions and tombstones ---
-
-    async def _watch_sessions(self) -> None:
-        """Update the session timers whenever sessions change."""
-        while True:
-            changed = asyncio.Event()
-            watch = self._store.watches.watch((("sessions",),))
-            watch.on_fire(changed.set)
-            self.sessions.update()
-            try:
-                await changed.wait()
-            finally:
-                watch.cancel()
-            await asyncio.sleep(SESSION_PAUSE)
-
-    async def _destroy_session(self, session_id: str) -> None:
-        started = time.monotonic()
-        await propose(self._replica, c.SessionChange(r.SessionRequest(op="destroy", session=Session(id=session_id))))
-        self._metrics.session_ttl_invalidate.observe(time.monotonic() - started)
 
     async def reap_tombstones(self) -> None:
         """Delete tombstones after 15 minutes. Until then they give blocking queries on a prefix a new index after a deletion.
@@ -155,3 +99,73 @@ class LeaderDuties:
                 started = time.monotonic()
                 await propose(self._replica, c.ReapTombstones(expired))
                 self._metrics.leader_reap_tombstones.observe(time.monotonic() - started)
+
+
+class LeaderDuties(LeaderTasks):
+    """Tasks of the cluster's leader: reconciliation of members, autopilot, expiry of sessions, and others."""
+
+    def __init__(
+        self,
+        *,
+        replica: Replica,
+        store: StateStore,
+        reconciler: Reconciler,
+        autopilot: Autopilot,
+        cluster_id: ClusterIdCreator,
+        metrics: Metrics,
+        log: logging.Logger,
+    ) -> None:
+        super().__init__(replica=replica, store=store, metrics=metrics, log=log)
+        self._reconciler = reconciler
+        self.sessions = SessionTimers(store, self._destroy_session, log)
+        metrics.session_ttl_active.read = lambda: float(self.sessions.active)
+        self._duties += [cluster_id.run, self._reconcile, autopilot.run, self._watch_sessions]
+
+    def start(self) -> None:
+        super().start()
+        self.sessions.start()
+
+    def stop(self) -> None:
+        super().stop()
+        self._reconciler.queue.clear()
+        self.sessions.stop()
+
+    # --- Members ---
+
+    def member_changed(self, member: Member) -> None:
+        """Reconcile a member that joined, failed, left or changed its tags."""
+        self._reconciler.queue.add(member)
+
+    def member_reaped(self, member: Member) -> None:
+        """Deregister a member that was deleted from the gossip pool."""
+        self._reconciler.queue.add_reaped(member)
+
+    async def _reconcile(self) -> None:
+        """Reconcile all members periodically, and changed members soon."""
+        clock = asyncio.get_running_loop().time
+        while True:
+            await self._reconciler.reconcile_all()
+            next_full = clock() + RECONCILE_INTERVAL
+            while clock() < next_full:
+                await self._reconciler.queue.wait(next_full)
+                await self._reconciler.reconcile_due()
+
+    # --- Sessions ---
+
+    async def _watch_sessions(self) -> None:
+        """Update the session timers whenever sessions change."""
+        while True:
+            changed = asyncio.Event()
+            watch = self._store.watches.watch((("sessions",),))
+            watch.on_fire(changed.set)
+            self.sessions.update()
+            try:
+                await changed.wait()
+            finally:
+                watch.cancel()
+            await asyncio.sleep(SESSION_PAUSE)
+
+    async def _destroy_session(self, session_id: str) -> None:
+        started = time.monotonic()
+        await propose(self._replica, c.SessionChange(r.SessionRequest(op="destroy", session=Session(id=session_id))))
+        self._metrics.session_ttl_invalidate.observe(time.monotonic() - started)

@@ -49,11 +49,12 @@ class ServerAddresses:
             if server is None or not server.id or server.datacenter != self._datacenter or server.status != ALIVE:
                 continue
             if self.is_trusted(member):
-                self._announce(server.id, server.rpc_address)
+                self.announce(server.id, server.rpc_address)
             else:
                 self._untrusted[server.id] = server.rpc_address
 
-    def _announce(self, server_id: ServerId, address: Address) -> None:
+    def announce(self, server_id: ServerId, address: Address) -> None:
+        """Add the address at which gossip knows a server."""
         present = self._gossiped.get(server_id) or self._configured.get(server_id, address)
         if address != present and self._has_contact(server_id):
             self._announced[server_id] = address

@@ -29,6 +29,8 @@ class Hello(msgspec.Struct, frozen=True):
     proof: str = ""
     pipelining: bool = False
     """Whether the sender of a snapshot can send chunks without waiting for their acknowledgements."""
+    receiver: str = ""
+    """Raft node for which the connection is meant, in a process with several. Empty: that of the server itself."""
 
 
 class PeerRefused(Exception):

@@ -17,7 +17,7 @@ from typing import Final
 
 import msgspec
 
-from discovery.model.identifiers import Address, ServerId
+from discovery.model.identifiers import Address, ServerId, split_child_address
 from discovery.tasks import keep_running, start_task
 from discovery.telemetry import fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
@@ -88,18 +88,12 @@ class RaftPeers:
         self._max_back_off = max_back_off
         self._max_buffer = max_buffer
         self._peers: dict[str, _Peer] = {}
+        self._inbound: set[Connection] = set()
         self._closed = False
 
     def accept(self) -> Connection:
         """Return the protocol for a new connection of type `RAFT`."""
-        return _InboundConnection(
-            self._accept_hello,
-            self._on_messages,
-            self._receive_snapshot,
-            self._on_peer_disconnected,
-            self._refusals,
-            self._hello_timeout,
-        )
+        return InboundConnection({"": self}.get, self._refusals, self._hello_timeout)
 
     def connect(self, address: Address) -> None:
         """Begin to connect to a peer, unless there is a connection or the last attempt has just failed."""
@@ -160,8 +154,10 @@ class RaftPeers:
             peer.close()
 
     async def close(self) -> None:
-        """Close the connections to all peers. The listener closes those from the peers."""
+        """Close the connections to and from all peers."""
         self._closed = True
+        for connection in list(self._inbound):
+            connection.transport.abort()
         peers = list(self._peers.values())
         self._peers.clear()
         dials = [peer.dial for peer in peers if peer.dial is not None]
@@ -174,21 +170,26 @@ class RaftPeers:
             self._report_disconnected(server_id)
 
     def _encode_hello(self, address: Address, *, snapshot: bool) -> bytes:
-        hello = Hello(FORMAT, self._cluster, self._server_id, snapshot, pipelining=snapshot)
+        hello = Hello(
+            FORMAT, self._cluster, self._server_id, snapshot, pipelining=snapshot, receiver=split_child_address(address)[2]
+        )
         return msgspec.msgpack.encode(self._complete_hello(hello, address))
 
-    def _accept_hello(self, frame: bytes, host: str) -> Hello:
-        """Decode and check the first frame of a connection from `host`. Raises `PeerRefused`."""
-        try:
-            hello = msgspec.msgpack.decode(frame, type=Hello)
-        except (ValueError, RecursionError) as error:
-            raise PeerRefused(f"invalid hello: {error}") from None
+    def admit(self, connection: FrameConnection, hello: Hello) -> Callable[[list[bytes]], None]:
+        """Check the `Hello` of a connection, and return the function for the frames that follow. Raises `PeerRefused`."""
         if hello.format != FORMAT:
             raise PeerRefused(f"the peer uses message format {hello.format}, expected {FORMAT}")
         if hello.cluster != self._cluster:
             raise PeerRefused(f"the peer belongs to cluster {hello.cluster!r:.60}, expected {self._cluster!r}", "datacenter")
-        self._check_hello(hello, host)
-        return hello
+        self._check_hello(hello, connection.peer_host)
+        self._inbound.add(connection)
+        connection.close_callbacks.append(lambda: self._inbound.discard(connection))
+        if hello.snapshot:
+            snapshot = InboundSnapshot(connection, hello, self._receive_snapshot)
+            connection.close_callbacks.append(snapshot.on_connection_lost)
+            return snapshot.handle_frames
+        connection.close_callbacks.append(lambda: self._on_peer_disconnected(hello.server_id))
+        return partial(self._on_messages, hello.server_id)
 
     async def _dial(self, peer: "_Peer") -> None:
         connection = _OutboundConnection()
@@ -276,23 +277,15 @@ class _OutboundConnection(FrameConnection):
         self.transport.abort()
 
 
-class _InboundConnection(FrameConnection):
-    """Connection from a peer, which sends a `Hello`, and then messages or one snapshot."""
+class InboundConnection(FrameConnection):
+    """Connection from a peer, which sends a `Hello`, and then messages or one snapshot.
 
-    def __init__(
-        self,
-        accept_hello: Callable[[bytes, str], Hello],
-        on_messages: OnMessages,
-        receive_snapshot: ReceiveSnapshot,
-        on_disconnected: Callable[[ServerId], None],
-        refusals: RateLimitedLog,
-        hello_timeout: float,
-    ) -> None:
+    `find_receiver` returns the connections of the Raft node that the `Hello` names, or None if this process has no such node.
+    """
+
+    def __init__(self, find_receiver: Callable[[str], RaftPeers | None], refusals: RateLimitedLog, hello_timeout: float) -> None:
         super().__init__(_MAX_HELLO_BYTES)
-        self._accept_hello = accept_hello
-        self._on_messages = on_messages
-        self._receive_snapshot = receive_snapshot
-        self._on_disconnected = on_disconnected
+        self._find_receiver = find_receiver
         self._refusals = refusals
         self._hello_timer = asyncio.get_running_loop().call_later(hello_timeout, self._on_hello_timeout, hello_timeout)
         self._handle_frames: Callable[[list[bytes]], None] | None = None
@@ -305,21 +298,24 @@ class _InboundConnection(FrameConnection):
     def frames_received(self, frames: list[bytes]) -> None:
         try:
             if self._handle_frames is None:
-                self._handle_frames = self._start(self._accept_hello(frames.pop(0), self.peer_host))
+                self._handle_frames = self._start(frames.pop(0))
             if frames:
                 self._handle_frames(frames)
         except PeerRefused as refusal:
             self._refuse(refusal)
 
-    def _start(self, hello: Hello) -> Callable[[list[bytes]], None]:
-        """Return the function for the frames that follow the `Hello`."""
+    def _start(self, frame: bytes) -> Callable[[list[bytes]], None]:
+        """Return the function for the frames that follow the `Hello`. Raises `PeerRefused`."""
+        try:
+            hello = msgspec.msgpack.decode(frame, type=Hello)
+        except (ValueError, RecursionError) as error:
+            raise PeerRefused(f"invalid hello: {error}") from None
+        receiver = self._find_receiver(hello.receiver)
+        if receiver is None:
+            raise PeerRefused(f"the Raft node {hello.receiver!r:.60} does not run in this process")
+        handle_frames = receiver.admit(self, hello)
         self._hello_timer.cancel()
-        if hello.snapshot:
-            snapshot = InboundSnapshot(self, hello, self._receive_snapshot)
-            self.close_callbacks.append(snapshot.on_connection_lost)
-            return snapshot.handle_frames
-        self.close_callbacks.append(lambda: self._on_disconnected(hello.server_id))
-        return partial(self._on_messages, hello.server_id)
+        return handle_frames
 
     def _on_hello_timeout(self, seconds: float) -> None:
         self._refuse(PeerRefused(f"no hello within {seconds:g} s", "limits.rpc_handshake_timeout"))

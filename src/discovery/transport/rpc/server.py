@@ -19,6 +19,7 @@ from discovery.tasks import cancel_task, client_address, get_scheduler, run_in_s
 from discovery.telemetry import fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.transport.connection import Connection
+from discovery.transport.tls import Tls
 from discovery.wire import bounded_decode, go_msgpack, msgpack_rpc, yamux
 
 from .backlog import Backlog, caller_backlog
@@ -50,6 +51,17 @@ _SMALL_BUFFER_BYTES: Final = 4096
 
 caller: Final[ContextVar[Connection | None]] = ContextVar("caller", default=None)
 """Connection of the call that is being executed. None: the request is from this agent."""
+
+
+def is_called_by_server(tls: Tls | None, is_server: Callable[[str], bool]) -> bool:
+    """Return whether the present call is from this agent or a server. `is_server` decides by host if no certificate does."""
+    connection = caller.get()
+    if connection is None:
+        return True
+    tls_session = connection.transport.get_extra_info("ssl_object")
+    if tls is not None and tls_session is not None and tls.server_name_setting:
+        return tls.is_authorized_server(tls_session)
+    return is_server(connection.peer_host)
 
 
 class ReplyOutput(Protocol):
