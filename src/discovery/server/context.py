@@ -11,7 +11,7 @@ from typing import Any, Protocol, TypeVar
 from discovery.config.options import Options
 from discovery.model.delegate import ArchiveSink
 from discovery.model.errors import DiscoveryError
-from discovery.model.identifiers import ServerId
+from discovery.model.identifiers import Address, ServerId
 from discovery.model.methods import Method, Reply, Request
 from discovery.model.query import QueryResult
 from discovery.model.requests import Empty, QueryOptions
@@ -157,6 +157,8 @@ class ServerContext(GroupContext):
     """Returns the members of the LAN pool."""
     set_gossip_tag: Callable[[str, str], None]
     """Sets a tag of this server in the LAN pool. An empty value removes it."""
+    address_of: Callable[[ServerId], Address]
+    """Returns the address at which Raft reaches a server, or an empty one."""
     name_of: Callable[[ServerId], str]
     """Returns the name of a server, or its address if gossip does not know it."""
     is_called_by_server: Callable[[], bool]

@@ -353,6 +353,7 @@ class Server:
             tasks=self._tasks,
             members=members,
             set_gossip_tag=self._gossip.set_tag,
+            address_of=self.raft_node.addresses.find,
             name_of=self._find_name,
             is_called_by_server=self._is_called_by_server,
             save_backup=self._archive.save_own_state,

@@ -296,6 +296,7 @@ class Metrics:
         self.sql_connections = self._gauge("sql.connections", "Clients that are logged in to the SQL port")
         self.sql_request = self._sample("sql.request", "Time to process the statements that a client sent together")
         self.sql_restarts = self._counter("sql.restarts", "Unexpected ends of the SQL process")
+        self.ranges_process_restarts = self._counter("ranges.process.restarts", "Unexpected ends of range processes")
         self.history_stopped = self._gauge("history.stopped", "1 while the history cannot record")
         self.history_stopped.set(0)
         self.history_size_bytes = self._gauge("history.size_bytes", "Size of the history")

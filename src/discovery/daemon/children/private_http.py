@@ -22,11 +22,16 @@ def connect(inherited: socket.socket, client_address: str) -> socket.socket:
     own_end, agent_end = socket.socketpair()
     with agent_end:
         try:
-            socket.send_fds(inherited, [client_address.encode()], [agent_end.fileno()])
+            pass_connection(inherited, agent_end, client_address)
         except OSError:
             own_end.close()
             raise
     return own_end
+
+
+def pass_connection(sender: socket.socket, connection: socket.socket, client_address: str) -> None:
+    """Send a connection to the process that calls `accept_connections`. Raises `OSError`."""
+    socket.send_fds(sender, [client_address.encode()], [connection.fileno()])
 
 
 async def accept_connections(receiver: socket.socket, serve: Callable[[socket.socket, str], Awaitable[None]]) -> None:

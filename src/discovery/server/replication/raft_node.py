@@ -5,6 +5,7 @@ import logging
 import random
 import secrets
 import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
@@ -151,14 +152,20 @@ class RaftNode:
 
 
 def open_storage(
-    schema: Schema, directory: Path, server_id: ServerId, log: logging.Logger, *, is_temporary: bool = False
+    schema: Schema,
+    directory: Path,
+    server_id: ServerId,
+    log: logging.Logger,
+    *,
+    is_temporary: bool = False,
+    create_store: Callable[[Schema], StateStore] = StateStore,
 ) -> Storage:
     """Open the log and the snapshots, apply a `peers.json`, and load the newest snapshot.
 
     Call this in a thread: it takes seconds with much data. Raises `StorageError`, `InvalidPeersFile` and `OSError`.
     With `is_temporary`, writes to the log do not wait for the disk, and the caller must delete `directory` afterwards.
     """
-    store = StateStore(schema)
+    store = create_store(schema)
     log_store = LogStore(directory / LOG_FILE, is_temporary=is_temporary)
     try:
         log_store.claim(server_id)

@@ -1,0 +1,18 @@
+"""Entry point of a range process. Only a server starts it."""
+
+from functools import partial
+
+from discovery.daemon.children.child import run_child
+from discovery.daemon.garbage_collection import configure_collector
+
+from .group import RangeGroup
+from .host import serve
+
+
+def _install(group: RangeGroup) -> None:
+    """Add the endpoints and leader tasks that a range has besides those for keys and transactions."""
+
+
+if __name__ == "__main__":
+    configure_collector()
+    run_child(partial(serve, _install))

@@ -1,0 +1,41 @@
+"""Names and addresses of replicas. `servers` always maps the node IDs of servers to the addresses of their ports."""
+
+from collections.abc import Iterable, Mapping
+from typing import Final
+
+from discovery.model.identifiers import Address, ServerId, join_child_address
+from discovery.model.server_members import ALIVE, Member, find_servers
+
+from ..schema import Range, RangeReplica
+
+_RAFT_ID_PREFIX: Final = "replica-"
+
+
+def raft_id(replica_id: int) -> ServerId:
+    """Return the id under which Raft knows a replica. It is unique among all ranges."""
+    return ServerId(f"{_RAFT_ID_PREFIX}{replica_id}")
+
+
+def parse_raft_id(server_id: str) -> int:
+    return int(server_id.removeprefix(_RAFT_ID_PREFIX))
+
+
+def find_raft_address(replica: RangeReplica, servers: Mapping[str, Address]) -> Address:
+    """Return the address for Raft connections to a replica, or an empty one if its server is unknown.
+
+    It names the replica, because one that replaces another in the same process must not get the messages of the old one.
+    """
+    server = servers.get(replica.server)
+    return join_child_address(server, replica.process, raft_id(replica.id)) if server else Address("")
+
+
+def list_addresses(row: Range | None, servers: Mapping[str, Address]) -> list[Address]:
+    """Return the addresses of the processes that serve RPC calls to a range."""
+    replicas = (each for each in (row.replicas if row else ()) if each.started and servers.get(each.server))
+    return list(dict.fromkeys(join_child_address(servers[each.server], each.process) for each in replicas))
+
+
+def map_servers(members: Iterable[Member], datacenter: str) -> dict[str, Address]:
+    """Return `servers` from gossip. A failed server is included, because it may still be reachable."""
+    servers = sorted(find_servers(members, datacenter), key=lambda server: server.status == ALIVE)
+    return {server.id: server.rpc_address for server in servers}

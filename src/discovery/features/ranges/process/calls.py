@@ -1,0 +1,49 @@
+"""Form of RPC calls to a range: the name of the method ends with the id of the range, and errors state their kind."""
+
+from functools import lru_cache
+from typing import Any, Final
+
+from discovery.model.errors import DiscoveryError, InvalidRequest, Moved, NoLeader, OutcomeUnknown, RequestFailed
+from discovery.model.methods import Method
+from discovery.model.requests import QueryOptions
+
+PROBE: Final = Method("Range.Probe", QueryOptions, bool)
+"""Tells whether a replica executes requests: as the leader, or with `allow_stale` as any voter. It waits before it says no."""
+PROBE_WAIT_SECONDS: Final = 1.0
+
+_SEPARATOR: Final = "@"
+_MAX_ID_DIGITS: Final = 20
+_KINDS: Final[dict[str, type[DiscoveryError]]] = {
+    kind.__name__: kind for kind in (NoLeader, OutcomeUnknown, Moved, InvalidRequest, RequestFailed)
+}
+"""Errors that callers tell apart. Subclasses come first."""
+
+
+@lru_cache(maxsize=4096)
+def bind_method(method: Method[Any, Any], range_id: int) -> Method[Any, Any]:
+    """Return the method under the name that selects a range, such as `KVS.Get@7`. Batches thus never mix ranges."""
+    name = f"{method}{_SEPARATOR}{range_id}"
+    return Method(name, method.request_type, method.reply_type, write=method.write, bulk=method.bulk, batched=method.batched)
+
+
+def split_method(name: str) -> tuple[str, int | None]:
+    """Return the arguments of `bind_method`. The id is None if the name has none."""
+    method, _, digits = name.partition(_SEPARATOR)
+    return method, int(digits) if digits.isdecimal() and len(digits) <= _MAX_ID_DIGITS else None
+
+
+def encode_error(error: DiscoveryError) -> str:
+    """Return kind, status and text of an error. The text alone cannot decide about a retry: it may quote a key."""
+    kind = next((name for name, kind in _KINDS.items() if isinstance(error, kind)), RequestFailed.__name__)
+    return f"{kind} {error.status} {error.reason if isinstance(error, NoLeader) else error.text}"
+
+
+def decode_error(encoded: str) -> DiscoveryError:
+    """Return the error from `encode_error`. Any other text, such as one of the RPC server itself, becomes `RequestFailed`."""
+    kind, _, rest = encoded.partition(" ")
+    status, _, text = rest.partition(" ")
+    if kind not in _KINDS or not status.isdecimal():
+        return RequestFailed(encoded)
+    error = _KINDS[kind](text)
+    error.status = int(status)
+    return error

@@ -1,0 +1,115 @@
+"""A server's side of one range process: its supervisor, its connections, and its calls to the main group."""
+
+import asyncio
+import logging
+import socket
+from contextlib import suppress
+from typing import Final
+
+from discovery.daemon.children import private_http
+from discovery.daemon.children.channel import Channel
+from discovery.daemon.children.supervisor import Supervisor
+from discovery.model.errors import DiscoveryError, RequestFailed
+from discovery.server.context import ServerContext
+from discovery.tasks import BackgroundTasks, cancel_task
+from discovery.telemetry import fields
+from discovery.wire import go_msgpack
+
+from .calls import encode_error
+from .messages import Assignment, Call, Cancel, Outcome, Ready, Reports, ReportsWanted, Settings, ToServer
+
+_log = logging.getLogger(__name__)
+
+_REPORT_SECONDS: Final = 1.0
+
+
+class RangeProcess:
+    """Range process `number` of a server. It runs while `run` does."""
+
+    def __init__(self, server: ServerContext, number: int, settings: Settings, assignment: Assignment) -> None:
+        self._server = server
+        self._number = number
+        self._settings = settings
+        self._assignment = assignment
+        self._channel: Channel | None = None
+        self._inherited: list[socket.socket] = []
+        self._sender: socket.socket
+        self._calls: dict[int, asyncio.Task[None]] = {}
+        self._reports: asyncio.Future[Reports] | None = None
+        """Reply that the process owes."""
+
+    async def run(self) -> None:
+        """Keep the process running. When this is cancelled, end the process and wait for that."""
+        self._create_sockets()
+        supervisor = Supervisor(f"ranges-{self._number}", str(__package__), self._inherited, self._serve)
+        try:
+            await supervisor.run(self._server.metrics.ranges_process_restarts)
+        finally:
+            self._sender.close()
+            self._inherited[0].close()
+
+    def update(self, settings: Settings, assignment: Assignment) -> None:
+        if self._channel is not None:
+            if settings != self._settings:
+                self._channel.send(settings)
+            if assignment != self._assignment:
+                self._channel.send(assignment)
+        self._settings, self._assignment = settings, assignment
+
+    async def collect_reports(self) -> Reports | None:
+        """Return the state of the replicas, or None if the process does not reply soon."""
+        if self._channel is None:
+            return None
+        if self._reports is None:
+            self._reports = asyncio.get_running_loop().create_future()
+            self._channel.send(ReportsWanted())
+        with suppress(TimeoutError):
+            return await asyncio.wait_for(asyncio.shield(self._reports), _REPORT_SECONDS)
+        return None
+
+    def _create_sockets(self) -> None:
+        """Create the pair for the next start. With one pair for all, connections would wait for a process that has ended."""
+        receiver, self._sender = private_http.create_pair()
+        self._sender.setblocking(False)
+        self._inherited[:] = [receiver]
+
+    async def _serve(self, channel: Channel) -> None:
+        self._inherited[0].close()
+        self._channel, tasks = channel, BackgroundTasks()
+        channel.send(self._settings)
+        channel.send(self._assignment)
+        try:
+            async for message in channel.receive(ToServer):
+                match message:
+                    case Ready():
+                        self._server.child_processes[self._number] = self._pass_connection
+                    case Reports() if self._reports is not None:
+                        self._reports.set_result(message)
+                        self._reports = None
+                    case Call():
+                        self._calls[message.number] = tasks.spawn(self._execute(channel, message))
+                    case Cancel():
+                        cancel_task(self._calls.pop(message.number, None))
+        finally:
+            self._server.child_processes.pop(self._number, None)
+            self._channel = self._reports = None
+            self._calls.clear()
+            self._sender.close()
+            self._create_sockets()
+            await tasks.cancel_all()
+
+    def _pass_connection(self, connection: socket.socket, client_address: str) -> None:
+        private_http.pass_connection(self._sender, connection, client_address)
+
+    async def _execute(self, channel: Channel, call: Call) -> None:
+        try:
+            method = self._server.store.schema.methods[call.method]
+            reply = await self._server.dispatcher.call(method, go_msgpack.decode(call.request, method.request_type))
+            outcome = Outcome(call.number, go_msgpack.encode(reply))
+        except DiscoveryError as error:
+            outcome = Outcome(call.number, error=encode_error(error))
+        except Exception as error:
+            _log.exception("RPC method failed with an internal error", extra=fields(method=call.method))
+            outcome = Outcome(call.number, error=encode_error(RequestFailed(type(error).__name__)))
+        self._calls.pop(call.number, None)
+        channel.send(outcome)

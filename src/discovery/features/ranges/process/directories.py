@@ -1,0 +1,68 @@
+"""Directories of the replicas of one server. All methods block, and raise `OSError` or `StorageError`.
+
+A replica that has lost its log would vote twice in a term, and forget entries that it has acknowledged. So the log is created
+once, before the range table marks the replica as started, and a started replica without a log never runs.
+"""
+
+import errno
+import logging
+import re
+import shutil
+import time
+from contextlib import closing
+from pathlib import Path
+from typing import Final
+
+from discovery.storage.files import LOG_FILE, fsync_dir
+from discovery.storage.log import LogStore
+from discovery.telemetry import fields
+
+from .addresses import raft_id
+
+_log = logging.getLogger(__name__)
+
+_NAME: Final = re.compile(r"range-([0-9]+)-replica-([0-9]+)")
+
+Key = tuple[int, int]
+"""Ids of a range and of its replica."""
+
+
+class Directories:
+    """Directories below `root`, which is created with the first one."""
+
+    def __init__(self, root: Path) -> None:
+        self.root = root
+
+    def locate(self, range_id: int, replica_id: int) -> Path:
+        return self.root / f"range-{range_id}-replica-{replica_id}"
+
+    def scan(self) -> dict[Key, bool]:
+        """Return the replicas that have a directory, and for each whether it has a log."""
+        matches = (_NAME.fullmatch(path.name) for path in self.root.iterdir()) if self.root.exists() else ()
+        return {(int(match[1]), int(match[2])): (self.root / match[0] / LOG_FILE).exists() for match in matches if match}
+
+    def require(self, range_id: int, replica_id: int) -> Path:
+        """Return the directory of a started replica if it still has its log. To open it would create an empty one."""
+        directory = self.locate(range_id, replica_id)
+        if not (directory / LOG_FILE).exists():
+            raise FileNotFoundError(errno.ENOENT, "the Raft log is missing", str(directory))
+        return directory
+
+    def create(self, range_id: int, replica_id: int) -> None:
+        """Create the empty log of a replica that has not been started. A used log with its name is renamed."""
+        directory = self.locate(range_id, replica_id)
+        with closing(LogStore(directory / LOG_FILE)) as log_store:
+            is_used = log_store.last_index > 0
+            if not is_used:
+                log_store.claim(raft_id(replica_id))
+        if is_used:
+            renamed = directory.rename(directory.with_name(f"{directory.name}.old-{time.time_ns()}"))
+            _log.warning(
+                "directory has a range of another cluster; delete it unless you need it", extra=fields(directory=renamed)
+            )
+            self.create(range_id, replica_id)
+        fsync_dir(directory)
+        fsync_dir(self.root)
+
+    def delete(self, range_id: int, replica_id: int) -> None:
+        shutil.rmtree(self.locate(range_id, replica_id))

@@ -1,0 +1,253 @@
+"""One replica of a range: the Raft node, store, dispatcher and KV endpoints of a server, in a range process."""
+
+import asyncio
+import logging
+import random
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, NoReturn, Protocol
+
+from discovery.acl.resolver import Identities
+from discovery.model import commands as c
+from discovery.model.errors import DiscoveryError, InvalidRequest, NoLeader
+from discovery.model.identifiers import Address
+from discovery.model.methods import Method, Reply, Request
+from discovery.model.requests import QueryOptions
+from discovery.raft.messages import Configuration, Server
+from discovery.server.access.call import OPEN
+from discovery.server.access.guard import Guard
+from discovery.server.context import GroupContext
+from discovery.server.endpoints import kv
+from discovery.server.endpoints.direct_keys import ServerKeys
+from discovery.server.execution.blocking_queries import BlockingQueries
+from discovery.server.execution.dispatch import Dispatcher
+from discovery.server.execution.follower_reads import FollowerReads
+from discovery.server.leader.cluster_id import ClusterIdCreator
+from discovery.server.leader.duties import LeaderTasks
+from discovery.server.replication.raft_node import RaftNode, Storage
+from discovery.tasks import BackgroundTasks, keep_running
+from discovery.telemetry import Metrics
+from discovery.telemetry.instruments import Sample
+from discovery.transport.dialer import Dialer
+
+from ..control import ReplicaReport
+from ..schema import Range, RangeReplica, RangeTable
+from .addresses import find_raft_address, raft_id
+from .calls import PROBE, PROBE_WAIT_SECONDS
+from .group_client import GroupClient
+from .messages import Settings
+
+
+class Host(Protocol):
+    """What a range process offers to its replicas."""
+
+    settings: Settings
+    dialer: Dialer
+    groups: GroupClient
+    table: RangeTable
+    """Range table as the own server knows it, which may be outdated."""
+    servers: Mapping[str, Address]
+    """Addresses of the servers by node ID."""
+
+    @property
+    def identities(self) -> Identities: ...
+
+    async def call_main(self, method: Method[Request, Reply], request: Request) -> Reply:
+        """Execute a request in the main group, as a server. Raises the errors of `GroupClient.call`."""
+
+    async def wait_for_table(self) -> None:
+        """Wait for the next change of `table` or `servers`."""
+
+    def is_called_by_server(self) -> bool: ...
+
+
+@dataclass(kw_only=True)
+class RangeGroup(GroupContext):
+    """What a replica offers to the endpoints and the leader tasks of its range."""
+
+    range_id: int
+    replica_id: int
+    host: Host
+    lock_delays: kv.LockDelays
+    execute: Callable[[c.KV | c.Txn], Awaitable[Any]] = field(init=False)
+    """Executes the locks and transactions of clients, whose tokens have been checked, and returns the result of the command."""
+    report: Callable[[], ReplicaReport] = field(init=False)
+    """Returns the state of this replica for the controller."""
+
+    def __post_init__(self) -> None:
+        self.execute = self.commit
+        self.report = lambda: ReplicaReport(id=self.replica_id, is_leader=self.replica.leader_ready, term=self.replica.term)
+
+    async def propose(self, command: Any, duration: Sample | None = None) -> Any:
+        if isinstance(command, c.Txn) or (isinstance(command, c.KV) and command.op == "lock"):
+            return await self.execute(command)
+        return await super().propose(command, duration)
+
+    async def commit(self, command: Any) -> Any:
+        """Execute a command like `propose`, but never through `execute`."""
+        return await super().propose(command)
+
+
+class _NoForwarding:
+    """Link of a follower to its leader that refuses all requests. Callers find the leader themselves (`GroupClient`)."""
+
+    async def call(self, *_arguments: object, **_options: object) -> NoReturn:
+        raise NoLeader
+
+    async def call_many(self, address: Address, method: Method[Any, Any], requests: Sequence[Any]) -> list[Any]:
+        return [NoLeader()] * len(requests)
+
+
+async def _load_nothing(_method: str) -> None:
+    """Add no method: a replica has all of them from its start."""
+
+
+async def _refuse_datacenter(datacenter: str, _method: object, _request: object) -> NoReturn:
+    raise InvalidRequest(f"a range does not forward requests to datacenter {datacenter!r:.60}; send them to a server")
+
+
+class RunningReplica:
+    """Replica `own` of the range `row`, whose `storage` was opened in `directory`. Add endpoints to `group`, then call `start`.
+
+    `failed` is called if the replica cannot continue.
+    """
+
+    def __init__(
+        self,
+        host: Host,
+        row: Range,
+        own: RangeReplica,
+        directory: Path,
+        storage: Storage,
+        *,
+        log: logging.Logger,
+        failed: Callable[[BaseException], None],
+    ) -> None:
+        settings, store, metrics, rng = host.settings, storage.store, Metrics(), random.Random()
+        self._is_founder = own.id == row.founder
+        self.raft_node = RaftNode(
+            server_id=raft_id(own.id),
+            address=find_raft_address(own, host.servers),
+            datacenter=settings.datacenter,
+            directory=directory,
+            options=settings.raft,
+            snapshot_policy=settings.snapshots,
+            space_reserve=settings.space_reserve,
+            storage=storage,
+            dialer=host.dialer,
+            hello_timeout=settings.limits.rpc_handshake_timeout,
+            rng=rng,
+            metrics=metrics,
+            log=log,
+        )
+        replica = self._replica = self.raft_node.replica
+        self._duties = LeaderTasks(replica=replica, store=store, metrics=metrics, log=log)
+        guard = Guard(
+            host.identities,
+            store,
+            finish_entry=replica.finish_entry,
+            is_called_by_server=host.is_called_by_server,
+            requires_key_list=settings.access.requires_key_list,
+        )
+        used_guard, link, tasks = guard if settings.access.enabled else None, _NoForwarding(), BackgroundTasks()
+        blocking_queries = BlockingQueries(
+            store,
+            rng,
+            default_wait=settings.default_query_time,
+            max_wait=settings.max_query_time,
+            finish_entry=replica.finish_entry,
+        )
+        dispatcher = Dispatcher(
+            datacenter=settings.datacenter,
+            replica=replica,
+            store=store,
+            load_method=_load_nothing,
+            blocking_queries=blocking_queries,
+            leader_link=link,
+            follower_reads=FollowerReads(replica, link.call, tasks),
+            forward_to_datacenter=_refuse_datacenter,
+            hold_time=0,
+            no_leader_reason=lambda: replica.apply_failure or replica.space.describe(),
+            rng=rng,
+            metrics=metrics,
+            guard=used_guard,
+        )
+        group = self.group = RangeGroup(
+            replica=replica,
+            store=store,
+            blocking_queries=blocking_queries,
+            dispatcher=dispatcher,
+            metrics=metrics,
+            log=log,
+            tasks=tasks,
+            add_leader_task=self._duties.add,
+            range_id=row.id,
+            replica_id=own.id,
+            host=host,
+            lock_delays=kv.LockDelays(replica, store),
+        )
+        kv.install(group, group.lock_delays)
+        group.add_endpoint(PROBE, self._probe, rule=OPEN, any_server=True)
+        self.keys = ServerKeys(group, used_guard, link)
+        self._duties.add(
+            ClusterIdCreator(replica=replica, has_cluster_ids=self.raft_node.peer_access.has_cluster_ids, log=log).run
+        )
+        replica.hooks.leadership_acquired = self._duties.start
+        replica.hooks.leadership_lost = self._duties.stop
+        replica.hooks.applied = self._on_applied
+        replica.hooks.failed = failed
+
+    def start(self) -> None:
+        replica = self._replica
+        self.update()
+        self.raft_node.start()
+        self.group.tasks.spawn(keep_running(self._duties.reap_tombstones))
+        if self._is_founder and replica.is_uninitialized:
+            replica.bootstrap(Configuration((Server(replica.server_id, self.raft_node.addresses.find(replica.server_id)),)))
+
+    def update(self) -> None:
+        """Apply the host's present settings and table. Raft accepts connections from the replicas that the table names."""
+        host = self.group.host
+        self.raft_node.snapshots.policy = host.settings.snapshots
+        row = host.table.find_range(self.group.range_id)
+        for each in row.replicas if row else ():
+            if address := find_raft_address(each, host.servers):
+                self.raft_node.addresses.announce(raft_id(each.id), address)
+
+    async def hand_over_leadership(self) -> None:
+        """Transfer leadership to another voter if possible. Otherwise the range has an election after `close`."""
+        replica = self._replica
+        if replica.is_leader and len(replica.configuration.voters()) > 1:
+            with suppress(DiscoveryError, TimeoutError):
+                async with asyncio.timeout(replica.timings.election_timeout):
+                    await replica.transfer_leadership()
+
+    async def close(self) -> None:
+        await self._duties.close()
+        await self.raft_node.stop()
+        await self.group.tasks.cancel_all()
+        await self.raft_node.close()
+
+    @property
+    def is_voter(self) -> bool:
+        """Whether this replica serves stale reads. One that is being added or was removed may lack all recent writes."""
+        return self._replica.server_id in self._replica.configuration.voters()
+
+    async def _probe(self, request: QueryOptions) -> bool:
+        def is_ready() -> bool:
+            return (
+                self.is_voter and self.group.dispatcher.may_read("stale") if request.allow_stale else self._replica.leader_ready
+            )
+
+        with suppress(TimeoutError):
+            async with asyncio.timeout(PROBE_WAIT_SECONDS):
+                while not is_ready():
+                    await self._replica.wait_for_leadership_change(PROBE_WAIT_SECONDS)
+        return is_ready()
+
+    def _on_applied(self) -> None:
+        self.group.lock_delays.update()
+        for callback in self.group.on_applied:
+            callback()

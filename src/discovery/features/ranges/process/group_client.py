@@ -1,0 +1,233 @@
+"""Calls to ranges, from a server, a client agent or a range process.
+
+Replicas do not forward requests. The client asks all replicas of a range whether they lead, and remembers the one that does. For
+stale reads it remembers the voter that replied first. A replica that is suspended or cut off returns no error, so the client asks
+again while calls wait, and ends them if another replica has taken over.
+"""
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from typing import Any, Final, TypeVar
+
+from discovery.model.errors import DiscoveryError, NoLeader, OutcomeUnknown
+from discovery.model.identifiers import Address
+from discovery.model.methods import Method, Reply, Request
+from discovery.model.requests import Empty, QueryOptions
+from discovery.tasks import BackgroundTasks, replace_outcomes
+from discovery.transport.dialer import Dialer
+from discovery.transport.rpc.batches import BatchClient, SendAlone
+from discovery.transport.rpc.client import NoReply, RpcError, RpcPool
+from discovery.transport.rpc.forwarder import compute_timeout, is_blocking, reduce_wait
+
+from .calls import PROBE, PROBE_WAIT_SECONDS, bind_method, decode_error
+
+T = TypeVar("T")
+
+_CHECK_SECONDS: Final = 1.0
+"""Time for which a call waits until the client checks its replica."""
+_BLOCKING_CHECK_SECONDS: Final = 3.0
+_RETRY_SECONDS: Final = 0.05
+
+Probe = Callable[[Address], Awaitable[None]]
+"""Returns if the process at an address executes requests. Raises `NoLeader` with the reason otherwise."""
+
+
+class GroupClient:
+    """Executes RPC methods on ranges. `find_addresses` returns the processes of a range by its id (`list_addresses`).
+
+    `hold_time` is the time in seconds for which a request waits for a leader. Even with 0, the client looks for one once.
+    """
+
+    def __init__(self, dialer: Dialer, find_addresses: Callable[[int], Sequence[Address]], *, hold_time: float) -> None:
+        self._dialer = dialer
+        self._find_addresses = find_addresses
+        self._hold_time = hold_time
+        self._pool = RpcPool(dialer)
+        self._batches = BatchClient(self._pool, compute_timeout(Empty()))
+        self._targets: dict[tuple[int, bool], _Target] = {}
+        self._tasks = BackgroundTasks()
+
+    async def close(self) -> None:
+        await self._pool.close()
+        await self._tasks.cancel_all()
+
+    async def call(self, range_id: int, method: Method[Request, Reply], request: Request) -> Reply:
+        """Execute a request at the leader of a range, or at any voter if it allows stale data.
+
+        Raises `NoLeader` if it was certainly not executed, `OutcomeUnknown` if a write may have been, and the errors of the
+        method. Of these, `Moved` and `InvalidRequest` keep their type. All keep their text and status.
+        """
+        send = self._send_batched if method.batched and not is_blocking(request) else self._send_alone
+        reply: Reply = await self._call(send, range_id, method, request)
+        return reply
+
+    async def call_many(self, range_id: int, method: Method[Request, Any], requests: Sequence[Request]) -> list[Any]:
+        """Execute writes, or reads with the same consistency, in batches. Return the reply or the error of `call` for each."""
+        target = self._get_target(range_id, method, requests[0])
+        address = target.address
+        if not address:
+            return await replace_outcomes(
+                [None] * len(requests), {position: self.call(range_id, method, each) for position, each in enumerate(requests)}
+            )
+        try:
+            sending = self._batches.call_many(address, bind_method(method, range_id), requests)
+            outcomes = await target.wait_for(sending, _CHECK_SECONDS)
+        except NoReply as error:
+            outcomes = [error.copy()] * len(requests)
+        repeated: dict[int, Awaitable[Any]] = {}
+        for position, outcome in enumerate(outcomes):
+            if isinstance(outcome, RpcError | NoReply):
+                outcome = outcomes[position] = target.report_failure(address, outcome, is_write=method.write)
+            if isinstance(outcome, SendAlone):
+                repeated[position] = self._call(self._send_alone, range_id, method, requests[position])
+            elif isinstance(outcome, NoLeader):
+                repeated[position] = self.call(range_id, method, requests[position])
+        return await replace_outcomes(outcomes, repeated) if repeated else outcomes
+
+    async def _call(self, send: Callable[..., Awaitable[Any]], range_id: int, method: Method[Any, Any], request: Any) -> Any:
+        target, deadline = self._get_target(range_id, method, request), time.monotonic() + self._hold_time
+        check_seconds = _BLOCKING_CHECK_SECONDS if is_blocking(request) else _CHECK_SECONDS
+        while True:
+            was_known = bool(target.address)
+            address = target.address or await target.find()
+            started = time.monotonic()
+            if address:
+                try:
+                    return await target.wait_for(send(address, bind_method(method, range_id), request), check_seconds)
+                except (RpcError, NoReply) as error:
+                    failure = target.report_failure(address, error, is_write=method.write)
+                if not isinstance(failure, NoLeader):
+                    raise failure
+                if is_blocking(request):
+                    deadline += time.monotonic() - started
+                    request = reduce_wait(request, time.monotonic() - started)
+            if not was_known:
+                if time.monotonic() >= deadline:
+                    raise NoLeader(f"range {range_id} has no leader: {target.failure}")
+                await asyncio.sleep(_RETRY_SECONDS)
+
+    def _send_alone(self, address: Address, method: Method[Any, Any], request: Any) -> Awaitable[Any]:
+        return self._pool.call(address, method, request, compute_timeout(request))
+
+    def _send_batched(self, address: Address, method: Method[Any, Any], request: Any) -> Awaitable[Any]:
+        return self._batches.call(address, method, request)
+
+    def _get_target(self, range_id: int, method: Method[Any, Any], request: Any) -> "_Target":
+        key = range_id, not method.write and getattr(request, "allow_stale", False)
+        target = self._targets.get(key)
+        if target is None:
+            self._targets = {other: each for other, each in self._targets.items() if self._find_addresses(other[0])}
+            target = _Target(range_id, partial(self._find_addresses, range_id), partial(self._probe, *key), self._tasks)
+            self._targets[key] = target
+        return target
+
+    async def _probe(self, range_id: int, is_stale: bool, address: Address) -> None:
+        timeout = 2 * (PROBE_WAIT_SECONDS + self._dialer.connect_seconds)
+        try:
+            is_ready = await self._pool.call(address, bind_method(PROBE, range_id), QueryOptions(allow_stale=is_stale), timeout)
+        except NoReply as error:
+            raise NoLeader(str(error)) from None
+        except RpcError as error:
+            failure = decode_error(error.text)
+            raise NoLeader(f"{address}: {failure.reason if isinstance(failure, NoLeader) else failure}") from None
+        if not is_ready:
+            raise NoLeader(f"{address}: not the leader")
+
+
+class _Target:
+    """Replica that gets the stale reads of a range, or its other requests. `address` is empty while it is unknown."""
+
+    def __init__(
+        self, range_id: int, list_addresses: Callable[[], Sequence[Address]], probe: Probe, tasks: BackgroundTasks
+    ) -> None:
+        self._range_id = range_id
+        self._list_addresses = list_addresses
+        self._probe = probe
+        self._tasks = tasks
+        self.address = Address("")
+        self.failure = ""
+        """Why the last search or call has failed."""
+        self._search: asyncio.Task[Address] | None = None
+        self._calls: dict[asyncio.Timeout, tuple[Address, float, float]] = {}
+        """Waiting calls, each with its address, the time of its start, and the seconds between two checks for it."""
+        self._is_checking = False
+
+    async def find(self) -> Address:
+        """Ask all replicas, and return the first that executes requests, or an empty address. Callers share one search."""
+        if self._search is None or self._search.done():
+            self._search = self._tasks.spawn(self._ask_all())
+        return await asyncio.shield(self._search)
+
+    async def _ask_all(self) -> Address:
+        async def ask(address: Address) -> Address | NoLeader:
+            try:
+                await self._probe(address)
+            except NoLeader as refusal:
+                return refusal.with_traceback(None)
+            return address
+
+        reasons = []
+        # The other probes end by themselves.
+        for probe in asyncio.as_completed([self._tasks.spawn(ask(each)) for each in self._list_addresses()]):
+            outcome = await probe
+            if not isinstance(outcome, NoLeader):
+                self.address = outcome
+                return outcome
+            reasons.append(outcome.reason)
+        self.address, self.failure = Address(""), "; ".join(sorted(reasons)) or "none of its replicas is known"
+        return self.address
+
+    def report_failure(self, address: Address, error: RpcError | NoReply, *, is_write: bool) -> DiscoveryError:
+        """Return the error for the caller, which is `NoLeader` if the request may be sent again. Forget a failed replica."""
+        if isinstance(error, RpcError):
+            failure = decode_error(error.text)
+        elif is_write and error.sent:
+            failure = OutcomeUnknown(f"rpc error making call: range {self._range_id} at {error}")
+        else:
+            failure = NoLeader(str(error))
+        if isinstance(failure, NoLeader | OutcomeUnknown) and address == self.address:
+            self.address, self.failure = Address(""), str(error) if isinstance(error, NoReply) else f"{address}: not the leader"
+        return failure
+
+    async def wait_for(self, call: Awaitable[T], check_seconds: float) -> T:
+        """Await a call to `address`. Raises `NoReply` if its replica is found to execute no requests any more."""
+        address, limit = self.address, asyncio.timeout(None)
+        if not self._is_checking:
+            self._is_checking = True
+            self._tasks.spawn(self._check_while_calls_wait())
+        try:
+            async with limit:
+                self._calls[limit] = address, time.monotonic(), check_seconds
+                return await call
+        except TimeoutError:
+            raise NoReply(address, sent=True, reason="no reply, and the replica no longer executes requests") from None
+        finally:
+            self._calls.pop(limit, None)
+
+    async def _check_while_calls_wait(self) -> None:
+        checked_at = 0.0
+        try:
+            while True:
+                await asyncio.sleep(_CHECK_SECONDS / 2)
+                if not self._calls:
+                    return
+                now = time.monotonic()
+                due = {address for address, started, seconds in self._calls.values() if max(started, checked_at) + seconds <= now}
+                for address in due:
+                    checked_at = now
+                    await self._check(address, now)
+        finally:
+            self._is_checking = False
+
+    async def _check(self, address: Address, started_before: float) -> None:
+        """End the earlier calls to `address` if its replica has been succeeded. One that is only slow may still reply."""
+        try:
+            await self._probe(address)
+        except NoLeader:
+            if await self.find() not in ("", address):
+                for limit, (called, started, _) in list(self._calls.items()):
+                    if called == address and started <= started_before:
+                        del self._calls[limit]
+                        limit.reschedule(0)

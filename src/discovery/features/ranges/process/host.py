@@ -1,0 +1,210 @@
+"""A range process: runs the replicas that its server assigns to it, until the channel to the server closes."""
+
+import asyncio
+import logging
+import socket
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from discovery.daemon.children import private_http
+from discovery.daemon.children.channel import Channel
+from discovery.daemon.client_identities import ClientIdentityResolver
+from discovery.daemon.garbage_collection import collect_when_grown
+from discovery.model import methods
+from discovery.model.feature import Schema
+from discovery.model.identifiers import Address
+from discovery.model.methods import Method, Reply, Request
+from discovery.server.replication.raft_node import open_storage
+from discovery.storage.errors import CorruptLog, CorruptSnapshot, StorageError
+from discovery.tasks import BackgroundTasks, keep_running, stop_agent_on_failure
+from discovery.telemetry import Metrics, fields
+from discovery.transport.dialer import Dialer
+from discovery.transport.tls import InvalidTls, Tls
+
+from .. import FEATURE
+from ..control import ReplicaReport
+from ..schema import Range, RangeReplica, RangeTable
+from ..state import create_range_store
+from .addresses import list_addresses, raft_id
+from .directories import Directories
+from .group import RangeGroup, RunningReplica
+from .group_client import GroupClient
+from .messages import Assignment, Certificates, Outcome, Ready, Reports, ReportsWanted, Settings, ToProcess
+from .port import Port
+from .server_link import ServerLink
+
+_log = logging.getLogger(__name__)
+
+_REOPEN_SECONDS: Final = 10.0
+"""Pause after a replica has failed. The other replicas of the process continue."""
+
+
+class ReplicaHost:
+    """Implementation of `group.Host`. `install` adds the endpoints and leader tasks of a range to each new replica."""
+
+    def __init__(self, channel: Channel, settings: Settings, install: Callable[[RangeGroup], None]) -> None:
+        self._channel = channel
+        self._install = install
+        self.settings = settings
+        self.table = RangeTable()
+        self.servers: Mapping[str, Address] = {}
+        self._server_hosts: set[str] = set()
+        self._assigned: frozenset[int] = frozenset()
+        self._changed = asyncio.Event()
+        self._schema = Schema([FEATURE])
+        self._directories = Directories(Path(settings.directory))
+        self._tasks = BackgroundTasks()
+        self._runs: dict[int, asyncio.Task[None]] = {}
+        """Task of each replica, by its id."""
+        self._replicas: dict[int, RunningReplica] = {}
+        """Running replicas, by the ids of their ranges."""
+        self._damaged: set[int] = set()
+        self._link = ServerLink(channel)
+        self._tls = Tls(settings.certificates.options)
+        self._trust(settings.certificates)
+        self.dialer = Dialer(self._tls, bind_address=settings.bind_address)
+        self.groups = GroupClient(
+            self.dialer,
+            lambda range_id: list_addresses(self.table.find_range(range_id), self.servers),
+            hold_time=settings.hold_time,
+        )
+        read = partial(self.call_main, methods.ACL_PERMISSIONS)
+        self.identities = ClientIdentityResolver(settings.access, datacenter=settings.datacenter, read=read, wait=read)
+        self._port = Port(
+            self._replicas,
+            self._schema.methods,
+            tls=self._tls,
+            limits=settings.limits,
+            is_server=lambda host: host in self._server_hosts,
+        )
+
+    async def call_main(self, method: Method[Request, Reply], request: Request) -> Reply:
+        return await self._link.call(method, request)
+
+    async def wait_for_table(self) -> None:
+        await self._changed.wait()
+
+    def is_called_by_server(self) -> bool:
+        return self._port.is_called_by_server()
+
+    # --- Messages of the server ---
+
+    def start(self, connections: socket.socket) -> None:
+        self._tasks.spawn(stop_agent_on_failure(private_http.accept_connections, connections, self._port.take_over))
+        self._tasks.spawn(keep_running(collect_when_grown, Metrics()))
+        self._channel.send(Ready())
+
+    def receive(self, message: ToProcess) -> None:
+        match message:
+            case Outcome():
+                self._link.receive(message)
+            case ReportsWanted():
+                reports = [each.group.report() for each in self._replicas.values()]
+                reports += [ReplicaReport(id=each, lost=True) for each in self._damaged & self._assigned]
+                self._channel.send(Reports(reports, frozenset(self._runs)))
+            case Settings():
+                self._reconfigure(message)
+            case Assignment():
+                self._assign(message)
+
+    async def stop(self) -> None:
+        """Let other replicas lead, and reply to the calls in progress. All that was acknowledged is on the disk already."""
+        self._link.close()
+        await asyncio.gather(*(each.hand_over_leadership() for each in self._replicas.values()))
+        await self._port.finish_calls()
+
+    def _reconfigure(self, settings: Settings) -> None:
+        previous, self.settings = self.settings, settings
+        self._port.set_limits(settings.limits)
+        for each in self._replicas.values():
+            each.update()
+        if settings.certificates != previous.certificates:
+            try:
+                self._tls.reload(settings.certificates.options)
+            except InvalidTls as error:
+                _log.error("range process keeps its certificates; correct the files and reload", extra=fields(error=error))
+            self._trust(settings.certificates)
+
+    def _trust(self, certificates: Certificates) -> None:
+        if certificates.trusted and self._tls.incoming is not None:
+            self._tls.incoming.load_verify_locations(cadata=certificates.trusted)
+
+    def _assign(self, assignment: Assignment) -> None:
+        self.table, self.servers, self._assigned = assignment.table, assignment.servers, assignment.replicas
+        self._server_hosts = {address.rpartition(":")[0].strip("[]") for address in self.servers.values()}
+        for each in self._replicas.values():
+            each.update()
+        self._changed.set()
+        self._changed = asyncio.Event()
+        for row in self.table.ranges:
+            for own in row.replicas:
+                if own.id in self._assigned and own.id not in self._runs:
+                    self._runs[own.id] = self._tasks.spawn(self._run_while_assigned(row.id, own))
+
+    # --- Replicas ---
+
+    async def _run_while_assigned(self, range_id: int, own: RangeReplica) -> None:
+        log = logging.getLogger(f"discovery.ranges.{range_id}")
+        try:
+            while own.id in self._assigned and (row := self.table.find_range(range_id)):
+                try:
+                    await self._run(row, own, log)
+                except (CorruptLog, CorruptSnapshot) as error:
+                    log.error("replica is damaged and will be replaced", extra=fields(replica=own.id, error=error))
+                    self._damaged.add(own.id)
+                    await self._wait_until_unassigned(own.id)
+                except (StorageError, OSError) as error:
+                    values = fields(replica=own.id, error=error, retry_seconds=_REOPEN_SECONDS)
+                    log.error("replica cannot use its directory, will retry", extra=values)
+                if own.id in self._assigned:
+                    with suppress(TimeoutError):
+                        await asyncio.wait_for(self._wait_until_unassigned(own.id), _REOPEN_SECONDS)
+        finally:
+            del self._runs[own.id]
+
+    async def _wait_until_unassigned(self, replica_id: int) -> None:
+        while replica_id in self._assigned:
+            await self.wait_for_table()
+
+    async def _run(self, row: Range, own: RangeReplica, log: logging.Logger) -> None:
+        """Run a replica until it fails or is no longer assigned. Raises `StorageError` and `OSError`."""
+        directory = await asyncio.to_thread(self._directories.require, row.id, own.id)
+        storage = await asyncio.to_thread(
+            open_storage, self._schema, directory, raft_id(own.id), log, create_store=create_range_store
+        )
+        ending = self._tasks.spawn(self._wait_until_unassigned(own.id))
+
+        def on_failure(error: BaseException) -> None:
+            log.error("replica failed, will retry", extra=fields(replica=own.id, error=error, retry_seconds=_REOPEN_SECONDS))
+            ending.cancel()
+
+        running = RunningReplica(self, row, own, directory, storage, log=log, failed=on_failure)
+        try:
+            self._install(running.group)
+            running.start()
+            self._replicas[row.id] = running
+            log.info("replica started", extra=fields(replica=own.id, directory=directory))
+            await asyncio.wait([ending])
+        finally:
+            # Its successor in this process may have started already.
+            if self._replicas.get(row.id) is running:
+                del self._replicas[row.id]
+            await running.close()
+        log.info("replica stopped", extra=fields(replica=own.id))
+
+
+async def serve(install: Callable[[RangeGroup], None], channel: Channel, sockets: Sequence[socket.socket]) -> None:
+    """Run the process. The server sends `Settings` first, and then an `Assignment`, which says which hosts are servers."""
+    messages = channel.receive(ToProcess)
+    settings, assignment = await anext(messages, None), await anext(messages, None)
+    if settings is None or assignment is None:
+        return
+    host = ReplicaHost(channel, settings, install)
+    host.receive(assignment)
+    host.start(sockets[0])
+    async for message in messages:
+        host.receive(message)
+    await host.stop()

@@ -1,0 +1,220 @@
+"""The replicas of one server: makes its directories and range processes follow the range table.
+
+The table in the own store may be old, above all while the server replays its log. That is enough to run a started replica whose
+log exists. A directory is created or deleted only after a quorum has confirmed the table.
+"""
+
+import asyncio
+import logging
+import os
+from collections import defaultdict
+from contextlib import suppress
+from ipaddress import ip_address
+from pathlib import Path
+from typing import Final
+
+from msgspec.structs import replace
+
+from discovery.acl.settings import TokenSlots
+from discovery.config.options import Options
+from discovery.daemon.settings import snapshot_policy
+from discovery.model.identifiers import Address, ServerId
+from discovery.model.server_members import find_servers
+from discovery.raft.options import Options as RaftOptions
+from discovery.server.context import ServerContext
+from discovery.storage.errors import StorageError
+from discovery.tasks import keep_running
+from discovery.telemetry import fields
+from discovery.telemetry.rate_limited_log import RateLimitedLog
+from discovery.transport.tls import TlsOptions
+
+from ..control import ReplicaReport
+from ..schema import RangeReplica, RangeTable
+from ..state import State
+from .addresses import list_addresses
+from .child import RangeProcess
+from .directories import Directories, Key
+from .group_client import GroupClient
+from .messages import Assignment, Certificates, Settings
+
+_log = logging.getLogger(__name__)
+
+_CHECK_SECONDS: Final = 1.0
+"""Time between two checks of directories, addresses and certificates. A change of the table is noticed at once."""
+_MAX_PROCESSES: Final = 8
+_TIMEOUT_FRACTION: Final = 0.4
+"""Raft timeouts of ranges, relative to those of the main group. With the default, a failover then takes less than 2 s."""
+
+
+class ProcessManager:
+    """Range processes of `server`. It starts none until the range table gives the server a replica.
+
+    `groups` calls ranges from this server. `process_count` is the number of processes among which to spread its replicas.
+    """
+
+    def __init__(self, server: ServerContext) -> None:
+        self._server = server
+        options, configured = server.options, server.agent_options.ranges.data_dir
+        # In development mode, only the Raft directory exists.
+        parent = options.directory if server.agent_options.dev_mode else options.directory.parent
+        self._directories = Directories(Path(configured).absolute() if configured else parent.absolute() / "ranges")
+        self._agent_options = server.agent_options
+        self.process_count = server.agent_options.ranges.processes or min(_MAX_PROCESSES, max(1, (os.cpu_count() or 1) - 1))
+        self._processes: dict[int, tuple[RangeProcess, asyncio.Task[None]]] = {}
+        self._prepared: set[Key] = set()
+        """Replicas whose empty log this server has created or checked since its start."""
+        self._lost: set[Key] = set()
+        self._limited_log = RateLimitedLog(_log)
+        self.groups = GroupClient(server.dialer, self._find_addresses, hold_time=options.rpc_hold_time)
+        server.on_reload.append(self._on_reload)
+        server.tasks.spawn(self._run())
+
+    async def collect_reports(self) -> list[ReplicaReport]:
+        """Return the state of the replicas of this server. One is missing while it is being opened, or its process is down."""
+        replies = await asyncio.gather(*(process.collect_reports() for process, _ in self._processes.values()))
+        reports = {report.id: report for reply in replies if reply is not None for report in reply.replicas}
+        waiting = [key[1] for key, own in self._list_own(self._get_table()).items() if key in self._prepared and not own.started]
+        reports |= {replica_id: ReplicaReport(id=replica_id) for replica_id in waiting}
+        reports |= {replica_id: ReplicaReport(id=replica_id, lost=True) for _, replica_id in self._lost}
+        return list(reports.values())
+
+    def _on_reload(self, options: Options) -> None:
+        self._agent_options = options
+
+    def _get_table(self) -> RangeTable:
+        return self._server.store.feature(State).table
+
+    def _list_own(self, table: RangeTable) -> dict[Key, RangeReplica]:
+        node_id = self._server.options.node_id
+        return {(row.id, each.id): each for row in table.ranges for each in row.replicas if each.server == node_id}
+
+    def _find_addresses(self, range_id: int) -> list[Address]:
+        row = self._get_table().find_range(range_id)
+        servers = {each.server: self._server.address_of(ServerId(each.server)) for each in (row.replicas if row else ())}
+        return list_addresses(row, servers)
+
+    async def _run(self) -> None:
+        try:
+            await keep_running(self._follow_table)
+        finally:
+            await self.groups.close()
+
+    async def _follow_table(self) -> None:
+        store = self._server.store
+        while True:
+            await self._server.replica.finish_entry()
+            result, changed = store.feature(State).read_table(), asyncio.Event()
+            watch = store.watches.watch(result.topics)
+            watch.on_fire(changed.set)
+            try:
+                is_idle = not await self._reconcile(result.value)
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(changed.wait(), None if is_idle else _CHECK_SECONDS)
+            finally:
+                watch.cancel()
+
+    async def _reconcile(self, table: RangeTable) -> bool:
+        """Follow the table. Return whether this server has replicas or directories."""
+        try:
+            found = await asyncio.to_thread(self._directories.scan)
+            await self._update_processes(table, found)
+            if any(self._plan_changes(table, found)) and await self._confirm_table():
+                await self._change_directories(found)
+        except (StorageError, OSError) as error:
+            self._limited_log.warning(
+                "cannot use the directory of the ranges, will retry",
+                directory=self._directories.root,
+                error=error,
+                setting="ranges.data_dir",
+            )
+            return True
+        return bool(found or self._list_own(table))
+
+    # --- Directories ---
+
+    def _plan_changes(self, table: RangeTable, found: dict[Key, bool]) -> tuple[list[Key], list[Key]]:
+        """Return the replicas whose directories are to be created, and those whose directories are to be deleted.
+
+        The controller removes a replica from the table after the leader of its range has removed it.
+        """
+        own = self._list_own(table)
+        self._prepared &= own.keys()
+        listed = {each.id for row in table.ranges for each in row.replicas}
+        return (
+            [key for key, each in own.items() if not each.started and not (key in self._prepared and found.get(key))],
+            [key for key in found if key[1] not in listed and key[1] < table.next_id],
+        )
+
+    async def _confirm_table(self) -> bool:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_CHECK_SECONDS + self._server.replica.timings.election_timeout):
+                return await self._server.dispatcher.confirm_consistency()
+        return False
+
+    async def _change_directories(self, found: dict[Key, bool]) -> None:
+        await self._server.replica.finish_entry()
+        missing, removed = self._plan_changes(self._get_table(), found)
+        for key in missing:
+            await asyncio.to_thread(self._directories.create, *key)
+            self._prepared.add(key)
+        if removed:
+            replies = await asyncio.gather(*(process.collect_reports() for process, _ in self._processes.values()))
+            for key in removed:
+                if all(reply is not None and key[1] not in reply.in_use for reply in replies):
+                    await asyncio.to_thread(self._directories.delete, *key)
+                    _log.info("directory of a removed replica deleted", extra=fields(range=key[0], replica=key[1]))
+
+    # --- Processes ---
+
+    async def _update_processes(self, table: RangeTable, found: dict[Key, bool]) -> None:
+        started = {key: each for key, each in self._list_own(table).items() if each.started}
+        lost = {key for key in started if not found.get(key)}
+        for key in lost - self._lost:
+            values = fields(range=key[0], replica=key[1], directory=self._directories.locate(*key))
+            _log.error("replica has lost its Raft log and will be replaced; check whether its disk is mounted", extra=values)
+        self._lost = lost
+        assigned: defaultdict[int, set[int]] = defaultdict(set)
+        for key in started.keys() - lost:
+            assigned[started[key].process].add(key[1])
+        if assigned:
+            settings, servers = self._build_settings(), self._map_servers(table)
+            for number, replicas in assigned.items():
+                self._assign(number, settings, Assignment(table, servers, frozenset(replicas)))
+        for number in self._processes.keys() - assigned.keys():
+            _, task = self._processes.pop(number)
+            task.cancel()
+            await asyncio.wait([task])
+
+    def _assign(self, number: int, settings: Settings, assignment: Assignment) -> None:
+        if number in self._processes:
+            self._processes[number][0].update(settings, assignment)
+        else:
+            process = RangeProcess(self._server, number, settings, assignment)
+            self._processes[number] = process, self._server.tasks.spawn(keep_running(process.run))
+
+    def _map_servers(self, table: RangeTable) -> dict[str, Address]:
+        server = self._server
+        ids = {each.id for each in find_servers(server.members(), server.options.datacenter)} | server.replica.configuration.ids()
+        ids |= {ServerId(each.server) for row in table.ranges for each in row.replicas}
+        return {each: address for each in ids if (address := server.address_of(each))}
+
+    def _build_settings(self) -> Settings:
+        options, tls = self._server.options, self._server.tls
+        return Settings(
+            datacenter=options.datacenter,
+            bind_address="" if ip_address(options.bind_address).is_unspecified else options.bind_address,
+            directory=str(self._directories.root),
+            raft=_shorten_timeouts(options.raft),
+            snapshots=snapshot_policy(self._agent_options),
+            space_reserve=options.space_reserve,
+            hold_time=options.rpc_hold_time,
+            default_query_time=options.default_query_time,
+            max_query_time=options.max_query_time,
+            limits=self._agent_options.limits,
+            access=replace(options.access, initial_management="", initial_tokens={}, tokens=TokenSlots()),
+            certificates=Certificates(tls.options, tls.version, tls.trusted) if tls else Certificates(TlsOptions(), 0, ""),
+        )
+
+
+def _shorten_timeouts(options: RaftOptions) -> RaftOptions:
+    return replace(options, raft_multiplier=max(1, round(options.raft_multiplier * _TIMEOUT_FRACTION)))

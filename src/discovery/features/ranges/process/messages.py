@@ -1,0 +1,87 @@
+"""Messages on the channel between a server and one of its range processes."""
+
+import msgspec
+
+from discovery.acl.settings import AccessOptions
+from discovery.model.identifiers import Address
+from discovery.model.sections import Limits
+from discovery.raft.options import Options as RaftOptions
+from discovery.server.replication.disk_space import SpaceReserve
+from discovery.server.replication.snapshots import SnapshotPolicy
+from discovery.transport.tls import TlsOptions
+
+from ..control import ReplicaReport
+from ..schema import RangeTable
+
+
+class Certificates(msgspec.Struct, frozen=True):
+    """TLS settings of the server port. The process reads the files again when `version` changes. See `transport.tls.Tls`."""
+
+    options: TlsOptions
+    version: int
+    trusted: str
+
+
+class Settings(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+    """First message to a process. Later ones change only `snapshots`, `limits` and `certificates`. Times are seconds."""
+
+    datacenter: str
+    bind_address: str
+    """Source address of outgoing connections, or empty."""
+    directory: str
+    raft: RaftOptions
+    snapshots: SnapshotPolicy
+    space_reserve: SpaceReserve
+    hold_time: float
+    default_query_time: float
+    max_query_time: float
+    limits: Limits
+    access: AccessOptions
+    certificates: Certificates
+
+
+class Assignment(msgspec.Struct, frozen=True, tag=True):
+    """Ids of the replicas of `table` that the process must run, and the addresses of all servers by node ID."""
+
+    table: RangeTable
+    servers: dict[str, Address]
+    replicas: frozenset[int]
+
+
+class Ready(msgspec.Struct, frozen=True, tag=True):
+    """Notice that the process accepts connections."""
+
+
+class ReportsWanted(msgspec.Struct, frozen=True, tag=True):
+    pass
+
+
+class Reports(msgspec.Struct, frozen=True, tag=True):
+    """Reply to `ReportsWanted`. `in_use` has the ids of all replicas whose files may be open."""
+
+    replicas: list[ReplicaReport]
+    in_use: frozenset[int]
+
+
+class Call(msgspec.Struct, frozen=True, tag=True):
+    """RPC call that the server executes for the process."""
+
+    number: int
+    method: str
+    request: bytes
+
+
+class Cancel(msgspec.Struct, frozen=True, tag=True):
+    number: int
+
+
+class Outcome(msgspec.Struct, frozen=True, tag=True):
+    """Reply to a `Call`, or its error in the form of `calls.encode_error`."""
+
+    number: int
+    reply: bytes = b""
+    error: str = ""
+
+
+ToProcess = Settings | Assignment | ReportsWanted | Outcome
+ToServer = Ready | Reports | Call | Cancel

@@ -1,0 +1,143 @@
+"""The part of the server port that a range process serves: Raft and RPC for all its replicas, with the server's checks."""
+
+import asyncio
+import logging
+import socket
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, Final
+
+from discovery.acl.identity import PermissionDenied
+from discovery.model import methods
+from discovery.model.errors import DiscoveryError, NoLeader, RequestFailed
+from discovery.model.methods import Method
+from discovery.model.sections import Limits
+from discovery.telemetry.rate_limited_log import RateLimitedLog
+from discovery.transport import connection_types
+from discovery.transport.listener import Listener
+from discovery.transport.raft.peers import InboundConnection, RaftPeers
+from discovery.transport.rpc.backlog import caller_backlog
+from discovery.transport.rpc.batches import BATCH, BatchServer, SendAlone
+from discovery.transport.rpc.server import RpcServer, is_called_by_server
+from discovery.transport.tls import Tls
+
+from .calls import PROBE, bind_method, encode_error, split_method
+from .group import RunningReplica
+
+_CONNECTIONS_PER_SERVER: Final = 1024
+"""Addition to `limits.rpc_max_conns_per_client` for a server, which has Raft connections to each replica of the process."""
+_DRAIN_SECONDS: Final = 3.0
+
+Methods = Mapping[str, Method[Any, Any]]
+
+
+class _BoundMethods(Methods):
+    """Methods by the names that they have in calls: `Internal.Batch`, and each of `unbound` with the id of any range."""
+
+    def __init__(self, unbound: Methods) -> None:
+        self._unbound = unbound
+
+    def __getitem__(self, name: str) -> Method[Any, Any]:
+        if name == BATCH:
+            return BATCH
+        method, range_id = split_method(name)
+        if range_id is None:
+            raise KeyError(name)
+        return bind_method(self._unbound[method], range_id)
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._unbound)
+
+    def __len__(self) -> int:
+        return len(self._unbound)
+
+
+class Port:
+    """Serves `replicas`, which are given by the ids of their ranges. `known_methods` has those that they may have, by name.
+
+    `is_server` tells whether there is a server at an IP address.
+    """
+
+    def __init__(
+        self,
+        replicas: Mapping[int, RunningReplica],
+        known_methods: Methods,
+        *,
+        tls: Tls,
+        limits: Limits,
+        is_server: Callable[[str], bool],
+    ) -> None:
+        self._replicas = replicas
+        self._methods = {**known_methods, PROBE: PROBE}
+        self._tls = tls
+        self._is_server = is_server
+        bound, refusals = _BoundMethods(self._methods), RateLimitedLog(logging.getLogger(__name__))
+        self._rpc = RpcServer(BatchServer(bound, self._execute, self._execute_batch).dispatch, bound, is_server=is_server)
+        self._listener = Listener(
+            {
+                connection_types.RPC_MULTIPLEXED: self._rpc.accept_multiplexed,
+                connection_types.RAFT: lambda: InboundConnection(self._find_peers, refusals, limits.rpc_handshake_timeout),
+            },
+            tls,
+            handshake_timeout=limits.rpc_handshake_timeout,
+            max_per_client=limits.rpc_max_conns_per_client,
+            is_server=is_server,
+            extra_per_server=_CONNECTIONS_PER_SERVER,
+        )
+
+    async def take_over(self, connection: socket.socket, _client_address: str) -> None:
+        self._listener.take_over(connection)
+
+    def set_limits(self, limits: Limits) -> None:
+        self._listener.max_per_client = limits.rpc_max_conns_per_client
+
+    def is_called_by_server(self) -> bool:
+        return is_called_by_server(self._tls, self._is_server)
+
+    async def finish_calls(self) -> None:
+        await self._rpc.drain(_DRAIN_SECONDS)
+
+    def _find_peers(self, receiver: str) -> RaftPeers | None:
+        nodes = (each.raft_node for each in self._replicas.values())
+        return next((node.transport.peers for node in nodes if node.replica.server_id == receiver), None)
+
+    def _select(self, bound: Method[Any, Any], request: Any) -> tuple[RunningReplica, Method[Any, Any]]:
+        """Return the replica and the method of a call. Raises `NoLeader` and `PermissionDenied`."""
+        name, range_id = split_method(bound)
+        method, replica = self._methods[name], self._replicas.get(range_id or 0)
+        # Also without access control lists, because these methods can make two groups serve the same keys.
+        if method.servers_only and not self.is_called_by_server():
+            raise PermissionDenied(
+                f"Permission denied: {method} is for servers of this datacenter only. They must connect from the address"
+                " that gossip knows, or have the certificate of a server, which verify_incoming requires."
+            )
+        if replica is None:
+            raise NoLeader("the replica does not run")
+        if method is not PROBE and getattr(request, "allow_stale", False) and not replica.is_voter:
+            raise NoLeader("the replica is not a voter")
+        return replica, method
+
+    async def _execute(self, bound: Method[Any, Any], request: Any) -> object:
+        try:
+            replica, method = self._select(bound, request)
+            watched = await replica.group.dispatcher.call_watched(method, request)
+        except DiscoveryError as error:
+            raise RequestFailed(encode_error(error)) from None
+        if watched.shared is not None and (backlog := caller_backlog.get()) is not None:
+            backlog.set_shared(watched.reply, watched.shared)
+        return watched.reply
+
+    async def _execute_batch(self, bound: Method[Any, Any], requests: Sequence[Any]) -> Sequence[object]:
+        try:
+            replica, method = self._select(bound, requests[0])
+        except DiscoveryError as error:
+            return [RequestFailed(encode_error(error))] * len(requests)
+        if method is methods.KVS_APPLY:
+            outcomes: Sequence[object] = await replica.keys.write_keys(requests)
+        elif method is methods.KVS_GET and len({(each.allow_stale, each.require_consistent) for each in requests}) == 1:
+            outcomes = await replica.keys.read_batch(requests)
+        else:
+            return await asyncio.gather(*(self._execute(bound, each) for each in requests), return_exceptions=True)
+        return [
+            RequestFailed(encode_error(each)) if isinstance(each, DiscoveryError) and not isinstance(each, SendAlone) else each
+            for each in outcomes
+        ]
