@@ -28,7 +28,8 @@ from .capabilities import DELAYS, Capability
 from .commands import CORE_COMMANDS, FIRST_DISPOSABLE, Command, Skipped, UnknownCommand, convert_field
 from .errors import NEWER_FORMAT_ADVICE
 from .extras import format_install_command
-from .methods import CORE_METHODS, Method
+from .methods import CORE_METHODS, INTERNAL_CHANGES, Method
+from .requests import selects_only_keys
 from .snapshot_rows import CORE_SECTIONS
 
 START_BYTES: Final = 64
@@ -51,6 +52,19 @@ class SnapshotFormat(NamedTuple):
     offset: int = 0
 
 
+class KeyRead(NamedTuple):
+    """RPC method that reads keys, and that a server therefore passes on to the Raft groups that serve them.
+
+    `get_prefix` returns the prefix of the keys in a request, or None if the request is for the main group. With `merge`, each
+    group that has such keys gets the request, and `merge(request, replies)` is the reply. Without it, a group that will always
+    have all of them gets it, or else the main group. The feature's `rpc.py` adds the endpoint in `install_key_reads(group)`.
+    """
+
+    method: Method[Any, Any]
+    get_prefix: Callable[[Any], str | None]
+    merge: Callable[[Any, list[Any]], Any] | None = None
+
+
 class Feature(NamedTuple):
     """Declaration of an optional feature."""
 
@@ -69,6 +83,8 @@ class Feature(NamedTuple):
 
     methods: tuple[Method[Any, Any], ...] = ()
     """RPC methods. `rpc.py` adds their endpoints."""
+    key_reads: tuple[KeyRead, ...] = ()
+    """Those of `methods` that read keys."""
     starts_on_server: Callable[[Any], bool] | None = None
     """Tells from the agent's `Options` whether a server installs `rpc.py` at its start, and not only when it is first needed."""
 
@@ -127,6 +143,7 @@ class Schema:
         whole = (_CORE, *self.features)
         self.methods: Mapping[str, Method[Any, Any]] = _unique("RPC method", ((m, m) for f in whole for m in f.methods))
         """All RPC methods by name."""
+        self.key_reads = tuple(read for f in whole for read in f.key_reads)
         self.commands = _unique("command tag", ((c.__struct_config__.tag, c) for f in whole for c in f.commands))
         """All log commands by tag."""
         self.capabilities = _unique("capability", ((c.name, c) for f in whole for c in f.capabilities))
@@ -185,7 +202,14 @@ class _AnyCommand(msgspec.Struct, array_like=True):
     tag: int
 
 
-_CORE = Feature("discovery", commands=CORE_COMMANDS, methods=CORE_METHODS, sections=CORE_SECTIONS, capabilities=(DELAYS,))
+_CORE = Feature(
+    "discovery",
+    commands=CORE_COMMANDS,
+    methods=CORE_METHODS,
+    key_reads=(KeyRead(INTERNAL_CHANGES, lambda request: request.key_prefix if selects_only_keys(request) else None),),
+    sections=CORE_SECTIONS,
+    capabilities=(DELAYS,),
+)
 
 
 def _unique(kind: str, pairs: Iterable[tuple[_K, _V]]) -> dict[_K, _V]:

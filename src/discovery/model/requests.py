@@ -219,6 +219,15 @@ class ChangesRequest(QueryOptions, frozen=True, kw_only=True):
     service: str = always(str)
 
 
+def selects_keys(request: ChangesRequest) -> bool:
+    return not request.kinds or "key" in request.kinds
+
+
+def selects_only_keys(request: ChangesRequest) -> bool:
+    """Return whether a request has a key prefix and names nothing in the catalog. It follows its keys to any Raft group."""
+    return bool(request.key_prefix) and set(request.kinds) <= {"key"} and not request.node and not request.service
+
+
 class Change(Record, frozen=True, kw_only=True):
     """Change of a key, node, service or check at `index`. Contains the new state of the object, or `deleted`.
 
@@ -243,11 +252,13 @@ class ChangesReply(QueryMeta, frozen=True, kw_only=True):
 
     `complete` is false if the server no longer has all changes after the requested index. `former` has a deletion for each
     name of an object that had several since then. It is for the filter: a token that saw the object must learn that it is gone.
+    `excluded` has the prefixes of selected keys whose changes are left out, because other Raft groups serve them.
     """
 
     changes: list[Change] = always(new_list)
     complete: bool = always(bool)
     former: list[Change] | None = None
+    excluded: list[str] | None = None
 
 
 class IndexedNodes(QueryMeta, frozen=True, kw_only=True):

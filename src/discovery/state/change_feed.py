@@ -92,12 +92,15 @@ class ChangeFeed:
         """Time (RFC 3339) for the next commands that have none of their own. The server sets it. Empty: it is not known."""
         self._key_times: deque[tuple[int, str]] = deque(maxlen=CAPACITY)
         """Times at which keys changed, each with the index of the first change."""
+        self._transfers: dict[str, int] = {}
+        """Index of the last transfer of keys from or to another store, by their prefix."""
 
     def reset(self, index: int) -> None:
         """Drop all changes, because the state was replaced."""
         self._records.clear()
         self.transitions.clear()
         self._key_times.clear()
+        self._transfers.clear()
         self._complete_after = self._transitions_after = self.started_at = index
 
     def add_keys(self, indexes: Sequence[int], keys: Sequence[str], start: int = 0) -> None:
@@ -112,6 +115,17 @@ class ChangeFeed:
         # A deleted tree may have a million keys, and only the last ones remain.
         start = max(start, len(keys) - CAPACITY)
         self._records.extend(zip(indexes[start:], keys[start:], strict=True))
+
+    def add_transfer(self, index: int, prefix: str) -> None:
+        """Record that keys under `prefix` have come from another store or gone to one, and drop their earlier changes."""
+        self._transfers[prefix] = index
+        kept = [each for each in self._records if type(each) is not tuple or each[0] > index or not each[1].startswith(prefix)]
+        self._records = deque(kept, maxlen=CAPACITY)
+
+    def has_transfer_after(self, index: int, prefix: str) -> bool:
+        """Return whether changes under `prefix` after `index` may be missing because of a transfer."""
+        transfers = (each for each, transferred_at in self._transfers.items() if transferred_at > index)
+        return any(each.startswith(prefix) or prefix.startswith(each) for each in transfers)
 
     def add_rows(self, index: int, time: str, journal: Sequence[tuple[Any, Any, Any]], catalog: Catalog) -> Steps[None]:
         """Add the catalog changes of the command at `index`. `time` and `journal` are those of `Changes`."""

@@ -42,6 +42,9 @@ class KeyOwner(Protocol):
     def check_write(self, verb: str, key: str, value: bytes | None) -> None:
         """Refuse an operation of a write. `verb` is that of a KV command or of a transaction."""
 
+    def find_excluded(self, prefix: str, *, can_move: bool) -> list[str]:
+        """Do what `KVStore.find_excluded` describes."""
+
     def defers_release(self, key: str, session: Session) -> bool:
         """Return whether the lock of an ended session must remain for now. The owner then has to release it later."""
 
@@ -251,7 +254,7 @@ class KVStore:
         self.graveyard.trees.put(prefix)
         self.latest_index = self._changes.index
         self._prefixes.clear()
-        self._changes.transferred_trees.append(prefix)
+        self._changes.transferred_trees.append((self._changes.index, prefix))
 
     def _write_if_changed(self, old: DirEntry, new: DirEntry) -> DirEntry:
         """Write `new` unless it has the same content as `old`."""
@@ -346,6 +349,13 @@ class KVStore:
     def read_index(self, prefix: str) -> QueryResult[None]:
         """Return the index of the last change under `prefix`, even if the store serves only a part of these keys."""
         return QueryResult(self._index_under(prefix, None), None, ((PREFIX, prefix),))
+
+    def find_excluded(self, prefix: str, *, can_move: bool = False) -> list[str]:
+        """Return the prefixes whose keys a read under `prefix` lacks, because other stores serve them.
+
+        With `can_move`, raise `Moved` instead if one other store serves all keys under `prefix`, and always will.
+        """
+        return [] if self.owner is None else self.owner.find_excluded(prefix, can_move=can_move)
 
     def _check_tree(self, prefix: str, is_part: bool) -> None:
         """Raise `Moved` unless the store serves all keys under `prefix`, or the caller wants only the part that it serves."""

@@ -30,6 +30,8 @@ from discovery.model.requests import (
     RegisterRequest,
     TxnError,
     TxnOp,
+    selects_keys,
+    selects_only_keys,
 )
 from discovery.model.snapshot_rows import RestoreRow, ScopeRow
 
@@ -272,7 +274,8 @@ class StateStore:
         keys, changes.keys, changes.key_indexes = changes.keys, [], []
         yield from self.watches.fire(topics, keys)
         while changes.transferred_trees:
-            prefix = changes.transferred_trees.pop()
+            index, prefix = changes.transferred_trees.pop(0)
+            self.feed.add_transfer(index, prefix)
             yield from self.watches.fire_tree(prefix)
         while len(keys) > LONG_LIST:
             # To free a million texts at once takes long.
@@ -314,9 +317,12 @@ class StateStore:
         """Return the changes after `request.min_query_index`; with index 0 only the current index.
 
         If changes are missing, the result has a higher index than the request, so that a blocking query returns at once.
+        Raises `Moved` if the request is for the keys of another store.
         """
-        min_index = request.min_query_index
-        if min_index > self.index:
+        min_index, prefix = request.min_query_index, request.key_prefix
+        if selects_only_keys(request):
+            self.kv.find_excluded(prefix, can_move=True)
+        if min_index > self.index or (min_index and selects_keys(request) and self.feed.has_transfer_after(min_index, prefix)):
             return QueryResult(min_index + 1, ChangeBatch([], self.index, complete=False), _NO_TOPICS)
         found, complete = self.feed.changes_after(min_index, request) if min_index else ([], True)
         if not complete and not found:

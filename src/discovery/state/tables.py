@@ -55,8 +55,8 @@ class Changes:
         """KV keys that the current block changed."""
         self.key_indexes: list[int] = []
         """State index of each change in `keys`."""
-        self.transferred_trees: list[str] = []
-        """Prefixes under which the current block has taken keys from another store, or given keys to one."""
+        self.transferred_trees: list[tuple[int, str]] = []
+        """State index and prefix of each transfer of keys from or to another store in the current block."""
         self.ended_sessions: dict[str, None] = {}
         """Sessions that the current command has ended, but not destroyed yet."""
         self.released_locks: list[tuple[str, int]] = []

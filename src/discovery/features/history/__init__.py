@@ -3,11 +3,14 @@
 from typing import Final
 
 from discovery.model.capabilities import Capability
-from discovery.model.feature import Feature
+from discovery.model.feature import Feature, KeyRead
 
 from . import records, schema
 
-_METHODS: Final = (records.HISTORY_CATALOG_CHANGES, records.HISTORY_KEY_CHANGES, records.HISTORY_KEY_VALUES, schema.HISTORY_READ)
+_KEY_METHODS: Final = (
+    records.HISTORY_KEY_CHANGES, records.HISTORY_KEY_VALUES, records.SERVER_KEY_CHANGES, records.SERVER_KEY_VALUES,
+)  # fmt: skip
+_METHODS: Final = (records.HISTORY_CATALOG_CHANGES, *_KEY_METHODS, schema.HISTORY_READ)
 
 FEATURE: Final = Feature(
     package=__name__,
@@ -20,5 +23,6 @@ FEATURE: Final = Feature(
         "kv rollback": "Restores an earlier value of a key",
     },
     methods=_METHODS,
+    key_reads=tuple(KeyRead(method, records.get_part) for method in _KEY_METHODS),
     capabilities=(Capability("history", methods=_METHODS, disposable=True),),
 )

@@ -14,7 +14,7 @@ from . import records as r
 from .http import OwnHistory
 from .reading.reader import HistoryReader
 from .recording.recorder import Recorder
-from .recording.source import ChangeSource
+from .recording.source import ServerSource
 from .store import FILE_NAME, HistoryStore
 
 RequestT = TypeVar("RequestT", bound=QueryOptions)
@@ -25,7 +25,7 @@ async def run(agent: AgentContext) -> AsyncIterator[None]:
     options = agent.options
     store = HistoryStore(None if options.dev_mode else Path(options.data_dir, FILE_NAME))
     server = agent.server
-    source = _Servers(agent) if server is None else ChangeSource(server)
+    source = _Servers(agent) if server is None else ServerSource(server)
     agent.start_task(Recorder(store, source, options.history, agent.metrics).run)
     await _offer(agent, HistoryReader(store, options))
     try:

@@ -34,6 +34,7 @@ class Reason(StrEnum):
     NO_SERVERS = "no_servers"
     SNAPSHOT = "snapshot"
     TOO_MANY_CHANGES = "too_many_changes"
+    KEYS_MOVED = "keys_moved"
     DISK_FULL = "disk_full"
     FILE_ERROR = "file_error"
     PERMISSION_DENIED = "permission_denied"
@@ -135,32 +136,54 @@ class CatalogChanges(ChangesReply, frozen=True, kw_only=True):
 
 
 class KeyChangesRequest(QueryOptions, frozen=True, kw_only=True):
-    """Query that waits up to `max_query_time` for changes after `min_query_index` below `prefixes`."""
+    """Query that waits up to `max_query_time` for changes after `min_query_index` below `prefixes`.
+
+    `is_part`: there is one prefix, and the Raft group that serves it shall reply. Otherwise the main group does.
+    """
 
     prefixes: list[str] = always(new_list)
+    is_part: bool = False
 
 
 class KeyChanges(ChangesReply, frozen=True, kw_only=True):
-    """Present values of the changed keys. `has_skipped`: whether one of them had another value in between."""
+    """Present values of the changed keys. `has_skipped`: whether one of them had another value in between.
+
+    `excluded` has the prefixes whose keys are left out, because other Raft groups serve them.
+    """
 
     rows: list[KeyRow] = always(new_list)
     has_skipped: bool = False
+    excluded: list[str] = always(new_list)
 
 
 class KeyValuesRequest(QueryOptions, frozen=True, kw_only=True):
-    """Query for the keys below `prefix`, from the key `start` on."""
+    """Query for the keys below `prefix`, from the key `start` on. `is_part` is as in `KeyChangesRequest`."""
 
     prefix: str = ""
     start: str = ""
+    is_part: bool = False
 
 
 class KeyValues(QueryMeta, frozen=True, kw_only=True):
-    """Page of keys in order. `next_key` is the start of the next page, or empty after the last."""
+    """Page of keys in order. `next_key` is the start of the next page, or empty after the last.
+
+    `excluded` is as in `KeyChanges`.
+    """
 
     rows: list[KeyRow] = always(new_list)
     next_key: str = ""
+    excluded: list[str] = always(new_list)
 
 
 HISTORY_CATALOG_CHANGES: Final = Method("History.CatalogChanges", CatalogChangesRequest, CatalogChanges)
 HISTORY_KEY_CHANGES: Final = Method("History.KeyChanges", KeyChangesRequest, KeyChanges)
 HISTORY_KEY_VALUES: Final = Method("History.KeyValues", KeyValuesRequest, KeyValues)
+SERVER_KEY_CHANGES: Final = Method("History.ServerKeyChanges", KeyChangesRequest, KeyChanges, servers_only=True)
+SERVER_KEY_VALUES: Final = Method("History.ServerKeyValues", KeyValuesRequest, KeyValues, servers_only=True)
+"""By these two, the recorder of a server, which needs no token, reads the keys of other Raft groups."""
+
+
+def get_part(request: KeyChangesRequest | KeyValuesRequest) -> str | None:
+    """Return the prefix of a request with `is_part`, else None."""
+    prefixes = request.prefixes if isinstance(request, KeyChangesRequest) else [request.prefix]
+    return prefixes[0] if request.is_part and prefixes else None

@@ -7,5 +7,10 @@ from .recording import source
 
 
 def install(server: ServerContext) -> endpoint.HistoryEndpoint:
-    source.install(server)
+    source.install_catalog_read(server)
+    install_key_reads(server)
     return endpoint.install(server)
+
+
+def install_key_reads(group: ServerContext) -> None:
+    source.install_key_reads(group)

@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from discovery.model.feature import Feature
+from discovery.model.feature import Feature, KeyRead
 
 from . import schema
 
@@ -25,6 +25,10 @@ FEATURE: Final = Feature(
         schema.INTERNAL_WRITE_ACCESS,
         schema.KVS_SEARCH,
         schema.KVS_LOCKS,
+    ),
+    key_reads=(
+        KeyRead(schema.KVS_SEARCH, lambda request: request.prefix, schema.merge_matches),
+        KeyRead(schema.KVS_LOCKS, lambda _request: "", schema.merge_locks),
     ),
     capabilities=(schema.UI,),
 )

@@ -23,10 +23,15 @@ def install(server: ServerContext) -> None:
     server.add_endpoint(schema.INTERNAL_NODE_HEALTH, reader.list_nodes, rule=Rule(), allow_stale=True)
     server.add_endpoint(schema.INTERNAL_RECENT_CHANGES, reader.list_changes, rule=Rule(), allow_stale=True)
     server.add_endpoint(schema.INTERNAL_WRITE_ACCESS, reader.read_write_access, rule=SELF_CHECKED, allow_stale=True)
-    server.add_endpoint(schema.KVS_LOCKS, reader.list_locks, rule=Rule(), allow_stale=True)
-    server.add_endpoint(schema.KVS_SEARCH, reader.search_keys, rule=Rule(check=keys.check_list_keys), allow_stale=True)
+    install_key_reads(server)
     if server.agent_options.ui:
         server.tasks.spawn(_prepare_first_visit(server.store, reader))
+
+
+def install_key_reads(group: ServerContext) -> None:
+    reader = UiReader(group)
+    group.add_endpoint(schema.KVS_LOCKS, reader.list_locks, rule=Rule(), allow_stale=True)
+    group.add_endpoint(schema.KVS_SEARCH, reader.search_keys, rule=Rule(check=keys.check_list_keys), allow_stale=True)
 
 
 async def _prepare_first_visit(store: StateStore, reader: UiReader) -> None:

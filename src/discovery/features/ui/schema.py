@@ -2,6 +2,8 @@
 
 from typing import Final
 
+from msgspec.structs import replace
+
 from discovery.model.capabilities import Capability
 from discovery.model.methods import Method
 from discovery.model.naming import always, new_list
@@ -121,6 +123,18 @@ class HeldLock(Record, frozen=True):
 
 class HeldLocks(QueryMeta, frozen=True, kw_only=True):
     locks: list[HeldLock] = always(new_list)
+
+
+def merge_matches(request: KeySearchRequest, replies: list[KeyMatches]) -> KeyMatches:
+    """Return the first matches of several Raft groups. Two of them have the same key if it has just moved."""
+    found, limit = {match.key: match for reply in replies for match in reply.matches}, min(request.limit, MAX_RESULTS)
+    is_truncated = len(found) > limit or any(reply.truncated for reply in replies)
+    return replace(replies[-1], matches=[found[key] for key in sorted(found)[:limit]], truncated=is_truncated)
+
+
+def merge_locks(_request: QueryOptions, replies: list[HeldLocks]) -> HeldLocks:
+    """Return the locks of several Raft groups."""
+    return replace(replies[-1], locks=list({lock.key: lock for reply in replies for lock in reply.locks}.values()))
 
 
 class WriteAccess(Record, frozen=True):

@@ -52,11 +52,13 @@ async def stream(context: RequestContext) -> StreamResponse:
     reply = await context.call(methods.INTERNAL_CHANGES, msgspec.structs.replace(request, max_query_time=_MIN_WAIT_NS))
     response = await context.start_stream("text/event-stream", {"Cache-Control": "no-cache"})
     if not last_index:
-        await response.write(_encode_event("ready", {"Index": reply.index}, reply.index))
+        await response.write(_encode_event("ready", _describe_start(reply), reply.index))
+    excluded = reply.excluded
     while True:
-        for event in _encode_changes(reply, last_index):
+        # New permissions can reveal a prefix that is left out.
+        for event in _encode_changes(reply, last_index, is_reset=not reply.complete or reply.excluded != excluded):
             await response.write(event)
-        last_index = reply.index
+        last_index, excluded = reply.index, reply.excluded
         changes = await _wait_for_changes(context, msgspec.structs.replace(request, min_query_index=last_index), response)
         if changes is None:
             return response
@@ -112,9 +114,14 @@ async def _wait_for_changes(context: RequestContext, request: ChangesRequest, re
             request = msgspec.structs.replace(request, max_query_time=_MIN_WAIT_NS)
 
 
-def _encode_changes(reply: ChangesReply, last_index: int) -> Iterator[bytes]:
-    if last_index and not reply.complete:
-        yield _encode_event("reset", {"Index": reply.index}, None if reply.changes else reply.index)
+def _describe_start(reply: ChangesReply) -> dict[str, object]:
+    """Return the data of the events `ready` and `reset`."""
+    return {"Index": reply.index, "ExcludedPrefixes": reply.excluded} if reply.excluded else {"Index": reply.index}
+
+
+def _encode_changes(reply: ChangesReply, last_index: int, *, is_reset: bool) -> Iterator[bytes]:
+    if last_index and is_reset:
+        yield _encode_event("reset", _describe_start(reply), None if reply.changes else reply.index)
     for next_position, change in enumerate(reply.changes, 1):
         is_last_at_index = next_position == len(reply.changes) or reply.changes[next_position].index != change.index
         yield _encode_event(change.kind, change, change.index if is_last_at_index else None)
@@ -123,7 +130,7 @@ def _encode_changes(reply: ChangesReply, last_index: int) -> Iterator[bytes]:
         yield b":\n\n"
 
 
-def _encode_event(name: str, data: Change | dict[str, int], index: int | None) -> bytes:
+def _encode_event(name: str, data: Change | dict[str, object], index: int | None) -> bytes:
     event_id = b"" if index is None else b"id: %d\n" % index
     return b"event: %s\n%sdata: %s\n\n" % (name.encode(), event_id, to_json(data))
 

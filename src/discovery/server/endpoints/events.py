@@ -42,6 +42,11 @@ def install(server: ServerContext, gossip: Gossip) -> None:
         rule=Rule(check=_check_keyring),
         any_server=True,
     )
+    install_changes(server)
+
+
+def install_changes(server: ServerContext) -> None:
+    """Add the method of the event stream, which every Raft group with keys has."""
     server.add_endpoint(
         methods.INTERNAL_CHANGES,
         partial(_get_changes, server),
@@ -90,9 +95,9 @@ async def _get_changes(server: ServerContext, request: ChangesRequest) -> Change
     result = (await server.blocking_queries.run_request(request, lambda: server.store.changes(request))).value
     index = result.index or 1
     former = server.store.feed.list_former_names(request.min_query_index, result.changes) if server.identities.enabled else None
-    return server.build_reply(
-        ChangesReply, request, index, changes=result.changes, complete=result.complete, former=former or None
-    )
+    excluded = server.store.kv.find_excluded(request.key_prefix) if r.selects_keys(request) else None
+    fields = {"changes": result.changes, "complete": result.complete, "former": former or None, "excluded": excluded or None}
+    return server.build_reply(ChangesReply, request, index, **fields)
 
 
 async def _filter_changes(call: Call, reply: ChangesReply) -> ChangesReply:
@@ -100,6 +105,9 @@ async def _filter_changes(call: Call, reply: ChangesReply) -> ChangesReply:
     former, reply = reply.former, msgspec.structs.replace(reply, former=None)
     if call.sees_all((KEY, NODE, SERVICE)):
         return reply
+    if reply.excluded:
+        readable = [each for each in reply.excluded if call.identity.authorizer.allows_part_of_tree(READ, each)]
+        reply = msgspec.structs.replace(reply, excluded=readable or None)
     deletions = {_identify(change): change for change in await select(call, former or (), _sees_change)}
     visible = []
     async for batch in in_batches(reply.changes):

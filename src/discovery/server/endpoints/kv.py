@@ -65,6 +65,12 @@ class LockDelays:
         return {key: int((until - now) * 1e9) for key, until in self._until.items() if until > now}
 
     def is_delayed(self, key: str) -> bool:
+        """Return whether a key cannot be locked now. Raises `Moved` if it cannot be written here.
+
+        A key that is about to become writable may get a delay at that moment, which a lock proposed now would skip.
+        """
+        if (owner := self._store.kv.owner) is not None:
+            owner.check_write("unlock", key, None)
         self.update()
         until = self._until.get(key)
         if until is None:

@@ -1,21 +1,30 @@
 """Loops that ask for changes, and pass them on as jobs for the writer. They raise `DiscoveryError`."""
 
 import asyncio
+import logging
 import time
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from functools import partial
+from itertools import product
 from typing import Final, Protocol
 
+from discovery.acl.identity import is_refusal
 from discovery.config.options import History
 from discovery.features.history import records as r
+from discovery.model.errors import DiscoveryError
+from discovery.telemetry import fields
 
 from .writer import CATALOG_TABLES, KEY_TABLES, Position, Progress, Writer
+
+_log = logging.getLogger(__name__)
 
 _WAIT_SECONDS: Final = 10.0
 """Time between two stored positions while nothing changes. A gap may begin up to three times as much too early."""
 _POLL_SECONDS: Final = 0.1
 _PAUSE_SECONDS: Final = 0.05
 """Time in which transitions are collected for one transaction."""
+_RETRY_SECONDS: Final = 5.0
+_SPREAD_ADVICE: Final = "history cannot record a prefix with several key groups; name single key groups in history.kv_prefixes"
 _NO_WAIT: Final = 1
 _ROW_BYTES: Final = 1024
 
@@ -92,34 +101,73 @@ class Followers:
             position, is_resuming = progress.position, is_resuming and reply.state is None
             await asyncio.sleep(0 if reply.has_more else _PAUSE_SECONDS)
 
-    async def follow_keys(self, position: Position | None) -> None:
-        """Record the keys after `position`. It makes no pauses, because the servers have only the last value of each."""
-        is_resuming = True
-        while self._prefixes:
+    async def follow_keys(self, position: Position | None, parts: dict[str, Position]) -> None:
+        """Record the keys of the main group after `position`, and those of other Raft groups after their positions in `parts`."""
+        tasks: dict[str, asyncio.Task[None]] = {}
+        async with asyncio.TaskGroup() as group:
+            async for excluded, _ in self._read_keys(position):
+                wanted = _intersect_prefixes(excluded, self._prefixes)
+                for part in wanted - tasks.keys():
+                    tasks[part] = group.create_task(self._follow_part(part, parts.pop(part, None)))
+                for part in {*tasks, *parts} - wanted:
+                    parts.pop(part, None)
+                    if part in tasks:
+                        tasks.pop(part).cancel()
+                    await self._submit(partial(self._writer.forget_part, part), 0)
+
+    async def _follow_part(self, part: str, position: Position | None) -> None:
+        """Record the keys under a prefix that another Raft group serves. Its failure must not stop the rest of the history."""
+        while True:
+            try:
+                async for excluded, reached in self._read_keys(position, part):
+                    if excluded:
+                        _log.warning(_SPREAD_ADVICE, extra=fields(prefix=part))
+                        return
+                    position = reached
+            except DiscoveryError as error:
+                if is_refusal(error):
+                    raise
+                _log.warning("history waits for the keys of a range, will retry", extra=fields(prefix=part, error=error))
+            await asyncio.sleep(_RETRY_SECONDS)
+
+    async def _read_keys(self, position: Position | None, part: str = "") -> AsyncIterator[tuple[list[str], Position]]:
+        """Record the keys of the main group or of `part`, and yield the excluded prefixes and the position of each reply.
+
+        It makes no pauses, because the servers have only the last value of each key.
+        """
+        is_resuming, prefixes = True, [part] if part else self._prefixes
+        while prefixes:
             request = r.KeyChangesRequest(
                 min_query_index=position.index if position else 0,
                 max_query_time=_NO_WAIT if is_resuming else self._wait_ns,
-                prefixes=self._prefixes,
+                prefixes=prefixes,
+                is_part=bool(part),
             )
             current_at = self._current_at
             reply = await self._source.read_keys(request)
             reason = self._interruption if is_resuming and (reply.loss or reply.has_skipped) else reply.loss
             progress = _measure_progress(position, reply, current_at, reason, KEY_TABLES)
-            await self._submit(partial(self._writer.add_keys, reply.rows, progress), _count_bytes(reply.rows))
+            await self._submit(partial(self._writer.add_keys, reply.rows, progress, part), _count_bytes(reply.rows))
             position = progress.position
+            yield reply.excluded, position
             if reply.loss or (is_resuming and not reply.has_more):
                 is_resuming = False
-                await self._compare_keys()
+                await self._compare_keys(prefixes, is_part=bool(part))
 
-    async def _compare_keys(self) -> None:
-        for prefix in self._prefixes:
-            request = r.KeyValuesRequest(prefix=prefix)
+    async def _compare_keys(self, prefixes: list[str], *, is_part: bool) -> None:
+        for prefix in prefixes:
+            request = r.KeyValuesRequest(prefix=prefix, is_part=is_part)
             while True:
                 page = await self._source.list_keys(request)
                 await self._submit(partial(self._writer.compare_keys, request, page, read_clock()), _count_bytes(page.rows))
                 if not page.next_key:
                     break
-                request = r.KeyValuesRequest(prefix=prefix, start=page.next_key)
+                request = r.KeyValuesRequest(prefix=prefix, start=page.next_key, is_part=is_part)
+
+
+def _intersect_prefixes(first: Iterable[str], second: Iterable[str]) -> set[str]:
+    """Return the prefixes of the keys that are under one of `first` and under one of `second`."""
+    return {max(a, b, key=len) for a, b in product(first, second) if a.startswith(b) or b.startswith(a)}
 
 
 def _measure_progress(

@@ -69,13 +69,14 @@ class Recorder:
         self._jobs, self._waiting_bytes = asyncio.Queue(), 0
         writer, catalog, keys = await self._store.run(self._open)
         self._report_gaps(writer)
+        parts = await self._store.run(lambda _connection: writer.read_part_positions())
         followers = Followers(self._source, writer, self._submit, self._options, self._interruption)
         if catalog is not None:
             await followers.wait_until_current()
         await followers.check_keys()
         async with asyncio.TaskGroup() as group:
             group.create_task(followers.follow_catalog(catalog))
-            group.create_task(followers.follow_keys(keys))
+            group.create_task(followers.follow_keys(keys, parts))
             group.create_task(self._write(writer))
             await followers.confirm_periodically()
 

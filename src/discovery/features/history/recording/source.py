@@ -9,11 +9,13 @@ from functools import lru_cache
 from itertools import takewhile
 from typing import Final
 
+from msgspec.structs import replace
+
 from discovery.acl.permissions import KEY, NODE, SERVICE
 from discovery.features.history import records as r
 from discovery.model.query import Topic
 from discovery.model.records import NODE_MAINTENANCE, SERVICE_MAINTENANCE_PREFIX, DirEntry, HealthCheck, Node, NodeService
-from discovery.server.access.call import READ, Call, Rule
+from discovery.server.access.call import READ, SERVERS_ONLY, Call, Rule
 from discovery.server.context import ServerContext
 from discovery.server.execution.store_reads import LongReadLimit
 from discovery.state import catalog
@@ -30,16 +32,21 @@ _KEY_POLL_SECONDS: Final = 0.2
 _CATALOG_TOPICS: Final = (catalog.NODES, catalog.SERVICES, catalog.CHECKS)
 
 
-def install(server: ServerContext) -> None:
-    """Add the methods for client agents. They refuse a token that cannot read everything, so that no row is missing silently."""
-    source = ChangeSource(server)
+def install_catalog_read(server: ServerContext) -> None:
+    server.add_endpoint(r.HISTORY_CATALOG_CHANGES, ChangeSource(server).read_catalog, rule=_require(server, _check_catalog))
 
-    def require(check: Callable[[Call], None]) -> Rule:
-        return Rule() if server.options.access.report_only else Rule(check=check)
 
-    server.add_endpoint(r.HISTORY_CATALOG_CHANGES, source.read_catalog, rule=require(_check_catalog))
-    server.add_endpoint(r.HISTORY_KEY_CHANGES, source.read_keys, rule=require(_check_prefixes))
-    server.add_endpoint(r.HISTORY_KEY_VALUES, source.list_keys, rule=require(_check_prefixes))
+def install_key_reads(group: ServerContext) -> None:
+    source = ChangeSource(group)
+    group.add_endpoint(r.HISTORY_KEY_CHANGES, source.read_keys, rule=_require(group, _check_prefixes))
+    group.add_endpoint(r.HISTORY_KEY_VALUES, source.list_keys, rule=_require(group, _check_prefixes))
+    group.add_endpoint(r.SERVER_KEY_CHANGES, source.read_keys, rule=SERVERS_ONLY)
+    group.add_endpoint(r.SERVER_KEY_VALUES, source.list_keys, rule=SERVERS_ONLY)
+
+
+def _require(group: ServerContext, check: Callable[[Call], None]) -> Rule:
+    """Return the rule for client agents. It refuses a token that cannot read everything, so that no row is missing silently."""
+    return Rule() if group.options.access.report_only else Rule(check=check)
 
 
 def _check_catalog(call: Call) -> None:
@@ -95,11 +102,14 @@ class ChangeSource:
         deadline = time.monotonic() + self._limit_wait(request.max_query_time)
         await self._server.replica.finish_entry()
         while True:
+            excluded = sorted({each for prefix in prefixes for each in store.kv.find_excluded(prefix, can_move=request.is_part)})
+            if any(store.feed.has_transfer_after(after, prefix) for prefix in prefixes):
+                return r.KeyChanges(index=store.index, loss=r.Reason.KEYS_MOVED.value, excluded=excluded)
             if loss := self._find_loss(after, is_complete=store.feed.is_complete_after(after)):
-                return r.KeyChanges(index=store.index, loss=loss)
+                return r.KeyChanges(index=store.index, loss=loss, excluded=excluded)
             changes = [change for change in store.feed.list_keys_after(after) if change[1].startswith(prefixes)]
             if changes or time.monotonic() >= deadline:
-                return self._describe_keys(changes[::-1])
+                return replace(self._describe_keys(changes[::-1]), excluded=excluded)
             after = store.index
             await self._wait([(PREFIX, prefix) for prefix in prefixes], _KEY_POLL_SECONDS)
 
@@ -123,14 +133,15 @@ class ChangeSource:
     async def list_keys(self, request: r.KeyValuesRequest) -> r.KeyValues:
         await self._server.replica.finish_entry()
         kv, rows, size = self._store.kv, list[r.KeyRow](), 0
+        excluded = kv.find_excluded(request.prefix, can_move=request.is_part)
         key = kv.ordered.first_key_from(max(request.prefix, request.start))
         while key is not None and key.startswith(request.prefix):
             if len(rows) >= _PAGE_ROWS or size >= _PAGE_BYTES:
-                return r.KeyValues(index=self._store.index, rows=rows, next_key=key)
+                return r.KeyValues(index=self._store.index, rows=rows, next_key=key, excluded=excluded)
             rows.append(_describe_key(kv.rows[key], r.FOUND))
             size += len(rows[-1].value or b"")
             key = kv.ordered.first_key_from(key + "\0")
-        return r.KeyValues(index=self._store.index, rows=rows)
+        return r.KeyValues(index=self._store.index, rows=rows, excluded=excluded)
 
     def _find_loss(self, after: int, *, is_complete: bool) -> str:
         if not self._store.feed.started_at <= after <= self._store.index:
@@ -152,6 +163,20 @@ class ChangeSource:
         finally:
             watch.cancel()
         await self._server.replica.finish_entry()
+
+
+class ServerSource(ChangeSource):
+    """Source of a server's own recorder. It reads the keys of other Raft groups at their leaders."""
+
+    async def read_keys(self, request: r.KeyChangesRequest) -> r.KeyChanges:
+        if request.is_part:
+            return await self._server.dispatcher.call(r.SERVER_KEY_CHANGES, request)
+        return await super().read_keys(request)
+
+    async def list_keys(self, request: r.KeyValuesRequest) -> r.KeyValues:
+        if request.is_part:
+            return await self._server.dispatcher.call(r.SERVER_KEY_VALUES, request)
+        return await super().list_keys(request)
 
 
 def _describe_transitions(transitions: Iterable[Transition]) -> Steps[r.CatalogRows]:

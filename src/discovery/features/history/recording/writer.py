@@ -24,6 +24,7 @@ _log = logging.getLogger(__name__)
 
 CATALOG_TABLES: Final = (r.CHECKS, r.CATALOG)
 KEY_TABLES: Final = (r.KV,)
+_PART_POSITIONS: Final = "positions of parts"
 _CHUNK_ROWS: Final = 500
 _CHUNK_BYTES: Final = 1 << 20
 _MAX_GAPS: Final = 10_000
@@ -65,6 +66,10 @@ class Writer:
         position: Position | None = self._read_meta(f"position of {names[0]}", Position)
         return position
 
+    def read_part_positions(self) -> dict[str, Position]:
+        """Return how far the keys of other Raft groups than the main one have been recorded, by their prefix."""
+        return self._read_meta(_PART_POSITIONS, dict[str, Position]) or {}
+
     def start(self, now: int) -> None:
         """Apply the options, which may differ from those of the last run."""
         with self._transaction():
@@ -87,7 +92,7 @@ class Writer:
             return
         position = self.read_position(KEY_TABLES) or Position(0, now)
         self._add_gap(r.Gap(start_time=position.time, end_time=now, reason=r.Reason.PREFIXES_CHANGED, tables=KEY_TABLES))
-        self._connection.execute("DELETE FROM meta WHERE name = ?", [f"position of {r.KV}"])
+        self._connection.execute("DELETE FROM meta WHERE name IN (?, ?)", [f"position of {r.KV}", _PART_POSITIONS])
         # The values of other keys are no longer known, and must expire.
         keys = self._connection.execute(f"SELECT key FROM kv WHERE ended = {tables.FOREVER}").fetchall()
         others = [(now, key) for (key,) in keys if not key.startswith(prefixes)]
@@ -115,8 +120,11 @@ class Writer:
 
     # --- Keys ---
 
-    def add_keys(self, rows: Sequence[r.KeyRow], progress: Progress) -> None:
-        """Add those rows that differ from the present ones. A lock changes no value, and a list may have had it already."""
+    def add_keys(self, rows: Sequence[r.KeyRow], progress: Progress, part: str = "") -> None:
+        """Add those rows that differ from the present ones. A lock changes no value, and a list may have had it already.
+
+        `part` is the prefix to which `progress` applies, if it is not that of the main group.
+        """
         present: dict[str, r.KeyRow] = {}
         for chunk in _divide(rows):
             keys = [row.item for row in chunk]
@@ -124,7 +132,11 @@ class Writer:
             present |= {row.key: row for row in known}
         with self._transaction():
             self._add_rows(r.KV, [row for row in rows if _summarize(row) != _summarize(present.get(row.key))], progress.now)
-            self._advance(KEY_TABLES, progress)
+            self._advance(KEY_TABLES, progress, part)
+
+    def forget_part(self, part: str) -> None:
+        """Remove the position of a prefix whose keys have returned to the main group."""
+        self._write_meta(_PART_POSITIONS, {each: at for each, at in self.read_part_positions().items() if each != part})
 
     def compare_keys(self, request: r.KeyValuesRequest, page: r.KeyValues, now: int) -> None:
         """Add the differences to a page of keys."""
@@ -132,7 +144,8 @@ class Writer:
         # No text in UTF-8 has the byte 0xff.
         end = page.next_key.encode() or prefix.encode() + b"\xff"
         differences = self._compare(r.KV, page.rows, page.index, "key >= ? AND key < CAST(? AS TEXT)", start, end)
-        self._add_differences(r.KV, differences, now)
+        served = [row for row in differences if isinstance(row, r.KeyRow) and not row.key.startswith(tuple(page.excluded))]
+        self._add_differences(r.KV, served, now)
 
     # --- All tables ---
 
@@ -186,8 +199,11 @@ class Writer:
                     extra=fields(table=gap.tables[0], max_rows=self._options.max_rows, max_bytes=self._options.max_bytes),
                 )
 
-    def _advance(self, names: Sequence[str], progress: Progress) -> None:
-        self._write_meta(f"position of {names[0]}", progress.position)
+    def _advance(self, names: Sequence[str], progress: Progress, part: str = "") -> None:
+        if part:
+            self._write_meta(_PART_POSITIONS, {**self.read_part_positions(), part: progress.position})
+        else:
+            self._write_meta(f"position of {names[0]}", progress.position)
         if progress.gap is not None:
             self._add_gap(progress.gap)
 

@@ -35,7 +35,7 @@ class State(FeatureState):
         super().__init__(core)
         self.stored_table = StoredTable(core)
         self._core = core
-        self._owner = Owner(core)
+        self._owner = Owner(core, self.stored_table)
         self._source, self._target = Source(core, self._owner), Target(core, self._owner)
 
     def become_range(self) -> None:

@@ -4,12 +4,14 @@ import weakref
 from typing import Final
 
 from discovery.features.ranges.schema import COPYING, FROZEN, LockDelay, Move, MoveStatus
-from discovery.features.ranges.spans import Ownership, Span
+from discovery.features.ranges.spans import Ownership, Span, is_within_key_group
 from discovery.model.errors import Moved, RequestFailed
 from discovery.model.records import DirEntry, Session
 from discovery.state.features import CoreTables
 from discovery.state.tables import Table
 from discovery.state.txn import TREE_VERBS
+
+from .table import StoredTable
 
 GROUP: Final = ("range-group",)
 """Topic that changes with the phase of a move, and so with the ownership."""
@@ -26,7 +28,7 @@ def entry_size(entry: DirEntry | None) -> int:
 class Owner:
     """Implementation of `KeyOwner`, with the state that both sides of a move share. Changes of its attributes have no undo."""
 
-    def __init__(self, core: CoreTables) -> None:
+    def __init__(self, core: CoreTables, table: StoredTable) -> None:
         self.ownership = Ownership(is_main=True)
         self.size = 0
         """Sum of `entry_size` in a range. The main group does not count."""
@@ -39,6 +41,7 @@ class Owner:
         """At a target: the lock-delays that start with `Own`."""
         self.sessions: Table[str, Session] = Table(core.changes)
         """At a source: the ended sessions that still hold frozen locks. At a target: the sessions of the loaded locks."""
+        self._table = table
         self._outgoing: Span | None = None
         self._changes, self._topics = core.changes, core.topics
         # The KV store refers to this object, and a cycle would keep a replaced state in memory.
@@ -91,6 +94,15 @@ class Owner:
                 f'no space for new data: the range of "{key}" has {self.size} bytes, the limit is {self.max_size}; '
                 'delete keys, or raise the limit with "range update -max-size"'
             )
+
+    def find_excluded(self, prefix: str, *, can_move: bool) -> list[str]:
+        """Return the ranged prefixes of which the main group lacks keys under `prefix`. Raises `Moved`."""
+        ranged = self._table.get().prefixes
+        is_in_key_group = any(is_within_key_group(each.prefix, each.depth, prefix) for each in ranged)
+        if can_move and (is_in_key_group or not self.ownership.is_main):
+            self.check_read(prefix, is_tree=True)
+        lacking = self.ownership.under(prefix)
+        return sorted(each.prefix for each in ranged if not lacking.owns_tree(each.prefix))
 
     def defers_release(self, key: str, session: Session) -> bool:
         if self._outgoing is None or self.status.phase != FROZEN or key not in self._outgoing:

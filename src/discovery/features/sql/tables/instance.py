@@ -4,6 +4,7 @@ import threading
 import time
 from collections.abc import Callable, Collection
 from concurrent.futures import Future, wait
+from functools import partial
 from typing import Final, TypeVar
 
 from discovery.cli.client import Client
@@ -42,6 +43,8 @@ class Instance:
         self._histories = {name: HistoryCopy(self.database.connect(), name) for name in HISTORY_TABLES}
         self._listeners = Listeners()
         self._streams: dict[tuple[str, ...], ChangeStream] = {}
+        self._range_streams: dict[str, ChangeStream] = {}
+        """Streams of the keys that the one for all keys leaves out, by their prefix."""
         self._stream_locks = {kinds: threading.Lock() for kinds in (CATALOG_KINDS, KEY_KINDS)}
         self._use_lock = threading.Lock()
         self._reads = threading.Semaphore(MAX_READS)
@@ -107,12 +110,14 @@ class Instance:
                 history.clear()
             for kinds in [kinds for kinds in self._streams if not self._listeners.has_any(kinds)]:
                 self._streams.pop(kinds).stop()
+            for prefix in [prefix for prefix in list(self._range_streams) if not self._listeners.has_any_under(prefix)]:
+                self._stop_range_stream(prefix)
 
     def close(self) -> None:
         """End the streams. This does not block: the memory is freed when the last thread has left the instance."""
         self._is_closed = True
         self._catalog.invalidate()
-        for stream in list(self._streams.values()):
+        for stream in [*self._streams.values(), *self._range_streams.values()]:
             stream.stop()
 
     def _record_use(self) -> None:
@@ -149,16 +154,35 @@ class Instance:
             # In this order, a query that follows a notification sees the change.
             if kinds == CATALOG_KINDS:
                 catalog.receive(batch)
+            elif batch.is_reset:
+                self._follow_ranges()
             listeners.notify(kinds, batch)
 
         with self._stream_locks[kinds]:
             if kinds not in self._streams:
                 self._streams[kinds] = ChangeStream(self._client, kinds, deliver)
             stream = self._streams[kinds]
+        if kinds == KEY_KINDS:
+            self._follow_ranges()
         if self._is_closed:
             stream.stop()
             raise SqlError(State.ADMIN_SHUTDOWN, "the tables of this token have been closed", "Connect again.")
         return stream
+
+    def _follow_ranges(self) -> None:
+        """Open a stream for each ranged prefix with a listener, and end those of former ones. Raises `RequestError`."""
+        with self._stream_locks[KEY_KINDS]:
+            stream = self._streams.get(KEY_KINDS)
+            wanted = set(filter(self._listeners.has_any_under, stream.excluded if stream else ()))
+            for prefix in wanted - self._range_streams.keys():
+                deliver = partial(self._listeners.notify, KEY_KINDS, prefix=prefix)
+                self._range_streams[prefix] = ChangeStream(self._client, KEY_KINDS, deliver, prefix)
+            for prefix in self._range_streams.keys() - (set() if self._is_closed else wanted):
+                self._stop_range_stream(prefix)
+
+    def _stop_range_stream(self, prefix: str) -> None:
+        if stream := self._range_streams.pop(prefix, None):
+            stream.stop()
 
     def _run(self, function: Callable[[], T], check_interruption: Callable[[], None]) -> T:
         """Call `function` in another thread, which finishes a long read even if its statement is cancelled."""

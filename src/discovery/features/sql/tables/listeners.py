@@ -53,9 +53,13 @@ class Listeners:
     def has_any(self, kinds: Collection[str]) -> bool:
         return bool(self._select(kinds))
 
-    def notify(self, kinds: Collection[str], batch: Batch) -> None:
-        """Pass on a batch of the stream that has the events of `kinds`."""
-        listeners = self._select(kinds)
+    def has_any_under(self, prefix: str) -> bool:
+        """Return whether a channel has keys with this prefix."""
+        return bool(self._select(KEY_KINDS, prefix))
+
+    def notify(self, kinds: Collection[str], batch: Batch, prefix: str = "") -> None:
+        """Pass on a batch of the stream that has the events of `kinds`, and the keys under `prefix`."""
+        listeners = self._select(kinds, prefix)
         if batch.is_reset:
             for _, callback in listeners:
                 callback(_RESET)
@@ -65,6 +69,10 @@ class Listeners:
                 if channel.kind == change.kind and change.key.startswith(channel.prefix):
                     callback(payload)
 
-    def _select(self, kinds: Collection[str]) -> list[tuple[Channel, Callable[[str], None]]]:
+    def _select(self, kinds: Collection[str], prefix: str = "") -> list[tuple[Channel, Callable[[str], None]]]:
         with self._lock:
-            return [listener for listener in self._listeners.values() if listener[0].kind in kinds]
+            return [
+                (channel, callback)
+                for channel, callback in self._listeners.values()
+                if channel.kind in kinds and (channel.prefix.startswith(prefix) or prefix.startswith(channel.prefix))
+            ]

@@ -65,3 +65,4 @@ class Change(Struct, rename="pascal", gc=False, omit_defaults=True):
     node: Node | None = None
     service: Service | None = None
     check: Check | None = None
+    excluded_prefixes: list[str] | None = None

@@ -22,11 +22,15 @@ _RETRY_PAUSE_SECONDS: Final = 1.0
 
 
 class Batch(NamedTuple):
-    """Events of one response of the servers. `is_reset`: earlier changes were missed."""
+    """Events of one response of the servers. `is_reset`: earlier changes were missed.
+
+    `excluded` has the prefixes of the keys that the stream leaves out from now on. None: they are as before.
+    """
 
     last_index: int
     changes: list[Change]
     is_reset: bool
+    excluded: list[str] | None = None
 
 
 class ChangeStream:
@@ -35,10 +39,10 @@ class ChangeStream:
     If `deliver` raises `RequestError` or `SqlError`, it gets these changes again.
     """
 
-    def __init__(self, client: Client, kinds: Sequence[str], deliver: Callable[[Batch], None]) -> None:
-        """Open the stream. Raises `RequestError`."""
+    def __init__(self, client: Client, kinds: Sequence[str], deliver: Callable[[Batch], None], prefix: str = "") -> None:
+        """Open the stream, which has only the keys under `prefix`. Raises `RequestError`."""
         self._client = client._replace(timeout_seconds=_SILENCE_SECONDS)
-        self._kinds = kinds
+        self._filters = {"kind": kinds, "prefix": prefix or None}
         self._deliver: Callable[[Batch], None] | None = deliver
         self._index = 0
         batches = self._read()
@@ -46,6 +50,8 @@ class ChangeStream:
         if ready is None:
             raise RequestError("the event stream did not start")
         self._index = ready.last_index
+        self.excluded = ready.excluded or []
+        """Prefixes of the keys that are left out, because ranges serve them. It is updated before a batch is delivered."""
         self._contact_time = time.monotonic()
         self.is_connected = True
         threading.Thread(target=self._run, args=(batches,), name="sql-stream", daemon=True).start()
@@ -78,6 +84,7 @@ class ChangeStream:
         if (deliver := self._deliver) is None:
             return False
         if batch is not None:
+            self.excluded = self.excluded if batch.excluded is None else batch.excluded
             deliver(batch)
             self._index = batch.last_index or self._index
             self._contact_time = time.monotonic()
@@ -86,7 +93,7 @@ class ChangeStream:
 
     def _read(self) -> Generator[Batch | None]:
         """Connect, and yield what `parse_batches` yields. Raises `RequestError`, also at the end of the stream."""
-        with self._client.stream("/v1/events/stream", {"kind": self._kinds, "index": self._index or None}) as lines:
+        with self._client.stream("/v1/events/stream", {**self._filters, "index": self._index or None}) as lines:
             try:
                 yield from parse_batches(lines)
             except OSError as error:
@@ -98,6 +105,7 @@ def parse_batches(lines: Iterable[bytes]) -> Iterator[Batch | None]:
     """Yield each complete batch, and None for each report that no server responds. Raises `RequestError`."""
     name, index, is_reset = b"", 0, False
     changes: list[Change] = []
+    excluded: list[str] | None = None
     for line in lines:
         field, _, value = line.rstrip(b"\n").partition(b": ")
         if field == b"event":
@@ -106,13 +114,13 @@ def parse_batches(lines: Iterable[bytes]) -> Iterator[Batch | None]:
             change = decode(value, Change)
             index = change.index
             if name == b"ready":
-                yield Batch(index, [], is_reset=False)
+                yield Batch(index, [], is_reset=False, excluded=change.excluded_prefixes)
             elif name == b"reset":
-                is_reset = True
+                is_reset, excluded = True, change.excluded_prefixes or []
             else:
                 changes.append(change)
         elif field == b":":
-            yield Batch(index, changes, is_reset)
-            changes, is_reset = [], False
+            yield Batch(index, changes, is_reset, excluded)
+            changes, is_reset, excluded = [], False, None
         elif value and not field:
             yield None
