@@ -10,7 +10,7 @@ from discovery.model.delegate import KeyRouter
 from discovery.model.feature import Feature
 from discovery.model.methods import Method, Reply, Request
 from discovery.model.server_members import ALIVE, Member
-from discovery.tasks import BackgroundTasks, keep_running, load_module
+from discovery.tasks import BackgroundTasks, cancel_task, keep_running, load_module
 from discovery.transport.dialer import Dialer
 
 
@@ -47,7 +47,7 @@ class ClientFeatures:
             if servers and tag not in self._running:
                 self._running[tag] = self._tasks.spawn(keep_running(self._run, self._packages[tag]))
             elif not servers and tag in self._running:
-                self._running.pop(tag).cancel()
+                cancel_task(self._running.pop(tag))
 
     async def _run(self, package: str) -> None:
         module = await load_module(f"{package}.client")

@@ -50,6 +50,7 @@ from discovery.features.mesh.schema import (
     IntentionRequest,
     ServiceConfigRequest,
 )
+from discovery.features.ranges.routing_schema import ROUTES, RoutesRequest
 from discovery.features.ui import schema as ui
 from discovery.features.ui.schema import (
     INTERNAL_NODE_HEALTH,
@@ -167,6 +168,7 @@ CASES: Final = (
         ("key:read:k/1",),
         "results",
     ),
+    Case(ROUTES, RoutesRequest(node="n1"), ("node:write:n1",)),
     Case(methods.COORDINATE_UPDATE, r.CoordinateUpdateRequest(node="n1", coord=COORDINATE), ("node:write:n1",)),
     Case(methods.COORDINATE_LIST_NODES, r.DCSpecificRequest(), ("node:read:n1",), "coordinates"),
     Case(methods.COORDINATE_NODE, r.NodeSpecificRequest(node="n1"), ("node:read:n1",)),

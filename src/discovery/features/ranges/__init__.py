@@ -6,9 +6,9 @@ from discovery.model.capabilities import Capability
 from discovery.model.feature import Feature
 from discovery.model.methods import Method
 
-from . import schema
+from . import routing_schema, schema
 
-_METHODS: Final[tuple[Method[Any, Any], ...]] = ()
+_METHODS: Final[tuple[Method[Any, Any], ...]] = (*routing_schema.METHODS,)
 
 RANGES: Final = Capability(
     "ranges", commands=schema.COMMANDS, methods=_METHODS, sections=tuple(name for name, _ in schema.SECTIONS.values())
@@ -21,4 +21,5 @@ FEATURE: Final = Feature(
     sections=schema.SECTIONS,
     methods=_METHODS,
     capabilities=(RANGES,),
+    client_tag=routing_schema.CLIENT_TAG,
 )

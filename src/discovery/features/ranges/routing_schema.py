@@ -8,6 +8,9 @@ from discovery.model.requests import Empty, IndexedDirEntries, IndexedKeyList, Q
 from .schema import RangeTable
 from .spans import Ownership
 
+CLIENT_TAG: Final = "ranges"
+"""Gossip tag of servers whose cluster has a ranged prefix."""
+
 
 class PartRequest(QueryOptions, frozen=True, kw_only=True):
     """Query for a group's keys under `prefix`. It fails with `Moved` unless the group owns exactly `expected` there."""

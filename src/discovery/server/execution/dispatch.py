@@ -31,7 +31,7 @@ from msgspec.structs import replace
 
 from discovery.model import methods
 from discovery.model.delegate import KeyRouter, LeaderContact, WatchedReply
-from discovery.model.errors import DiscoveryError, Moved, NoLeader, RequestFailed
+from discovery.model.errors import DiscoveryError, NoLeader, RequestFailed, is_moved
 from discovery.model.identifiers import Address
 from discovery.model.methods import Method, Reply, Request
 from discovery.model.query import QueryResult, reduce_wait
@@ -163,10 +163,10 @@ class Dispatcher:
         if router is None or method not in router.methods or not router.takes(method, request):
             try:
                 return await self.execute_in_group(method, request)
-            except Moved:
+            except DiscoveryError as error:
                 # A blocking query may be older than the router.
                 router = self.key_router
-                if router is None or method not in router.methods:
+                if router is None or method not in router.methods or not is_moved(error):
                     raise
         return WatchedReply(await router.call(method, reduce_wait(request, time.monotonic() - started)))
 

@@ -7,15 +7,15 @@ from typing import Any, Final
 from discovery.features.ranges.schema import RangeTable
 from discovery.features.ranges.spans import MAIN, Ownership, Span, is_within_key_group, join_spans, key_group, subtract_span
 from discovery.model import methods
-from discovery.model.errors import InvalidRequest
+from discovery.model.errors import ACROSS_KEY_GROUPS, InvalidRequest
 from discovery.model.go_text import go_quote
 from discovery.model.methods import Method
 from discovery.model.requests import TxnKVOp, TxnOp
+from discovery.state.txn import TREE_VERBS
 
 ROUTED_METHODS: Final = (
     methods.KVS_GET, methods.KVS_LIST, methods.KVS_LIST_KEYS, methods.KVS_APPLY, methods.TXN_APPLY, methods.TXN_READ,
 )  # fmt: skip
-_TREE_VERBS: Final = ("get-tree", "delete-tree")
 
 
 class Routes:
@@ -82,7 +82,7 @@ class Routes:
 
     def _find_key_group(self, operation: TxnKVOp) -> str | None:
         """Return the key group of an operation, or None outside ranged prefixes. Raises `InvalidRequest` if it has several."""
-        key, is_tree = operation.dir_ent.key, operation.verb in _TREE_VERBS
+        key, is_tree = operation.dir_ent.key, operation.verb in TREE_VERBS
         for ranged in self.table.prefixes:
             is_inside = key.startswith(ranged.prefix)
             if is_inside and (not is_tree or is_within_key_group(ranged.prefix, ranged.depth, key)):
@@ -97,7 +97,7 @@ class Routes:
 
 def _refuse(reason: str) -> InvalidRequest:
     return InvalidRequest(
-        f"Invalid transaction: a transaction cannot span key groups, and {reason}. Divide it into several transactions."
+        f"Invalid transaction: {ACROSS_KEY_GROUPS}, and {reason}. Divide it into several transactions."
         " `discovery range list` shows the ranged prefixes."
     )
 

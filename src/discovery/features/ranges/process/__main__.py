@@ -5,12 +5,14 @@ from functools import partial
 from discovery.daemon.children.child import run_child
 from discovery.daemon.garbage_collection import configure_collector
 
+from ..routing import parts
 from .group import RangeGroup
 from .host import serve
 
 
 def _install(group: RangeGroup) -> None:
     """Add the endpoints and leader tasks that a range has besides those for keys and transactions."""
+    parts.install(group)
 
 
 if __name__ == "__main__":

@@ -1,0 +1,128 @@
+"""The `KeyRouter` of servers and client agents."""
+
+import asyncio
+import time
+from collections.abc import Callable, Iterable, Sequence
+from contextvars import copy_context
+from typing import Any, Final
+
+from discovery.features.ranges import routing_schema as s
+from discovery.features.ranges.logic.routes import ROUTED_METHODS
+from discovery.features.ranges.logic.routing import Call, Divide, Execute, Router
+from discovery.features.ranges.process import addresses
+from discovery.features.ranges.process.group_client import GroupClient
+from discovery.features.ranges.schema import RangeTable
+from discovery.features.ranges.spans import MAIN
+from discovery.model.errors import DiscoveryError, InvalidRequest, NoLeader, is_moved
+from discovery.model.identifiers import Address
+from discovery.model.methods import Method, Reply, Request
+from discovery.model.server_members import Member
+from discovery.tasks import cancel_task, replace_outcomes, start_task
+from discovery.transport.dialer import Dialer
+from discovery.transport.rpc.server import caller
+
+_RANGE_HOLD_SECONDS: Final = 0.5
+"""Time for which a call waits for the leader of a range, before the router looks at the table again."""
+_OPTIONAL_SECONDS: Final = 1.0
+_SERVER_LIST_SECONDS: Final = 1.0
+"""Time for which the addresses of the servers are cached. To find them among all members takes long."""
+
+
+class AgentGroups:
+    """Implementation of `logic.routing.Groups`. `call_main` executes a request in the main group."""
+
+    def __init__(
+        self,
+        get_table: Callable[[], RangeTable],
+        call_main: Execute,
+        dialer: Dialer,
+        members: Callable[[], Iterable[Member]],
+        datacenter: str,
+    ) -> None:
+        self._get_table = get_table
+        self._call_main = call_main
+        self._members = members
+        self._datacenter = datacenter
+        self._servers: dict[str, Address] = {}
+        self._servers_expire_at = 0.0
+        self.ranges = GroupClient(dialer, self._find_addresses, hold_time=_RANGE_HOLD_SECONDS)
+
+    @property
+    def table(self) -> RangeTable:
+        return self._get_table()
+
+    def _find_addresses(self, range_id: int) -> Sequence[Address]:
+        if self.now() >= self._servers_expire_at:
+            self._servers = addresses.map_servers(self._members(), self._datacenter)
+            self._servers_expire_at = self.now() + _SERVER_LIST_SECONDS
+        return addresses.list_addresses(self.table.find_range(range_id), self._servers)
+
+    def now(self) -> float:
+        return time.monotonic()
+
+    async def pause(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+
+    async def call(self, group: int, method: Method[Any, Any], request: Any) -> Any:
+        return await (self._call_main(method, request) if group == MAIN else self.ranges.call(group, method, request))
+
+    async def call_all(self, calls: Sequence[Call]) -> list[Any]:
+        return list(await asyncio.gather(*map(self._start, calls)))
+
+    async def call_first(self, calls: Sequence[Call]) -> None:
+        tasks = list(map(self._start, calls))
+        try:
+            await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            for task in tasks:
+                cancel_task(task)
+
+    def _start(self, call: Call) -> asyncio.Task[Any]:
+        """Start a part of a request whose token has been checked. The groups must see this server as its caller."""
+        context = copy_context()
+        context.run(caller.set, None)
+        return start_task(self._try_call(*call), context=context)
+
+    async def _try_call(self, group: int, method: Method[Any, Any], request: Any) -> Any:
+        try:
+            async with asyncio.timeout(_OPTIONAL_SECONDS if method is s.RAISE_INDEX and request.is_optional else None):
+                return await self.call(group, method, request)
+        except DiscoveryError as error:
+            return error.with_traceback(None)
+        except TimeoutError:
+            return NoLeader()
+
+
+class RangeRouter:
+    """Implementation of `model.delegate.KeyRouter`. `hold_seconds` and `divide` are those of `logic.routing.Router`."""
+
+    methods: Final = frozenset(ROUTED_METHODS)
+
+    def __init__(self, groups: AgentGroups, hold_seconds: float, divide: Divide) -> None:
+        self._ranges = groups.ranges
+        self._router = Router(groups, hold_seconds, divide)
+
+    def find_group(self, key: str) -> int:
+        return self._router.routes.find_owner(key)
+
+    def takes(self, method: Method[Any, Any], request: Any) -> bool:
+        try:
+            return self._router.routes.find_group(method, request) != MAIN
+        except InvalidRequest:
+            # `call` reports it.
+            return True
+
+    async def call(self, method: Method[Request, Reply], request: Request) -> Reply:
+        reply: Reply = await self._router.execute(method, request)
+        return reply
+
+    async def call_many(self, method: Method[Any, Any], requests: Sequence[Any]) -> list[Any]:
+        routes = self._router.routes
+        groups = [routes.find_group(method, request) for request in requests]
+        group = groups[0]
+        if not group or groups.count(group) < len(groups):
+            # Single calls are batched too, at a higher cost.
+            return list(await asyncio.gather(*(self.call(method, each) for each in requests), return_exceptions=True))
+        outcomes = await self._ranges.call_many(group, method, requests)
+        failed = [position for position, each in enumerate(outcomes) if isinstance(each, NoLeader) or is_moved(each)]
+        return await replace_outcomes(outcomes, {position: self.call(method, requests[position]) for position in failed})

@@ -1,0 +1,54 @@
+"""Endpoints of every group, also the main one, for its part of a request over several groups."""
+
+import asyncio
+from typing import Any
+
+from discovery.features.ranges import routing_schema as s
+from discovery.features.ranges.logic import parts
+from discovery.features.ranges.schema import DeletePart, RaiseIndex
+from discovery.model.errors import DiscoveryError
+from discovery.model.query import QueryResult
+from discovery.model.requests import Empty
+from discovery.server.access.call import SERVERS_ONLY
+from discovery.server.context import GroupContext
+from discovery.server.execution.store_reads import LongRead
+from discovery.state.chunks import Chunks
+from discovery.state.store import StateStore
+
+
+def install(group: GroupContext) -> None:
+    long_index = LongRead(
+        _read_index_in_chunks,
+        prepare=lambda store, request: store.kv.compute_index(request.prefix),
+        is_long=lambda store, request: store.kv_is_large(request.prefix),
+        convert=lambda counters: counters[0],
+    )
+    group.add_read(s.PART_INDEX, "counter", parts.read_index, long=long_index, rule=SERVERS_ONLY)
+    group.add_read(s.PART_ENTRIES, "entries", LongRead(parts.list_entries, long_index.prepare), rule=SERVERS_ONLY)
+    group.add_read(s.PART_KEYS, "keys", LongRead(parts.list_keys, long_index.prepare), rule=SERVERS_ONLY)
+    group.add_endpoint(s.RAISE_INDEX, _Counter(group).raise_index, rule=SERVERS_ONLY, is_write=True)
+    group.add_write(s.DELETE_PART, lambda request: DeletePart(request.prefix, request.expected), rule=SERVERS_ONLY)
+
+
+def _read_index_in_chunks(store: StateStore, request: s.PartRequest) -> QueryResult[Chunks[int]]:
+    result = parts.read_index(store, request)
+    return QueryResult(result.index, iter([[result.value]]), result.topics)
+
+
+class _Counter:
+    """State index of a group. One change may wake thousands of reads, which then share one command."""
+
+    def __init__(self, group: GroupContext) -> None:
+        self._group = group
+        self._proposal: asyncio.Task[Any] | None = None
+        self._proposed_index = 0
+
+    async def raise_index(self, request: s.RaiseRequest) -> Empty:
+        """Return when the state index is at least the requested one. Raises `NoLeader` and `OutcomeUnknown`."""
+        group = self._group
+        if group.store.index < request.index:
+            if self._proposal is None or self._proposal.done() or self._proposed_index < request.index:
+                self._proposal = group.tasks.spawn(group.propose(RaiseIndex(request.index)), expected=(DiscoveryError,))
+                self._proposed_index = request.index
+            await asyncio.shield(self._proposal)
+        return Empty()

@@ -1,0 +1,51 @@
+"""Routing at a server: of what arrives at its own ports, from clients, older agents and other datacenters."""
+
+import asyncio
+from typing import Any
+
+from discovery.acl.permissions import NODE
+from discovery.features.ranges import routing_schema as s
+from discovery.features.ranges.state import State
+from discovery.model.methods import Method
+from discovery.server.access.call import WRITE, Rule, requires
+from discovery.server.context import ServerContext
+
+from . import parts
+from .key_router import AgentGroups, RangeRouter
+
+
+def install(server: ServerContext) -> None:
+    dispatcher, options = server.dispatcher, server.options
+
+    async def call_main(method: Method[Any, Any], request: Any) -> Any:
+        return (await dispatcher.execute_in_group(method, request)).reply
+
+    groups = AgentGroups(lambda: server.store.feature(State).table, call_main, server.dialer, server.members, options.datacenter)
+    dispatcher.key_router = RangeRouter(groups, options.rpc_hold_time, dispatcher.check_access)
+    server.tasks.spawn(_close_at_stop(groups))
+    parts.install(server)
+    # The table has parts of keys, so only agents may read it.
+    rule = Rule(check=requires(NODE, WRITE, lambda request: request.node))
+    server.add_read(s.ROUTES, "table", lambda store, _: store.feature(State).read_table(), rule=rule)
+    _announce_prefixes(server, groups)
+
+
+async def _close_at_stop(groups: AgentGroups) -> None:
+    try:
+        await asyncio.Future()
+    finally:
+        await groups.ranges.close()
+
+
+def _announce_prefixes(server: ServerContext, groups: AgentGroups) -> None:
+    """Keep the gossip tag that makes client agents follow the table, as long as there is a ranged prefix."""
+    is_announced = False
+
+    def update() -> None:
+        nonlocal is_announced
+        if is_announced != bool(groups.table.prefixes):
+            is_announced = not is_announced
+            server.set_gossip_tag(s.CLIENT_TAG, "1" if is_announced else "")
+
+    server.on_applied.append(update)
+    update()
