@@ -224,7 +224,7 @@ def _classify(routes: Routes, group: int, error: DiscoveryError) -> DiscoveryErr
     if is_moved(error):
         return _NotExecuted(f"a move of keys from or to {routes.describe(group)} has not ended; try again")
     if isinstance(error, NoLeader) and group != MAIN:
-        return _NotExecuted(f"{routes.describe(group)} is unavailable: {error.reason or error}")
+        return _NotExecuted(f"{routes.describe(group)} is unavailable: {error.reason or 'it has no leader'}")
     return error
 
 
