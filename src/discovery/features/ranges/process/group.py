@@ -104,8 +104,8 @@ async def _load_nothing(_method: str) -> None:
     """Add no method: a replica has all of them from its start."""
 
 
-async def _refuse_datacenter(datacenter: str, _method: object, _request: object) -> NoReturn:
-    raise InvalidRequest(f"a range does not forward requests to datacenter {datacenter!r:.60}; send them to a server")
+async def _refuse_datacenter(datacenter: str, method: object, request: object) -> NoReturn:
+    raise InvalidRequest(f"a range does not forward {method} to datacenter {datacenter!r:.60}; send it to a server")
 
 
 class RunningReplica:

@@ -14,12 +14,13 @@ from typing import Any, Final, TypeVar
 from discovery.model.errors import DiscoveryError, NoLeader, OutcomeUnknown
 from discovery.model.identifiers import Address
 from discovery.model.methods import Method, Reply, Request
+from discovery.model.query import is_blocking, reduce_wait
 from discovery.model.requests import Empty, QueryOptions
 from discovery.tasks import BackgroundTasks, replace_outcomes
 from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.batches import BatchClient, SendAlone
 from discovery.transport.rpc.client import NoReply, RpcError, RpcPool
-from discovery.transport.rpc.forwarder import compute_timeout, is_blocking, reduce_wait
+from discovery.transport.rpc.forwarder import compute_timeout
 
 from .calls import PROBE, PROBE_WAIT_SECONDS, bind_method, decode_error
 
@@ -73,7 +74,7 @@ class GroupClient:
             )
         try:
             sending = self._batches.call_many(address, bind_method(method, range_id), requests)
-            outcomes = await target.wait_for(sending, _CHECK_SECONDS)
+            outcomes = await target.wait_for(sending, address, _CHECK_SECONDS)
         except NoReply as error:
             outcomes = [error.copy()] * len(requests)
         repeated: dict[int, Awaitable[Any]] = {}
@@ -89,24 +90,26 @@ class GroupClient:
     async def _call(self, send: Callable[..., Awaitable[Any]], range_id: int, method: Method[Any, Any], request: Any) -> Any:
         target, deadline = self._get_target(range_id, method, request), time.monotonic() + self._hold_time
         check_seconds = _BLOCKING_CHECK_SECONDS if is_blocking(request) else _CHECK_SECONDS
+        has_failed = False
         while True:
-            was_known = bool(target.address)
-            address = target.address or await target.find()
-            started = time.monotonic()
-            if address:
+            if address := target.address or await target.find():
+                started = time.monotonic()
                 try:
-                    return await target.wait_for(send(address, bind_method(method, range_id), request), check_seconds)
+                    return await target.wait_for(send(address, bind_method(method, range_id), request), address, check_seconds)
                 except (RpcError, NoReply) as error:
                     failure = target.report_failure(address, error, is_write=method.write)
                 if not isinstance(failure, NoLeader):
                     raise failure
-                if is_blocking(request):
+                if is_blocking(request) or not has_failed:
+                    # The wait for a leader begins only now.
                     deadline += time.monotonic() - started
-                    request = reduce_wait(request, time.monotonic() - started)
-            if not was_known:
-                if time.monotonic() >= deadline:
-                    raise NoLeader(f"range {range_id} has no leader: {target.failure}")
-                await asyncio.sleep(_RETRY_SECONDS)
+                request = reduce_wait(request, time.monotonic() - started)
+                if not has_failed:
+                    has_failed = True
+                    continue
+            if time.monotonic() >= deadline:
+                raise NoLeader(f"range {range_id} has no leader: {target.failure}")
+            await asyncio.sleep(_RETRY_SECONDS)
 
     def _send_alone(self, address: Address, method: Method[Any, Any], request: Any) -> Awaitable[Any]:
         return self._pool.call(address, method, request, compute_timeout(request))
@@ -171,7 +174,7 @@ class _Target:
         reasons = []
         # The other probes end by themselves.
         for probe in asyncio.as_completed([self._tasks.spawn(ask(each)) for each in self._list_addresses()]):
-            outcome = await probe
+            outcome: Address | NoLeader = await probe
             if not isinstance(outcome, NoLeader):
                 self.address = outcome
                 return outcome
@@ -191,9 +194,9 @@ class _Target:
             self.address, self.failure = Address(""), str(error) if isinstance(error, NoReply) else f"{address}: not the leader"
         return failure
 
-    async def wait_for(self, call: Awaitable[T], check_seconds: float) -> T:
+    async def wait_for(self, call: Awaitable[T], address: Address, check_seconds: float) -> T:
         """Await a call to `address`. Raises `NoReply` if its replica is found to execute no requests any more."""
-        address, limit = self.address, asyncio.timeout(None)
+        limit = asyncio.timeout(None)
         if not self._is_checking:
             self._is_checking = True
             self._tasks.spawn(self._check_while_calls_wait())

@@ -2,7 +2,6 @@
 
 import asyncio
 import itertools
-from typing import cast
 
 from discovery.daemon.children.channel import Channel
 from discovery.model.errors import NoLeader, OutcomeUnknown
@@ -38,7 +37,7 @@ class ServerLink:
             raise OutcomeUnknown("the server is shutting down") if method.write else NoLeader("this server has stopped")
         if outcome.error:
             raise decode_error(outcome.error)
-        return cast(Reply, go_msgpack.decode(outcome.reply, method.reply_type))
+        return go_msgpack.decode(outcome.reply, method.reply_type)
 
     def receive(self, outcome: Outcome) -> None:
         self._finish(outcome.number, outcome)
