@@ -1,0 +1,100 @@
+"""Clusters of real agents with ranges."""
+
+import contextlib
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+import psutil
+
+from tests.cluster.agents import Agent, Cluster, until
+
+ZONES = "abc"
+SETTLE_SECONDS = 90.0
+"""Time limit for a change of ranges, which starts several processes one after the other."""
+
+
+class RangeCluster(Cluster):
+    """Cluster whose servers are in the zones a, b, c, a, ..., and start one range process at most.
+
+    With access control lists, `flags` must give the agents a default token that may operate ranges.
+    `settings` is HCL for the block `ranges`.
+    """
+
+    def __init__(self, folder: Path, size: int = 3, *, clients: int = 0, flags: Sequence[str] = (), settings: str = "") -> None:
+        super().__init__(folder, size, clients=clients, flags=flags)
+        for number, server in enumerate(self.servers):
+            zone = ZONES[number % len(ZONES)]
+            server.flags = (
+                *server.flags,
+                f"-node-meta=zone:{zone}",
+                "-hcl=ranges { processes = 1 }",
+                f"-hcl=ranges {{ {settings} }}",
+            )
+
+    def _find_running(self) -> Agent:
+        return next(server for server in self.servers if server.process is not None)
+
+    def list_ranges(self) -> Any:
+        """Return the reply of `/v1/operator/range/list`."""
+        return self._find_running().http("GET", "/v1/operator/range/list")
+
+    def create(self, prefix: str, **settings: object) -> Any:
+        """Declare a ranged prefix, and return its first range when it is healthy. `settings` has fields such as `MaxSize`."""
+        # A request that needs the feature fails until gossip has told the leader the features of all servers.
+        until(self.list_ranges, "the servers to offer ranges")
+        self._find_running().http("POST", f"/v1/operator/range/prefix/{prefix}", settings)
+        return self.wait_until_healthy(prefix)
+
+    def delete(self, prefix: str) -> None:
+        """Move the keys of a ranged prefix back into the main group, and wait for that."""
+        self._find_running().http("DELETE", f"/v1/operator/range/prefix/{prefix}")
+        until(
+            lambda: all(each["Prefix"] != prefix for each in self.list_ranges()["Prefixes"]),
+            f"the end of {prefix}",
+            SETTLE_SECONDS,
+        )
+
+    def wait_until_healthy(self, prefix: str) -> Any:
+        """Wait until a prefix is ready and its ranges have all their replicas. Return the first range."""
+
+        def find() -> Any:
+            listed = self.list_ranges()
+            declared = next(each for each in listed["Prefixes"] if each["Prefix"] == prefix)
+            ranges = [each for each in listed["Ranges"] if each["Prefix"] == prefix]
+            wanted = min(declared["Replicas"], len(self.servers))
+            is_complete = all(each["Healthy"] and [r["Voter"] for r in each["Replicas"]] == [True] * wanted for each in ranges)
+            return declared["State"] == "ready" and is_complete and ranges and ranges[0]
+
+        return until(find, f"{prefix} to be healthy", SETTLE_SECONDS)
+
+    def find_range_leader(self, prefix: str) -> Agent:
+        """Return the server with the leader of the first range of a prefix, when the prefix is healthy."""
+        name = self.wait_until_healthy(prefix)["Leader"]
+        return next(server for server in self.servers if server.name == name)
+
+
+def list_range_processes(server: Agent) -> list[psutil.Process]:
+    assert server.process is not None
+    found = []
+    for child in psutil.Process(server.process.pid).children():
+        with contextlib.suppress(psutil.NoSuchProcess):
+            if "discovery.features.ranges.process" in child.cmdline():
+                found.append(child)
+    return found
+
+
+def list_replica_directories(server: Agent) -> list[Path]:
+    return sorted(server.data_dir.glob("ranges/range-*"))
+
+
+@contextlib.contextmanager
+def run_ranges(cluster: RangeCluster, *prefixes: str) -> Iterator[RangeCluster]:
+    """Start a cluster with ranged prefixes. Its range processes end with their servers."""
+    try:
+        cluster.start()
+        for prefix in prefixes:
+            cluster.create(prefix)
+        yield cluster
+    finally:
+        cluster.stop()

@@ -1,0 +1,137 @@
+"""`GroupClient` against processes whose replies the tests choose. Connections pass through a server port."""
+
+import asyncio
+import socket
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AsyncExitStack
+from typing import Any
+
+import pytest
+
+from discovery.features.ranges.process.calls import PROBE, bind_method, decode_error, encode_error
+from discovery.features.ranges.process.group_client import GroupClient
+from discovery.model import methods
+from discovery.model.errors import DiscoveryError, InvalidRequest, Moved, NoLeader, OutcomeUnknown, RequestFailed
+from discovery.model.identifiers import Address, join_child_address, join_host_port
+from discovery.model.methods import Method
+from discovery.model.records import DirEntry
+from discovery.model.requests import IndexedDirEntries, KeyRequest, KVSRequest
+from discovery.transport.connection_types import RPC_MULTIPLEXED
+from discovery.transport.dialer import Dialer
+from discovery.transport.listener import ChildProcesses, Listener
+from discovery.transport.rpc.server import RpcServer
+
+RANGE = 7
+WRITE = KVSRequest(op="set", dir_ent=DirEntry(key="a"))
+BOUND = {each: each for each in (bind_method(method, RANGE) for method in (PROBE, methods.KVS_APPLY, methods.KVS_GET))}
+
+
+class Process:
+    """Process with one replica. `before_reply` runs for each request that it executes as the leader."""
+
+    def __init__(self) -> None:
+        self.is_leader = False
+        self.executed: list[Any] = []
+        self.before_reply: Callable[[], Awaitable[object]] = lambda: asyncio.sleep(0)
+        self.listener = Listener({RPC_MULTIPLEXED: RpcServer(self._execute, {**BOUND}).accept_multiplexed}, max_per_client=2)
+
+    def take_over(self, connection: socket.socket, _client: str) -> None:
+        self.listener.take_over(connection.dup())
+
+    async def _execute(self, method: Method[Any, Any], request: Any) -> object:
+        if method == bind_method(PROBE, RANGE):
+            return self.is_leader
+        if not self.is_leader:
+            raise RequestFailed(encode_error(NoLeader()))
+        self.executed.append(request)
+        await self.before_reply()
+        return True if method.write else IndexedDirEntries(index=1)
+
+
+class Rig:
+    def __init__(self) -> None:
+        self.processes = [Process() for _ in range(3)]
+        self.running: ChildProcesses = {number: each.take_over for number, each in enumerate(self.processes)}
+        self.port = Listener({}, child_processes=self.running)
+        self.addresses: list[Address] = []
+        self.client = GroupClient(Dialer(), lambda _: self.addresses, hold_time=0)
+
+    def elect(self, number: int) -> Process:
+        for position, each in enumerate(self.processes):
+            each.is_leader = position == number
+        return self.processes[number]
+
+
+@pytest.fixture
+async def rig() -> AsyncIterator[Rig]:
+    rig = Rig()
+    server = join_host_port(*await rig.port.start("127.0.0.1", 0))
+    rig.addresses = [join_child_address(server, number) for number in rig.running]
+    async with AsyncExitStack() as cleanup:
+        for part in (rig.port, rig.client, *(each.listener for each in rig.processes)):
+            cleanup.push_async_callback(part.close)
+        yield rig
+
+
+async def test_port_of_a_missing_process_counts_as_closed(rig: Rig) -> None:
+    del rig.running[1]
+    assert [await Dialer().is_port_closed(each, timeout=30) for each in rig.addresses] == [False, True, False]
+
+
+async def test_passed_connections_do_not_count_at_the_server(rig: Rig) -> None:
+    rig.port.max_per_client = 1
+    for number, address in enumerate(list(rig.addresses)):
+        rig.addresses = [address]
+        rig.elect(number)
+        assert await rig.client.call(RANGE, methods.KVS_APPLY, WRITE)
+
+
+async def test_write_follows_the_leader_and_is_executed_once(rig: Rig) -> None:
+    for number in (2, 0):
+        rig.elect(number)
+        assert await rig.client.call(RANGE, methods.KVS_APPLY, WRITE)
+    rig.elect(1)
+    assert await rig.client.call_many(RANGE, methods.KVS_APPLY, [WRITE]) == [True]
+    assert [len(each.executed) for each in rig.processes] == [1, 1, 1]
+
+
+async def test_error_without_a_leader_names_the_range(rig: Rig) -> None:
+    del rig.running[0]
+    with pytest.raises(NoLeader, match=r"range 7 has no leader: .*/0: child process 0 .*/1: not the leader"):
+        await rig.client.call(RANGE, methods.KVS_APPLY, WRITE)
+
+
+@pytest.mark.parametrize("is_suspended", [False, True])
+@pytest.mark.parametrize("is_write", [False, True])
+async def test_only_a_read_is_repeated_after_its_leader_fails(rig: Rig, is_write: bool, is_suspended: bool) -> None:
+    first, has_arrived = rig.elect(0), asyncio.Event()
+
+    async def hang() -> None:
+        has_arrived.set()
+        await asyncio.Event().wait()
+
+    first.before_reply = hang
+    method: Method[Any, Any] = methods.KVS_APPLY if is_write else methods.KVS_GET
+    call = asyncio.create_task(rig.client.call(RANGE, method, WRITE if is_write else KeyRequest(key="a")))
+    await has_arrived.wait()
+    second = rig.elect(1)
+    if not is_suspended:
+        await first.listener.close()
+    (outcome,) = await asyncio.wait_for(asyncio.gather(call, return_exceptions=True), 50)
+    assert (type(outcome), len(second.executed)) == ((OutcomeUnknown, 0) if is_write else (IndexedDirEntries, 1))
+
+
+@pytest.mark.parametrize(
+    "error",
+    [
+        NoLeader("a reason"),
+        OutcomeUnknown(),
+        Moved("key has moved"),
+        InvalidRequest("too large", status=413),
+        RequestFailed('key "No cluster leader" is locked'),
+        RequestFailed("NoLeader 500 text of a client", status=403),
+    ],
+)
+def test_errors_keep_their_kind_whatever_their_text(error: DiscoveryError) -> None:
+    decoded = decode_error(encode_error(error))
+    assert (type(decoded), decoded.status, str(decoded)) == (type(error), error.status, str(error))
