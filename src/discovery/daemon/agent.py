@@ -489,6 +489,7 @@ class Agent:
         self._leaving = True
         self.systemd.report_stopping()
         _log.info("leaving the cluster")
+        await self.mode.prepare_leave()
         await self.syncer.stop()
         try:
             async with asyncio.timeout(_LEAVE_TIMEOUT_SECONDS):

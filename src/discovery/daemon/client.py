@@ -127,6 +127,9 @@ class ClientMode:
         await self.identities.close()
         await self._pool.close()
 
+    async def prepare_leave(self) -> None:
+        """Do nothing: a client stores no data of the cluster."""
+
     async def hand_over_leadership(self) -> None:
         """Do nothing: a client never leads."""
 

@@ -69,6 +69,9 @@ class AgentMode(Protocol):
     async def stop(self) -> None:
         """Stop all work and close all connections."""
 
+    async def prepare_leave(self) -> None:
+        """Let features move their work to other agents. Called before the agent leaves the cluster."""
+
     async def hand_over_leadership(self) -> None:
         """Transfer the leadership to another server, if this agent has it. Called before `stop`."""
 

@@ -149,6 +149,10 @@ class ServerMode:
         await self._server.finish_calls()
         await self._server.stop()
 
+    async def prepare_leave(self) -> None:
+        for prepare in self.server.before_leave:
+            await prepare()
+
     async def hand_over_leadership(self) -> None:
         await self._server.transfer_leadership()
 

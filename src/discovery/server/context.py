@@ -29,6 +29,7 @@ from .access.resolver import ServerIdentityResolver
 from .execution.blocking_queries import BlockingQueries
 from .execution.datacenters import Datacenters
 from .execution.dispatch import Dispatcher, Endpoint, LeaderLink
+from .execution.lock_delays import LockDelays
 from .execution.store_reads import LongRead, StoreRead
 from .leader.access import AccessDuty
 from .leader.autopilot import Autopilot
@@ -59,6 +60,7 @@ class GroupContext:
     store: StateStore
     blocking_queries: BlockingQueries
     dispatcher: Dispatcher
+    lock_delays: LockDelays
     metrics: Metrics
     log: logging.Logger
     tasks: BackgroundTasks
@@ -173,6 +175,8 @@ class ServerContext(GroupContext):
     """Add a process here to give it connections of the server port."""
     on_reload: list[Callable[[Options], None]] = field(default_factory=list)
     """Functions to call with the agent's new configuration."""
+    before_leave: list[Callable[[], Awaitable[None]]] = field(default_factory=list)
+    """Functions to await before this server leaves the cluster, while it still does all its work. Each limits its own time."""
     protections: list[Protection] = field(default_factory=list)
     uncertified_endpoints: dict[Method[Any, Any], Callable[[Any], Awaitable[Any]]] = field(default_factory=dict)
     """Handlers for agents that have no certificate yet, which check the token themselves. They need `starts_on_server`."""

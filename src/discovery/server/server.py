@@ -63,6 +63,7 @@ from .execution.consul_clients import create_translations
 from .execution.datacenters import Datacenters
 from .execution.dispatch import Dispatcher
 from .execution.follower_reads import FollowerReads
+from .execution.lock_delays import LockDelays
 from .features import ServerFeatures
 from .leader.access import AccessDuty
 from .leader.acl_replication import AclReplicator
@@ -175,7 +176,7 @@ class Server:
             max_wait=options.max_query_time,
             finish_entry=self.replica.finish_entry,
         )
-        self._lock_delays = kv.LockDelays(self.replica, self.store)
+        self._lock_delays = LockDelays(self.replica, self.store)
         self.dispatcher = dispatcher = self._create_dispatcher()
         self.call, self.call_watched, self.read_now = dispatcher.call, dispatcher.call_watched, dispatcher.read_now
         self.leader_contact, self.confirm_consistency = dispatcher.leader_contact, dispatcher.confirm_consistency
@@ -342,6 +343,7 @@ class Server:
             ),
             autopilot=self.autopilot,
             dispatcher=self.dispatcher,
+            lock_delays=self._lock_delays,
             leader_link=self._leader_link,
             datacenters=self._datacenters,
             tls=self._tls,
@@ -368,7 +370,7 @@ class Server:
         context.add_endpoint(methods.STATUS_BOOTSTRAP, self._handle_bootstrap_proposal, rule=SERVERS_ONLY, any_server=True)
         status.install(context)
         catalog.install(context)
-        kv.install(context, self._lock_delays)
+        kv.install(context)
         session.install(context, self.duties.sessions)
         prepared_queries.install(context, self._guard)
         operator.install(context, self._describe_progress)

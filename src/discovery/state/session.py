@@ -163,6 +163,10 @@ class Sessions:
     def list_all(self) -> QueryResult[Chunks[Session]]:
         return self._topics.read(sort_in_chunks(self.table.rows), SESSIONS)
 
+    def find_many(self, ids: Iterable[str]) -> QueryResult[list[Session]]:
+        """Return those of the sessions that exist, with the index of the list of all."""
+        return self._topics.read(self._rows(self.table.rows.keys() & map(fold, ids)), SESSIONS)
+
     def list_for_node(self, node: str) -> QueryResult[list[Session]]:
         return self._topics.read(self._rows(self.table.by_node[fold(node)]), node_sessions_topic(node))
 

@@ -50,6 +50,7 @@ from discovery.features.mesh.schema import (
     IntentionRequest,
     ServiceConfigRequest,
 )
+from discovery.features.ranges import control as ranges
 from discovery.features.ranges.routing_schema import ROUTES, RoutesRequest
 from discovery.features.ui import schema as ui
 from discovery.features.ui.schema import (
@@ -138,6 +139,12 @@ CASES: Final = (
     Case(AGENT_COMMAND_SEND, SendRequest(node="n1"), ("node:write:n1",)),
     Case(AGENT_COMMAND_SEND, SendRequest(node="n1", command=AgentCommand(service_id="w")), ("service:write:web",)),
     Case(AGENT_COMMAND_SEND, SendRequest(node="n1", command=AgentCommand(check_id="c")), ("service:write:web",)),
+    Case(ranges.RANGE_LIST, r.DCSpecificRequest(), ("operator:read",)),
+    Case(ranges.RANGE_CREATE, ranges.CreateRequest(prefix="none"), ("operator:write",)),
+    Case(ranges.RANGE_UPDATE, ranges.UpdateRequest(prefix="none/"), ("operator:write",)),
+    Case(ranges.RANGE_DELETE, ranges.DeleteRequest(prefix="none/"), ("operator:write",)),
+    Case(ranges.RANGE_DRAIN, ranges.DrainRequest(server="none"), ("operator:write",)),
+    Case(ranges.RANGE_RECOVER, ranges.RecoverRequest(id=1), ("operator:write",)),
     Case(AGENT_COMMAND_TAKE, TakeRequest(node="n1"), ("node:write:n1",)),
     Case(AGENT_COMMAND_REPORT, ReportRequest(node="n1"), ("node:write:n1",)),
     Case(methods.INTERNAL_EVENT_FIRE, r.EventFireRequest(name="e"), ("event:write:e",)),
@@ -325,7 +332,7 @@ async def _describe_problem(server: Server, case: Case) -> str:
     except (PermissionDenied, TokenUnknown) as error:
         return f"refused with {case.permissions}: {error}"
     except Exception as error:  # The request is permitted, but cannot succeed.
-        return "" if "none" in str(error) or "keyring" in str(error) else f"failed: {error}"
+        return "" if any(text in str(error) for text in ("none", "keyring", "Unknown range")) else f"failed: {error}"
     return f"filtered with {case.permissions}" if case.field and not _read(reply, case.field) else ""
 
 

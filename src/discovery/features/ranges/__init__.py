@@ -6,9 +6,13 @@ from discovery.model.capabilities import Capability
 from discovery.model.feature import Feature
 from discovery.model.methods import Method
 
-from . import routing_schema, schema
+from . import control, leader_schema, routing_schema, schema
 
-_METHODS: Final[tuple[Method[Any, Any], ...]] = (*routing_schema.METHODS,)
+_METHODS: Final[tuple[Method[Any, Any], ...]] = (
+    *control.METHODS,
+    *leader_schema.METHODS,
+    *routing_schema.METHODS,
+)
 
 RANGES: Final = Capability(
     "ranges", commands=schema.COMMANDS, methods=_METHODS, sections=tuple(name for name, _ in schema.SECTIONS.values())

@@ -1,9 +1,27 @@
-"""Ranges on a server."""
+"""Ranges on a server: routing, its range processes, the controller, and the main group's part in moves."""
+
+from typing import NamedTuple
 
 from discovery.server.context import ServerContext
 
+from .controller import endpoints
+from .controller.duty import Controller
+from .controller.reporter import Reporter
+from .leader import main
+from .leader.link import LeaderLink
+from .process.manager import ProcessManager
 from .routing import server as routing
 
 
-def install(server: ServerContext) -> None:
+class ServerRanges(NamedTuple):
+    processes: ProcessManager
+    controller: Controller
+    link: LeaderLink
+
+
+def install(server: ServerContext) -> ServerRanges:
     routing.install(server)
+    processes, controller = ProcessManager(server), Controller(server)
+    Reporter(server, processes.collect_reports, processes.process_count)
+    endpoints.install(server, controller)
+    return ServerRanges(processes, controller, main.install(server, processes.groups.call))

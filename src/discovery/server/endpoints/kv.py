@@ -1,13 +1,6 @@
-"""`KVS.*` and `Txn.*`. The error texts are Consul's.
+"""`KVS.*` and `Txn.*`. The error texts are Consul's."""
 
-Lock-delay: after a session that held a lock is invalidated, the lock cannot be acquired for a while.
-
-The former holder may not know yet that it lost the lock, and gets time to notice. Every server keeps the delays in memory, so
-that they survive a change of leader. (Consul keeps them only on the leader.) They do not survive a restart, because the log does
-not contain the times at which sessions ended. Source: Consul documentation of sessions. The delay is at most 60 seconds.
-"""
-
-import time
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Final
 
@@ -22,69 +15,26 @@ from discovery.server.access import keys, transactions
 from discovery.server.access.call import Rule
 from discovery.server.context import GroupContext
 from discovery.server.execution.store_reads import LongRead
-from discovery.server.replication.replica import Replica
 from discovery.server.timestamps import current_time
-from discovery.state.store import StateStore
 from discovery.state.txn import TxnOutcome
 from discovery.tasks import join_in_steps
 
 from .catalog import validate_check_id
 
 KV_OPERATIONS: Final = frozenset({"set", "delete", "delete-cas", "delete-tree", "cas", "lock", "unlock"})
-MAX_DELAY: Final = 60.0
-_MAX_EXPIRED: Final = 10_000
-"""Number of keys at which expired delays are deleted."""
+
+Prepare = Callable[[c.KV | c.Txn], Awaitable[Any]]
+"""Returns the command to propose for a lock or a transaction. The lock-delays are checked afterwards."""
 
 
-class LockDelays:
-    """Keys that cannot be locked at present."""
-
-    def __init__(self, replica: Replica, store: StateStore) -> None:
-        self._replica = replica
-        self._store = store
-        self._until: dict[str, float] = {}
-
-    def update(self) -> None:
-        """Start the delays of the locks that were released since the last call. Call it after each pass of apply."""
-        released = self._store.take_released_locks()
-        if self._replica.replaying:
-            # These sessions ended before this server started, at unknown times.
-            return
-        now = time.monotonic()
-        for key, delay_ns in released:
-            delay = min(delay_ns / 1e9, MAX_DELAY)
-            if delay > 0:
-                self._until[key] = now + delay
-        if len(self._until) > _MAX_EXPIRED:
-            self._until = {key: until for key, until in self._until.items() if until > now}
-
-    def list_remaining(self) -> dict[str, int]:
-        """Return the remaining delay of each key in nanoseconds."""
-        self.update()
-        now = time.monotonic()
-        return {key: int((until - now) * 1e9) for key, until in self._until.items() if until > now}
-
-    def is_delayed(self, key: str) -> bool:
-        """Return whether a key cannot be locked now. Raises `Moved` if it cannot be written here.
-
-        A key that is about to become writable may get a delay at that moment, which a lock proposed now would skip.
-        """
-        if (owner := self._store.kv.owner) is not None:
-            owner.check_write("unlock", key, None)
-        self.update()
-        until = self._until.get(key)
-        if until is None:
-            return False
-        if until > time.monotonic():
-            return True
-        del self._until[key]
-        return False
+async def _keep(command: c.KV | c.Txn) -> c.KV | c.Txn:
+    return command
 
 
-def install(server: GroupContext, delays: LockDelays) -> None:
+def install(server: GroupContext, prepare: Prepare = _keep) -> None:
     server.add_endpoint(
         methods.KVS_APPLY,
-        partial(_apply, server, delays),
+        partial(_apply, server, prepare),
         rule=Rule(check=keys.check_apply, prepare=keys.limit_marker),
         is_write=True,
     )
@@ -122,7 +72,7 @@ def install(server: GroupContext, delays: LockDelays) -> None:
     )
     server.add_endpoint(
         methods.TXN_APPLY,
-        partial(_apply_transaction, server, delays),
+        partial(_apply_transaction, server, prepare),
         rule=Rule(find_refusals=transactions.find_refusals, filter=transactions.filter_results),
         is_write=True,
     )
@@ -137,10 +87,12 @@ def install(server: GroupContext, delays: LockDelays) -> None:
     )
 
 
-async def _apply(server: GroupContext, delays: LockDelays, request: r.KVSRequest) -> bool:
+async def _apply(server: GroupContext, prepare: Prepare, request: r.KVSRequest) -> bool:
     command = validate_kv(request)
-    if request.op == "lock" and delays.is_delayed(request.dir_ent.key):
-        return False
+    if request.op == "lock":
+        command = await prepare(command)
+        if server.lock_delays.is_delayed(request.dir_ent.key):
+            return False
     is_written: bool = await server.propose(command, server.metrics.kvs_apply)
     return is_written
 
@@ -155,16 +107,17 @@ def validate_kv(request: r.KVSRequest) -> c.KV:
     return c.KV(request.op, entry.key, entry.value, entry.flags, entry.modify_index, entry.session)
 
 
-async def _apply_transaction(server: GroupContext, delays: LockDelays, request: r.TxnRequest) -> r.TxnResponse:
+async def _apply_transaction(server: GroupContext, prepare: Prepare, request: r.TxnRequest) -> r.TxnResponse:
+    command = await prepare(c.Txn(replace(request, token=""), current_time()))
     errors = []
     for number, op in enumerate(request.ops):
         if op.check is not None and op.check.verb in ("set", "cas"):
             validate_check_id(op.check.check)
-        if op.kv is not None and op.kv.verb == "lock" and delays.is_delayed(op.kv.dir_ent.key):
+        if op.kv is not None and op.kv.verb == "lock" and server.lock_delays.is_delayed(op.kv.dir_ent.key):
             errors.append(r.TxnError(op_index=number, what=f'failed to lock key "{op.kv.dir_ent.key}" due to lock delay'))
     if errors:
         return r.TxnResponse(errors=errors)
-    outcome: TxnOutcome = await server.propose(c.Txn(replace(request, token=""), current_time()), server.metrics.txn_apply)
+    outcome: TxnOutcome = await server.propose(command, server.metrics.txn_apply)
     return r.TxnResponse(errors=outcome.errors or None, results=None if outcome.errors else await join_in_steps(outcome.results))
 
 

@@ -99,13 +99,18 @@ async def _get_raft_configuration(
 async def _remove_peer_by_address(server: ServerContext, request: r.RaftRemovePeerRequest) -> r.Empty:
     for peer in server.replica.configuration.servers:
         if peer.address == request.address:
-            await server.replica.remove_server(peer.id)
-            return r.Empty()
+            return await _remove_peer(server, peer.id)
     raise InvalidRequest(f'address "{request.address}" was not found in the Raft configuration')
 
 
 async def _remove_peer_by_id(server: ServerContext, request: r.RaftRemovePeerRequest) -> r.Empty:
-    await server.replica.remove_server(_require_peer(server, request.id))
+    return await _remove_peer(server, _require_peer(server, request.id))
+
+
+async def _remove_peer(server: ServerContext, server_id: ServerId) -> r.Empty:
+    if need := server.autopilot.other_groups.explain_need(server_id):
+        raise InvalidRequest(need)
+    await server.replica.remove_server(server_id)
     return r.Empty()
 
 

@@ -87,6 +87,16 @@ class AutopilotHooks:
     """Whether a server gets its vote as soon as it is healthy."""
 
 
+@dataclass
+class OtherGroups:
+    """State of the further Raft groups that a feature runs on the servers. Only the leader calls these functions."""
+
+    explain_need: Callable[[ServerId], str] = lambda server_id: ""
+    """Why a group cannot have a majority without this server, and what to do. Empty: the server may be removed."""
+    are_healthy: Callable[[], bool] = lambda: True
+    list_failure_tolerances: Callable[[], Iterable[int]] = tuple
+
+
 def _find_stable_non_voters(observations: Iterable[Observation]) -> set[ServerId]:
     return {each.server.id for each in observations if each.status.stable and not each.status.voter}
 
@@ -118,6 +128,7 @@ class Autopilot:
         self._replicas_since: dict[ServerId, float] = {}
         """Times since when gossip has called servers read replicas, by id."""
         self.hooks = AutopilotHooks()
+        self.other_groups = OtherGroups()
         self.refusal = ""
         """Reason why the last pass has not removed dead servers, or an empty string."""
 
@@ -152,6 +163,10 @@ class Autopilot:
             cleanup=settings.cleanup_dead_servers and not self.hooks.keeps_dead_servers(),
             min_quorum=settings.min_quorum,
         )
+        needs = {each: need for each in decision.remove if (need := self.other_groups.explain_need(each))}
+        if needs:
+            remove = tuple(each for each in decision.remove if each not in needs)
+            decision = msgspec.structs.replace(decision, remove=remove, refusal="; ".join(needs.values()))
         if decision.refusal and decision.refusal != self.refusal:
             self._log.warning("dead servers are not removed", extra=fields(reason=decision.refusal))
         self.refusal = decision.refusal
@@ -194,9 +209,15 @@ class Autopilot:
         ids = {server.id for server in servers}
         self._health = {server_id: health for server_id, health in self._health.items() if server_id in ids}
         statuses = [each.status for each in observations]
-        self._metrics.autopilot_healthy.set(float(all(status.healthy for status in statuses)))
-        self._metrics.autopilot_failure_tolerance.set(float(failure_tolerance(statuses)))
+        self._metrics.autopilot_healthy.set(float(self._is_healthy(statuses)))
+        self._metrics.autopilot_failure_tolerance.set(float(self._limit_tolerance(failure_tolerance(statuses))))
         return observations
+
+    def _is_healthy(self, statuses: Iterable[ServerStatus]) -> bool:
+        return all(status.healthy for status in statuses) and self.other_groups.are_healthy()
+
+    def _limit_tolerance(self, tolerance: int) -> int:
+        return min([tolerance, *self.other_groups.list_failure_tolerances()])
 
     def _observe(self, server: Server, member: ServerMember | None, settings: AutopilotConfig) -> Observation:
         leader = server.id == self._replica.server_id
@@ -253,8 +274,8 @@ class Autopilot:
         observations = self.observe()
         statuses = [each.status for each in observations]
         return r.OperatorHealthReply(
-            healthy=all(status.healthy for status in statuses),
-            failure_tolerance=failure_tolerance(statuses),
+            healthy=self._is_healthy(statuses),
+            failure_tolerance=self._limit_tolerance(failure_tolerance(statuses)),
             servers=[self._build_health(each) for each in observations],
         )
 
@@ -279,9 +300,9 @@ class Autopilot:
         statuses = [each.status for each in observations]
         zones = bool(self.settings.redundancy_zone_tag)
         return r.AutopilotState(
-            healthy=all(status.healthy for status in statuses),
-            failure_tolerance=failure_tolerance(statuses),
-            optimistic_failure_tolerance=optimistic_failure_tolerance(statuses),
+            healthy=self._is_healthy(statuses),
+            failure_tolerance=self._limit_tolerance(failure_tolerance(statuses)),
+            optimistic_failure_tolerance=self._limit_tolerance(optimistic_failure_tolerance(statuses)),
             servers={each.server.id: self._build_state(each, zones=zones) for each in observations},
             leader=self._replica.server_id,
             voters=[each.server.id for each in observations if each.server.voter],

@@ -5,6 +5,7 @@ from functools import partial
 from discovery.daemon.children.child import run_child
 from discovery.daemon.garbage_collection import configure_collector
 
+from ..leader import duties
 from ..routing import parts
 from .group import RangeGroup
 from .host import serve
@@ -13,6 +14,7 @@ from .host import serve
 def _install(group: RangeGroup) -> None:
     """Add the endpoints and leader tasks that a range has besides those for keys and transactions."""
     parts.install(group)
+    duties.install(group)
 
 
 if __name__ == "__main__":

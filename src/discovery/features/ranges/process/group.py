@@ -3,14 +3,13 @@
 import asyncio
 import logging
 import random
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NoReturn, Protocol
 
 from discovery.acl.resolver import Identities
-from discovery.model import commands as c
 from discovery.model.errors import DiscoveryError, InvalidRequest, NoLeader
 from discovery.model.identifiers import Address
 from discovery.model.methods import Method, Reply, Request
@@ -24,12 +23,12 @@ from discovery.server.endpoints.direct_keys import ServerKeys
 from discovery.server.execution.blocking_queries import BlockingQueries
 from discovery.server.execution.dispatch import Dispatcher
 from discovery.server.execution.follower_reads import FollowerReads
+from discovery.server.execution.lock_delays import LockDelays
 from discovery.server.leader.cluster_id import ClusterIdCreator
 from discovery.server.leader.duties import LeaderTasks
 from discovery.server.replication.raft_node import RaftNode, Storage
 from discovery.tasks import BackgroundTasks, keep_running
 from discovery.telemetry import Metrics
-from discovery.telemetry.instruments import Sample
 from discovery.transport.dialer import Dialer
 
 from ..control import ReplicaReport
@@ -70,24 +69,10 @@ class RangeGroup(GroupContext):
     range_id: int
     replica_id: int
     host: Host
-    lock_delays: kv.LockDelays
-    execute: Callable[[c.KV | c.Txn], Awaitable[Any]] = field(init=False)
-    """Executes the locks and transactions of clients, whose tokens have been checked, and returns the result of the command."""
+    prepare: kv.Prepare = field(init=False)
+    """Adds the copies of sessions to the locks and transactions of clients. The leader's duties set it."""
     report: Callable[[], ReplicaReport] = field(init=False)
-    """Returns the state of this replica for the controller."""
-
-    def __post_init__(self) -> None:
-        self.execute = self.commit
-        self.report = lambda: ReplicaReport(id=self.replica_id, is_leader=self.replica.leader_ready, term=self.replica.term)
-
-    async def propose(self, command: Any, duration: Sample | None = None) -> Any:
-        if isinstance(command, c.Txn) or (isinstance(command, c.KV) and command.op == "lock"):
-            return await self.execute(command)
-        return await super().propose(command, duration)
-
-    async def commit(self, command: Any) -> Any:
-        """Execute a command like `propose`, but never through `execute`."""
-        return await super().propose(command)
+    """Returns the state of this replica for the controller. The leader's duties set it."""
 
 
 class _NoForwarding:
@@ -186,9 +171,9 @@ class RunningReplica:
             range_id=row.id,
             replica_id=own.id,
             host=host,
-            lock_delays=kv.LockDelays(replica, store),
+            lock_delays=LockDelays(replica, store),
         )
-        kv.install(group, group.lock_delays)
+        kv.install(group, lambda command: group.prepare(command))
         group.add_endpoint(PROBE, self._probe, rule=OPEN, any_server=True)
         self.keys = ServerKeys(group, used_guard, link)
         self._duties.add(

@@ -28,12 +28,13 @@ from .. import FEATURE
 from ..control import ReplicaReport
 from ..schema import Range, RangeReplica, RangeTable
 from ..state import create_range_store
-from .addresses import list_addresses, raft_id
+from .addresses import find_raft_address, list_addresses, raft_id
 from .directories import Directories
 from .group import RangeGroup, RunningReplica
 from .group_client import GroupClient
 from .messages import Assignment, Certificates, Outcome, Ready, Reports, ReportsWanted, Settings, ToProcess
 from .port import Port
+from .recovery import is_recovery_due, write_peers_file
 from .server_link import ServerLink
 
 _log = logging.getLogger(__name__)
@@ -151,7 +152,8 @@ class ReplicaHost:
         try:
             while own.id in self._assigned and (row := self.table.find_range(range_id)):
                 try:
-                    await self._run(row, own, log)
+                    if await self._run(row, own, log):
+                        continue
                 except (CorruptLog, CorruptSnapshot) as error:
                     log.error("replica is damaged and will be replaced", extra=fields(replica=own.id, error=error))
                     self._damaged.add(own.id)
@@ -169,19 +171,22 @@ class ReplicaHost:
         while replica_id in self._assigned:
             await self.wait_for_table()
 
-    async def _run(self, row: Range, own: RangeReplica, log: logging.Logger) -> None:
-        """Run a replica until it fails or is no longer assigned. Raises `StorageError` and `OSError`."""
+    async def _run(self, row: Range, own: RangeReplica, log: logging.Logger) -> bool:
+        """Run a replica until it fails or is no longer assigned. Raises `StorageError` and `OSError`.
+
+        Return True if it has stopped for a recovery, and must be opened again.
+        """
         directory = await asyncio.to_thread(self._directories.require, row.id, own.id)
         storage = await asyncio.to_thread(
             open_storage, self._schema, directory, raft_id(own.id), log, create_store=create_range_store
         )
-        ending = self._tasks.spawn(self._wait_until_unassigned(own.id))
 
         def on_failure(error: BaseException) -> None:
             log.error("replica failed, will retry", extra=fields(replica=own.id, error=error, retry_seconds=_REOPEN_SECONDS))
             ending.cancel()
 
         running = RunningReplica(self, row, own, directory, storage, log=log, failed=on_failure)
+        ending = self._tasks.spawn(self._wait_for_end(running.group))
         try:
             self._install(running.group)
             running.start()
@@ -194,6 +199,14 @@ class ReplicaHost:
                 del self._replicas[row.id]
             await running.close()
         log.info("replica stopped", extra=fields(replica=own.id))
+        if is_due := is_recovery_due(self.table, own.id, running.group.replica.configuration):
+            await asyncio.to_thread(write_peers_file, directory, raft_id(own.id), find_raft_address(own, self.servers))
+        return is_due
+
+    async def _wait_for_end(self, group: RangeGroup) -> None:
+        own_id = group.replica_id
+        while own_id in self._assigned and not is_recovery_due(self.table, own_id, group.replica.configuration):
+            await self.wait_for_table()
 
 
 async def serve(install: Callable[[RangeGroup], None], channel: Channel, sockets: Sequence[socket.socket]) -> None:

@@ -1,0 +1,89 @@
+"""The task of the main leader that changes the range table."""
+
+import math
+import time
+from collections.abc import Callable
+from typing import Final
+
+from discovery.features.ranges.control import RangeList
+from discovery.features.ranges.logic import status
+from discovery.features.ranges.logic.placement import choose_action, remove_range
+from discovery.features.ranges.logic.survey import RangeView, Survey
+from discovery.features.ranges.schema import DROPPED, Drop, MoveStatus, RangeTable, SetTable
+from discovery.features.ranges.spans import MAIN
+from discovery.features.ranges.state import TABLE
+from discovery.features.ranges.waiting import wait_for_topics
+from discovery.server.context import ServerContext
+from discovery.server.leader.autopilot import OtherGroups
+from discovery.telemetry import fields
+
+from .reports import Reports
+
+REPORT_SECONDS: Final = 2.0
+_BUSY_REPORT_SECONDS: Final = 0.2
+_BUSY_SECONDS: Final = 5.0
+"""Time after a change of the table in which reports are collected more often, because the next step waits for them."""
+
+
+class Controller:
+    """Controller of the ranges. It does nothing while there is no ranged prefix."""
+
+    def __init__(self, server: ServerContext) -> None:
+        self._server = server
+        self._log = server.log.getChild("ranges")
+        self.reports = Reports(server)
+        server.add_leader_task(self._run)
+        server.autopilot.other_groups = OtherGroups(
+            explain_need=lambda server_id: status.explain_need(self.reports.get_survey(), server_id),
+            are_healthy=lambda: all(view.is_healthy for view in self._list_used_ranges()),
+            list_failure_tolerances=lambda: [view.failure_tolerance for view in self._list_used_ranges()],
+        )
+
+    def status(self) -> RangeList:
+        """Return the state of all ranges. Only the main leader has reports (`reports.are_known`)."""
+        return status.build_list(self.reports.get_survey())
+
+    async def change_table(self, change: Callable[[Survey], RangeTable]) -> None:
+        """Store the table that `change` returns, and call it again if another change came first. Raises `DiscoveryError`."""
+        while True:
+            survey = self.reports.get_survey()
+            table = change(survey)
+            if table == survey.table or await self._server.propose(SetTable(table)):
+                return
+
+    def _list_used_ranges(self) -> list[RangeView]:
+        return [view for view in self.reports.get_survey().list_ranges() if view.has_data]
+
+    async def _run(self) -> None:
+        index, changed_at = -1, -math.inf
+        try:
+            while True:
+                table = self.reports.get_survey().table
+                if not (table.prefixes or table.ranges):
+                    self.reports.forget()
+                    await wait_for_topics(self._server.store, [TABLE])
+                    continue
+                await self.reports.collect()
+                await self._cancel_needless_move()
+                await self._take_actions()
+                if (latest := self.reports.get_survey().table.index) != index:
+                    index, changed_at = latest, time.monotonic()
+                is_busy = time.monotonic() - changed_at < _BUSY_SECONDS
+                await wait_for_topics(self._server.store, [TABLE], _BUSY_REPORT_SECONDS if is_busy else REPORT_SECONDS)
+        finally:
+            self.reports.forget()
+
+    async def _take_actions(self) -> None:
+        while action := choose_action(self.reports.get_survey()):
+            if await self._server.propose(SetTable(action.table)):
+                self._log.info(action.event, extra=fields(**action.details))
+
+    async def _cancel_needless_move(self) -> None:
+        """Cancel the first move of a deleted prefix. It would never end if its range has lost the majority."""
+        table = self.reports.get_survey().table
+        move = table.find_move(MAIN)
+        if move is None or move.source != MAIN or not any(each.deleting for each in table.prefixes if each.prefix == move.prefix):
+            return
+        outcome: MoveStatus = await self._server.propose(Drop(move.id))
+        if (outcome.move_id, outcome.phase) == (move.id, DROPPED):
+            await self.change_table(lambda survey: remove_range(survey.table, move.target))

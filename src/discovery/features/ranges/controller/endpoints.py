@@ -1,0 +1,68 @@
+"""The requests of operators: `Range.Create`, `Range.Status` and the others of `control.py`."""
+
+from discovery.features.ranges import control
+from discovery.features.ranges.logic import declarations, status
+from discovery.features.ranges.logic.survey import Survey
+from discovery.model.requests import DCSpecificRequest, Empty
+from discovery.server.access.call import OPERATOR_READ, OPERATOR_WRITE
+from discovery.server.context import ServerContext
+from discovery.telemetry import fields
+
+from .duty import Controller
+
+
+def install(server: ServerContext, controller: Controller) -> None:
+    handlers = _Handlers(server, controller)
+    server.add_endpoint(control.RANGE_CREATE, handlers.create, rule=OPERATOR_WRITE)
+    server.add_endpoint(control.RANGE_UPDATE, handlers.update, rule=OPERATOR_WRITE)
+    server.add_endpoint(control.RANGE_DELETE, handlers.delete, rule=OPERATOR_WRITE)
+    server.add_endpoint(control.RANGE_DRAIN, handlers.drain, rule=OPERATOR_WRITE)
+    server.add_endpoint(control.RANGE_RECOVER, handlers.recover, rule=OPERATOR_WRITE)
+    server.add_endpoint(control.RANGE_LIST, handlers.list_all, rule=OPERATOR_READ)
+
+
+class _Handlers:
+    def __init__(self, server: ServerContext, controller: Controller) -> None:
+        self._controller = controller
+        self._reports = controller.reports
+        self._log = server.log.getChild("ranges")
+
+    async def create(self, request: control.CreateRequest) -> Empty:
+        await self._reports.collect()
+        await self._controller.change_table(lambda survey: declarations.create_prefix(survey, request))
+        return Empty()
+
+    async def update(self, request: control.UpdateRequest) -> Empty:
+        await self._get_survey()
+        await self._controller.change_table(lambda survey: declarations.update_prefix(survey, request))
+        return Empty()
+
+    async def delete(self, request: control.DeleteRequest) -> Empty:
+        await self._controller.change_table(lambda survey: declarations.delete_prefix(survey, request.prefix))
+        return Empty()
+
+    async def drain(self, request: control.DrainRequest) -> control.DrainReply:
+        await self._reports.collect()
+        server = declarations.find_server(self._reports.get_survey(), request.server)
+        await self._controller.change_table(
+            lambda survey: declarations.set_draining(survey, server.id, is_draining=not request.cancel)
+        )
+        return status.describe_drain(self._reports.get_survey(), server)
+
+    async def recover(self, request: control.RecoverRequest) -> control.RecoverReply:
+        await self._reports.collect()
+        await self._controller.change_table(lambda survey: declarations.recover_range(survey, request.id))
+        survey = self._reports.get_survey()
+        row = survey.table.find_range(request.id)
+        name = survey.get_server(row.replicas[0].server).name if row else ""
+        self._log.warning("recovering range from one replica, writes may be lost", extra=fields(range=request.id, server=name))
+        return control.RecoverReply(server=name)
+
+    async def list_all(self, _request: DCSpecificRequest) -> control.RangeList:
+        return status.build_list(await self._get_survey())
+
+    async def _get_survey(self) -> Survey:
+        """Return the survey, and wait for the first reports if a new leader has none yet."""
+        if not self._reports.are_known and self._reports.get_survey().table.ranges:
+            await self._reports.collect()
+        return self._reports.get_survey()

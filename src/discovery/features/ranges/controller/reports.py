@@ -1,0 +1,91 @@
+"""Collection of the servers' reports at the main leader. They are not replicated."""
+
+import asyncio
+import time
+from typing import Final
+
+from discovery.features.ranges.control import RANGE_REPORT, ReplicaReport, ServerReport
+from discovery.features.ranges.logic.survey import ServerView, Survey
+from discovery.features.ranges.state import State
+from discovery.model.errors import DiscoveryError
+from discovery.model.requests import Request
+from discovery.model.server_members import find_servers
+from discovery.raft.messages import Server
+from discovery.server.context import ServerContext
+
+_MIN_TIMEOUT_SECONDS: Final = 3.0
+_MIN_OPEN_SECONDS: Final = 60.0
+"""Time that a running server gets to start a range process and load a replica, however short `repair_after` is."""
+
+
+class Reports:
+    """Latest reports of the servers in the main group's Raft configuration. No other server ever gets a replica."""
+
+    def __init__(self, server: ServerContext) -> None:
+        self._server = server
+        self._round = asyncio.Lock()
+        self._servers: dict[str, ServerView] = {}
+        self._replicas: dict[int, ReplicaReport] = {}
+        self._overdue: set[int] = set()
+        self._silent_since: dict[tuple[int, bool], float] = {}
+        """Monotonic times by replica id and by whether its server is up, so a server that returns gets time to open it."""
+        self.are_known = False
+        """Whether a round has ended since `forget`."""
+
+    def forget(self) -> None:
+        """Drop what is valid only while the rounds continue."""
+        self._replicas, self._overdue, self._silent_since, self.are_known = {}, set(), {}, False
+
+    def get_survey(self) -> Survey:
+        """Return the present table with the latest reports."""
+        return Survey(self._server.store.feature(State).table, self._servers, self._replicas, self._overdue)
+
+    async def collect(self) -> None:
+        """Ask all servers for new reports."""
+        async with self._round:
+            peers = self._server.replica.configuration.servers
+            replies = await asyncio.gather(*map(self._request_report, peers))
+            self._replicas = {each.id: each for reply in replies if reply is not None for each in reply.replicas}
+            self._update_servers({peer.id: reply for peer, reply in zip(peers, replies, strict=True)})
+            self._update_overdue()
+            self.are_known = True
+
+    async def _request_report(self, peer: Server) -> ServerReport | None:
+        server = self._server
+        request = Request(datacenter=server.options.datacenter)
+        try:
+            async with asyncio.timeout(max(_MIN_TIMEOUT_SECONDS, server.replica.timings.election_timeout)):
+                return await server.leader_link.call(server.address_of(peer.id), RANGE_REPORT, request)
+        except (DiscoveryError, TimeoutError):
+            return None
+
+    def _update_servers(self, replies: dict[str, ServerReport | None]) -> None:
+        """Keep the name and the zone of a server that is down, while gossip or the table knows it."""
+        server, previous = self._server, self.get_survey()
+        names: dict[str, str] = {each.id: each.name for each in find_servers(server.members(), server.options.datacenter)}
+        holders = (each.server for row in previous.table.ranges for each in row.replicas)
+        self._servers = {}
+        for server_id in sorted({*replies, *names, *holders}):
+            known = previous.get_server(server_id)
+            name = names.get(server_id, known.name)
+            if reply := replies.get(server_id):
+                view = ServerView(server_id, name, reply.zone, reply.processes, is_up=True, is_leaving=reply.is_leaving)
+            else:
+                view = known._replace(name=name, is_up=False)
+            self._servers[server_id] = view
+
+    def _update_overdue(self) -> None:
+        now, survey = time.monotonic(), self.get_survey()
+        silent = (
+            (each.id, survey.get_server(each.server).is_up)
+            for row in survey.table.ranges
+            for each in row.replicas
+            if each.id not in self._replicas
+        )
+        self._silent_since = {key: self._silent_since.get(key, now) for key in silent}
+        repair_after = self._server.agent_options.ranges.repair_after
+        self._overdue = {
+            replica_id
+            for (replica_id, is_up), since in self._silent_since.items()
+            if now - since >= (max(repair_after, _MIN_OPEN_SECONDS) if is_up else repair_after)
+        }

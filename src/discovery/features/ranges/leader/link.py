@@ -1,0 +1,112 @@
+"""Implementation of `logic.group_leader.GroupLeader`, and the endpoints that it calls in other groups."""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any, Final
+
+import msgspec
+from msgspec.structs import replace
+
+from discovery.features.ranges import schema as s
+from discovery.features.ranges.leader_schema import (
+    FIND_SESSIONS,
+    MOVE_CHUNK,
+    MOVE_STEP,
+    ChunkRequest,
+    SessionsRequest,
+    StepRequest,
+)
+from discovery.features.ranges.spans import MAIN
+from discovery.features.ranges.state import State
+from discovery.features.ranges.waiting import wait_for_topics
+from discovery.model.commands import convert_field
+from discovery.model.errors import DiscoveryError, InvalidRequest
+from discovery.model.methods import Method
+from discovery.model.query import Topic
+from discovery.model.requests import IndexedSessions
+from discovery.server.access.call import SERVERS_ONLY
+from discovery.server.context import GroupContext
+from discovery.telemetry.rate_limited_log import RateLimitedLog
+
+RETRY_SECONDS: Final = 0.2
+
+CallGroup = Callable[[int, Method[Any, Any], Any], Awaitable[Any]]
+"""Calls a method of the leader of the group with this id. Raises `DiscoveryError`."""
+
+_encode: Final = msgspec.msgpack.Encoder(enc_hook=int).encode
+_STEP: Final = s.Begin | s.Load | s.Freeze | s.Release | s.Own | s.Publish
+"""Commands that a leader may propose in other groups."""
+
+
+def _decode(data: bytes, kind: Any) -> Any:
+    try:
+        return msgspec.msgpack.decode(data, type=kind, dec_hook=convert_field)
+    except msgspec.DecodeError as error:
+        raise InvalidRequest(f"malformed message of a move: {error}") from None
+
+
+class LeaderLink:
+    """Access of one replica to its own group and to the others."""
+
+    def __init__(self, group: int, context: GroupContext, call: CallGroup) -> None:
+        self.group = group
+        self.store = context.store
+        self.log = context.log
+        self._context = context
+        self._call = call
+        self._limited_log = RateLimitedLog(context.log)
+        context.add_endpoint(MOVE_STEP, self._serve_step, rule=SERVERS_ONLY, is_write=True)
+        context.add_endpoint(MOVE_CHUNK, self._serve_chunk, rule=SERVERS_ONLY)
+
+    def add_duty(self, name: str, duty: Callable[[], Awaitable[None]]) -> None:
+        """Run `duty` again and again while this replica leads, with a short pause after each `DiscoveryError`."""
+
+        async def repeat() -> None:
+            while True:
+                try:
+                    await self._context.replica.finish_entry()
+                    await duty()
+                except DiscoveryError as error:
+                    self._limited_log.warning(
+                        "task of a range failed, will retry", task=name, error=error, retry_seconds=RETRY_SECONDS
+                    )
+                    await asyncio.sleep(RETRY_SECONDS)
+
+        self._context.add_leader_task(repeat)
+
+    async def propose(self, group: int, command: Any) -> Any:
+        if group == self.group:
+            result = await self._context.propose(command)
+        else:
+            result = _decode(await self._call(group, MOVE_STEP, StepRequest(command=_encode(command))), s.MoveStatus | None)
+        await self._context.replica.finish_entry()
+        return result
+
+    async def read_chunk(self, move: s.Move, attempt: int, start: s.Cursor) -> s.Chunk | None:
+        request = ChunkRequest(move_id=move.id, attempt=attempt, cursor=_encode(start))
+        chunk: s.Chunk | None = _decode(await self._call(move.source, MOVE_CHUNK, request), s.Chunk | None)
+        await self._context.replica.finish_entry()
+        return chunk
+
+    async def find_sessions(self, ids: Sequence[str]) -> IndexedSessions:
+        found: IndexedSessions = await self._call(MAIN, FIND_SESSIONS, SessionsRequest(ids=list(ids), require_consistent=True))
+        await self._context.replica.finish_entry()
+        return found
+
+    async def wait(self, topics: Sequence[Topic], seconds: float | None) -> bool:
+        has_changed = await wait_for_topics(self.store, topics, seconds)
+        await self._context.replica.finish_entry()
+        return has_changed
+
+    async def _serve_step(self, request: StepRequest) -> bytes:
+        return _encode(await self._context.propose(_decode(request.command, _STEP)))
+
+    async def _serve_chunk(self, request: ChunkRequest) -> bytes:
+        await self._context.replica.finish_entry()
+        state = self.store.feature(State)
+        chunk = state.read_chunk(request.move_id, request.attempt, _decode(request.cursor, s.Cursor))
+        if chunk is not None and chunk.is_last and (move := state.move) is not None:
+            remaining = self._context.lock_delays.list_remaining().items()
+            delays = [s.LockDelay(key, nanoseconds) for key, nanoseconds in remaining if key in move.span]
+            chunk = replace(chunk, delays=delays)
+        return _encode(chunk)

@@ -1,0 +1,27 @@
+"""The main group as the source and target of moves, and as the place of the sessions and the range table."""
+
+from functools import partial
+
+from discovery.features.ranges.leader_schema import FIND_SESSIONS, READ_TABLE, SessionsRequest
+from discovery.features.ranges.spans import MAIN
+from discovery.features.ranges.state import TABLE, State
+from discovery.model.query import QueryResult
+from discovery.model.records import Session
+from discovery.server.access.call import SERVERS_ONLY
+from discovery.server.context import ServerContext
+from discovery.state.store import StateStore
+
+from . import moves
+from .link import CallGroup, LeaderLink
+
+
+def install(server: ServerContext, call_range: CallGroup) -> LeaderLink:
+    link = LeaderLink(MAIN, server, call_range)
+    moves.install(link, lambda: server.store.feature(State).table, partial(link.wait, [TABLE], None))
+    server.add_read(FIND_SESSIONS, "sessions", _find_sessions, rule=SERVERS_ONLY)
+    server.add_read(READ_TABLE, "table", lambda store, _: store.feature(State).read_table(), rule=SERVERS_ONLY)
+    return link
+
+
+def _find_sessions(store: StateStore, request: SessionsRequest) -> QueryResult[list[Session]]:
+    return store.sessions.find_many(request.ids)

@@ -1,0 +1,103 @@
+"""Changes of a range's Raft configuration, and the report of each replica."""
+
+import asyncio
+import time
+from contextlib import suppress
+from typing import Final
+
+from discovery.features.ranges.control import MemberReport, ReplicaReport
+from discovery.features.ranges.leader_schema import READ_TABLE
+from discovery.features.ranges.logic.membership import MemberChange, Step, choose_member_change
+from discovery.features.ranges.process.addresses import find_raft_address, parse_raft_id, raft_id
+from discovery.features.ranges.process.group import RangeGroup
+from discovery.features.ranges.schema import Range, RangeTable
+from discovery.features.ranges.state import State
+from discovery.model.requests import QueryOptions
+from discovery.raft.messages import Configuration, Server
+from discovery.telemetry import fields
+
+_MAX_TRAILING_ENTRIES: Final = 250
+"""Entries that a healthy replica may lack, as by default in autopilot."""
+_CHECK_SECONDS: Final = 0.1
+_RATE_SECONDS: Final = 2.0
+
+
+class Members:
+    """Members of the range of one replica."""
+
+    def __init__(self, group: RangeGroup) -> None:
+        self._group = group
+        self._replica = group.replica
+        self._committed: Configuration | None = None
+        """Configuration before a change that is in progress. The controller must not act on one that could be withdrawn."""
+        self._counted = time.monotonic(), 0.0
+        self._write_rate = 0.0
+
+    def report(self) -> ReplicaReport:
+        replica, store = self._replica, self._group.store
+        return ReplicaReport(
+            id=self._group.replica_id,
+            is_leader=replica.leader_ready,
+            term=replica.term,
+            last_term=replica.term_at(replica.last_index),
+            last_index=replica.last_index,
+            members=self._list_members(),
+            keys=len(store.kv.rows),
+            size=store.feature(State).size,
+            write_rate=self._measure_write_rate(),
+        )
+
+    def _measure_write_rate(self) -> float:
+        now, total = time.monotonic(), self._group.metrics.raft_apply.total
+        then, earlier = self._counted
+        if now - then >= _RATE_SECONDS:
+            self._counted, self._write_rate = (now, total), round((total - earlier) / (now - then), 1)
+        return self._write_rate
+
+    def _list_members(self) -> tuple[MemberReport, ...]:
+        servers = (self._committed or self._replica.configuration).servers
+        return tuple(MemberReport(id=parse_raft_id(each.id), voter=each.voter, healthy=self._follows(each)) for each in servers)
+
+    def _follows(self, server: Server) -> bool:
+        replica = self._replica
+        last_index, silent_seconds = replica.follower_state(server.id)
+        is_current = server.id == replica.server_id or replica.count_trailing_entries(server.id) <= _MAX_TRAILING_ENTRIES
+        return replica.is_leader and last_index > 0 and is_current and silent_seconds <= replica.timings.lease_timeout
+
+    async def follow_table(self) -> None:
+        """Make the next change of the configuration, or wait until one may be due. Raises `DiscoveryError`."""
+        host, range_id = self._group.host, self._group.range_id
+        if self._choose_change(host.table):
+            table = (await host.call_main(READ_TABLE, QueryOptions(require_consistent=True))).table
+            if (row := table.find_range(range_id)) and (change := self._choose_change(table)):
+                await self._change(row, change)
+                return
+        row = host.table.find_range(range_id)
+        wanted = {(each.id, True) for each in row.replicas if not each.leaving} if row else set()
+        is_settled = wanted == {(each.id, each.voter) for each in self._list_members()}
+        with suppress(TimeoutError):
+            async with asyncio.timeout(None if is_settled else _CHECK_SECONDS):
+                await host.wait_for_table()
+
+    def _choose_change(self, table: RangeTable) -> MemberChange | None:
+        row = table.find_range(self._group.range_id)
+        # Without the cluster id, any host could connect to a new replica as its leader.
+        if row is None or not self._replica.configuration.cluster_id:
+            return None
+        return choose_member_change(row, self._list_members(), self._group.replica_id)
+
+    async def _change(self, row: Range, change: MemberChange) -> None:
+        replica, server_id = self._replica, raft_id(change.replica_id)
+        self._committed = replica.configuration
+        try:
+            if change.step is Step.HAND_OVER:
+                await replica.transfer_leadership(server_id)
+            elif change.step is Step.REMOVE:
+                await replica.remove_server(server_id)
+            else:
+                added = next(each for each in row.replicas if each.id == change.replica_id)
+                address = find_raft_address(added, self._group.host.servers)
+                await replica.add_server(server_id, address, voter=change.step is Step.PROMOTE)
+        finally:
+            self._committed = None
+        self._group.log.info(change.step.value, extra=fields(replica=change.replica_id))

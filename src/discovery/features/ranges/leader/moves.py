@@ -1,0 +1,25 @@
+"""The part of each group's leader in moves."""
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+
+from discovery.features.ranges.logic.moves import abort_long_freezes, drive_move
+from discovery.features.ranges.schema import RangeTable
+from discovery.telemetry import fields
+
+from .link import LeaderLink
+
+
+def install(link: LeaderLink, get_table: Callable[[], RangeTable], wait_for_table: Callable[[], Awaitable[object]]) -> None:
+    """Add the tasks. The table may be outdated, because the commands of a move that has ended change nothing."""
+
+    async def drive() -> None:
+        move = get_table().find_move(link.group)
+        if move is not None and move.target == link.group:
+            await drive_move(link, move)
+            link.log.info("move has ended", extra=fields(move=move.id, source=move.source, target=move.target))
+        while get_table().find_move(link.group) == move:
+            await wait_for_table()
+
+    link.add_duty("move", drive)
+    link.add_duty("freeze timeout", partial(abort_long_freezes, link))

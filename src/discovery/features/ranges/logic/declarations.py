@@ -1,0 +1,129 @@
+"""Requests of operators as changes of the range table. Each function raises `InvalidRequest` or `NotFound` to refuse one."""
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from discovery.features.ranges.control import CreateRequest, UpdateRequest
+from discovery.features.ranges.schema import RangedPrefix, RangeTable
+from discovery.model.errors import InvalidRequest, NotFound
+from discovery.model.identifiers import fold
+
+from .placement import put_range
+from .survey import RangeView, ServerView, Survey, count_spare_voters
+
+REPLICA_COUNTS: Final = (3, 5, 7)
+MAX_PREFIX_BYTES: Final = 512
+_MAX_SIZE: Final = (1 << 63) - 1
+
+
+def create_prefix(survey: Survey, request: CreateRequest) -> RangeTable:
+    table, name = survey.table, request.prefix
+    _require_no_restore(table)
+    _validate_name(name)
+    for other in table.prefixes:
+        if other.prefix == name:
+            advice = "is being deleted. Wait until that has ended" if other.deleting else 'exists. Change it with "range update"'
+            raise InvalidRequest(f'Ranged prefix "{name}" {advice}.')
+        if name.startswith(other.prefix) or other.prefix.startswith(name):
+            raise InvalidRequest(f'Prefix "{name}" overlaps the ranged prefix "{other.prefix}". Ranged prefixes cannot nest.')
+    prefix = RangedPrefix(
+        prefix=name, depth=request.depth, replicas=request.replicas, max_size=request.max_size, split_size=request.split_size
+    )
+    _validate_settings(prefix)
+    _require_servers(survey, prefix.replicas)
+    return replace(table, prefixes=tuple(sorted((*table.prefixes, prefix), key=lambda each: each.prefix)))
+
+
+def update_prefix(survey: Survey, request: UpdateRequest) -> RangeTable:
+    old = _get_prefix(survey.table, request.prefix)
+    settings = {"replicas": request.replicas, "max_size": request.max_size, "split_size": request.split_size}
+    new = replace(old, **{name: value for name, value in settings.items() if value is not None})
+    _validate_settings(new)
+    if new.replicas > old.replicas:
+        _require_servers(survey, new.replicas)
+    return _put_prefix(survey.table, new)
+
+
+def delete_prefix(survey: Survey, name: str) -> RangeTable:
+    return _put_prefix(survey.table, replace(_get_prefix(survey.table, name), deleting=True))
+
+
+def set_draining(survey: Survey, server_id: str, *, is_draining: bool) -> RangeTable:
+    table = survey.table
+    if not table.index:
+        # The first change of the table would rule out a rollback, and there is nothing to drain.
+        return table
+    others = {each for each in table.draining if each != server_id}
+    return replace(table, draining=tuple(sorted(others | {server_id} if is_draining else others)))
+
+
+def find_server(survey: Survey, text: str) -> ServerView:
+    """Return the server with this node ID or name. A name that a rebuilt server shares with a lost one means the running one."""
+    ids = {*survey.servers, *survey.table.draining, *(each.server for row in survey.table.ranges for each in row.replicas)}
+    found = [server for server in map(survey.get_server, sorted(ids)) if fold(text) in (fold(server.id), fold(server.name))]
+    if not found:
+        raise NotFound(f'Unknown server "{text}". Pass the name or the node ID of a server of this datacenter.')
+    return max(found, key=lambda server: server.is_up)
+
+
+def recover_range(survey: Survey, range_id: int) -> RangeTable:
+    """Return the table in which the reachable replica with the longest log is the only one of a range."""
+    row = survey.table.find_range(range_id)
+    if row is None:
+        raise NotFound(f'Unknown range {range_id}. "range list" shows the IDs.')
+    view = RangeView(survey, row)
+    if view.leader or (not row.recovery and count_spare_voters(view.members.values()) >= 0):
+        raise InvalidRequest(f"Range {range_id} has a majority of its replicas, and needs no recovery.")
+    survivor = view.find_longest_log()
+    if survivor is None or not survivor.last_index:
+        raise InvalidRequest(
+            f"No replica of range {range_id} with data can be reached. Start one of its servers, or restore a backup."
+        )
+    replicas = tuple(replace(each, leaving=False) for each in row.replicas if each.id == survivor.id)
+    return put_range(survey.table, replace(row, replicas=replicas, recovery=survivor.id))
+
+
+def _get_prefix(table: RangeTable, name: str) -> RangedPrefix:
+    _require_no_restore(table)
+    prefix = table.find_prefix(name)
+    if prefix is None or prefix.prefix != name:
+        raise NotFound(f'"{name}" is not a ranged prefix. "range list" shows the prefixes.')
+    return prefix
+
+
+def _put_prefix(table: RangeTable, prefix: RangedPrefix) -> RangeTable:
+    return replace(table, prefixes=tuple(prefix if each.prefix == prefix.prefix else each for each in table.prefixes))
+
+
+def _require_no_restore(table: RangeTable) -> None:
+    if any(row.phase for row in table.ranges):
+        raise InvalidRequest("A backup is being restored. Try again when that has ended.")
+
+
+def _require_servers(survey: Survey, count: int) -> None:
+    usable = sum(server.is_up and not survey.is_vacated(server.id) for server in survey.servers.values())
+    if usable < count:
+        raise InvalidRequest(
+            f"{count} replicas need {count} running servers that are not drained, but the datacenter has {usable}. Add servers."
+        )
+
+
+def _validate_name(name: str) -> None:
+    if len(name.encode(errors="replace")) > MAX_PREFIX_BYTES:
+        raise InvalidRequest(f"Prefix is too long: it may have {MAX_PREFIX_BYTES} bytes")
+    if not name.isprintable():
+        raise InvalidRequest(f"Invalid prefix {name!r}: it must have only printable characters")
+    if not name.endswith("/") or name.startswith("/"):
+        raise InvalidRequest(f'Invalid prefix "{name}": it must end with a slash and not begin with one, as in "vault/"')
+
+
+def _validate_settings(prefix: RangedPrefix) -> None:
+    if prefix.depth:
+        raise InvalidRequest(f"Invalid depth {prefix.depth}: this release does not split ranges, so the depth must be 0")
+    if prefix.split_size:
+        raise InvalidRequest("A split size has no effect on a prefix with depth 0, which is never split. Omit it.")
+    if prefix.replicas not in REPLICA_COUNTS:
+        raise InvalidRequest(f"Invalid number of replicas {prefix.replicas}: it must be 3, 5 or 7")
+    if not 0 <= prefix.max_size <= _MAX_SIZE:
+        raise InvalidRequest(f"Invalid maximum size {prefix.max_size}: it must be a number of bytes, or 0 for no limit")

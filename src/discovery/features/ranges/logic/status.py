@@ -1,0 +1,111 @@
+"""State of the ranges as operators and autopilot see it."""
+
+from discovery.features.ranges import control
+from discovery.features.ranges.control import DrainReply, PrefixStatus, RangeList, RangeStatus, ReplicaReport, ReplicaStatus
+from discovery.features.ranges.schema import RangedPrefix, RangeReplica, RangeTable
+from discovery.features.ranges.spans import span_of
+
+from .placement import list_candidates
+from .survey import RangeView, ServerView, Survey
+
+
+def build_list(survey: Survey) -> RangeList:
+    ranges = [_build_range(survey, view) for view in survey.list_ranges()]
+    return RangeList(
+        prefixes=[_build_prefix(survey.table, prefix) for prefix in survey.table.prefixes],
+        ranges=sorted(ranges, key=lambda each: (each.start, each.id)),
+        draining=sorted(survey.get_server(each).name for each in survey.table.draining),
+    )
+
+
+def describe_drain(survey: Survey, server: ServerView) -> DrainReply:
+    views = [view for view in survey.list_ranges() if any(each.server == server.id for each in view.row.replicas)]
+    obstacles = filter(None, (_find_obstacle(survey, view) for view in views))
+    return DrainReply(server=server.name, remaining=[view.row.id for view in views], obstacle=next(obstacles, ""))
+
+
+def explain_need(survey: Survey, server_id: str) -> str:
+    """Return why a server must stay in the cluster, or an empty text."""
+    for view in survey.list_ranges():
+        if view.has_data and view.needs_server(server_id):
+            name = survey.get_server(server_id).name
+            advice = f'"range drain {name}"' if view.leader else f'"range recover -id={view.row.id}" if its servers are lost'
+            return f'range {view.row.id} ("{view.row.prefix}") has no majority without server {name}: first run {advice}'
+    return ""
+
+
+def _find_obstacle(survey: Survey, view: RangeView) -> str:
+    if view.leader is None:
+        return f"range {view.row.id} has no leader"
+    is_waiting = len(view.staying) == len(view.row.replicas) <= view.wanted and not view.newcomers
+    if is_waiting and not list_candidates(survey, view.row.replicas):
+        return f"no other server can take a replica of range {view.row.id}: add a server"
+    return ""
+
+
+def _build_prefix(table: RangeTable, prefix: RangedPrefix) -> PrefixStatus:
+    is_ready = any(row.prefix == prefix.prefix and row.span and not row.phase for row in table.ranges)
+    return PrefixStatus(
+        prefix=prefix.prefix,
+        depth=prefix.depth,
+        replicas=prefix.replicas,
+        max_size=prefix.max_size,
+        split_size=prefix.split_size,
+        state=control.DELETING if prefix.deleting else control.READY if is_ready else control.CREATING,
+    )
+
+
+def _build_range(survey: Survey, view: RangeView) -> RangeStatus:
+    row, whole = view.row, span_of(view.row.prefix)
+    span = row.span or whole
+    figures = view.leader or view.find_longest_log() or ReplicaReport(id=0)
+    leaders = (each.server for each in row.replicas if view.leader and each.id == view.leader.id)
+    return RangeStatus(
+        id=row.id,
+        prefix=row.prefix,
+        start=span.start,
+        end="" if span.end == whole.end else span.end,
+        keys=figures.keys,
+        size=figures.size,
+        write_rate=figures.write_rate,
+        leader=next((survey.get_server(each).name for each in leaders), ""),
+        replicas=sorted((_build_replica(survey, view, each) for each in row.replicas), key=lambda each: each.server),
+        state=_describe_state(survey, view),
+        healthy=view.is_healthy,
+        failure_tolerance=view.failure_tolerance,
+    )
+
+
+def _build_replica(survey: Survey, view: RangeView, replica: RangeReplica) -> ReplicaStatus:
+    server = survey.get_server(replica.server)
+    return ReplicaStatus(
+        id=replica.id,
+        server=server.name,
+        server_id=server.id,
+        zone=server.zone,
+        process=replica.process,
+        voter=view.is_voter(replica),
+        healthy=view.follows(replica),
+    )
+
+
+def _describe_state(survey: Survey, view: RangeView) -> str:
+    row = view.row
+    if row.recovery:
+        return "recovering"
+    if view.leader is None:
+        return control.NO_LEADER if view.has_data else control.CREATING
+    for verb, replicas in (
+        ("adding", view.newcomers),
+        ("removing", [each for each in row.replicas if each.leaving]),
+        ("waiting for", [each for each in view.staying if not view.follows(each)]),
+    ):
+        if replicas:
+            return f"{verb} {', '.join(survey.get_server(each.server).name for each in replicas)}"
+    if row.phase:
+        return "restoring"
+    if survey.table.find_move(row.id):
+        return "moving keys"
+    if len(view.staying) != view.wanted:
+        return f"{len(view.staying)} of {view.wanted} replicas"
+    return control.HEALTHY if row.span else control.CREATING

@@ -1,0 +1,139 @@
+"""What the controller knows at one moment: the range table, combined with the reports of the servers."""
+
+from collections.abc import Collection, Iterable, Mapping
+from typing import NamedTuple
+
+from discovery.features.ranges.control import DEFAULT_REPLICAS, MemberReport, ReplicaReport
+from discovery.features.ranges.schema import Range, RangeReplica, RangeTable
+
+
+class ServerView(NamedTuple):
+    """Server with the node ID `id`. `is_up`: it is in the main group, and has replied to the last request for a report."""
+
+    id: str
+    name: str
+    zone: str = ""
+    processes: int = 1
+    is_up: bool = False
+    is_leaving: bool = False
+
+    @property
+    def failure_domain(self) -> tuple[str, str]:
+        """Its zone. A server without a zone is a zone of its own."""
+        return (self.zone, "") if self.zone else ("", self.id)
+
+
+class Survey(NamedTuple):
+    """Range table, servers by node ID, and the reports of the last round by replica id.
+
+    `overdue` has the ids of the replicas that have not reported for `repair_after`.
+    """
+
+    table: RangeTable
+    servers: Mapping[str, ServerView]
+    reports: Mapping[int, ReplicaReport] = {}
+    overdue: Collection[int] = ()
+
+    def get_server(self, server_id: str) -> ServerView:
+        return self.servers.get(server_id) or ServerView(server_id, server_id)
+
+    def is_vacated(self, server_id: str) -> bool:
+        """Return whether all replicas must move away from a server."""
+        return server_id in self.table.draining or self.get_server(server_id).is_leaving
+
+    def list_ranges(self) -> list["RangeView"]:
+        """Return all ranges except those that a restore has replaced."""
+        return [RangeView(self, row) for row in self.table.ranges if row.phase != "retired"]
+
+
+def count_spare_voters(members: Iterable[MemberReport]) -> int:
+    """Return how many healthy voters a group has beyond its majority. It is negative if there is no majority."""
+    voters = [member for member in members if member.voter]
+    return sum(voter.healthy for voter in voters) - (len(voters) // 2 + 1)
+
+
+def can_remove(members: Iterable[MemberReport], replica_id: int) -> bool:
+    """Return whether the configuration without a replica has a healthy majority."""
+    return count_spare_voters(member for member in members if member.id != replica_id) >= 0
+
+
+class RangeView:
+    """Row of the table with the state of its Raft group."""
+
+    def __init__(self, survey: Survey, row: Range) -> None:
+        self.row = row
+        self._survey = survey
+        self.reports = [report for each in row.replicas if (report := survey.reports.get(each.id)) and not report.lost]
+        """Reports of the replicas that have their data."""
+        self.leader = max((each for each in self.reports if each.is_leader), key=lambda each: each.term, default=None)
+        self.staying = [each for each in row.replicas if not each.leaving]
+        self.members = {member.id: member for member in self._list_members()}
+        """Raft configuration by replica id."""
+
+    def _list_members(self) -> list[MemberReport]:
+        """Return the leader's configuration, or else the newest known one. Only a replica that reports counts as healthy."""
+        reporting = {each.id for each in self.reports}
+        source = self.leader or self.find_longest_log()
+        if source is None or not source.members:
+            return [MemberReport(id=each.id, voter=True) for each in self.row.replicas if each.started]
+        return [
+            MemberReport(id=each.id, voter=each.voter, healthy=each.id in reporting and (each.healthy or self.leader is None))
+            for each in source.members
+        ]
+
+    def find_longest_log(self) -> ReplicaReport | None:
+        return max(self.reports, key=lambda each: (each.last_term, each.last_index), default=None)
+
+    @property
+    def wanted(self) -> int:
+        """Number of replicas that the range should have."""
+        prefix = self._survey.table.find_prefix(self.row.prefix)
+        if prefix is not None and not self.row.phase:
+            return prefix.replicas
+        # The settings of a restored prefix are not in the table yet. An even number includes a replacement.
+        return max(DEFAULT_REPLICAS, (len(self.staying) - 1) | 1)
+
+    @property
+    def has_data(self) -> bool:
+        """Whether it may have keys. If not, it can be deleted without loss."""
+        return bool(self.row.span or self.row.phase or self._survey.table.find_move(self.row.id))
+
+    @property
+    def newcomers(self) -> list[RangeReplica]:
+        """Replicas that are to become voters."""
+        return [each for each in self.staying if not self.is_voter(each)]
+
+    @property
+    def is_healthy(self) -> bool:
+        """Whether it has a leader, and all voters follow it."""
+        return self.leader is not None and all(each.healthy for each in self.members.values() if each.voter)
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether it is healthy, has the wanted number of voters, and none is being added or removed."""
+        return self.is_healthy and not self.newcomers and len(self.staying) == len(self.row.replicas) == self.wanted
+
+    @property
+    def failure_tolerance(self) -> int:
+        return max(0, count_spare_voters(self.members.values())) if self.leader else 0
+
+    def is_voter(self, replica: RangeReplica) -> bool:
+        return replica.id in self.members and self.members[replica.id].voter
+
+    def follows(self, replica: RangeReplica) -> bool:
+        return replica.id in self.members and self.members[replica.id].healthy
+
+    def is_lost(self, replica: RangeReplica) -> bool:
+        """Return whether a replica will not return: its server runs, but has lost its data or cannot open them."""
+        if report := self._survey.reports.get(replica.id):
+            return report.lost
+        return replica.id in self._survey.overdue and self._survey.get_server(replica.server).is_up
+
+    def must_go(self, replica: RangeReplica) -> bool:
+        return self.is_lost(replica) or replica.id in self._survey.overdue or self._survey.is_vacated(replica.server)
+
+    def needs_server(self, server_id: str) -> bool:
+        """Return whether the healthy voters on the other servers are no majority."""
+        own = {each.id for each in self.row.replicas if each.server == server_id and self.is_voter(each)}
+        voters = [each for each in self.members.values() if each.voter]
+        return bool(own) and 2 * sum(each.healthy and each.id not in own for each in voters) <= len(voters)

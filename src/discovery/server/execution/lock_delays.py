@@ -1,0 +1,61 @@
+"""Lock-delay: after a session that held a lock is invalidated, the lock cannot be acquired for a while.
+
+The former holder may not know yet that it lost the lock, and gets time to notice. Every server keeps the delays in memory, so
+that they survive a change of leader. (Consul keeps them only on the leader.) They do not survive a restart, because the log does
+not contain the times at which sessions ended. Source: Consul documentation of sessions. The delay is at most 60 seconds.
+"""
+
+import time
+from typing import Final
+
+from discovery.server.replication.replica import Replica
+from discovery.state.store import StateStore
+
+MAX_DELAY: Final = 60.0
+_MAX_EXPIRED: Final = 10_000
+"""Number of keys at which expired delays are deleted."""
+
+
+class LockDelays:
+    """Keys that cannot be locked at present."""
+
+    def __init__(self, replica: Replica, store: StateStore) -> None:
+        self._replica = replica
+        self._store = store
+        self._until: dict[str, float] = {}
+
+    def update(self) -> None:
+        """Start the delays of the locks that were released since the last call. Call it after each pass of apply."""
+        released = self._store.take_released_locks()
+        if self._replica.replaying:
+            # These sessions ended before this server started, at unknown times.
+            return
+        now = time.monotonic()
+        for key, delay_ns in released:
+            delay = min(delay_ns / 1e9, MAX_DELAY)
+            if delay > 0:
+                self._until[key] = now + delay
+        if len(self._until) > _MAX_EXPIRED:
+            self._until = {key: until for key, until in self._until.items() if until > now}
+
+    def list_remaining(self) -> dict[str, int]:
+        """Return the remaining delay of each key in nanoseconds."""
+        self.update()
+        now = time.monotonic()
+        return {key: int((until - now) * 1e9) for key, until in self._until.items() if until > now}
+
+    def is_delayed(self, key: str) -> bool:
+        """Return whether a key cannot be locked now. Raises `Moved` if it cannot be written here.
+
+        A key that is about to become writable may get a delay at that moment, which a lock proposed now would skip.
+        """
+        if (owner := self._store.kv.owner) is not None:
+            owner.check_write("unlock", key, None)
+        self.update()
+        until = self._until.get(key)
+        if until is None:
+            return False
+        if until > time.monotonic():
+            return True
+        del self._until[key]
+        return False

@@ -1,0 +1,175 @@
+"""Servers and Raft configurations without logs, on which the real placement and membership rules run."""
+
+import random
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+
+from discovery.features.ranges.control import CreateRequest, MemberReport, ReplicaReport
+from discovery.features.ranges.logic import declarations
+from discovery.features.ranges.logic.membership import Step, choose_member_change
+from discovery.features.ranges.logic.placement import choose_action
+from discovery.features.ranges.logic.survey import ServerView, Survey
+from discovery.features.ranges.schema import Range, RangeReplica, RangeTable
+from discovery.features.ranges.state.table import publish_move
+
+
+@dataclass
+class Group:
+    """Raft group. `members` tells by replica id whether it votes."""
+
+    members: dict[int, bool] = field(default_factory=dict)
+    leader: int = 0
+
+
+class Model:
+    """Cluster with one server for each letter of `zones`. A space is a server without a zone."""
+
+    def __init__(self, zones: Iterable[str], seed: int = 0) -> None:
+        self.rng = random.Random(seed)
+        self.servers: dict[str, ServerView] = {}
+        self.table = RangeTable(index=1)
+        self.groups: dict[int, Group] = {}
+        self.directories: dict[int, str] = {}
+        """Server of each replica that has its data."""
+        self.caught_up: set[int] = set()
+        self.reports: dict[int, ReplicaReport] = {}
+        self.overdue: set[int] = set()
+        self.events: list[str] = []
+        for zone in zones:
+            self.add_server(zone.strip())
+
+    def add_server(self, zone: str) -> None:
+        name = f"s{len(self.servers) + 1}"
+        self.servers[name] = ServerView(name, name, zone, processes=2, is_up=True)
+
+    def set_up(self, name: str, is_up: bool) -> None:
+        self.servers[name] = self.servers[name]._replace(is_up=is_up)
+
+    def create(self, prefix: str, replicas: int = 3) -> None:
+        self.table = declarations.create_prefix(self.survey, CreateRequest(prefix=prefix, replicas=replicas))
+
+    @property
+    def survey(self) -> Survey:
+        return Survey(self.table, self.servers, self.reports, self.overdue)
+
+    def list_holders(self, position: int = 0) -> list[str]:
+        return sorted(each.server for each in self.table.ranges[position].replicas)
+
+    def list_replicas(self) -> list[RangeReplica]:
+        return [each for row in self.table.ranges for each in row.replicas]
+
+    def is_running(self, replica_id: int) -> bool:
+        return replica_id in self.directories and self.servers[self.directories[replica_id]].is_up
+
+    def has_majority(self, group: Group) -> bool:
+        voters = [each for each, votes in group.members.items() if votes]
+        return 2 * sum(map(self.is_running, voters)) > len(voters)
+
+    # --- Steps, in any order ---
+
+    def settle(self) -> None:
+        """Run all steps until nothing changes."""
+        for _ in range(300):
+            before = repr((self.table, self.groups, self.reports, self.directories))
+            for step in (self.run_servers, self.run_leaders, self.report, self.control, self.finish_moves):
+                step()
+            if before == repr((self.table, self.groups, self.reports, self.directories)):
+                return
+        raise AssertionError(f"placement does not converge: {self.events[-10:]}")
+
+    def let_repair_time_pass(self) -> None:
+        self.report()
+        self.overdue = {each.id for each in self.list_replicas() if each.id not in self.reports}
+
+    def run_servers(self) -> None:
+        """Create and delete directories, and let learners catch up."""
+        for row in self.table.ranges:
+            for replica in row.replicas:
+                if self.servers[replica.server].is_up and not replica.started:
+                    self.directories[replica.id] = replica.server
+                    if replica.id == row.founder:
+                        self.groups.setdefault(row.id, Group({replica.id: True}))
+        for replica_id in self.directories.keys() - {each.id for each in self.list_replicas()}:
+            del self.directories[replica_id]
+        self.groups = {key: group for key, group in self.groups.items() if self.table.find_range(key)}
+        self.caught_up |= {each for group in self.groups.values() for each in group.members if self.is_running(each)}
+
+    def run_leaders(self) -> None:
+        for row in self.table.ranges:
+            if group := self.groups.get(row.id):
+                self._elect(row, group)
+                if group.leader:
+                    self._change_members(row, group)
+
+    def _elect(self, row: Range, group: Group) -> None:
+        if row.recovery and self.is_running(row.recovery):
+            group.members = {row.recovery: True}
+        started = {each.id for each in row.replicas if each.started}
+        electable = [each for each, votes in group.members.items() if votes and each in started and self.is_running(each)]
+        if not (electable and self.has_majority(group)):
+            group.leader = 0
+        elif group.leader not in electable:
+            group.leader = self.rng.choice(electable)
+
+    def _change_members(self, row: Range, group: Group) -> None:
+        change = choose_member_change(row, self._list_members(group), group.leader)
+        if change is None:
+            return
+        if change.step is Step.HAND_OVER:
+            group.leader = change.replica_id
+        elif change.step is Step.REMOVE:
+            del group.members[change.replica_id]
+        else:
+            assert change.step is Step.ADD_LEARNER or change.replica_id in self.caught_up
+            group.members[change.replica_id] = change.step is Step.PROMOTE
+        assert self.has_majority(group), f"{change} has cost range {row.id} its majority"
+
+    def _list_members(self, group: Group) -> tuple[MemberReport, ...]:
+        return tuple(
+            MemberReport(id=each, voter=votes, healthy=self.is_running(each) and each in self.caught_up | {group.leader})
+            for each, votes in group.members.items()
+        )
+
+    def report(self) -> None:
+        self.reports = {}
+        for row in self.table.ranges:
+            group = self.groups.get(row.id, Group())
+            for replica in row.replicas:
+                if self.is_running(replica.id):
+                    is_member = replica.id in group.members
+                    self.reports[replica.id] = ReplicaReport(
+                        id=replica.id,
+                        is_leader=replica.id == group.leader and self.has_majority(group),
+                        last_index=int(is_member),
+                        members=self._list_members(group) if is_member else (),
+                    )
+                elif replica.started and self.servers[replica.server].is_up:
+                    self.reports[replica.id] = ReplicaReport(id=replica.id, lost=True)
+        self.overdue -= self.reports.keys()
+
+    def control(self) -> None:
+        """Take all actions that the last reports permit, however old these are."""
+        for _ in range(200):
+            action = choose_action(self.survey)
+            if action is None:
+                return
+            self._check(action.table)
+            self.table = action.table
+            self.events.append(action.event)
+        raise AssertionError(f"the controller does not wait for reports: {self.events[-10:]}")
+
+    def _check(self, table: RangeTable) -> None:
+        old_ids = {each.id for each in self.list_replicas()}
+        for row in self.table.ranges:
+            assert table.find_range(row.id) or not (row.span or self.table.find_move(row.id)), "a range with keys was dropped"
+        for row in table.ranges:
+            ids = {each.id for each in row.replicas}
+            assert len({each.server for each in row.replicas}) == len(row.replicas), "two replicas share a server"
+            assert all(self.table.next_id <= each < table.next_id for each in ids - old_ids), "an id is used again"
+            voters = {each for each, votes in self.groups.get(row.id, Group()).members.items() if votes}
+            assert not voters & old_ids - ids, "the directory of a voter would be deleted"
+
+    def finish_moves(self) -> None:
+        for move in self.table.moves:
+            if self.groups[move.source or move.target].leader:
+                self.table = publish_move(self.table, move)

@@ -1,0 +1,245 @@
+"""Placement of replicas, the requests of operators, and the status, on a model of the cluster."""
+
+from collections import Counter
+from itertools import product
+from typing import Any
+
+import pytest
+
+from discovery.features.ranges.control import CreateRequest, UpdateRequest
+from discovery.features.ranges.logic import declarations, status
+from discovery.model.errors import InvalidRequest, NotFound
+
+from .placement_model import Model
+
+
+def start(zones: str, *prefixes: str) -> Model:
+    model = Model(zones)
+    for prefix in prefixes or ("vault/",):
+        model.create(prefix)
+    model.settle()
+    return model
+
+
+def lose(model: Model, *names: str) -> None:
+    for name in names:
+        model.set_up(name, False)
+    model.settle()
+
+
+def repair(model: Model) -> None:
+    model.let_repair_time_pass()
+    model.settle()
+
+
+def drain(model: Model, name: str) -> None:
+    model.table = declarations.set_draining(model.survey, name, is_draining=True)
+
+
+def get_state(model: Model) -> str:
+    return status.build_list(model.survey).ranges[0].state
+
+
+def test_new_ranges_spread_over_zones_servers_and_processes() -> None:
+    model = start("aabbcc", "a/", "b/", "c/", "d/")
+    for row in model.table.ranges:
+        assert sorted(model.servers[each.server].zone for each in row.replicas) == ["a", "b", "c"]
+    assert sorted((each.server, each.process) for each in model.list_replicas()) == sorted(product(model.servers, (0, 1)))
+    listed = status.build_list(model.survey)
+    assert {each.state for each in listed.prefixes} == {"ready"}
+    assert {(each.state, each.failure_tolerance, each.end) for each in listed.ranges} == {("healthy", 1, "")}
+
+
+def test_keys_move_only_when_all_replicas_vote() -> None:
+    model = Model("abc")
+    model.create("vault/")
+    model.control()
+    lose(model, "s3")
+    assert (model.table.ranges[0].span, get_state(model)) == (None, "adding s3")
+
+
+def test_new_range_without_its_founder_is_created_elsewhere() -> None:
+    model = Model("abcd")
+    model.create("vault/")
+    model.control()
+    lose(model, "s1")
+    repair(model)
+    assert (model.list_holders(), get_state(model)) == (["s2", "s3", "s4"], "healthy")
+
+
+def test_failed_server_is_replaced_only_after_the_repair_time() -> None:
+    model = start("abcac")
+    lose(model, "s3")
+    assert (model.list_holders(), get_state(model)) == (["s1", "s2", "s3"], "waiting for s3")
+    repair(model)
+    assert (model.list_holders(), get_state(model)) == (["s1", "s2", "s5"], "healthy")
+
+
+def test_failed_replica_stays_while_no_server_can_replace_it() -> None:
+    model = start("abc")
+    lose(model, "s3")
+    repair(model)
+    assert model.list_holders() == ["s1", "s2", "s3"]
+
+
+def test_lost_directory_is_replaced_under_a_new_id() -> None:
+    model = start("abc")
+    lost = model.table.ranges[0].replicas[1]
+    del model.directories[lost.id]
+    model.settle()
+    assert (model.list_holders(), get_state(model)) == (["s1", "s2", "s3"], "healthy")
+    assert lost.id not in model.groups[model.table.ranges[0].id].members
+
+
+def test_replica_returns_to_a_zone_that_was_lost() -> None:
+    model = start("abca")
+    lose(model, "s3")
+    repair(model)
+    assert model.list_holders() == ["s1", "s2", "s4"]
+    model.set_up("s3", True)
+    model.settle()
+    assert sorted(model.servers[each].zone for each in model.list_holders()) == ["a", "b", "c"]
+
+
+def test_server_receives_one_snapshot_at_a_time() -> None:
+    model = start("abc", "a/", "b/")
+    model.add_server("c")
+    drain(model, "s3")
+    model.control()
+    assert [each.server for each in model.list_replicas()].count("s4") == 1
+    model.settle()
+    assert model.list_holders(0) == model.list_holders(1) == ["s1", "s2", "s4"]
+
+
+def test_drain_without_a_spare_server_names_the_obstacle() -> None:
+    model = start("abc")
+    drain(model, "s1")
+    model.settle()
+    reply = status.describe_drain(model.survey, declarations.find_server(model.survey, "S1"))
+    assert (reply.remaining, reply.obstacle) == ([1], "no other server can take a replica of range 1: add a server")
+
+
+def test_range_shrinks_when_servers_leave_but_keeps_one_replica() -> None:
+    model = start("abc")
+    for name, holders in (("s1", ["s2", "s3"]), ("s2", ["s3"]), ("s3", ["s3"])):
+        model.servers[name] = model.servers[name]._replace(is_leaving=True)
+        model.settle()
+        assert model.list_holders() == holders
+    assert get_state(model) == "1 of 3 replicas"
+
+
+def test_server_is_needed_only_if_the_others_are_no_majority() -> None:
+    model = start("abcd")
+    assert not any(status.explain_need(model.survey, name) for name in model.servers)
+    lose(model, "s3")
+    assert [name for name in model.servers if status.explain_need(model.survey, name)] == ["s1", "s2"]
+    lose(model, "s2")
+    assert "range recover -id=1" in status.explain_need(model.survey, "s3")
+
+
+def test_range_without_majority_waits_for_the_operator() -> None:
+    model = start("abcde")
+    with pytest.raises(InvalidRequest, match="needs no recovery"):
+        declarations.recover_range(model.survey, 1)
+    lose(model, "s1", "s2")
+    repair(model)
+    assert (model.list_holders(), get_state(model)) == (["s1", "s2", "s3"], "no leader")
+    model.table = declarations.recover_range(model.survey, 1)
+    model.settle()
+    assert (model.list_holders(), get_state(model)) == (["s3", "s4", "s5"], "healthy")
+
+
+def test_recovery_without_any_replica_is_refused() -> None:
+    model = start("abcde")
+    lose(model, "s1", "s2", "s3")
+    with pytest.raises(InvalidRequest, match="No replica of range 1"):
+        declarations.recover_range(model.survey, 1)
+    with pytest.raises(NotFound, match="Unknown range 9"):
+        declarations.recover_range(model.survey, 9)
+
+
+@pytest.mark.parametrize(
+    ("fields", "error"),
+    [
+        ({"prefix": "other"}, "must end with a slash"),
+        ({"prefix": ""}, "must end with a slash"),
+        ({"prefix": "/"}, "not begin with one"),
+        ({"prefix": "a\n/"}, "printable"),
+        ({"prefix": "\ud800/"}, "printable"),
+        ({"prefix": "x" * 512 + "/"}, "too long"),
+        ({"prefix": "apps/vault/"}, "exists"),
+        ({"prefix": "apps/"}, "cannot nest"),
+        ({"prefix": "apps/vault/core/"}, "cannot nest"),
+        ({"depth": -1}, "Invalid depth"),
+        ({"depth": 1}, "depth must be 0"),
+        ({"split_size": 1 << 20}, "no effect"),
+        ({"replicas": 1}, "3, 5 or 7"),
+        ({"replicas": 4}, "3, 5 or 7"),
+        ({"replicas": 5}, "but the datacenter has 3"),
+        ({"max_size": -1}, "Invalid maximum size"),
+    ],
+)
+def test_invalid_prefix_is_refused(fields: dict[str, Any], error: str) -> None:
+    model = start("abc", "apps/vault/")
+    with pytest.raises(InvalidRequest, match=error):
+        declarations.create_prefix(model.survey, CreateRequest(**{"prefix": "apps/vaults/", **fields}))
+
+
+def test_update_and_delete_need_the_exact_prefix() -> None:
+    model = start("abc")
+    with pytest.raises(NotFound, match="not a ranged prefix"):
+        declarations.update_prefix(model.survey, UpdateRequest(prefix="vault/core/", max_size=1))
+    with pytest.raises(NotFound, match="not a ranged prefix"):
+        declarations.delete_prefix(model.survey, "vault")
+
+
+def disturb(model: Model) -> None:
+    """Cause one fault or one request of an operator."""
+    rng = model.rng
+    name, prefix = rng.choice(list(model.servers)), f"{rng.choice('abcd')}/"
+    try:
+        match rng.randrange(9):
+            case 0 | 1:
+                model.set_up(name, not model.servers[name].is_up)
+            case 2:
+                model.let_repair_time_pass()
+            case 3:
+                model.table = declarations.set_draining(model.survey, name, is_draining=name not in model.table.draining)
+            case 4 | 5:
+                model.create(prefix, rng.choice((3, 3, 5)))
+            case 6:
+                model.table = declarations.update_prefix(model.survey, UpdateRequest(prefix=prefix, replicas=rng.choice((3, 5))))
+            case 7:
+                model.table = declarations.delete_prefix(model.survey, prefix)
+            case _:
+                model.servers[name] = model.servers[name]._replace(is_leaving=not model.servers[name].is_leaving)
+    except (InvalidRequest, NotFound):
+        # The request does not fit the present state.
+        return
+
+
+@pytest.mark.parametrize("seeds", [range(start, start + 30) for start in range(0, 120, 30)], ids=str)
+def test_placement_keeps_majorities_and_converges_after_faults(seeds: range) -> None:
+    for seed in seeds:
+        print(f"seed {seed}")
+        model = Model(("aabbc", "abcde", "aaabbcc", "     ", "aaaab", "ab  c")[seed % 6], seed)
+        steps = (model.run_servers, model.run_leaders, model.report, model.control, model.finish_moves)
+        for _ in range(400):
+            model.rng.choice(steps)() if model.rng.random() < 0.85 else disturb(model)
+        model.settle()
+        for name, server in model.servers.items():
+            model.servers[name] = server._replace(is_up=True, is_leaving=False)
+            model.table = declarations.set_draining(model.survey, name, is_draining=False)
+        model.settle()
+        check_final_placement(model)
+
+
+def check_final_placement(model: Model) -> None:
+    listed = status.build_list(model.survey)
+    assert {each.state for each in listed.prefixes} <= {"ready"}
+    assert [(each.prefix, each.state) for each in listed.ranges] == [(each.prefix, "healthy") for each in listed.prefixes]
+    for row in model.table.ranges:
+        assert model.groups[row.id].members == {each.id: True for each in row.replicas}
+        zones = Counter(model.servers[each.server].failure_domain for each in row.replicas)
+        unused = [server for server in model.servers.values() if server.id not in {each.server for each in row.replicas}]
+        assert all(max(zones.values()) - zones[server.failure_domain] <= 1 for server in unused)
