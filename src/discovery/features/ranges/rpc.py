@@ -21,7 +21,9 @@ class ServerRanges(NamedTuple):
 
 def install(server: ServerContext) -> ServerRanges:
     routing.install(server)
-    processes, controller = ProcessManager(server), Controller(server)
+    processes = ProcessManager(server)
+    link = main.install(server, processes.groups.call)
+    controller = Controller(server, link)
     Reporter(server, processes.collect_reports, processes.process_count)
     endpoints.install(server, controller)
-    return ServerRanges(processes, controller, main.install(server, processes.groups.call))
+    return ServerRanges(processes, controller, link)

@@ -7,12 +7,13 @@ from typing import Final
 
 from discovery.features.ranges.control import RangeList
 from discovery.features.ranges.logic import status
+from discovery.features.ranges.logic.group_leader import GroupLeader
+from discovery.features.ranges.logic.moves import cancel_move
 from discovery.features.ranges.logic.placement import choose_action, remove_range
 from discovery.features.ranges.logic.survey import RangeView, Survey
-from discovery.features.ranges.schema import DROPPED, Drop, MoveStatus, RangeTable, SetTable
+from discovery.features.ranges.schema import RangeTable, SetTable
 from discovery.features.ranges.spans import MAIN
 from discovery.features.ranges.state import TABLE
-from discovery.features.ranges.waiting import wait_for_topics
 from discovery.server.context import ServerContext
 from discovery.server.leader.autopilot import OtherGroups
 from discovery.telemetry import fields
@@ -28,8 +29,9 @@ _BUSY_SECONDS: Final = 5.0
 class Controller:
     """Controller of the ranges. It does nothing while there is no ranged prefix."""
 
-    def __init__(self, server: ServerContext) -> None:
+    def __init__(self, server: ServerContext, link: GroupLeader) -> None:
         self._server = server
+        self._link = link
         self._log = server.log.getChild("ranges")
         self.reports = Reports(server)
         server.add_leader_task(self._run)
@@ -61,7 +63,7 @@ class Controller:
                 table = self.reports.get_survey().table
                 if not (table.prefixes or table.ranges):
                     self.reports.forget()
-                    await wait_for_topics(self._server.store, [TABLE])
+                    await self._link.wait([TABLE], None)
                     continue
                 await self.reports.collect()
                 await self._cancel_needless_move()
@@ -69,7 +71,7 @@ class Controller:
                 if (latest := self.reports.get_survey().table.index) != index:
                     index, changed_at = latest, time.monotonic()
                 is_busy = time.monotonic() - changed_at < _BUSY_SECONDS
-                await wait_for_topics(self._server.store, [TABLE], _BUSY_REPORT_SECONDS if is_busy else REPORT_SECONDS)
+                await self._link.wait([TABLE], _BUSY_REPORT_SECONDS if is_busy else REPORT_SECONDS)
         finally:
             self.reports.forget()
 
@@ -84,6 +86,5 @@ class Controller:
         move = table.find_move(MAIN)
         if move is None or move.source != MAIN or not any(each.deleting for each in table.prefixes if each.prefix == move.prefix):
             return
-        outcome: MoveStatus = await self._server.propose(Drop(move.id))
-        if (outcome.move_id, outcome.phase) == (move.id, DROPPED):
+        if await cancel_move(self._link, move):
             await self.change_table(lambda survey: remove_range(survey.table, move.target))

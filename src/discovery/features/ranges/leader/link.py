@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from typing import Any, Final
 
 import msgspec
@@ -18,7 +19,6 @@ from discovery.features.ranges.leader_schema import (
 )
 from discovery.features.ranges.spans import MAIN
 from discovery.features.ranges.state import State
-from discovery.features.ranges.waiting import wait_for_topics
 from discovery.model.commands import convert_field
 from discovery.model.errors import DiscoveryError, InvalidRequest
 from discovery.model.methods import Method
@@ -94,9 +94,16 @@ class LeaderLink:
         return found
 
     async def wait(self, topics: Sequence[Topic], seconds: float | None) -> bool:
-        has_changed = await wait_for_topics(self.store, topics, seconds)
+        changed, watch = asyncio.Event(), self.store.watches.watch(topics)
+        watch.on_fire(changed.set)
+        try:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(seconds):
+                    await changed.wait()
+        finally:
+            watch.cancel()
         await self._context.replica.finish_entry()
-        return has_changed
+        return changed.is_set()
 
     async def _serve_step(self, request: StepRequest) -> bytes:
         return _encode(await self._context.propose(_decode(request.command, _STEP)))
