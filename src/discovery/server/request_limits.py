@@ -6,12 +6,12 @@ The server's own requests are not limited: without them, the cluster would lose 
 import asyncio
 import logging
 import time
-from collections.abc import AsyncIterable
+from collections.abc import AsyncIterable, Callable
 from typing import Any, Final
 
 from discovery.model import sections
 from discovery.model.delegate import ArchiveSink, Delegate, LeaderContact, WatchedReply
-from discovery.model.errors import RequestLimitExceeded
+from discovery.model.errors import DiscoveryError, RequestLimitExceeded
 from discovery.model.methods import Method, Reply, Request
 from discovery.model.rate_limit import ClientRateLimit, TokenBucket
 from discovery.tasks import client_address, is_request_counted
@@ -97,6 +97,41 @@ async def wait_for_client(limit: ClientRateLimit, address: str, count: int = 1) 
     if waits and waits[-1] > 0:
         await asyncio.sleep(waits[-1])
     return len(waits)
+
+
+class PortLimits:
+    """Both kinds of limits, for the requests that arrive at the server port. `is_server` tells servers by their IP address."""
+
+    def __init__(self, limits: RequestLimits, client_rate: float, is_server: Callable[[str], bool]) -> None:
+        self._limits = limits
+        self._client_limit = ClientRateLimit(client_rate) if client_rate > 0 else None
+        self._is_server = is_server
+
+    @property
+    def is_enabled(self) -> bool:
+        return self._limits.is_enabled or self._client_limit is not None
+
+    async def admit(self, method: Method[Any, Any], *, is_leader: bool) -> None:
+        """Delay or refuse the present request. Raises `RequestLimitExceeded`."""
+        for refusal in (await self.admit_many(method, 1, is_leader=is_leader)).values():
+            raise refusal
+
+    async def admit_many(self, method: Method[Any, Any], count: int, *, is_leader: bool) -> dict[int, DiscoveryError]:
+        """Count requests, and wait until their client is within its limit. Return the error for each refused position."""
+        refusals: dict[int, DiscoveryError] = {}
+        if not self.is_enabled:
+            return refusals
+        address, admitted = client_address.get(), count
+        # Other servers forward the requests of many clients, which they have limited.
+        is_forwarded = self._is_server(address)
+        if self._client_limit is not None and not is_forwarded:
+            admitted = await wait_for_client(self._client_limit, address, count)
+        for position in range(admitted):
+            try:
+                self._limits.check(method, is_leader=is_leader, is_forwarded=is_forwarded)
+            except DiscoveryError as error:
+                refusals[position] = error.with_traceback(None)
+        return refusals | {position: RequestLimitExceeded(needs_leader=False) for position in range(admitted, count)}
 
 
 class LimitedDelegate:

@@ -13,14 +13,13 @@ from discovery.acl.decision_log import DecisionLog
 from discovery.config.options import Options
 from discovery.model import methods
 from discovery.model.delegate import ArchiveSink
-from discovery.model.errors import DiscoveryError, NoLeader, RequestLimitExceeded
+from discovery.model.errors import DiscoveryError, NoLeader
 from discovery.model.feature import Schema
 from discovery.model.identifiers import Address, ServerId, join_host_port
 from discovery.model.methods import Method, Reply, Request
-from discovery.model.rate_limit import ClientRateLimit
 from discovery.model.requests import BootstrapReply, BootstrapRequest, Empty, RaftRemovePeerRequest
 from discovery.model.server_members import FAILED, Member, find_servers, parse_server
-from discovery.tasks import BackgroundTasks, client_address, keep_running
+from discovery.tasks import BackgroundTasks, keep_running
 from discovery.telemetry import Metrics, fields
 from discovery.transport import connection_types
 from discovery.transport.dialer import Dialer
@@ -57,7 +56,7 @@ from .endpoints import (
     status,
 )
 from .endpoints.acl_base import AclService
-from .endpoints.direct_keys import ServerKeys
+from .endpoints.direct_keys import ServerKeys, is_key_batch
 from .execution.blocking_queries import BlockingQueries
 from .execution.consul_clients import create_translations
 from .execution.datacenters import Datacenters
@@ -81,7 +80,7 @@ from .replication.catch_up import CatchUpMonitor, StallMonitor
 from .replication.quorum_monitor import QuorumMonitor
 from .replication.raft_node import RaftNode, Storage
 from .replication.snapshots import SnapshotPolicy
-from .request_limits import RequestLimits, wait_for_client
+from .request_limits import PortLimits, RequestLimits
 from .snapshot_archive import RemoteSnapshots, SnapshotArchive
 from .subscriptions.consul_stream import create_router
 from .subscriptions.publisher import Publisher
@@ -189,8 +188,7 @@ class Server:
         self._grpc = AgentConnections(create_router(publisher, self._admit_subscription))
         self._listener = self._create_listener(tls)
         self.limits = RequestLimits(options.limits.request_limits, metrics.rpc_rate_limit_exceeded, log)
-        rate = options.limits.client_request_rate
-        self._client_limit = ClientRateLimit(rate) if rate > 0 else None
+        self._port_limits = PortLimits(self.limits, options.limits.client_request_rate, self.raft_node.addresses.is_known_host)
 
         self.replica.hooks.leadership_acquired = self.duties.start
         self.replica.hooks.leadership_lost = self.duties.stop
@@ -591,8 +589,8 @@ class Server:
         """Execute a request that arrived at the server port."""
         self._metrics.rpc_request.inc()
         try:
-            if self.limits.is_enabled or self._client_limit is not None:
-                await self._apply_limits(method)
+            if self._port_limits.is_enabled:
+                await self._port_limits.admit(method, is_leader=self.replica.is_leader)
             watched = await self.dispatcher.call_watched(method, request)
             if watched.shared is not None and (backlog := caller_backlog.get()) is not None:
                 backlog.set_shared(watched.reply, watched.shared)
@@ -603,16 +601,11 @@ class Server:
 
     async def _execute_remote_batch(self, method: Method[Any, Any], requests: Sequence[Any]) -> Sequence[object]:
         """Execute the requests of a batch, and return the reply or the exception of each."""
-        is_read = method is methods.KVS_GET and len({(each.allow_stale, each.require_consistent) for each in requests}) == 1
-        if not (is_read or method is methods.KVS_APPLY) or {each.datacenter for each in requests} != {self._options.datacenter}:
+        if not is_key_batch(method, requests) or {each.datacenter for each in requests} != {self._options.datacenter}:
             calls = [self._execute_remote_request(method, each) for each in requests]
             return list(await asyncio.gather(*calls, return_exceptions=True))
-        refusals = await self._limit_batch(method, len(requests))
-        admitted = [each for position, each in enumerate(requests) if position not in refusals]
-        execute = self.direct_keys.read_batch if is_read else self.direct_keys.write_keys
-        outcomes: list[object] = list(await execute(admitted)) if admitted else []
-        for position, refusal in refusals.items():
-            outcomes.insert(position, refusal)
+        refusals = await self._port_limits.admit_many(method, len(requests), is_leader=self.replica.is_leader)
+        outcomes = await self.direct_keys.execute_batch(method, requests, refusals)
         errors = [each for each in outcomes if isinstance(each, Exception) and not isinstance(each, SendAlone)]
         self._metrics.rpc_request.inc_many(1.0, len(requests))
         self._metrics.rpc_request_error.inc_many(1.0, len(errors))
@@ -621,29 +614,7 @@ class Server:
     async def _admit_subscription(self) -> None:
         """Count a subscription as one read. Raises `RequestLimitExceeded`."""
         self._metrics.rpc_request.inc()
-        await self._apply_limits(methods.HEALTH_SERVICE_NODES)
-
-    async def _apply_limits(self, method: Method[Any, Any]) -> None:
-        """Delay or refuse the present request."""
-        for refusal in (await self._limit_batch(method, 1)).values():
-            raise refusal
-
-    async def _limit_batch(self, method: Method[Any, Any], count: int) -> dict[int, DiscoveryError]:
-        """Count requests, and wait until their client is within its limit. Return the error for each refused position."""
-        refusals: dict[int, DiscoveryError] = {}
-        if not self.limits.is_enabled and self._client_limit is None:
-            return refusals
-        address, admitted = client_address.get(), count
-        # Other servers forward the requests of many clients, which they have limited.
-        is_forwarded = self.raft_node.addresses.is_known_host(address)
-        if self._client_limit is not None and not is_forwarded:
-            admitted = await wait_for_client(self._client_limit, address, count)
-        for position in range(admitted):
-            try:
-                self.limits.check(method, is_leader=self.replica.is_leader, is_forwarded=is_forwarded)
-            except DiscoveryError as error:
-                refusals[position] = error.with_traceback(None)
-        return refusals | {position: RequestLimitExceeded(needs_leader=False) for position in range(admitted, count)}
+        await self._port_limits.admit(methods.HEALTH_SERVICE_NODES, is_leader=self.replica.is_leader)
 
     # --- Changes of the gossip pools ---
 

@@ -3,7 +3,7 @@
 from collections.abc import Awaitable, Callable
 from copy import copy
 from functools import partial
-from typing import Any
+from typing import Any, NoReturn
 
 from msgspec.structs import replace
 
@@ -20,6 +20,14 @@ from discovery.tasks import interrupted_by, release_in_steps
 from .call import Call, Rule, identify_query, select
 from .catalog_reads import sees_instance
 from .keys import sees_key
+
+
+def refuse_caller(method: str) -> NoReturn:
+    """Raise `PermissionDenied` for a caller that is not a server."""
+    raise PermissionDenied(
+        f"Permission denied: {method} is for servers of this datacenter only. They must connect from the address"
+        " that gossip knows, or have the certificate of a server, which verify_incoming requires."
+    )
 
 
 class Guard:
@@ -52,10 +60,7 @@ class Guard:
         Raises `TokenUnknown` and `PermissionDenied`.
         """
         if rule.servers_only and not self._is_called_by_server():
-            raise PermissionDenied(
-                f"Permission denied: {method} is for servers of this datacenter only. They must connect from the address"
-                " that gossip knows, or have the certificate of a server, which verify_incoming requires."
-            )
+            refuse_caller(method)
         if rule.is_open or rule.servers_only or rule.checks_itself:
             return await run(method, request, *details)
         call = await self._check(rule, request)

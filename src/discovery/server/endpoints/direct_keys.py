@@ -1,7 +1,7 @@
 """Reads and writes of the keys of several requests at once. All unusual cases are left to the dispatcher."""
 
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, Final, Protocol
 
 from discovery.model import methods
@@ -23,6 +23,13 @@ _NOT_EXECUTED: Final = (NoLeader, Moved, type(None))
 _NOT_READ: Final = (*_NOT_EXECUTED, SendAlone)
 _MAX_VALUE_BYTES: Final = 4096
 """Limit for the values that are proposed together, so that the largest group of requests fits into a block."""
+
+
+def is_key_batch(method: Method[Any, Any], requests: Sequence[Any]) -> bool:
+    """Return whether a batch has writes of keys, or reads of keys with one consistency."""
+    if method is methods.KVS_GET:
+        return len({(each.allow_stale, each.require_consistent) for each in requests}) == 1
+    return method is methods.KVS_APPLY
 
 
 class BatchLink(Protocol):
@@ -57,6 +64,17 @@ class ServerKeys:
             entries = self._guard.hide_entries(entries, token)
         self._metrics.rpc_query.inc_many(1.0, sum(map(bool, entries)))
         return entries
+
+    async def execute_batch(
+        self, method: Method[Any, Any], requests: Sequence[Any], refusals: Mapping[int, DiscoveryError]
+    ) -> list[object]:
+        """Return the outcome of each request for which `is_key_batch`. Those at the positions of `refusals` are not executed."""
+        admitted = [each for position, each in enumerate(requests) if position not in refusals]
+        execute = self.write_keys if method.write else self.read_batch
+        outcomes: list[object] = list(await execute(admitted)) if admitted else []
+        for position, refusal in refusals.items():
+            outcomes.insert(position, refusal)
+        return outcomes
 
     async def read_batch(self, requests: Sequence[KeyRequest]) -> list[Any]:
         """Execute reads of the local datacenter with the same consistency. Return the reply or the exception of each.

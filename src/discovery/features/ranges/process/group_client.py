@@ -29,6 +29,8 @@ T = TypeVar("T")
 _CHECK_SECONDS: Final = 1.0
 """Time for which a call waits until the client checks its replica."""
 _BLOCKING_CHECK_SECONDS: Final = 3.0
+_GIVE_UP_SECONDS: Final = 5.0
+"""Time after which a call ends if no replica executes requests. Until then, its replica may only be slow."""
 _RETRY_SECONDS: Final = 0.05
 
 Probe = Callable[[Address], Awaitable[None]]
@@ -224,12 +226,13 @@ class _Target:
         finally:
             self._is_checking = False
 
-    async def _check(self, address: Address, started_before: float) -> None:
-        """End the earlier calls to `address` if its replica has been succeeded. One that is only slow may still reply."""
+    async def _check(self, address: Address, now: float) -> None:
+        """End the calls to `address` that have started by `now`, unless its replica still executes requests."""
         try:
             await self._probe(address)
         except NoLeader:
-            if await self.find() not in ("", address):
+            if (successor := await self.find()) != address:
+                started_before = now if successor else now - _GIVE_UP_SECONDS
                 for limit, (called, started, _) in list(self._calls.items()):
                     if called == address and started <= started_before:
                         del self._calls[limit]

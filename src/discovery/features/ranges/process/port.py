@@ -6,11 +6,13 @@ import socket
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
-from discovery.acl.identity import PermissionDenied
-from discovery.model import methods
 from discovery.model.errors import DiscoveryError, NoLeader, RequestFailed
 from discovery.model.methods import Method
 from discovery.model.sections import Limits
+from discovery.server.access.guard import refuse_caller
+from discovery.server.endpoints.direct_keys import is_key_batch
+from discovery.server.request_limits import PortLimits, RequestLimits
+from discovery.telemetry import Counter
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.transport import connection_types
 from discovery.transport.listener import Listener
@@ -22,6 +24,8 @@ from discovery.transport.tls import Tls
 
 from .calls import PROBE, bind_method, encode_error, split_method
 from .group import RunningReplica
+
+_log = logging.getLogger(__name__)
 
 _CONNECTIONS_PER_SERVER: Final = 1024
 """Addition to `limits.rpc_max_conns_per_client` for a server, which has Raft connections to each replica of the process."""
@@ -70,7 +74,9 @@ class Port:
         self._methods = {**known_methods, PROBE: PROBE}
         self._tls = tls
         self._is_server = is_server
-        bound, refusals = _BoundMethods(self._methods), RateLimitedLog(logging.getLogger(__name__))
+        self._request_limits = RequestLimits(limits.request_limits, Counter(), _log)
+        self._limits = PortLimits(self._request_limits, limits.client_request_rate, is_server)
+        bound, refusals = _BoundMethods(self._methods), RateLimitedLog(_log)
         self._rpc = RpcServer(BatchServer(bound, self._execute, self._execute_batch).dispatch, bound, is_server=is_server)
         self._listener = Listener(
             {
@@ -89,6 +95,7 @@ class Port:
 
     def set_limits(self, limits: Limits) -> None:
         self._listener.max_per_client = limits.rpc_max_conns_per_client
+        self._request_limits.reconfigure(limits.request_limits)
 
     def is_called_by_server(self) -> bool:
         return is_called_by_server(self._tls, self._is_server)
@@ -106,10 +113,7 @@ class Port:
         method, replica = self._methods[name], self._replicas.get(range_id or 0)
         # Also without access control lists, because these methods can make two groups serve the same keys.
         if method.servers_only and not self.is_called_by_server():
-            raise PermissionDenied(
-                f"Permission denied: {method} is for servers of this datacenter only. They must connect from the address"
-                " that gossip knows, or have the certificate of a server, which verify_incoming requires."
-            )
+            refuse_caller(method)
         if replica is None:
             raise NoLeader("the replica does not run")
         if method is not PROBE and getattr(request, "allow_stale", False) and not replica.is_voter:
@@ -119,6 +123,8 @@ class Port:
     async def _execute(self, bound: Method[Any, Any], request: Any) -> object:
         try:
             replica, method = self._select(bound, request)
+            if self._limits.is_enabled and method is not PROBE:
+                await self._limits.admit(method, is_leader=replica.group.replica.is_leader)
             watched = await replica.group.dispatcher.call_watched(method, request)
         except DiscoveryError as error:
             raise RequestFailed(encode_error(error)) from None
@@ -131,12 +137,10 @@ class Port:
             replica, method = self._select(bound, requests[0])
         except DiscoveryError as error:
             return [RequestFailed(encode_error(error))] * len(requests)
-        if method is methods.KVS_APPLY:
-            outcomes: Sequence[object] = await replica.keys.write_keys(requests)
-        elif method is methods.KVS_GET and len({(each.allow_stale, each.require_consistent) for each in requests}) == 1:
-            outcomes = await replica.keys.read_batch(requests)
-        else:
+        if not is_key_batch(method, requests):
             return await asyncio.gather(*(self._execute(bound, each) for each in requests), return_exceptions=True)
+        refusals = await self._limits.admit_many(method, len(requests), is_leader=replica.group.replica.is_leader)
+        outcomes = await replica.keys.execute_batch(method, requests, refusals)
         return [
             RequestFailed(encode_error(each)) if isinstance(each, DiscoveryError) and not isinstance(each, SendAlone) else each
             for each in outcomes
